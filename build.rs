@@ -1,6 +1,6 @@
-//! Tells the server which commit it is built from: `NATS_SERVER_GIT_COMMIT`, as builds outside of the
-//! repository set it, or what git says. Debug builds do not ask git, or each commit would build them
-//! anew.
+//! Tells the server which commit it is built from: `NATS_SERVER_GIT_COMMIT`, as builds outside of
+//! the repository set it, or what git says. Debug builds do not ask git, or each commit would build
+//! them anew.
 
 use std::process::Command;
 

@@ -6,8 +6,8 @@
 //! server's CPU time per message from `/proc`. Arguments select scenarios by a part of their name;
 //! `--test` runs each of them briefly.
 //!
-//! What accounts, permissions and imports cost a connection that uses none of them is the difference
-//! between `fan_out` and `imports/fan_out`:
+//! What accounts, permissions and imports cost a connection that uses none of them is the
+//! difference between `fan_out` and `imports/fan_out`:
 //!
 //! ```text
 //! cargo bench --bench end_to_end -- subs=1/size=16

@@ -1,12 +1,12 @@
-//! JetStream where there is much of something: consumers on one stream, filters of one consumer, keys,
-//! clients of a work queue, consumers that lag behind or are idle, streams; and where there is one
-//! message at a time.
+//! JetStream where there is much of something: consumers on one stream, filters of one consumer,
+//! keys, clients of a work queue, consumers that lag behind or are idle, streams; and where there
+//! is one message at a time.
 //!
 //! Starts the release binary (or `NATS_SERVER_BIN`, to measure another server of the same protocol)
 //! with an empty store, drives it over loopback sockets and prints what it took: processor time a
 //! message, resident memory, the time until it is ready again. Arguments select scenarios by a part
-//! of their name; `--test` runs each of them briefly. `BENCH_STORAGE` is `memory` (or `file`) for the
-//! streams that are consumed from, `BENCH_SYNC` the `sync_interval` of the server.
+//! of their name; `--test` runs each of them briefly. `BENCH_STORAGE` is `memory` (or `file`) for
+//! the streams that are consumed from, `BENCH_SYNC` the `sync_interval` of the server.
 
 mod support;
 
@@ -160,8 +160,8 @@ fn work_queue(clients: usize, messages: usize) -> Fallible<()> {
     Ok(())
 }
 
-/// Clients that lag behind, each in another place of a stream in files, take its messages two hundred
-/// at a time.
+/// Clients that lag behind, each in another place of a stream in files, take its messages two
+/// hundred at a time.
 fn lagging(consumers: usize, stored: usize, messages: usize) -> Fallible<()> {
     const BATCH: usize = 200;
     let dir = tempfile::tempdir()?;

@@ -1,8 +1,9 @@
-//! Two servers and what `compare.py` does not measure between them: compressed messages, fan-out behind a route,
-//! interest that reaches a new peer, and the memory of many leafnodes.
+//! Two servers and what `compare.py` does not measure between them: compressed messages, fan-out
+//! behind a route, interest that reaches a new peer, and the memory of many leafnodes.
 //!
-//! Prints the rate, and the CPU time of both servers together per message. `NATS_SERVER_BIN` measures another server
-//! of the same protocol; arguments select scenarios by a part of their name; `--test` runs each of them briefly:
+//! Prints the rate, and the CPU time of both servers together per message. `NATS_SERVER_BIN`
+//! measures another server of the same protocol; arguments select scenarios by a part of their
+//! name; `--test` runs each of them briefly:
 //!
 //! ```text
 //! cargo bench --bench links -- route+
@@ -186,7 +187,8 @@ fn messages(way: &str, size: usize, count: usize) -> Fallible<String> {
     ))
 }
 
-/// One publisher here, and many subscriptions there, of which all get each message or, in a queue group, one.
+/// One publisher here, and many subscriptions there, of which all get each message or, in a queue
+/// group, one.
 fn fan_out(subscriptions: usize, queue: &str, count: usize) -> Fallible<String> {
     let servers = pair("route")?;
     let mut subscriber = Client::open(&servers[1])?;
@@ -255,7 +257,8 @@ fn interest(count: usize) -> Fallible<String> {
     let mut second = None;
     let arrival = || -> Fallible<()> {
         let second = second.insert(Server::start(&config)?);
-        // Subscriptions arrive in no particular order: the last of these comes within the last percent.
+        // Subscriptions arrive in no particular order: the last of these comes within the last
+        // percent.
         for n in (0..count).step_by(count / 200) {
             reach(second, &format!("interest.{n}"))?;
         }

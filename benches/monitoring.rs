@@ -56,8 +56,8 @@ impl Drop for Running {
 }
 
 impl Running {
-    /// Adds clients that are listed like others but have no socket of their own: no process may open
-    /// as many everywhere.
+    /// Adds clients that are listed like others but have no socket of their own: no process may
+    /// open as many everywhere.
     fn crowd(&self, clients: usize) {
         let like = self.server.core().clients().first().expect("a client").clone();
         for _ in 0..clients {

@@ -1,8 +1,8 @@
-//! Fleets of MQTT devices: connections that do nothing, and thousands of sessions that begin at once and come back
-//! after a restart. `compare.py` measures their messages.
+//! Fleets of MQTT devices: connections that do nothing, and thousands of sessions that begin at
+//! once and come back after a restart. `compare.py` measures their messages.
 //!
-//! Starts the release binary (or `NATS_SERVER_BIN`) with its default settings. Arguments select scenarios by a part of
-//! their name; `--test` runs each of them briefly.
+//! Starts the release binary (or `NATS_SERVER_BIN`) with its default settings. Arguments select
+//! scenarios by a part of their name; `--test` runs each of them briefly.
 //!
 //! ```text
 //! cargo bench --bench mqtt -- sessions
@@ -25,8 +25,8 @@ use support::{Fallible, cpu_seconds, free_address, resident_kib};
 const MAX_CONNECTING: usize = 100;
 /// File descriptors that the server needs besides those of connections that stay.
 const RESERVED_FILES: usize = 500;
-/// How long connections are idle before their memory is read. By then the store has dropped its cache of session
-/// records, and the allocator has returned the free pages.
+/// How long connections are idle before their memory is read. By then the store has dropped its
+/// cache of session records, and the allocator has returned the free pages.
 const IDLE_FOR: Duration = Duration::from_secs(25);
 
 struct Server {
@@ -113,8 +113,9 @@ fn connect(address: SocketAddr, id: usize) -> Fallible<TcpStream> {
     if response == [0x20, 2, 0, 0] { Ok(stream) } else { Err("not connected".into()) }
 }
 
-/// Connects the devices with these numbers, each with a persistent session and a subscription to a topic of its own.
-/// `known` says that the server has their sessions. Returns the connections of those below `kept`; the others leave.
+/// Connects the devices with these numbers, each with a persistent session and a subscription to a
+/// topic of its own. `known` says that the server has their sessions. Returns the connections of
+/// those below `kept`; the others leave.
 fn connect_devices(
     address: SocketAddr,
     numbers: Range<usize>,
@@ -167,8 +168,9 @@ impl Fleet {
         Ok(Fleet { count, kept: count.min(max), qos })
     }
 
-    /// Connects all devices, [`MAX_CONNECTING`] at a time. Each thread has a loopback address of its own: above
-    /// 14,000 connections from one address, Linux searches longer for a free port than the server takes for a session.
+    /// Connects all devices, [`MAX_CONNECTING`] at a time. Each thread has a loopback address of
+    /// its own: above 14,000 connections from one address, Linux searches longer for a free port
+    /// than the server takes for a session.
     fn connect(self, address: SocketAddr, known: bool) -> Fallible<Vec<TcpStream>> {
         let each = self.count.div_ceil(MAX_CONNECTING);
         let start = |(first, host): (usize, u8)| {
@@ -194,7 +196,8 @@ fn idle(server: &Server, fleet: Fleet, rest: Duration) -> Fallible<f64> {
     Ok((server.usage().1 - before) / streams.len() as f64)
 }
 
-/// Sessions with a subscription of QoS 1 each: how long they take to begin, and to be back after a restart.
+/// Sessions with a subscription of QoS 1 each: how long they take to begin, and to be back after a
+/// restart.
 fn sessions(count: usize) -> Fallible<()> {
     let (server, fleet) = (Server::start()?, Fleet::new(count, 1)?);
     let began = Instant::now();

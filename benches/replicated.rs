@@ -1,8 +1,9 @@
-//! Streams with three replicas on three servers of one machine: a thousand of them, and how long publishers wait
-//! when a leader goes. `compare.py` measures publishing and consuming.
+//! Streams with three replicas on three servers of one machine: a thousand of them, and how long
+//! publishers wait when a leader goes. `compare.py` measures publishing and consuming.
 //!
-//! CPU is that of all three servers. `NATS_SERVER_BIN` measures another server of the same protocol, `BENCH_SYNC`
-//! sets its `sync_interval`. Arguments select scenarios by a part of their name; `--test` runs each of them briefly.
+//! CPU is that of all three servers. `NATS_SERVER_BIN` measures another server of the same
+//! protocol, `BENCH_SYNC` sets its `sync_interval`. Arguments select scenarios by a part of their
+//! name; `--test` runs each of them briefly.
 
 mod support;
 
@@ -149,7 +150,8 @@ fn lone_publish(cluster: &Cluster, count: usize) -> Fallible<Duration> {
     Ok(times[count / 2])
 }
 
-/// Creates streams with a consumer each, lets them idle, publishes beside them, and restarts all servers.
+/// Creates streams with a consumer each, lets them idle, publishes beside them, and restarts all
+/// servers.
 fn many_streams(count: usize, idle: Duration, publishes: usize) -> Fallible<String> {
     let mut cluster = Cluster::start()?;
     let alone = lone_publish(&cluster, publishes)?;
@@ -163,7 +165,8 @@ fn many_streams(count: usize, idle: Duration, publishes: usize) -> Fallible<Stri
         thread::sleep(time);
         (cluster.cpu() - cpu) / time.as_secs_f64() * 100.0
     };
-    // Within three minutes every new log syncs its own files, takes its first snapshot and closes them.
+    // Within three minutes every new log syncs its own files, takes its first snapshot and closes
+    // them.
     let (settling, percent) = (load(18 * idle), load(2 * idle));
     let beside = lone_publish(&cluster, publishes)?;
     let resident = cluster.servers.iter().map(Server::resident).sum::<u64>() / 1024;
@@ -178,8 +181,8 @@ fn many_streams(count: usize, idle: Duration, publishes: usize) -> Fallible<Stri
     ))
 }
 
-/// The longest time without an acknowledgement after a signal to the stream's leader, for a publisher on another
-/// server that tries again every 20 ms.
+/// The longest time without an acknowledgement after a signal to the stream's leader, for a
+/// publisher on another server that tries again every 20 ms.
 fn leader_goes(signal: &str, rounds: usize) -> Fallible<String> {
     let mut cluster = Cluster::start()?;
     let mut waits = Vec::new();

@@ -1,5 +1,5 @@
-//! A program with a leafnode inside: it opens no port, and prints what the hub's clients publish on `greet.*`.
-//! docs/embedding.md has the commands.
+//! A program with a leafnode inside: it opens no port, and prints what the hub's clients publish on
+//! `greet.*`. docs/embedding.md has the commands.
 
 use nats_server::embed::{Builder, Config};
 use std::error::Error;

@@ -1,7 +1,7 @@
 //! nats-server: configuration, accounts, connection kinds, delivery and monitoring.
 //!
-//! The modules are layers, from the bottom up: [`base`], [`core`], [`connections`], [`services`] and
-//! [`server`]. A program that embeds the server needs only [`embed`].
+//! The modules are layers, from the bottom up: [`base`], [`core`], [`connections`], [`services`]
+//! and [`server`]. A program that embeds the server needs only [`embed`].
 
 #![warn(unreachable_pub)]
 

@@ -1,12 +1,16 @@
-//! What costly work on one stream of 5 M messages, or on 10,000 consumers and 2,000 streams, does to the publishers of others.
+//! What costly work on one stream of 5 M messages, or on 10,000 consumers and 2,000 streams, does
+//! to the publishers of others.
 //!
-//! Two probes publish one message a millisecond to memory streams of another account: one on the shard of the
-//! large stream, one on the next shard. A probe that waits misses publishes, and these count with the time that they
-//! would have waited. Each line also has the longest step of any shard, and the most processor time of one. Other times
-//! are by the wall clock, so they include waiting for a processor: `spinning`, a thread that only computes, shows what the scheduler
-//! alone does. A witness that only sleeps, and shares nothing with the server, shows how long the machine itself stalled.
+//! Two probes publish one message a millisecond to memory streams of another account: one on the
+//! shard of the large stream, one on the next shard. A probe that waits misses publishes, and these
+//! count with the time that they would have waited. Each line also has the longest step of any
+//! shard, and the most processor time of one. Other times are by the wall clock, so they include
+//! waiting for a processor: `spinning`, a thread that only computes, shows what the scheduler alone
+//! does. A witness that only sleeps, and shares nothing with the server, shows how long the machine
+//! itself stalled.
 //!
-//! The arguments `file`, `memory`, `reads`, `ids`, `pending`, `backlog`, `crowd` and `replicated` select groups of scenarios; without any, all run.
+//! The arguments `file`, `memory`, `reads`, `ids`, `pending`, `backlog`, `crowd` and `replicated`
+//! select groups of scenarios; without any, all run.
 
 mod replicated;
 
@@ -385,12 +389,13 @@ fn in_memory(
 ) -> Fallible<()> {
     bulk.request("CREATE", &config("memory"))?;
     bench.measure("memory/fill", || bulk.fill(messages))?;
-    // One purge is over after some 140 probes. With five, two stalls of the machine decided the 99th percentile.
+    // One purge is over after some 140 probes. With five, two stalls of the machine decided the
+    // 99th percentile.
     let (mut purges, mut afterwards) = (Figures::default(), Figures::default());
     for _ in 0..20 {
         bench.observe(&mut purges, || bulk.request("PURGE", ""))?;
-        // The allocator gives the memory back over ten seconds, of which the next fill takes the rest. A purge within
-        // that time competes with it for the second processor.
+        // The allocator gives the memory back over ten seconds, of which the next fill takes the
+        // rest. A purge within that time competes with it for the second processor.
         bench.observe(&mut afterwards, || {
             std::thread::sleep(3 * idle);
             Ok(())
@@ -402,7 +407,8 @@ fn in_memory(
     bench.measure("memory/delete", || bulk.request("DELETE", ""))
 }
 
-/// Starts the large stream anew, so that nothing of its blocks is in the server's memory or in the page cache.
+/// Starts the large stream anew, so that nothing of its blocks is in the server's memory or in the
+/// page cache.
 fn make_cold(server: &Server, store: &Path) -> Fallible<()> {
     stop_account(server)?;
     start_account(server)?;
@@ -460,7 +466,8 @@ fn reads(
     Ok(())
 }
 
-/// The duplicate window and the index of subjects grow with every message. Then all ids expire at once.
+/// The duplicate window and the index of subjects grow with every message. Then all ids expire at
+/// once.
 fn with_ids(
     bench: &mut Bench<'_>,
     bulk: &mut Publisher,

@@ -1,8 +1,9 @@
-//! JetStream's shards, measured inside the process. No socket takes part; matching, inboxes, shards and the delivery
-//! of acknowledgements are the server's.
+//! JetStream's shards, measured inside the process. No socket takes part; matching, inboxes, shards
+//! and the delivery of acknowledgements are the server's.
 //!
-//! Without arguments [`scaling`] runs, and with `beside` the scenarios of [`beside`]. `--test` runs all of them briefly.
-//! A server has one shard for each processor that it may use, or `BENCH_SHARDS`.
+//! Without arguments [`scaling`] runs, and with `beside` the scenarios of [`beside`]. `--test` runs
+//! all of them briefly. A server has one shard for each processor that it may use, or
+//! `BENCH_SHARDS`.
 
 mod beside;
 mod scaling;
@@ -59,7 +60,8 @@ impl Publisher {
         if is_taken { Ok(()) } else { Err(format!("nobody takes {subject}").into()) }
     }
 
-    /// Waits for replies, and counts them. A status is none: a consumer's new leader may end a finished pull request.
+    /// Waits for replies, and counts them. A status is none: a consumer's new leader may end a
+    /// finished pull request.
     fn receive(&mut self) -> Fallible<usize> {
         if self.context.wait(Some(Instant::now() + Duration::from_secs(60))) != Wake::Messages {
             return Err("no answer".into());

@@ -1,9 +1,10 @@
-//! How storing scales with processors: 1, 2 and 8 threads each publish to a memory stream of their own, and wait for
-//! the acknowledgements.
+//! How storing scales with processors: 1, 2 and 8 threads each publish to a memory stream of their
+//! own, and wait for the acknowledgements.
 //!
-//! The speed of a shared machine drifts by more than what is to be measured. So three servers take short turns in one
-//! process: one on the first processor, one on the second, and one on both. A round divides the rate on both by the mean
-//! of the other two. It then runs those two at the same time, which shows what the machine allows when nothing is shared.
+//! The speed of a shared machine drifts by more than what is to be measured. So three servers take
+//! short turns in one process: one on the first processor, one on the second, and one on both. A
+//! round divides the rate on both by the mean of the other two. It then runs those two at the same
+//! time, which shows what the machine allows when nothing is shared.
 
 use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, start};
 use jetstream::shard::shard_of_stream;
@@ -51,7 +52,8 @@ mod affinity {
 }
 
 impl Publisher {
-    /// Publishes until `end`, and waits for the last acknowledgement. Returns the number of messages.
+    /// Publishes until `end`, and waits for the last acknowledgement. Returns the number of
+    /// messages.
     fn publish_until(&mut self, end: Instant) -> Fallible<usize> {
         let (subject, mut sent, mut acknowledged) = (self.name.clone(), 0, 0);
         loop {

@@ -16,8 +16,9 @@ pub type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// A port that stays reserved as long as this process runs.
 ///
-/// Its socket is bound and does not listen: the kernel gives the port to nobody else, and a server can listen on it,
-/// because both set `SO_REUSEADDR`. A port that is only found free is handed out twice to one in 200 clusters.
+/// Its socket is bound and does not listen: the kernel gives the port to nobody else, and a server
+/// can listen on it, because both set `SO_REUSEADDR`. A port that is only found free is handed out
+/// twice to one in 200 clusters.
 pub fn free_address() -> Fallible<SocketAddr> {
     static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;

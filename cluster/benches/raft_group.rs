@@ -1,5 +1,5 @@
-//! Groups of three members in one process, with the real engine, the real log on the real disk and a
-//! network that takes no time: one group under load, one proposal alone, 1,000 groups with one
+//! Groups of three members in one process, with the real engine, the real log on the real disk and
+//! a network that takes no time: one group under load, one proposal alone, 1,000 groups with one
 //! proposal each in flight, and 10,000 groups that do nothing.
 //!
 //! Figures go to standard output. CPU is that of all threads for all three members. The disk is the
@@ -424,7 +424,8 @@ fn many_groups(dir: &Path, count: usize, time: Duration) -> Outcome<[f64; 2]> {
     Ok([own, keep_proposing(&mut groups, time)?])
 }
 
-/// Each group proposes again as soon as its last proposal is committed. Returns the commits a second.
+/// Each group proposes again as soon as its last proposal is committed. Returns the commits a
+/// second.
 fn keep_proposing(groups: &mut Groups, time: Duration) -> Outcome<f64> {
     // The first seconds create files, and do not count.
     let (began, warm_up, mut committed) = (Instant::now(), time / 5, 0);

@@ -1,4 +1,5 @@
-//! RAFT, the meta layer of clustered JetStream, and the engines of route, gateway and leafnode links.
+//! RAFT, the meta layer of clustered JetStream, and the engines of route, gateway and leafnode
+//! links.
 
 #![forbid(unsafe_code)]
 #![warn(unreachable_pub)]

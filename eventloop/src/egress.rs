@@ -9,7 +9,8 @@
 //! - chunks leave in the order in which they were handed over, except that the owner's pass a fence
 //!   ([`Egress::raise_fence`]);
 //! - `pending_bytes` is the sum of what is queued and of what the writer holds;
-//! - after [`Egress::close`] nothing is accepted, and the socket is released once the writer is done.
+//! - after [`Egress::close`] nothing is accepted, and the socket is released once the writer is
+//!   done.
 //!
 //! Implements pending bytes, slow consumers, write deadline, stall gate.
 
@@ -121,8 +122,8 @@ pub enum HandOver {
     /// This much is pending, and only the owner can write it: the caller is the owner and does so
     /// at its next opportunity, or has left it a note.
     Owner(usize),
-    /// This hand-over exceeded the limit of pending bytes: the connection is a slow consumer and takes no further
-    /// output. Exactly one caller gets this result.
+    /// This hand-over exceeded the limit of pending bytes: the connection is a slow consumer and
+    /// takes no further output. Exactly one caller gets this result.
     SlowConsumer,
     /// The connection does not take output any more.
     Closed,
@@ -182,7 +183,8 @@ struct Queue {
     head: usize,
     /// A thread is writing, outside the lock.
     writing: bool,
-    /// The owner wanted to flush while a thread was writing, for example because the socket became writable.
+    /// The owner wanted to flush while a thread was writing, for example because the socket became
+    /// writable.
     writable_hint: bool,
     blocked: Option<Box<Blocked>>,
     /// A deadline timer is armed in the owning reactor.
@@ -270,8 +272,8 @@ pub(crate) struct WriterRole {
 
 impl Egress {
     /// The output side of `socket`, owned by the reactor behind `owner`. `slot` is unique among the
-    /// open connections of the process and small: threads index their staging tables with it. Without a socket,
-    /// output stays queued until the owner takes it.
+    /// open connections of the process and small: threads index their staging tables with it.
+    /// Without a socket, output stays queued until the owner takes it.
     pub fn new(
         socket: impl Into<Option<Arc<TcpStream>>>,
         token: Token,
@@ -404,9 +406,9 @@ impl Egress {
         if max_pending == usize::MAX { usize::MAX } else { max_pending / 4 * 3 }
     }
 
-    /// Takes the `bytes` bytes of `staged`, leaving it empty, and writes them if `write` is set and no other thread
-    /// is writing. Otherwise the owning reactor must write them; `owned` means that the caller is that reactor and
-    /// needs no note. Written buffers go to `recycle`.
+    /// Takes the `bytes` bytes of `staged`, leaving it empty, and writes them if `write` is set and
+    /// no other thread is writing. Otherwise the owning reactor must write them; `owned` means that
+    /// the caller is that reactor and needs no note. Written buffers go to `recycle`.
     pub fn hand_over(
         &self,
         staged: &mut Staged,
@@ -459,7 +461,8 @@ impl Egress {
     }
 
     /// Keeps what other connections hand over from now on behind a fence, until the owner has put
-    /// something in front of it with [`Egress::pass_fence`]. The caller must make the owner do that.
+    /// something in front of it with [`Egress::pass_fence`]. The caller must make the owner do
+    /// that.
     pub fn raise_fence(&self) {
         let mut q = self.queue.lock();
         q.fences = q.fences.wrapping_add(1);
@@ -479,8 +482,8 @@ impl Egress {
         FenceMark { fences: q.fences, chunks: q.fenced.as_ref().map_or(0, Vec::len) }
     }
 
-    /// Sends `first`, then what was behind the fence at `mark`. If nobody has raised the fence since
-    /// then, the rest follows and the fence falls. Returns whether it still stands.
+    /// Sends `first`, then what was behind the fence at `mark`. If nobody has raised the fence
+    /// since then, the rest follows and the fence falls. Returns whether it still stands.
     pub fn pass_fence(&self, first: Vec<u8>, mark: FenceMark, now: u64) -> bool {
         let direct = self.mode() == WriteMode::Direct;
         let mut staged: Staged =
@@ -724,7 +727,8 @@ impl Egress {
             return 0;
         }
         if q.chunks.is_empty() {
-            // Every flush ends here: free the queue's memory, so that an idle connection keeps none.
+            // Every flush ends here: free the queue's memory, so that an idle connection keeps
+            // none.
             q.chunks = VecDeque::new();
             return 0;
         }
@@ -757,7 +761,8 @@ impl Egress {
         bytes
     }
 
-    /// Adjusts the pending count when encoding has changed the length of what [`Egress::take`] returned.
+    /// Adjusts the pending count when encoding has changed the length of what [`Egress::take`]
+    /// returned.
     pub(crate) fn recount(&self, taken: usize, encoded: usize) {
         if encoded >= taken {
             self.pending.fetch_add(encoded - taken, Ordering::Relaxed);
@@ -871,8 +876,8 @@ impl Egress {
         deadline
     }
 
-    /// Requests a [`Note::Resume`] to `waiter` once this queue has drained. Returns `false` if it is closed,
-    /// already drained or lagging.
+    /// Requests a [`Note::Resume`] to `waiter` once this queue has drained. Returns `false` if it
+    /// is closed, already drained or lagging.
     pub fn wait_for_drain(&self, waiter: &Arc<Mailbox>, token: Token) -> bool {
         if self.lagging.load(Ordering::Relaxed) && !self.is_gated() {
             return false;
@@ -887,9 +892,9 @@ impl Egress {
         true
     }
 
-    /// Marks a connection that drained too slowly while a producer was held for it. No producer is held for it
-    /// again until its queue has drained or is nearly full. The second case keeps a client that
-    /// merely missed its CPU time from being closed as a slow consumer.
+    /// Marks a connection that drained too slowly while a producer was held for it. No producer is
+    /// held for it again until its queue has drained or is nearly full. The second case keeps a
+    /// client that merely missed its CPU time from being closed as a slow consumer.
     pub fn mark_lagging(&self) {
         self.lagging.store(true, Ordering::Relaxed);
     }
@@ -941,8 +946,8 @@ impl Egress {
     }
 }
 
-/// Queues what cannot be written now. A stalled reader can have thousands of small messages waiting, so they are
-/// coalesced instead of each keeping a staging buffer.
+/// Queues what cannot be written now. A stalled reader can have thousands of small messages
+/// waiting, so they are coalesced instead of each keeping a staging buffer.
 fn queue(chunks: &mut VecDeque<Chunk>, staged: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {
     for chunk in staged.drain(..) {
         let Chunk::Owned(buffer) = chunk else {

@@ -2,17 +2,18 @@
 //! frames, compression. They are stacked; TLS, where there is any, is below them all.
 //!
 //! A [`Layer`] is an engine without socket and clock. The reactor that owns the connection drives
-//! it: what was read goes up through the layers in the buffer it was read into, and one flush of the
-//! egress queue goes down through them as chunks, so that payload need not be copied. Only the
-//! owner writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)), unless it has a
-//! [`Framer`].
+//! it: what was read goes up through the layers in the buffer it was read into, and one flush of
+//! the egress queue goes down through them as chunks, so that payload need not be copied. Only the
+//! owner writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)),
+//! unless it has a [`Framer`].
 //!
-//! TLS is not a [`Layer`]: its handshake may move to another thread, and its working memory belongs to the reactor.
-//! A connection without layers pays one check of an empty option per read and per flush.
+//! TLS is not a [`Layer`]: its handshake may move to another thread, and its working memory belongs
+//! to the reactor. A connection without layers pays one check of an empty option per read and per
+//! flush.
 //!
 //! Invariants:
-//! - chunks leave the egress queue only when everything encoded before is written, so that pending encoded output
-//!   is bounded by [`FLUSH_BYTES`] plus one chunk;
+//! - chunks leave the egress queue only when everything encoded before is written, so that pending
+//!   encoded output is bounded by [`FLUSH_BYTES`] plus one chunk;
 //! - the egress queue counts encoded bytes as pending, from the moment they are encoded.
 
 use crate::egress::{Chunk, Egress, Framer, Staged, WriteResult, write_chunks};
@@ -31,7 +32,8 @@ pub(crate) const TURN_BYTES: usize = 1024 * 1024;
 pub struct Decoded {
     /// Bytes for the next layer, from the front of the buffer.
     pub filled: usize,
-    /// The layer holds decoded bytes that did not fit, and must be called again with nothing received.
+    /// The layer holds decoded bytes that did not fit, and must be called again with nothing
+    /// received.
     pub more: bool,
     /// The layer has output for the peer: call [`Layer::encode`] soon.
     pub responses: bool,
@@ -39,8 +41,8 @@ pub struct Decoded {
     pub ended: bool,
 }
 
-/// The close code and reason for the peer, when the state machine closes the connection. Each layer decides how to
-/// send it.
+/// The close code and reason for the peer, when the state machine closes the connection. Each layer
+/// decides how to send it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CloseReason {
     /// A status code.
@@ -51,24 +53,27 @@ pub struct CloseReason {
 
 /// A transformation of a connection's bytes in both directions.
 pub trait Layer: Send {
-    /// Decodes the first `received` bytes of `buffer`, which came from the layer below, and puts the result at the
-    /// front of `buffer`. The whole buffer may be used.
+    /// Decodes the first `received` bytes of `buffer`, which came from the layer below, and puts
+    /// the result at the front of `buffer`. The whole buffer may be used.
     ///
     /// # Errors
-    /// Returns a message for the log if the bytes are invalid. Bytes decoded before the error must be returned by
-    /// an earlier call, with [`Decoded::more`] set; [`Layer::close`] reports the error to the peer.
+    /// Returns a message for the log if the bytes are invalid. Bytes decoded before the error must
+    /// be returned by an earlier call, with [`Decoded::more`] set; [`Layer::close`] reports the
+    /// error to the peer.
     fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String>;
 
-    /// Encodes the chunks of one flush, possibly none, in place for the layer below. Chunks that are no longer
-    /// needed go to `recycle`.
+    /// Encodes the chunks of one flush, possibly none, in place for the layer below. Chunks that
+    /// are no longer needed go to `recycle`.
     fn encode(&mut self, chunks: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>));
 
-    /// A [`Framer`] that can stand in for `encode` until the next flush, for a layer that needs no state at times.
+    /// A [`Framer`] that can stand in for `encode` until the next flush, for a layer that needs no
+    /// state at times.
     fn framer(&self) -> Option<Framer> {
         None
     }
 
-    /// Appends the layer's closing bytes, after everything else is encoded. Later chunks must be dropped.
+    /// Appends the layer's closing bytes, after everything else is encoded. Later chunks must be
+    /// dropped.
     fn close(&mut self, close_reason: &CloseReason, chunks: &mut Staged);
 }
 
@@ -133,7 +138,8 @@ impl Layers {
         self.framer = Some(framer);
     }
 
-    /// Whether the layers may have output that the egress queue does not count, because a flush was put off.
+    /// Whether the layers may have output that the egress queue does not count, because a flush was
+    /// put off.
     pub(crate) fn awaits_writer(&self) -> bool {
         self.awaits_writer
     }
@@ -143,9 +149,9 @@ impl Layers {
         self.unread != 0 || self.end.is_some()
     }
 
-    /// Decodes `received` bytes at the front of `buffer` through all layers. Returns the decoded length, and
-    /// whether the layers have output for the peer. `Ok(0)` is the end of the stream, and `WouldBlock` means no
-    /// bytes yet.
+    /// Decodes `received` bytes at the front of `buffer` through all layers. Returns the decoded
+    /// length, and whether the layers have output for the peer. `Ok(0)` is the end of the stream,
+    /// and `WouldBlock` means no bytes yet.
     pub(crate) fn decode(
         &mut self,
         buffer: &mut [u8],

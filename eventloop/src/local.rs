@@ -33,7 +33,8 @@ impl LocalListener {
     /// Listens at `path`, in place of a socket that a killed process has left there.
     ///
     /// # Errors
-    /// The system's, such as when another process listens there or the path is another kind of file.
+    /// The system's, such as when another process listens there or the path is another kind of
+    /// file.
     pub fn bind(path: &Path) -> io::Result<LocalListener> {
         let is_stale = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket())
             && UnixStream::connect(path)

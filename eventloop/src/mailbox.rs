@@ -1,12 +1,13 @@
-//! How other threads reach a reactor: a list of notes and messages, and one wake-up for all of them.
+//! How other threads reach a reactor: a list of notes and messages, and one wake-up for all of
+//! them.
 //!
 //! Bounds: a connection has at most one outstanding note of each kind (the egress queue sees to
 //! that), so the notes are bounded by the connections. Application messages are bounded by their
 //! senders (accepted sockets, control commands).
 //!
-//! It also returns buffers: those that other threads staged and the reactor has written go back to them
-//! ([`Mailbox::take_spare`]). Otherwise a thread that stages for another reactor's connections would allocate for
-//! every batch.
+//! It also returns buffers: those that other threads staged and the reactor has written go back to
+//! them ([`Mailbox::take_spare`]). Otherwise a thread that stages for another reactor's connections
+//! would allocate for every batch.
 
 use crate::Token;
 use mio::Waker;

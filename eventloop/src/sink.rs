@@ -1,11 +1,12 @@
 //! Queues inside the process as destinations: what one thread stages for another part of the
 //! application is handed over in batches, like the bytes for a connection.
 //!
-//! A [`Stager`](crate::Stager) collects one batch for each [`BatchSink`] during a read batch, and hands it over with
-//! everything else: one lock and at most one wake-up per batch. When an intake is full, the connections whose input
-//! filled it are not read until it has room again. Unlike for an egress queue, this wait has no time limit: the
-//! owner is a thread of this process, not a peer that may stay slow forever. Connections that many producers share
-//! are exempt, unless the intake asks for them.
+//! A [`Stager`](crate::Stager) collects one batch for each [`BatchSink`] during a read batch, and
+//! hands it over with everything else: one lock and at most one wake-up per batch. When an intake
+//! is full, the connections whose input filled it are not read until it has room again. Unlike for
+//! an egress queue, this wait has no time limit: the owner is a thread of this process, not a peer
+//! that may stay slow forever. Connections that many producers share are exempt, unless the intake
+//! asks for them.
 
 use crate::Token;
 use crate::mailbox::{Mailbox, Note};
@@ -20,15 +21,16 @@ pub trait BatchSink: Send + Sync + 'static {
     /// An empty parcel, to be filled by the staging thread.
     fn batch(&self) -> SinkBatch;
 
-    /// Takes a filled parcel. Returns whether the queue is now full, so that the producers should wait.
+    /// Takes a filled parcel. Returns whether the queue is now full, so that the producers should
+    /// wait.
     fn hand_over(&self, batch: SinkBatch) -> bool;
 
-    /// Stores `waiter`, to call [`Waiter::resume`] once there is room. Returns `false` if there is room already or
-    /// the queue is closed.
+    /// Stores `waiter`, to call [`Waiter::resume`] once there is room. Returns `false` if there is
+    /// room already or the queue is closed.
     fn wait_for_room(&self, waiter: Waiter) -> bool;
 
-    /// Whether a [shared](crate::Service::is_shared) connection waits for room too. If not, the application must
-    /// bound what it stages for the queue from such connections.
+    /// Whether a [shared](crate::Service::is_shared) connection waits for room too. If not, the
+    /// application must bound what it stages for the queue from such connections.
     fn pauses_shared_connections(&self) -> bool {
         true
     }

@@ -1,7 +1,8 @@
 //! Staging: what one thread is about to deliver, collected per destination and handed over at once.
 //!
 //! No lock is taken while staging. A stage is found through a table indexed by the destination's
-//! slot; its buffer comes from the thread's pool and normally goes back there right after the write.
+//! slot; its buffer comes from the thread's pool and normally goes back there right after the
+//! write.
 
 use crate::Token;
 use crate::egress::WriterRole;
@@ -17,8 +18,8 @@ use std::sync::Arc;
 /// Above this many destinations in one hand-over, each reactor writes to its own connections
 /// instead of the staging thread writing to all of them.
 const WIDE_DESTINATIONS: usize = 32;
-/// The maximum number of connections of the staging thread that are written to at once. The rest are flushed over the following
-/// passes, so that other work does not wait for thousands of writes.
+/// The maximum number of connections of the staging thread that are written to at once. The rest
+/// are flushed over the following passes, so that other work does not wait for thousands of writes.
 const MAX_CONCURRENT_WRITES: usize = 256;
 /// Once this much is staged it is handed over even in the middle of a read batch. It bounds the
 /// memory of a wide fan-out; a smaller budget costs more and smaller writes (128 B to 100
@@ -79,8 +80,8 @@ pub struct Stager {
     pub(crate) to_flush: Vec<Token>,
     /// Connections of this reactor that can be flushed in a later pass.
     pub(crate) to_flush_later: Vec<Token>,
-    /// The timestamp for deliveries, in nanoseconds since the epoch. The thread's owner keeps it current; a reactor
-    /// updates it every pass.
+    /// The timestamp for deliveries, in nanoseconds since the epoch. The thread's owner keeps it
+    /// current; a reactor updates it every pass.
     pub wall_nanos: u64,
     /// The thread's buffers.
     pub pool: Pool,
@@ -180,8 +181,9 @@ impl Stager {
         !self.batches.is_empty() || self.stages.iter().any(|s| !Arc::ptr_eq(&s.egress, own))
     }
 
-    /// Call this when staging for another connection that may have a fence. The output is then handed over at the
-    /// end of this turn; later it would be mistaken for that connection's own output, which passes the fence.
+    /// Call this when staging for another connection that may have a fence. The output is then
+    /// handed over at the end of this turn; later it would be mistaken for that connection's own
+    /// output, which passes the fence.
     #[inline]
     pub fn keep_behind_fence(&mut self, egress: &Egress) {
         self.meets_fence |= egress.is_fenced();

@@ -8,8 +8,8 @@
 //!
 //! Invariants:
 //! - the session holds no plaintext between two calls, and every whole record has been processed;
-//! - the session is always given the bytes that it has not released, from their start, because it keeps offsets
-//!   into them; a failed session is given none;
+//! - the session is always given the bytes that it has not released, from their start, because it
+//!   keeps offsets into them; a failed session is given none;
 //! - plaintext leaves the egress queue only while nothing encrypted waits for the socket, so that
 //!   what waits encrypted is bounded by [`ENCRYPT_BYTES`] and the queue's own limits apply;
 //! - `unsettled` counts the plaintext behind the encrypted bytes that are not written yet.
@@ -210,8 +210,8 @@ fn process<S: Side>(
             }
         };
         done.used += discard;
-        // After a failure, call the session only to get its alert: while it has output, it does not reread the
-        // bytes that it failed on.
+        // After a failure, call the session only to get its alert: while it has output, it does not
+        // reread the bytes that it failed on.
         let more = if done.result.is_err() { side.has_to_say() } else { more };
         if !more {
             return done;
@@ -219,9 +219,9 @@ fn process<S: Side>(
     }
 }
 
-/// Appends the session's own pending records to `outgoing`, then calls `write` with its traffic state. Returns
-/// `None` if the session cannot write. `incoming` must be passed each time, because the session keeps offsets into
-/// it.
+/// Appends the session's own pending records to `outgoing`, then calls `write` with its traffic
+/// state. Returns `None` if the session cannot write. `incoming` must be passed each time, because
+/// the session keeps offsets into it.
 fn with_traffic<S: Side, R>(
     side: &mut S,
     incoming: &mut Vec<u8>,
@@ -494,15 +494,16 @@ impl Tls {
             if self.ended {
                 return TlsRead::of(Ok(0), false);
             }
-            // Bytes arrived but no plaintext; read again, since the end of the stream may follow directly.
+            // Bytes arrived but no plaintext; read again, since the end of the stream may follow
+            // directly.
             let more = more || read > 0;
             return TlsRead::of(Err(io::ErrorKind::WouldBlock.into()), more);
         }
         TlsRead::of(Ok(n), more)
     }
 
-    /// Processes bytes of the peer, which are all there are. Returns how many bytes of plaintext are
-    /// in `into`.
+    /// Processes bytes of the peer, which are all there are. Returns how many bytes of plaintext
+    /// are in `into`.
     fn process(&mut self, incoming: &mut [u8], into: &mut [u8]) -> usize {
         let mut plaintext = Decrypted { into, filled: 0, rest: &mut self.plaintext };
         let done = match &mut self.session {

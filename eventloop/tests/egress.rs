@@ -294,8 +294,8 @@ fn waiting_for_a_drain_is_refused_where_it_would_be_in_vain() {
     assert!(!egress.wait_for_drain(&mailbox, token), "it is closed");
 }
 
-/// Each small message that waited held a staging buffer of 4 KiB and more: what 10,000 stuck readers had
-/// pending took eight times its size.
+/// Each small message that waited held a staging buffer of 4 KiB and more: what 10,000 stuck
+/// readers had pending took eight times its size.
 #[test]
 fn small_messages_that_wait_are_put_together() {
     let (egress, mut peer) = egress(LIMITS);

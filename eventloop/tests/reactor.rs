@@ -525,8 +525,8 @@ fn a_connection_whose_handshake_is_away_writes_nothing_and_may_end() {
     assert_eq!(*server.seen.ends.lock().unwrap(), ["Requested"]);
 }
 
-/// One full queue used to hold every connection that had staged for any queue in the same pass: the publishers of
-/// another shard, or a route with RAFT traffic.
+/// One full queue used to hold every connection that had staged for any queue in the same pass: the
+/// publishers of another shard, or a route with RAFT traffic.
 #[test]
 fn a_full_queue_holds_only_the_connections_that_filled_it() {
     let running = run(None, true);

@@ -1,5 +1,5 @@
-//! Any bytes are a request to the HTTP gateway or an error. What is taken from a request cannot begin
-//! another NATS command, and a body is the same however it is cut.
+//! Any bytes are a request to the HTTP gateway or an error. What is taken from a request cannot
+//! begin another NATS command, and a body is the same however it is cut.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

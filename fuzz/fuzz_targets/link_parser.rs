@@ -1,5 +1,6 @@
-//! Bytes of another server cut anywhere give what they give whole, every slice handed out lies in the
-//! buffer, and what has to be carried is bounded. JSON that was read and written is read alike again.
+//! Bytes of another server cut anywhere give what they give whole, every slice handed out lies in
+//! the buffer, and what has to be carried is bounded. JSON that was read and written is read alike
+//! again.
 //!
 //! The first byte chooses the rules, the second the cuts, the rest is the peer's.
 

@@ -1,5 +1,5 @@
-//! Any bytes are an operation of the meta group's log or an error, and what is understood means the same
-//! when it is written back: applied, and as part of a snapshot.
+//! Any bytes are an operation of the meta group's log or an error, and what is understood means the
+//! same when it is written back: applied, and as part of a snapshot.
 #![no_main]
 
 use cluster::meta::Assignments;

@@ -1,5 +1,5 @@
-//! Packets of MQTT clients cut anywhere give what they give whole; what was read of a message is read
-//! again when it is written anew; topics come back from their subjects.
+//! Packets of MQTT clients cut anywhere give what they give whole; what was read of a message is
+//! read again when it is written anew; topics come back from their subjects.
 //!
 //! The first byte chooses version and options, the rest is the client's.
 

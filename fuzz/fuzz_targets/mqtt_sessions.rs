@@ -1,5 +1,5 @@
-//! Sessions of MQTT clients survive whatever connections want and JetStream answers, in any order, and packet
-//! ids are never used twice.
+//! Sessions of MQTT clients survive whatever connections want and JetStream answers, in any order,
+//! and packet ids are never used twice.
 
 #![no_main]
 

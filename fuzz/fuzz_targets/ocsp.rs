@@ -1,5 +1,5 @@
-//! No bytes but those that a responder signed say anything of a certificate: what is taken says what
-//! was signed, and everything else is an error.
+//! No bytes but those that a responder signed say anything of a certificate: what is taken says
+//! what was signed, and everything else is an error.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

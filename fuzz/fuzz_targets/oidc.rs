@@ -1,5 +1,5 @@
-//! Any bytes are a key set or an error, and no token passes without the key's signature. Whatever claims a
-//! provider signs, they fill a placeholder with one token of a subject.
+//! Any bytes are a key set or an error, and no token passes without the key's signature. Whatever
+//! claims a provider signs, they fill a placeholder with one token of a subject.
 #![no_main]
 
 use data_encoding::BASE64URL_NOPAD;

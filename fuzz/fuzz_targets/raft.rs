@@ -1,5 +1,5 @@
-//! A whole RAFT group from one seed: the first eight bytes. Nothing that was confirmed is lost, and the
-//! group works again when all faults have ended.
+//! A whole RAFT group from one seed: the first eight bytes. Nothing that was confirmed is lost, and
+//! the group works again when all faults have ended.
 #![no_main]
 
 use cluster::raft::sim::{Options, run};

@@ -1,5 +1,5 @@
-//! A request that the check of read permissions lets pass names only readable subjects when JetStream
-//! decodes it, which it does with another parser.
+//! A request that the check of read permissions lets pass names only readable subjects when
+//! JetStream decodes it, which it does with another parser.
 #![no_main]
 
 use jetstream::api::decode::decode;

@@ -1,5 +1,6 @@
 //! Any bytes are a record or none. What is read has its parts inside the bytes and is written again
-//! as it was; what is written is read back, and any change of it is noticed or changes a border only.
+//! as it was; what is written is read back, and any change of it is noticed or changes a border
+//! only.
 #![no_main]
 
 use arbitrary::Arbitrary;

@@ -1,5 +1,5 @@
-//! What a peer compresses gives the same bytes however it is cut, and whatever it sends instead is refused without
-//! taking much memory. What this side compresses comes back as it was.
+//! What a peer compresses gives the same bytes however it is cut, and whatever it sends instead is
+//! refused without taking much memory. What this side compresses comes back as it was.
 
 #![no_main]
 

@@ -279,7 +279,8 @@ fn searching_past_blocks(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Maintenance of many blocks that are mostly deletes, as streams with one message a subject have them.
+/// Maintenance of many blocks that are mostly deletes, as streams with one message a subject have
+/// them.
 fn compacting(criterion: &mut Criterion) {
     const HELD: u64 = 50_000;
     let scratch = tempfile::tempdir().expect("a directory");

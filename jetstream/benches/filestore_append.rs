@@ -159,8 +159,8 @@ fn store(dir: &Path, messages: usize, subjects: &[String], syncs: Syncs) -> Outc
 /// What the store writes at once while nothing is to be synced.
 const PIECE: usize = 256 << 10;
 
-/// The same for a plain file, with records of the same length, of which `gathered` bytes are written
-/// at once.
+/// The same for a plain file, with records of the same length, of which `gathered` bytes are
+/// written at once.
 fn plain(
     dir: &Path,
     messages: usize,

@@ -194,7 +194,8 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Lists that may be long. Copies of a configuration share them: streams, stores and answers have one each.
+/// Lists that may be long. Copies of a configuration share them: streams, stores and answers have
+/// one each.
 mod shared_list {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
     use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! What a stream promises: when it syncs (docs/durability.md), and whether reads may be stale (docs/consistency.md).
+//! What a stream promises: when it syncs (docs/durability.md), and whether reads may be stale
+//! (docs/consistency.md).
 //!
-//! The server has a default for each, and a stream's metadata overrides it. A request with an invalid
-//! value is refused. An invalid value that a Go server stored counts as not set.
+//! The server has a default for each, and a stream's metadata overrides it. A request with an
+//! invalid value is refused. An invalid value that a Go server stored counts as not set.
 
 use crate::config::StreamConfig;
 use parser::compat::duration::{self, GoDuration};
@@ -113,8 +114,9 @@ impl Guarantees {
             .map(|_| format!("metadata {READ_CONSISTENCY} must be strong or eventual"))
     }
 
-    /// What holds for a stream that has these guarantees. `obstacle` says why its reads could be stale all the same.
-    /// `None` if nobody has chosen anything, so that the info is that of the reference.
+    /// What holds for a stream that has these guarantees. `obstacle` says why its reads could be
+    /// stale all the same. `None` if nobody has chosen anything, so that the info is that of the
+    /// reference.
     pub(crate) fn info(
         self,
         config: &StreamConfig,

@@ -1,8 +1,8 @@
 //! Finds overlapping subjects in a list without comparing all pairs.
 //!
-//! Two subjects overlap only if their tokens are equal wherever neither has a wildcard. So subjects are grouped by
-//! wildcard positions, and each pair of groups is hash-joined on those tokens. The time is proportional to subjects
-//! times groups; lists with very many groups are refused.
+//! Two subjects overlap only if their tokens are equal wherever neither has a wildcard. So subjects
+//! are grouped by wildcard positions, and each pair of groups is hash-joined on those tokens. The
+//! time is proportional to subjects times groups; lists with very many groups are refused.
 
 use crate::util::work_counter;
 use ahash::RandomState;
@@ -47,7 +47,8 @@ struct Shape {
 }
 
 impl Shape {
-    /// As the reference does, a longer token that starts like a wildcard counts as one beside a real one.
+    /// As the reference does, a longer token that starts like a wildcard counts as one beside a
+    /// real one.
     fn of(subject: &[u8]) -> Shape {
         let mut shape = Shape { len: 0, is_full: false, wildcards: SmallVec::new() };
         let mut has_wildcard = false;

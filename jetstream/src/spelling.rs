@@ -1,4 +1,5 @@
-//! Finds the key that somebody meant: in a configuration, and in the metadata and tags that switch extensions on.
+//! Finds the key that somebody meant: in a configuration, and in the metadata and tags that switch
+//! extensions on.
 
 use crate::consumer::config::extensions::{
     DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES,
@@ -14,8 +15,8 @@ pub const STREAM_KEYS: &[&str] = &[MESSAGES_KEY, BYTES_KEY, SYNC_INTERVAL, READ_
 /// The extensions in the tags of a JWT.
 pub const RATE_LIMIT_KEYS: &[&str] = &[MESSAGES_KEY, BYTES_KEY];
 
-/// Describes the first of `keys` that resembles an extension but is none of `effective`. Metadata and tags may
-/// hold anything, so this is a reason for a warning and not for a refusal.
+/// Describes the first of `keys` that resembles an extension but is none of `effective`. Metadata
+/// and tags may hold anything, so this is a reason for a warning and not for a refusal.
 pub fn mistaken_extension<'k>(
     keys: impl Iterator<Item = &'k str>,
     effective: &[&str],

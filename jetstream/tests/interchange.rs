@@ -1,7 +1,8 @@
 //! Store directories written by the Go server open here with the same content, and the
 //! directories written here hold what `state.json` beside them says.
 //!
-//! The same for snapshots and backups. The directories under `tests/data` are described in the READMEs there.
+//! The same for snapshots and backups. The directories under `tests/data` are described in the
+//! READMEs there.
 
 use std::fs;
 use std::io::Read;

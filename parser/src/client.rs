@@ -1,13 +1,16 @@
 //! The pull parser for client connections.
 //!
-//! The socket's owner passes in the bytes it has read, and takes out commands until none is complete. Commands are
-//! slices of those bytes; nothing is copied or allocated, except to describe an error.
+//! The socket's owner passes in the bytes it has read, and takes out commands until none is
+//! complete. Commands are slices of those bytes; nothing is copied or allocated, except to describe
+//! an error.
 //!
-//! Between reads the owner keeps the bytes of the unfinished command, which are bounded. The blanks after a verb, and
-//! anything between PING, PONG or +OK and the LF, have no limit of their own, so the parser consumes them. The owner
-//! keeps at most a verb, or an argument up to the control line limit and a payload, each with its line end.
+//! Between reads the owner keeps the bytes of the unfinished command, which are bounded. The blanks
+//! after a verb, and anything between PING, PONG or +OK and the LF, have no limit of their own, so
+//! the parser consumes them. The owner keeps at most a verb, or an argument up to the control line
+//! limit and a payload, each with its line end.
 //!
-//! An error is reported at the byte that causes it, and the outcome never depends on where reads are cut.
+//! An error is reported at the byte that causes it, and the outcome never depends on where reads
+//! are cut.
 //!
 //! Two fast paths, for whole publications and whole PINGs, accept only what is
 //! entirely regular; everything else takes the general path, which alone
@@ -78,9 +81,10 @@ pub enum Op<'a> {
     Info(&'a [u8]),
     /// HMSG: counts as an empty message to the empty subject.
     EmptyHmsg,
-    /// The control line of a publication whose payload is incomplete or unterminated. Returned once, and only with
-    /// [`Limits::announce`], for traces and pedantic clients. The caller must check the subject now, twice if
-    /// [`PubLine::repeated`], and not again when the payload arrives with [`Pub::announced`] set.
+    /// The control line of a publication whose payload is incomplete or unterminated. Returned
+    /// once, and only with [`Limits::announce`], for traces and pedantic clients. The caller must
+    /// check the subject now, twice if [`PubLine::repeated`], and not again when the payload
+    /// arrives with [`Pub::announced`] set.
     PubLine(PubLine<'a>),
 }
 
@@ -197,8 +201,9 @@ impl Parser {
         Self { phase: Phase::Start, carried: 0, read_start: 0, rebased: true, announced: false }
     }
 
-    /// Takes the next command from `buf`, which holds the bytes carried over (those from `*pos` on when the last call
-    /// gave `None`) followed by new ones, and moves `*pos` past the consumed bytes.
+    /// Takes the next command from `buf`, which holds the bytes carried over (those from `*pos` on
+    /// when the last call gave `None`) followed by new ones, and moves `*pos` past the consumed
+    /// bytes.
     ///
     /// `None` asks for more bytes: carry `buf[*pos..]`, and see
     /// [`Parser::wanted`].
@@ -416,8 +421,8 @@ impl Parser {
         Ok(Step::Done(Op::PubLine(PubLine { subject, reply, is_hpub, repeated, arg })))
     }
 
-    /// Completes a publication whose line was validated earlier. Its arguments are split again, because only offsets
-    /// outlast a read.
+    /// Completes a publication whose line was validated earlier. Its arguments are split again,
+    /// because only offsets outlast a read.
     fn payload<'a>(
         &mut self,
         verb: ClientVerb,
@@ -562,8 +567,9 @@ fn unsubscribe(arg: &[u8]) -> Result<Op<'_>, ParseError> {
     }
 }
 
-/// Parses a publication that is complete and entirely regular: upper or lower case verb, single blanks, `CR LF`, within
-/// all limits. Also returns the offset after it. Anything else is `None` and left to the general path.
+/// Parses a publication that is complete and entirely regular: upper or lower case verb, single
+/// blanks, `CR LF`, within all limits. Also returns the offset after it. Anything else is `None`
+/// and left to the general path.
 #[inline(always)]
 fn whole_publication<'a>(buf: &'a [u8], pos: usize, limits: &Limits) -> Option<(Pub<'a>, usize)> {
     const PUB: u32 = u32::from_le_bytes(*b"pub ");
@@ -689,8 +695,8 @@ fn over_payload_limit(size: u32, limit: i64) -> bool {
     limit != UNLIMITED_PAYLOAD && i64::from(size) > limit
 }
 
-/// Offsets kept in the parser are bounded by the control line limit and the largest size, so they never saturate; in
-/// diagnostics, saturation is harmless.
+/// Offsets kept in the parser are bounded by the control line limit and the largest size, so they
+/// never saturate; in diagnostics, saturation is harmless.
 #[inline]
 fn saturate(value: usize) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)

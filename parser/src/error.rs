@@ -40,8 +40,8 @@ pub enum ParseError {
         limit: i64,
         /// Announced size of the header block in bytes, 0 for PUB.
         header_len: u32,
-        /// Offset in the buffer where the possibly incomplete message begins: a message trace reports this error to the
-        /// destination named in the headers.
+        /// Offset in the buffer where the possibly incomplete message begins: a message trace
+        /// reports this error to the destination named in the headers.
         payload_start: usize,
     },
     /// HPUB, but headers were not negotiated.
@@ -121,8 +121,8 @@ impl ParseError {
         }
     }
 
-    /// Verb and raw argument of the command that failed, for protocol tracing: a command with a complete line is traced
-    /// before it is validated. `None` for errors found before that point.
+    /// Verb and raw argument of the command that failed, for protocol tracing: a command with a
+    /// complete line is traced before it is validated. `None` for errors found before that point.
     #[must_use]
     pub fn traced_op(&self) -> Option<(&'static str, &[u8])> {
         match self {

@@ -125,8 +125,8 @@ pub fn status(header: &[u8]) -> Option<Status<'_>> {
 /// Replaces the value of the first field with this key, or else appends the
 /// field.
 ///
-/// A single space after the colon stays. A field whose line does not end is left as it is. An empty block becomes the
-/// bare field, without version line.
+/// A single space after the colon stays. A field whose line does not end is left as it is. An empty
+/// block becomes the bare field, without version line.
 #[must_use]
 pub fn set(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
     if let Some(key_at) = key_index(header, key) {

@@ -1,7 +1,7 @@
 //! Zero-copy parsing and encoding of the wire protocols: bytes in, events out.
 //!
-//! Nothing here does I/O, blocks or allocates on the message path. A parser is a small resumable struct; the owner of
-//! the socket owns the bytes.
+//! Nothing here does I/O, blocks or allocates on the message path. A parser is a small resumable
+//! struct; the owner of the socket owns the bytes.
 //!
 //! - [`client`]: the commands of a client connection.
 //! - [`line`](mod@line): control lines and payload frames, shared by all kinds

@@ -226,8 +226,8 @@ pub enum Frame<'a> {
     },
 }
 
-/// Frames the payload of `size` bytes that begins at `start`, checking each of its two terminator bytes as soon as it
-/// arrives.
+/// Frames the payload of `size` bytes that begins at `start`, checking each of its two terminator
+/// bytes as soon as it arrives.
 #[inline]
 #[must_use]
 pub fn frame_payload(buf: &[u8], start: usize, size: u32) -> Frame<'_> {
@@ -249,9 +249,9 @@ pub fn frame_payload(buf: &[u8], start: usize, size: u32) -> Frame<'_> {
     }
 }
 
-/// The part of a `MSG` after the subscription id, if the input already contains it exactly as it is sent: reply and
-/// sizes separated by single blanks, line end, payload, line end. `header_digits` is empty for a message without
-/// headers; `payload` is the range of the payload with its line end.
+/// The part of a `MSG` after the subscription id, if the input already contains it exactly as it is
+/// sent: reply and sizes separated by single blanks, line end, payload, line end. `header_digits`
+/// is empty for a message without headers; `payload` is the range of the payload with its line end.
 #[must_use]
 #[inline]
 pub fn tail<'a>(
@@ -261,7 +261,8 @@ pub fn tail<'a>(
     size_digits: &[u8],
     payload: std::ops::Range<usize>,
 ) -> Option<&'a [u8]> {
-    // The start of `field`, if it lies in the input directly before a `separator` that ends at `end`.
+    // The start of `field`, if it lies in the input directly before a `separator` that ends at
+    // `end`.
     let before = |end: usize, field: &[u8], separator: &[u8]| {
         let start = end.checked_sub(field.len() + separator.len())?;
         let (found, rest) = input.get(start..end)?.split_at_checked(field.len())?;

@@ -9,12 +9,12 @@
 //!      | signature | ver/cmd | family/transport | length | addresses, extensions
 //! ```
 //!
-//! A connection that begins with neither is a direct one, and its bytes belong to the next layer. So do the bytes after
-//! a header.
+//! A connection that begins with neither is a direct one, and its bytes belong to the next layer.
+//! So do the bytes after a header.
 //!
-//! The decoder has the parsers' buffer contract: the caller keeps the unconsumed bytes, at most 107. Version 2
-//! extensions, up to 64 KiB, are skipped as they arrive. The caller handles timeouts, and asks the decoder for an error
-//! text that names the part being read.
+//! The decoder has the parsers' buffer contract: the caller keeps the unconsumed bytes, at
+//! most 107. Version 2 extensions, up to 64 KiB, are skipped as they arrive. The caller handles
+//! timeouts, and asks the decoder for an error text that names the part being read.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -148,8 +148,8 @@ impl Decoder {
         Self::default()
     }
 
-    /// Decodes `buf`, which holds the bytes carried over (those from `*pos` on when the last call gave `NeedMore`)
-    /// followed by new ones, and moves `*pos` past the consumed bytes.
+    /// Decodes `buf`, which holds the bytes carried over (those from `*pos` on when the last call
+    /// gave `NeedMore`) followed by new ones, and moves `*pos` past the consumed bytes.
     ///
     /// # Errors
     /// See [`ProxyError`]; the connection is to be closed.
@@ -266,7 +266,8 @@ fn v1_addresses(body: &[u8]) -> Result<Option<Addresses>, ProxyError> {
     let destination_ip = ip(destination)?;
     let source_port = port(source_port).map_err(ProxyError::SourcePort)?;
     let destination_port = port(destination_port).map_err(ProxyError::DestinationPort)?;
-    // The address text decides the family: a dual-stack proxy sends an IPv4-mapped IPv6 address as TCP6.
+    // The address text decides the family: a dual-stack proxy sends an IPv4-mapped IPv6 address as
+    // TCP6.
     let is_v6 = |text: &[u8]| text.contains(&b':');
     match *protocol {
         b"TCP4" if is_v6(source) || is_v6(destination) => Err(ProxyError::Tcp4WithIpv6),

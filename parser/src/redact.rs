@@ -6,12 +6,13 @@ const REDACTED: &[u8] = b"[REDACTED]";
 
 /// The argument of a CONNECT with its secrets replaced by `[REDACTED]`.
 ///
-/// Secrets are the values of keys that begin with `auth_token` or `pass`, and of the keys `sig`, `proxy_sig`, `nkey`
-/// and `jwt`; keys match in any case, as when CONNECT is decoded. The argument need not be valid JSON, so this looks
-/// for `key : value` and `key = value` anywhere; it is better to redact too much than too little.
+/// Secrets are the values of keys that begin with `auth_token` or `pass`, and of the keys `sig`,
+/// `proxy_sig`, `nkey` and `jwt`; keys match in any case, as when CONNECT is decoded. The argument
+/// need not be valid JSON, so this looks for `key : value` and `key = value` anywhere; it is better
+/// to redact too much than too little.
 ///
-/// The reference misses keys in another case or with escapes, bearer tokens, and the rest of a password after a quote
-/// or comma.
+/// The reference misses keys in another case or with escapes, bearer tokens, and the rest of a
+/// password after a quote or comma.
 #[must_use]
 pub fn redact_connect(arg: &[u8]) -> Cow<'_, [u8]> {
     let arg = redacted(plain_letters(arg), next_prefixed_secret);
@@ -22,7 +23,8 @@ fn redacted(text: Cow<'_, [u8]>, next: impl Fn(&[u8], usize) -> Option<Span>) ->
     if let Cow::Owned(redacted) = redact(&text, next) { Cow::Owned(redacted) } else { text }
 }
 
-/// The text with escaped letters, digits and underscores unescaped. Such escapes serve only to hide a key.
+/// The text with escaped letters, digits and underscores unescaped. Such escapes serve only to hide
+/// a key.
 fn plain_letters(text: &[u8]) -> Cow<'_, [u8]> {
     let mut plain: Option<Vec<u8>> = None;
     let mut at = 0;
@@ -122,9 +124,10 @@ fn begins_with(text: &[u8], key: &[u8]) -> bool {
     text.get(..key.len()).is_some_and(|start| start.eq_ignore_ascii_case(key))
 }
 
-/// The value after a key that ends at `at`: an optional quote, a colon or an equals sign, all with optional space
-/// around, then a quoted text, or everything up to a quote, comma, line end or closing brace. These keys never have a
-/// list or an object as value; if one follows, the whole rest is treated as secret.
+/// The value after a key that ends at `at`: an optional quote, a colon or an equals sign, all with
+/// optional space around, then a quoted text, or everything up to a quote, comma, line end or
+/// closing brace. These keys never have a list or an object as value; if one follows, the whole
+/// rest is treated as secret.
 fn value_after_key(text: &[u8], at: usize) -> Option<Span> {
     let at = skip_space(text, skip_quote(text, at));
     if !matches!(text.get(at)?, b':' | b'=') {

@@ -58,7 +58,8 @@ pub(crate) enum Walk {
     Unexpected { state: State, index: usize },
 }
 
-/// Recognises a common verb from its first four bytes, with the same result as a walk; `None` leaves it to the walk.
+/// Recognises a common verb from its first four bytes, with the same result as a walk; `None`
+/// leaves it to the walk.
 #[inline]
 pub(crate) fn common_client_verb(bytes: &[u8]) -> Option<(ClientVerb, usize)> {
     // Setting this bit lowers letters and maps no other byte to one; blanks are

@@ -1,14 +1,15 @@
-//! WebSocket frames (RFC 6455 §5): an incremental decoder that unmasks in place, and the headers of frames to send.
+//! WebSocket frames (RFC 6455 §5): an incremental decoder that unmasks in place, and the headers of
+//! frames to send.
 //!
 //! ```text
 //!  0               1               2
 //! | FIN RSV opcode | MASK length   | length, 0, 2 or 8 bytes | key, 0 or 4 bytes | payload
 //! ```
 //!
-//! The caller owns the bytes and passes them in as they arrive, cut anywhere; the decoder keeps only a partial header
-//! or control frame. Frame boundaries mean nothing to the protocols above, so payload is returned as it arrives, and
-//! the pass that unmasks it also moves it to the caller's target offset. Checks, their order and their texts are the
-//! reference's.
+//! The caller owns the bytes and passes them in as they arrive, cut anywhere; the decoder keeps
+//! only a partial header or control frame. Frame boundaries mean nothing to the protocols above, so
+//! payload is returned as it arrives, and the pass that unmasks it also moves it to the caller's
+//! target offset. Checks, their order and their texts are the reference's.
 
 mod mask;
 
@@ -166,8 +167,8 @@ impl Decoder {
         }
     }
 
-    /// Decodes `bytes[*pos..]` up to the next event. Message payload is moved to `bytes[to..]`; `to` must not exceed
-    /// `pos`. `None` when all bytes are read.
+    /// Decodes `bytes[*pos..]` up to the next event. Message payload is moved to `bytes[to..]`;
+    /// `to` must not exceed `pos`. `None` when all bytes are read.
     ///
     /// # Errors
     /// When the peer broke the protocol. Nothing that follows can be understood then.

@@ -1,9 +1,9 @@
 //! The commands between servers: by hand, and as reference servers have said them.
 //!
-//! The files in `recorded/` are what two servers of version 2.14.5 sent each other over a route of a
-//! pool, a route for one account, a gateway and a leafnode connection, while clients subscribed and
-//! published; the system account's traffic is left out. Every case runs whole, cut in two anywhere, and
-//! byte by byte, and must come to the same.
+//! The files in `recorded/` are what two servers of version 2.14.5 sent each other over a route of
+//! a pool, a route for one account, a gateway and a leafnode connection, while clients subscribed
+//! and published; the system account's traffic is left out. Every case runs whole, cut in two
+//! anywhere, and byte by byte, and must come to the same.
 
 use parser::encode;
 use parser::link::encode::{InterestLine, MAX_LINE_BYTES, MessageLine, connect_line, info_line};

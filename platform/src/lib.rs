@@ -1,7 +1,7 @@
 //! The system calls that differ among operating systems (docs/compatibility.md#platforms).
 //!
-//! `linux` and `portable` have the same functions, and this crate exports one of the two sets. `portable` keeps
-//! to what Linux and macOS have in common, so Linux runs the same tests on both.
+//! `linux` and `portable` have the same functions, and this crate exports one of the two sets.
+//! `portable` keeps to what Linux and macOS have in common, so Linux runs the same tests on both.
 
 #[cfg(target_os = "linux")]
 mod linux;

@@ -11,8 +11,8 @@ use std::os::unix::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-/// Allocates `len` bytes from `offset` on, without changing the file's length. Does nothing on a file system that
-/// cannot.
+/// Allocates `len` bytes from `offset` on, without changing the file's length. Does nothing on a
+/// file system that cannot.
 ///
 /// # Errors
 /// The disk is full.
@@ -40,7 +40,8 @@ pub fn sync_tree(dir: &Path) -> io::Result<()> {
     Ok(nix::unistd::syncfs(File::open(dir)?)?)
 }
 
-/// The machine's memory in bytes. Does not need `/proc/meminfo`, which hardened services cannot see.
+/// The machine's memory in bytes. Does not need `/proc/meminfo`, which hardened services cannot
+/// see.
 pub fn memory_bytes() -> Option<u64> {
     Some(sysinfo().ok()?.ram_total())
 }
@@ -76,10 +77,12 @@ pub fn thread_id() -> Option<i32> {
     Some(nix::unistd::gettid().as_raw())
 }
 
-/// The instruction at which a signal has interrupted its thread; `None` on other processors than x86-64 and Arm.
+/// The instruction at which a signal has interrupted its thread; `None` on other processors than
+/// x86-64 and Arm.
 ///
 /// # Safety
-/// `context` is null, or the third argument of a running handler that was installed with `SA_SIGINFO`.
+/// `context` is null, or the third argument of a running handler that was installed with
+/// `SA_SIGINFO`.
 #[expect(unsafe_code, reason = "a signal's context has no safe interface")]
 pub unsafe fn interrupted_at(context: *mut c_void) -> Option<usize> {
     // SAFETY: such a context lives as long as the handler runs.

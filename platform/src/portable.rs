@@ -13,8 +13,8 @@ use std::os::unix::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-/// Checks that the disk has room for `len` bytes from `offset` on. It allocates nothing, so another writer can still
-/// take that room.
+/// Checks that the disk has room for `len` bytes from `offset` on. It allocates nothing, so another
+/// writer can still take that room.
 ///
 /// # Errors
 /// The disk is full.
@@ -27,7 +27,8 @@ pub fn reserve(file: &File, offset: u64, len: u64) -> io::Result<()> {
 /// Leaves reading ahead to the kernel, which takes no advice here.
 pub fn read_ahead(_: &File) {}
 
-/// Makes everything below `dir` durable, file by file: `sync` may return before the disk has the data.
+/// Makes everything below `dir` durable, file by file: `sync` may return before the disk has the
+/// data.
 ///
 /// # Errors
 /// A file cannot be opened, or the disk reports an error.

@@ -26,8 +26,8 @@ pub enum HostPortError {
 }
 
 /// Parses `host[:port]`. A port that is missing, 0 or -1 becomes the default; blanks around
-/// either part are dropped. Others may make something of a port that the network cannot express, so it is
-/// told like any other.
+/// either part are dropped. Others may make something of a port that the network cannot express, so
+/// it is told like any other.
 ///
 /// # Errors
 /// When there is no text, or it is not of that form.

@@ -75,7 +75,8 @@ pub struct Reloaded {
 pub enum HubEvent {
     /// The system account is connected; whether the hub's JetStream domain is this server's too.
     SharesDomain(bool),
-    /// The remote of an account with `jetstream_cluster_migrate` is down. Leaders leave after this delay.
+    /// The remote of an account with `jetstream_cluster_migrate` is down. Leaders leave after this
+    /// delay.
     Down(String, std::time::Duration),
     /// It is connected again, or no longer configured.
     Up(String),
@@ -243,7 +244,8 @@ impl ServerConnections {
         self.tls_rate.as_ref()
     }
 
-    /// Replaces or removes the TLS configuration for new handshakes; established sessions are not affected.
+    /// Replaces or removes the TLS configuration for new handshakes; established sessions are not
+    /// affected.
     pub fn replace_tls(&self, tls: Option<Arc<ServerTls>>) {
         let allow_non_tls = self.core().settings().allow_non_tls;
         self.core().change_info(|info| {

@@ -1,4 +1,5 @@
-//! All kinds of connections on one reactor, without sockets: the test plays the peers, and sets the time.
+//! All kinds of connections on one reactor, without sockets: the test plays the peers, and sets the
+//! time.
 
 use super::links::{self, Cluster, Gateways, Leafnodes};
 use super::server::*;
@@ -292,7 +293,8 @@ mod delivery {
     }
 }
 
-/// What a shard avoids for each message, because other shards would do the same to the same cache line.
+/// What a shard avoids for each message, because other shards would do the same to the same cache
+/// line.
 mod shards {
     use super::*;
 
@@ -317,7 +319,8 @@ mod shards {
         assert_eq!(counted(), [4, 7]);
     }
 
-    /// A pull consumer asks before each delivery. Only a local client's wildcard inbox was known without a lock.
+    /// A pull consumer asks before each delivery. Only a local client's wildcard inbox was known
+    /// without a lock.
     #[test]
     fn a_requester_is_known_to_listen_from_its_first_reply_until_it_unsubscribes() {
         let mut rig = Rig::new("cluster { name: C, port: 1 }");
@@ -353,7 +356,8 @@ mod full_inboxes {
     use eventloop::Stager;
     use std::collections::VecDeque;
 
-    /// A server with a shard that reads nothing: a stream stores `commands`, and `raft` has priority.
+    /// A server with a shard that reads nothing: a stream stores `commands`, and `raft` has
+    /// priority.
     fn rig_with_shard(config: &str) -> (Rig, Arc<Inbox>) {
         let (rig, inbox) = (Rig::new(config), Inbox::with_priority());
         let shard = rig.internal_client(&inbox);
@@ -365,7 +369,8 @@ mod full_inboxes {
         (rig, inbox)
     }
 
-    /// Queues a little more than `bytes` in one batch, and returns the number of messages. They share one payload.
+    /// Queues a little more than `bytes` in one batch, and returns the number of messages. They
+    /// share one payload.
     fn fill(rig: &Rig, subject: &str, bytes: usize) -> usize {
         let thread = rig.internal_client(&Inbox::new());
         fill_as(&thread.origin(), rig, subject, bytes)
@@ -395,7 +400,8 @@ mod full_inboxes {
         rig.ask(connection, "PING\r\n").contains("PONG\r\n")
     }
 
-    /// A route that fed a congested shard was not read, so the RAFT answers that the shard waited for never came.
+    /// A route that fed a congested shard was not read, so the RAFT answers that the shard waited
+    /// for never came.
     #[test]
     fn a_congested_shard_pauses_clients_and_leafnodes_but_no_route_or_gateway() {
         let (mut rig, inbox) = rig_with_shard(

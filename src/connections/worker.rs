@@ -61,7 +61,8 @@ pub enum Message {
     Notice(Token, Notice),
     /// The result of a TLS handshake step run on another thread, with any certificate refusal.
     HandshakeStepped(Token, Handshake, Refusal),
-    /// The options have changed. The reactor drops the sender when it has updated all its connections.
+    /// The options have changed. The reactor drops the sender when it has updated all its
+    /// connections.
     Reloaded(Arc<Reloaded>, mpsc::Sender<()>),
     /// An event for an MQTT connection.
     Mqtt(Token, Box<mqtt::Event>),
@@ -182,8 +183,8 @@ fn accept_client(
     }
 }
 
-/// Returns the output limits for a link; a peer that falls further behind is disconnected. `own` is the write
-/// deadline of its block, or zero for the server's.
+/// Returns the output limits for a link; a peer that falls further behind is disconnected. `own` is
+/// the write deadline of its block, or zero for the server's.
 fn link_limits(server: &ServerCore, own: Duration) -> Limits {
     const MAX_PENDING_BYTES: usize = 256 * 1024 * 1024;
     let deadline = if own.is_zero() { server.options().write_deadline } else { own };
@@ -246,8 +247,8 @@ impl Worker {
         }
     }
 
-    /// The output limits of a new connection, and what creates its state machine. `None` if the server takes no such
-    /// connection any more.
+    /// The output limits of a new connection, and what creates its state machine. `None` if the
+    /// server takes no such connection any more.
     pub(super) fn prepare(&self, origin: Origin, peer: SocketAddr) -> Option<(Limits, Make)> {
         let (server, index, options) =
             (self.server.clone(), self.index, self.server.core().options());
@@ -451,7 +452,8 @@ impl Service for Worker {
                 taken
             }
         };
-        // Not at the end of the pass: a publisher that has its PONG must find its messages in its account's counters.
+        // Not at the end of the pass: a publisher that has its PONG must find its messages in its
+        // account's counters.
         self.fanout.count_forwarded();
         taken
     }
@@ -570,7 +572,8 @@ impl Service for Worker {
     }
 
     fn is_shared(&self, conn: &Connection) -> bool {
-        // `Inbox::takes` bounds what these bring. A leafnode has one account, and is paused like a client.
+        // `Inbox::takes` bounds what these bring. A leafnode has one account, and is paused like a
+        // client.
         matches!(conn, Connection::Route(_) | Connection::Gateway(_))
     }
 

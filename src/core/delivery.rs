@@ -5,7 +5,8 @@
 //! is taken per message. It takes messages of any origin, and decides
 //! which of them go to which kind of connection.
 //!
-//! Its tests need the kinds of connections, and are therefore one layer up, in `connections/tests.rs`.
+//! Its tests need the kinds of connections, and are therefore one layer up, in
+//! `connections/tests.rs`.
 
 mod encoding;
 mod imports;
@@ -82,8 +83,8 @@ pub struct Origin<'a> {
     pub cluster: &'a [u8],
     /// The queue groups chosen by the server that sent it; only for links.
     pub queues: &'a [&'a [u8]],
-    /// It is a routed reply whose prefix this server has stripped: all queue groups are eligible, whichever the
-    /// sender chose, and it may cross one more route or gateway.
+    /// It is a routed reply whose prefix this server has stripped: all queue groups are eligible,
+    /// whichever the sender chose, and it may cross one more route or gateway.
     pub redirected: bool,
     /// A mapping has changed its subject, so the sender could not know of the queue groups.
     pub mapped: bool,
@@ -127,7 +128,8 @@ impl Origin<'_> {
 pub struct Message<'a> {
     /// Subject shown to the receivers.
     pub subject: &'a [u8],
-    /// The subject used for matching, if it differs from the one shown, as for JetStream deliveries.
+    /// The subject used for matching, if it differs from the one shown, as for JetStream
+    /// deliveries.
     pub route: Option<&'a [u8]>,
     /// Reply subject, or empty.
     pub reply: &'a [u8],
@@ -194,8 +196,8 @@ impl<'a> Message<'a> {
         self.route.unwrap_or(self.subject)
     }
 
-    /// Returns the message rerouted to `subject`. Receivers see that subject too, unless the message already has a
-    /// separate shown subject.
+    /// Returns the message rerouted to `subject`. Receivers see that subject too, unless the
+    /// message already has a separate shown subject.
     #[must_use]
     pub fn routed_to(&self, subject: &'a [u8]) -> Message<'a> {
         match self.route {
@@ -239,20 +241,22 @@ pub struct Delivered {
     pub any: bool,
 }
 
-/// The tags of one slot of the match cache. They are checked before the entry, so a miss, the usual case for
-/// scattered subjects, touches little memory. A tag is part of the subject's hash; zero means none.
+/// The tags of one slot of the match cache. They are checked before the entry, so a miss, the usual
+/// case for scattered subjects, touches little memory. A tag is part of the subject's hash; zero
+/// means none.
 #[derive(Clone, Copy, Default)]
 struct Place {
     cached: u32,
-    /// The tag of the last subject that found the slot taken. A subject evicts another only when it comes twice, so
-    /// that scattered subjects do not pay for storing results.
+    /// The tag of the last subject that found the slot taken. A subject evicts another only when it
+    /// comes twice, so that scattered subjects do not pay for storing results.
     knocked: u32,
 }
 
 /// An entry of one thread's match cache: a subject and its matches.
 ///
-/// Users of the cache clone the entry's `Arc`, which only this thread touches. The `Arc` inside comes from the
-/// sublist's cache, so all threads that publish to the subject would write its reference count.
+/// Users of the cache clone the entry's `Arc`, which only this thread touches. The `Arc` inside
+/// comes from the sublist's cache, so all threads that publish to the subject would write its
+/// reference count.
 pub struct CachedMatch {
     account: u32,
     generation: u64,
@@ -261,7 +265,8 @@ pub struct CachedMatch {
 }
 
 impl CachedMatch {
-    /// Whether it is the result for that subject, and the account's subscriptions have not changed since.
+    /// Whether it is the result for that subject, and the account's subscriptions have not changed
+    /// since.
     #[inline]
     pub fn is_for(&self, account: &Account, subject: &[u8]) -> bool {
         self.generation == account.sublist().generation()
@@ -303,7 +308,8 @@ pub struct Fanout {
     pub tracer: Option<Box<Tracer>>,
     /// Deliveries by this thread in the publishers' accounts, since the last `take_traffic`.
     traffic: TrafficBatch,
-    /// Deliveries in other accounts through service imports, which those accounts have already counted.
+    /// Deliveries in other accounts through service imports, which those accounts have already
+    /// counted.
     elsewhere: TrafficBatch,
     forwarded: ForwardedTraffic,
     /// A full inbox has refused a message of a route or gateway since this was last taken.
@@ -526,7 +532,8 @@ impl Fanout {
                     }
                 }
                 Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => {
-                    // Reset the count here, so that messages that stay in the account do not pay for it.
+                    // Reset the count here, so that messages that stay in the account do not pay
+                    // for it.
                     if !std::mem::replace(&mut crosses, true) && self.hops.is_empty() {
                         self.crossings = 0;
                     }
@@ -566,7 +573,8 @@ impl Fanout {
         links: &mut LinkTargets<'m>,
     ) -> bool {
         let from_link = matches!(origin.kind, Kind::Router | Kind::Gateway | Kind::Leaf);
-        // The sending server chose the queue groups in its own account, for the subject that the message had there.
+        // The sending server chose the queue groups in its own account, for the subject that the
+        // message had there.
         let chosen = from_link && !origin.redirected && self.hops.is_empty();
         let all_count = origin.mapped && origin.queues.is_empty();
         if chosen && !all_count && !origin.queues.contains(&group.name()) {
@@ -620,7 +628,8 @@ impl Fanout {
             Served::Here => true,
             Served::Nobody => false,
             Served::There(sub) => {
-                // The link is served later; assume that it accepts the message, since it is in the sublist.
+                // The link is served later; assume that it accepts the message, since it is in the
+                // sublist.
                 add_link(links, sub, Some(group.name()));
                 true
             }
@@ -653,7 +662,8 @@ impl Fanout {
         sent
     }
 
-    /// Whether the message being delivered was published in another account, and is not stored in this one.
+    /// Whether the message being delivered was published in another account, and is not stored in
+    /// this one.
     #[inline]
     pub(crate) fn comes_from_another_account(&self) -> bool {
         self.is_imported || self.hops.last().is_some_and(|hop| !hop.is_stored)
@@ -703,7 +713,8 @@ impl Fanout {
         self.serve_client_as::<true>(stager, account, sub, client, origin, message, share)
     }
 
-    /// Without `COUNTS`, the caller counts the delivery on the subscription, which must have no limit.
+    /// Without `COUNTS`, the caller counts the delivery on the subscription, which must have no
+    /// limit.
     #[allow(clippy::too_many_arguments)] // Those of `serve_client`.
     #[inline]
     fn serve_client_as<const COUNTS: bool>(
@@ -758,7 +769,8 @@ impl Fanout {
         true
     }
 
-    /// Like `serve_client` for a traced message: records the outcome, and stages nothing if the message is trace-only.
+    /// Like `serve_client` for a traced message: records the outcome, and stages nothing if the
+    /// message is trace-only.
     #[allow(clippy::too_many_arguments)] // Those of the function it stands for.
     #[cold]
     fn serve_client_traced(
@@ -805,8 +817,8 @@ impl Fanout {
         }
     }
 
-    /// Takes the deliveries since the last call: those in the publisher's account, and those in other accounts,
-    /// which have already counted them.
+    /// Takes the deliveries since the last call: those in the publisher's account, and those in
+    /// other accounts, which have already counted them.
     pub fn take_traffic(&mut self) -> (TrafficBatch, TrafficBatch) {
         (std::mem::take(&mut self.traffic), std::mem::take(&mut self.elsewhere))
     }

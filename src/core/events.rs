@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// Publishes events in the system account. No method waits, and none builds an event that nobody has
-/// subscribed to.
+/// Publishes events in the system account. No method waits, and none builds an event that nobody
+/// has subscribed to.
 pub trait Events: Send + Sync {
     /// A client has logged in, or a reload has checked its login again.
     fn connected(&self, client: &ClientShared, account: &Account);
@@ -31,13 +31,15 @@ pub trait Events: Send + Sync {
     /// The number of an account's connections has changed.
     fn connections_changed(&self, account: &Account);
 
-    /// A leafnode is connected: the reference sends other clusters all interest of its account from then on.
+    /// A leafnode is connected: the reference sends other clusters all interest of its account from
+    /// then on.
     fn leafnode_connected(&self, account: &Account);
 
     /// The latency of a service was measured.
     fn measured(&self, report: Report);
 
-    /// Reports one half of a latency measurement whose requestor and responder are on different servers.
+    /// Reports one half of a latency measurement whose requestor and responder are on different
+    /// servers.
     fn half_measured(&self, half: PartialLatency);
 
     /// The sequence number for the next [`ServerInfo`].

@@ -1,4 +1,5 @@
-//! What every kind of connection shares: accounts, logins, subscriptions and the delivery of messages.
+//! What every kind of connection shares: accounts, logins, subscriptions and the delivery of
+//! messages.
 
 pub mod account;
 pub mod auth;

@@ -58,7 +58,8 @@ pub struct Subscription {
     /// Deliveries after which the subscription ends; zero means never.
     max: AtomicI64,
     closed: AtomicBool,
-    /// The weight that it is counted with in the account's interest, plus one; [`ENDED`] once it has ended.
+    /// The weight that it is counted with in the account's interest, plus one; [`ENDED`] once it
+    /// has ended.
     counted: AtomicU32,
 }
 
@@ -137,14 +138,16 @@ impl Subscription {
         self.delivered.fetch_add(messages, Ordering::Relaxed);
     }
 
-    /// Ends the subscription, so that nothing more is delivered. Returns whether this call ended it.
+    /// Ends the subscription, so that nothing more is delivered. Returns whether this call ended
+    /// it.
     pub fn close(&self) -> bool {
         !self.closed.swap(true, Ordering::Relaxed)
     }
 
-    /// Sets the weight that it is counted with in the account's interest; `None` ends it permanently. Returns the
-    /// previous weight, or `None` if it has already ended: different threads may count its start and its end in
-    /// either order. Call it under the account's interest lock.
+    /// Sets the weight that it is counted with in the account's interest; `None` ends it
+    /// permanently. Returns the previous weight, or `None` if it has already ended: different
+    /// threads may count its start and its end in either order. Call it under the account's
+    /// interest lock.
     pub(crate) fn set_counted(&self, weight: Option<u32>) -> Option<u32> {
         let before = self.counted.load(Ordering::Relaxed);
         if before == ENDED {

@@ -1,7 +1,7 @@
 //! The server as a part of another program; see docs/embedding.md.
 //!
-//! Unlike [`startup`](super::startup), nothing here touches what belongs to the process: signals, the
-//! panic hook, the allocator, resource limits or the exit status.
+//! Unlike [`startup`](super::startup), nothing here touches what belongs to the process: signals,
+//! the panic hook, the allocator, resource limits or the exit status.
 
 pub use crate::base::config::options::Options;
 pub use crate::base::config::options::auth::{ConnectionType, Permissions, SubjectPermission};
@@ -110,14 +110,14 @@ impl Builder {
         self
     }
 
-    /// Passes the log to `sink` in place of the configured destination. The server's threads call it,
-    /// so it must not block, panic or call the server.
+    /// Passes the log to `sink` in place of the configured destination. The server's threads call
+    /// it, so it must not block, panic or call the server.
     pub fn log(self, sink: impl Fn(Level, &str) + Send + Sync + 'static) -> Builder {
         Builder { log: Some(Box::new(sink)), ..self }
     }
 
-    /// Lets `decide` admit clients in place of the configured users, tokens and callouts; `None` refuses
-    /// one. It is asked again at each reload. It runs on a reactor, so it must not block.
+    /// Lets `decide` admit clients in place of the configured users, tokens and callouts; `None`
+    /// refuses one. It is asked again at each reload. It runs on a reactor, so it must not block.
     pub fn authenticator(
         self,
         decide: impl Fn(&LoginRequest<'_>) -> Option<Grant> + Send + Sync + 'static,
@@ -128,7 +128,8 @@ impl Builder {
     /// Starts the server, and returns when it accepts clients.
     ///
     /// # Errors
-    /// The configuration is invalid, or a port or the store cannot be opened. Nothing keeps running then.
+    /// The configuration is invalid, or a port or the store cannot be opened. Nothing keeps running
+    /// then.
     pub fn start(self) -> Result<EmbeddedServer, Error> {
         let log = Arc::new(self.log.map_or_else(Logger::new, Logger::to_sink));
         log.configure(&log_options(&self.config.options)).map_err(Error::of)?;

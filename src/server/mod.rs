@@ -40,8 +40,8 @@ impl Server {
     /// A server that does not listen yet. The options have their defaults and are validated.
     ///
     /// # Errors
-    /// When the system gives no randomness for the server's keys, the configured system account does
-    /// not exist, or certificates are unusable.
+    /// When the system gives no randomness for the server's keys, the configured system account
+    /// does not exist, or certificates are unusable.
     pub fn new(options: Arc<Options>, log: Arc<Logger>) -> Result<Arc<Server>, StartError> {
         let core = ServerCore::new(options.clone(), log.clone()).map_err(StartError::Accounts)?;
         let connections = ServerConnections::new(core.clone()).map_err(StartError::Tls)?;

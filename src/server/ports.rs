@@ -1,4 +1,5 @@
-//! Opening the ports for WebSocket, MQTT, HTTP and other servers, and starting the threads of links.
+//! Opening the ports for WebSocket, MQTT, HTTP and other servers, and starting the threads of
+//! links.
 
 use super::{Server, StartError};
 use crate::base::config::options::Options;

@@ -210,7 +210,8 @@ impl Server {
         }
     }
 
-    /// Runs the `maintenance` thread: samples traffic for the status page, and picks up renewed certificates.
+    /// Runs the `maintenance` thread: samples traffic for the status page, and picks up renewed
+    /// certificates.
     fn look_around(self: &Arc<Server>) {
         let mut certificates = CertificateFiles::default();
         loop {

@@ -80,7 +80,8 @@ fn obey(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
         }
         ServerSignal::User2 => {
             let server = server.clone();
-            // Use another thread, so that later signals are handled while the clients are being closed.
+            // Use another thread, so that later signals are handled while the clients are being
+            // closed.
             let thread = std::thread::Builder::new().name("lame-duck".to_owned());
             if let Err(e) = thread.spawn(move || server.lame_duck_shutdown()) {
                 log.errorf(format_args!("Lame duck mode could not be entered: {e}"));
@@ -174,7 +175,8 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Returns a hint that names the directory which systemd provides in this environment variable, if it is set.
+/// Returns a hint that names the directory which systemd provides in this environment variable, if
+/// it is set.
 fn own_directory(variable: &str) -> Option<String> {
     let directory = std::env::var(variable).ok().filter(|directory| !directory.is_empty())?;
     Some(format!("systemd lets this service write such a file to {directory}"))

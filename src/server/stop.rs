@@ -86,7 +86,8 @@ impl Server {
             system.lame_duck();
         }
         self.connections().reactors.notify_all(|| Message::LameDuck);
-        // Do this first, so that the server leads no group if it is killed after a short grace period.
+        // Do this first, so that the server leads no group if it is killed after a short grace
+        // period.
         self.hand_over_leadership();
         if let Some(cluster) = self.connections().cluster() {
             cluster.lame_duck(self.connections());

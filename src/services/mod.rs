@@ -1,4 +1,5 @@
-//! The parts of the server that have threads of their own: JetStream, the system account, monitoring.
+//! The parts of the server that have threads of their own: JetStream, the system account,
+//! monitoring.
 
 pub(crate) mod callout;
 #[allow(unreachable_pub)]

@@ -1,5 +1,5 @@
-//! Numbered slots in chunks. Growing reallocates only the list of chunks, so a push costs the same at any size, and
-//! at most one chunk is wasted.
+//! Numbered slots in chunks. Growing reallocates only the list of chunks, so a push costs the same
+//! at any size, and at most one chunk is wasted.
 
 /// Items indexed from zero. Items are never removed.
 #[derive(Debug)]

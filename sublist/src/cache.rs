@@ -1,11 +1,12 @@
 //! The shared result cache: published subject to match result, negative results included.
 //!
-//! It is sharded so that hits on different subjects do not contend; a hit takes one shard's read lock. The shards
-//! also hold the match counters, for the same reason.
+//! It is sharded so that hits on different subjects do not contend; a hit takes one shard's read
+//! lock. The shards also hold the match counters, for the same reason.
 //!
-//! The cache does not detect stale entries itself. The sublist stores results only while it holds the trie's lock,
-//! and updates or drops entries under the trie's write lock, before it publishes the change's generation. Lock
-//! order: a shard's lock may be taken under the trie's lock; no lock is taken under a shard's lock.
+//! The cache does not detect stale entries itself. The sublist stores results only while it holds
+//! the trie's lock, and updates or drops entries under the trie's write lock, before it publishes
+//! the change's generation. Lock order: a shard's lock may be taken under the trie's lock; no lock
+//! is taken under a shard's lock.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -23,8 +24,8 @@ pub const CACHE_SWEEP: usize = 256;
 
 const SHARDS: usize = 16;
 
-/// When a subscription is added, a larger cached result that is still in use is dropped rather than copied:
-/// otherwise n subscribers to one subject cost n² copies.
+/// When a subscription is added, a larger cached result that is still in use is dropped rather than
+/// copied: otherwise n subscribers to one subject cost n² copies.
 const COPY_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -141,8 +142,8 @@ impl<S: Subscriber> ResultCache<S> {
         Some(seen)
     }
 
-    /// Stores a result found under the trie's lock, which the caller must still hold. Returns whether the cache
-    /// should be reduced, which does not need that lock.
+    /// Stores a result found under the trie's lock, which the caller must still hold. Returns
+    /// whether the cache should be reduced, which does not need that lock.
     pub(crate) fn store(&self, hash: u64, subject: &[u8], result: &Arc<Matches<S>>) -> bool {
         if !self.enabled() {
             return false;
@@ -186,7 +187,8 @@ impl<S: Subscriber> ResultCache<S> {
         });
     }
 
-    /// Change: drops the entries affected by a subscription to `subject` that was removed or changed its weight.
+    /// Change: drops the entries affected by a subscription to `subject` that was removed or
+    /// changed its weight.
     pub(crate) fn invalidate(&self, hash: u64, subject: &[u8], literal: bool) {
         self.for_affected(hash, subject, literal, |_| false);
     }
@@ -229,7 +231,8 @@ impl<S: Subscriber> ResultCache<S> {
         }
     }
 
-    /// Calls `keep` on each entry whose subject matches `filter`. It may modify the entry, or return false to drop it.
+    /// Calls `keep` on each entry whose subject matches `filter`. It may modify the entry, or
+    /// return false to drop it.
     fn for_affected(
         &self,
         hash: u64,

@@ -1,8 +1,8 @@
 //! The trie's edge table: maps a parent node and a literal token to the child node.
 //!
-//! Open addressing with linear probing over eight-byte slots: a probe, hit or miss, usually touches one cache line,
-//! and cache misses dominate a match over many subscriptions. The table stores neither parent nor token; the caller
-//! compares them in each node with an equal edge hash.
+//! Open addressing with linear probing over eight-byte slots: a probe, hit or miss, usually touches
+//! one cache line, and cache misses dominate a match over many subscriptions. The table stores
+//! neither parent nor token; the caller compares them in each node with an equal edge hash.
 
 /// Invariants: the number of slots is a power of two or zero, at most three quarters are
 /// taken, and between an edge's home slot and its slot none is free.
@@ -56,7 +56,8 @@ impl Edges {
             return false;
         };
         self.len = self.len.saturating_sub(1);
-        // Shift later entries of the cluster back into the hole where possible, so that no probe ends early.
+        // Shift later entries of the cluster back into the hole where possible, so that no probe
+        // ends early.
         let mask = self.mask();
         let mut at = hole;
         loop {
@@ -93,7 +94,8 @@ impl Edges {
         }
     }
 
-    /// The occupied slots from a hash's home slot up to the next free one. At least a quarter of the slots are free.
+    /// The occupied slots from a hash's home slot up to the next free one. At least a quarter of
+    /// the slots are free.
     fn probe(&self, hash: u32) -> impl Iterator<Item = (usize, Slot)> {
         let mask = self.mask();
         let home = hash as usize & mask;

@@ -3,8 +3,8 @@
 /// Why a sublist refused a call. The texts are the reference's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SublistError {
-    /// The subject has an empty token or a `>` before the end, or a notification was requested for a wildcard
-    /// subject. The caller's fault.
+    /// The subject has an empty token or a `>` before the end, or a notification was requested for
+    /// a wildcard subject. The caller's fault.
     #[error("sublist: invalid subject")]
     InvalidSubject,
     /// The subscription to be removed is not there.

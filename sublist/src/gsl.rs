@@ -1,12 +1,12 @@
-//! The generic subject list: values kept under subjects with wildcards, and the queries that stores and consumers
-//! run on them (generic sublist).
+//! The generic subject list: values kept under subjects with wildcards, and the queries that stores
+//! and consumers run on them (generic sublist).
 //!
-//! Unlike the subscription trie it has no queue groups, cache, statistics or notifications, and no lock of its own:
-//! a caller that shares a list must lock it.
+//! Unlike the subscription trie it has no queue groups, cache, statistics or notifications, and no
+//! lock of its own: a caller that shares a list must lock it.
 //!
-//! Matching advances all candidate nodes together, token by token, without backtracking, and the nodes live in a
-//! table. So neither time nor stack depth depends on how wildcards are nested, which matters because the filters
-//! come from API requests.
+//! Matching advances all candidate nodes together, token by token, without backtracking, and the
+//! nodes live in a table. So neither time nor stack depth depends on how wildcards are nested,
+//! which matters because the filters come from API requests.
 //!
 //! Invariant: every node but the root holds a value or leads to one that does, so that a node means
 //! interest. An insert that fails leaves no trace.
@@ -121,8 +121,8 @@ impl<T: Ord> GenericSublist<T> {
         Self::default()
     }
 
-    /// Successful inserts minus successful removes. A value that is inserted twice under one subject counts twice
-    /// although it is kept once, as in the reference.
+    /// Successful inserts minus successful removes. A value that is inserted twice under one
+    /// subject counts twice although it is kept once, as in the reference.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -202,15 +202,16 @@ impl<T: Ord> GenericSublist<T> {
         });
     }
 
-    /// Calls `visit` for each value whose subject overlaps `subject`, which may have wildcards too. Stops and
-    /// returns false as soon as `visit` returns false.
+    /// Calls `visit` for each value whose subject overlaps `subject`, which may have wildcards too.
+    /// Stops and returns false as soon as `visit` returns false.
     pub fn overlapping_until(&self, subject: &[u8], visit: impl FnMut(&T) -> bool) -> bool {
         let mut all = usize::MAX;
         self.overlapping_within(subject, &mut all, visit).unwrap_or(true)
     }
 
-    /// Like `overlapping_until`, but visits at most `left` nodes and subtracts them from `left`. Returns `None` if
-    /// that budget runs out. The budget matters because each of many subjects may reach every node.
+    /// Like `overlapping_until`, but visits at most `left` nodes and subtracts them from `left`.
+    /// Returns `None` if that budget runs out. The budget matters because each of many subjects may
+    /// reach every node.
     pub fn overlapping_within(
         &self,
         subject: &[u8],
@@ -306,14 +307,15 @@ impl<T: Ord> GenericSublist<T> {
         (node.fanout() == 0).then(|| tokens.join(&b'.'))
     }
 
-    /// Whether there may be interest in `prefix` itself or in a subject that starts with its tokens.
+    /// Whether there may be interest in `prefix` itself or in a subject that starts with its
+    /// tokens.
     pub fn has_interest_starting_in(&self, prefix: &[u8]) -> bool {
         let mut interest = Interest::start(self);
         subject::tokens(prefix).all(|token| interest.read_token(self, token))
     }
 
-    /// Calls `visit` for every node with values whose subject matches. Stops and returns false as soon as `visit`
-    /// returns false.
+    /// Calls `visit` for every node with values whose subject matches. Stops and returns false as
+    /// soon as `visit` returns false.
     fn match_until(&self, subject: &[u8], mut visit: impl FnMut(&Node<T>) -> bool) -> bool {
         if subject::has_empty_token(subject) {
             return true;
@@ -367,7 +369,8 @@ impl<T: Ord> GenericSublist<T> {
     }
 }
 
-/// The match state in a list after the tokens read so far. Used to walk a subject tree and the list together.
+/// The match state in a list after the tokens read so far. Used to walk a subject tree and the list
+/// together.
 #[derive(Clone, Debug)]
 pub(crate) struct Interest {
     active: Active,

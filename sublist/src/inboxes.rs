@@ -1,7 +1,8 @@
-//! Reply inboxes: subjects such as `_INBOX.abc.17`, of which clients use a new one for every request.
+//! Reply inboxes: subjects such as `_INBOX.abc.17`, of which clients use a new one for every
+//! request.
 //!
-//! A cache by subject never hits for them. But a client has one subscription, `_INBOX.abc.*`, for all of them, so
-//! one result holds for the whole inbox unless some subscription names a last token
+//! A cache by subject never hits for them. But a client has one subscription, `_INBOX.abc.*`, for
+//! all of them, so one result holds for the whole inbox unless some subscription names a last token
 //! ([`Sublist::match_inbox`](crate::Sublist::match_inbox)).
 
 use hashbrown::HashTable;
@@ -19,9 +20,9 @@ pub fn inbox_of(subject: &[u8]) -> Option<&[u8]> {
 
 /// Which inboxes have literal subscriptions.
 ///
-/// The default inboxes of all client libraries begin with `_`, and are always known. Any other subject may be in a custom
-/// inbox, but there may be millions of those subjects. So past [`MAX_CUSTOM`] inboxes all of them count as having literal
-/// subscriptions, until none is left.
+/// The default inboxes of all client libraries begin with `_`, and are always known. Any other
+/// subject may be in a custom inbox, but there may be millions of those subjects. So past
+/// [`MAX_CUSTOM`] inboxes all of them count as having literal subscriptions, until none is left.
 #[derive(Debug, Default)]
 pub(crate) struct LiteralInboxes {
     default: Counts,
@@ -131,8 +132,8 @@ mod tests {
         }
     }
 
-    /// By cached results, the first chunk of a backup went to the client's wildcard subscription alone, and a backup went
-    /// on after its receiver had closed the connection.
+    /// By cached results, the first chunk of a backup went to the client's wildcard subscription
+    /// alone, and a backup went on after its receiver had closed the connection.
     #[test]
     fn cached_results_are_stale_before_a_listener_hears_of_a_change() {
         struct Listener(Weak<Sublist<Arc<Plain>>>, AtomicU64);

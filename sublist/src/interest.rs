@@ -1,8 +1,8 @@
 //! All subscriptions of one subject: plain ones and queue groups.
 //!
-//! Most subjects have one subscription, which is stored inline. A second one moves both into a boxed set; when only
-//! one remains, it moves back inline. Every operation is O(1) in the number of subscriptions, except building a
-//! result.
+//! Most subjects have one subscription, which is stored inline. A second one moves both into a
+//! boxed set; when only one remains, it moves back inline. Every operation is O(1) in the number of
+//! subscriptions, except building a result.
 
 use ahash::RandomState;
 use hashbrown::HashTable;
@@ -91,8 +91,8 @@ impl<S: Subscriber> Interest<S> {
         }
     }
 
-    /// Removes one of several subscriptions. To remove the only one, the caller drops the whole interest: see
-    /// [`Interest::is_only`].
+    /// Removes one of several subscriptions. To remove the only one, the caller drops the whole
+    /// interest: see [`Interest::is_only`].
     pub(crate) fn remove(&mut self, subscriber: &S) -> Removed {
         let Interest::Many(many) = self else { return Removed::NotFound };
         let removed = many.remove(subscriber);

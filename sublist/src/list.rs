@@ -1,10 +1,11 @@
 //! The sublist: the subscriptions of one account or one permission list, indexed by subject.
 //!
-//! Shared by all threads. Literal subscriptions are in a hash table, wildcard ones in a trie. One lock guards both:
-//! matches take it for reading, changes for writing. The shared result cache sits in front of them; see
-//! [`crate::cache`] for how it stays consistent. Callers may cache results themselves while the generation is
-//! unchanged. A change increments the generation only when no match can miss it, so a caller that reads the generation
-//! *before* matching never caches a stale result under the current generation.
+//! Shared by all threads. Literal subscriptions are in a hash table, wildcard ones in a trie. One
+//! lock guards both: matches take it for reading, changes for writing. The shared result cache sits
+//! in front of them; see [`crate::cache`] for how it stays consistent. Callers may cache results
+//! themselves while the generation is unchanged. A change increments the generation only when no
+//! match can miss it, so a caller that reads the generation *before* matching never caches a stale
+//! result under the current generation.
 //!
 //! The trie's own rules are in [`crate::trie`].
 
@@ -78,18 +79,20 @@ struct Index<S> {
     removes: u64,
 }
 
-/// Slots that a scan visits per lock acquisition, so that writers wait for only a fraction of a millisecond.
+/// Slots that a scan visits per lock acquisition, so that writers wait for only a fraction of a
+/// millisecond.
 const SCAN_STEP: usize = 1024;
 
 /// How often an incremental scan is tried before it falls back to holding the lock throughout.
 const SCAN_ATTEMPTS: usize = 4;
 
-/// Subscriptions that a batch adds or removes per lock acquisition, so that matches wait for microseconds, not for
-/// the whole batch.
+/// Subscriptions that a batch adds or removes per lock acquisition, so that matches wait for
+/// microseconds, not for the whole batch.
 const BATCH_STEP: usize = 256;
 
 impl<S: Subscriber> Sublist<S> {
-    /// An empty sublist, with or without a result cache. Without the cache it uses almost no memory.
+    /// An empty sublist, with or without a result cache. Without the cache it uses almost no
+    /// memory.
     pub fn new(cache_enabled: bool) -> Self {
         Self {
             index: RwLock::new(Index {
@@ -141,8 +144,8 @@ impl<S: Subscriber> Sublist<S> {
         Ok(())
     }
 
-    /// Adds many subscriptions, as when another server sends its interest. Returns the indexes of those that could
-    /// not be added, in order.
+    /// Adds many subscriptions, as when another server sends its interest. Returns the indexes of
+    /// those that could not be added, in order.
     pub fn insert_batch(&self, subscribers: &[S]) -> Vec<usize> {
         let mut refused = Vec::new();
         for (step, some) in subscribers.chunks(BATCH_STEP).enumerate() {
@@ -185,7 +188,8 @@ impl<S: Subscriber> Sublist<S> {
         let mut outcome = Ok(());
         while subscribers.peek().is_some() {
             let mut index = self.index.write();
-            // First, because a listener that is told may look at once. Without a cached result it waits for the lock.
+            // First, because a listener that is told may look at once. Without a cached result it
+            // waits for the lock.
             self.cache.clear();
             self.generation.fetch_add(1, Ordering::Release);
             for subscriber in subscribers.by_ref().take(BATCH_STEP) {
@@ -204,7 +208,8 @@ impl<S: Subscriber> Sublist<S> {
         outcome
     }
 
-    /// Call this after a remote queue subscription's weight changes, so that cached results are rebuilt.
+    /// Call this after a remote queue subscription's weight changes, so that cached results are
+    /// rebuilt.
     pub fn update_remote_queue_sub(&self, subscriber: &S) {
         let subject = subscriber.subject();
         let literal = !subject_has_wildcard(subject);
@@ -213,13 +218,14 @@ impl<S: Subscriber> Sublist<S> {
         self.generation.fetch_add(1, Ordering::Release);
     }
 
-    /// The subscriptions that match a published subject, through the result cache. Every token of the subject is
-    /// treated as a literal; a subject with an empty token matches nothing.
+    /// The subscriptions that match a published subject, through the result cache. Every token of
+    /// the subject is treated as a literal; a subject with an empty token matches nothing.
     pub fn match_subject(&self, subject: &[u8]) -> Arc<Matches<S>> {
         self.match_hashed(self.subject_hash(subject), subject)
     }
 
-    /// A subject's hash in this sublist, so that a caller with its own cache hashes the subject only once.
+    /// A subject's hash in this sublist, so that a caller with its own cache hashes the subject
+    /// only once.
     pub fn subject_hash(&self, subject: &[u8]) -> SubjectHash {
         SubjectHash(self.hash(subject))
     }
@@ -248,8 +254,8 @@ impl<S: Subscriber> Sublist<S> {
         result
     }
 
-    /// Like [`Sublist::match_subject`], but writes into the caller's buffer and bypasses the result cache: for
-    /// callers with their own cache. Allocates nothing once the buffer has grown.
+    /// Like [`Sublist::match_subject`], but writes into the caller's buffer and bypasses the result
+    /// cache: for callers with their own cache. Allocates nothing once the buffer has grown.
     pub fn match_into(&self, subject: &[u8], matches: &mut Matches<S>) {
         self.match_hashed_into(self.subject_hash(subject), subject, matches);
     }
@@ -263,8 +269,8 @@ impl<S: Subscriber> Sublist<S> {
         self.index.read().collect(&self.hasher, hash, subject, matches);
     }
 
-    /// Like [`Sublist::match_into`], if the result holds for every subject with the same [`inbox_of`]. Otherwise
-    /// returns false and leaves `matches` empty.
+    /// Like [`Sublist::match_into`], if the result holds for every subject with the same
+    /// [`inbox_of`]. Otherwise returns false and leaves `matches` empty.
     pub fn match_inbox(&self, subject: &[u8], matches: &mut Matches<S>) -> bool {
         matches.clear();
         let Some(inbox) = inbox_of(subject) else { return false };
@@ -316,10 +322,11 @@ impl<S: Subscriber> Sublist<S> {
         counts
     }
 
-    /// The subscriptions whose subject overlaps `subject`, which may have wildcards: some literal subject matches both.
+    /// The subscriptions whose subject overlaps `subject`, which may have wildcards: some literal
+    /// subject matches both.
     ///
-    /// Scans every subscription if `subject` has wildcards, so use it only on small sublists, such as those of
-    /// permissions.
+    /// Scans every subscription if `subject` has wildcards, so use it only on small sublists, such
+    /// as those of permissions.
     pub fn reverse_match(&self, subject: &[u8]) -> Matches<S> {
         let mut matches = Matches::new();
         let index = self.index.read();
@@ -370,8 +377,8 @@ impl<S: Subscriber> Sublist<S> {
         self.filtered(|_| true)
     }
 
-    /// The subscriptions that `select` accepts, in no particular order. `select` runs under the sublist's lock and
-    /// must not call the sublist.
+    /// The subscriptions that `select` accepts, in no particular order. `select` runs under the
+    /// sublist's lock and must not call the sublist.
     pub fn filtered(&self, mut select: impl FnMut(&S) -> bool) -> Vec<S> {
         let mut selected = Vec::new();
         let index = self.index.read();
@@ -385,10 +392,11 @@ impl<S: Subscriber> Sublist<S> {
         selected
     }
 
-    /// Calls `see` for every subscription, in no particular order, and returns the state that `begin` created and
-    /// `see` updated. The lock is held only in short steps: a subscription added or removed meanwhile may or may
-    /// not be visited, and every other one is visited exactly once. If the table is rehashed meanwhile, the scan
-    /// restarts with a new state. `see` must not call the sublist.
+    /// Calls `see` for every subscription, in no particular order, and returns the state that
+    /// `begin` created and `see` updated. The lock is held only in short steps: a subscription
+    /// added or removed meanwhile may or may not be visited, and every other one is visited exactly
+    /// once. If the table is rehashed meanwhile, the scan restarts with a new state. `see` must not
+    /// call the sublist.
     pub fn scan<T>(&self, begin: impl Fn() -> T, mut see: impl FnMut(&mut T, &S)) -> T {
         for _ in 0..SCAN_ATTEMPTS {
             if let Some(gathered) = self.scan_in_steps(begin(), &mut see) {
@@ -414,9 +422,9 @@ impl<S: Subscriber> Sublist<S> {
         }
     }
 
-    /// Calls `see` for the subscriptions of about a thousand subjects and advances the cursor, for a caller that
-    /// spreads a scan over many turns. Every subscription that exists throughout the scan is visited at least once.
-    /// `see` must not call the sublist.
+    /// Calls `see` for the subscriptions of about a thousand subjects and advances the cursor, for
+    /// a caller that spreads a scan over many turns. Every subscription that exists throughout the
+    /// scan is visited at least once. `see` must not call the sublist.
     pub fn scan_step(&self, cursor: &mut ScanCursor, mut see: impl FnMut(&S)) -> ScanStep {
         let index = self.index.read();
         let ScanCursor { moves, in_trie, at } = cursor;
@@ -437,8 +445,9 @@ impl<S: Subscriber> Sublist<S> {
         if *at >= index.trie.places() { ScanStep::Finished } else { ScanStep::Advanced }
     }
 
-    /// Notifies the listener of whether there is a plain subscription to exactly this subject, now and at every
-    /// change. Fails on a subject with wildcards and when the listener is registered for it already.
+    /// Notifies the listener of whether there is a plain subscription to exactly this subject, now
+    /// and at every change. Fails on a subject with wildcards and when the listener is registered
+    /// for it already.
     pub fn register_notification(
         &self,
         subject: &[u8],
@@ -520,7 +529,8 @@ impl<S: Subscriber> Sublist<S> {
                 index.literal_inboxes.add(subscriber.subject(), |inbox| self.hash(inbox));
             }
             if literal && added == Added::First {
-                // A listener may make another thread send at once, which must not use a result from before.
+                // A listener may make another thread send at once, which must not use a result from
+                // before.
                 self.generation.fetch_add(1, Ordering::Release);
                 index.watches.changed(subscriber.subject(), subscriber.queue(), true);
             }

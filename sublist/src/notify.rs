@@ -1,5 +1,5 @@
-//! Notifications of interest in an exact subject, used by internal code that waits for a subscriber to appear or
-//! leave.
+//! Notifications of interest in an exact subject, used by internal code that waits for a subscriber
+//! to appear or leave.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,8 +12,9 @@ use crate::error::SublistError;
 
 /// Notified when the interest in a subject appears or disappears.
 ///
-/// Calls arrive in the order of the changes, on the thread that makes the change and under the sublist's lock. An
-/// implementation must neither block nor call the sublist; it should only record or queue the value.
+/// Calls arrive in the order of the changes, on the thread that makes the change and under the
+/// sublist's lock. An implementation must neither block nor call the sublist; it should only record
+/// or queue the value.
 pub trait InterestListener: Send + Sync {
     /// Called with true when there is interest, with false when there is none.
     fn interest_changed(&self, has_interest: bool);
@@ -79,8 +80,8 @@ impl Watches {
         true
     }
 
-    /// Notifies the listeners that the first subscription to this exact subject and queue group was added, or the
-    /// last removed.
+    /// Notifies the listeners that the first subscription to this exact subject and queue group was
+    /// added, or the last removed.
     pub(crate) fn changed(&mut self, subject: &[u8], queue: Option<&[u8]>, has_interest: bool) {
         if self.by_key.is_empty() {
             return;
@@ -93,7 +94,8 @@ impl Watches {
     }
 }
 
-/// The map key. The subject's length comes first, so that the boundary between subject and queue is unambiguous.
+/// The map key. The subject's length comes first, so that the boundary between subject and queue is
+/// unambiguous.
 fn key(subject: &[u8], queue: Option<&[u8]>) -> Box<[u8]> {
     let queue = queue.unwrap_or_default();
     [&subject.len().to_ne_bytes()[..], subject, queue].concat().into()

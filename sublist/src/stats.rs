@@ -17,7 +17,8 @@ pub struct SublistStats {
     pub num_removes: u64,
     /// Match calls so far, cached or not.
     pub num_matches: u64,
-    /// Cache hits per match. Can exceed one, because interest queries count as hits but not as matches.
+    /// Cache hits per match. Can exceed one, because interest queries count as hits but not as
+    /// matches.
     pub cache_hit_rate: f64,
     /// The most plain subscriptions and queue groups of a cached result.
     pub max_fanout: u32,

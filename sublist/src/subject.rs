@@ -111,8 +111,8 @@ pub enum SubjectShape {
 }
 
 /// Checks a subject by the rules of a subscription: no empty token, and `>` as a token only at the
-/// end. White space and control bytes are accepted, because the control line was already split on white space.
-/// `None` means invalid.
+/// end. White space and control bytes are accepted, because the control line was already split on
+/// white space. `None` means invalid.
 pub fn subscription_shape(subject: &[u8]) -> Option<SubjectShape> {
     let mut shape = SubjectShape::Literal;
     let mut token_len = 0_usize;
@@ -176,7 +176,8 @@ fn is_subject_whitespace(b: u8) -> bool {
     matches!(b, b' ' | b'\t' | b'\n' | b'\r' | 0x0C)
 }
 
-/// Whether a published subject, whose tokens are all treated as literals, matches a filter that may hold wildcards. A subject with an empty token matches nothing.
+/// Whether a published subject, whose tokens are all treated as literals, matches a filter that may
+/// hold wildcards. A subject with an empty token matches nothing.
 pub fn match_literal(literal: &[u8], filter: &[u8]) -> bool {
     let (mut rest, mut wanted) = (literal, filter);
     loop {
@@ -212,9 +213,9 @@ pub fn match_literal(literal: &[u8], filter: &[u8]) -> bool {
 
 /// Whether everything `subject` can stand for is matched by `filter`; both may hold wildcards.
 ///
-/// Two edge cases follow the reference exactly: the tokens under the filter's `>` are not checked, even for
-/// emptiness, and a filter token that merely starts with `*` accepts any literal token. An empty token elsewhere
-/// gives false.
+/// Two edge cases follow the reference exactly: the tokens under the filter's `>` are not checked,
+/// even for emptiness, and a filter token that merely starts with `*` accepts any literal token. An
+/// empty token elsewhere gives false.
 pub fn is_subset_match(subject: &[u8], filter: &[u8]) -> bool {
     let mut subject_tokens = tokens(subject);
     for wanted in tokens(filter) {
@@ -246,8 +247,8 @@ pub fn subject_matches_filter(subject: &[u8], filter: &[u8]) -> bool {
 
 /// Whether some literal subject could match both subjects.
 ///
-/// As in the reference, when both hold wildcards a token that merely starts with `*` or `>` counts as able to
-/// match: false positives are possible, false negatives are not.
+/// As in the reference, when both hold wildcards a token that merely starts with `*` or `>` counts
+/// as able to match: false positives are possible, false negatives are not.
 pub fn subjects_collide(a: &[u8], b: &[u8]) -> bool {
     if a == b {
         return true;

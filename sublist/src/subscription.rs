@@ -14,15 +14,15 @@ pub trait Subscription: Send + Sync + 'static {
     /// The queue group, `None` for a plain subscription. It must not change either.
     fn queue(&self) -> Option<&[u8]>;
 
-    /// How many members of the queue group this subscription stands for: the remote weight of a route's or
-    /// leafnode's queue subscription, one for everything local. Zero takes no slot. After it changes, call
-    /// [`crate::Sublist::update_remote_queue_sub`].
+    /// How many members of the queue group this subscription stands for: the remote weight of a
+    /// route's or leafnode's queue subscription, one for everything local. Zero takes no slot.
+    /// After it changes, call [`crate::Sublist::update_remote_queue_sub`].
     fn weight(&self) -> u32 {
         1
     }
 
-    /// The leaf cluster that the subscription comes from, or empty; it must not change. Interest from different
-    /// origins is propagated separately.
+    /// The leaf cluster that the subscription comes from, or empty; it must not change. Interest
+    /// from different origins is propagated separately.
     fn origin(&self) -> &[u8] {
         b""
     }
@@ -110,19 +110,20 @@ struct GroupIndex {
     positions: HashTable<(u64, usize)>,
 }
 
-/// The maximum number of slots that weights may add to one result, beyond one per member. Peers send the weights, so without a
-/// bound one protocol line could demand gigabytes. Real weights count the members behind one link and stay far
-/// below this bound of two MiB of handles.
+/// The maximum number of slots that weights may add to one result, beyond one per member. Peers
+/// send the weights, so without a bound one protocol line could demand gigabytes. Real weights
+/// count the members behind one link and stay far below this bound of two MiB of handles.
 pub const MAX_WEIGHT_SLOTS: usize = 1 << 18;
 
-/// Up to this many groups are searched linearly, more through an index, so that many groups on overlapping subjects
-/// do not cost quadratic time.
+/// Up to this many groups are searched linearly, more through an index, so that many groups on
+/// overlapping subjects do not cost quadratic time.
 const GROUPS_WITHOUT_INDEX: usize = 32;
 
 /// Emptied member lists kept by a buffer: enough for the usual number of groups.
 const SPARE_LISTS: usize = 16;
 
-/// The most capacity, in handles, that a reused buffer keeps: a rare large match must not pin its memory.
+/// The most capacity, in handles, that a reused buffer keeps: a rare large match must not pin its
+/// memory.
 const KEPT_CAPACITY: usize = 4096;
 
 impl<S> Default for Matches<S> {
@@ -192,7 +193,8 @@ impl<S: Subscriber> Matches<S> {
         self.extra_slots = 0;
     }
 
-    /// Removes the subscriptions that `keep` rejects, and the queue groups that have no member left.
+    /// Removes the subscriptions that `keep` rejects, and the queue groups that have no member
+    /// left.
     pub fn retain(&mut self, keep: impl Fn(&S) -> bool) {
         self.plain.retain(|subscriber| keep(subscriber));
         self.queues.retain_mut(|group| {
@@ -214,8 +216,8 @@ impl<S: Subscriber> Matches<S> {
         self.plain.extend(subscribers.iter().cloned());
     }
 
-    /// Adds members of the queue group `name`. If `new_name` is true, the caller guarantees that this result has no
-    /// such group yet, which saves the lookup.
+    /// Adds members of the queue group `name`. If `new_name` is true, the caller guarantees that
+    /// this result has no such group yet, which saves the lookup.
     pub(crate) fn push_queue(&mut self, name: &[u8], subscribers: &[S], new_name: bool) {
         let found = if new_name { None } else { self.position(name) };
         // A group is added only once it has a slot: members of weight zero have none.

@@ -1,10 +1,10 @@
-//! The interest to propagate to other servers: subscription counts by kind, and the changes since each reader last
-//! read them.
+//! The interest to propagate to other servers: subscription counts by kind, and the changes since
+//! each reader last read them.
 //!
-//! Subscriptions share an entry if their subject, queue group and leaf cluster are the same. A [`Tally`] has no
-//! lock and no thread; every connection to another server reads it with its own [`Reader`]. A reader that lags sees
-//! each changed entry once, in its current state, and never sees entries added and removed in between. The reader
-//! decides what its peer is sent.
+//! Subscriptions share an entry if their subject, queue group and leaf cluster are the same. A
+//! [`Tally`] has no lock and no thread; every connection to another server reads it with its own
+//! [`Reader`]. A reader that lags sees each changed entry once, in its current state, and never
+//! sees entries added and removed in between. The reader decides what its peer is sent.
 
 use crate::subscription::Subscriber;
 use ahash::RandomState;
@@ -13,7 +13,8 @@ use slab::Slab;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// Subscriptions of one subject, queue group and leaf cluster; members of a queue group count by weight.
+/// Subscriptions of one subject, queue group and leaf cluster; members of a queue group count by
+/// weight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// On this server.
@@ -46,8 +47,8 @@ impl Counts {
         }
     }
 
-    /// The counts capped at 2, which is all that readers need for plain subscriptions: a peer that holds one itself
-    /// only needs to know whether others exist.
+    /// The counts capped at 2, which is all that readers need for plain subscriptions: a peer that
+    /// holds one itself only needs to know whether others exist.
     fn told_of_plain(self) -> [u32; 4] {
         [self.own, self.leafs, self.routed, self.above].map(|count| count.min(2))
     }
@@ -109,7 +110,8 @@ impl ReaderState {
 struct Entry<S> {
     like: S,
     counts: Counts,
-    /// The number of readers whose peers know of this entry. It is kept until all of them have read its removal.
+    /// The number of readers whose peers know of this entry. It is kept until all of them have read
+    /// its removal.
     known_by: u32,
     /// The number of its last change: its key in `order`.
     changed: u64,
@@ -118,7 +120,8 @@ struct Entry<S> {
 /// Subscription counts to propagate to other servers.
 pub struct Tally<S> {
     hasher: RandomState,
-    /// Keys of `entries` with their hashes, so that the table can grow without reading the subscriptions.
+    /// Keys of `entries` with their hashes, so that the table can grow without reading the
+    /// subscriptions.
     index: HashTable<(usize, u64)>,
     entries: Slab<Entry<S>>,
     /// The entries by their last change.
@@ -151,8 +154,8 @@ impl<S: Subscriber> Tally<S> {
         self.entries.reserve(entries);
     }
 
-    /// Changes a subscription's contribution from `from` to `to`; zero means absent. Returns whether readers have a
-    /// new change to read.
+    /// Changes a subscription's contribution from `from` to `to`; zero means absent. Returns
+    /// whether readers have a new change to read.
     pub fn change(&mut self, subscription: &S, part: Part, from: u32, to: u32) -> bool {
         let hash = self.hash(subscription);
         let entries = &self.entries;
@@ -233,8 +236,8 @@ impl<S: Subscriber> Tally<S> {
         }
     }
 
-    /// Calls `tell` for at most `max` unread changes, oldest first. `tell` returns whether the peer knows of the
-    /// interest from now on. Returns whether more changes remain.
+    /// Calls `tell` for at most `max` unread changes, oldest first. `tell` returns whether the peer
+    /// knows of the interest from now on. Returns whether more changes remain.
     pub fn read(
         &mut self,
         reader: &Reader,
@@ -268,7 +271,8 @@ impl<S: Subscriber> Tally<S> {
         more
     }
 
-    /// Makes the reader read every entry again, after the rules for what its peer is sent have changed.
+    /// Makes the reader read every entry again, after the rules for what its peer is sent have
+    /// changed.
     pub fn read_again(&mut self, reader: &Reader) {
         if let Some(state) = self.readers.get_mut(reader.0) {
             state.read_to = 0;

@@ -1,14 +1,16 @@
 //! The trie of subscriptions whose subject has wildcards.
 //!
-//! A node represents a sequence of tokens. Its `*` child is a field. Its literal children are edges in one table
-//! shared by all nodes, keyed by the hash of the whole path. Subscriptions that end in `>` directly below it are a
-//! second interest of the node itself, so `a.*.>` takes two nodes. Nodes live in an arena and refer to each other
-//! by number.
+//! A node represents a sequence of tokens. Its `*` child is a field. Its literal children are edges
+//! in one table shared by all nodes, keyed by the hash of the whole path. Subscriptions that end in
+//! `>` directly below it are a second interest of the node itself, so `a.*.>` takes two nodes.
+//! Nodes live in an arena and refer to each other by number.
 //!
-//! Trailing `*` tokens are folded into the node before them, as long as no other subscription branches off below
-//! it. So a subject with many of them, such as an acknowledgement subject, takes one node instead of one per token.
+//! Trailing `*` tokens are folded into the node before them, as long as no other subscription
+//! branches off below it. So a subject with many of them, such as an acknowledgement subject, takes
+//! one node instead of one per token.
 //!
-//! A match visits the nodes that fit the published tokens, with an explicit stack, because peers control the depth.
+//! A match visits the nodes that fit the published tokens, with an explicit stack, because peers
+//! control the depth.
 
 use ahash::RandomState;
 use smallvec::SmallVec;
@@ -212,7 +214,8 @@ impl<S: Subscriber> Trie<S> {
         }
     }
 
-    /// Whether some subscription begins with tokens that match `prefix` and goes on with a literal token.
+    /// Whether some subscription begins with tokens that match `prefix` and goes on with a literal
+    /// token.
     pub(crate) fn has_literal_after(&self, hasher: &RandomState, prefix: &[u8]) -> bool {
         if self.nodes.is_empty() {
             return false;
@@ -392,8 +395,8 @@ impl<S: Subscriber> Trie<S> {
         Ok(id)
     }
 
-    /// Unfolds one `*`: inserts a parent that takes over the node's token, and makes the node its `*` child. The
-    /// interests stay in their arena slot.
+    /// Unfolds one `*`: inserts a parent that takes over the node's token, and makes the node its
+    /// `*` child. The interests stay in their arena slot.
     fn unfold(&mut self, id: NodeId) -> Result<NodeId, TrieFull> {
         let (parent, hash) = (self.node(id).parent, self.node(id).edge_hash);
         let above = self.allocate(&[], parent, hash)?;
@@ -428,7 +431,8 @@ impl<S: Subscriber> Trie<S> {
         self.release_memory();
     }
 
-    /// Frees all memory once the trie is empty. Until then the arena does not shrink, and freed nodes are reused.
+    /// Frees all memory once the trie is empty. Until then the arena does not shrink, and freed
+    /// nodes are reused.
     fn release_memory(&mut self) {
         if self.node_count() == 0 && self.node(ROOT).full.is_none() {
             *self = Self::new();
@@ -510,9 +514,9 @@ impl Shape {
 
 /// The hash of the tokens that lead to a node.
 ///
-/// An edge is keyed by the hash of its whole path, not by its parent's number. The addresses to probe then depend
-/// only on the subject, so the CPU can fetch the next level while it waits for this one. Token hashes are keyed, so
-/// peers cannot predict them.
+/// An edge is keyed by the hash of its whole path, not by its parent's number. The addresses to
+/// probe then depend only on the subject, so the CPU can fetch the next level while it waits for
+/// this one. Token hashes are keyed, so peers cannot predict them.
 #[derive(Clone, Copy, Debug)]
 struct PathHash(u64);
 

@@ -197,7 +197,8 @@ fn a_custom_authenticator_decides_before_and_after_a_reload() {
     assert!(builder(&Realm::new().memory(&[])).authenticator(|_| None).start().is_err());
 }
 
-/// Starts a JetStream cluster of two, a leafnode in operator mode and a server that fails, and stops them in use.
+/// Starts a JetStream cluster of two, a leafnode in operator mode and a server that fails, and
+/// stops them in use.
 fn run_servers_of_every_kind(start: impl Fn(&str) -> Builder, ports: &[std::net::SocketAddr; 5]) {
     let store = tempfile::tempdir().unwrap();
     let [first, second, leafnodes, mqtt, http] = ports;

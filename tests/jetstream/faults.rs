@@ -51,8 +51,8 @@ fn a_stream_that_cannot_be_written_stops_alone_and_health_tells() {
     assert!(found >= Some(stored), "{found:?} of {stored}");
 }
 
-/// Connections that never logged in took all descriptors: a stream that needed a new file then took nothing
-/// more until the server was started again.
+/// Connections that never logged in took all descriptors: a stream that needed a new file then took
+/// nothing more until the server was started again.
 #[test]
 fn connections_leave_descriptors_to_streams() {
     let store = tempfile::tempdir().expect("a directory");

@@ -221,8 +221,8 @@ fn a_stream_takes_nothing_through_an_import_that_is_gone() {
 
 #[test]
 fn jetstream_comes_back_with_the_settings_it_had() {
-    // The number of operations was compared with the default after JetStream had been disabled, so that
-    // the same configuration was refused.
+    // The number of operations was compared with the default after JetStream had been disabled, so
+    // that the same configuration was refused.
     let store = tempfile::tempdir().expect("a directory");
     let operations = |n: u32| config(store.path(), &format!("max_concurrent_io: {n}"), "");
     let without = "http: \"127.0.0.1:-1\"\n";

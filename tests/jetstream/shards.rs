@@ -79,8 +79,8 @@ fn lists_and_monitoring_show_all_shards_also_after_their_number_has_changed() {
     }
 }
 
-/// A reply goes to whatever reply subject the client names. One shard's reply must not be another one's request:
-/// the client may have no permission to send that.
+/// A reply goes to whatever reply subject the client names. One shard's reply must not be another
+/// one's request: the client may have no permission to send that.
 #[test]
 fn an_answer_of_the_api_is_no_request_to_another_shard() {
     let store = tempfile::tempdir().unwrap();
@@ -138,7 +138,8 @@ fn an_account_limit_holds_for_publishes_on_all_shards_and_does_not_flood_the_log
     let responses = (0..20 * STREAMS).map(|_| serde_json::from_slice(&wire.message().1).unwrap());
     let refused =
         responses.filter(|response: &Value| response["error"]["err_code"] == 10002).count();
-    // A message takes 1,000 bytes, and shards that store at the same moment can pass the limit by one each.
+    // A message takes 1,000 bytes, and shards that store at the same moment can pass the limit by
+    // one each.
     assert!((10..15).contains(&(20 * STREAMS - refused)), "{refused} were refused");
     let warnings =
         server.log_lines().iter().filter(|line| line.contains("limits exceeded")).count();

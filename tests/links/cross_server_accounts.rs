@@ -1,5 +1,5 @@
-//! What accounts share, measure and trace when the two sides are on different servers. Each test plays the same on
-//! every kind of connection.
+//! What accounts share, measure and trace when the two sides are on different servers. Each test
+//! plays the same on every kind of connection.
 
 use crate::script::{listening, wait_for_taker, wait_until_reached};
 use serde_json::Value;

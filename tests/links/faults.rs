@@ -1,5 +1,5 @@
-//! Connections between servers that go wrong: cut in the middle of a message, silent, flooded, or to somebody else
-//! than expected. Whoever is not part of it does not notice.
+//! Connections between servers that go wrong: cut in the middle of a message, silent, flooded, or
+//! to somebody else than expected. Whoever is not part of it does not notice.
 
 use crate::script::{Actor, listening, play};
 use crate::servers::{Member, cluster, config};

@@ -308,7 +308,8 @@ fn a_queue_group_that_a_leafnode_is_denied_is_served_elsewhere() {
     );
 }
 
-/// The one attempt that a discovered cluster gets must not use up the dial that its successor has caused.
+/// The one attempt that a discovered cluster gets must not use up the dial that its successor has
+/// caused.
 #[test]
 fn a_cluster_that_returns_while_its_old_address_is_dialed_is_dialed_at_the_new_one() {
     run(r#"listen P

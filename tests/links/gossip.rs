@@ -1,4 +1,5 @@
-//! What servers tell each other of third ones: addresses, names for certificates, and changes of them.
+//! What servers tell each other of third ones: addresses, names for certificates, and changes of
+//! them.
 
 use crate::script::{Actor, listening};
 use crate::servers::{Member, config};
@@ -93,7 +94,8 @@ fn whoever_wants_no_checks_of_certificates_is_warned() {
     }
 }
 
-/// Servers of older versions have one route for everything; here one without pools plays such a server.
+/// Servers of older versions have one route for everything; here one without pools plays such a
+/// server.
 #[test]
 fn a_server_without_pools_is_one_of_the_cluster() {
     let accounts = "accounts { A { users: [{ user: a, password: a }] } }\nno_auth_user: a";

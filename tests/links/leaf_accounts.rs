@@ -292,7 +292,8 @@ fn the_payload_limit_of_the_account_holds_for_its_leafnodes() {
     );
 }
 
-/// The subject behind the `@` of a JetStream delivery was never compared with the leafnode's permissions.
+/// The subject behind the `@` of a JetStream delivery was never compared with the leafnode's
+/// permissions.
 #[test]
 fn a_restricted_leafnode_cannot_publish_by_forging_a_delivery() {
     run(r#"start H hub jetstream account=X{jetstream: enabled, more: [ \
@@ -319,8 +320,8 @@ fn a_restricted_leafnode_cannot_publish_by_forging_a_delivery() {
         q< MSG cmd.read 1 %ack 1|x"#);
 }
 
-/// The JetStream API and the system account took the subject shown by a delivery for the request, so any leafnode
-/// could ask about other accounts.
+/// The JetStream API and the system account took the subject shown by a delivery for the request,
+/// so any leafnode could ask about other accounts.
 #[test]
 fn services_of_the_server_do_not_take_deliveries_for_requests() {
     run(r#"start H hub jetstream account=X{jetstream: enabled} accounts=Y,SYS

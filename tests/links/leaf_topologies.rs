@@ -1,4 +1,5 @@
-//! Leafnodes in larger settings: several remotes, clusters on both sides, chains, isolation, limits and reloads.
+//! Leafnodes in larger settings: several remotes, clusters on both sides, chains, isolation, limits
+//! and reloads.
 
 use crate::leafnodes::{hub, spoke, wait_for_interest, wait_for_leafs};
 use crate::script::listening;
@@ -134,8 +135,8 @@ fn a_chain_of_leafnodes_passes_interest_and_messages_to_both_ends() {
     }
 }
 
-/// A cluster whose servers are all leafnodes of the same hubs gets each message once per subscriber, and members of
-/// queue groups share.
+/// A cluster whose servers are all leafnodes of the same hubs gets each message once per
+/// subscriber, and members of queue groups share.
 #[test]
 fn a_cluster_of_leafnodes_gets_messages_once_and_shares_work() {
     let hubs = cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }");

@@ -153,7 +153,8 @@ fn what_a_leafnode_denies_does_not_cross() {
     assert_eq!(here.message().0, "MSG out.yes 1 1");
 }
 
-/// Leaf, hub and another leaf: what one asks for reaches the other through the hub, queue groups once.
+/// Leaf, hub and another leaf: what one asks for reaches the other through the hub, queue groups
+/// once.
 #[test]
 fn leafnodes_of_one_hub_hear_each_other() {
     let (hub, address) = hub("", "");

@@ -6,8 +6,8 @@ use rcgen::{DnType, SanType};
 use support::certificates::{Authority, with_must_staple, with_responder};
 use support::responder::{Known, Responder, Signer};
 
-/// Runs a script with `%good`, `%renewed` and `%revoked` as members of `tls {}` blocks, and `%unstapled` for a good
-/// certificate that does not ask for a staple.
+/// Runs a script with `%good`, `%renewed` and `%revoked` as members of `tls {}` blocks, and
+/// `%unstapled` for a good certificate that does not ask for a staple.
 fn run_with_responder(variables: &[&str], script: &str) {
     let (authority, mut topology) = (Authority::new(), Topology::default());
     let responder = Responder::start(Signer { key: authority.key(), certificate: None });

@@ -7,8 +7,8 @@ use nkeys::KeyPair;
 use serde_json::{Value, json};
 use support::realm::{Credentials, Realm, Tenant, now};
 
-/// A topology with `%trust` for the operator, `%memory` for a resolver that knows the system account, and `%sys` for a
-/// user of it.
+/// A topology with `%trust` for the operator, `%memory` for a resolver that knows the system
+/// account, and `%sys` for a user of it.
 struct Signed {
     realm: Realm,
     topology: Topology,
@@ -52,8 +52,8 @@ impl Signed {
         signed
     }
 
-    /// Makes an account known as `%Name`, with the token `%Name_jwt`, the client `%Name_user`, and `%Name_creds` for a
-    /// leafnode. `%memory` is a resolver that has all accounts so far.
+    /// Makes an account known as `%Name`, with the token `%Name_jwt`, the client `%Name_user`, and
+    /// `%Name_creds` for a leafnode. `%memory` is a resolver that has all accounts so far.
     fn account(&mut self, name: &str, changes: &Value) -> Tenant {
         let tenant = Tenant::new(name);
         let token = self.token(&tenant, changes);

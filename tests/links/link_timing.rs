@@ -51,7 +51,8 @@ fn a_peer_that_never_speaks_is_left_and_dialed_again() {
     );
 }
 
-/// A slow line is given the time that is configured, and only its delay raises the level of `s2_auto`.
+/// A slow line is given the time that is configured, and only its delay raises the level of
+/// `s2_auto`.
 #[test]
 fn a_slow_line_gets_its_time_and_more_compression() {
     for_each(
@@ -109,8 +110,8 @@ fn a_link_that_takes_nothing_is_closed_at_the_write_deadline_of_its_block() {
     }
 }
 
-/// Starts `A` with these members of its `gateway` block, and plays another cluster. Returns the connection that `A` has
-/// dialed, and the one that it has accepted.
+/// Starts `A` with these members of its `gateway` block, and plays another cluster. Returns the
+/// connection that `A` has dialed, and the one that it has accepted.
 fn play_gateway(topology: &mut Topology, members: &str) -> (Wire, Wire) {
     const HELLO: &str = "INFO {\"gateway\":\"Y\",\"server_id\":\"G\"}\r\n";
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -138,7 +139,8 @@ fn an_accepted_gateway_connection_is_closed_at_the_write_deadline_of_its_block()
     topology.run("log A Gateway connection closed: Slow Consumer (Write Deadline)");
 }
 
-/// The peer makes progress before the first deadline and none after it, so only `close` gives up at the first.
+/// The peer makes progress before the first deadline and none after it, so only `close` gives up at
+/// the first.
 #[test]
 fn a_gateway_that_makes_progress_gets_another_deadline_unless_its_policy_is_close() {
     let check = |policy: &str, later_deadlines: &str| {

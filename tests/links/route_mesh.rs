@@ -1,4 +1,5 @@
-//! How routes form a cluster, and what crosses them. The scripts are explained in [`crate::topology`].
+//! How routes form a cluster, and what crosses them. The scripts are explained in
+//! [`crate::topology`].
 
 use crate::topology::{for_each, run};
 
@@ -584,7 +585,8 @@ fn requests_of_concurrent_clients_keep_their_headers_and_bodies_over_compressed_
     });
 }
 
-/// `A` reaches `B` by gossip through `Q` while its own route through `P` hangs, which then is a duplicate.
+/// `A` reaches `B` by gossip through `Q` while its own route through `P` hangs, which then is a
+/// duplicate.
 #[test]
 fn a_gossiped_route_that_has_become_a_configured_one_comes_back_slot_by_slot() {
     run(r#"start S cluster=C

@@ -1,5 +1,5 @@
-//! What went wrong in clusters of others, as far as no replicated stream is needed. Those that have a
-//! test elsewhere:
+//! What went wrong in clusters of others, as far as no replicated stream is needed. Those that have
+//! a test elsewhere:
 //!
 //! | Scenario | Test |
 //! |---|---|

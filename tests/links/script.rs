@@ -1,9 +1,10 @@
 //! Conversations with a server as tables: who says what, and who hears what.
 //!
-//! Each line begins with the letter of an actor. `a> SUB foo 1` sends, and waits until it is dealt with; a payload
-//! stands behind `|`, and `~` is a line end in it. `a< MSG foo 1 2|ok` is what has to come next; several such lines
-//! of one actor may come in any order. `a=` says that there is nothing more, `a!` that the connection is closed.
-//! Actors are clients, or servers that the test plays: these do not see INFO lines, and nothing of the system account.
+//! Each line begins with the letter of an actor. `a> SUB foo 1` sends, and waits until it is dealt
+//! with; a payload stands behind `|`, and `~` is a line end in it. `a< MSG foo 1 2|ok` is what has
+//! to come next; several such lines of one actor may come in any order. `a=` says that there is
+//! nothing more, `a!` that the connection is closed. Actors are clients, or servers that the test
+//! plays: these do not see INFO lines, and nothing of the system account.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
@@ -23,7 +24,8 @@ pub struct Actor {
     is_server: bool,
 }
 
-/// Whether tests are about such lines: the system account and what servers tell of themselves are elsewhere.
+/// Whether tests are about such lines: the system account and what servers tell of themselves are
+/// elsewhere.
 fn is_noise(line: &str) -> bool {
     let about_servers = ["$SYS", "$LDS.", "$GR.", "_GR_.>", "$JS.API", "gateway_cmd"];
     let responses = !line.contains("MSG ") && line.contains("_R_.");
@@ -48,7 +50,8 @@ impl Actor {
         Actor { wire, last_seen: Vec::new(), noise: Vec::new(), is_server: true }
     }
 
-    /// A server of the cluster `C` that connects to the port for routes. `info` are more members of its INFO.
+    /// A server of the cluster `C` that connects to the port for routes. `info` are more members of
+    /// its INFO.
     pub fn route(at: SocketAddr, info: &str) -> Actor {
         let mut wire = Wire::open(at);
         let comma = if info.is_empty() { "" } else { "," };
@@ -221,8 +224,8 @@ pub fn listening(server: &Server, what: &str) -> SocketAddr {
     line.rsplit(' ').next().and_then(|at| at.parse().ok()).expect("an address")
 }
 
-/// Waits until messages of a client that logs in with `options` reach `to`, which has subscribed to `subject`. `to` has
-/// read all of them then.
+/// Waits until messages of a client that logs in with `options` reach `to`, which has subscribed to
+/// `subject`. `to` has read all of them then.
 pub fn wait_until_reached(from: &Server, options: &str, subject: &str, to: &mut Wire) {
     let mut wire = from.client(options);
     wait_until(&format!("{subject} to be reached"), || {

@@ -1,4 +1,5 @@
-//! The system account over several servers: who answers, what is told, and limits that are counted together.
+//! The system account over several servers: who answers, what is told, and limits that are counted
+//! together.
 
 use crate::cross_server_accounts::{ACCOUNTS, Way, client, pair};
 use crate::script::listening;
@@ -81,7 +82,8 @@ fn servers_count_each_other() {
     }
 }
 
-/// Limits of accounts come with claims; a server that is played by the test tells of its connections.
+/// Limits of accounts come with claims; a server that is played by the test tells of its
+/// connections.
 fn limited() -> (support::realm::Realm, support::realm::Tenant) {
     let realm = support::realm::Realm::new();
     let mut tenant = support::realm::Tenant::new("T");
@@ -104,8 +106,8 @@ fn connections_to_all_servers_count_for_the_limit_of_an_account() {
     first.wait_for_monitor("/varz", |varz| varz["remotes"] == 1);
     let user = tenant.user();
     let mut kept: Vec<Wire> = (0..3).map(|_| user.accepted(&first)).collect();
-    // As soon as the second server has heard of these, there is no room. A login that gets in before that makes the
-    // first server close one of them, which then has to be replaced.
+    // As soon as the second server has heard of these, there is no room. A login that gets in
+    // before that makes the first server close one of them, which then has to be replaced.
     let is_in = |wire: &mut Wire| std::iter::from_fn(|| wire.try_line()).any(|line| line == "PONG");
     wait_until("the limit to hold on the other server", || {
         kept.retain_mut(|wire| {
@@ -143,7 +145,8 @@ fn claims_that_one_server_gets_are_known_to_all() {
     let mut admin = realm.admin(&first);
     admin.push(&realm, &tenant);
     let route = format!("\"nats://{}\"", listening(&first, "route"));
-    // One keeps all claims, and gets those that were there before; the other asks for what it needs.
+    // One keeps all claims, and gets those that were there before; the other asks for what it
+    // needs.
     let second = Server::start(&config("full", &route));
     let third = Server::start(&config("cache", &route));
     for server in [&second, &third] {

@@ -32,8 +32,8 @@ pub fn identifier(text: &str) -> &str {
     &text[..end]
 }
 
-/// The lines of code in `text` that name a layer above `layer`. `crate::{…}` would hide the name, so it
-/// counts too.
+/// The lines of code in `text` that name a layer above `layer`. `crate::{…}` would hide the name,
+/// so it counts too.
 fn upward_lines(text: &str, layer: usize) -> Vec<&str> {
     let points_up = |path: &str| {
         LAYERS.iter().position(|name| *name == identifier(path)).is_none_or(|at| at > layer)

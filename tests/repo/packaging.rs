@@ -1,5 +1,5 @@
-//! What operators install: the entry point of the image, its configuration, the systemd unit, and the commands
-//! of the README.
+//! What operators install: the entry point of the image, its configuration, the systemd unit, and
+//! the commands of the README.
 
 use crate::read;
 use nats_server::base::info::{OWN_VERSION, VERSION};
@@ -35,7 +35,8 @@ fn the_image_takes_flags_alone_a_command_or_nothing() {
 #[test]
 fn the_image_stops_in_time_and_starts_with_its_configuration() {
     let image = read("packaging/docker/Dockerfile");
-    // `docker stop` waits ten seconds: that is no time for lame duck mode, which another signal begins.
+    // `docker stop` waits ten seconds: that is no time for lame duck mode, which another signal
+    // begins.
     assert!(!image.contains("STOPSIGNAL"), "SIGTERM ends the server at once");
     for line in
         ["ENTRYPOINT [\"docker-entrypoint.sh\"]", "/etc/nats/nats-server.conf /nats-server.conf"]
@@ -50,8 +51,8 @@ fn the_image_stops_in_time_and_starts_with_its_configuration() {
 #[test]
 fn the_unit_gives_the_server_what_it_needs() {
     let unit = read("packaging/systemd/nats-server.service");
-    // Readiness, streams, `log_file`, `pid_file`, and a stop in lame duck mode with the time that it takes:
-    // two minutes unless configured.
+    // Readiness, streams, `log_file`, `pid_file`, and a stop in lame duck mode with the time that
+    // it takes: two minutes unless configured.
     for line in [
         "Type=notify",
         "StateDirectory=nats",

@@ -97,7 +97,8 @@ fn a_client_that_leaves_while_its_password_is_checked_harms_nobody() {
     accepted(&server, r#""user":"a","pass":"sesame""#);
 }
 
-/// Each wrong login was hashed although its client had gone: 300 of them kept everybody out for 50 s.
+/// Each wrong login was hashed although its client had gone: 300 of them kept everybody out for 50
+/// s.
 #[test]
 fn passwords_of_clients_that_have_gone_are_not_hashed() {
     const GONE: usize = 300;

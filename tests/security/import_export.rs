@@ -295,8 +295,8 @@ fn imports_may_be_chained_and_answers_find_the_way_back() {
     c.expect("MSG inbox 1 2\r\nok\r\n");
 }
 
-/// Every delivery to a service was one within that of the service before, without an end: a chain of
-/// some hundreds of accounts used up the stack of the publisher's thread.
+/// Every delivery to a service was one within that of the service before, without an end: a chain
+/// of some hundreds of accounts used up the stack of the publisher's thread.
 #[test]
 fn a_chain_of_services_is_followed_to_a_depth() {
     const FOLLOWED: usize = 64;
@@ -629,8 +629,8 @@ fn several_ways_to_an_account_are_no_cycle_whatever_its_name() {
     }
 }
 
-/// Every layer of accounts doubled the deliveries of one message, and its reactor served nobody else
-/// until the last one was made.
+/// Every layer of accounts doubled the deliveries of one message, and its reactor served nobody
+/// else until the last one was made.
 #[test]
 fn a_message_that_imports_multiply_is_not_delivered_without_end() {
     let server = Server::start(&layers(13, |side, layer| format!("{side}{layer:02}")));

@@ -1,4 +1,5 @@
-//! The replies that services owe to other accounts, and when they are not waited for any longer; what crosses accounts in the statistics of both.
+//! The replies that services owe to other accounts, and when they are not waited for any longer;
+//! what crosses accounts in the statistics of both.
 
 use crate::accepted;
 use serde_json::{Value, json};

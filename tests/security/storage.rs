@@ -337,8 +337,8 @@ fn limits_that_the_server_has_no_room_for_leave_those_before() {
     }
 }
 
-/// Streams got messages of the streams that their accounts imported when they were made, and none of
-/// those imported later.
+/// Streams got messages of the streams that their accounts imported when they were made, and none
+/// of those imported later.
 #[test]
 fn streams_take_messages_of_imports_that_come_later() {
     let realm = Realm::new();

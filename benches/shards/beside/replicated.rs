@@ -1,5 +1,7 @@
-//! The longest step on three servers in this process, beside a replicated consumer with a million pending messages, and
-//! beside thousands of replicated consumers, and while all of them lose and regain their replicas. The servers share the processors, so a step includes more waiting for one.
+//! The longest step on three servers in this process, beside a replicated consumer with a million
+//! pending messages, and beside thousands of replicated consumers, and while all of them lose and
+//! regain their replicas. The servers share the processors, so a step includes more waiting for
+//! one.
 
 use super::{BURST, Fallible, INTERVAL, LARGE, Publisher, longest_stall, start};
 use crate::support::free_address;

@@ -6,9 +6,9 @@
 //!     [ · uvarint max messages · uvarint max bytes · uvarint max per subject · u16 length, stored subject ]
 //! ```
 //!
-//! In a log, the place is the number of messages proposed before; in a catch-up it is the sequence itself.
-//! The part in brackets is ours, and a flag announces it; the reference reads nothing after the flags.
-//! A long message is compressed as an S2 block.
+//! In a log, the place is the number of messages proposed before; in a catch-up it is the sequence
+//! itself. The part in brackets is ours, and a flag announces it; the reference reads nothing after
+//! the flags. A long message is compressed as an S2 block.
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};

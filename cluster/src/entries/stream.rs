@@ -38,8 +38,9 @@ pub enum StreamOp {
     },
 }
 
-/// An operation of our own. It is written as the field `marker` in the deletion of sequence 0, which
-/// changes nothing on a reference server; an unknown operation code would stop that server's replica.
+/// An operation of our own. It is written as the field `marker` in the deletion of sequence 0,
+/// which changes nothing on a reference server; an unknown operation code would stop that server's
+/// replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Marker {
@@ -47,7 +48,8 @@ pub enum Marker {
     Limits {
         /// The new limits.
         limits: Limits,
-        /// The leader's first sequence. What has expired below it stays gone if `max_age` was raised.
+        /// The leader's first sequence. What has expired below it stays gone if `max_age` was
+        /// raised.
         first: u64,
     },
     /// Every replica computes the digest of a bounded part of its messages.
@@ -204,7 +206,8 @@ impl StreamOp {
     /// Decodes a log entry.
     ///
     /// # Errors
-    /// The entry is corrupt or from a later version. The caller must not apply the entries after it.
+    /// The entry is corrupt or from a later version. The caller must not apply the entries after
+    /// it.
     pub fn decode(entry: &Bytes) -> Result<StreamOp, Malformed> {
         let Some(operation) = entry.first().copied() else {
             return Err(Malformed("jetstream cluster bad replicated entry".to_owned()));

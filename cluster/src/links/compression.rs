@@ -55,7 +55,8 @@ impl Mode {
         !matches!(self, Mode::NotSupported | Mode::Off)
     }
 
-    /// What this side uses, given what the other one announces; [`Mode::Auto`] is still to be resolved.
+    /// What this side uses, given what the other one announces; [`Mode::Auto`] is still to be
+    /// resolved.
     ///
     /// # Errors
     /// The text for the peer when it announces something unknown.
@@ -96,9 +97,9 @@ pub fn level(round_trip: Duration, thresholds: &[Duration]) -> Mode {
 
 /// The level of an `s2_auto` connection over time.
 ///
-/// A busy server answers pings late. That looks like distance, which would raise the compression level and delay it
-/// further. So the shortest recent measurement counts, and one taken while output was pending counts
-/// only if it is shorter still.
+/// A busy server answers pings late. That looks like distance, which would raise the compression
+/// level and delay it further. So the shortest recent measurement counts, and one taken while
+/// output was pending counts only if it is shorter still.
 #[derive(Clone, Debug)]
 pub struct AutoLevel {
     thresholds: Vec<Duration>,
@@ -123,8 +124,8 @@ impl AutoLevel {
         self.level
     }
 
-    /// Records a round-trip time; `idle` means that no output was pending when the ping was sent. Returns the new
-    /// level if it changed.
+    /// Records a round-trip time; `idle` means that no output was pending when the ping was sent.
+    /// Returns the new level if it changed.
     pub fn measured(&mut self, round_trip: Duration, idle: bool) -> Option<Mode> {
         if !idle && round_trip >= self.shortest() {
             return None;

@@ -1,7 +1,8 @@
 //! Which connections a message is forwarded to.
 //!
-//! Local subscriptions always get the message. For other servers: a message crosses at most one route, never
-//! returns to the leaf cluster it came from, and reaches one member of each queue group, preferring nearer ones.
+//! Local subscriptions always get the message. For other servers: a message crosses at most one
+//! route, never returns to the leaf cluster it came from, and reaches one member of each queue
+//! group, preferring nearer ones.
 
 /// The kind of connection that a message comes from or goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,8 +29,8 @@ pub struct Source<'a> {
     pub side: Side,
     /// The leaf cluster that it comes from, or empty.
     pub cluster: &'a [u8],
-    /// The message is a reply whose real subject was restored here (from a `_GR_.` prefix or another account), so
-    /// it may cross another route or gateway.
+    /// The message is a reply whose real subject was restored here (from a `_GR_.` prefix or
+    /// another account), so it may cross another route or gateway.
     pub any_route: bool,
 }
 
@@ -38,8 +39,8 @@ pub struct Source<'a> {
 pub struct Target<'a> {
     /// The connection.
     pub side: Side,
-    /// The subscription's leaf cluster, or empty: the remote cluster of a leafnode connection, or the origin
-    /// announced over a route.
+    /// The subscription's leaf cluster, or empty: the remote cluster of a leafnode connection, or
+    /// the origin announced over a route.
     pub cluster: &'a [u8],
     /// How far a gateway is, in any unit.
     pub distance: u64,
@@ -61,8 +62,8 @@ impl Source<'_> {
     }
 }
 
-/// Whether a subscription without a queue group gets the message. `is_response` says that it answers a
-/// service of another account.
+/// Whether a subscription without a queue group gets the message. `is_response` says that it
+/// answers a service of another account.
 #[must_use]
 pub fn takes(source: &Source<'_>, target: &Target<'_>, is_response: bool) -> bool {
     match target.side {
@@ -110,7 +111,8 @@ pub fn validate_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
         return if from_here { Verdict::LastResort } else { Verdict::Skip };
     }
     if source.side == Side::Route {
-        // The sending server chose this server: prefer local members, then a leafnode, then another route.
+        // The sending server chose this server: prefer local members, then a leafnode, then another
+        // route.
         return match leaf {
             true if source.is_from(target.cluster) => Verdict::Skip,
             true => Verdict::BetterFallback,
@@ -158,12 +160,13 @@ impl<M> Served<M> {
     }
 }
 
-/// Picks the receiver in a queue group, visiting each member once from `start`. `deliver` delivers to a local
-/// member and returns whether it succeeded. With a random `start` and `seed`, members of equal rank get equal shares.
+/// Picks the receiver in a queue group, visiting each member once from `start`. `deliver` delivers
+/// to a local member and returns whether it succeeded. With a random `start` and `seed`, members of
+/// equal rank get equal shares.
 ///
-/// If a routed message finds that the local members have left, it is forwarded to another server, but not to one
-/// with plain subscriptions (`has_plain`): those already got it from the origin. The reference delivers a duplicate
-/// here.
+/// If a routed message finds that the local members have left, it is forwarded to another server,
+/// but not to one with plain subscriptions (`has_plain`): those already got it from the origin. The
+/// reference delivers a duplicate here.
 #[inline]
 pub fn serve_group<'m, M>(
     source: &Source<'_>,
@@ -280,7 +283,8 @@ mod tests {
 
     #[test]
     fn plain_subscriptions_of_other_servers_by_the_table() {
-        // From, to a route, to a leafnode of which this server is the hub, to one of which it is the spoke.
+        // From, to a route, to a leafnode of which this server is the hub, to one of which it is
+        // the spoke.
         let table = [
             (LOCAL, true, true, true, true),
             (ROUTE, false, true, false, false),

@@ -1,7 +1,7 @@
 //! The pings of one connection between servers.
 //!
-//! The driver calls [`Heartbeat::due`] at each deadline and reports pongs and all other input. Any byte proves that
-//! the peer is alive: on a slow link a pong can be stuck behind megabytes.
+//! The driver calls [`Heartbeat::due`] at each deadline and reports pongs and all other input. Any
+//! byte proves that the peer is alive: on a slow link a pong can be stuck behind megabytes.
 
 use crate::raft::Time;
 use std::time::Duration;

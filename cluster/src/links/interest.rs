@@ -1,7 +1,7 @@
 //! Interest propagation to other servers.
 //!
-//! The driver reads an account's changes from its `sublist::tally`, and stores there whether the peer knows of each
-//! subscription, as these methods return it.
+//! The driver reads an account's changes from its `sublist::tally`, and stores there whether the
+//! peer knows of each subscription, as these methods return it.
 
 use super::leafnodes::UNNAMED_ORIGIN;
 use super::permissions::Permissions;
@@ -38,7 +38,8 @@ struct One {
     weight: u32,
 }
 
-/// The interest sent to a peer that does not distinguish origins: subscriptions that differ only in origin are merged.
+/// The interest sent to a peer that does not distinguish origins: subscriptions that differ only in
+/// origin are merged.
 #[derive(Clone, Debug, Default)]
 pub struct Merged {
     told: HashMap<Key, One>,
@@ -105,8 +106,8 @@ pub struct RouteInterestEncoder {
     names_account: bool,
     takes_origins: bool,
     takes_origins_at_the_end: bool,
-    /// For a peer before 2.15, by account: it takes the interest of some leafnodes for this server's
-    /// own, so the end of either must not withdraw the other.
+    /// For a peer before 2.15, by account: it takes the interest of some leafnodes for this
+    /// server's own, so the end of either must not withdraw the other.
     merged: Option<HashMap<String, Merged>>,
     permissions: Permissions,
 }
@@ -136,7 +137,8 @@ impl RouteInterestEncoder {
         }
     }
 
-    /// Like [`RouteInterestEncoder::notify`], but also sends interest that the peer was sent before.
+    /// Like [`RouteInterestEncoder::notify`], but also sends interest that the peer was sent
+    /// before.
     pub fn repeat(
         &mut self,
         out: &mut Vec<u8>,
@@ -155,8 +157,8 @@ impl RouteInterestEncoder {
         knows
     }
 
-    /// Appends the interest update, if any, for the new `count` of `what`. Returns whether the peer now knows of
-    /// this interest.
+    /// Appends the interest update, if any, for the new `count` of `what`. Returns whether the peer
+    /// now knows of this interest.
     pub fn notify(
         &mut self,
         out: &mut Vec<u8>,

@@ -1,8 +1,9 @@
-//! The rules of server-to-server connections: routes within a cluster, gateways between clusters, and leafnodes.
+//! The rules of server-to-server connections: routes within a cluster, gateways between clusters,
+//! and leafnodes.
 //!
-//! Everything here is an engine: it takes received input and the time, and returns effects. It has no sockets,
-//! threads or clocks, so whole clusters can run in one thread from one seed. `parser::link` parses and encodes the
-//! commands.
+//! Everything here is an engine: it takes received input and the time, and returns effects. It has
+//! no sockets, threads or clocks, so whole clusters can run in one thread from one seed.
+//! `parser::link` parses and encodes the commands.
 //!
 //! - [`routes`]: which servers make up the cluster, and the connections between them.
 //! - [`gateways`]: connections to other clusters.

@@ -25,8 +25,8 @@ impl Permissions {
         allows(self.export.as_ref(), subject)
     }
 
-    /// Whether a message may go out for interest that was accepted: a wildcard can reach into what is
-    /// denied.
+    /// Whether a message may go out for interest that was accepted: a wildcard can reach into what
+    /// is denied.
     #[must_use]
     pub fn sends(&self, subject: &[u8]) -> bool {
         let denied = self.export.as_ref().map(|lists| &lists.deny);

@@ -139,7 +139,8 @@ impl<T: Config> Proposed<T> {
         Proposed { json: json_of(&config).into(), config, unsupported: None }
     }
 
-    /// Never fails: a configuration that cannot be read takes its asset offline, not the meta group.
+    /// Never fails: a configuration that cannot be read takes its asset offline, not the meta
+    /// group.
     pub(super) fn decode(json: &[u8]) -> Proposed<T> {
         // A Go leader that cannot encode a configuration proposes the assignment without it.
         if json == NULL {
@@ -395,16 +396,16 @@ impl ConsumerAssignment {
         self.write(Detail::Proposal)
     }
 
-    /// The state that the consumer begins with. Go servers send one when they restore a backup, and when version
-    /// 2.14 hands a consumer to other peers because its stream scales down.
+    /// The state that the consumer begins with. Go servers send one when they restore a backup, and
+    /// when version 2.14 hands a consumer to other peers because its stream scales down.
     ///
     /// # Errors
     /// The state is malformed.
     pub fn initial_state(&self) -> Result<Option<ConsumerState>, Malformed> {
         let Some(json) = &self.state else { return Ok(None) };
         let mut state = read_consumer_state(json).map_err(|error| Malformed(error.to_string()))?;
-        // Version 2.14 leaves out the pending messages, which would never be delivered again. Replicas must start
-        // with the same state as their Go peers.
+        // Version 2.14 leaves out the pending messages, which would never be delivered again.
+        // Replicas must start with the same state as their Go peers.
         let lacks_pending = state.pending.is_empty()
             && state.redelivered.is_empty()
             && state.delivered.consumer > state.ack_floor.consumer;

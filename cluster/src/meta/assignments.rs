@@ -1,7 +1,8 @@
 //! The replicated state of the meta group: every stream and consumer there is.
 //!
-//! Each change is returned as a [`Change`], which the layer above applies to this server's assets. During log
-//! replay after a start none are returned, since most are obsolete; [`recovered`] returns the net result.
+//! Each change is returned as a [`Change`], which the layer above applies to this server's assets.
+//! During log replay after a start none are returned, since most are obsolete; [`recovered`]
+//! returns the net result.
 //!
 //! [`recovered`]: Assignments::recovered
 
@@ -63,7 +64,8 @@ type Streams = BTreeMap<String, Stream>;
 pub enum Change {
     /// A stream was assigned or updated: the new assignment and the previous one.
     Stream(Arc<StreamAssignment>, Option<Arc<StreamAssignment>>),
-    /// A stream was removed; the removals of its consumers come first. The string is the reply subject, or empty.
+    /// A stream was removed; the removals of its consumers come first. The string is the reply
+    /// subject, or empty.
     NoStream(Arc<StreamAssignment>, String),
     /// A consumer was assigned or updated: the new assignment and the previous one.
     Consumer(Arc<ConsumerAssignment>, Option<Arc<ConsumerAssignment>>),
@@ -104,8 +106,9 @@ impl Assignments {
         self.recovering.is_some()
     }
 
-    /// Ends the recovery and returns what exists. Removals come first, in case this server still has those
-    /// streams. Only requests for assets created after `started`, this server's start, are still answered.
+    /// Ends the recovery and returns what exists. Removals come first, in case this server still
+    /// has those streams. Only requests for assets created after `started`, this server's start,
+    /// are still answered.
     pub fn recovered(&mut self, started: Timestamp) -> Vec<Change> {
         let Some(removed) = self.recovering.take() else { return Vec::new() };
         let mut changes: Vec<Change> =
@@ -167,7 +170,8 @@ impl Assignments {
         self.accounts.values().flat_map(|streams| streams.values())
     }
 
-    /// What is assigned to each server. Consumers are many, and are counted only if `with_consumers` is set.
+    /// What is assigned to each server. Consumers are many, and are counted only if
+    /// `with_consumers` is set.
     pub fn loads(&self, with_consumers: bool) -> Loads {
         let mut loads = Loads::new();
         for stream in self.all().filter(|s| s.assignment.stream.unsupported().is_none()) {
@@ -373,7 +377,8 @@ impl CatalogView for Assignments {
     }
 }
 
-/// Clears the fields that only matter at creation, such as the reply subject and the preferred leader.
+/// Clears the fields that only matter at creation, such as the reply subject and the preferred
+/// leader.
 fn settle_stream(stream: &mut StreamAssignment) {
     stream.reply.clear();
     stream.restore_state = None;

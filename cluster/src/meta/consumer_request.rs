@@ -1,6 +1,7 @@
 //! What a Go server of version 2.15.3 asks of the meta leader on
-//! `$SYS.JSC.CONSUMER.ASSIGNMENT.CREATE`, for each consumer of a backup that it has restored, and on
-//! `…DELETE`, for an inactive consumer. Earlier versions, and this server, forward proposals instead.
+//! `$SYS.JSC.CONSUMER.ASSIGNMENT.CREATE`, for each consumer of a backup that it has restored, and
+//! on `…DELETE`, for an inactive consumer. Earlier versions, and this server, forward proposals
+//! instead.
 
 use super::Malformed;
 use super::assignment::{ConsumerAssignment, Proposed, Requester};

@@ -1,8 +1,8 @@
 //! Moves a group from its current peers to the desired ones, one step at a time.
 //!
-//! The group's leader computes the [`next`] step: a RAFT membership change, or a [`Reconcile`] request to the meta
-//! leader, which answers with a new assignment ([`reconcile`]). Every request carries the id of the current desired
-//! state and the leader's term, so a stale leader is refused.
+//! The group's leader computes the [`next`] step: a RAFT membership change, or a [`Reconcile`]
+//! request to the meta leader, which answers with a new assignment ([`reconcile`]). Every request
+//! carries the id of the current desired state and the leader's term, so a stale leader is refused.
 
 use super::Malformed;
 use super::group::{Desired, Group, Origin, peer_of, peer_text};
@@ -112,9 +112,9 @@ fn is_same_set(a: &[PeerId], b: &[PeerId]) -> bool {
     sorted(a) == sorted(b)
 }
 
-/// The meta leader's reply: what the group's assignment becomes, or `None` if nothing changes. `replicas` is
-/// what the configuration says, `settled` that no consumer has to follow the stream any more, and `new_id`
-/// makes an id for the new desired state.
+/// The meta leader's reply: what the group's assignment becomes, or `None` if nothing changes.
+/// `replicas` is what the configuration says, `settled` that no consumer has to follow the stream
+/// any more, and `new_id` makes an id for the new desired state.
 pub fn reconcile(
     group: &Group,
     replicas: usize,
@@ -169,7 +169,8 @@ pub fn reconcile(
     Some(next)
 }
 
-/// Creates the desired state for a group that has none. More peers than replicas is how version 2.14 expresses a move.
+/// Creates the desired state for a group that has none. More peers than replicas is how version
+/// 2.14 expresses a move.
 fn begin(group: &Group, replicas: usize, term: u64, id: String) -> Group {
     let mut next = group.clone();
     let is_move = group.peers.len() > replicas;
@@ -202,7 +203,8 @@ pub struct Member {
     pub online: bool,
     /// Entries of the log that it lacks.
     pub lag: u64,
-    /// Whether it has the whole state, for a stream also the messages that are not in the log any more.
+    /// Whether it has the whole state, for a stream also the messages that are not in the log any
+    /// more.
     pub is_current: bool,
 }
 
@@ -302,7 +304,8 @@ impl View<'_> {
     }
 }
 
-/// The next step for a group's leader. The steps are checked in order, because each depends on the previous ones.
+/// The next step for a group's leader. The steps are checked in order, because each depends on the
+/// previous ones.
 pub fn next(view: &View<'_>) -> Step {
     if !view.is_migrating() {
         return Step::Done;
@@ -389,7 +392,8 @@ pub fn next_without_desired_state(view: &View<'_>) -> Step {
     {
         return Step::Wait("blocked", format!("waiting for consumer '{name}' to migrate"));
     }
-    // The peers that leave delete their logs with the final assignment, so the quorum must not need them then.
+    // The peers that leave delete their logs with the final assignment, so the quorum must not need
+    // them then.
     let leaving: Vec<PeerId> = members.into_iter().filter(|peer| !target.contains(peer)).collect();
     drop_one(view, &leaving, target).unwrap_or_else(|| Step::Finish(target.to_vec()))
 }
@@ -476,8 +480,8 @@ mod tests {
         Desired { id, cluster, peers: peers.to_vec(), scale_down, ..Desired::default() }
     }
 
-    /// Lets a stream's leader and the meta leader do their steps until nothing is left to do, with members
-    /// that are always quick. Returns the assignment, the members and the leader.
+    /// Lets a stream's leader and the meta leader do their steps until nothing is left to do, with
+    /// members that are always quick. Returns the assignment, the members and the leader.
     fn converge(
         mut group: Group,
         replicas: usize,

@@ -150,12 +150,14 @@ impl Group {
         self.has(peer) || self.desired.as_ref().is_some_and(|desired| desired.peers.contains(&peer))
     }
 
-    /// Whether the asset needs a RAFT group. A single replica needs one while it gets or hands over peers.
+    /// Whether the asset needs a RAFT group. A single replica needs one while it gets or hands over
+    /// peers.
     pub fn is_replicated(&self) -> bool {
         self.peers.len() > 1 || self.desired.is_some()
     }
 
-    /// The peers when the current change is complete. Version 2.14 lists them last, behind those that leave.
+    /// The peers when the current change is complete. Version 2.14 lists them last, behind those
+    /// that leave.
     pub fn target(&self, replicas: usize) -> &[PeerId] {
         match &self.desired {
             Some(desired) => &desired.peers,
@@ -163,9 +165,10 @@ impl Group {
         }
     }
 
-    /// This group with the roles for its first election on the server `own`, if it adds peers to the data of
-    /// `before` without a desired state: new peers wait for that data, and a single replica leads. A meta leader of
-    /// version 2.14 marks neither moves nor consumers that way, so that an empty peer could be elected.
+    /// This group with the roles for its first election on the server `own`, if it adds peers to
+    /// the data of `before` without a desired state: new peers wait for that data, and a single
+    /// replica leads. A meta leader of version 2.14 marks neither moves nor consumers that way, so
+    /// that an empty peer could be elected.
     pub fn with_roles_of_scale_up(&self, before: &Group, own: PeerId) -> Option<Group> {
         let grows = self.desired.is_none()
             && self.peers.iter().any(|peer| before.has(*peer))

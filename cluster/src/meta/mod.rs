@@ -1,9 +1,10 @@
-//! The meta layer: which streams and consumers a cluster has, their configuration, and which servers hold them.
+//! The meta layer: which streams and consumers a cluster has, their configuration, and which
+//! servers hold them.
 //!
-//! One RAFT group replicates this state as a log of [`op`] operations. [`Assignments`] is the resulting state,
-//! [`nodes`] tracks the servers, [`placement`] chooses among them, [`planner`] computes new assignments, and
-//! [`convergence`] moves groups from their current peers to the desired ones. Nothing here has a socket, a thread
-//! or a clock.
+//! One RAFT group replicates this state as a log of [`op`] operations. [`Assignments`] is the
+//! resulting state, [`nodes`] tracks the servers, [`placement`] chooses among them, [`planner`]
+//! computes new assignments, and [`convergence`] moves groups from their current peers to the
+//! desired ones. Nothing here has a socket, a thread or a clock.
 
 pub mod assignment;
 pub(crate) mod assignments;

@@ -115,7 +115,8 @@ impl Node {
         })
     }
 
-    /// The bytes available for another stream, given that `assigned` bytes are reserved by assignments.
+    /// The bytes available for another stream, given that `assigned` bytes are reserved by
+    /// assignments.
     pub fn available(&self, storage: StorageType, assigned: u64) -> u64 {
         let Some((capacity, usage)) = self.room else { return 0 };
         let (max, used, reserved) = match storage {
@@ -246,8 +247,8 @@ impl Nodes {
         self.nodes.entry(peer_id(name)).or_insert_with(node);
     }
 
-    /// Records a server's statistics. Returns `false` and ignores them if they come from a second server with the
-    /// same name that has no JetStream or is in another cluster.
+    /// Records a server's statistics. Returns `false` and ignores them if they come from a second
+    /// server with the same name that has no JetStream or is in another cluster.
     pub fn update(&mut self, mut node: Node) -> bool {
         let peer = peer_id(&node.name);
         if let Some(known) = self.nodes.get(&peer) {
@@ -285,8 +286,8 @@ impl Nodes {
         }
     }
 
-    /// Decides which of the other servers are online: those that have published statistics lately and that
-    /// `is_reachable` accepts.
+    /// Decides which of the other servers are online: those that have published statistics lately
+    /// and that `is_reachable` accepts.
     pub fn check(
         &mut self,
         own: PeerId,

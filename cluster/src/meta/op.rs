@@ -54,7 +54,8 @@ impl Op {
     /// Decodes a log entry.
     ///
     /// # Errors
-    /// The entry is corrupt or from a later version. The caller must not apply the entries after it.
+    /// The entry is corrupt or from a later version. The caller must not apply the entries after
+    /// it.
     pub fn decode(entry: &[u8]) -> Result<Op, Malformed> {
         let Some((code, body)) = entry.split_first() else {
             return Err(Malformed("jetstream cluster bad replicated entry".to_owned()));
@@ -84,8 +85,8 @@ impl Op {
         }
     }
 
-    /// Whether it is about a stream whose name cannot be read. There is no asset to take offline then,
-    /// and none that an operator could delete, so it must be skipped.
+    /// Whether it is about a stream whose name cannot be read. There is no asset to take offline
+    /// then, and none that an operator could delete, so it must be skipped.
     pub fn is_nameless(&self) -> bool {
         matches!(self, Op::AssignStream(it) | Op::UpdateStream(it) | Op::RemoveStream(it) if it.name().is_empty())
     }

@@ -160,7 +160,8 @@ impl Choice<'_> {
     /// The servers for a stream.
     ///
     /// # Errors
-    /// No cluster has enough suitable servers. The error lists every reason for which a server was rejected.
+    /// No cluster has enough suitable servers. The error lists every reason for which a server was
+    /// rejected.
     pub fn place(&self, wanted: &Wanted<'_>, random: &mut Random) -> Result<Place, NoPlace> {
         let mut reasons = NoPlace::default();
         for cluster in wanted.clusters {
@@ -198,7 +199,8 @@ impl Choice<'_> {
             }
         }
         let room = |(peer, node): &(PeerId, &Node)| self.available(*peer, node, wanted.storage);
-        // Servers whose room differs by a few percent count as equal, or one of them would get every stream.
+        // Servers whose room differs by a few percent count as equal, or one of them would get
+        // every stream.
         let max = found.iter().map(room).max().unwrap_or(0);
         found.sort_by_key(|found @ (peer, node)| {
             (!node.online, (max - room(found)) / (max / 32).max(1), self.load(*peer).streams)
@@ -240,14 +242,16 @@ impl Choice<'_> {
         self.rules.max_ha_assets > 0 && self.load(peer).groups >= self.rules.max_ha_assets
     }
 
-    /// The prefix of tags that the stream's peers must not share. `None` if the placement itself requires such a tag.
+    /// The prefix of tags that the stream's peers must not share. `None` if the placement itself
+    /// requires such a tag.
     fn unique_prefix(&self, wanted: &Wanted<'_>) -> Option<&str> {
         let prefix = self.rules.unique_tag.as_str();
         let requested = wanted.tags.iter().any(|tag| tag.to_lowercase().starts_with(prefix));
         (!prefix.is_empty() && !requested).then_some(prefix)
     }
 
-    /// Of the servers that share a unique tag, keeps the first: `found` is sorted, so that is the best one.
+    /// Of the servers that share a unique tag, keeps the first: `found` is sorted, so that is the
+    /// best one.
     fn keep_unique(
         &self,
         found: &mut Vec<(PeerId, &Node)>,

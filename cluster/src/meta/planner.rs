@@ -1,8 +1,8 @@
-//! The meta leader's decisions about peers: where a new asset goes, and what an assignment becomes when a stream
-//! is scaled, moved or loses a peer.
+//! The meta leader's decisions about peers: where a new asset goes, and what an assignment becomes
+//! when a stream is scaled, moved or loses a peer.
 //!
-//! A change of peers is never made at once. The planner records the target as the group's *desired state*, and
-//! [`convergence`](super::convergence) gets there step by step.
+//! A change of peers is never made at once. The planner records the target as the group's *desired
+//! state*, and [`convergence`](super::convergence) gets there step by step.
 
 use super::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
 use super::assignments::Stream;
@@ -52,7 +52,8 @@ pub(crate) fn group_name(
     name
 }
 
-/// How many replicas a consumer needs. Interest and work-queue retention need it on every peer of the stream.
+/// How many replicas a consumer needs. Interest and work-queue retention need it on every peer of
+/// the stream.
 pub(crate) fn consumer_replicas(config: &ConsumerConfig, stream: &StreamConfig) -> usize {
     match stream.retention {
         RetentionPolicy::Limits => count(config.replicas(stream)),
@@ -79,7 +80,8 @@ impl StreamAssignment {
         }
     }
 
-    /// The configuration that replicas run with. A new placement or retention takes effect when the peers fit it.
+    /// The configuration that replicas run with. A new placement or retention takes effect when the
+    /// peers fit it.
     pub fn running_config(&self) -> StreamConfig {
         let mut config = self.stream.config.clone();
         if let Some(origin) = self.group.desired.as_ref().and_then(|d| d.origin.as_ref()) {
@@ -126,8 +128,8 @@ impl Planner<'_> {
         self.choice.place(&wanted, self.random)
     }
 
-    /// Peers for a whole stream, in the cluster that its placement names or else in the first of `nearest` that
-    /// has room.
+    /// Peers for a whole stream, in the cluster that its placement names or else in the first of
+    /// `nearest` that has room.
     fn place_anew(&mut self, config: &StreamConfig, nearest: &[String]) -> Result<Place, ApiError> {
         let named = config.placement.as_ref().map(|placement| &placement.cluster);
         let named = named.filter(|cluster| !cluster.is_empty()).map(std::slice::from_ref);
@@ -149,7 +151,8 @@ impl Planner<'_> {
         Ok(Group { name, peers, storage: config.storage, cluster, preferred, ..Group::default() })
     }
 
-    /// The cluster that a group is to be in. Old versions recorded none; then it is that of its peers.
+    /// The cluster that a group is to be in. Old versions recorded none; then it is that of its
+    /// peers.
     fn cluster_of(&self, group: &Group) -> String {
         let of_peers = group.peers.iter().find_map(|peer| self.choice.nodes.get(*peer));
         match (group.target_cluster(), of_peers) {
@@ -176,7 +179,8 @@ impl Planner<'_> {
         config: &ConsumerConfig,
     ) -> Result<Group, ApiError> {
         let replicas = consumer_replicas(config, &stream.stream.config);
-        // While the stream changes its peers, the consumer starts where the messages are and follows later.
+        // While the stream changes its peers, the consumer starts where the messages are and
+        // follows later.
         let origin = stream.group.desired.as_ref().and_then(|desired| desired.origin.as_ref());
         let mut peers = self.online_first(&stream.group.peers);
         let is_new = |peer: &PeerId| origin.is_some_and(|origin| !origin.peers.contains(peer));
@@ -199,7 +203,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Returns `group` with `peers` as its desired state, keeping what an unfinished change has recorded.
+    /// Returns `group` with `peers` as its desired state, keeping what an unfinished change has
+    /// recorded.
     fn retarget(&mut self, kind: char, group: &Group, peers: Vec<PeerId>, cluster: &str) -> Group {
         let mut next = group.clone();
         let before = next.desired.take();
@@ -223,7 +228,8 @@ impl Planner<'_> {
         next
     }
 
-    /// The group of a stream whose configuration becomes `config`. `destination` is set by a request to move.
+    /// The group of a stream whose configuration becomes `config`. `destination` is set by a
+    /// request to move.
     ///
     /// # Errors
     /// When the change collides with one under way, or no servers suit it.
@@ -278,8 +284,9 @@ impl Planner<'_> {
         Ok(group)
     }
 
-    /// Where a stream goes when it moves away from `source` (or from its first peer): to one more server of its
-    /// cluster, else as a whole to another cluster. `tags` are required in addition to those of its placement.
+    /// Where a stream goes when it moves away from `source` (or from its first peer): to one more
+    /// server of its cluster, else as a whole to another cluster. `tags` are required in addition
+    /// to those of its placement.
     ///
     /// # Errors
     /// When `source` is not its peer, or no servers suit it.
@@ -307,7 +314,8 @@ impl Planner<'_> {
             .map_err(no_peers)
     }
 
-    /// The assignment that reverts the stream's change in progress. `None` if there is nothing to revert to.
+    /// The assignment that reverts the stream's change in progress. `None` if there is nothing to
+    /// revert to.
     pub(crate) fn cancel(&mut self, old: &StreamAssignment) -> Option<StreamAssignment> {
         let origin = match &old.group.desired {
             Some(desired) => desired.origin.clone()?,
@@ -331,8 +339,9 @@ impl Planner<'_> {
         Some(StreamAssignment { stream: Proposed::new(config), group, ..old.clone() })
     }
 
-    /// The group of a stream without the peers `leaving`, and with as many of its missing replicas as can be
-    /// placed on servers other than `ignored`. `None` if that changes nothing or leaves no peer.
+    /// The group of a stream without the peers `leaving`, and with as many of its missing replicas
+    /// as can be placed on servers other than `ignored`. `None` if that changes nothing or leaves
+    /// no peer.
     pub(crate) fn replace_peers(
         &mut self,
         old: &StreamAssignment,
@@ -366,7 +375,8 @@ impl Planner<'_> {
         Some(group)
     }
 
-    /// Takes peers out of a converging group at once. If none is left, a new group starts on the desired peers.
+    /// Takes peers out of a converging group at once. If none is left, a new group starts on the
+    /// desired peers.
     fn drop_peers(&mut self, kind: char, group: &mut Group, dropped: &[PeerId]) {
         let Some(desired) = &mut group.desired else { return };
         group.peers.retain(|peer| !dropped.contains(peer));
@@ -468,13 +478,14 @@ impl Planner<'_> {
         Some(Op::AssignConsumer(next))
     }
 
-    /// Takes the servers of version 2.14 out of `group`, which scales `stream` down to one replica. Such a server
-    /// stops replicating as soon as the configuration says 1, while the others still count on it.
-    /// The remaining peers then scale down step by step.
+    /// Takes the servers of version 2.14 out of `group`, which scales `stream` down to one replica.
+    /// Such a server stops replicating as soon as the configuration says 1, while the others still
+    /// count on it. The remaining peers then scale down step by step.
     ///
     /// # Errors
-    /// When those servers are a quorum of the stream or of a durable consumer, so that they alone may have
-    /// something that was acknowledged, or when a remaining peer is offline or another change is under way.
+    /// When those servers are a quorum of the stream or of a durable consumer, so that they alone
+    /// may have something that was acknowledged, or when a remaining peer is offline or another
+    /// change is under way.
     pub(crate) fn drop_old_peers(
         &mut self,
         stream: &Stream,
@@ -507,8 +518,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Rewrites a desired state for servers of version 2.14, which know none: new peers are listed at once, and
-    /// peers that are to leave stand in front of those that stay.
+    /// Rewrites a desired state for servers of version 2.14, which know none: new peers are listed
+    /// at once, and peers that are to leave stand in front of those that stay.
     pub(crate) fn without_desired_state(&mut self, group: &mut Group, replicas: usize) {
         let Some(desired) = group.desired.take() else { return };
         let Desired { mut peers, cluster, preferred, scale_down, .. } = *desired;

@@ -1,7 +1,8 @@
 //! Messages that may be sent only after the state they promise is durable.
 //!
-//! Votes and confirmations must survive a power loss. They can be built only from a [`Durable`] value, which only
-//! [`LogView`](super::log_view::LogView) creates, from writes that the log has reported as synced.
+//! Votes and confirmations must survive a power loss. They can be built only from a [`Durable`]
+//! value, which only [`LogView`](super::log_view::LogView) creates, from writes that the log has
+//! reported as synced.
 
 use super::types::{AppendEntryResponse, HardState, PeerId, Position, Term, VoteResponse};
 

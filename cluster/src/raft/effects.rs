@@ -79,8 +79,8 @@ pub enum Input {
     Unreachable(PeerId),
 }
 
-/// A message to other members. The driver may send it at once: the engine emits a vote or confirmation only when it
-/// is durable (see [`Durable`](super::durable::Durable)).
+/// A message to other members. The driver may send it at once: the engine emits a vote or
+/// confirmation only when it is durable (see [`Durable`](super::durable::Durable)).
 #[derive(Clone, Debug)]
 pub enum Outgoing {
     /// To `$NRG.V.<group>`.
@@ -134,7 +134,8 @@ pub enum Event {
     /// Entries up to this one are committed. They are read from the log and applied in order; then
     /// the engine is given [`Input::Applied`].
     Committed(Index),
-    /// The replicated state must be replaced by the leader's snapshot. Report [`Input::Applied`] afterwards.
+    /// The replicated state must be replaced by the leader's snapshot. Report [`Input::Applied`]
+    /// afterwards.
     Restore(Arc<Snapshot>),
     /// This member leads, and has applied all that earlier leaders have committed. It listens on
     /// `$NRG.P` and `$NRG.RP` from now on.
@@ -160,8 +161,8 @@ pub enum Event {
 pub enum Notice {
     /// Another server has this server's name: it sends under the same id.
     SameId,
-    /// A leader's log contradicts what this member knows to be committed. Confirmed entries were lost somewhere.
-    /// This member accepts no entries from that leader.
+    /// A leader's log contradicts what this member knows to be committed. Confirmed entries were
+    /// lost somewhere. This member accepts no entries from that leader.
     Diverged {
         /// Where the logs differ.
         at: Position,
@@ -170,8 +171,8 @@ pub enum Notice {
     },
     /// This member's log is damaged. It waits for a leader, and for each of these members.
     WaitsFor(Vec<PeerId>),
-    /// This member was elected with the votes of damaged members, and without these dropped ones. Entries that only
-    /// those still had are lost.
+    /// This member was elected with the votes of damaged members, and without these dropped ones.
+    /// Entries that only those still had are lost.
     ElectedWithout(Vec<PeerId>),
     /// The member has recovered from the damage.
     Sound,

@@ -1,11 +1,13 @@
 //! Elections: campaigning, voting, rescue.
 //!
-//! Unlike in the reference, a candidate repeats its request within the term, and a term that can no longer be won
-//! is given up at once, so that a lost message or a split vote costs less than a second.
+//! Unlike in the reference, a candidate repeats its request within the term, and a term that can no
+//! longer be won is given up at once, so that a lost message or a split vote costs less than a
+//! second.
 //!
-//! Before a member raises its term, a majority must tell it that they have no leader either: the pre-vote of Ongaro's
-//! thesis, section 9.6. So a server that returns from a partition or a pause deposes nobody. Logs are compared only in
-//! the election itself, whose requests also tell damaged members what the others have.
+//! Before a member raises its term, a majority must tell it that they have no leader either: the
+//! pre-vote of Ongaro's thesis, section 9.6. So a server that returns from a partition or a pause
+//! deposes nobody. Logs are compared only in the election itself, whose requests also tell damaged
+//! members what the others have.
 
 use super::durable::{Durable, refuse};
 use super::effects::{Effects, Event, Notice, Outgoing, Time};
@@ -19,8 +21,8 @@ use super::types::{
     VoteResponse,
 };
 
-/// A server outside the group campaigns once it has refused candidates for so many terms. One lost election does
-/// not show that the members need it.
+/// A server outside the group campaigns once it has refused candidates for so many terms. One lost
+/// election does not show that the members need it.
 const REFUSED_TERMS: u64 = 2;
 
 /// The state of a candidate.
@@ -46,13 +48,14 @@ impl Raft {
         self.election_due = self.election_due.min(soon);
     }
 
-    /// Campaigns as soon as a new group's other members have had time to open it. A candidate repeats its
-    /// request for those that are later.
+    /// Campaigns as soon as a new group's other members have had time to open it. A candidate
+    /// repeats its request for those that are later.
     pub fn campaign_now(&mut self, now: Time) {
         self.election_due = self.election_due.min(now + self.parameters.transfer_timeout);
     }
 
-    /// Leaves the first election to a member that the layer above prefers, for one election timeout.
+    /// Leaves the first election to a member that the layer above prefers, for one election
+    /// timeout.
     pub fn postpone_campaign(&mut self, now: Time) {
         self.election_due = now + self.random.between(self.parameters.election_timeout);
     }
@@ -70,8 +73,9 @@ impl Raft {
         self.campaign(now);
     }
 
-    /// Lowers the quorum of a group that has lost most of its members for good, until they are removed or
-    /// for five minutes. Entries that only they had are lost. Returns the quorum before and after.
+    /// Lowers the quorum of a group that has lost most of its members for good, until they are
+    /// removed or for five minutes. Entries that only they had are lost. Returns the quorum before
+    /// and after.
     pub fn rescue(&mut self, quorum: usize, now: Time) -> Result<(usize, usize), RaftError> {
         let before = self.quorum();
         if matches!(self.role, Role::Closed) {
@@ -94,16 +98,18 @@ impl Raft {
         Ok((before, quorum))
     }
 
-    /// Names the members that the meta layer has dropped from the assignment. They delete their logs, so an election
-    /// that needs every member's vote does not wait for theirs: an entry that the damaged members have lost, and
-    /// only a dropped one had, is lost for good. The quorum stays as it is, unlike with [`Raft::evict`]. This holds until
-    /// [`Raft::assign`] names them again.
+    /// Names the members that the meta layer has dropped from the assignment. They delete their
+    /// logs, so an election that needs every member's vote does not wait for theirs: an entry that
+    /// the damaged members have lost, and only a dropped one had, is lost for good. The quorum
+    /// stays as it is, unlike with [`Raft::evict`]. This holds until [`Raft::assign`] names them
+    /// again.
     pub fn record_dropped(&mut self, peers: &[PeerId]) {
         self.dropped = peers.to_vec();
     }
 
-    /// Removes members without writing a log entry, from a managed group that cannot elect a leader because of
-    /// them. The meta layer must have removed them already. Returns the peers that were evicted.
+    /// Removes members without writing a log entry, from a managed group that cannot elect a leader
+    /// because of them. The meta layer must have removed them already. Returns the peers that were
+    /// evicted.
     pub fn evict(
         &mut self,
         peers: &[PeerId],
@@ -139,9 +145,9 @@ impl Raft {
         Ok(evicted)
     }
 
-    /// Lets this member campaign before it has applied all that is committed, until the group has a leader. For a
-    /// group that has long been without one: the member may need a leader to go on applying, while its log is the
-    /// only one that can win.
+    /// Lets this member campaign before it has applied all that is committed, until the group has a
+    /// leader. For a group that has long been without one: the member may need a leader to go on
+    /// applying, while its log is the only one that can win.
     pub fn campaign_unapplied(&mut self) {
         self.campaigns_unapplied = self.leader().is_none();
     }
@@ -164,7 +170,8 @@ impl Raft {
         }
     }
 
-    /// Go servers would not reply. A successor is meant to depose its leader, and the first term deposes none.
+    /// Go servers would not reply. A successor is meant to depose its leader, and the first term
+    /// deposes none.
     fn needs_pre_vote(&self) -> bool {
         self.has_extensions
             && !self.transfer
@@ -247,15 +254,18 @@ impl Raft {
         self.members.contains(voter) || self.members.incomplete()
     }
 
-    /// Whether this server is a member, or the group may not get a leader without it. A server outside the group
-    /// does not count its own vote, and hands over as soon as it has committed an entry.
+    /// Whether this server is a member, or the group may not get a leader without it. A server
+    /// outside the group does not count its own vote, and hands over as soon as it has committed an
+    /// entry.
     fn is_needed_as_candidate(&self) -> bool {
-        // A member that is being removed may be the only one with the removal entry. Then no other member can be
-        // elected, and the removal completes only if this member leads once more. The reference waits forever.
+        // A member that is being removed may be the only one with the removal entry. Then no other
+        // member can be elected, and the removal completes only if this member leads once more. The
+        // reference waits forever.
         let is_member =
             self.members.contains(self.id) || self.members.at(self.commit).peers.contains(&self.id);
-        // The commit index is forgotten in a restart, so the server may not know that others still count on it. And
-        // a damaged member votes for nobody whose log is worse than that of any server it has heard from.
+        // The commit index is forgotten in a restart, so the server may not know that others still
+        // count on it. And a damaged member votes for nobody whose log is worse than that of any
+        // server it has heard from.
         let blocks_elections = self
             .refusing_since
             .is_some_and(|since| self.hard_state.term.0 >= since.0 + REFUSED_TERMS);
@@ -266,7 +276,8 @@ impl Raft {
         self.become_follower(now, effects);
         self.refusing_since = None;
         self.overrun = false;
-        // A client waits for a new group's first leader, so its voters sync at the same time as the candidate.
+        // A client waits for a new group's first leader, so its voters sync at the same time as the
+        // candidate.
         let repeat_due = if self.initializing { now } else { Time::MAX };
         self.role =
             Role::Candidate(Candidate { votes: Tally::default(), is_saved: false, repeat_due });
@@ -296,8 +307,8 @@ impl Raft {
         }
     }
 
-    /// Counts the candidate's own vote once it is durable. A damaged candidate inquires like any damaged voter: its
-    /// log may have lost the entry that added a member.
+    /// Counts the candidate's own vote once it is durable. A damaged candidate inquires like any
+    /// damaged voter: its log may have lost the entry that added a member.
     pub(super) fn count_own_vote(&mut self, now: Time, effects: &mut Effects) {
         let Role::Candidate(candidate) = &self.role else { return };
         let voters: Vec<PeerId> = candidate.votes.granted().collect();
@@ -373,7 +384,8 @@ impl Raft {
             return self.vote_saved(now, effects);
         }
         if request.term == self.hard_state.term && vote.is_none() {
-            // This member's log is more up to date. Unless it campaigns, candidates with worse logs keep trying.
+            // This member's log is more up to date. Unless it campaigns, candidates with worse logs
+            // keep trying.
             self.refusing_since.get_or_insert(request.term);
             self.campaign(now);
         }
@@ -397,7 +409,8 @@ impl Raft {
             let vote = match (response.granted, response.empty) {
                 (false, _) => Vote::Refused,
                 (true, false) if !self.missed_the_beginning() => Vote::Full,
-                // New members vote for an empty log. They must not elect one that restarted while it joined.
+                // New members vote for an empty log. They must not elect one that restarted while
+                // it joined.
                 (true, _) => Vote::Empty,
             };
             self.count(response.voter, vote, now, effects);

@@ -1,5 +1,5 @@
-//! One member of one group: its state, entry points, deadlines and terms. Elections, following, leading and
-//! recovery from damage have their own files.
+//! One member of one group: its state, entry points, deadlines and terms. Elections, following,
+//! leading and recovery from damage have their own files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,12 +30,13 @@ const TERMS_AHEAD: u64 = 1 << 40;
 
 /// A member of a RAFT group.
 ///
-/// The driver calls [`Raft::step`] for every input, and when [`Raft::deadline`] has passed. After each call it
-/// hands `writes` to the log in order, sends `messages`, and passes `events` up. It never has to wait in between:
-/// the engine emits a vote or confirmation only after the log has reported the underlying write as synced.
+/// The driver calls [`Raft::step`] for every input, and when [`Raft::deadline`] has passed. After
+/// each call it hands `writes` to the log in order, sends `messages`, and passes `events` up. It
+/// never has to wait in between: the engine emits a vote or confirmation only after the log has
+/// reported the underlying write as synced.
 ///
-/// A driver that batches proposals should submit them before it calls `step(Input::Time)`, which sends an extra
-/// heartbeat if no entry has carried the new commit index yet.
+/// A driver that batches proposals should submit them before it calls `step(Input::Time)`, which
+/// sends an extra heartbeat if no entry has carried the new commit index yet.
 pub struct Raft {
     pub(super) id: PeerId,
     group: u64,
@@ -62,9 +63,11 @@ pub struct Raft {
     pub(super) election_due: Time,
     /// An observer replicates and votes, but never campaigns.
     pub(super) observer: bool,
-    /// Until it knows a leader, this member campaigns even if it has not applied all that is committed.
+    /// Until it knows a leader, this member campaigns even if it has not applied all that is
+    /// committed.
     pub(super) campaigns_unapplied: bool,
-    /// The first term since the last leader in which this member refused a candidate for its worse log.
+    /// The first term since the last leader in which this member refused a candidate for its worse
+    /// log.
     pub(super) refusing_since: Option<Term>,
     /// The member is an observer only until its log has an entry.
     joining: bool,
@@ -113,8 +116,8 @@ pub enum State {
 }
 
 impl Raft {
-    /// Starts a member from its recovered log. If `recovered` has a snapshot, the layer above must restore it
-    /// before the first step.
+    /// Starts a member from its recovered log. If `recovered` has a snapshot, the layer above must
+    /// restore it before the first step.
     pub fn new(config: Config, recovered: &Recovered, now: Time, effects: &mut Effects) -> Raft {
         let mut random = Random::new(config.seed);
         let (vote_inbox, append_inbox) =
@@ -232,7 +235,8 @@ impl Raft {
         role.min(recovery).min(rescue).min(self.reads_due())
     }
 
-    /// Compacts the log up to `index` into a snapshot. `index` must be the last entry that `data` includes.
+    /// Compacts the log up to `index` into a snapshot. `index` must be the last entry that `data`
+    /// includes.
     pub fn snapshot(
         &mut self,
         index: Index,
@@ -254,8 +258,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Registers a known server. Once any is registered, the meta group adds only registered ones: a corrupt peer
-    /// id would otherwise raise its quorum permanently.
+    /// Registers a known server. Once any is registered, the meta group adds only registered ones:
+    /// a corrupt peer id would otherwise raise its quorum permanently.
     pub fn admit(&mut self, peer: PeerId) {
         self.admitted.insert(peer);
     }
@@ -323,7 +327,8 @@ impl Raft {
         self.log.start()
     }
 
-    /// Whether an entry was appended in the current term. False for one before [`Raft::log_start`] or after the last.
+    /// Whether an entry was appended in the current term. False for one before [`Raft::log_start`]
+    /// or after the last.
     pub fn is_of_current_term(&self, index: Index) -> bool {
         self.log.term_at(index) == Some(self.hard_state.term)
     }
@@ -370,9 +375,9 @@ impl Raft {
         self.observer
     }
 
-    /// Marks a log that was reopened after a failure as damaged if it lacks a vote or entry that was durable before.
-    /// Damage that this member knows of is
-    /// kept, because the failure may have kept it from the disk.
+    /// Marks a log that was reopened after a failure as damaged if it lacks a vote or entry that
+    /// was durable before. Damage that this member knows of is kept, because the failure may have
+    /// kept it from the disk.
     pub fn record_losses(&self, recovered: &mut Recovered) {
         let (last, hard_state) = self.log.promised();
         let votes_lost = recovered.hard_state.is_older_than(hard_state);
@@ -389,8 +394,8 @@ impl Raft {
         self.recovery.is_some()
     }
 
-    /// Whether the member is up to date: it leads, or it hears from its leader, lacks no known entry and has
-    /// applied all committed ones.
+    /// Whether the member is up to date: it leads, or it hears from its leader, lacks no known
+    /// entry and has applied all committed ones.
     pub fn current(&self, now: Time) -> bool {
         let follows = match &self.role {
             Role::Leader(_) => return self.commit > Index(0),
@@ -661,8 +666,8 @@ pub(super) fn inbox(prefix: &str, random: &mut Random) -> Inbox {
 }
 
 impl Raft {
-    /// The first election timeout. All members pick the same one to campaign early, so that a starting group elects
-    /// a leader quickly. An existing leader's heartbeat arrives before that.
+    /// The first election timeout. All members pick the same one to campaign early, so that a
+    /// starting group elects a leader quickly. An existing leader's heartbeat arrives before that.
     fn first_election(&mut self) -> Duration {
         let members = &self.members.current().peers;
         let hash = |peer: &PeerId| Random::new(self.group ^ u64::from_le_bytes(peer.0)).next();

@@ -1,8 +1,8 @@
 //! The follower role: appending the leader's entries, confirming them, and requesting missing ones.
 //!
-//! The log changes only after an entry that follower and leader share. A reordered, duplicate or stale message
-//! either does not connect or finds its entry already there, and changes nothing. The reference truncates in such
-//! cases and asks again seconds later.
+//! The log changes only after an entry that follower and leader share. A reordered, duplicate or
+//! stale message either does not connect or finds its entry already there, and changes nothing. The
+//! reference truncates in such cases and asks again seconds later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -139,7 +139,8 @@ impl Follower {
 }
 
 impl CatchUp {
-    /// When the catch-up counts as stalled. A Go leader stops after one window and waits for a new request.
+    /// When the catch-up counts as stalled. A Go leader stops after one window and waits for a new
+    /// request.
     fn stalled_at(&self, parameters: &Parameters) -> Time {
         let window_over = self.received > parameters.catch_up_window;
         self.progress
@@ -248,7 +249,8 @@ impl Raft {
         self.may_reply(id, now, effects)
     }
 
-    /// Handles an entry from the leader: appends it, finds it already in the log, or buffers it for later.
+    /// Handles an entry from the leader: appends it, finds it already in the log, or buffers it for
+    /// later.
     fn take(
         &mut self,
         record: Arc<Record>,
@@ -310,14 +312,14 @@ impl Raft {
             && !self.has_just_confirmed(now)
             && let Some(reply) = reply
         {
-            // Answer heartbeats at once with the durable position, so that a slow disk does not look like a dead
-            // server.
+            // Answer heartbeats at once with the durable position, so that a slow disk does not
+            // look like a dead server.
             self.confirm(reply, self.log.durable_last(), now, effects);
         }
     }
 
-    /// Whether a reply to a heartbeat would tell the leader nothing. It sends one after each commit, and
-    /// a reply to that would be a quarter of all messages of a lone publish.
+    /// Whether a reply to a heartbeat would tell the leader nothing. It sends one after each
+    /// commit, and a reply to that would be a quarter of all messages of a lone publish.
     fn has_just_confirmed(&self, now: Time) -> bool {
         let Role::Follower(Follower { confirmed: Some((position, at)), .. }) = &self.role else {
             return false;
@@ -354,7 +356,8 @@ impl Raft {
         }
     }
 
-    /// Reports the durable end of the log to the leader. A member that lost its votes declines instead.
+    /// Reports the durable end of the log to the leader. A member that lost its votes declines
+    /// instead.
     pub(super) fn confirm(
         &mut self,
         to: Inbox,
@@ -409,8 +412,8 @@ impl Raft {
         }
     }
 
-    /// Handles a different entry at `previous` in the leader's log. Requests entries from before the conflicting
-    /// term; they replace ours once they connect.
+    /// Handles a different entry at `previous` in the leader's log. Requests entries from before
+    /// the conflicting term; they replace ours once they connect.
     fn conflict(&mut self, previous: Position, caught_up: bool, now: Time, effects: &mut Effects) {
         if previous.index <= self.commit {
             return self.diverge(previous, effects);
@@ -480,7 +483,8 @@ impl Raft {
         follower.catch_up.as_ref().is_some_and(|catch_up| catch_up.inbox == *inbox)
     }
 
-    /// Replaces the log with the leader's snapshot, unless the log already contains the snapshot's last entry.
+    /// Replaces the log with the leader's snapshot, unless the log already contains the snapshot's
+    /// last entry.
     fn take_snapshot(&mut self, snapshot: Snapshot, now: Time, effects: &mut Effects) {
         let last = snapshot.last;
         if let Role::Follower(Follower { catch_up: Some(catch_up), .. }) = &mut self.role {
@@ -504,8 +508,8 @@ impl Raft {
         self.check_recovery(now, effects);
     }
 
-    /// Whether to refuse entries because applying lags far behind. The leader's next snapshot catches up faster
-    /// than that many entries would.
+    /// Whether to refuse entries because applying lags far behind. The leader's next snapshot
+    /// catches up faster than that many entries would.
     fn overrun_by_commits(&mut self, effects: &mut Effects) -> bool {
         let behind = self.commit.0 - self.applied.max(self.log.start().index).0;
         let bound =

@@ -1,6 +1,8 @@
-//! The leader role: proposals, counting confirmations, catching up followers, membership changes, stepping down.
+//! The leader role: proposals, counting confirmations, catching up followers, membership changes,
+//! stepping down.
 //!
-//! The leader sends entries while its own log syncs them, and counts itself toward the quorum once that sync completes.
+//! The leader sends entries while its own log syncs them, and counts itself toward the quorum once
+//! that sync completes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -117,7 +119,8 @@ impl Leader {
 }
 
 impl Raft {
-    /// Appends operations to the log, batched into entries by size. `term` is the one from [`Event::Leading`].
+    /// Appends operations to the log, batched into entries by size. `term` is the one from
+    /// [`Event::Leading`].
     pub fn propose(
         &mut self,
         term: Term,
@@ -168,7 +171,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Removes a member. In `_meta_`, this is refused while the rest would have no quorum of working members.
+    /// Removes a member. In `_meta_`, this is refused while the rest would have no quorum of
+    /// working members.
     pub fn remove_peer(
         &mut self,
         peer: PeerId,
@@ -189,8 +193,9 @@ impl Raft {
         Ok(())
     }
 
-    /// Whether a majority of the other members has confirmed an entry of this term. A server that is new to `_meta_`
-    /// votes only once it has the log, so a group that needs its vote earlier could never elect another leader.
+    /// Whether a majority of the other members has confirmed an entry of this term. A server that
+    /// is new to `_meta_` votes only once it has the log, so a group that needs its vote earlier
+    /// could never elect another leader.
     fn has_quorum_without(&self, removed: PeerId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let has_confirmed = |peer: &&PeerId| {
@@ -200,8 +205,8 @@ impl Raft {
         others.clone().filter(has_confirmed).count() > others.count() / 2
     }
 
-    /// Transfers leadership to one of the recently heard members: `preferred` if possible, else the one with the
-    /// most complete log.
+    /// Transfers leadership to one of the recently heard members: `preferred` if possible, else the
+    /// one with the most complete log.
     pub fn step_down(
         &mut self,
         preferred: Option<PeerId>,
@@ -498,7 +503,8 @@ impl Raft {
                 vec![self.as_entry(&snapshot)]
             }
             Found::Nothing => {
-                // This leader cannot read the entries that the follower needs. Another member may be able to.
+                // This leader cannot read the entries that the follower needs. Another member may
+                // be able to.
                 let _refused = self.step_down(None, now, effects);
                 return;
             }

@@ -1,5 +1,5 @@
-//! The engine's view of its log: first and last position, the term of each entry, and how much is durable. It holds
-//! no entries.
+//! The engine's view of its log: first and last position, the term of each entry, and how much is
+//! durable. It holds no entries.
 //!
 //! Invariants: `terms` ascends in term and index; `last` is `start` or in the last run of `terms`;
 //! what is in flight is newer than what is durable, and nothing in flight was truncated.
@@ -110,8 +110,8 @@ impl LogView {
         self.term_at(position.index) == Some(position.term)
     }
 
-    /// The last position up to which this log may match one that contains `position`: later entries here have a
-    /// higher index or term. A position before the start is assumed to match.
+    /// The last position up to which this log may match one that contains `position`: later entries
+    /// here have a higher index or term. A position before the start is assumed to match.
     pub(super) fn may_agree(&self, position: Position) -> Position {
         if position.index < self.start.index {
             return position;
@@ -167,8 +167,8 @@ impl LogView {
         self.in_flight.push_back((id, InFlight::Entry { position, response }));
     }
 
-    /// Removes the entries after `end`. Syncs in flight no longer confirm them: a late sync would otherwise confirm
-    /// the new entries at the same indexes.
+    /// Removes the entries after `end`. Syncs in flight no longer confirm them: a late sync would
+    /// otherwise confirm the new entries at the same indexes.
     pub(super) fn truncate(&mut self, end: Index, effects: &mut Effects) {
         let Some(term) = self.term_at(end) else { return };
         self.last = Position { term, index: end };

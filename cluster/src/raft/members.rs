@@ -106,7 +106,8 @@ impl Members {
         (self.base, self.current) = (state.clone(), state);
     }
 
-    /// Removes `peers` without a log entry, and drops every change after `committed` that concerns them or `own`.
+    /// Removes `peers` without a log entry, and drops every change after `committed` that concerns
+    /// them or `own`.
     pub(super) fn evict(&mut self, peers: &[PeerId], own: PeerId, committed: Index) {
         self.changes.retain(|(at, change)| {
             let about = peer_of(change);

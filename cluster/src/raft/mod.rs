@@ -1,40 +1,44 @@
-//! RAFT, compatible with the reference: the engine of a group member, its wire format and its storage.
+//! RAFT, compatible with the reference: the engine of a group member, its wire format and its
+//! storage.
 //!
-//! [`Raft`] is one member. Its driver owns the log ([`storage`]), the transport and the replicated state; the doc
-//! of the type gives the order of calls.
+//! [`Raft`] is one member. Its driver owns the log ([`storage`]), the transport and the replicated
+//! state; the doc of the type gives the order of calls.
 //!
 //! # Why nothing that was confirmed is lost
 //!
-//! A leader commits an entry, and acknowledges it to the client, once a majority has that entry and all earlier
-//! ones on disk. The entry then survives because:
+//! A leader commits an entry, and acknowledges it to the client, once a majority has that entry and
+//! all earlier ones on disk. The entry then survives because:
 //!
 //! 1. A member sends a confirmation or a vote only after the entry or vote is durable (`durable`).
-//! 2. A later leader needs votes from a majority. One of those voters has the entry and votes only for a log that
-//!    is at least as up to date, which therefore has the entry too.
-//! 3. A follower changes its log only after an entry that it shares with the leader, and never at or below the
-//!    commit index (`follower`). So a member that has a leader's last entry has that leader's whole log.
+//! 2. A later leader needs votes from a majority. One of those voters has the entry and votes only
+//!    for a log that is at least as up to date, which therefore has the entry too.
+//! 3. A follower changes its log only after an entry that it shares with the leader, and never at
+//!    or below the commit index (`follower`). So a member that has a leader's last entry has that
+//!    leader's whole log.
 //! 4. Members change one at a time, and not before the leader has committed an entry of its own
 //!    term (`leader`). So the majorities before and after a change have a member in common.
 //! 5. A member that has lost entries or votes does not count as one that never had them
 //!    (`recovery`).
 //!
-//! This holds while a majority keeps its disks. We assume that synced data either survives a crash or is detectably
-//! damaged. Restoring a directory from an older copy is not detected: empty it instead. Go servers confirm before
-//! they sync, so a power loss can lose entries that only they had.
+//! This holds while a majority keeps its disks. We assume that synced data either survives a crash
+//! or is detectably damaged. Restoring a directory from an older copy is not detected: empty it
+//! instead. Go servers confirm before they sync, so a power loss can lose entries that only they
+//! had.
 //!
-//! When a majority is damaged or permanently gone, the group waits, and [`Notice::WaitsFor`] names the missing
-//! members. An operator can remove them ([`Raft::record_dropped`], [`Raft::evict`]) or rescue the meta group
-//! ([`Raft::rescue`]).
+//! When a majority is damaged or permanently gone, the group waits, and [`Notice::WaitsFor`] names
+//! the missing members. An operator can remove them ([`Raft::record_dropped`], [`Raft::evict`]) or
+//! rescue the meta group ([`Raft::rescue`]).
 //!
-//! `_meta_` has no layer above that names its members, so it relies on the operator in two ways. New
-//! servers that reach only each other, and are as many as their routes say, found a second group:
-//! add servers one at a time. And a group of one whose leader restarts while it adds a second member
-//! may need a rescue, because the newcomer waits for servers that are gone: keep two members at least.
+//! `_meta_` has no layer above that names its members, so it relies on the operator in two ways.
+//! New servers that reach only each other, and are as many as their routes say, found a second
+//! group: add servers one at a time. And a group of one whose leader restarts while it adds a
+//! second member may need a rescue, because the newcomer waits for servers that are gone: keep two
+//! members at least.
 //!
 //! # Beyond the reference
 //!
-//! A group without Go members also has a pre-vote (`election`), linearizable reads (`reads`), and no heartbeats while
-//! it is idle (`quiescence`). None of them changes what is committed.
+//! A group without Go members also has a pre-vote (`election`), linearizable reads (`reads`), and
+//! no heartbeats while it is idle (`quiescence`). None of them changes what is committed.
 //!
 //! The simulator (`sim`) disables these rules one at a time and must detect the resulting loss.
 

@@ -11,8 +11,8 @@ pub struct Config {
     pub id: PeerId,
     /// A hash of the group's name, the same at all members.
     pub group: u64,
-    /// True for stream and consumer groups, whose members the meta layer decides. In `_meta_`, the only unmanaged
-    /// group, the leader adds any peer that responds.
+    /// True for stream and consumer groups, whose members the meta layer decides. In `_meta_`, the
+    /// only unmanaged group, the leader adds any peer that responds.
     pub managed: bool,
     /// The members as the meta layer has assigned them, those on their way out included. Unknown,
     /// and empty, in `_meta_`. See [`Raft::assign`](super::Raft::assign).
@@ -22,7 +22,8 @@ pub struct Config {
     /// The group exists already and this member is to join it: it does not campaign before it has
     /// something in its log.
     pub joining: bool,
-    /// This member alone has the state from before the log began: it votes for no candidate with an empty log.
+    /// This member alone has the state from before the log began: it votes for no candidate with an
+    /// empty log.
     pub has_only_state: bool,
     /// See [`Raft::set_extensions`](super::Raft::set_extensions).
     pub has_extensions: bool,
@@ -99,14 +100,14 @@ pub struct Parameters {
     pub removed: Duration,
     /// How long a rescue lasts.
     pub rescue: Duration,
-    /// The interval between a damaged member's inquiries. Longer than an election timeout, because an inquiry
-    /// resets the election timer of Go servers.
+    /// The interval between a damaged member's inquiries. Longer than an election timeout, because
+    /// an inquiry resets the election timer of Go servers.
     pub inquiry: Duration,
 }
 
 impl Parameters {
-    /// After this long without a message, a member is not taken to be there any more. It is less than
-    /// the election timeout. It is also how long a group must be idle to become quiescent.
+    /// After this long without a message, a member is not taken to be there any more. It is less
+    /// than the election timeout. It is also how long a group must be idle to become quiescent.
     pub fn silence(&self) -> Duration {
         3 * self.heartbeat
     }
@@ -138,7 +139,8 @@ impl Default for Parameters {
     }
 }
 
-/// A rule without which a confirmed entry can be lost, or missed by a read. The simulator disables one at a time and must detect the loss.
+/// A rule without which a confirmed entry can be lost, or missed by a read. The simulator disables
+/// one at a time and must detect the loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Safeguard {
     /// A vote is sent only once it is durable.
@@ -155,7 +157,8 @@ pub enum Safeguard {
     DamagedVotersInquire,
     /// A member that lost its votes confirms nothing until the others have reported their terms.
     LostVotesAreInquired,
-    /// A damaged member is sound only once it matches a state of the leader's log from after the damage.
+    /// A damaged member is sound only once it matches a state of the leader's log from after the
+    /// damage.
     SoundnessIsFresh,
     /// One change of members at a time, and the first one after an entry of the leader's own term.
     OneMembershipChange,

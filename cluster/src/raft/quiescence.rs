@@ -1,10 +1,10 @@
 //! Quiescence: an idle group has no heartbeats and no timers.
 //!
 //! When nothing was appended for a while and every peer that answers has the whole log, the leader
-//! follows a heartbeat with `Quiesce`. A follower that has applied everything replies `Quiesced`. From
-//! then on each side takes the heartbeats of the other's shard ([`Liveness`]) for the member's, so
-//! whoever asks when a member was last seen gets a true answer. The leader stops when all those
-//! peers have replied; one that is down keeps nobody awake.
+//! follows a heartbeat with `Quiesce`. A follower that has applied everything replies `Quiesced`.
+//! From then on each side takes the heartbeats of the other's shard ([`Liveness`]) for the
+//! member's, so whoever asks when a member was last seen gets a true answer. The leader stops when
+//! all those peers have replied; one that is down keeps nobody awake.
 //!
 //! Any append entry wakes the followers. Whoever lacks a leader wakes it: by a pre-vote, an
 //! inquiry, or `Wake`. The driver wakes the members that have lost their partners, at a rate of its
@@ -20,7 +20,8 @@ use super::effects::{Effects, Time};
 use super::engine::{Raft, Role};
 use super::types::{Extension, ExtensionKind, Inbox, Index, PeerId, Position};
 
-/// When the shard of another server was last heard from. The driver updates it once for all groups that share it.
+/// When the shard of another server was last heard from. The driver updates it once for all groups
+/// that share it.
 #[derive(Clone, Debug)]
 pub struct Liveness(Arc<Shard>);
 
@@ -106,7 +107,8 @@ impl Raft {
         }
     }
 
-    /// The shards whose heartbeats this member relies on. The driver must exchange heartbeats with them.
+    /// The shards whose heartbeats this member relies on. The driver must exchange heartbeats with
+    /// them.
     pub fn partners(&self) -> impl Iterator<Item = &Liveness> {
         let (leader, followers) = match &self.role {
             Role::Leader(leader) => (None, leader.quiescence.peers.as_slice()),
@@ -116,8 +118,9 @@ impl Raft {
         leader.into_iter().chain(followers.iter().map(|(_, shard)| shard))
     }
 
-    /// Whether this member is quiescent and has to be woken: its leader or its quorum is gone, or a Go server has come.
-    /// Only shards count, not the members' last messages: the driver asks once, when a shard is lost.
+    /// Whether this member is quiescent and has to be woken: its leader or its quorum is gone, or a
+    /// Go server has come. Only shards count, not the members' last messages: the driver asks once,
+    /// when a shard is lost.
     pub fn is_orphaned(&self, now: Time) -> bool {
         let is_live = |shard: &Liveness| shard.is_live(self.parameters.silence(), now);
         let has_partners = || match &self.role {

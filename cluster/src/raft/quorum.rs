@@ -34,7 +34,8 @@ impl Tally {
     }
 
     /// Full votes decide by majority. Otherwise every member must have said yes: then the best log
-    /// of all wins, whatever else is lost. The `dropped` members need not answer, as long as a majority does.
+    /// of all wins, whatever else is lost. The `dropped` members need not answer, as long as a
+    /// majority does.
     pub(super) fn outcome(&self, majority: usize, members: usize, dropped: &[PeerId]) -> Outcome {
         let count = |vote| self.0.values().filter(|cast| **cast == vote).count();
         let (full, empty, refused) = (count(Vote::Full), count(Vote::Empty), count(Vote::Refused));

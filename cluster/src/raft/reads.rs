@@ -1,11 +1,13 @@
-//! Linearizable reads by ReadIndex (Ongaro's thesis, section 6.4), without the disk and without clocks.
+//! Linearizable reads by ReadIndex (Ongaro's thesis, section 6.4), without the disk and without
+//! clocks.
 //!
-//! A read waits for a **round** that begins after it. In a round, a quorum shows that it is still in the leader's
-//! term, so no later leader had been elected when the round began. The read is served when its member has applied what
-//! that leader has committed. All reads that arrive during a round share the next one.
+//! A read waits for a **round** that begins after it. In a round, a quorum shows that it is still
+//! in the leader's term, so no later leader had been elected when the round began. The read is
+//! served when its member has applied what that leader has committed. All reads that arrive during
+//! a round share the next one.
 //!
-//! The leader asks with `Probe`. A follower asks the leader with `ReadRequest`, which also shows the follower's own
-//! term: where the two are a quorum, the leader replies at once.
+//! The leader asks with `Probe`. A follower asks the leader with `ReadRequest`, which also shows
+//! the follower's own term: where the two are a quorum, the leader replies at once.
 //!
 //! Invariant: no round's number is used twice, also not for a retry or after a restart.
 
@@ -101,8 +103,8 @@ impl Reads {
 
 impl Raft {
     /// Begins a linearizable read; `None` in a group with a Go member. Its round starts at the next
-    /// [`Input::Time`](super::Input::Time), and is retried for an election timeout. Without a quorum,
-    /// [`Raft::can_read`] never holds: the caller needs a time-out.
+    /// [`Input::Time`](super::Input::Time), and is retried for an election timeout. Without a
+    /// quorum, [`Raft::can_read`] never holds: the caller needs a time-out.
     pub fn read(&mut self, now: Time, effects: &mut Effects) -> Option<ReadTicket> {
         if self.is_orphaned(now) {
             self.wake(now, effects);
@@ -110,7 +112,8 @@ impl Raft {
         self.has_extensions.then(|| ReadTicket(self.want_round(now)))
     }
 
-    /// Whether this member has applied everything that was committed anywhere before that read began.
+    /// Whether this member has applied everything that was committed anywhere before that read
+    /// began.
     pub fn can_read(&self, ReadTicket(round): ReadTicket) -> bool {
         self.reads.as_ref().is_some_and(|reads| reads.base < round && round <= reads.readable)
     }
@@ -188,7 +191,8 @@ impl Raft {
         }
     }
 
-    /// Confirms the latest round to which a quorum has replied, and answers the followers that have waited for it.
+    /// Confirms the latest round to which a quorum has replied, and answers the followers that have
+    /// waited for it.
     fn count_probes(&mut self, effects: &mut Effects) {
         let (Some(index), Some(reads)) = (self.read_index(), &self.reads) else { return };
         let term = self.hard_state.term;

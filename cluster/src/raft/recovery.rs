@@ -1,31 +1,38 @@
 //! Recovery of a member that has lost confirmed entries or votes ("damaged is not short").
 //!
-//! A log that lost its tail looks like a lagging one, and could help elect a leader that lacks committed entries.
-//! So a damaged member marks its votes as empty: they count only if every member votes. It is sound again once its
-//! log has everything that it ever confirmed. Matching an arbitrary message from the leader does not prove that: an
-//! entry sent before the damage may arrive after it and match the little that is left. Two proofs are accepted:
+//! A log that lost its tail looks like a lagging one, and could help elect a leader that lacks
+//! committed entries. So a damaged member marks its votes as empty: they count only if every member
+//! votes. It is sound again once its log has everything that it ever confirmed. Matching an
+//! arbitrary message from the leader does not prove that: an entry sent before the damage may
+//! arrive after it and match the little that is left. Two proofs are accepted:
 //!
-//! - The entry comes from a leader whose term began after the damage. That leader has all committed entries.
-//! - The leader of the old term has answered an *inquiry* sent after the damage, and the log has reached the index
-//!   in that answer. The leader already had everything that the member had confirmed, provided that it still led
-//!   when it answered: a leader sends entries before it syncs them, so after a restart it may lack them.
+//! - The entry comes from a leader whose term began after the damage. That leader has all committed
+//!   entries.
+//! - The leader of the old term has answered an *inquiry* sent after the damage, and the log has
+//!   reached the index in that answer. The leader already had everything that the member had
+//!   confirmed, provided that it still led when it answered: a leader sends entries before it syncs
+//!   them, so after a restart it may lack them.
 //!
-//! An inquiry is a heartbeat in term 0 without a leader. Every member, Go servers included, rejects it with its own
-//! term and last index. A follower of ours adds the reply subject [`AS_FOLLOWER`]. Go servers send no inquiries, so
-//! they never see it; and they write an entry before they send it, so only a power loss takes it from them.
+//! An inquiry is a heartbeat in term 0 without a leader. Every member, Go servers included, rejects
+//! it with its own term and last index. A follower of ours adds the reply subject [`AS_FOLLOWER`].
+//! Go servers send no inquiries, so they never see it; and they write an entry before they send it,
+//! so only a power loss takes it from them.
 //!
-//! Empty votes count only if all members vote. But a candidate may not know all members: it may lack the entry that
-//! added one, and that member may hold entries committed since. So a damaged member queries all members it knows
-//! before it votes, even for itself, and votes only for the most up-to-date log.
+//! Empty votes count only if all members vote. But a candidate may not know all members: it may
+//! lack the entry that added one, and that member may hold entries committed since. So a damaged
+//! member queries all members it knows before it votes, even for itself, and votes only for the
+//! most up-to-date log.
 //!
-//! A member that lost `tav.idx` has also forgotten its term and vote. If it confirmed an old leader's entries now,
-//! they could be committed in conflict with a later leader's. It confirms nothing until every other member has
-//! answered an inquiry, because any member it voted for reports that term or a later one. If a member is
-//! permanently gone, an operator has to remove it (or a rescue of the meta group).
+//! A member that lost `tav.idx` has also forgotten its term and vote. If it confirmed an old
+//! leader's entries now, they could be committed in conflict with a later leader's. It confirms
+//! nothing until every other member has answered an inquiry, because any member it voted for
+//! reports that term or a later one. If a member is permanently gone, an operator has to remove it
+//! (or a rescue of the meta group).
 //!
-//! A new server in `_meta_` cannot tell an empty disk from a wiped one. It learns that it is new from the log: the
-//! entry that adds it comes after the leader's reply to its inquiry, so it cannot have voted before. To rule out a
-//! stale leader, it also needs answers from a majority of the previous members.
+//! A new server in `_meta_` cannot tell an empty disk from a wiped one. It learns that it is new
+//! from the log: the entry that adds it comes after the leader's reply to its inquiry, so it cannot
+//! have voted before. To rule out a stale leader, it also needs answers from a majority of the
+//! previous members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +47,8 @@ use super::types::{
     Record, Term, VoteRequest,
 };
 
-/// The reply subject of a reply to an inquiry from a member that does not lead its term, or no longer does.
+/// The reply subject of a reply to an inquiry from a member that does not lead its term, or no
+/// longer does.
 pub(super) const AS_FOLLOWER: Inbox = Inbox(Bytes::from_static(b"$NRG.F"));
 
 /// The recovery state of a damaged member.
@@ -106,7 +114,8 @@ impl Recovery {
         }
     }
 
-    /// The members other than `own` that have not answered. Uses the assignment if there is one, else the log.
+    /// The members other than `own` that have not answered. Uses the assignment if there is one,
+    /// else the log.
     fn silent<'a>(
         &'a self,
         members: &'a PeerState,
@@ -121,8 +130,8 @@ impl Recovery {
         self.damage
     }
 
-    /// Stops waiting for the entries of members that were removed. Their terms still count: a forgotten vote may
-    /// have been for one of them.
+    /// Stops waiting for the entries of members that were removed. Their terms still count: a
+    /// forgotten vote may have been for one of them.
     pub(super) fn forget(&mut self, removed: &[PeerId]) {
         self.assigned.retain(|peer| !removed.contains(peer));
         for (_, last_seen) in self.last_seen.iter_mut().filter(|(peer, _)| removed.contains(peer)) {
@@ -157,8 +166,9 @@ impl Raft {
             && self.guards(Safeguard::LostVotesAreInquired)
     }
 
-    /// Gives a damaged member the assigned peers, which are more reliable than its log. Include a peer that is
-    /// being removed until the group has committed the removal or an operator has declared the peer lost.
+    /// Gives a damaged member the assigned peers, which are more reliable than its log. Include a
+    /// peer that is being removed until the group has committed the removal or an operator has
+    /// declared the peer lost.
     pub fn assign(&mut self, peers: Vec<PeerId>, now: Time, effects: &mut Effects) {
         self.dropped.retain(|peer| !peers.contains(peer));
         if let Some(recovery) = &mut self.recovery {
@@ -169,14 +179,16 @@ impl Raft {
         }
     }
 
-    /// The members whose replies a damaged member still needs. An operator has to remove any that are permanently gone.
+    /// The members whose replies a damaged member still needs. An operator has to remove any that
+    /// are permanently gone.
     pub fn waits_for(&self) -> Vec<PeerId> {
         let Some(recovery) = &self.recovery else { return Vec::new() };
         let silent = recovery.silent(self.members.current(), self.id);
         silent.chain(self.silent_lost_members(recovery)).collect()
     }
 
-    /// In `_meta_`, which has no assignment: the members that the log has lost, and that have not answered.
+    /// In `_meta_`, which has no assignment: the members that the log has lost, and that have not
+    /// answered.
     fn silent_lost_members<'a>(
         &'a self,
         recovery: &'a Recovery,
@@ -232,8 +244,8 @@ impl Raft {
         self.count_own_vote(now, effects);
     }
 
-    /// Whether this member may respond to `leader`. A member that may be new must get a reply to its inquiry
-    /// first, because a response would make the leader add it.
+    /// Whether this member may respond to `leader`. A member that may be new must get a reply to
+    /// its inquiry first, because a response would make the leader add it.
     pub(super) fn may_reply(&mut self, leader: PeerId, now: Time, effects: &mut Effects) -> bool {
         let (term, votes_lost) = (self.hard_state.term, self.votes_lost());
         let Some(recovery) = &mut self.recovery else { return true };
@@ -262,8 +274,8 @@ impl Raft {
         self.is_best_log(request.last, &[request.candidate])
     }
 
-    /// Whether a damaged member has heard from all others, and none has a more up-to-date log than one that ends at
-    /// `last`. `not_better` are known not to. Always true for a sound member.
+    /// Whether a damaged member has heard from all others, and none has a more up-to-date log than
+    /// one that ends at `last`. `not_better` are known not to. Always true for a sound member.
     pub(super) fn is_best_log(&self, last: Position, not_better: &[PeerId]) -> bool {
         let guarded = self.guards(Safeguard::DamagedVotersInquire)
             && self.guards(Safeguard::DamagedVotesAreEmpty);

@@ -1,4 +1,5 @@
-//! The messages and stored state of RAFT members, and the interface between a group's engine and its log.
+//! The messages and stored state of RAFT members, and the interface between a group's engine and
+//! its log.
 //!
 //! The engine reads and writes no file. Each of its steps returns [`LogWrite`]s in the order in
 //! which they were decided; the log numbers them ([`WriteId`], the first one of a started engine is
@@ -72,7 +73,8 @@ pub struct VoteResponse {
     pub empty: bool,
 }
 
-/// A message that the reference does not have. None is sent in a group that is known to have a Go member.
+/// A message that the reference does not have. None is sent in a group that is known to have a Go
+/// member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extension {
     /// What it says.
@@ -140,7 +142,8 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-/// What a leader sends to be appended: one place in the log, however many entries it holds. Without entries it is a heartbeat and is never stored.
+/// What a leader sends to be appended: one place in the log, however many entries it holds. Without
+/// entries it is a heartbeat and is never stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendEntry {
     /// The leader. Eight zero bytes on the wire stand for `None`.
@@ -458,7 +461,8 @@ impl LogSummary {
         LogSummary { start, last: start, terms: Vec::new(), memberships: Vec::new() }
     }
 
-    /// Adds the next entry. Returns `false` and changes nothing if it does not follow the last one or has a lower term.
+    /// Adds the next entry. Returns `false` and changes nothing if it does not follow the last one
+    /// or has a lower term.
     pub fn push(&mut self, entry: &AppendEntry) -> bool {
         let position = entry.position();
         if entry.previous != self.last

@@ -1,4 +1,5 @@
-//! RAFT's messages, entries, members and snapshots as bytes, exactly as the reference writes them. All numbers are little-endian.
+//! RAFT's messages, entries, members and snapshots as bytes, exactly as the reference writes them.
+//! All numbers are little-endian.
 //!
 //! ```text
 //! vote request   0 term · 8 last term · 16 last index · 24 candidate                           32 bytes
@@ -12,8 +13,9 @@
 //! snapshot       0 last term · 8 last index · 16 u32 length of members · 20 members · data
 //! ```
 //!
-//! Decoders accept arbitrary input: malformed input is an error, and allocations are bounded by the input's length.
-//! They are lenient where the reference is: trailing bytes, a missing sender's term, a missing extension.
+//! Decoders accept arbitrary input: malformed input is an error, and allocations are bounded by the
+//! input's length. They are lenient where the reference is: trailing bytes, a missing sender's
+//! term, a missing extension.
 
 use bytes::{BufMut, Bytes};
 use jetstream::util::varint::{put_uvarint, take_uvarint, uvarint_len};
@@ -29,7 +31,8 @@ pub(crate) const VOTE_REQUEST_LEN: usize = 32;
 pub(crate) const VOTE_RESPONSE_LEN: usize = 17;
 /// Bytes of a reply to an append entry.
 pub(crate) const APPEND_ENTRY_RESPONSE_LEN: usize = 25;
-/// Bytes of an extension. It shares subjects with the three messages above, and differs from them in length.
+/// Bytes of an extension. It shares subjects with the three messages above, and differs from them
+/// in length.
 pub(crate) const EXTENSION_LEN: usize = 33;
 /// Bytes of an append entry before its entries.
 pub(crate) const APPEND_ENTRY_BASE_LEN: usize = 42;
@@ -46,7 +49,8 @@ pub enum WireError {
     /// A fixed-length message has the wrong length.
     #[error("raft: message of {0} bytes")]
     WrongLength(usize),
-    /// An append entry is truncated, or holds an entry of length 0 or of more than [`MAX_ENTRY_DATA`].
+    /// An append entry is truncated, or holds an entry of length 0 or of more than
+    /// [`MAX_ENTRY_DATA`].
     #[error("raft: append entry corrupt")]
     CorruptAppendEntry,
     /// More than 65,535 entries.

@@ -146,7 +146,8 @@ impl ClusterContext<'_> {
         self.plan_with(&loads, plan)
     }
 
-    /// The same for consumers, whose placement looks at the load of servers only if `max_ha_assets` is set.
+    /// The same for consumers, whose placement looks at the load of servers only if `max_ha_assets`
+    /// is set.
     pub(crate) fn plan_without_loads<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>) -> T) -> T {
         if self.settings.rules.max_ha_assets > 0 {
             return self.plan(|planner, _| plan(planner));
@@ -179,7 +180,8 @@ impl ClusterContext<'_> {
         self.changes.extend(changes, origin);
     }
 
-    /// Proposes a change to the assignments. On a follower it does nothing, and the client gets no reply.
+    /// Proposes a change to the assignments. On a follower it does nothing, and the client gets no
+    /// reply.
     pub(crate) fn propose(&mut self, op: Op) {
         self.propose_ops(vec![op]);
     }

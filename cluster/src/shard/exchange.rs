@@ -1,12 +1,14 @@
 //! How the shards of a clustered server share the work.
 //!
-//! The **meta shard**, number 0, runs the meta group and holds no streams. It receives all API requests, and knows
-//! the other servers. The **stream shards** run the streams and consumers that hash to them, with their RAFT groups.
-//! A replicated message therefore touches one shard on each server, and no stream delays the meta group.
+//! The **meta shard**, number 0, runs the meta group and holds no streams. It receives all API
+//! requests, and knows the other servers. The **stream shards** run the streams and consumers that
+//! hash to them, with their RAFT groups. A replicated message therefore touches one shard on each
+//! server, and no stream delays the meta group.
 //!
-//! A stream shard has a copy of what it needs from the meta shard: the assignments of all streams and of its own
-//! consumers, the known servers, and a [`MetaView`]. The meta shard keeps these copies current with [`ShardCommand`]s, which
-//! arrive in the order in which they were given. Requests travel as ordinary messages ([`ClusterContext::forward`]).
+//! A stream shard has a copy of what it needs from the meta shard: the assignments of all streams
+//! and of its own consumers, the known servers, and a [`MetaView`]. The meta shard keeps these
+//! copies current with [`ShardCommand`]s, which arrive in the order in which they were given.
+//! Requests travel as ordinary messages ([`ClusterContext::forward`]).
 //!
 //! Invariant: a stream shard gets the meta group's state before the changes that were applied in
 //! it.
@@ -28,12 +30,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// The number of the meta shard.
 pub(super) const META_SHARD: usize = 0;
-/// The bytes of one account's requests that may wait for a shard. Forwarding does not pause their client, so they must
-/// stay below the size at which the shard's inbox pauses the publishers of all accounts.
+/// The bytes of one account's requests that may wait for a shard. Forwarding does not pause their
+/// client, so they must stay below the size at which the shard's inbox pauses the publishers of all
+/// accounts.
 const MAX_FORWARDED_BYTES: usize = 4 << 20;
 
-/// What one shard asks another to do. The driver gives it to [`ServerShard::carry_out`] of the receiver, in order, and
-/// before any message that arrived after it.
+/// What one shard asks another to do. The driver gives it to [`ServerShard::carry_out`] of the
+/// receiver, in order, and before any message that arrived after it.
 pub struct ShardCommand(Box<Action>);
 
 type Action = dyn FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Send;
@@ -65,8 +68,8 @@ pub(crate) struct MetaView {
     pub is_led_here: bool,
     /// See [`Meta::is_leaderless`].
     pub is_leaderless: bool,
-    /// This server has applied every assignment that a client may have been told of. Without a leader there are no
-    /// new ones.
+    /// This server has applied every assignment that a client may have been told of. Without a
+    /// leader there are no new ones.
     pub is_current: bool,
 }
 
@@ -200,7 +203,8 @@ impl Shards {
         groups.raft(meta.id()).map_or(&[], |raft| &raft.members().peers)
     }
 
-    /// Why this server has left the cluster's JetStream, if it has. It still relays the requests of its clients.
+    /// Why this server has left the cluster's JetStream, if it has. It still relays the requests of
+    /// its clients.
     pub(crate) fn disabled_reason(&self) -> Option<&str> {
         self.disabled.as_deref()
     }
@@ -251,7 +255,8 @@ impl ClusterContext<'_> {
         }
     }
 
-    /// Tells the stream shards of changes to the meta group and to the known servers. Runs on the meta shard.
+    /// Tells the stream shards of changes to the meta group and to the known servers. Runs on the
+    /// meta shard.
     pub(super) fn share_meta_state(&mut self) {
         if self.shards.reported_nodes != *self.nodes {
             self.shards.reported_nodes.clone_from(self.nodes);
@@ -276,8 +281,9 @@ impl ClusterContext<'_> {
         }
     }
 
-    /// Sends changes of the assignments to the stream shards, which carry out those of their own streams. Runs on the
-    /// meta shard. Changes that do not come from the log are complete: they replace what the shards know.
+    /// Sends changes of the assignments to the stream shards, which carry out those of their own
+    /// streams. Runs on the meta shard. Changes that do not come from the log are complete: they
+    /// replace what the shards know.
     pub(super) fn distribute(&mut self, changes: &[Change], origin: Origin) {
         if changes.is_empty() && origin == Origin::Log {
             return;
@@ -357,7 +363,8 @@ mod tests {
         assert!(!cluster.log().contains("orphan"), "{}", cluster.log());
     }
 
-    /// Forwarding does not pause a client, and a full inbox would pause the publishers of all accounts.
+    /// Forwarding does not pause a client, and a full inbox would pause the publishers of all
+    /// accounts.
     #[test]
     fn a_flood_of_requests_is_dropped_before_it_fills_the_inbox_of_a_shard() {
         let mut cluster = TestCluster::with_stream(json!({}));

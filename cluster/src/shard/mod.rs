@@ -1,8 +1,8 @@
 //! JetStream of one server, alone or in a cluster.
 //!
-//! [`ServerShard`] wraps one shard's [`Shard`] engine, and is driven the same way. In a cluster it connects that engine
-//! to the other servers: the meta group decides which streams and consumers exist and which servers host them, and
-//! this server runs those assigned to it.
+//! [`ServerShard`] wraps one shard's [`Shard`] engine, and is driven the same way. In a cluster it
+//! connects that engine to the other servers: the meta group decides which streams and consumers
+//! exist and which servers host them, and this server runs those assigned to it.
 //!
 //! [`ClusterState`] owns the parts, and decides which of them works when:
 //!
@@ -12,12 +12,14 @@
 //! - [`replica`]: their replicas propose, apply, compact, catch up and repair;
 //! - [`monitor`]: health, reports and advisories.
 //!
-//! They share the services of [`context`], among them the RAFT [`groups`] and the [`exchange`] with the other shards.
+//! They share the services of [`context`], among them the RAFT [`groups`] and the [`exchange`] with
+//! the other shards.
 //!
-//! Servers communicate only by NATS messages. Nothing here has a thread or a socket: a whole cluster
-//! runs in one test.
+//! Servers communicate only by NATS messages. Nothing here has a thread or a socket: a whole
+//! cluster runs in one test.
 //!
-//! Invariant: a server without a cluster block has no [`ClusterState`], and every call goes straight to its engine.
+//! Invariant: a server without a cluster block has no [`ClusterState`], and every call goes
+//! straight to its engine.
 
 mod api;
 pub(crate) mod assets;
@@ -124,8 +126,8 @@ pub(crate) struct ClusterState {
 /// Operations that are applied in one turn.
 const MAX_APPLIED_PER_TURN: usize = 2_048;
 
-/// Whether a loop that has served so many entries or groups must leave the rest for the next turn. It serves some
-/// however late it is, and seldom reads the clock.
+/// Whether a loop that has served so many entries or groups must leave the rest for the next turn.
+/// It serves some however late it is, and seldom reads the clock.
 fn is_over_after(served: usize, out: &dyn Host) -> bool {
     const BETWEEN_LOOKS: usize = if cfg!(test) { 2 } else { 64 };
     served > 0 && served.is_multiple_of(BETWEEN_LOOKS) && out.is_turn_over()
@@ -147,8 +149,8 @@ impl ServerShard {
         &mut self.engine
     }
 
-    /// Makes this shard part of a cluster member. The engine must already know its accounts, and the meta shard must
-    /// join first.
+    /// Makes this shard part of a cluster member. The engine must already know its accounts, and
+    /// the meta shard must join first.
     pub fn join_cluster(
         &mut self,
         settings: Settings,
@@ -165,8 +167,8 @@ impl ServerShard {
         }
     }
 
-    /// Call after each change to the engine's accounts. Otherwise an account that is removed and added again between
-    /// two ticks would keep groups whose streams are closed.
+    /// Call after each change to the engine's accounts. Otherwise an account that is removed and
+    /// added again between two ticks would keep groups whose streams are closed.
     pub fn accounts_changed(&mut self, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
             cluster.hosting.tick_accounts(&mut cluster.assets, &mut cx);
@@ -193,24 +195,24 @@ impl ServerShard {
         closing
     }
 
-    /// Transfers leadership of all groups, for a shutdown or lame duck mode. The replicas keep running. Returns whether
-    /// some groups are left, for later turns or further calls.
+    /// Transfers leadership of all groups, for a shutdown or lame duck mode. The replicas keep
+    /// running. Returns whether some groups are left, for later turns or further calls.
     pub fn enter_lame_duck(&mut self, now: Timestamp, out: &mut dyn Host) -> bool {
         self.split(now, out).is_some_and(|(cluster, mut cx)| {
             cluster.leadership.enter_lame_duck(&mut cluster.assets, &mut cx)
         })
     }
 
-    /// Sets whether this server extends its hub's domain, as a leafnode connection of the system account has shown.
-    /// For the meta shard.
+    /// Sets whether this server extends its hub's domain, as a leafnode connection of the system
+    /// account has shown. For the meta shard.
     pub fn set_extends_domain(&mut self, extends: bool, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
             cluster.observe_meta(extends, &mut cx);
         }
     }
 
-    /// Keeps this server from leading the streams and consumers of an account, after a delay. `None` lets it
-    /// lead them again.
+    /// Keeps this server from leading the streams and consumers of an account, after a delay.
+    /// `None` lets it lead them again.
     pub fn observe_account(
         &mut self,
         account: &str,
@@ -223,7 +225,8 @@ impl ServerShard {
         }
     }
 
-    /// Why this server has left the cluster's JetStream: it was removed, or another one has its name.
+    /// Why this server has left the cluster's JetStream: it was removed, or another one has its
+    /// name.
     pub fn disabled_reason(&self) -> Option<&str> {
         self.cluster.as_ref()?.services.shards.disabled_reason()
     }
@@ -282,7 +285,8 @@ impl ServerShard {
                 let read = Read::DirectGet(target, message);
                 return cluster.assets.replicas().read(id, read, &mut cx);
             }
-            // A stream on `$NRG.>` would store its own replication, and replicate that again without end.
+            // A stream on `$NRG.>` would store its own replication, and replicate that again
+            // without end.
             Target::Publish(_) if message.subject.starts_with(b"$NRG.") => return,
             // Changes caused by these messages are proposed at the end of the turn.
             _ => return cx.engine.received(target, account, message, requester, now, cx.out),
@@ -410,7 +414,8 @@ impl ServerShard {
             while cluster.leadership.enter_lame_duck(&mut cluster.assets, &mut cx) {}
             // Former leaders end their pull requests and reject queued work.
             cluster.resume(&mut cx);
-            // Snapshots spare the next start from replaying entries that the streams' files already hold.
+            // Snapshots spare the next start from replaying entries that the streams' files already
+            // hold.
             cluster.compact_all(&mut cx);
             cx.engine.commit(now, cx.out);
             cluster.end_tasks(&mut cx);
@@ -456,7 +461,8 @@ impl ClusterState {
                 replica::streams::repair::subject(cx.own),
             ]);
         }
-        // A client never receives its own messages, yet this server answers its own clients: use a separate client id.
+        // A client never receives its own messages, yet this server answers its own clients: use a
+        // separate client id.
         let (system, client) = (&cx.settings.system_account, cx.engine.next_id(ClientId));
         for subject in &subjects {
             cx.out.subscribe(system, client, subject, None, Target::Cluster);
@@ -572,8 +578,8 @@ impl ClusterState {
 
     /// Resumes the stalled replicas that are ready.
     fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
-        // With a backlog of entries that each lend its store to a task, a replica's store would otherwise never be
-        // free for the changes of its assignment.
+        // With a backlog of entries that each lend its store to a job, a replica's store would
+        // otherwise never be free for the changes of its assignment.
         if self.assets.replicas().delays_changes(cx) {
             self.hosting.retry_blocked(cx);
             self.hosting.host_queued(self.is_settling(), &mut self.assets, cx);
@@ -581,7 +587,7 @@ impl ClusterState {
         self.assets.replicas_mut().resume_stalled(cx);
     }
 
-    /// Passes the results of the engine's tasks to the parts that wait for them.
+    /// Passes the results of the engine's jobs to the parts that wait for them.
     fn end_tasks(&mut self, cx: &mut ClusterContext<'_>) {
         while let Some(event) = cx.engine.outbox().poll_event() {
             let replicas = self.assets.replicas_mut();

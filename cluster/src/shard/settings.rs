@@ -23,14 +23,15 @@ pub struct Settings {
     pub cluster: String,
     /// JetStream's domain; may be empty.
     pub domain: String,
-    /// The server expects to extend the domain of its leafnode hub, and so does not lead the meta group.
+    /// The server expects to extend the domain of its leafnode hub, and so does not lead the meta
+    /// group.
     pub is_observer: bool,
     /// The server's tags.
     pub tags: Vec<String>,
     /// The account in which servers talk to each other.
     pub system_account: String,
-    /// The number of servers expected at the cluster's first start: the configured routes, plus the servers of other
-    /// clusters; at least 2.
+    /// The number of servers expected at the cluster's first start: the configured routes, plus the
+    /// servers of other clusters; at least 2.
     pub expected_servers: u32,
     /// Where streams may be placed.
     pub rules: Rules,
@@ -40,8 +41,8 @@ pub struct Settings {
     pub compaction: Compaction,
     /// When a snapshot replaces the log of the meta group.
     pub meta_compaction: MetaCompaction,
-    /// `max_outstanding_catchup`: bytes that may be in flight to all replicas that catch up from this server; 0 for 32
-    /// MiB. Each replica may have one message in flight, however large.
+    /// `max_outstanding_catchup`: bytes that may be in flight to all replicas that catch up from
+    /// this server; 0 for 32 MiB. Each replica may have one message in flight, however large.
     pub max_catch_up_bytes: usize,
     /// How fast replicas are read to find damage.
     pub scrub: Scrub,

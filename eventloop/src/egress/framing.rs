@@ -1,20 +1,23 @@
 //! Direct writes to a connection whose only layer adds frame headers without keeping state.
 //!
-//! Only the owning reactor writes a connection with layers. For a message from another thread that costs a wake-up,
-//! and moves the bytes to another processor's cache: a third of the CPU time of a 1 KiB message over WebSocket. So
-//! while the layer has no output pending, the owner allows other threads to frame and write their own chunks.
+//! Only the owning reactor writes a connection with layers. For a message from another thread that
+//! costs a wake-up, and moves the bytes to another processor's cache: a third of the CPU time of a
+//! 1 KiB message over WebSocket. So while the layer has no output pending, the owner allows other
+//! threads to frame and write their own chunks.
 //!
 //! Invariants:
-//! - the owner writes only between [`Egress::stop_direct_writes`] and [`Egress::allow_direct_writes`];
-//! - the queue holds unframed chunks only; the rest of a frame that did not fit in the socket is kept apart, and
-//!   the owner writes it first.
+//! - the owner writes only between [`Egress::stop_direct_writes`] and
+//!   [`Egress::allow_direct_writes`];
+//! - the queue holds unframed chunks only; the rest of a frame that did not fit in the socket is
+//!   kept apart, and the owner writes it first.
 
 use super::{Chunk, Egress, HandOver, Queue, Staged, WriteResult, recycle_all, write_chunks};
 use crate::mailbox::Note;
 use parking_lot::MutexGuard;
 use std::sync::atomic::Ordering;
 
-/// Turns chunks into whole frames, in place. Buffers that it no longer needs go to the second argument.
+/// Turns chunks into whole frames, in place. Buffers that it no longer needs go to the second
+/// argument.
 pub type Framer = fn(&mut Staged, &mut dyn FnMut(Vec<u8>));
 
 /// Frames that a direct write has left for the owner.
@@ -42,14 +45,15 @@ impl Queue {
 }
 
 impl Egress {
-    /// Lets any thread frame and write its chunks while the queue is empty. The owner calls this when its layer has
-    /// written everything.
+    /// Lets any thread frame and write its chunks while the queue is empty. The owner calls this
+    /// when its layer has written everything.
     pub(crate) fn allow_direct_writes(&self, framer: Framer) {
         self.queue.lock().direct_writes.get_or_insert_default().framer = Some(framer);
     }
 
-    /// Makes the owner the only writer, and returns the frames that it must write first. Returns `None` while
-    /// another thread is writing; that thread sends the owner a [`Note::Flush`] when it is done.
+    /// Makes the owner the only writer, and returns the frames that it must write first. Returns
+    /// `None` while another thread is writing; that thread sends the owner a [`Note::Flush`] when
+    /// it is done.
     pub(crate) fn stop_direct_writes(&self) -> Option<Unwritten> {
         let q = &mut *self.queue.lock();
         let Some(direct_writes) = &mut q.direct_writes else { return Some(Unwritten::default()) };
@@ -62,7 +66,8 @@ impl Egress {
         Some(std::mem::take(&mut direct_writes.unwritten))
     }
 
-    /// Frames the `bytes` bytes of `staged` and writes them, without the lock. The queue must be idle.
+    /// Frames the `bytes` bytes of `staged` and writes them, without the lock. The queue must be
+    /// idle.
     pub(super) fn write_framed(
         &self,
         mut q: MutexGuard<'_, Queue>,

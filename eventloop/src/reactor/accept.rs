@@ -44,7 +44,8 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Accepts a connection, unless that would take a second reserved descriptor, from `kept_from` up.
+    /// Accepts a connection, unless that would take a second reserved descriptor, from `kept_from`
+    /// up.
     pub(super) fn accept(&mut self, kept_from: RawFd) -> io::Result<(TcpStream, SocketAddr)> {
         if self.is_short {
             // The system gives the lowest number that is free.
@@ -93,8 +94,8 @@ impl<S: Service> Core<S> {
         Ok(())
     }
 
-    /// Reserves the file descriptors from `first` up for the rest of the process. While no lower one is free,
-    /// accepting pauses as if there were none at all.
+    /// Reserves the file descriptors from `first` up for the rest of the process. While no lower
+    /// one is free, accepting pauses as if there were none at all.
     pub fn keep_descriptors(&mut self, first: RawFd) {
         self.kept_from = first;
     }

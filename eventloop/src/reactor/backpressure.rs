@@ -37,7 +37,8 @@ impl<S: Service> Core<S> {
         let rooms = entry.held.as_ref().map_or(0, |held| held.rooms);
         let mut held = Held { rooms, until, ..Held::default() };
         for (egress, bytes, gated) in log.heavy {
-            // A connection must not wait for itself: its output may drain only if its input is read.
+            // A connection must not wait for itself: its output may drain only if its input is
+            // read.
             if Arc::ptr_eq(&egress, &entry.egress) {
                 continue;
             }

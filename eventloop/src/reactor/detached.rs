@@ -1,7 +1,7 @@
 //! Connections without sockets, for tests of state machines and of the reactor itself.
 //!
-//! The caller plays the peer and the poll: it puts bytes in, runs passes, moves the clock and takes the output. All
-//! else is the code that serves sockets. TLS is not available.
+//! The caller plays the peer and the poll: it puts bytes in, runs passes, moves the clock and takes
+//! the output. All else is the code that serves sockets. TLS is not available.
 
 use super::{Core, Io, Lists, Reactor, Service};
 use crate::Token;
@@ -64,7 +64,8 @@ impl<S: Service> Core<S> {
 }
 
 impl<S: Service> Reactor<S> {
-    /// Sets the clock to `now` since the reactor's start, and runs passes without polling until nothing is left to do.
+    /// Sets the clock to `now` since the reactor's start, and runs passes without polling until
+    /// nothing is left to do.
     pub fn run_at(&mut self, service: &mut S, now: Duration) {
         self.core.set_time = Some(now);
         self.core.read_clock();

@@ -8,9 +8,9 @@
 //! [`HOLD_ABOVE_BYTES`](crate::HOLD_ABOVE_BYTES) pending, the connection whose bytes caused it is
 //! *held*: not read until the destination has drained, for [`HOLD_TICKS`] at most. A destination
 //! that drains too slowly for that is not waited for again (its own limits deal with it), so that
-//! one slow reader cannot throttle a publisher. A queue of this process ([`BatchSink`](crate::BatchSink))
-//! that is full is waited for without such a limit: the connections that staged something for it
-//! since the last hand-over are held until it has room.
+//! one slow reader cannot throttle a publisher. A queue of this process
+//! ([`BatchSink`](crate::BatchSink)) that is full is waited for without such a limit: the
+//! connections that staged something for it since the last hand-over are held until it has room.
 
 mod accept;
 mod backpressure;
@@ -65,7 +65,8 @@ const KIND_HOLD: u8 = 251;
 const KIND_DRAIN: u8 = 252;
 const KIND_ACCEPT: u8 = 253;
 
-/// The allocator of slots: small numbers that are unique among the open connections of all reactors.
+/// The allocator of slots: small numbers that are unique among the open connections of all
+/// reactors.
 #[derive(Default)]
 pub struct Slots(Mutex<(Vec<u32>, u32)>);
 
@@ -145,12 +146,13 @@ pub struct Core<S: Service> {
     set_time: Option<Duration>,
     now: u64,
     ready: Vec<Token>,
-    /// Connections to flush, a bounded number in each pass. Their egress queues keep each from being listed more
-    /// than about once.
+    /// Connections to flush, a bounded number in each pass. Their egress queues keep each from
+    /// being listed more than about once.
     to_flush: VecDeque<Token>,
     /// The number of entries taken from `to_flush` since the start.
     flushed: u64,
-    /// Connections that staged something for a queue of this process since the last hand-over, with that queue.
+    /// Connections that staged something for a queue of this process since the last hand-over, with
+    /// that queue.
     fillers: Vec<(Token, SinkId)>,
     listeners: Vec<Option<Listener>>,
     /// File descriptors from this number up are reserved for other uses than connections.

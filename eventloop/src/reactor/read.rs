@@ -165,7 +165,8 @@ impl<S: Service> Core<S> {
         self.read_result(service, token, read.plaintext, read.more)
     }
 
-    /// Like `read_some`, for a connection with layers. Any TLS handshake was completed before they were added.
+    /// Like `read_some`, for a connection with layers. Any TLS handshake was completed before they
+    /// were added.
     fn read_layered(
         &mut self,
         service: &mut S,
@@ -293,7 +294,8 @@ impl<S: Service> Core<S> {
         if elsewhere {
             tls.step_elsewhere();
         }
-        // Replay the input that the state machine left unused; `feed` does so for the input being processed.
+        // Replay the input that the state machine left unused; `feed` does so for the input being
+        // processed.
         tls.replay(std::mem::take(&mut entry.carry));
         entry.carry_more = false;
         entry.egress.set_mode(WriteMode::Owner);
@@ -303,8 +305,8 @@ impl<S: Service> Core<S> {
         self.make_ready(token);
     }
 
-    /// Resumes a connection after a handshake step on another thread. Does nothing if the connection has closed
-    /// meanwhile.
+    /// Resumes a connection after a handshake step on another thread. Does nothing if the
+    /// connection has closed meanwhile.
     pub fn resume_handshake(&mut self, service: &mut S, token: Token, handshake: Handshake) {
         let Some(entry) = self.entry(token).filter(|e| e.tls_away && e.conn.is_some()) else {
             return;

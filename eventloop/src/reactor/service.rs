@@ -89,8 +89,9 @@ pub trait Service: Sized {
     fn accept_failed(&mut self, listener: ListenerId, error: &io::Error, pause: Duration);
     /// Bytes arrived.
     fn input(&mut self, conn: &mut Self::Conn, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken;
-    /// Requests a step of a handshake begun by [`Io::start_tls_elsewhere`]. The service must run it on a thread
-    /// that may block, then call [`Core::resume_handshake`]. Otherwise the connection waits until it is closed.
+    /// Requests a step of a handshake begun by [`Io::start_tls_elsewhere`]. The service must run it
+    /// on a thread that may block, then call [`Core::resume_handshake`]. Otherwise the connection
+    /// waits until it is closed.
     fn handshake(&mut self, token: Token, handshake: Handshake);
 
     /// The TLS handshake that [`Io::start_tls`] began has succeeded.
@@ -131,8 +132,10 @@ pub trait Service: Sized {
     }
     /// Whether that connection is held back for destinations that it fills.
     fn holds_producer(&self, conn: &Self::Conn) -> bool;
-    /// Whether that connection carries the traffic of many unrelated producers. A full intake pauses it only if
-    /// [`BatchSink::pauses_shared_connections`](crate::BatchSink::pauses_shared_connections) says so.
+    /// Whether that connection carries the traffic of many unrelated producers. A full intake
+    /// pauses it only if
+    /// [`BatchSink::pauses_shared_connections`](crate::BatchSink::pauses_shared_connections) says
+    /// so.
     fn is_shared(&self, conn: &Self::Conn) -> bool {
         let _ = conn;
         false
@@ -142,7 +145,8 @@ pub trait Service: Sized {
     fn closed(&mut self, conn: Self::Conn, io: &mut Io<'_>, cause: Cause);
     /// A message arrived.
     fn message(&mut self, core: &mut Core<Self>, message: Self::Message);
-    /// A pass of the loop has ended, `took` after its poll returned. This is the time to publish counters.
+    /// A pass of the loop has ended, `took` after its poll returned. This is the time to publish
+    /// counters.
     fn pass_ended(&mut self, took: Duration);
 }
 

@@ -1,4 +1,5 @@
-//! What a connection's state machine gets for one call: its input, and the means to write, pause and close.
+//! What a connection's state machine gets for one call: its input, and the means to write, pause
+//! and close.
 
 use super::KIND_WRITE_DEADLINE;
 use crate::egress::{Egress, Framer, HOLD_ABOVE_BYTES, HandOver, WriteMode};
@@ -14,8 +15,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A connection whose messages take longer than this to stage makes room for others, and goes on in the
-/// next pass: one message can go to thousands of subscribers.
+/// A connection whose messages take longer than this to stage makes room for others, and goes on in
+/// the next pass: one message can go to thousands of subscribers.
 const TURN: Duration = Duration::from_millis(2);
 /// The bytes staged between two checks of the turn's clock.
 const TURN_CHECK_BYTES: usize = 64 * 1024;
@@ -163,14 +164,15 @@ impl<'a> Io<'a> {
         self.start_tls = Some(session.into());
     }
 
-    /// Like `start_tls`, for a handshake that may block: each step goes to [`crate::Service::handshake`].
+    /// Like `start_tls`, for a handshake that may block: each step goes to
+    /// [`crate::Service::handshake`].
     pub fn start_tls_elsewhere(&mut self, session: impl Into<TlsSession>) {
         self.start_tls(session);
         self.tls_elsewhere = true;
     }
 
-    /// Adds a layer on top. It applies neither to output staged earlier nor to the input being processed. The layer
-    /// is flushed soon, even if nothing is staged.
+    /// Adds a layer on top. It applies neither to output staged earlier nor to the input being
+    /// processed. The layer is flushed soon, even if nothing is staged.
     pub fn add_layer(&mut self, layer: Box<dyn Layer>) {
         self.hand_over_now();
         self.egress.set_mode(WriteMode::Owner);
@@ -178,8 +180,8 @@ impl<'a> Io<'a> {
         self.is_layered = true;
     }
 
-    /// Puts a layer beneath those there are. All that has been staged and not written yet goes through it: the
-    /// layer has to know which part of that is not for it.
+    /// Puts a layer beneath those there are. All that has been staged and not written yet goes
+    /// through it: the layer has to know which part of that is not for it.
     pub fn add_layer_below(&mut self, layer: Box<dyn Layer>) {
         self.hand_over_now();
         self.egress.set_mode(WriteMode::Owner);
@@ -187,8 +189,9 @@ impl<'a> Io<'a> {
         self.is_layered = true;
     }
 
-    /// Lets any thread write to the connection while it has no output pending, with `framer` in place of the layer's
-    /// [`Layer::encode`]. The connection must have one layer and get no more. Has no effect with TLS.
+    /// Lets any thread write to the connection while it has no output pending, with `framer` in
+    /// place of the layer's [`Layer::encode`]. The connection must have one layer and get no more.
+    /// Has no effect with TLS.
     pub fn set_framer(&mut self, framer: Framer) {
         if let Some(layers) = self.layers {
             layers.set_framer(framer);
@@ -237,8 +240,8 @@ impl<'a> Io<'a> {
         self.hand_over.heavy.is_empty() && !self.stager.has_full_intakes()
     }
 
-    /// Hands over everything staged so far, unless it is all for this connection. Output staged for the connection
-    /// afterwards is thus sent after those deliveries.
+    /// Hands over everything staged so far, unless it is all for this connection. Output staged for
+    /// the connection afterwards is thus sent after those deliveries.
     pub fn hand_over_others(&mut self) {
         if self.stager.has_others(self.egress) {
             self.hand_over_now();

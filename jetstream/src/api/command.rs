@@ -338,7 +338,8 @@ fn require(holds: bool, error: ErrorKind) -> Result<(), ApiError> {
     if holds { Ok(()) } else { Err(error.into()) }
 }
 
-/// The reply of type `kind` to a call that has failed. Some calls have empty fields beside the error.
+/// The reply of type `kind` to a call that has failed. Some calls have empty fields beside the
+/// error.
 pub fn error_response(call: &Call<'_>, kind: String, error: ApiError) -> Vec<u8> {
     fn with((kind, error): (String, ApiError), body: impl Serialize) -> Vec<u8> {
         Response { kind, error: Some(error), body }.to_json()

@@ -437,7 +437,8 @@ error_table! {
     ConsumerInvalidPriorityGroup = 10160, 400, "Provided priority group does not exist for this consumer";
     /// `Group name cannot be an empty string`
     ConsumerEmptyGroupName = 10161, 400, "Group name cannot be an empty string";
-    /// `Valid priority group name must match A-Z, a-z, 0-9, -_/=)+ and may not exceed 16 characters`
+    /// `Valid priority group name must match A-Z, a-z, 0-9, -_/=)+ and may not exceed 16
+    /// characters`
     ConsumerInvalidGroupName = 10162, 400, "Valid priority group name must match A-Z, a-z, 0-9, -_/=)+ and may not exceed 16 characters";
     /// `expected last sequence per subject temporarily unavailable`
     StreamExpectedLastSeqPerSubjectNotReady = 10163, 503, "expected last sequence per subject temporarily unavailable";

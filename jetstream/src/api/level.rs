@@ -70,7 +70,8 @@ pub fn add_dynamic(metadata: &mut Metadata) {
     metadata.insert(LEVEL, &API_LEVEL.to_string());
 }
 
-/// Copies the required level from the existing asset, so that a request that differs only in it compares equal.
+/// Copies the required level from the existing asset, so that a request that differs only in it
+/// compares equal.
 pub fn copy_required(from: &Metadata, to: &mut Metadata) {
     remove_dynamic(to);
     match from.get(REQUIRED_LEVEL) {

@@ -41,9 +41,9 @@ pub fn encoded_size(config: &impl Serialize) -> usize {
 }
 
 impl Page {
-    /// Lowers `limit` if the configurations of the page's assets are large, and returns the bytes of
-    /// those that stay. Some clients add `limit` to their offset and others the number of assets, so
-    /// the caller must list exactly that many.
+    /// Lowers `limit` if the configurations of the page's assets are large, and returns the bytes
+    /// of those that stay. Some clients add `limit` to their offset and others the number of
+    /// assets, so the caller must list exactly that many.
     pub fn fit(&mut self, configs: impl Iterator<Item = impl Serialize>) -> usize {
         let mut bytes = 0;
         for (count, config) in configs.enumerate() {

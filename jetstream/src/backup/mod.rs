@@ -1,12 +1,13 @@
 //! Backups of streams in the format of the reference since 2.15.
 //!
-//! A backup is an S2 stream of entries: the stream's state, its consumers, its messages, and an end mark.
-//! [`BackupWriter`] encodes a point-in-time view of a stream; [`BackupReader`] decodes a backup that arrives in
-//! chunks. Neither depends on the storage type, so a file stream can be restored as a memory stream.
+//! A backup is an S2 stream of entries: the stream's state, its consumers, its messages, and an end
+//! mark. [`BackupWriter`] encodes a point-in-time view of a stream; [`BackupReader`] decodes a
+//! backup that arrives in chunks. Neither depends on the storage type, so a file stream can be
+//! restored as a memory stream.
 //!
-//! We add fields that the reference ignores: the creation times of the stream and its consumers. A restored stream
-//! thus keeps its identity for streams that source it. With the positions in its own sources, it resumes
-//! those where they were.
+//! We add fields that the reference ignores: the creation times of the stream and its consumers. A
+//! restored stream thus keeps its identity for streams that source it. With the positions in its
+//! own sources, it resumes those where they were.
 
 mod entry;
 mod manifest;

@@ -7,7 +7,8 @@ use crate::util::time::Timestamp;
 use crate::util::work_counter;
 use bytes::{Buf, Bytes, BytesMut};
 
-/// The largest stream or consumer state accepted. A consumer's state lists all its unacknowledged deliveries.
+/// The largest stream or consumer state accepted. A consumer's state lists all its unacknowledged
+/// deliveries.
 const MAX_FORM_LEN: u64 = 64 << 20;
 
 /// A message of a backup.
@@ -56,8 +57,8 @@ enum Expected {
     Nothing,
 }
 
-/// Reads a backup. Call [`BackupReader::feed`] with what arrives, and [`BackupReader::next_item`] until there
-/// is nothing more.
+/// Reads a backup. Call [`BackupReader::feed`] with what arrives, and [`BackupReader::next_item`]
+/// until there is nothing more.
 #[derive(Debug)]
 pub struct BackupReader {
     decoder: StreamDecoder,
@@ -84,8 +85,8 @@ impl BackupReader {
         }
     }
 
-    /// Continues from another reader of the same input, with its decoder and the content that it has already
-    /// decompressed.
+    /// Continues from another reader of the same input, with its decoder and the content that it
+    /// has already decompressed.
     pub fn continue_from(&mut self, decoder: StreamDecoder, content: &[u8]) {
         self.decoder = decoder;
         self.input = BytesMut::from(content);

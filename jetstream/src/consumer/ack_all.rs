@@ -8,7 +8,8 @@ use crate::util::work_counter;
 /// The maximum number of messages of one part.
 const PART: usize = 250;
 
-/// Messages that were delivered and not acknowledged before: those that were pending, and those that were given up.
+/// Messages that were delivered and not acknowledged before: those that were pending, and those
+/// that were given up.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Acknowledged {
     pending: PendingMap,
@@ -30,8 +31,8 @@ impl Acknowledged {
         self.pending.is_empty() && self.redelivered.is_empty()
     }
 
-    /// Takes the next few hundred messages, as ascending ranges from first to last. Gaps are left out: this consumer did
-    /// not deliver those messages, and they may be waiting for a future one.
+    /// Takes the next few hundred messages, as ascending ranges from first to last. Gaps are left
+    /// out: this consumer did not deliver those messages, and they may be waiting for a future one.
     pub fn take_part(&mut self) -> Vec<(StreamSequence, StreamSequence)> {
         let ends = [self.pending.keys().nth(PART), self.redelivered.keys().nth(PART)];
         let end = ends.into_iter().flatten().min().copied().unwrap_or(StreamSequence::MAX);

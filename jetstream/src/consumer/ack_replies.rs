@@ -1,10 +1,12 @@
 //! Ack confirmations that wait for the consumer's state to be written.
 //!
-//! Invariant: acks in `writing` arrived before the current write started; those in `later` wait for the next write.
+//! Invariant: acks in `writing` arrived before the current write started; those in `later` wait for
+//! the next write.
 
 use bytes::Bytes;
 
-/// The waiting reply subjects. Bounded by the acks that arrive during one write, which the driver limits.
+/// The waiting reply subjects. Bounded by the acks that arrive during one write, which the driver
+/// limits.
 #[derive(Debug, Default)]
 pub(super) struct Confirmations(Option<Box<Held>>);
 
@@ -27,7 +29,8 @@ impl Confirmations {
         }
     }
 
-    /// Returns the reply subjects to confirm after a write. If it failed, they all wait for the next.
+    /// Returns the reply subjects to confirm after a write. If it failed, they all wait for the
+    /// next.
     pub(super) fn end_write(&mut self, written: bool) -> Vec<Bytes> {
         let Some(held) = &mut self.0 else { return Vec::new() };
         if !written {

@@ -47,8 +47,8 @@ impl Named {
 }
 
 impl Consumer {
-    /// Handles an acknowledgement of any kind. `subject` is the message's reply subject; `reply` is where the
-    /// client wants a confirmation, or empty. `payload` excludes headers.
+    /// Handles an acknowledgement of any kind. `subject` is the message's reply subject; `reply` is
+    /// where the client wants a confirmation, or empty. `payload` excludes headers.
     pub fn ack(&mut self, turn: &mut Turn<'_>, subject: &[u8], reply: &[u8], payload: &[u8]) {
         if self.closed {
             return;
@@ -89,7 +89,8 @@ impl Consumer {
     /// Takes an acknowledgement; returns whether it may be confirmed.
     pub(super) fn acknowledge(&mut self, turn: &mut Turn<'_>, named: Named, sample: bool) -> bool {
         let Named { stream, consumer, .. } = named;
-        // Flow control acknowledges the last delivery that the client has seen, which may arrive late.
+        // Flow control acknowledges the last delivery that the client has seen, which may arrive
+        // late.
         if stream >= self.progress.next_stream && !self.config().flow_control {
             let last = turn.store.fast_state().last_seq;
             if stream > last {

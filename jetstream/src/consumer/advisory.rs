@@ -1,6 +1,7 @@
 //! Consumer advisories.
 //!
-//! Most advisories have no subscriber, so they are encoded as JSON only once the driver has found interest.
+//! Most advisories have no subscriber, so they are encoded as JSON only once the driver has found
+//! interest.
 
 use crate::config::ConsumerConfig;
 use crate::gojson;

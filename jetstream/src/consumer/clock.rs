@@ -1,10 +1,10 @@
-//! Handles steps of the wall clock: all timers are shifted, so that requests, heartbeats and ack waits keep their
-//! duration. Only `pause_until` is an absolute time and stays.
+//! Handles steps of the wall clock: all timers are shifted, so that requests, heartbeats and ack
+//! waits keep their duration. Only `pause_until` is an absolute time and stays.
 //!
-//! The log and the snapshots of a replicated consumer carry times of the leader's clock, which may be ahead of this
-//! server's: the clocks differ, or this server's was set back since. Each replica converts them, or it would redeliver
-//! late when it leads. It cannot simply cut them off at the present, because a NAK with a delay is recorded as a
-//! delivery in the future.
+//! The log and the snapshots of a replicated consumer carry times of the leader's clock, which may
+//! be ahead of this server's: the clocks differ, or this server's was set back since. Each replica
+//! converts them, or it would redeliver late when it leads. It cannot simply cut them off at the
+//! present, because a NAK with a delay is recorded as a delivery in the future.
 
 use super::pending_scan::Pass;
 use super::replicated::CommittedState;
@@ -17,8 +17,8 @@ use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 
 impl CommittedState {
-    /// Learns how far the leader's clock is ahead from a delivery. One with a new consumer sequence carries the
-    /// leader's present; a NAK repeats an earlier sequence.
+    /// Learns how far the leader's clock is ahead from a delivery. One with a new consumer sequence
+    /// carries the leader's present; a NAK repeats an earlier sequence.
     pub(super) fn compare_clocks(
         &mut self,
         delivery: ConsumerSequence,
@@ -41,7 +41,8 @@ impl CommittedState {
 }
 
 impl Consumer {
-    /// Takes over the state of a snapshot that was `written` at that time of its writer's clock, or later.
+    /// Takes over the state of a snapshot that was `written` at that time of its writer's clock, or
+    /// later.
     ///
     /// # Errors
     /// The state is inconsistent.

@@ -160,7 +160,8 @@ impl Consumer {
         }
     }
 
-    /// A part of [`Pass::EndDeadLetters`]: the messages end as they would have without dead letters.
+    /// A part of [`Pass::EndDeadLetters`]: the messages end as they would have without dead
+    /// letters.
     pub(super) fn end_dead_letters(&mut self, turn: &mut Turn<'_>, mut unsettled: Unsettled) {
         for _ in 0..MAX_CHECKED_PER_TURN {
             let Some(sequence) = unsettled.keys().next().copied() else { return };
@@ -191,7 +192,8 @@ impl Consumer {
             || self.passes.iter().any(is_ending)
     }
 
-    /// Makes a pending message a dead letter if it has had its last delivery; returns whether it did.
+    /// Makes a pending message a dead letter if it has had its last delivery; returns whether it
+    /// did.
     pub(super) fn dead_letter_if_exhausted(
         &mut self,
         sequence: StreamSequence,
@@ -250,7 +252,8 @@ impl Consumer {
         }
     }
 
-    /// Publishes dead letters as far as there is room, and repeats those that were not stored in time.
+    /// Publishes dead letters as far as there is room, and repeats those that were not stored in
+    /// time.
     pub(super) fn publish_dead_letters(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
         while let Some(letters) = &mut self.dead_letters
@@ -326,7 +329,8 @@ impl Consumer {
         let failure = letters.unsettled.get(&sequence)?;
         let original = message.header();
         let mut header = headers::without_status(original).unwrap_or_else(|| original.to_vec());
-        // These headers were instructions to the first stream: expectations, rollups, batches, schedules, TTLs.
+        // These headers were instructions to the first stream: expectations, rollups, batches,
+        // schedules, TTLs.
         headers::remove_with_prefix(&mut header, "Nats-");
         let (stream, consumer, time) = (self.stream(), self.name(), message.timestamp());
         // The time tells apart the messages of streams that had the same name.

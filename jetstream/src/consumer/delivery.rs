@@ -1,6 +1,7 @@
 //! Which message is next, and sending it.
 //!
-//! A message is counted as delivered only once it is certain to be sent, so nothing ever has to be rolled back.
+//! A message is counted as delivered only once it is certain to be sent, so nothing ever has to be
+//! rolled back.
 
 use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
 use super::slow_read::MAX_SEARCHED_PER_TURN;
@@ -33,7 +34,8 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// For a consumer that pays a sync on a quorum for each call: the 500 messages that clients pull by default fit.
+    /// For a consumer that pays a sync on a quorum for each call: the 500 messages that clients
+    /// pull by default fit.
     pub const REPLICATED: Budget = Budget { messages: 512, bytes: 256 << 10 };
 }
 
@@ -99,7 +101,8 @@ enum Stall {
     MaxAckPending,
     /// The rate limit or replay pace delays the message.
     Paced,
-    /// The message is not durable yet. If it were lost, another would get its sequence and count as delivered.
+    /// The message is not durable yet. If it were lost, another would get its sequence and count as
+    /// delivered.
     NotDurable,
     /// The search for the next message goes on in the next call.
     Searching,
@@ -305,8 +308,8 @@ impl Consumer {
         }
     }
 
-    /// The next message: one that is due again, else one that was held, else the next of the skip list, else of the
-    /// stream.
+    /// The next message: one that is due again, else one that was held, else the next of the skip
+    /// list, else of the stream.
     fn next_candidate(
         &mut self,
         turn: &mut Turn<'_>,
@@ -403,7 +406,8 @@ impl Consumer {
         turn: &mut Turn<'_>,
         allowance: &mut Allowance,
     ) -> Result<Option<Candidate>, Stall> {
-        // A message that went to a new deliver subject before that pass has reached it would be queued again.
+        // A message that went to a new deliver subject before that pass has reached it would be
+        // queued again.
         let is_queuing = self.passes.iter().any(|pass| matches!(pass, Pass::Redeliver { .. }));
         if is_queuing || self.redelivery.has_stale() {
             self.continue_passes(turn);
@@ -411,7 +415,8 @@ impl Consumer {
         }
         while let Some(sequence) = self.redelivery.front() {
             if sequence > turn.visible {
-                // An earlier leader has delivered it, and this server's replica of the stream is behind.
+                // An earlier leader has delivered it, and this server's replica of the stream is
+                // behind.
                 return Err(Stall::NotDurable);
             }
             let count = self.progress.next_count(sequence);

@@ -31,18 +31,19 @@ pub enum ConsumerEffect {
     DeadLetterReplies(Option<String>),
     /// Publish an advisory, if anybody listens.
     Advisory(Box<Advisory>),
-    /// These messages are acknowledged, so the stream may remove those that no other consumer needs. Only emitted
-    /// for interest and work-queue streams.
+    /// These messages are acknowledged, so the stream may remove those that no other consumer
+    /// needs. Only emitted for interest and work-queue streams.
     Acked {
         /// The first of them.
         first: StreamSequence,
         /// The last of them.
         last: StreamSequence,
     },
-    /// Like [`ConsumerEffect::Acked`], for more messages than one turn can handle. A follower emits it too.
+    /// Like [`ConsumerEffect::Acked`], for more messages than one turn can handle. A follower emits
+    /// it too.
     AckedMany(Box<Acknowledged>),
-    /// The consumer's filters changed, so the stream must recheck which messages are needed. Only emitted for
-    /// interest streams.
+    /// The consumer's filters changed, so the stream must recheck which messages are needed. Only
+    /// emitted for interest streams.
     InterestChanged {
         /// The first message to look at.
         from: StreamSequence,

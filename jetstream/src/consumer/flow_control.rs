@@ -1,7 +1,8 @@
 //! The flow control window of a push consumer.
 //!
-//! Sent bytes are outstanding until the client answers a flow control request. A request is sent when half the
-//! window is outstanding, and delivery stalls when all of it is. Each reply doubles the window, up to its limit.
+//! Sent bytes are outstanding until the client answers a flow control request. A request is sent
+//! when half the window is outstanding, and delivery stalls when all of it is. Each reply doubles
+//! the window, up to its limit.
 
 use bytes::Bytes;
 

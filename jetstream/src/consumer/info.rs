@@ -132,7 +132,8 @@ impl Serialize for ResetResponse {
 }
 
 impl Consumer {
-    /// The consumer's current info. Also ends expired pull requests and corrects an impossible pending count.
+    /// The consumer's current info. Also ends expired pull requests and corrects an impossible
+    /// pending count.
     pub fn info(&mut self, turn: &mut Turn<'_>) -> ConsumerInfo {
         self.limit_num_pending(turn);
         if !matches!(&self.mode, super::Mode::Pull(pull) if !pull.may_check(turn.now)) {

@@ -77,7 +77,8 @@ impl Consumer {
         if let Some(until) = self.in_use_until(turn, last_used) {
             return self.inactivity.set_deadline(Some(until));
         }
-        // A client may still be processing a message, so count inactivity from the end of its ack wait.
+        // A client may still be processing a message, so count inactivity from the end of its ack
+        // wait.
         for (checked, (stream, pending)) in self.progress.pending.range(from..).enumerate() {
             if checked == MAX_CHECKED_PER_TURN {
                 return self.passes.push(Pass::FindActivity { from: *stream, latest });
@@ -129,8 +130,8 @@ impl Consumer {
         }
     }
 
-    /// Ends the pull requests because the server is shutting down. A replicated consumer continues elsewhere, so
-    /// its requests are left alone.
+    /// Ends the pull requests because the server is shutting down. A replicated consumer continues
+    /// elsewhere, so its requests are left alone.
     pub fn announce_shutdown(&mut self) {
         if !self.is_replica() && self.config().num_replicas <= 1 && !self.closed {
             self.end_all_requests(|request| ended(request, "409 Server Shutdown"));
@@ -172,7 +173,8 @@ impl Consumer {
         self.store.stream_deleted();
     }
 
-    /// Closes the consumer, and tells its clients that it is deleted. False if it was closed already.
+    /// Closes the consumer, and tells its clients that it is deleted. False if it was closed
+    /// already.
     fn announce_deletion(&mut self, now: Timestamp) -> bool {
         if std::mem::replace(&mut self.closed, true) {
             return false;

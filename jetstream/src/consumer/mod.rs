@@ -1,27 +1,27 @@
 //! The consumer engine: delivery, acknowledgement and redelivery.
 //!
-//! A [`Consumer`] is a plain struct beside the [`Store`] of its stream. It has no clock, thread or connection: it
-//! takes events and returns [`ConsumerEffect`]s. Its driver
+//! A [`Consumer`] is a plain struct beside the [`Store`] of its stream. It has no clock, thread or
+//! connection: it takes events and returns [`ConsumerEffect`]s. Its driver
 //!
-//! 1. creates it with [`Consumer::new`] from a checked configuration ([`config`]) and a [`ConsumerStore`], and
-//!    reports every message its stream stores ([`Consumer::stored`], for consumers whose filters match:
-//!    [`FilterIndex`] finds them) and removes ([`Consumer::removed`], [`Consumer::removed_many`],
-//!    [`Consumer::purged`]);
-//! 2. passes on client requests ([`Consumer::ack`], [`Consumer::pull`], [`Consumer::flow_control_reply`],
-//!    [`Consumer::reset`]) and configuration changes;
+//! 1. creates it with [`Consumer::new`] from a checked configuration ([`config`]) and a
+//!    [`ConsumerStore`], and reports every message its stream stores ([`Consumer::stored`], for
+//!    consumers whose filters match: [`FilterIndex`] finds them) and removes
+//!    ([`Consumer::removed`], [`Consumer::removed_many`], [`Consumer::purged`]);
+//! 2. passes on client requests ([`Consumer::ack`], [`Consumer::pull`],
+//!    [`Consumer::flow_control_reply`], [`Consumer::reset`]) and configuration changes;
 //! 3. calls [`Consumer::deliver`] while [`Consumer::is_ready`], giving each consumer of a stream a
 //!    budget in turn;
-//! 4. calls [`Consumer::tick`] once [`Consumer::next_deadline`] has passed, then [`Consumer::start_write`], and
-//!    [`Consumer::end_write`] once the write job has run;
+//! 4. calls [`Consumer::tick`] once [`Consumer::next_deadline`] has passed, then
+//!    [`Consumer::start_write`], and [`Consumer::end_write`] once the write job has run;
 //! 5. drains [`Consumer::poll_effect`] after every one of these calls.
 //!
 //! A [`Turn`] supplies the external state: the stream's store, the time, and subscription interest.
 //!
-//! An idle consumer costs no time and little memory: optional state is allocated on demand, and empty queues free
-//! their buffers.
+//! An idle consumer costs no time and little memory: optional state is allocated on demand, and
+//! empty queues free their buffers.
 //!
-//! Every change that must be persisted or replicated goes through [`Consumer::record_delivered`] and
-//! [`Consumer::record_acked`]. Without replicas, these update the consumer's store at once.
+//! Every change that must be persisted or replicated goes through [`Consumer::record_delivered`]
+//! and [`Consumer::record_acked`]. Without replicas, these update the consumer's store at once.
 
 pub(crate) mod advisory;
 mod clock;
@@ -107,8 +107,8 @@ pub use subjects::{AckFormat, ConsumerContext};
 
 /// Looks up subscription interest in deliver and reply subjects.
 pub trait ReplyInterest {
-    /// Whether `subject` has interest in the consumer's account. The reply subject of a recent request
-    /// from another cluster has, even if the interest itself is still on its way.
+    /// Whether `subject` has interest in the consumer's account. The reply subject of a recent
+    /// request from another cluster has, even if the interest itself is still on its way.
     fn has_interest(&self, subject: &[u8]) -> bool;
 }
 
@@ -153,7 +153,8 @@ pub struct NewConsumer {
     pub recovering: bool,
     /// Whether it starts as a follower.
     pub asleep: bool,
-    /// Whether its stream has replicas on other servers. A stream with `num_replicas` 1 has them while it moves.
+    /// Whether its stream has replicas on other servers. A stream with `num_replicas` 1 has them
+    /// while it moves.
     pub stream_is_replicated: bool,
 }
 
@@ -175,12 +176,13 @@ pub struct Consumer {
     skip_list: Option<Box<SkipList>>,
     /// The pending messages by subject, with `max_ack_pending_per_subject`.
     subject_order: Option<Box<SubjectOrder>>,
-    /// Whether a task must rebuild that index.
+    /// Whether a job must rebuild that index.
     index_state: IndexState,
     /// Pending messages on their way to the `dead_letter_subject`, if there is one.
     dead_letters: Option<Box<DeadLetters>>,
     num_pending: NumPending,
-    /// The driver must count anew, which is too slow to do inline. In [`NumPending`] it would take a word.
+    /// The driver must count anew, which is too slow to do inline. In [`NumPending`] it would take
+    /// a word.
     is_count_stale: bool,
     last_delivery: Option<Timestamp>,
     last_ack: Option<Timestamp>,
@@ -189,12 +191,13 @@ pub struct Consumer {
     pacing: Option<Box<Pacing>>,
     /// Whether there may be something to deliver.
     ready: bool,
-    /// No stored message from the next sequence on matches. The next matching message to be stored is then the next
-    /// to deliver, without a search.
+    /// No stored message from the next sequence on matches. The next matching message to be stored
+    /// is then the next to deliver, without a search.
     caught_up: bool,
     /// When to check pending messages for an expired ack wait.
     pending_deadline: Option<Timestamp>,
-    /// Where the search for messages that were purged, or removed in bulk, goes on; zero if none is unfinished.
+    /// Where the search for messages that were purged, or removed in bulk, goes on; zero if none is
+    /// unfinished.
     removal_cursor: StreamSequence,
     /// Other unfinished work on all pending messages.
     passes: ThinVec<Pass>,
@@ -304,8 +307,9 @@ impl Consumer {
         // A stream replica fetches missing messages from its peers, so it needs no correction.
         consumer.find_place(turn, new.recovering && !new.stream_is_replicated)?;
         consumer.set_inactive_threshold();
-        // The next leader of a replicated one goes on counting its deliveries: its source is still connected, and
-        // a reference server would pass over messages until the new count has reached the old one.
+        // The next leader of a replicated one goes on counting its deliveries: its source is still
+        // connected, and a reference server would pass over messages until the new count has
+        // reached the old one.
         let takes_over = new.recovering && new.stream_is_replicated;
         if consumer.config().sourcing && !consumer.config().direct && !takes_over {
             consumer.reset_to(turn, None).map_err(|error| StoreError::Other(error.to_string()))?;
@@ -319,8 +323,9 @@ impl Consumer {
         Ok(consumer)
     }
 
-    /// Restores the state, or finds where to start. If the stream `may_have_lost` its last messages, their
-    /// sequences are used again, and the state goes back to the last one that is stored.
+    /// Restores the state, or finds where to start. If the stream `may_have_lost` its last
+    /// messages, their sequences are used again, and the state goes back to the last one that is
+    /// stored.
     fn find_place(&mut self, turn: &mut Turn<'_>, may_have_lost: bool) -> StoreResult<()> {
         if !self.store.has_state() {
             return self.select_start(turn);
@@ -339,13 +344,14 @@ impl Consumer {
         Ok(())
     }
 
-    /// Sets up the indexes, counts and timers. One that is `recovering` starts within a turn, and leaves slow work for later.
+    /// Sets up the indexes, counts and timers. One that is `recovering` starts within a turn, and
+    /// leaves slow work for later.
     fn start(&mut self, turn: &mut Turn<'_>, active: bool, recovering: bool) {
         self.index_subjects(turn);
         self.configure_dead_letters(turn);
         self.forget_removed_redeliveries(turn);
         if recovering {
-            // Lists and monitoring show this upper bound until a task has counted.
+            // Lists and monitoring show this upper bound until a job has counted.
             self.num_pending.set(turn.store.fast_state().messages);
             self.recount(turn);
         } else {
@@ -406,8 +412,8 @@ impl Consumer {
         self.ready && !self.closed && !self.is_asleep()
     }
 
-    /// Whether the last [`Consumer::deliver`] stopped at a message that is not durable yet. Call it again only
-    /// after the stream has synced more.
+    /// Whether the last [`Consumer::deliver`] stopped at a message that is not durable yet. Call it
+    /// again only after the stream has synced more.
     pub fn awaits_commit(&self) -> bool {
         self.awaits_commit
     }
@@ -487,7 +493,8 @@ impl Consumer {
         self.check_invariants();
     }
 
-    /// Starts writing the state, if that is due. Run the job on any thread, then call [`Consumer::end_write`].
+    /// Starts writing the state, if that is due. Run the job on any thread, then call
+    /// [`Consumer::end_write`].
     pub fn start_write(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
         if self.closed {
             return None;
@@ -519,7 +526,8 @@ impl Consumer {
     pub fn end_write(&mut self) -> StoreResult<()> {
         let written = self.store.end_write();
         if written.is_ok() && self.store.is_written() {
-            // Acknowledgements that came during the write changed nothing, so no further write will follow.
+            // Acknowledgements that came during the write changed nothing, so no further write will
+            // follow.
             self.confirmations.start_write();
         }
         for subject in self.confirmations.end_write(written.is_ok()) {
@@ -566,7 +574,8 @@ impl Consumer {
         self.last_ack = Some(now);
     }
 
-    /// Replaces the stored state with the current one. `occasion` names the cause in the warning on failure.
+    /// Replaces the stored state with the current one. `occasion` names the cause in the warning on
+    /// failure.
     fn record_state(&mut self, occasion: &str) {
         self.propose_dropped();
         if let Err(error) = self.store.update(self.progress.to_state()) {
@@ -609,8 +618,8 @@ impl Consumer {
         self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header });
     }
 
-    /// Confirms an acknowledgement if it has a reply subject. If publishes are synced before they are acknowledged,
-    /// the confirmation likewise waits for the state to be written.
+    /// Confirms an acknowledgement if it has a reply subject. If publishes are synced before they
+    /// are acknowledged, the confirmation likewise waits for the state to be written.
     fn confirm(&mut self, reply: &[u8]) {
         if reply.is_empty() {
             return;

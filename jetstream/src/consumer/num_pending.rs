@@ -1,9 +1,9 @@
 //! Counting a consumer's pending messages. Counting by subject is slow in a large stream, so the
 //! driver runs it on another thread.
 //!
-//! After a change that cannot be tracked incrementally, [`Consumer::needs_task`] asks for a recount and
-//! [`Consumer::take_count`] takes the result. A count needed for an API response is computed before the request is
-//! applied: [`Consumer::with_count`].
+//! After a change that cannot be tracked incrementally, [`Consumer::needs_task`] asks for a recount
+//! and [`Consumer::take_count`] takes the result. A count needed for an API response is computed
+//! before the request is applied: [`Consumer::with_count`].
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
 use super::start::MAX_START;
@@ -49,7 +49,7 @@ impl Count {
         all
     }
 
-    /// Whether that may take long, or wait for a task that has the store.
+    /// Whether that may take long, or wait for a job that has the store.
     pub fn takes_long(&self, store: &dyn Store) -> bool {
         let is_by_subject = !self.filter.is_all() || self.last_per_subject;
         store.is_leased() || (is_by_subject && store.fast_state().messages >= LARGE)
@@ -102,8 +102,8 @@ impl Consumer {
         Count { from, filter: self.filter.clone(), last_per_subject }
     }
 
-    /// Whether the driver must run [`Consumer::wanted_count`] or [`Consumer::take_indexing`] before anything else happens
-    /// to the consumer or its stream.
+    /// Whether the driver must run [`Consumer::wanted_count`] or [`Consumer::take_indexing`] before
+    /// anything else happens to the consumer or its stream.
     pub fn needs_task(&self) -> bool {
         (self.is_count_stale || self.index_state == IndexState::Wanted) && !self.closed
     }
@@ -147,7 +147,8 @@ impl Consumer {
         first.clamp(StreamSequence::new(1), MAX_START)
     }
 
-    /// Runs an update or a reset with the count that was made for it, which is valid only that long.
+    /// Runs an update or a reset with the count that was made for it, which is valid only that
+    /// long.
     pub fn with_count<R>(
         &mut self,
         counted: Option<Counted>,

@@ -1,7 +1,7 @@
 //! When the next message may go out: rate limits and replay at the original pace.
 //!
-//! Both delay one message at a time. The delay is computed, and the rate tokens are taken, when the message is
-//! first considered; after that it only waits.
+//! Both delay one message at a time. The delay is computed, and the rate tokens are taken, when the
+//! message is first considered; after that it only waits.
 
 use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 /// Ack deadlines are delayed by this much, so that many expire together.
 const GRANULARITY: Duration = Duration::from_millis(1);
-/// The time allowed per pending message: with many of them, checks run less often than every millisecond.
+/// The time allowed per pending message: with many of them, checks run less often than every
+/// millisecond.
 const COST_OF_LOOKING: Duration = Duration::from_nanos(100);
 /// An ack floor this far behind the stream's first message is corrected.
 const FLOOR_DRIFT: u64 = 50;
@@ -41,7 +42,8 @@ impl Consumer {
         self.pending_deadline = self.pending_deadline.into_iter().chain([deadline]).min();
     }
 
-    /// A part of [`Pass::Expire`]: queues messages that were not acknowledged in time for redelivery.
+    /// A part of [`Pass::Expire`]: queues messages that were not acknowledged in time for
+    /// redelivery.
     pub(super) fn check_pending(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
         if self.ack_wait().is_none() {
             return;
@@ -108,8 +110,8 @@ impl Consumer {
         self.pending_deadline = Some(self.pending_deadline.unwrap_or(usual).max(earliest));
     }
 
-    /// Forgets pending messages that are below the floor, or below the stream's first message. False if there are
-    /// more of them, and it must be called again.
+    /// Forgets pending messages that are below the floor, or below the stream's first message.
+    /// False if there are more of them, and it must be called again.
     fn drop_outdated_pending(&mut self, turn: &mut Turn<'_>) -> bool {
         let first = turn.store.fast_state().first_seq.max(self.progress.floor.stream.next());
         let next =
@@ -133,8 +135,8 @@ impl Consumer {
 
     /// Gives up an expired message if it has reached `max_deliver`.
     ///
-    /// This compares the number of redeliveries, so only consumers with `max_deliver` 1 give up here; others do
-    /// when the message is next taken from the queue.
+    /// This compares the number of redeliveries, so only consumers with `max_deliver` 1 give up
+    /// here; others do when the message is next taken from the queue.
     fn gave_up_expired(&mut self, stream: StreamSequence, now: Timestamp) -> bool {
         if self.dead_letters.is_some() {
             return self.dead_letter_if_exhausted(stream, now);
@@ -178,8 +180,8 @@ impl Consumer {
         true
     }
 
-    /// Removes a message that reached `max_deliver` from the pending ones. It stays in `redelivered`, so that the
-    /// stream keeps it.
+    /// Removes a message that reached `max_deliver` from the pending ones. It stays in
+    /// `redelivered`, so that the stream keeps it.
     pub(super) fn give_up(&mut self, stream: StreamSequence, count: u64, now: Timestamp) {
         self.ready |= self.is_at_max_ack_pending();
         if let Some(pending) = self.progress.pending.remove(&stream) {
@@ -234,8 +236,8 @@ impl Consumer {
         self.removal_cursor = StreamSequence::ZERO;
     }
 
-    /// Corrects the ack floor after bulk removals: messages below the stream's first are no longer pending. False if
-    /// there are more of them, and it must be called again.
+    /// Corrects the ack floor after bulk removals: messages below the stream's first are no longer
+    /// pending. False if there are more of them, and it must be called again.
     pub(super) fn check_floor(&mut self, turn: &mut Turn<'_>) -> bool {
         let first = turn.store.fast_state().first_seq;
         let floor = self.progress.floor.stream;

@@ -1,7 +1,8 @@
-//! Work that visits all pending messages, of which there may be millions. One call does a bounded part, and
-//! [`Consumer::tick`] is due at once for the rest.
+//! Work that visits all pending messages, of which there may be millions. One call does a bounded
+//! part, and [`Consumer::tick`] is due at once for the rest.
 //!
-//! Clients are served between two parts, so each pass must be correct whatever happens to the messages meanwhile.
+//! Clients are served between two parts, so each pass must be correct whatever happens to the
+//! messages meanwhile.
 
 use super::dead_letters::Unsettled;
 use super::{Consumer, Turn};

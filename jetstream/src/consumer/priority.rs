@@ -26,7 +26,8 @@ pub(super) struct Pin {
 pub(super) struct SelectedRequest {
     /// Where the message goes, and what is left of the request.
     pub(super) served: Served,
-    /// The pin id to send with the message: empty if no client is pinned, `None` without the pinned-client policy.
+    /// The pin id to send with the message: empty if no client is pinned, `None` without the
+    /// pinned-client policy.
     pub(super) pin_id: Option<String>,
 }
 
@@ -40,7 +41,8 @@ enum Verdict {
 }
 
 impl Consumer {
-    /// Picks the request for the next message of `size` bytes, ending requests that cannot be served.
+    /// Picks the request for the next message of `size` bytes, ending requests that cannot be
+    /// served.
     ///
     /// `min_pending` is the number of messages to be delivered, counting this one.
     pub(super) fn next_taker(

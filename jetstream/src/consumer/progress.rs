@@ -1,7 +1,7 @@
 //! A consumer's delivery progress, as its leader tracks it.
 //!
-//! The consumer's store holds the recorded part of the same state. This view may be ahead: a filtered consumer's
-//! next sequence can be far beyond its last delivery.
+//! The consumer's store holds the recorded part of the same state. This view may be ahead: a
+//! filtered consumer's next sequence can be far beyond its last delivery.
 //!
 //! Invariants ([`Progress::check_invariants`]): the floors are below what comes next; a message
 //! is pending only if it was delivered.

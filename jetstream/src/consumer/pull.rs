@@ -13,8 +13,8 @@ use std::time::Duration;
 /// The shortest interval between searches of a full queue for expired requests.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Each expiry or heartbeat visits all waiting requests, so the next visit waits this long for each of
-/// them: 10 ms at the default `max_waiting`.
+/// Each expiry or heartbeat visits all waiting requests, so the next visit waits this long for each
+/// of them: 10 ms at the default `max_waiting`.
 const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
 
 /// So many waiting requests are visited whenever a client asks: the default `max_waiting`.
@@ -196,8 +196,9 @@ impl Consumer {
         Err(refusal.to_owned())
     }
 
-    /// Ends requests that have expired or lost interest, and sends heartbeats. `at_end` means that there is nothing
-    /// to deliver, so `no_wait` requests end too. Returns how many messages the remaining requests want.
+    /// Ends requests that have expired or lost interest, and sends heartbeats. `at_end` means that
+    /// there is nothing to deliver, so `no_wait` requests end too. Returns how many messages the
+    /// remaining requests want.
     pub(super) fn check_waiting(
         &mut self,
         interest: &dyn ReplyInterest,

@@ -87,7 +87,8 @@ impl Consumer {
         self.effect(ConsumerEffect::Send { subject, reply, header });
     }
 
-    /// Handles a message on the consumer's flow control subject. Only the reply to the latest request counts.
+    /// Handles a message on the consumer's flow control subject. Only the reply to the latest
+    /// request counts.
     pub fn flow_control_reply(&mut self, turn: &mut Turn<'_>, subject: &[u8], header: &[u8]) {
         let Mode::Push(push) = &mut self.mode else { return };
         let Some(flow) = &mut push.flow else { return };
@@ -109,8 +110,8 @@ impl Consumer {
         self.check_invariants();
     }
 
-    /// Handles a delivery to `to` that reached nobody. This ends a pull request even if it seems to have interest,
-    /// or it would get the same message forever.
+    /// Handles a delivery to `to` that reached nobody. This ends a pull request even if it seems to
+    /// have interest, or it would get the same message forever.
     pub fn delivery_failed(&mut self, turn: &mut Turn<'_>, stream: StreamSequence, to: &[u8]) {
         self.drop_requests(to);
         if self.closed || !self.progress.pending.contains_key(&stream) {

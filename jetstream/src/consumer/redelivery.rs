@@ -1,6 +1,7 @@
 //! Messages to be delivered again, in the order in which they are due.
 //!
-//! A late acknowledgement can remove a message from any position, so each has a ticket that tells its place.
+//! A late acknowledgement can remove a message from any position, so each has a ticket that tells
+//! its place.
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
 use crate::consumer::store::paged_map::PagedMap;
@@ -80,7 +81,8 @@ impl RedeliveryQueue {
         }
     }
 
-    /// Whether [`RedeliveryQueue::keep_from`] has left work. [`RedeliveryQueue::front`] is slow until that is done.
+    /// Whether [`RedeliveryQueue::keep_from`] has left work. [`RedeliveryQueue::front`] is slow
+    /// until that is done.
     pub(super) fn has_stale(&self) -> bool {
         self.0.as_ref().is_some_and(|queue| !queue.stale.is_empty())
     }

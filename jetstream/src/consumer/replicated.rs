@@ -1,8 +1,9 @@
 //! A consumer with replicas on several servers.
 //!
-//! The leader delivers and proposes every change of state ([`ConsumerEffect::Propose`]); its driver holds back what
-//! follows from a change until the RAFT group has committed it. Every replica keeps the committed state
-//! ([`Consumer::apply_committed`]), and the next leader starts from it. Followers are asleep: they do nothing else.
+//! The leader delivers and proposes every change of state ([`ConsumerEffect::Propose`]); its driver
+//! holds back what follows from a change until the RAFT group has committed it. Every replica keeps
+//! the committed state ([`Consumer::apply_committed`]), and the next leader starts from it.
+//! Followers are asleep: they do nothing else.
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
 use super::{Acknowledged, Consumer, ConsumerEffect, Mode};
@@ -58,10 +59,10 @@ pub(super) struct CommittedState {
     pub(super) store: ConsumerStore,
     /// This replica is a follower.
     pub(super) asleep: bool,
-    /// Nanoseconds to add to a time of the leader's clock. Never positive: a leader whose clock is behind cannot be
-    /// told from an entry that is applied late.
+    /// Nanoseconds to add to a time of the leader's clock. Never positive: a leader whose clock is
+    /// behind cannot be told from an entry that is applied late.
     pub(super) clock_offset: i64,
-    /// The encoding of `store`'s state, which a task fills in. Every change of the state drops it.
+    /// The encoding of `store`'s state, which a job fills in. Every change of the state drops it.
     pub(super) encoded: Option<EncodedState>,
 }
 
@@ -101,8 +102,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Proposes acknowledgements for messages that are pending in the store but were dropped because the stream
-    /// removed them. The log has no other operation for that.
+    /// Proposes acknowledgements for messages that are pending in the store but were dropped
+    /// because the stream removed them. The log has no other operation for that.
     pub(super) fn propose_dropped(&mut self) {
         if self.agreement.is_some()
             && let Ok(before) = self.store.state()
@@ -218,8 +219,8 @@ impl Consumer {
         }
     }
 
-    /// Applies a committed operation. For interest and work-queue streams, returns the messages that it acknowledges,
-    /// or emits [`ConsumerEffect::AckedMany`] for them.
+    /// Applies a committed operation. For interest and work-queue streams, returns the messages
+    /// that it acknowledges, or emits [`ConsumerEffect::AckedMany`] for them.
     pub fn apply_committed(&mut self, op: &ConsumerOp, now: Timestamp) -> Vec<StreamSequence> {
         let (retention, policy) = (self.retention, self.config().ack_policy);
         let Some(agreement) = &mut self.agreement else { return Vec::new() };
@@ -286,7 +287,8 @@ impl Consumer {
         if retention == RetentionPolicy::Limits { Vec::new() } else { gone }
     }
 
-    /// Lets a follower keep the times of the last delivery and acknowledgement, which the state does not have.
+    /// Lets a follower keep the times of the last delivery and acknowledgement, which the state
+    /// does not have.
     pub fn record_activity(&mut self, op: &ConsumerOp, now: Timestamp) {
         match op {
             _ if !self.is_asleep() => {}

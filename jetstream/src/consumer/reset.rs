@@ -35,7 +35,8 @@ pub(crate) fn sequence_of(body: &[u8]) -> Result<Option<StreamSequence>, ApiErro
 }
 
 impl Consumer {
-    /// Handles a request on the consumer's reset subject. Returns the JSON response and whether the reset succeeded.
+    /// Handles a request on the consumer's reset subject. Returns the JSON response and whether the
+    /// reset succeeded.
     pub fn reply_to_reset(
         &mut self,
         turn: &mut Turn<'_>,
@@ -70,7 +71,8 @@ impl Consumer {
         self.reset(turn, sequence_of(body)?)
     }
 
-    /// Moves the consumer to `sequence`, or to just after the ack floor if none is given. Waiting pull requests stay.
+    /// Moves the consumer to `sequence`, or to just after the ack floor if none is given. Waiting
+    /// pull requests stay.
     ///
     /// Returns the first message that is delivered next.
     ///
@@ -87,8 +89,8 @@ impl Consumer {
     }
 
     /// Resets the durable consumer of a mirror or source that waits for the reply to its request. A
-    /// leader that applied the request as a follower has not done so, and a Go server takes all that
-    /// the reply shows as delivered for stored.
+    /// leader that applied the request as a follower has not done so, and a Go server takes all
+    /// that the reply shows as delivered for stored.
     pub(crate) fn reset_for_source(&mut self, turn: &mut Turn<'_>) {
         let is_waiting = self.config().sourcing && !self.config().direct && !self.is_active();
         if is_waiting && !self.is_silent() && !self.progress.delivered().consumer.is_zero() {

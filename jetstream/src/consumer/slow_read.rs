@@ -1,4 +1,5 @@
-//! Lookups of the next message that are too slow for a turn ([`crate::store::read_budget`]). The driver repeats them in a task.
+//! Lookups of the next message that are too slow for a turn ([`crate::store::read_budget`]). The
+//! driver repeats them in a job.
 
 use super::Consumer;
 use crate::store::filter::SubjectFilter;
@@ -6,8 +7,8 @@ use crate::store::read_budget::{ALLOWANCE, quickly};
 use crate::store::{Lookup, Search, Store};
 use crate::types::StreamSequence;
 
-/// The bytes of blocks after which one call stops searching for messages that match its filter. It is less than
-/// [`ALLOWANCE`], so that a search of loaded blocks pauses before it gives up.
+/// The bytes of blocks after which one call stops searching for messages that match its filter. It
+/// is less than [`ALLOWANCE`], so that a search of loaded blocks pauses before it gives up.
 pub(super) const MAX_SEARCHED_PER_TURN: u64 = 2 << 20;
 
 /// How a consumer makes its next lookup.
@@ -18,7 +19,7 @@ pub(super) enum Reading {
     Quick,
     /// The last one gave up, and the driver has not taken it yet.
     Wanted(Box<SlowRead>),
-    /// A task has loaded what it needs. It does not give up again, even if that was evicted since.
+    /// A job has loaded what it needs. It does not give up again, even if that was evicted since.
     Prepared,
 }
 
@@ -30,7 +31,8 @@ pub struct SlowRead {
 }
 
 impl SlowRead {
-    /// Searches, in files for a block or two. Returns a sequence before which nothing matches; `None` after an error.
+    /// Searches, in files for a block or two. Returns a sequence before which nothing matches;
+    /// `None` after an error.
     pub fn run(&self, store: &mut dyn Store) -> Option<StreamSequence> {
         Some(
             match store
@@ -64,7 +66,8 @@ impl Reading {
         }
     }
 
-    /// Runs `read`, which looks for `filter` from `start` on. `None` if it must be repeated in a later turn.
+    /// Runs `read`, which looks for `filter` from `start` on. `None` if it must be repeated in a
+    /// later turn.
     #[inline(always)]
     pub(super) fn look_up<T>(
         &mut self,
@@ -87,18 +90,20 @@ impl Reading {
 }
 
 impl Consumer {
-    /// Whether a lookup has given up. If the driver does not take it, the next [`Consumer::deliver`] makes it.
+    /// Whether a lookup has given up. If the driver does not take it, the next
+    /// [`Consumer::deliver`] makes it.
     pub fn has_slow_read(&self) -> bool {
         self.reading.is_wanted()
             || self.dead_letters.as_ref().is_some_and(|letters| letters.reading.is_wanted())
     }
 
-    /// Takes that lookup, to run it in a task.
+    /// Takes that lookup, to run it in a job.
     pub fn take_slow_read(&mut self) -> Option<SlowRead> {
         self.reading.take_wanted().or_else(|| self.dead_letters.as_mut()?.reading.take_wanted())
     }
 
-    /// Takes the result of [`SlowRead::run`], unless the consumer has moved or changed its filter since.
+    /// Takes the result of [`SlowRead::run`], unless the consumer has moved or changed its filter
+    /// since.
     pub fn end_slow_read(&mut self, read: &SlowRead, next: StreamSequence) {
         if next > read.start
             && read.start == self.progress.next_stream

@@ -27,12 +27,13 @@ pub(super) struct SkipList {
     pub(super) purge_cursor: StreamSequence,
 }
 
-/// The highest start sequence: one past the last that a stream can have. A stored state with a higher one could not
-/// be decoded.
+/// The highest start sequence: one past the last that a stream can have. A stored state with a
+/// higher one could not be decoded.
 pub(super) const MAX_START: StreamSequence = StreamSequence::new(MAX_SEQUENCE + 1);
 
 impl Consumer {
-    /// Whether creating a consumer with this configuration searches the stream, for its start or its pending count.
+    /// Whether creating a consumer with this configuration searches the stream, for its start or
+    /// its pending count.
     pub fn searches_at_start(config: &ConsumerConfig) -> bool {
         config.filters().next().is_some() || config.deliver_policy == DeliverPolicy::ByStartTime
     }

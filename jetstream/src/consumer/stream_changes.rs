@@ -48,8 +48,8 @@ impl Consumer {
         self.filter.matches(subject)
     }
 
-    /// Whether it has unacknowledged deliveries or a skip list. After a filter change, these may be on subjects
-    /// that no longer match.
+    /// Whether it has unacknowledged deliveries or a skip list. After a filter change, these may be
+    /// on subjects that no longer match.
     pub fn holds_deliveries(&self) -> bool {
         !self.progress.pending.is_empty()
             || !self.progress.redelivered.is_empty()
@@ -86,8 +86,9 @@ impl Consumer {
         }
     }
 
-    /// Many messages went away at once, from the start of the stream or anywhere in it. False if the call must be repeated
-    /// before anything else happens to consumer or stream: many pending messages are checked in parts.
+    /// Many messages went away at once, from the start of the stream or anywhere in it. False if
+    /// the call must be repeated before anything else happens to consumer or stream: many pending
+    /// messages are checked in parts.
     pub fn removed_many(&mut self, turn: &mut Turn<'_>) -> bool {
         if self.is_silent() {
             self.removal_cursor = StreamSequence::ZERO;
@@ -102,8 +103,9 @@ impl Consumer {
         is_done
     }
 
-    /// The stream was purged: all of it, or messages of `purged` only, of which `first` is the first that
-    /// is left, or comes next. False if the call must be repeated, as for [`Consumer::removed_many`].
+    /// The stream was purged: all of it, or messages of `purged` only, of which `first` is the
+    /// first that is left, or comes next. False if the call must be repeated, as for
+    /// [`Consumer::removed_many`].
     pub fn purged(
         &mut self,
         turn: &mut Turn<'_>,
@@ -158,8 +160,9 @@ impl Consumer {
         }
     }
 
-    /// Advances past the purged messages, and forgets a part of them that begins at `from`. With `look`, also checks
-    /// whether messages after `first` still exist. Returns where the next part begins.
+    /// Advances past the purged messages, and forgets a part of them that begins at `from`. With
+    /// `look`, also checks whether messages after `first` still exist. Returns where the next part
+    /// begins.
     fn drop_purged(
         &mut self,
         turn: &mut Turn<'_>,
@@ -214,7 +217,8 @@ impl Consumer {
         self.record_state("purge");
     }
 
-    /// Of the last messages of each subject, those that were purged are not delivered. False if more are to be checked.
+    /// Of the last messages of each subject, those that were purged are not delivered. False if
+    /// more are to be checked.
     fn drop_purged_skips(&mut self, turn: &mut Turn<'_>, first: StreamSequence) -> bool {
         let Some(list) = &mut self.skip_list else { return true };
         list.sequences.take_below(&first);
@@ -231,7 +235,8 @@ impl Consumer {
     }
 }
 
-/// Why a message cannot be loaded; `None` if the store has it. A store knows that without reading the message.
+/// Why a message cannot be loaded; `None` if the store has it. A store knows that without reading
+/// the message.
 fn absence(store: &mut dyn Store, sequence: StreamSequence) -> Option<StoreError> {
     quickly(store, &mut 0, |store| store.load(sequence).err()).flatten()
 }

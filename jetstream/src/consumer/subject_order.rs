@@ -3,9 +3,9 @@
 //!
 //! A message whose subject is at the limit is *held*. The reference's state has no place for a
 //! message that was passed over, so a held message is recorded as pending with the delivery time
-//! [`NEVER_DELIVERED`]. It thus survives restarts, reaches replicas, keeps the ack floor below it and
-//! stays in a work queue; a Go server delivers it as expired. [`SubjectOrder`] is an index over the
-//! pending messages and is rebuilt from them. Its size depends on them alone, not on how many
+//! [`NEVER_DELIVERED`]. It thus survives restarts, reaches replicas, keeps the ack floor below it
+//! and stays in a work queue; a Go server delivers it as expired. [`SubjectOrder`] is an index over
+//! the pending messages and is rebuilt from them. Its size depends on them alone, not on how many
 //! subjects the stream has.
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
@@ -18,7 +18,8 @@ use crate::types::StreamSequence;
 use crate::util::work_counter;
 use ahash::RandomState;
 
-/// The hash of a subject. Two subjects with one hash would share a limit, which keeps the order of both.
+/// The hash of a subject. Two subjects with one hash would share a limit, which keeps the order of
+/// both.
 type Key = u64;
 
 /// The pending messages of a consumer by subject.
@@ -45,7 +46,7 @@ pub(super) enum IndexState {
     Current,
     /// Building it takes long, and the driver has not taken that yet.
     Wanted,
-    /// A task builds it.
+    /// A job builds it.
     Building,
 }
 
@@ -167,8 +168,8 @@ impl SubjectOrder {
 }
 
 impl Consumer {
-    /// Builds the index from the configuration and the pending messages, if it is needed. If that takes long, the driver
-    /// is asked to.
+    /// Builds the index from the configuration and the pending messages, if it is needed. If that
+    /// takes long, the driver is asked to.
     pub(super) fn index_subjects(&mut self, turn: &mut Turn<'_>) {
         let pending = &self.progress.pending;
         let is_few = pending.len() <= MAX_CHECKED_PER_TURN;

@@ -89,7 +89,8 @@ impl ConsumerContext {
     }
 }
 
-/// The names of a consumer and its stream, in one allocation because there may be very many consumers.
+/// The names of a consumer and its stream, in one allocation because there may be very many
+/// consumers.
 pub(super) struct Names {
     ack_prefix: Box<str>,
     stream_at: u32,
@@ -211,8 +212,8 @@ fn put_number(number: u64, out: &mut BytesMut) {
     }
 }
 
-/// The digits of a number below 10^8, one in each byte and the first in the lowest. Each step splits all parts at once, and
-/// divides by multiplying.
+/// The digits of a number below 10^8, one in each byte and the first in the lowest. Each step
+/// splits all parts at once, and divides by multiplying.
 #[inline]
 fn eight_digits(number: u64) -> u64 {
     let fours = (number / 10_000) | ((number % 10_000) << 32);

@@ -19,8 +19,8 @@ const CHANGED_WAIT_DELAY: Duration = Duration::from_millis(100);
 impl Consumer {
     /// Takes over a checked configuration with its defaults.
     ///
-    /// When the deliver subject or group changes, the driver watches the new one for interest and reports it with
-    /// [`Consumer::interest_changed`].
+    /// When the deliver subject or group changes, the driver watches the new one for interest and
+    /// reports it with [`Consumer::interest_changed`].
     ///
     /// # Errors
     /// What cannot change (`10012`, `10013`, `10116`); `10012` with the text of a failed write;
@@ -45,9 +45,9 @@ impl Consumer {
         Ok(())
     }
 
-    /// Takes over a configuration that the meta group has committed. Its leader has checked the change; a replica
-    /// that refused it now, because somebody has subscribed to the old deliver subject since, would differ from
-    /// the others for good.
+    /// Takes over a configuration that the meta group has committed. Its leader has checked the
+    /// change; a replica that refused it now, because somebody has subscribed to the old deliver
+    /// subject since, would differ from the others for good.
     ///
     /// # Errors
     /// `10012` with the text of a failed write.

@@ -1,7 +1,8 @@
 //! Stopping a running job from changing files, without waiting for its syncs.
 //!
-//! A deleted stream or consumer frees its paths at once, and a successor may take them. A job of the old one must then
-//! not create, rename or remove anything. It may finish writing or syncing a file that it has open: that is the old one.
+//! A deleted stream or consumer frees its paths at once, and a successor may take them. A job of
+//! the old one must then not create, rename or remove anything. It may finish writing or syncing a
+//! file that it has open: that is the old one.
 
 use super::{DirEntry, Disk, DiskFile, Metadata, OpenMode, SharedDisk};
 use std::io;

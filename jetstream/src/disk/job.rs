@@ -1,15 +1,15 @@
-//! Disk work that needs no access to the engine that requested it: syncs, replacing small files, renaming and
-//! removing directories. Any thread may run a job; its owner then collects the result.
+//! Disk work that needs no access to the engine that requested it: syncs, replacing small files,
+//! renaming and removing directories. Any thread may run a job; its owner then collects the result.
 //!
-//! A job runs once. A second caller blocks until the first finishes, so an owner that needs the result calls
-//! [`DiskJob::run`] itself, whether or not another thread has started the job.
+//! A job runs once. A second caller blocks until the first finishes, so an owner that needs the
+//! result calls [`DiskJob::run`] itself, whether or not another thread has started the job.
 //!
-//! A transient error, such as a lack of descriptors or disk space, also stops the job, but the owner can resume it
-//! later with [`DiskJob::try_again`]. A failed file sync is never retried: the operating system may have dropped
-//! the unwritten data.
+//! A transient error, such as a lack of descriptors or disk space, also stops the job, but the
+//! owner can resume it later with [`DiskJob::try_again`]. A failed file sync is never retried: the
+//! operating system may have dropped the unwritten data.
 //!
-//! On a disk with a [journal](super::Journal), a small job makes its changes durable there, with one sync that other
-//! jobs share. If that is not possible, it runs its steps one by one.
+//! On a disk with a [journal](super::Journal), a small job makes its changes durable there, with
+//! one sync that other jobs share. If that is not possible, it runs its steps one by one.
 
 use super::gate::Gate;
 use super::journal::{Commit, MAX_JOB_BYTES};
@@ -110,8 +110,8 @@ impl Step {
         }
     }
 
-    /// The step's disk, and about how many bytes the journal would get for it. `None` if the journal
-    /// cannot stand in for it. `new_dir` is the directory that its job creates.
+    /// The step's disk, and about how many bytes the journal would get for it. `None` if the
+    /// journal cannot stand in for it. `new_dir` is the directory that its job creates.
     fn journal_bytes(&self, new_dir: Option<&Path>) -> Option<(&SharedDisk, u64)> {
         let is_new = |path: &Path| new_dir.is_some_and(|dir| path.starts_with(dir));
         match self {
@@ -132,7 +132,8 @@ impl Step {
         }
     }
 
-    /// Adds the records of a step that has [`Step::journal_bytes`], and the files that it has staged.
+    /// Adds the records of a step that has [`Step::journal_bytes`], and the files that it has
+    /// staged.
     fn add_records(&self, commit: &mut Commit<'_>, staged: &mut Vec<PathBuf>) -> io::Result<()> {
         match self {
             Step::SyncWritten(_, path, file, range) => {
@@ -234,7 +235,8 @@ impl DiskJob {
         self.add(Step::SyncNamed(disk, path));
     }
 
-    /// Adds a sync of a file that is durable except for `range`, at its end. Without `file` it is opened by path.
+    /// Adds a sync of a file that is durable except for `range`, at its end. Without `file` it is
+    /// opened by path.
     pub fn sync_written(
         &mut self,
         disk: SharedDisk,
@@ -272,13 +274,14 @@ impl DiskJob {
         self.add(Step::Replace(disk, path, content, durability));
     }
 
-    /// Like a synced [`DiskJob::replace`], but on a full disk the old file stays and the job goes on:
-    /// its later steps may be what makes room.
+    /// Like a synced [`DiskJob::replace`], but on a full disk the old file stays and the job goes
+    /// on: its later steps may be what makes room.
     pub fn replace_if_room(&mut self, disk: SharedDisk, path: PathBuf, content: Vec<u8>) {
         self.add(Step::ReplaceIfRoom(disk, path, content));
     }
 
-    /// Like [`DiskJob::replace`], for content of about `estimated_len` bytes that is made when the job runs.
+    /// Like [`DiskJob::replace`], for content of about `estimated_len` bytes that is made when the
+    /// job runs.
     pub fn replace_with(
         &mut self,
         disk: SharedDisk,
@@ -333,7 +336,8 @@ impl DiskJob {
         self.add(Step::After(job));
     }
 
-    /// Takes the removals of directories off the end of a job that has not started, and returns them as a job.
+    /// Takes the removals of directories off the end of a job that has not started, and returns
+    /// them as a job.
     pub fn split_off_removals(&self) -> DiskJob {
         let mut removals = DiskJob::default();
         if let State::Waiting(steps) =
@@ -351,9 +355,9 @@ impl DiskJob {
         matches!(&*state, State::Waiting(steps) if steps.is_empty())
     }
 
-    /// Cancels the job and those that it comes [after](DiskJob::after): from now on they change no file by path, and
-    /// count as done. If a thread is running one, this waits for a call that names a file, but not for a sync,
-    /// unless the journal has to settle that file first.
+    /// Cancels the job and those that it comes [after](DiskJob::after): from now on they change no
+    /// file by path, and count as done. If a thread is running one, this waits for a call that
+    /// names a file, but not for a sync, unless the journal has to settle that file first.
     pub fn abandon(&self) {
         self.gate.close();
         self.earlier.iter().filter_map(Weak::upgrade).for_each(|job| job.abandon());
@@ -367,8 +371,8 @@ impl DiskJob {
         self.state.try_lock().is_ok_and(|state| !matches!(&*state, State::Waiting(_)))
     }
 
-    /// Runs the steps in order, up to the first error. If another thread is running the job, waits for it. If the
-    /// job has already run, returns its result.
+    /// Runs the steps in order, up to the first error. If another thread is running the job, waits
+    /// for it. If the job has already run, returns its result.
     ///
     /// # Errors
     /// The first error.
@@ -379,8 +383,8 @@ impl DiskJob {
         self.run_steps(&mut state)
     }
 
-    /// Runs jobs so that those which [share syncs](DiskJob::shares_syncs) need only one. Their owners get the results
-    /// from [`DiskJob::run`].
+    /// Runs jobs so that those which [share syncs](DiskJob::shares_syncs) need only one. Their
+    /// owners get the results from [`DiskJob::run`].
     pub fn run_together(jobs: &[&DiskJob]) {
         // A job that is locked is being run by its owner.
         let mut locked: Vec<(&DiskJob, MutexGuard<'_, State>)> =
@@ -392,7 +396,8 @@ impl DiskJob {
         jobs.iter().for_each(|job| _ = job.run());
     }
 
-    /// Whether the journal can do all of the job, so that it would not hold up others that run with it.
+    /// Whether the journal can do all of the job, so that it would not hold up others that run with
+    /// it.
     pub fn shares_syncs(&self) -> bool {
         self.state.try_lock().is_ok_and(|state| {
             matches!(&*state, State::Waiting(steps)
@@ -400,7 +405,8 @@ impl DiskJob {
         })
     }
 
-    /// The disk whose journal can do all steps but the removals of files at the end, and how many that are.
+    /// The disk whose journal can do all steps but the removals of files at the end, and how many
+    /// that are.
     fn journal_steps<'a>(&self, steps: &'a [Step]) -> Option<(&'a SharedDisk, usize)> {
         let count = steps.iter().rposition(|step| !matches!(step, Step::RemoveFile(..)))? + 1;
         let (mut journaled, mut total) = (None, 0_u64);
@@ -411,8 +417,8 @@ impl DiskJob {
         Some((journaled.filter(|_| total <= MAX_JOB_BYTES)?, count))
     }
 
-    /// Syncs the directories that were created on the way to a new one. They are shared with others, so
-    /// the journal does not take them.
+    /// Syncs the directories that were created on the way to a new one. They are shared with
+    /// others, so the journal does not take them.
     fn sync_outer_dirs(&self, steps: &[Step]) -> bool {
         let is_outer = |step: &&Step| {
             let outermost = self.new_dir.as_deref().and_then(Path::parent).and_then(Path::parent);

@@ -1,14 +1,16 @@
 //! All access to files goes through [`Disk`]: the stores never use `std::fs`.
 //!
-//! [`RealDisk`] is the operating system's file system; [`SimDisk`] is a deterministic model of one that loses
-//! unsynced writes, tears them, flips bits, truncates, fills up, and fails or crashes at a chosen call. Crash tests
-//! run the stores on the model. [`JournaledDisk`] wraps either, and lets small [`DiskJob`]s share one sync.
+//! [`RealDisk`] is the operating system's file system; [`SimDisk`] is a deterministic model of one
+//! that loses unsynced writes, tears them, flips bits, truncates, fills up, and fails or crashes at
+//! a chosen call. Crash tests run the stores on the model. [`JournaledDisk`] wraps either, and lets
+//! small [`DiskJob`]s share one sync.
 //!
 //! Callers rely on these guarantees only:
 //! * bytes written are durable after [`DiskFile::sync_data`] returned, not before;
-//! * a directory entry that was created, renamed or removed is durable after [`Disk::sync_dir`] of its directory
-//!   returned, not before;
-//! * a rename within one directory is atomic: after a crash, the file has either its old or its new name.
+//! * a directory entry that was created, renamed or removed is durable after [`Disk::sync_dir`] of
+//!   its directory returned, not before;
+//! * a rename within one directory is atomic: after a crash, the file has either its old or its new
+//!   name.
 
 mod gate;
 mod job;
@@ -93,14 +95,16 @@ pub trait DiskFile: Debug + Send + Sync {
     /// Makes content and length durable (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Reserves disk space for `len` bytes from `offset` on, even beyond the end of the file, without changing its
-    /// length. Fails if the disk is full. Does nothing if the file system does not support it.
+    /// Reserves disk space for `len` bytes from `offset` on, even beyond the end of the file,
+    /// without changing its length. Fails if the disk is full. Does nothing if the file system does
+    /// not support it.
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
         let _ = (offset, len);
         Ok(())
     }
 
-    /// Whether the file may stay open while idle. False when the process is short of file descriptors.
+    /// Whether the file may stay open while idle. False when the process is short of file
+    /// descriptors.
     fn may_stay_open(&self) -> bool {
         true
     }
@@ -128,8 +132,8 @@ pub trait Disk: Debug + Send + Sync {
         self.rename(dir, to)
     }
 
-    /// Creates a hard link, which keeps the content when `from` is removed or replaced. Not every file system
-    /// supports this.
+    /// Creates a hard link, which keeps the content when `from` is removed or replaced. Not every
+    /// file system supports this.
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
@@ -185,7 +189,8 @@ pub trait Disk: Debug + Send + Sync {
             self.rename(&staged, path)
         })();
         if let Err(error) = written {
-            // The staged file is useless now. Report the original error even if removing it fails too.
+            // The staged file is useless now. Report the original error even if removing it fails
+            // too.
             let _ = self.remove_file(&staged);
             return Err(error);
         }
@@ -214,8 +219,8 @@ fn lacks_descriptor(error: &io::Error) -> bool {
     matches!(found, Some(Errno::EMFILE | Errno::ENFILE))
 }
 
-/// Whether the error is a transient shortage other than disk space (descriptors, memory) or an interruption. A
-/// retry may succeed.
+/// Whether the error is a transient shortage other than disk space (descriptors, memory) or an
+/// interruption. A retry may succeed.
 pub fn is_exhausted(error: &io::Error) -> bool {
     let found = error.raw_os_error().map(Errno::from_raw);
     lacks_descriptor(error) || matches!(found, Some(Errno::EINTR | Errno::EAGAIN | Errno::ENOMEM))
@@ -231,8 +236,8 @@ pub fn staging_path(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Durably replaces several related small files in one directory. They are renamed back to back once all their
-/// contents are durable, which is as close to atomic as a file system allows.
+/// Durably replaces several related small files in one directory. They are renamed back to back
+/// once all their contents are durable, which is as close to atomic as a file system allows.
 pub fn replace_together(
     disk: &dyn Disk,
     dir: &Path,
@@ -243,7 +248,8 @@ pub fn replace_together(
     name_together(disk, dir, &paths)
 }
 
-/// The first phase of [`replace_together`]: writes the files under their staging names, without syncing.
+/// The first phase of [`replace_together`]: writes the files under their staging names, without
+/// syncing.
 pub fn stage_together(disk: &dyn Disk, files: &[(PathBuf, Vec<u8>)]) -> io::Result<()> {
     let staged =
         files.iter().try_for_each(|(path, content)| write_new(disk, &staging_path(path), content));
@@ -302,8 +308,8 @@ pub fn read_full_at(file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> io::Res
 }
 
 /// The length of an appended file's raw content without the zeros at its end. After a power loss, a
-/// file may have its new length without the new bytes. Fewer than four zeros count as written, since
-/// a checksum may end in them.
+/// file may have its new length without the new bytes. Fewer than four zeros count as written,
+/// since a checksum may end in them.
 pub fn written_len(content: &[u8]) -> usize {
     let len = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     if content.len() - len < 4 { content.len() } else { len }
@@ -332,8 +338,9 @@ pub fn remove_dir_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Renames a directory to `.<label>` beside it, which marks it as deleted and frees its name. If an earlier removal
-/// still has that name, a number is added. Returns the job that makes the rename durable and removes the directory.
+/// Renames a directory to `.<label>` beside it, which marks it as deleted and frees its name. If an
+/// earlier removal still has that name, a number is added. Returns the job that makes the rename
+/// durable and removes the directory.
 ///
 /// # Errors
 /// When it can be neither renamed, as on a full disk, nor removed at once.

@@ -19,7 +19,8 @@ pub struct RealDisk;
 #[derive(Debug)]
 struct RealFile(File);
 
-/// Idle open files may use half of the process's descriptors; the rest is for connections and for files in use.
+/// Idle open files may use half of the process's descriptors; the rest is for connections and for
+/// files in use.
 fn max_idle_files() -> u64 {
     static MAX: LazyLock<u64> =
         LazyLock::new(|| getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft / 2));
@@ -52,7 +53,8 @@ impl DiskFile for RealFile {
     }
 
     fn may_stay_open(&self) -> bool {
-        // The kernel assigns the lowest free descriptor, so a high number means that most are taken.
+        // The kernel assigns the lowest free descriptor, so a high number means that most are
+        // taken.
         u64::try_from(self.0.as_raw_fd()).is_ok_and(|number| number < max_idle_files())
     }
 }
@@ -117,8 +119,9 @@ impl Disk for RealDisk {
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        // The last user of a directory frees its blocks, which can wait for the disk. Without this handle that would
-        // be `rmdir`, while it has the parent locked against shards that create or rename their streams there.
+        // The last user of a directory frees its blocks, which can wait for the disk. Without this
+        // handle that would be `rmdir`, while it has the parent locked against shards that create
+        // or rename their streams there.
         let _last_user = File::open(path);
         fs::remove_dir_all(path)
     }

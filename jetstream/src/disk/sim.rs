@@ -1,10 +1,11 @@
 //! A deterministic model of a file system that behaves as badly as a real one may.
 //!
-//! File contents and directory entries each have two states: what a running process sees, and what a power loss
-//! would leave. Writes stay pending, in order, until the file is synced; creations, renames and removals stay
-//! pending until their directory is synced. [`SimDisk::power_loss`] keeps a part of the pending changes, chosen by
-//! the seed: for each file some of the unsynced writes, possibly torn, and for each directory a prefix of its
-//! unsynced changes. Nothing here depends on a clock or on hash map order, so a seed reproduces its run.
+//! File contents and directory entries each have two states: what a running process sees, and what
+//! a power loss would leave. Writes stay pending, in order, until the file is synced; creations,
+//! renames and removals stay pending until their directory is synced. [`SimDisk::power_loss`] keeps
+//! a part of the pending changes, chosen by the seed: for each file some of the unsynced writes,
+//! possibly torn, and for each directory a prefix of its unsynced changes. Nothing here depends on
+//! a clock or on hash map order, so a seed reproduces its run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,7 +17,8 @@ use nix::errno::Errno;
 use super::{DirEntry, Disk, DiskFile, Metadata, OpenMode};
 use crate::util::work_counter;
 
-/// The steps that a disk call counts towards a turn. A mutating call costs more, because it may wait for the journal.
+/// The steps that a disk call counts towards a turn. A mutating call costs more, because it may
+/// wait for the journal.
 const STEPS_OF_A_CHANGE: usize = 5_000;
 const STEPS_OF_A_READ: usize = 500;
 
@@ -317,7 +319,8 @@ impl State {
         files.map(|inode| inode.room() as u64).sum()
     }
 
-    /// Checks that a file or directory can be created, which needs write permission and some free space.
+    /// Checks that a file or directory can be created, which needs write permission and some free
+    /// space.
     fn may_add_name(&self) -> io::Result<()> {
         if self.read_only {
             return Err(io::Error::from(io::ErrorKind::PermissionDenied));
@@ -381,8 +384,8 @@ impl SimDisk {
         state.capacity = Some(state.used());
     }
 
-    /// Sets whether the disk supports reserving space and reports its free space. Most file systems do both and
-    /// some do neither; quotas are never reported.
+    /// Sets whether the disk supports reserving space and reports its free space. Most file systems
+    /// do both and some do neither; quotas are never reported.
     pub fn set_reports_room(&self, reports_room: bool) {
         locked(&self.state).reports_room = reports_room;
     }
@@ -422,7 +425,8 @@ impl SimDisk {
         locked(&self.state).counts
     }
 
-    /// Simulates a power loss and restart: only synced data is sure to survive. Files opened before it become unusable.
+    /// Simulates a power loss and restart: only synced data is sure to survive. Files opened before
+    /// it become unusable.
     pub fn power_loss(&self) {
         let mut state = locked(&self.state);
         let state = &mut *state;
@@ -508,8 +512,8 @@ impl SimDisk {
         state.durable_names = state.names.clone();
     }
 
-    /// Flips one bit of a file, in both the visible and the durable content. Returns false if the file has no such
-    /// byte.
+    /// Flips one bit of a file, in both the visible and the durable content. Returns false if the
+    /// file has no such byte.
     pub fn flip_bit(&self, path: &Path, offset: usize, bit: u8) -> bool {
         let mut state = locked(&self.state);
         let Some(Node::File(inode)) = state.names.get(path).copied() else { return false };
@@ -813,8 +817,9 @@ impl Disk for SimDisk {
         state.may_open()?;
         let late = state.change_atomic()?;
         state.counts.directories += 1;
-        // The model knows a directory only by its path. If that was removed and made again, the pending removal must not
-        // take along what is synced in the new one: it becomes durable first, as in a journalling file system.
+        // The model knows a directory only by its path. If that was removed and made again, the
+        // pending removal must not take along what is synced in the new one: it becomes durable
+        // first, as in a journalling file system.
         for above in dir.ancestors().collect::<Vec<_>>().into_iter().rev() {
             let removes = |change: &NameChange| matches!(change, NameChange::Unlink(path) | NameChange::Rename(path, _) if path == above);
             if let Some(last) = state.journal.iter().rposition(removes) {

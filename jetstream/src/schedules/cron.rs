@@ -268,8 +268,8 @@ mod tests {
         assert_eq!(next(", 0 0 * * *", "2024-01-01T00:00:00Z", &TimeZone::UTC), None);
     }
 
-    /// One small message with such a pattern stopped JetStream for seconds: five years were searched
-    /// second by second.
+    /// One small message with such a pattern stopped JetStream for seconds: five years were
+    /// searched second by second.
     #[test]
     fn no_pattern_makes_the_search_long() {
         let zone = TimeZone::get("America/New_York").expect("bundled");

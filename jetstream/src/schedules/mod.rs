@@ -35,7 +35,8 @@ pub const MIN_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The value of [`headers::SCHEDULE_NEXT`] that ends a schedule.
 const NEXT_PURGE: &str = "purge";
-/// The payloads of one firing; the other schedules stay due. Small schedules can all copy one large message.
+/// The payloads of one firing; the other schedules stay due. Small schedules can all copy one large
+/// message.
 const MAX_FIRED_BYTES: usize = 8 << 20;
 
 /// Why the contents of `sched.db` cannot be used.

@@ -26,25 +26,27 @@ pub struct ConsumerEntry {
     pub(super) queued: bool,
     /// API answers that wait for its state to be written.
     pub(super) responses: ThinVec<PendingReply>,
-    /// The reply to its creation has not been sent, so it delivers nothing yet: the client may not read before it has
-    /// the reply, and messages that are not acknowledged in time are redelivered.
+    /// The reply to its creation has not been sent, so it delivers nothing yet: the client may not
+    /// read before it has the reply, and messages that are not acknowledged in time are
+    /// redelivered.
     pub(super) unannounced: bool,
     /// What the cluster waits for, or the consumer waits for from the cluster.
     pub(super) handover: Handover,
-    /// On the leader of a replicated consumer: the proposals, and the output that waits for their commit.
+    /// On the leader of a replicated consumer: the proposals, and the output that waits for their
+    /// commit.
     pub(super) unsent: Option<Box<Unsent>>,
     /// What its info shows of the cluster, if there is one.
     pub(super) cluster: Option<Box<ClusterInfo>>,
 }
 
-/// A consumer's state while a task starts it for the cluster.
+/// A consumer's state while a job starts it for the cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handover {
     None,
-    /// A task has created it. It delivers nothing until
+    /// A job has created it. It delivers nothing until
     /// [`StreamEntry::host_consumer`](crate::shard::StreamEntry::host_consumer) has returned it.
     Created,
-    /// It is elected, and sleeps until a task has found its start.
+    /// It is elected, and sleeps until a job has found its start.
     Elected,
     /// It is a replica whose state is in no log and no file yet, so it must not join its group.
     Unsaved,
@@ -222,7 +224,8 @@ impl ConsumerSet {
         self.len().saturating_sub(self.direct.len())
     }
 
-    /// Updates a stream's interest in the filters of one consumer that was added, changed or removed.
+    /// Updates a stream's interest in the filters of one consumer that was added, changed or
+    /// removed.
     pub(crate) fn record_interest(&self, config: &ConsumerConfig, stream: &mut Stream) {
         let count = self.public_count() as u64;
         // Only interest streams use the filters.

@@ -86,7 +86,7 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Starts a task that encodes a snapshot; [`ShardEvent::Encoded`] follows with `mark`.
+    /// Starts a job that encodes a snapshot; [`ShardEvent::Encoded`] follows with `mark`.
     pub fn spawn_encode(
         &mut self,
         account: &str,
@@ -98,7 +98,8 @@ impl ShardContext<'_> {
         });
     }
 
-    /// Starts a task that decodes a consumer's snapshot; [`ShardEvent::Decoded`] follows with the id that it returns.
+    /// Starts a job that decodes a consumer's snapshot; [`ShardEvent::Decoded`] follows with the id
+    /// that it returns.
     pub fn spawn_decode(&mut self, account: &str, encoded: Bytes) -> JobId {
         let (id, decode) = (self.ids.next(JobId::new), move || DecodedState::of(&encoded));
         self.jobs.spawn(JobClass::Long, account, decode, move |shard, decoded, _, _| {

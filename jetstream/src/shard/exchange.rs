@@ -1,12 +1,12 @@
 //! The engines of one server and the messages between them.
 //!
-//! A server runs one [`Shard`] engine for each shard. Account and name decide which shard holds a stream,
-//! with its consumers, and the driver hands every request about a stream to that shard ([`shard_of_request`]).
-//! So a client's publishes and requests for one stream keep their order.
+//! A server runs one [`Shard`] engine for each shard. Account and name decide which shard holds a
+//! stream, with its consumers, and the driver hands every request about a stream to that shard
+//! ([`shard_of_request`]). So a client's publishes and requests for one stream keep their order.
 //!
-//! A shard never touches another one. For a reply that needs all shards, it sends each a [`ShardMessage`] and
-//! continues; their parts come back the same way ([`Exchange::gather`]). The driver must deliver the messages from one
-//! shard to another in order.
+//! A shard never touches another one. For a reply that needs all shards, it sends each a
+//! [`ShardMessage`] and continues; their parts come back the same way ([`Exchange::gather`]). The
+//! driver must deliver the messages from one shard to another in order.
 
 use super::scheduler::job::Continuation;
 use super::{Host, Shard};
@@ -18,7 +18,8 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Gatherings of one shard that the others work on at the same time. A part can be a page of stream infos.
+/// Gatherings of one shard that the others work on at the same time. A part can be a page of stream
+/// infos.
 const MAX_ACTIVE: usize = 16;
 /// Bytes of requests that may wait for a gathering on one shard; further ones are dropped.
 const MAX_WAITING_BYTES: usize = 64 << 20;
@@ -30,7 +31,8 @@ pub struct ShardId {
     pub index: usize,
     /// How many shards the server has; at least 1.
     pub count: usize,
-    /// The first shard that holds streams. In a cluster this is 1, because shard 0 runs the meta group.
+    /// The first shard that holds streams. In a cluster this is 1, because shard 0 runs the meta
+    /// group.
     pub first: usize,
 }
 
@@ -54,10 +56,11 @@ impl ShardId {
     }
 }
 
-/// Which of `count` shards holds a stream. Nothing on the disk depends on it: `count` may differ at each start.
+/// Which of `count` shards holds a stream. Nothing on the disk depends on it: `count` may differ at
+/// each start.
 ///
-/// Names that end in consecutive numbers, as those of partitions do, go to consecutive shards. A plain hash would put
-/// seven of eight such streams on one of two shards every fourteenth time.
+/// Names that end in consecutive numbers, as those of partitions do, go to consecutive shards. A
+/// plain hash would put seven of eight such streams on one of two shards every fourteenth time.
 pub fn shard_of_stream(account: &str, stream: &str, count: usize) -> usize {
     if count <= 1 {
         return 0;
@@ -72,8 +75,8 @@ pub fn shard_of_stream(account: &str, stream: &str, count: usize) -> usize {
     usize::try_from((first + place) % count as u64).unwrap_or(0)
 }
 
-/// Which of `count` shards answers an API request: the shard of the stream that the subject names, or else one chosen
-/// by the account.
+/// Which of `count` shards answers an API request: the shard of the stream that the subject names,
+/// or else one chosen by the account.
 pub fn shard_of_request(account: &str, subject: &[u8], count: usize) -> usize {
     shard_of_stream(account, stream_of_request(subject).unwrap_or_default(), count)
 }
@@ -89,7 +92,8 @@ pub(super) fn stream_of_request(subject: &[u8]) -> Option<&str> {
 /// Adds a shard's part to the results of a gathering, which its completion shares.
 type Query = Arc<dyn Fn(&mut Shard, Timestamp, &mut dyn Host) + Send + Sync>;
 
-/// A message from one shard to another. The driver gives it to [`Shard::shard_message`] of the receiver.
+/// A message from one shard to another. The driver gives it to [`Shard::shard_message`] of the
+/// receiver.
 pub struct ShardMessage(Continuation);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -122,7 +126,8 @@ pub(super) struct Exchange {
     inbox: VecDeque<Continuation>,
     /// Messages that the driver has not taken yet, with the numbers of their receivers.
     outbox: Vec<(usize, ShardMessage)>,
-    /// Gatherings in the order in which they began and will complete. The first `active` were sent out.
+    /// Gatherings in the order in which they began and will complete. The first `active` were sent
+    /// out.
     gatherings: VecDeque<Gathering>,
     active: usize,
     last_number: GatheringId,
@@ -142,8 +147,8 @@ impl Exchange {
         }
     }
 
-    /// Whether so many requests wait for the other shards that another one must be dropped. Holding back the
-    /// inbox instead would let one account's lists stop the publishers of all.
+    /// Whether so many requests wait for the other shards that another one must be dropped. Holding
+    /// back the inbox instead would let one account's lists stop the publishers of all.
     pub(super) fn is_full(&self) -> bool {
         self.waiting_bytes > MAX_WAITING_BYTES
     }

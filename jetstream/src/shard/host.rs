@@ -18,7 +18,8 @@ impl ClientId {
 /// [`Shard::received`](super::Shard::received).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Target {
-    /// Requests to the API. Every shard subscribes to them, and the driver hands each request to one shard.
+    /// Requests to the API. Every shard subscribes to them, and the driver hands each request to
+    /// one shard.
     Api,
     /// Messages for a stream.
     Publish(StreamId),
@@ -126,8 +127,8 @@ pub trait Host {
     /// Sends a message in an account. Returns whether it had a receiver.
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool;
 
-    /// Like [`Host::send`] for a large payload without a header, which the server need not copy. `payload_crlf` must
-    /// end in CR LF, which is not part of the message.
+    /// Like [`Host::send`] for a large payload without a header, which the server need not copy.
+    /// `payload_crlf` must end in CR LF, which is not part of the message.
     fn send_shared(
         &mut self,
         account: &str,
@@ -163,9 +164,9 @@ pub trait Host {
     /// Ends all subscriptions for a target.
     fn unsubscribe_all(&mut self, target: Target);
 
-    /// Watches the interest in the deliver subject of a consumer or a snapshot, replacing any earlier watch for `id`;
-    /// `None` ends the watch. Returns whether there is interest now. Changes go to
-    /// [`Shard::interest_changed`](super::Shard::interest_changed).
+    /// Watches the interest in the deliver subject of a consumer or a snapshot, replacing any
+    /// earlier watch for `id`; `None` ends the watch. Returns whether there is interest now.
+    /// Changes go to [`Shard::interest_changed`](super::Shard::interest_changed).
     fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: Watcher) -> bool;
 
     /// Requests the claims of an account that is not loaded. Returns whether they may arrive.
@@ -173,17 +174,20 @@ pub trait Host {
         false
     }
 
-    /// The clusters that this server has a gateway connection to, the one with the shortest round trip first.
+    /// The clusters that this server has a gateway connection to, the one with the shortest round
+    /// trip first.
     fn nearest_clusters(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Reports a stream's new configuration, or its removal, so that the driver holds local publishers to its
-    /// [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores it.
+    /// Reports a stream's new configuration, or its removal, so that the driver holds local
+    /// publishers to its [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers
+    /// ignores it.
     fn limit_rate(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}
 
     /// Lets local publishers send a stream so many more bytes of
-    /// [large payloads](crate::rate_limit::MIN_CREDITED_BYTES). A driver without publishers ignores it.
+    /// [large payloads](crate::rate_limit::MIN_CREDITED_BYTES). A driver without publishers ignores
+    /// it.
     fn grant_credit(&mut self, _account: &str, _stream: &StreamConfig, _bytes: u64) {}
 
     /// The bytes of an account's messages that the driver has not dispatched to this shard yet.
@@ -191,10 +195,12 @@ pub trait Host {
         0
     }
 
-    /// Adds what a stream has replicated through the system account to the statistics of the stream's account.
+    /// Adds what a stream has replicated through the system account to the statistics of the
+    /// stream's account.
     fn count_replicated(&mut self, _account: &str, _messages: usize, _bytes: usize) {}
 
-    /// Whether the shard has worked for long enough in this turn. A driver without a clock never says so.
+    /// Whether the shard has worked for long enough in this turn. A driver without a clock never
+    /// says so.
     fn is_turn_over(&self) -> bool {
         false
     }

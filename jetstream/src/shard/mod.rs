@@ -1,25 +1,27 @@
 //! JetStream of one server: accounts with their streams and consumers, and the API.
 //!
-//! A [`Shard`] is one shard of the server: it owns the streams whose names hash to it, with their consumers
-//! ([`Shard::shards`]). State that spans streams is in `catalog`, which all shards share. A shard does I/O only
-//! through its disk and its [`Host`]. Its driver
+//! A [`Shard`] is one shard of the server: it owns the streams whose names hash to it, with their
+//! consumers ([`Shard::shards`]). State that spans streams is in `catalog`, which all shards share.
+//! A shard does I/O only through its disk and its [`Host`]. Its driver
 //! 1. adds the accounts ([`Shard::set_account`]), which recovers their stored streams, and
 //!    reports changes of their limits in the same way;
-//! 2. dispatches the messages that arrive on the shard's subscriptions ([`Shard::received`]) and changes of the
-//!    interest that it watches ([`Shard::interest_changed`]);
-//! 3. calls [`Shard::start_commit`] after handing in all pending input, runs every job from [`Shard::next_job`]
-//!    on any thread, and passes it to [`Shard::finish`]: stored messages become durable with one sync per stream,
-//!    and are then acknowledged and delivered. Or it calls [`Shard::commit`], which does all this synchronously;
+//! 2. dispatches the messages that arrive on the shard's subscriptions ([`Shard::received`]) and
+//!    changes of the interest that it watches ([`Shard::interest_changed`]);
+//! 3. calls [`Shard::start_commit`] after handing in all pending input, runs every job from
+//!    [`Shard::next_job`] on any thread, and passes it to [`Shard::finish`]: stored messages become
+//!    durable with one sync per stream, and are then acknowledged and delivered. Or it calls
+//!    [`Shard::commit`], which does all this synchronously;
 //! 4. calls [`Shard::tick`] once [`Shard::next_deadline`] has passed, and
 //!    [`Shard::work`] as long as [`Shard::has_work`];
-//! 5. with several shards, hands each request to the shard that [`shard_of_request`] names, gives all shards the
-//!    same accounts in the same order ([`Shard::admit_account`]), and delivers their messages to each other
-//!    ([`Shard::take_shard_messages`]).
+//! 5. with several shards, hands each request to the shard that [`shard_of_request`] names, gives
+//!    all shards the same accounts in the same order ([`Shard::admit_account`]), and delivers their
+//!    messages to each other ([`Shard::take_shard_messages`]).
 //!
 //! A shard only routes input, and does what concerns several streams or a stream's name. The work
 //! on one stream is done by its [`StreamEntry`], with the services of a [`ShardContext`].
 //!
-//! Invariant: accounts, entries and the catalog agree on which streams run ([`Shard::check_invariants`]).
+//! Invariant: accounts, entries and the catalog agree on which streams run
+//! ([`Shard::check_invariants`]).
 
 pub mod accounts;
 mod advisory;
@@ -384,8 +386,9 @@ impl Shard {
         assert_eq!(self.replies.publish_acks(), held, "pending acknowledgements");
     }
 
-    /// Checks the invariants in debug builds. The driver calls this after every call of the engine; the entries for
-    /// messages, jobs and time also begin with it. A shard with `n` assets, if those are many, is checked every `n`th time.
+    /// Checks the invariants in debug builds. The driver calls this after every call of the engine;
+    /// the entries for messages, jobs and time also begin with it. A shard with `n` assets, if
+    /// those are many, is checked every `n`th time.
     #[inline]
     pub fn debug_check(&self) {
         self.debug_check_with(|| ());

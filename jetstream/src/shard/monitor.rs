@@ -1,6 +1,7 @@
 //! What monitoring shows.
 //!
-//! Invariant: the parts of a report together show each consumer that existed throughout, and each part is bounded.
+//! Invariant: the parts of a report together show each consumer that existed throughout, and each
+//! part is bounded.
 
 use super::StoredStreams;
 use super::accounts::usage;
@@ -122,7 +123,8 @@ impl AccountDetail {
     }
 }
 
-/// A place among the streams and consumers of an account on one shard. The default is the beginning.
+/// A place among the streams and consumers of an account on one shard. The default is the
+/// beginning.
 #[derive(Clone, Debug, Default)]
 pub struct DetailCursor {
     stream: String,
@@ -258,8 +260,9 @@ impl Shard {
         }
     }
 
-    /// The requested details of an account, with a bounded part of its streams and consumers on this shard, beginning
-    /// at `from`. The caller asks for the [`rest`](AccountDetail::rest), so that the engine can serve others in between.
+    /// The requested details of an account, with a bounded part of its streams and consumers on
+    /// this shard, beginning at `from`. The caller asks for the [`rest`](AccountDetail::rest), so
+    /// that the engine can serve others in between.
     pub fn account_detail(
         &mut self,
         name: &str,
@@ -304,7 +307,8 @@ impl Shard {
         Some(detail)
     }
 
-    /// The streams of one part, each with its consumers in that part, and where the next part begins.
+    /// The streams of one part, each with its consumers in that part, and where the next part
+    /// begins.
     fn page_of_details(
         &self,
         streams: &BTreeMap<String, StreamId>,
@@ -340,7 +344,8 @@ impl Shard {
         (page, None)
     }
 
-    /// Checks that all of this shard's stored assets are present and working; an empty name stands for all.
+    /// Checks that all of this shard's stored assets are present and working; an empty name stands
+    /// for all.
     ///
     /// # Errors
     /// The problems, in the order in which they were found.

@@ -29,9 +29,9 @@ pub enum ShardEvent {
     NotLed(ConsumerId, StoreError),
     /// Whether a job has written what an asset needs before it loses this group's log.
     Saved(GroupId, bool),
-    /// A task has ended that a change of the assignments of this account's stream waits for.
+    /// A job has ended that a change of the assignments of this account's stream waits for.
     Ready(StreamKey),
-    /// Such a task has failed, for the stream or for the consumer of that name.
+    /// Such a job has failed, for the stream or for the consumer of that name.
     Failed(StreamKey, Option<String>, ApiError),
     /// See [`StreamEffect::SendAfterRead`](crate::stream::StreamEffect::SendAfterRead).
     Refused(StreamId, Outbound),

@@ -50,8 +50,8 @@ pub struct Settings {
     pub server_id: String,
     /// The cluster's name, or empty.
     pub cluster: String,
-    /// The system account, if this server is in a JetStream cluster. API requests arrive and are answered in that
-    /// account, and stored streams are recovered only when the cluster says so.
+    /// The system account, if this server is in a JetStream cluster. API requests arrive and are
+    /// answered in that account, and stored streams are recovered only when the cluster says so.
     pub clustered: Option<Arc<str>>,
     /// The largest payload a client may publish.
     pub max_payload: u64,
@@ -63,7 +63,8 @@ pub struct Settings {
     pub max_ack_pending: i64,
     /// Messages of one pull request; 0 or less for any.
     pub max_request_batch: i64,
-    /// The consumer limit of a stream for which neither it nor its account sets one; no limit if zero or less.
+    /// The consumer limit of a stream for which neither it nor its account sets one; no limit if
+    /// zero or less.
     pub default_max_consumers: i64,
     /// Messages of one stream that may wait to be taken in; 0 for any number.
     pub max_buffered_messages: u64,
@@ -81,14 +82,14 @@ pub struct Settings {
     pub ack_format: AckFormat,
     /// See [`StreamContext::api_reply_v2`](crate::stream::StreamContext::api_reply_v2).
     pub api_reply_v2: bool,
-    /// `js_snapshot_sources`: snapshots of replicated streams include each source's position. Servers before 2.15
-    /// refuse such a snapshot.
+    /// `js_snapshot_sources`: snapshots of replicated streams include each source's position.
+    /// Servers before 2.15 refuse such a snapshot.
     pub snapshot_sources: bool,
 }
 
 impl Settings {
-    /// A standalone server that stores everything in `store_dir`, with these byte limits for memory and files, and no
-    /// other limits than the protocol's.
+    /// A standalone server that stores everything in `store_dir`, with these byte limits for memory
+    /// and files, and no other limits than the protocol's.
     pub fn new(store_dir: impl Into<PathBuf>, max_memory: i64, max_store: i64) -> Settings {
         Settings {
             store_dir: store_dir.into(),

@@ -1,4 +1,4 @@
-//! Traced messages for streams. They wait for tasks like other messages, and their traces with them.
+//! Traced messages for streams. They wait for jobs like other messages, and their traces with them.
 //!
 //! Invariant: a trace is reported once, also if its stream goes first.
 
@@ -12,14 +12,16 @@ const TRACE_DISABLED: &[u8] = b"trace disabled";
 
 type Report = Box<dyn FnOnce(&str, &Traced) + Send>;
 
-/// The trace of a message. It is reported exactly once: with an empty outcome if the message is dropped.
+/// The trace of a message. It is reported exactly once: with an empty outcome if the message is
+/// dropped.
 pub struct Trace {
     only: bool,
     report: Option<Report>,
 }
 
 impl Trace {
-    /// With `only`, the message is traced but not stored. `report` gets the stream's name and the outcome.
+    /// With `only`, the message is traced but not stored. `report` gets the stream's name and the
+    /// outcome.
     pub fn new(only: bool, report: impl FnOnce(&str, &Traced) + Send + 'static) -> Box<Trace> {
         Box::new(Trace { only, report: Some(Box::new(report)) })
     }

@@ -117,8 +117,8 @@ impl Shard {
         }
     }
 
-    /// The messages that follow were all taken from the inbox at `taken`, and count together against
-    /// the queue limits however many turns they take. `None` ends that.
+    /// The messages that follow were all taken from the inbox at `taken`, and count together
+    /// against the queue limits however many turns they take. `None` ends that.
     pub fn set_backlog(&mut self, taken: Option<Timestamp>) {
         self.requests.set_backlog(taken);
     }
@@ -215,7 +215,8 @@ impl Shard {
         }
     }
 
-    /// Shifts all timers after a step of the wall clock. Call it before giving the shard the new time.
+    /// Shifts all timers after a step of the wall clock. Call it before giving the shard the new
+    /// time.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         self.streams.clock_stepped(step);
         self.snapshots.clock_stepped(step);
@@ -259,8 +260,8 @@ impl Shard {
         !self.commits.is_empty()
     }
 
-    /// Whether so many replies wait for the disk that the driver must stop dispatching messages until some are sent: a
-    /// slow disk must hold publishers back, not fill the memory.
+    /// Whether so many replies wait for the disk that the driver must stop dispatching messages
+    /// until some are sent: a slow disk must hold publishers back, not fill the memory.
     pub fn is_congested(&self) -> bool {
         self.replies.is_full() || self.backlog.is_full()
     }
@@ -297,7 +298,8 @@ impl Shard {
         }
     }
 
-    /// Stops the shard: notifies waiting clients, and closes the stores, in parallel where possible.
+    /// Stops the shard: notifies waiting clients, and closes the stores, in parallel where
+    /// possible.
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
         // The effects that were left for later turns include acknowledgements of stored messages.
         let has_effects = |it: &&StreamEntry| it.has_effects();

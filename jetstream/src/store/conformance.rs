@@ -325,8 +325,8 @@ pub(crate) fn subject_limit_is_enforced_when_set_or_lowered(make: Maker<'_>) {
 
 pub(crate) fn subject_limit_keeps_the_newest(make: Maker<'_>) {
     let mut bench = Bench::new(make, StreamConfig { max_msgs_per_subject: -1, ..config() });
-    // Large beside a block's other messages. Forms whose loaded blocks have no room read them anew for
-    // every removal, and unoptimised ciphers would take minutes over a megabyte each time.
+    // Large beside a block's other messages. Forms whose loaded blocks have no room read them anew
+    // for every removal, and unoptimised ciphers would take minutes over a megabyte each time.
     let payload = vec![0; 64 * 1024];
     let mut newest = 0;
     for round in 0..3 {

@@ -150,7 +150,8 @@ pub enum StoreError {
     /// The disk has no room left.
     #[error("{0}")]
     NoSpace(String),
-    /// The process or the machine lacks descriptors or memory at the moment; the text names the file.
+    /// The process or the machine lacks descriptors or memory at the moment; the text names the
+    /// file.
     #[error("{0}")]
     Exhausted(String),
     /// The operating system refuses access; the text names the file.
@@ -162,7 +163,8 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the same call may succeed soon: only room on the disk, a descriptor or memory lacked.
+    /// Whether the same call may succeed soon: only room on the disk, a descriptor or memory
+    /// lacked.
     pub fn is_passing(&self) -> bool {
         matches!(self, StoreError::NoSpace(_) | StoreError::Exhausted(_))
     }

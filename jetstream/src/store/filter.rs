@@ -72,8 +72,8 @@ impl Places {
     }
 }
 
-/// The list and hash table are derived, so they are not compared. Stores compare filters for each message and
-/// copies share one union, hence the pointer check.
+/// The list and hash table are derived, so they are not compared. Stores compare filters for each
+/// message and copies share one union, hence the pointer check.
 impl PartialEq for FilterUnion {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)

@@ -1,8 +1,9 @@
 //! Lending a stream's store to another thread for slow work.
 //!
-//! Some work takes time proportional to a stream's size, so [`StoreLease::with`] runs it on any thread. Meanwhile
-//! the stream holds a [`Stand-in`](LeasedStore), which answers simple state queries from a copy, postpones a few calls,
-//! and blocks on the store for everything else. Using the stream then is safe, but a caller that must not block should leave it alone.
+//! Some work takes time proportional to a stream's size, so [`StoreLease::with`] runs it on any
+//! thread. Meanwhile the stream holds a [`Stand-in`](LeasedStore), which answers simple state
+//! queries from a copy, postpones a few calls, and blocks on the store for everything else. Using
+//! the stream then is safe, but a caller that must not block should leave it alone.
 
 use crate::backup::Frozen;
 use crate::config::{StorageType, StreamConfig};
@@ -205,7 +206,7 @@ impl Store for LeasedStore {
         self.store.postpone(|store| store.reset_proposals());
     }
 
-    /// While a task has the store, its effects wait until it is back.
+    /// While a job has the store, its effects wait until it is back.
     fn poll_effect(&mut self) -> Option<StoreEffect> {
         self.store.store.try_lock().ok()?.as_mut()?.poll_effect()
     }

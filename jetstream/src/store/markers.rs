@@ -34,8 +34,8 @@ impl MarkerProposals {
         Self::default()
     }
 
-    /// Decides about an expired message on a subject that holds `held` messages. Returns `None` if it was proposed
-    /// recently, else whether it is the subject's last and needs a marker.
+    /// Decides about an expired message on a subject that holds `held` messages. Returns `None` if
+    /// it was proposed recently, else whether it is the subject's last and needs a marker.
     pub(crate) fn propose(
         &mut self,
         sequence: u64,

@@ -231,7 +231,8 @@ pub enum StoreEffect {
         /// Its sequence.
         sequence: StreamSequence,
     },
-    /// The stream is to publish this message to itself, through its usual path: a delete marker or a scheduled message.
+    /// The stream is to publish this message to itself, through its usual path: a delete marker or
+    /// a scheduled message.
     Publish {
         /// The subject; of a scheduled message its target.
         subject: Bytes,
@@ -283,8 +284,8 @@ pub trait RandomSource {
     fn fill(&mut self, buffer: &mut [u8]);
 }
 
-/// The most deleted sequences that [`Store::state`] lists; the count is still exact. A backup or a mirror's origin
-/// can create a gap of any length at no cost, so the list needs a bound.
+/// The most deleted sequences that [`Store::state`] lists; the count is still exact. A backup or a
+/// mirror's origin can create a gap of any length at no cost, so the list needs a bound.
 pub const MAX_DELETED_LISTED: usize = 1 << 20;
 
 /// A store of the messages of one stream.
@@ -354,8 +355,9 @@ pub trait Store: Send {
         true
     }
 
-    /// Flushes, unless the disk is too full: then a flush or a sync reads blocks and waits for the disk to make room.
-    /// Returns whether they are spared that. They also report an error that this has met.
+    /// Flushes, unless the disk is too full: then a flush or a sync reads blocks and waits for the
+    /// disk to make room. Returns whether they are spared that. They also report an error that this
+    /// has met.
     fn try_flush(&mut self) -> bool {
         true
     }
@@ -367,15 +369,15 @@ pub trait Store: Send {
     /// does. A memory store has nothing to do and returns its last sequence.
     fn sync(&mut self) -> StoreResult<StreamSequence>;
 
-    /// The asynchronous form of [`Store::sync`]. If it returns a job, run that on any thread, then call
-    /// [`Store::end_sync`]; otherwise everything appended is already durable. During a sync, returns the same job
-    /// again.
+    /// The asynchronous form of [`Store::sync`]. If it returns a job, run that on any thread, then
+    /// call [`Store::end_sync`]; otherwise everything appended is already durable. During a sync,
+    /// returns the same job again.
     fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
         self.sync().map(|_| None)
     }
 
-    /// Completes a sync, running its job if necessary, and returns the last durable sequence. To make removals
-    /// durable, call [`Store::sync`] instead.
+    /// Completes a sync, running its job if necessary, and returns the last durable sequence. To
+    /// make removals durable, call [`Store::sync`] instead.
     fn end_sync(&mut self) -> StoreResult<StreamSequence> {
         Ok(self.durable_sequence())
     }
@@ -391,7 +393,7 @@ pub trait Store: Send {
     /// Counts the cost of a quick read; see [`crate::store::read_budget::quickly`].
     fn meter(&self) -> &ReadMeter;
 
-    /// Whether this stands in for a store that a task has, so that reads wait for the task.
+    /// Whether this stands in for a store that a job has, so that reads wait for the job.
     fn is_leased(&self) -> bool {
         false
     }
@@ -413,8 +415,8 @@ pub trait Store: Send {
     /// The first matching message at or after `start`.
     fn load_next(&mut self, filter: &SubjectFilter, start: StreamSequence) -> StoreResult<Lookup>;
 
-    /// Like [`Store::load_next`], but subtracts the bytes that it searches from `allowance`, and pauses when none is
-    /// left. A search with any allowance makes progress.
+    /// Like [`Store::load_next`], but subtracts the bytes that it searches from `allowance`, and
+    /// pauses when none is left. A search with any allowance makes progress.
     fn search_next(
         &mut self,
         filter: &SubjectFilter,
@@ -504,8 +506,8 @@ pub trait Store: Send {
         false
     }
 
-    /// Does the disk work that must precede a removal, so that another thread can wait for it. It lasts until a limit
-    /// displaces the next message.
+    /// Does the disk work that must precede a removal, so that another thread can wait for it. It
+    /// lasts until a limit displaces the next message.
     fn prepare_removal(&mut self) -> StoreResult<()> {
         Ok(())
     }
@@ -529,8 +531,9 @@ pub trait Store: Send {
     /// Removes everything above `sequence`, which becomes the last; 0 resets the store.
     fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()>;
 
-    /// Tells the store whether peers can send lost messages again. If so, it remembers them over restarts, and a
-    /// search that would pass one fails with [`StoreError::CorruptMessage`](crate::store::error::StoreError::CorruptMessage).
+    /// Tells the store whether peers can send lost messages again. If so, it remembers them over
+    /// restarts, and a search that would pass one fails with
+    /// [`StoreError::CorruptMessage`](crate::store::error::StoreError::CorruptMessage).
     fn set_replicated(&mut self, is_replica: bool) {
         let _ = is_replica;
     }
@@ -551,8 +554,8 @@ pub trait Store: Send {
         let _ = (first, last);
     }
 
-    /// Reads a part of the store from the disk, at `from` or behind it, and checks it: damaged messages become
-    /// lost ones. `None` at the end.
+    /// Reads a part of the store from the disk, at `from` or behind it, and checks it: damaged
+    /// messages become lost ones. `None` at the end.
     fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
         let _ = from;
         Ok(None)
@@ -596,8 +599,9 @@ pub trait Store: Send {
     /// The oldest effect not yet taken.
     fn poll_effect(&mut self) -> Option<StoreEffect>;
 
-    /// A point-in-time view of the messages, readable while the store keeps changing. A file store preserves the
-    /// data that the view needs in the directory `place`, which the caller must remove.
+    /// A point-in-time view of the messages, readable while the store keeps changing. A file store
+    /// preserves the data that the view needs in the directory `place`, which the caller must
+    /// remove.
     fn freeze(&mut self, place: &Path) -> StoreResult<Frozen>;
 
     /// An archive of the stream in the form of servers before 2.15.

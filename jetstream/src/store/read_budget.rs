@@ -1,8 +1,8 @@
 //! Quick reads: lookups that give up instead of holding their shard for long.
 //!
-//! A lookup may have to load blocks, or search millions of messages. A shard therefore tries it [`quickly`] first, and
-//! repeats it in a task if it gives up. An operation that changes the store cannot give up halfway; it announces its
-//! reads instead ([`crate::store::Access`]).
+//! A lookup may have to load blocks, or search millions of messages. A shard therefore tries it
+//! [`quickly`] first, and repeats it in a job if it gives up. An operation that changes the store
+//! cannot give up halfway; it announces its reads instead ([`crate::store::Access`]).
 
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
@@ -10,9 +10,10 @@ use crate::store::filter::SubjectFilter;
 use std::cell::Cell;
 use sublist::stree::SubjectTree;
 
-/// What the quick reads of one turn may spend. The unit is the time that loading one byte of a block takes.
+/// What the quick reads of one turn may spend. The unit is the time that loading one byte of a
+/// block takes.
 pub(crate) const ALLOWANCE: u64 = 4 << 20;
-/// What a short task may spend on a lookup: a few blocks.
+/// What a short job may spend on a lookup: a few blocks.
 const BRIEF_ALLOWANCE: u64 = 32 << 20;
 /// The cost of looking at one subject of a tree, or one message in memory.
 pub(crate) const COST_OF_VISIT: u64 = 128;
@@ -78,7 +79,8 @@ impl ReadMeter {
         if self.can_walk(filter, tree) { Ok(()) } else { self.give_up() }
     }
 
-    /// Pays for a search of `tree`, unless it is too long. A wildcard may visit every subject with its literal prefix.
+    /// Pays for a search of `tree`, unless it is too long. A wildcard may visit every subject with
+    /// its literal prefix.
     pub(crate) fn can_walk<V>(&self, filter: &SubjectFilter, tree: &SubjectTree<V>) -> bool {
         if self.0.get() == Limit::None || matches!(filter, SubjectFilter::Literal(_)) {
             return true;
@@ -106,8 +108,8 @@ impl ReadMeter {
     }
 }
 
-/// Runs `read`, which must change nothing, and subtracts its cost from `allowance`. `None` if it would load a block,
-/// or needs more than the allowance.
+/// Runs `read`, which must change nothing, and subtracts its cost from `allowance`. `None` if it
+/// would load a block, or needs more than the allowance.
 #[inline(always)]
 pub(crate) fn quickly<T>(
     store: &mut dyn Store,
@@ -117,7 +119,8 @@ pub(crate) fn quickly<T>(
     ReadMeter::run(store, allowance, |store| read(store))
 }
 
-/// Runs `read`, which must change nothing, in a short task. `None` if it needs more than a few blocks.
+/// Runs `read`, which must change nothing, in a short job. `None` if it needs more than a few
+/// blocks.
 pub(crate) fn briefly<T>(
     store: &mut dyn Store,
     read: impl FnOnce(&mut dyn Store) -> T,

@@ -1,8 +1,8 @@
 //! A stream's position in each of its sources.
 //!
-//! A store remembers the last message of every configured source that it took in, so that sourcing goes
-//! on where it was after all of its messages were removed. The file `sources.db` keeps that over
-//! restarts:
+//! A store remembers the last message of every configured source that it took in, so that sourcing
+//! goes on where it was after all of its messages were removed. The file `sources.db` keeps that
+//! over restarts:
 //! ```text
 //! u8 1 | u64 LE number of entries | u64 LE stamp | entries
 //! entry: uvarint len, index name | uvarint sequence | uvarint len, identity
@@ -119,8 +119,9 @@ impl SourcePositions {
         }
     }
 
-    /// Sets the position of a source that was found out in another way. A leader's snapshot or log may name a
-    /// source before the configuration does; the next [`SourcePositions::follow`] keeps or forgets it.
+    /// Sets the position of a source that was found out in another way. A leader's snapshot or log
+    /// may name a source before the configuration does; the next [`SourcePositions::follow`] keeps
+    /// or forgets it.
     pub fn set(&mut self, index_name: &str, position: SourcePosition) {
         if self.sources.len() < MAX_POSITIONS || self.sources.contains_key(index_name.as_bytes()) {
             self.sources.insert(index_name.as_bytes().to_vec(), Some(position));

@@ -100,7 +100,8 @@ fn put_batch(out: &mut Vec<u8>, id: &[u8], count: u64) {
     out.push(b'}');
 }
 
-/// A flow control ack: the fast batch is stored up to `sequence`, and the next ack follows after `messages` more.
+/// A flow control ack: the fast batch is stored up to `sequence`, and the next ack follows after
+/// `messages` more.
 pub(super) fn flow_ack(sequence: u64, messages: u16) -> Bytes {
     format!("{{\"type\":\"ack\",\"seq\":{sequence},\"msgs\":{messages}}}").into()
 }

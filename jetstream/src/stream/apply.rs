@@ -160,8 +160,8 @@ impl Stream {
         true
     }
 
-    /// The message's TTL and the header that states it. The TTL is raised to that of delete markers, so that a
-    /// marker cannot expire before a message it must outlive.
+    /// The message's TTL and the header that states it. The TTL is raised to that of delete
+    /// markers, so that a marker cannot expire before a message it must outlive.
     pub(super) fn time_to_live(
         &self,
         fields: &PublishHeaders<'_>,
@@ -220,8 +220,8 @@ impl Stream {
         }
     }
 
-    /// Removes the messages that a rollup replaces. Does nothing unless the stream allows rollups, even for trusted
-    /// origins.
+    /// Removes the messages that a rollup replaces. Does nothing unless the stream allows rollups,
+    /// even for trusted origins.
     pub(super) fn roll_up(
         &mut self,
         subject: &[u8],
@@ -343,7 +343,8 @@ impl Stream {
         }
     }
 
-    /// Reports a store failure to the publisher, unless the message is in an atomic batch, which gets one response.
+    /// Reports a store failure to the publisher, unless the message is in an atomic batch, which
+    /// gets one response.
     fn not_stored(&mut self, reply: &Bytes, member: Member<'_>, error: StoreError) -> Published {
         if !matches!(member, Member::Atomic { .. }) {
             self.refuse(reply, ErrorKind::StreamStoreFailed.with(&error));
@@ -374,8 +375,8 @@ impl Stream {
         self.outbox.push(StreamEffect::Warn(text));
     }
 
-    /// Turns the store's effects into the stream's. Messages that the store wants published are queued for
-    /// [`settle`](Stream::settle).
+    /// Turns the store's effects into the stream's. Messages that the store wants published are
+    /// queued for [`settle`](Stream::settle).
     pub(super) fn drain_store(&mut self) {
         while let Some(effect) = self.store.poll_effect() {
             match effect {

@@ -76,7 +76,8 @@ impl Stream {
         }
     }
 
-    /// Checks a message outside any batch against all rules that depend only on the stream. Changes nothing.
+    /// Checks a message outside any batch against all rules that depend only on the stream. Changes
+    /// nothing.
     ///
     /// # Errors
     /// The first rule it breaks, or the sequence of the message it duplicates.
@@ -205,7 +206,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Checks that the last message on `subject`, which may have wildcards, has this sequence; 0 means no message.
+    /// Checks that the last message on `subject`, which may have wildcards, has this sequence; 0
+    /// means no message.
     pub(super) fn check_last_of_subject(
         &mut self,
         expected: u64,

@@ -25,8 +25,8 @@ pub trait Resources: Send + Sync {
         false
     }
 
-    /// Checks that the account may store `bytes` more in a stream with `replicas` replicas. The error is sent to
-    /// the publisher.
+    /// Checks that the account may store `bytes` more in a stream with `replicas` replicas. The
+    /// error is sent to the publisher.
     fn account_allows(
         &self,
         storage: StorageType,
@@ -184,8 +184,8 @@ pub struct StreamContext {
     pub staging: Box<dyn StagingArea>,
     /// The server's defaults.
     pub guarantees: Guarantees,
-    /// The feature flag `js_api_reply_v2`: the reply subjects of mirrors and sources name the origin
-    /// and the consumer, so that permissions can tell them apart.
+    /// The feature flag `js_api_reply_v2`: the reply subjects of mirrors and sources name the
+    /// origin and the consumer, so that permissions can tell them apart.
     pub api_reply_v2: bool,
     /// Files are encrypted, so each new block needs a key.
     pub is_encrypted: bool,

@@ -8,8 +8,8 @@ use crate::headers;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// The value that each subject of each origin contributes to a counter. A `null` origin is preserved until a
-/// message from it arrives.
+/// The value that each subject of each origin contributes to a counter. A `null` origin is
+/// preserved until a message from it arrives.
 pub(super) type CounterSources = BTreeMap<String, Option<BTreeMap<String, String>>>;
 
 #[derive(Deserialize, Default)]
@@ -73,8 +73,8 @@ impl Counter {
         Ok(Counter { total, sources })
     }
 
-    /// Adds `increment`, or for a sourced message the difference from its source's previous value. Returns the
-    /// header and payload to store.
+    /// Adds `increment`, or for a sourced message the difference from its source's previous value.
+    /// Returns the header and payload to store.
     ///
     /// # Errors
     /// `10172` when a sourced message is no counter.

@@ -1,7 +1,8 @@
 //! Decimal numbers of any size, for counters.
 //!
-//! Counters are parsed, added to and written as text. With groups of decimal digits each step is linear in the
-//! length. Converting to binary would be quadratic, so one long number could stall the server.
+//! Counters are parsed, added to and written as text. With groups of decimal digits each step is
+//! linear in the length. Converting to binary would be quadratic, so one long number could stall
+//! the server.
 
 use crate::util::work_counter;
 use smallvec::SmallVec;
@@ -15,8 +16,8 @@ const BASE: u64 = 1_000_000_000_000_000_000;
 
 /// A whole number.
 ///
-/// Invariants: groups are below [`BASE`], the lowest first, and the last one is not zero; zero has none
-/// and is not negative.
+/// Invariants: groups are below [`BASE`], the lowest first, and the last one is not zero; zero has
+/// none and is not negative.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Decimal {
     is_negative: bool,

@@ -45,8 +45,8 @@ fn window_of(nanos: i64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }
 
-/// The ids in the duplicate window of a store, read before its stream starts. The window can hold millions of
-/// messages, so the thread that opens the store reads them, not the shard.
+/// The ids in the duplicate window of a store, read before its stream starts. The window can hold
+/// millions of messages, so the thread that opens the store reads them, not the shard.
 #[derive(Debug)]
 pub(crate) struct RecentIds {
     dedupe: Dedupe,
@@ -162,7 +162,8 @@ impl Dedupe {
         self.deadline
     }
 
-    /// Clears away a bounded number of the ids that are past the window. If more are left, it is due again at once.
+    /// Clears away a bounded number of the ids that are past the window. If more are left, it is
+    /// due again at once.
     pub(super) fn expire(&mut self, now: Timestamp) {
         for _ in 0..MAX_EXPIRED_PER_TURN {
             let Some(oldest) = self.ids.oldest() else { break };

@@ -231,12 +231,14 @@ impl DirectGet {
         self.step = Step::Done;
     }
 
-    /// Whether it has listed the messages that it will send, so that the stream must not change until it is done.
+    /// Whether it has listed the messages that it will send, so that the stream must not change
+    /// until it is done.
     pub fn has_listed(&self) -> bool {
         matches!(self.step, Step::Multi(_))
     }
 
-    /// Looks up what the next step needs. It changes nothing, so it can be repeated on another thread.
+    /// Looks up what the next step needs. It changes nothing, so it can be repeated on another
+    /// thread.
     pub fn read(&self, store: &mut dyn Store) -> Reading {
         let or_not_found = |message: Option<StoredMessage>| {
             message.map_or_else(|| Found::End(status(NOT_FOUND)), Found::Message)
@@ -279,7 +281,8 @@ impl Stream {
         })
     }
 
-    /// Handles a request to `$JS.API.DIRECT.GET.<stream>.<subject>`, for the last message of that subject.
+    /// Handles a request to `$JS.API.DIRECT.GET.<stream>.<subject>`, for the last message of that
+    /// subject.
     pub fn direct_get_last(
         &self,
         subject: &[u8],
@@ -328,7 +331,8 @@ impl Stream {
         DirectGet { reply, no_headers, bytes_left, step }
     }
 
-    /// Resumes what [`DirectGet::read`] has found. Returns the next message of the reply, if that follows.
+    /// Resumes what [`DirectGet::read`] has found. Returns the next message of the reply, if that
+    /// follows.
     pub fn advance_direct(&self, get: &mut DirectGet, reading: Reading) -> Option<Outbound> {
         match (reading.0, std::mem::replace(&mut get.step, Step::Done)) {
             (Found::Step(step), _) => {
@@ -468,8 +472,8 @@ impl Target {
 }
 
 impl GetRequest {
-    /// The message that a request to `$JS.API.STREAM.MSG.GET.<stream>` asks for. It must have passed
-    /// [`GetRequest::check_single`].
+    /// The message that a request to `$JS.API.STREAM.MSG.GET.<stream>` asks for. It must have
+    /// passed [`GetRequest::check_single`].
     pub fn find(&self, store: &mut dyn Store) -> Option<StoredMessage> {
         self.target(self.start(store)).load(store)
     }

@@ -1,8 +1,8 @@
 //! Recovery from transient store errors: a full disk or a lack of file descriptors.
 //!
-//! A message that the store rejects is refused; others may still fit. Messages that the store accepted but could
-//! not write stay in memory and are written once the error clears, and the stream then resumes. The reference
-//! accepts no messages until it is restarted.
+//! A message that the store rejects is refused; others may still fit. Messages that the store
+//! accepted but could not write stay in memory and are written once the error clears, and the
+//! stream then resumes. The reference accepts no messages until it is restarted.
 
 use super::{ReplicatedMessage, Stream, rules};
 use crate::api::error::{ApiError, ErrorKind};
@@ -38,13 +38,14 @@ impl Stream {
         }
     }
 
-    /// Flushes the store if that is quick. Otherwise a task should sync it, and [`Stream::synced`] gets the result.
+    /// Flushes the store if that is quick. Otherwise a job should sync it, and [`Stream::synced`]
+    /// gets the result.
     pub(crate) fn must_make_room(&mut self) -> bool {
-        // After a failure only further removals are worth a task.
+        // After a failure only further removals are worth a job.
         !self.store.try_flush() && (self.write_error().is_none() || !self.store.keeps_removals())
     }
 
-    /// The slow part of a retry that is due, for a task. [`Stream::retried`] gets its result.
+    /// The slow part of a retry that is due, for a job. [`Stream::retried`] gets its result.
     pub(crate) fn take_retry(
         &mut self,
         now: Timestamp,
@@ -92,7 +93,8 @@ impl Stream {
         }
     }
 
-    /// Accounts for messages that the store kept although storing returned an error from a later step.
+    /// Accounts for messages that the store kept although storing returned an error from a later
+    /// step.
     fn record_last_message(&mut self) -> StoreResult<()> {
         self.drain_store();
         let last = self.store.fast_state().last_seq;

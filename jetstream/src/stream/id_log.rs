@@ -1,9 +1,11 @@
 //! Message ids in the order in which they were stored, with an index.
 //!
-//! A duplicate window can hold millions of ids, and one hash table or vector of that size would hold its shard for
-//! hundreds of milliseconds whenever it grows. So the ids are in small pages, and a large index is many tables.
+//! A duplicate window can hold millions of ids, and one hash table or vector of that size would
+//! hold its shard for hundreds of milliseconds whenever it grows. So the ids are in small pages,
+//! and a large index is many tables.
 //!
-//! Invariant: the index has at most one position for an id, that of its latest record, and no position below `first`.
+//! Invariant: the index has at most one position for an id, that of its latest record, and no
+//! position below `first`.
 
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -92,8 +94,9 @@ pub(super) struct IdLog {
 }
 
 impl IdLog {
-    /// Selects a table by hash bits that the tables themselves do not use. The last table gets twice the share of the
-    /// first: with equal shares all would double within a few thousand ids, dozens of them in one turn.
+    /// Selects a table by hash bits that the tables themselves do not use. The last table gets
+    /// twice the share of the first: with equal shares all would double within a few thousand ids,
+    /// dozens of them in one turn.
     fn table_of(&self, hash: u64) -> usize {
         const ONE: u64 = 1 << 16;
         let even = (hash >> 40) % ONE;
@@ -121,7 +124,8 @@ impl IdLog {
         Some(self.records.get(found.position)?.entry)
     }
 
-    /// Adds an entry, unless it is the latest one of its id already, as when a replica replays its log.
+    /// Adds an entry, unless it is the latest one of its id already, as when a replica replays its
+    /// log.
     pub(super) fn push(&mut self, id: &[u8], entry: Entry) {
         self.make_room();
         let hash = self.hasher.hash_one(id);
@@ -256,7 +260,8 @@ mod tests {
     fn the_tables_do_not_grow_at_the_same_time() {
         let mut log = IdLog::default();
         let entry = Entry { sequence: StreamSequence::new(1), stored: Timestamp::ZERO };
-        // Tables of equal size would double at about 229,000 ids, and move some 24,000 in one round.
+        // Tables of equal size would double at about 229,000 ids, and move some 24,000 in one
+        // round.
         for round in 0..125_u64 {
             let mut ids = round * 2_000..(round + 1) * 2_000;
             let (moved, ()) =

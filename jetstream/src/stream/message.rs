@@ -21,7 +21,8 @@ pub enum Origin {
 }
 
 impl Origin {
-    /// Whether a stream has already accepted the message, so that the checks for client publishes are skipped.
+    /// Whether a stream has already accepted the message, so that the checks for client publishes
+    /// are skipped.
     pub(super) fn is_trusted(self) -> bool {
         self != Origin::Client
     }
@@ -115,8 +116,8 @@ impl SubscriptionId {
 pub enum StreamEffect {
     /// Publish this in the stream's account, in the order of the effects.
     Send(Outbound),
-    /// A leader with strong reads has refused a publish because it expected another state. That is a read: send
-    /// this reply once a quorum has confirmed the leader.
+    /// A leader with strong reads has refused a publish because it expected another state. That is
+    /// a read: send this reply once a quorum has confirmed the leader.
     SendAfterRead(Outbound),
     /// A message was stored: consumers may deliver it.
     Stored {

@@ -1,21 +1,23 @@
 //! The stream engine: checks, stores and acknowledges published messages.
 //!
-//! A [`Stream`] owns its store and all state that decides what is stored. It does no I/O of its own. Its driver
-//! 1. creates it over a store with [`Stream::new`], then calls [`Stream::start`], and [`Stream::recover_batch`] if
-//!    [`Stream::unfinished_batch`] returns a batch;
+//! A [`Stream`] owns its store and all state that decides what is stored. It does no I/O of its
+//! own. Its driver
+//! 1. creates it over a store with [`Stream::new`], then calls [`Stream::start`], and
+//!    [`Stream::recover_batch`] if [`Stream::unfinished_batch`] returns a batch;
 //! 2. passes published messages to [`Stream::publish`], deliveries for its mirror and sources to
 //!    [`Stream::received`], and API requests to the corresponding methods;
 //! 3. calls [`Stream::tick`] once [`Stream::next_deadline`] has passed;
-//! 4. syncs the store periodically and passes the result to [`Stream::committed`], which releases the
-//!    acknowledgements and other output held for those messages. A driver that does not wait for the disk passes
-//!    [`Stream::last_sequence`] instead;
-//! 5. drains [`Stream::poll_effect`] after each of these, and calls [`Stream::next_step`] while [`Stream::has_more`].
+//! 4. syncs the store periodically and passes the result to [`Stream::committed`], which releases
+//!    the acknowledgements and other output held for those messages. A driver that does not wait
+//!    for the disk passes [`Stream::last_sequence`] instead;
+//! 5. drains [`Stream::poll_effect`] after each of these, and calls [`Stream::next_step`] while
+//!    [`Stream::has_more`].
 //!
-//! Publishing is split into [`Stream::check`] and [`Stream::apply`], so that a replicated stream can commit a
-//! checked message through RAFT before applying it.
+//! Publishing is split into [`Stream::check`] and [`Stream::apply`], so that a replicated stream
+//! can commit a checked message through RAFT before applying it.
 //!
-//! A stream does not own its consumers: it reports stored and removed messages, and the driver reports interest
-//! ([`Stream::set_interest`]) and acknowledgements ([`Stream::acknowledged`]).
+//! A stream does not own its consumers: it reports stored and removed messages, and the driver
+//! reports interest ([`Stream::set_interest`]) and acknowledgements ([`Stream::acknowledged`]).
 
 mod ack;
 mod advisory;
@@ -109,7 +111,8 @@ pub struct Stream {
     dedupe: Dedupe,
     /// See [`Stream::set_recent_ids`].
     recent_ids: Option<Box<RecentIds>>,
-    /// `dedupe` was filled from the store. It has followed every message since, with or without replicas.
+    /// `dedupe` was filled from the store. It has followed every message since, with or without
+    /// replicas.
     has_recovered_ids: bool,
     interest: Interest,
     transform: Option<SubjectTransform>,
@@ -148,7 +151,8 @@ impl std::fmt::Debug for Stream {
 }
 
 impl Stream {
-    /// Creates a stream over a new or recovered store. The configuration must come from [`config::validate`].
+    /// Creates a stream over a new or recovered store. The configuration must come from
+    /// [`config::validate`].
     pub fn new(
         config: StreamConfig,
         created: Timestamp,
@@ -214,12 +218,14 @@ impl Stream {
         self.dedupe = read.charged_to(self.context.overhead.message_ids(self.config.storage));
     }
 
-    /// Gives [`Stream::start`] the ids that were read before, so that it need not read the messages.
+    /// Gives [`Stream::start`] the ids that were read before, so that it need not read the
+    /// messages.
     pub(crate) fn set_recent_ids(&mut self, ids: Option<Box<RecentIds>>) {
         self.recent_ids = ids;
     }
 
-    /// Handles a message published on one of the stream's subjects, waiting for the disk if necessary.
+    /// Handles a message published on one of the stream's subjects, waiting for the disk if
+    /// necessary.
     pub fn publish(&mut self, message: Inbound, now: Timestamp) -> Published {
         let mut published = self.start_publish(message, now);
         while self.awaited().is_some() || self.has_more() {
@@ -228,8 +234,9 @@ impl Stream {
         published
     }
 
-    /// Like `publish`, but never waits for the disk or other slow work. If [`awaited`](Stream::awaited) then
-    /// returns a job, the driver must run it and call [`next_step`](Stream::next_step) before any other method.
+    /// Like `publish`, but never waits for the disk or other slow work. If
+    /// [`awaited`](Stream::awaited) then returns a job, the driver must run it and call
+    /// [`next_step`](Stream::next_step) before any other method.
     pub fn start_publish(&mut self, mut message: Inbound, now: Timestamp) -> Published {
         if let Some(header) = headers::without_status(&message.header) {
             message.header = header.into();
@@ -304,7 +311,8 @@ impl Stream {
         self.outbox.push(StreamEffect::Send(message));
     }
 
-    /// Records that all messages up to `durable` survive a power loss, and releases the output held for them.
+    /// Records that all messages up to `durable` survive a power loss, and releases the output held
+    /// for them.
     pub fn committed(&mut self, durable: StreamSequence) {
         self.outbox.committed(durable);
         self.atomic.durable(durable);
@@ -407,7 +415,8 @@ impl Stream {
         self.created
     }
 
-    /// A hash of the creation time, which distinguishes this stream from earlier ones of the same name.
+    /// A hash of the creation time, which distinguishes this stream from earlier ones of the same
+    /// name.
     pub fn identity(&self) -> String {
         sourcing::names::identity(self.created)
     }
@@ -484,8 +493,8 @@ impl Stream {
         }
     }
 
-    /// The asynchronous form of [`Stream::sync`]. If it returns a job, run that on any thread, then call
-    /// [`Stream::end_sync`]. Otherwise the sync is already complete.
+    /// The asynchronous form of [`Stream::sync`]. If it returns a job, run that on any thread, then
+    /// call [`Stream::end_sync`]. Otherwise the sync is already complete.
     pub fn start_sync(&mut self) -> Option<Arc<DiskJob>> {
         match self.store.start_sync() {
             Ok(Some(job)) => return Some(job),
@@ -500,7 +509,8 @@ impl Stream {
         None
     }
 
-    /// Completes a sync whose job has run, and releases the held output. Returns whether more is waiting to be synced.
+    /// Completes a sync whose job has run, and releases the held output. Returns whether more is
+    /// waiting to be synced.
     pub fn end_sync(&mut self) -> bool {
         match self.store.end_sync() {
             Ok(durable) => self.committed(durable),
@@ -516,7 +526,8 @@ impl Stream {
         self.outbox.durable()
     }
 
-    /// Bytes of messages removed since the stream was opened. Running backups may still hold some of them.
+    /// Bytes of messages removed since the stream was opened. Running backups may still hold some
+    /// of them.
     pub fn removed_bytes(&self) -> u64 {
         self.removed_bytes
     }
@@ -546,7 +557,8 @@ impl Stream {
         (self.atomic.len(), self.fast.len())
     }
 
-    /// Stops the stream and closes the store. Open batches are dropped. Returns a job for any remaining disk work.
+    /// Stops the stream and closes the store. Open batches are dropped. Returns a job for any
+    /// remaining disk work.
     ///
     /// # Errors
     /// Any store error.
@@ -565,8 +577,8 @@ impl Stream {
         stopped
     }
 
-    /// Stops the stream and deletes its data. Publishes the advisory and asks the origins of the mirror and sources
-    /// to delete their consumers. Returns a job for any remaining disk work.
+    /// Stops the stream and deletes its data. Publishes the advisory and asks the origins of the
+    /// mirror and sources to delete their consumers. Returns a job for any remaining disk work.
     ///
     /// # Errors
     /// Any store error.

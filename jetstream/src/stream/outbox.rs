@@ -1,7 +1,7 @@
 //! A stream's effects. Output about stored messages is held until they are durable.
 //!
-//! Acknowledgements, republished messages and flow control leave in order, and only after all messages stored
-//! before them are durable. Other effects do not wait.
+//! Acknowledgements, republished messages and flow control leave in order, and only after all
+//! messages stored before them are durable. Other effects do not wait.
 
 use super::message::{Outbound, StreamEffect};
 use crate::types::StreamSequence;
@@ -28,8 +28,8 @@ struct Held {
     on_failure: OnFailure,
 }
 
-/// The effects not yet taken. Holds at most the responses to messages published since the last sync began; the
-/// driver bounds that.
+/// The effects not yet taken. Holds at most the responses to messages published since the last sync
+/// began; the driver bounds that.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     ready: VecDeque<StreamEffect>,

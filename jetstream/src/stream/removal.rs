@@ -23,7 +23,8 @@ pub struct PurgedStore {
 }
 
 impl PurgedStore {
-    /// Purges a store. One in files that is emptied waits for its new directory, so that the next access need not.
+    /// Purges a store. One in files that is emptied waits for its new directory, so that the next
+    /// access need not.
     pub fn of(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
         let purged = PurgedStore::without_sync(store, request);
         if request.filter.is_all() && store.fast_state().messages == 0 {
@@ -34,7 +35,8 @@ impl PurgedStore {
     }
 
     fn without_sync(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
-        // A stream cannot continue at a sequence that no record can have, so it continues at its next.
+        // A stream cannot continue at a sequence that no record can have, so it continues at its
+        // next.
         let has_no_end = request.below.is_zero() || request.below.get() > MAX_SEQUENCE;
         let messages = if request.filter.is_all() && has_no_end && request.keep == 0 {
             store.purge()
@@ -208,8 +210,8 @@ impl Stream {
         Ok(messages)
     }
 
-    /// Purges the messages that a rollup replaces. If that may take long or wait for the disk, the purge is
-    /// deferred, and the new message is not committed until it is done.
+    /// Purges the messages that a rollup replaces. If that may take long or wait for the disk, the
+    /// purge is deferred, and the new message is not committed until it is done.
     pub(super) fn replace(&mut self, request: PurgeRequest) -> StoreResult<()> {
         let is_empty_after = request.filter.is_all() && request.keep == 0;
         let waits = self.store.removal_waits()
@@ -231,12 +233,14 @@ impl Stream {
         Ok(())
     }
 
-    /// Whether a deferred purge is waiting, and can run. A replica keeps it while it has a write error.
+    /// Whether a deferred purge is waiting, and can run. A replica keeps it while it has a write
+    /// error.
     pub fn has_rollup(&self) -> bool {
         !self.rollups.is_empty() && (self.write_error().is_none() || self.replica.is_none())
     }
 
-    /// Takes the next deferred purge. The caller runs it and calls [`rolled_up`](Stream::rolled_up).
+    /// Takes the next deferred purge. The caller runs it and calls
+    /// [`rolled_up`](Stream::rolled_up).
     pub fn take_rollup(&mut self) -> Option<PurgeRequest> {
         if self.has_rollup() { self.rollups.pop_front() } else { None }
     }

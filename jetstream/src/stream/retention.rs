@@ -1,7 +1,7 @@
 //! Retention for interest and work-queue streams: which messages may be removed.
 //!
-//! The stream does not own its consumers: the driver supplies their filters, and says whether one of them
-//! still needs a message.
+//! The stream does not own its consumers: the driver supplies their filters, and says whether one
+//! of them still needs a message.
 
 use super::Stream;
 use crate::config::RetentionPolicy;
@@ -14,7 +14,8 @@ use sublist::gsl::SimpleSublist;
 #[derive(Debug, Default)]
 pub(super) struct Interest {
     filters: SimpleSublist,
-    /// Filters are still being added. Every subject has interest meanwhile, so that no needed message is dropped.
+    /// Filters are still being added. Every subject has interest meanwhile, so that no needed
+    /// message is dropped.
     is_partial: bool,
 }
 
@@ -74,15 +75,15 @@ impl Stream {
         self.interest.is_partial = false;
     }
 
-    /// Records whether any consumer has this filter, and the total number of consumers. Call for each filter
-    /// whenever a consumer is added, changed or deleted.
+    /// Records whether any consumer has this filter, and the total number of consumers. Call for
+    /// each filter whenever a consumer is added, changed or deleted.
     pub fn record_interest(&mut self, filter: &[u8], wanted: bool, consumers: u64) {
         self.interest.record(filter, wanted);
         self.store.set_consumers(consumers);
     }
 
-    /// Handles a consumer's acknowledgement: removes the message unless `is_needed`, given its subject, says that
-    /// another consumer needs it. Returns whether it was removed.
+    /// Handles a consumer's acknowledgement: removes the message unless `is_needed`, given its
+    /// subject, says that another consumer needs it. Returns whether it was removed.
     ///
     /// # Errors
     /// Any store error.

@@ -81,8 +81,8 @@ pub(super) fn check_expected_stream(
     }
 }
 
-/// Checks that only sourced messages carry `Nats-Stream-Source`, from which the stream recovers its position in
-/// each source.
+/// Checks that only sourced messages carry `Nats-Stream-Source`, from which the stream recovers its
+/// position in each source.
 pub(super) fn check_stream_source(
     fields: &PublishHeaders<'_>,
     trusted: bool,
@@ -124,8 +124,8 @@ pub(super) enum Scheduling {
     Schedule { add_rollup: bool },
 }
 
-/// Checks the schedule headers of a message to `subject`. `is_other` says whether a subject's last message is not a
-/// schedule, and so must not be purged as one.
+/// Checks the schedule headers of a message to `subject`. `is_other` says whether a subject's last
+/// message is not a schedule, and so must not be purged as one.
 pub(super) fn check_schedule(
     fields: &PublishHeaders<'_>,
     header: &[u8],

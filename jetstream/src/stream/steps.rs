@@ -1,11 +1,12 @@
 //! Work too long for one turn of the driver, done in parts by [`Stream::next_step`]: committing a
 //! batch or storing one from the log, and handling many messages that expire at once.
 //!
-//! A publisher may also expect a last sequence for a wildcard subject, which is slow to find in a large stream. The
-//! message then waits ([`Stream::wanted_last`]) while the driver looks it up on any thread
-//! ([`Stream::found_last`]).
+//! A publisher may also expect a last sequence for a wildcard subject, which is slow to find in a
+//! large stream. The message then waits ([`Stream::wanted_last`]) while the driver looks it up on
+//! any thread ([`Stream::found_last`]).
 //!
-//! A part that would load a block ends before that, so that the driver can load it ([`Stream::take_wanted_access`]).
+//! A part that would load a block ends before that, so that the driver can load it
+//! ([`Stream::take_wanted_access`]).
 //!
 //! Invariant: as long as [`Stream::has_more`], nothing else may be asked of the stream.
 
@@ -25,7 +26,8 @@ use sublist::subject::subject_has_wildcard;
 
 /// Messages that expired, or that the store wants published, in one part.
 const MAX_SETTLED_PER_TURN: usize = 250;
-/// Bytes of such messages after which the driver must count them, or the next would pass the limits.
+/// Bytes of such messages after which the driver must count them, or the next would pass the
+/// limits.
 const MAX_UNREPORTED_BYTES: i64 = 64 << 10;
 
 /// The last message of a subject with wildcards.
@@ -45,7 +47,8 @@ pub(super) enum Loading {
     Wanted(Box<Access<'static>>),
     /// The driver loads the block.
     Taken,
-    /// This part makes one access even if its block is not loaded, so that a block which does not stay stops nothing.
+    /// This part makes one access even if its block is not loaded, so that a block which does not
+    /// stay stops nothing.
     Done,
 }
 
@@ -61,7 +64,8 @@ impl Stream {
             || self.has_unblocked_queue()
     }
 
-    /// What the driver should prefetch before it calls [`next_step`](Stream::next_step), which is slow otherwise.
+    /// What the driver should prefetch before it calls [`next_step`](Stream::next_step), which is
+    /// slow otherwise.
     pub(crate) fn take_wanted_access(&mut self) -> Option<Access<'static>> {
         match std::mem::replace(&mut self.loading, Loading::Taken) {
             Loading::Wanted(access) => Some(*access),
@@ -87,7 +91,8 @@ impl Stream {
         true
     }
 
-    /// Does the next part of the remaining work. Returns the outcome of a publish if that is now known.
+    /// Does the next part of the remaining work. Returns the outcome of a publish if that is now
+    /// known.
     pub fn next_step(&mut self, now: Timestamp) -> Option<Published> {
         if !matches!(self.loading, Loading::No) {
             self.loading = Loading::Done;
@@ -118,8 +123,8 @@ impl Stream {
         published
     }
 
-    /// The filter whose last message the driver should look up before it calls [`next_step`](Stream::next_step),
-    /// which is slow otherwise.
+    /// The filter whose last message the driver should look up before it calls
+    /// [`next_step`](Stream::next_step), which is slow otherwise.
     pub(crate) fn wanted_last(&self) -> Option<SubjectFilter> {
         let wanted = self.last_of.as_ref().filter(|last| last.sequence.is_none())?;
         Some(SubjectFilter::new(&wanted.subject))
@@ -138,7 +143,8 @@ impl Stream {
         known.sequence
     }
 
-    /// Whether the message must wait for a lookup of its expected subject's last sequence. If so, registers the lookup.
+    /// Whether the message must wait for a lookup of its expected subject's last sequence. If so,
+    /// registers the lookup.
     pub(super) fn must_look_for_last(&mut self, fields: &PublishHeaders<'_>) -> bool {
         let Some(subject) = given(fields.expected_subject) else { return false };
         let is_requested = given(fields.expected_last_subject_sequence).is_some();
@@ -155,7 +161,8 @@ impl Stream {
         true
     }
 
-    /// What checking and storing a message needs from the stream's files; `None` if it only appends.
+    /// What checking and storing a message needs from the stream's files; `None` if it only
+    /// appends.
     pub fn access_of<'a>(
         &self,
         subject: &'a [u8],
@@ -195,9 +202,9 @@ impl Stream {
         Published::Staged
     }
 
-    /// Handles a bounded number of the store's requests: expiries, markers and scheduled messages. Called at the
-    /// end of every entry point that can cause them. Storing here causes no further ones, as they are triggered
-    /// only by time.
+    /// Handles a bounded number of the store's requests: expiries, markers and scheduled messages.
+    /// Called at the end of every entry point that can cause them. Storing here causes no further
+    /// ones, as they are triggered only by time.
     pub(super) fn settle(&mut self, now: Timestamp) {
         self.drain_store();
         // Nothing may come between the messages of a batch.

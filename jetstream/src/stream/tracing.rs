@@ -42,8 +42,9 @@ pub(super) enum Tracing {
 }
 
 impl Stream {
-    /// Like [`start_publish`](Stream::start_publish); [`take_traced`](Stream::take_traced) then has the outcome for the
-    /// trace. With `only`, nothing is stored and only errors are sent to the publisher.
+    /// Like [`start_publish`](Stream::start_publish); [`take_traced`](Stream::take_traced) then has
+    /// the outcome for the trace. With `only`, nothing is stored and only errors are sent to the
+    /// publisher.
     pub fn start_traced(&mut self, mut message: Inbound, only: bool, now: Timestamp) {
         if let Some(header) = headers::without_status(&message.header) {
             message.header = header.into();
@@ -65,8 +66,8 @@ impl Stream {
         self.settle(now);
     }
 
-    /// The outcome of [`start_traced`](Stream::start_traced), once it is known. It is empty if the stream has dropped
-    /// the message.
+    /// The outcome of [`start_traced`](Stream::start_traced), once it is known. It is empty if the
+    /// stream has dropped the message.
     pub fn take_traced(&mut self) -> Option<Traced> {
         let is_over = !self.is_publishing();
         match *self.tracing.take_if(|tracing| is_over || matches!(**tracing, Tracing::Done(_)))? {
@@ -125,7 +126,8 @@ impl Stream {
         }
     }
 
-    /// Runs the checks that normally happen while storing. Returns whether no consumer wants the message.
+    /// Runs the checks that normally happen while storing. Returns whether no consumer wants the
+    /// message.
     fn try_out(&self, proposal: &Proposal) -> Result<bool, ApiError> {
         if self.context.resources.server_exhausted(self.config.storage) {
             return Err(ErrorKind::InsufficientResources.into());

@@ -17,9 +17,10 @@ pub(super) fn transform_of(config: &StreamConfig) -> Option<SubjectTransform> {
 }
 
 impl Stream {
-    /// Applies a configuration returned by [`check_update`](super::config::check_update), enforces it, and
-    /// publishes the advisory. The driver must update the subscriptions, the account's reservation and the
-    /// consumers, and remove what none of them needs if retention changes to interest.
+    /// Applies a configuration returned by [`check_update`](super::config::check_update), enforces
+    /// it, and publishes the advisory. The driver must update the subscriptions, the account's
+    /// reservation and the consumers, and remove what none of them needs if retention changes to
+    /// interest.
     ///
     /// # Errors
     /// Store errors from enforcing the new limits. The configuration takes effect regardless.

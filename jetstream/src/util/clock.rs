@@ -1,8 +1,8 @@
 //! Steps of the wall clock.
 //!
-//! Messages carry wall-clock timestamps, so the engine uses the wall clock. An operator or NTP may step that clock,
-//! but timers must keep their duration. So the driver compares it with a monotonic clock ([`WallClock`]) and shifts
-//! all running timers after a step ([`ClockStep`]).
+//! Messages carry wall-clock timestamps, so the engine uses the wall clock. An operator or NTP may
+//! step that clock, but timers must keep their duration. So the driver compares it with a monotonic
+//! clock ([`WallClock`]) and shifts all running timers after a step ([`ClockStep`]).
 
 use crate::util::time::Timestamp;
 use std::time::Duration;
@@ -29,8 +29,8 @@ impl ClockStep {
         }
     }
 
-    /// Shifts deadlines that may depend on absolute time, such as message ages, but only earlier. Firing early is
-    /// harmless, because the handler checks again.
+    /// Shifts deadlines that may depend on absolute time, such as message ages, but only earlier.
+    /// Firing early is harmless, because the handler checks again.
     pub fn hasten<'a>(self, deadlines: impl IntoIterator<Item = &'a mut Timestamp>) {
         if self.0 < 0 {
             self.shift(deadlines);

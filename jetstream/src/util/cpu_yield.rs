@@ -1,13 +1,15 @@
 //! Lets a long computation offer its processor to other threads.
 //!
-//! Linux does not let a thread that has just had its share interrupt another one, whatever their time slices. If all
-//! processors compute, it waits for the next timer tick, up to 4 ms. Long loops therefore call [`offer_processor`].
-//! That changes no result, and does nothing unless the driver runs them in [`paced`].
+//! Linux does not let a thread that has just had its share interrupt another one, whatever their
+//! time slices. If all processors compute, it waits for the next timer tick, up to 4 ms. Long loops
+//! therefore call [`offer_processor`]. That changes no result, and does nothing unless the driver
+//! runs them in [`paced`].
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// How long a thread computes between two offers. One that nobody takes costs less than a microsecond.
+/// How long a thread computes between two offers. One that nobody takes costs less than a
+/// microsecond.
 const INTERVAL: Duration = Duration::from_micros(50);
 
 thread_local! {
@@ -15,7 +17,8 @@ thread_local! {
     static NEXT_OFFER: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Runs `work`, whose long loops give way to threads that wait for the processor. The caller must not hold a shard.
+/// Runs `work`, whose long loops give way to threads that wait for the processor. The caller must
+/// not hold a shard.
 pub fn paced<T>(work: impl FnOnce() -> T) -> T {
     let before = NEXT_OFFER.replace(Some(Instant::now()));
     let result = work();
@@ -41,8 +44,8 @@ pub(crate) fn offer_processor() {
     }
 }
 
-/// On a busy server an offer can cost a whole time slice. So the thread makes none for as long as the last one took,
-/// and keeps at least half of its share.
+/// On a busy server an offer can cost a whole time slice. So the thread makes none for as long as
+/// the last one took, and keeps at least half of its share.
 fn next_offer(began: Instant, ended: Instant) -> Instant {
     ended + INTERVAL.max(ended - began)
 }

@@ -1,7 +1,7 @@
 //! Counting the memory that many owners hold for one account (docs/limits.md).
 //!
-//! Invariant: the total of a [`Meter`] is the sum of its live [`Charge`]s. A charge is stored beside
-//! what it counts, so no way of dropping that can forget to release it.
+//! Invariant: the total of a [`Meter`] is the sum of its live [`Charge`]s. A charge is stored
+//! beside what it counts, so no way of dropping that can forget to release it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// A parallel for loop: calls the function with each index below the count, on any threads, and returns when all
-/// calls are done. Calls may nest.
+/// A parallel for loop: calls the function with each index below the count, on any threads, and
+/// returns when all calls are done. Calls may nest.
 pub type ParallelFor = Arc<dyn Fn(usize, &(dyn Fn(usize) + Sync)) + Send + Sync>;
 
 /// One call after the other.
@@ -47,8 +47,8 @@ pub(crate) fn all_of<T: Sync, R: Send>(
     made.into_iter().map(|made| taken(made).expect("all calls were made")).collect()
 }
 
-/// Like `all_of`, for CPU-bound work: uses at most one thread per processor, since more would only evict each
-/// other's caches.
+/// Like `all_of`, for CPU-bound work: uses at most one thread per processor, since more would only
+/// evict each other's caches.
 pub(crate) fn all_computed<T: Sync, R: Send>(
     spread: &ParallelFor,
     items: &[T],

@@ -1,8 +1,8 @@
-//! Randomness of the engines: jitter, elections, inboxes, identities of pins, of flow control requests and
-//! of advisories.
+//! Randomness of the engines: jitter, elections, inboxes, identities of pins, of flow control
+//! requests and of advisories.
 //!
-//! It comes from a seed, so that a run can be repeated. Nothing here protects anything: what it makes
-//! must be different, not secret.
+//! It comes from a seed, so that a run can be repeated. Nothing here protects anything: what it
+//! makes must be different, not secret.
 
 use crate::stream::sourcing::names::digit;
 use std::time::Duration;

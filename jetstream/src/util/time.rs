@@ -12,7 +12,8 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
-/// Moments are counted from here on the calendar, since `jiff::Timestamp` ends a day before the year 9999 does.
+/// Moments are counted from here on the calendar, since `jiff::Timestamp` ends a day before the
+/// year 9999 does.
 const EPOCH: civil::DateTime = civil::DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 /// Seconds from 0001-01-01 to 1970-01-01, negated: the zero time of the JSON forms.
 const ZERO_TIME_SECONDS: i64 = -62_135_596_800;
@@ -21,7 +22,8 @@ const ZERO_TIME_SECONDS: i64 = -62_135_596_800;
 ///
 /// [`Timestamp::ZERO`] stands for "no time", written `0001-01-01T00:00:00Z` in JSON.
 ///
-/// Stored as a non-zero offset from `i64::MIN`, so that an `Option` takes no extra space: consumers have many.
+/// Stored as a non-zero offset from `i64::MIN`, so that an `Option` takes no extra space: consumers
+/// have many.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(NonZeroU64);
 
@@ -149,7 +151,8 @@ impl DateTime {
     /// The zero time, `0001-01-01T00:00:00Z`.
     pub const ZERO: DateTime = DateTime { seconds: ZERO_TIME_SECONDS, nanos: 0, offset_minutes: 0 };
 
-    /// `0000-01-01T00:00:00Z` and `9999-12-31T23:59:59Z`: the ends of what RFC 3339 can write in UTC.
+    /// `0000-01-01T00:00:00Z` and `9999-12-31T23:59:59Z`: the ends of what RFC 3339 can write in
+    /// UTC.
     const MIN: DateTime = DateTime { seconds: -62_167_219_200, ..DateTime::ZERO };
     const MAX: DateTime = DateTime { seconds: 253_402_300_799, ..DateTime::ZERO };
 

@@ -1,8 +1,8 @@
 //! Counts the work of a turn, so that tests can bound it without looking at a clock.
 //!
-//! A step is one round of a loop whose length a client decides: a comparison of two subjects, a byte of a header, a
-//! record of a block, a call of the disk. Every such loop must report its iterations here. Release builds count
-//! nothing.
+//! A step is one round of a loop whose length a client decides: a comparison of two subjects, a
+//! byte of a header, a record of a block, a call of the disk. Every such loop must report its
+//! iterations here. Release builds count nothing.
 
 #[cfg(any(test, debug_assertions))]
 thread_local! {

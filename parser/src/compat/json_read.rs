@@ -1,9 +1,10 @@
 //! JSON from peers, validated and decoded as the reference does: CONNECT and INFO.
 //!
-//! The whole text is validated first, then its fields are read: names match in any case, unknown ones are ignored,
-//! `null` changes nothing, the last of several duplicates wins, and a value of the wrong type is an error that does not
-//! affect later fields. Invalid UTF-8 and unpaired surrogates become U+FFFD. Errors have the wording that operators
-//! know from the reference's logs. Nothing here recurses: depth is bounded, and costs no stack.
+//! The whole text is validated first, then its fields are read: names match in any case, unknown
+//! ones are ignored, `null` changes nothing, the last of several duplicates wins, and a value of
+//! the wrong type is an error that does not affect later fields. Invalid UTF-8 and unpaired
+//! surrogates become U+FFFD. Errors have the wording that operators know from the reference's logs.
+//! Nothing here recurses: depth is bounded, and costs no stack.
 
 use crate::compat::quote::quote;
 
@@ -78,7 +79,8 @@ impl JsonError {
         JsonError { text, at: None, cut: false }
     }
 
-    /// The number of bytes read, including the wrong one; `None` if the text is valid JSON of the wrong type.
+    /// The number of bytes read, including the wrong one; `None` if the text is valid JSON of the
+    /// wrong type.
     pub fn read(&self) -> Option<usize> {
         self.at
     }
@@ -89,12 +91,13 @@ impl JsonError {
     }
 }
 
-/// Decodes an object called `name` with these fields. A field of an embedded struct is prefixed with that struct's name
-/// and a dot, which errors show. `set` gets the index and value of each decoded field.
+/// Decodes an object called `name` with these fields. A field of an embedded struct is prefixed
+/// with that struct's name and a dot, which errors show. `set` gets the index and value of each
+/// decoded field.
 ///
 /// # Errors
-/// When the text is not JSON, in which case nothing was set. Or when a value has the wrong type, in which case the
-/// error names the first such value, and all other fields were set.
+/// When the text is not JSON, in which case nothing was set. Or when a value has the wrong type, in
+/// which case the error names the first such value, and all other fields were set.
 pub fn decode(
     json: &[u8],
     name: &str,
@@ -410,7 +413,8 @@ fn unexpected(json: &[u8], at: usize, context: &str) -> JsonError {
     JsonError { text, at: Some(at + 1), cut: at >= json.len() }
 }
 
-/// An error inside a literal, a number or an escape. A text that ends there is treated as if a blank followed.
+/// An error inside a literal, a number or an escape. A text that ends there is treated as if a
+/// blank followed.
 fn unexpected_inside(json: &[u8], at: usize, context: &str) -> JsonError {
     match json.get(at) {
         None => {

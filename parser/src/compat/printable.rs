@@ -2,8 +2,8 @@
 //! symbols of Unicode 15.0, the version whose categories the reference's quoting
 //! follows. A newer table would show characters that it escapes.
 
-/// Boundaries of the printable ranges above ASCII, ascending: an entry at an even index begins a range, and the next
-/// entry is the first character after it.
+/// Boundaries of the printable ranges above ASCII, ascending: an entry at an even index begins a
+/// range, and the next entry is the first character after it.
 const BOUNDARIES: [u32; 1420] = [
     0xa1, 0xad, 0xae, 0x378, 0x37a, 0x380, 0x384, 0x38b, 0x38c, 0x38d, 0x38e, 0x3a2, 0x3a3, 0x530,
     0x531, 0x557, 0x559, 0x58b, 0x58d, 0x590, 0x591, 0x5c8, 0x5d0, 0x5eb, 0x5ef, 0x5f5, 0x606,

@@ -1,4 +1,5 @@
-//! Splitting message lines, whose forms differ in the fields before the subject and in the number of sizes at the end:
+//! Splitting message lines, whose forms differ in the fields before the subject and in the number
+//! of sizes at the end:
 //!
 //! ```text
 //! [origin] [account] subject                        [header size] size

@@ -197,8 +197,8 @@ pub fn connect_line(out: &mut Vec<u8>, json: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends an INFO without a space between JSON and line end, as gateways send it, and routes when they announce other
-/// servers.
+/// Appends an INFO without a space between JSON and line end, as gateways send it, and routes when
+/// they announce other servers.
 pub fn info_line(out: &mut Vec<u8>, json: &[u8]) {
     out.extend_from_slice(b"INFO ");
     out.extend_from_slice(json);

@@ -1,5 +1,5 @@
-//! The JSON of INFO and CONNECT between servers: read as the reference reads it, written byte for byte
-//! as it writes it.
+//! The JSON of INFO and CONNECT between servers: read as the reference reads it, written byte for
+//! byte as it writes it.
 
 use crate::compat::json_read;
 use crate::compat::json_read::{INT, JsonError, Kind, SubjectLists, Value};
@@ -162,8 +162,8 @@ fn write_text(text: &str, out: &mut Vec<u8>) {
     out.push(b'"');
 }
 
-/// Declares a message once: the structure, how it is read, and how it is written, in the order of its
-/// fields. A field with `if set` is left out when it is empty.
+/// Declares a message once: the structure, how it is read, and how it is written, in the order of
+/// its fields. A field with `if set` is left out when it is empty.
 macro_rules! json_message {
     (
         $(#[$attribute:meta])*
@@ -279,15 +279,18 @@ json_message! {
         acc_is_sys: bool = "acc_is_sys" if set,
         /// The level of JetStream's API.
         api_lvl: i64 = "api_lvl" if set,
-        /// The subjects that it imports from its peers; for a leafnode, those that the leafnode may subscribe to.
+        /// The subjects that it imports from its peers; for a leafnode, those that the leafnode may
+        /// subscribe to.
         import: Option<SubjectLists> = "import" if set,
-        /// The subjects that it exports to its peers; for a leafnode, those that the leafnode may publish to.
+        /// The subjects that it exports to its peers; for a leafnode, those that the leafnode may
+        /// publish to.
         export: Option<SubjectLists> = "export" if set,
         /// It understands `LS+` and `LMSG` with the name of a leaf cluster.
         lnoc: bool = "lnoc" if set,
         /// It understands `LS-` with the name of a leaf cluster.
         lnocu: bool = "lnocu" if set,
-        /// It knows `_` as the origin of leafnodes without a cluster name. Implies both of the above.
+        /// It knows `_` as the origin of leafnodes without a cluster name. Implies both of the
+        /// above.
         ln: bool = "ln" if set,
         /// It answers a CONNECT with an INFO.
         info_on_connect: bool = "info_on_connect" if set,

@@ -1,12 +1,13 @@
 //! The protocol between servers: the commands of routes, gateways and leafnodes.
 //!
 //! [`Parser`] takes commands out of the bytes of a connection, [`encode`] builds them, [`Info`],
-//! [`PeerConnect`] and [`LeafConnect`] are the JSON in them. As with clients, commands are slices of
-//! the bytes that were read.
+//! [`PeerConnect`] and [`LeafConnect`] are the JSON in them. As with clients, commands are slices
+//! of the bytes that were read.
 //!
-//! A command is parsed when its line is complete, a message when its payload is. Until then the owner keeps the bytes,
-//! which are bounded by the control line limit and the largest payload, and [`Parser::wanted`] says how many are needed
-//! to continue. Unlike for clients, a line without an argument counts towards the limit too.
+//! A command is parsed when its line is complete, a message when its payload is. Until then the
+//! owner keeps the bytes, which are bounded by the control line limit and the largest payload, and
+//! [`Parser::wanted`] says how many are needed to continue. Unlike for clients, a line without an
+//! argument counts towards the limit too.
 //!
 //! Peers are servers, so what only clients send (`PUB`, `SUB`, `UNSUB`) is refused, where the
 //! reference reads it as if it were meant for links.
@@ -91,8 +92,8 @@ const MAX_UNCOUNTED_HEADER_BYTES: usize = 128 * 1024;
 
 /// The bytes of a message that count against a link's payload limit.
 ///
-/// Sources, direct gets and service imports add header fields to a message that was within the limit
-/// when it was published, so a header block with fields does not count.
+/// Sources, direct gets and service imports add header fields to a message that was within the
+/// limit when it was published, so a header block with fields does not count.
 #[inline]
 #[must_use]
 pub fn counted_size(header_len: usize, size: usize) -> usize {
@@ -228,8 +229,8 @@ impl Parser {
         if self.wanted == 0 { 1 } else { self.wanted as usize }
     }
 
-    /// Takes the next command from `buf`, which holds the bytes carried over (those from `*pos` on when the last call
-    /// gave `None`) followed by new ones, and moves `*pos` past it.
+    /// Takes the next command from `buf`, which holds the bytes carried over (those from `*pos` on
+    /// when the last call gave `None`) followed by new ones, and moves `*pos` past it.
     ///
     /// # Errors
     /// See [`ParseError`].

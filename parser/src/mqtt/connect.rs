@@ -30,7 +30,8 @@ mod flags {
 pub struct Connect<'a> {
     /// Which version it speaks from now on.
     pub version: Version,
-    /// It is another broker, which sets the high bit of the protocol level of 3.1.1 as Mosquitto does.
+    /// It is another broker, which sets the high bit of the protocol level of 3.1.1 as Mosquitto
+    /// does.
     pub is_bridge: bool,
     /// Clean session of 3.1.1, clean start of 5.
     pub clean: bool,
@@ -163,7 +164,8 @@ fn will_qos(flags: u8, reject_qos2: bool) -> Result<Option<QoS>, PacketError> {
     Ok(Some(qos))
 }
 
-/// Validates a client id. Blanks, dots and wildcards are allowed, unlike in the reference: users have such devices.
+/// Validates a client id. Blanks, dots and wildcards are allowed, unlike in the reference: users
+/// have such devices.
 fn client_id(id: &[u8], clean: bool, version: Version) -> Result<&str, PacketError> {
     let rejected = |error: PacketError| PacketError {
         reason: Reason::ClientIdentifierNotValid,

@@ -53,8 +53,8 @@ pub fn expect_connect(bytes: &[u8]) -> Result<(), PacketError> {
     Err(PacketError::protocol(text))
 }
 
-/// Reads the first packet of a connection, which must be a CONNECT. `reject_qos2` is the server's option
-/// `reject_qos2_publish`.
+/// Reads the first packet of a connection, which must be a CONNECT. `reject_qos2` is the server's
+/// option `reject_qos2_publish`.
 ///
 /// # Errors
 /// See [`PacketError`].

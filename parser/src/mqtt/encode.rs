@@ -87,8 +87,8 @@ pub struct PublishHead<'a> {
 }
 
 impl PublishHead<'_> {
-    /// Appends the head of a packet whose payload of `payload_len` bytes follows. Returns `false` and appends nothing
-    /// if the packet would be too long for the protocol.
+    /// Appends the head of a packet whose payload of `payload_len` bytes follows. Returns `false`
+    /// and appends nothing if the packet would be too long for the protocol.
     #[inline]
     #[must_use]
     pub fn put(&self, out: &mut Vec<u8>, payload_len: usize) -> bool {

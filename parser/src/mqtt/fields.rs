@@ -121,8 +121,8 @@ pub(super) fn check_len(first: u8, body: &[u8], expected: usize) -> Result<(), P
     )))
 }
 
-/// Refuses what follows the last field of a packet of MQTT 5. In 3.1.1 it is ignored, as the reference
-/// does.
+/// Refuses what follows the last field of a packet of MQTT 5. In 3.1.1 it is ignored, as the
+/// reference does.
 pub(super) fn check_end(fields: Fields<'_>, version: Version) -> Result<(), PacketError> {
     if version == Version::V5 && !fields.is_empty() {
         return Err(PacketError::new(

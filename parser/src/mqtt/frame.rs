@@ -19,7 +19,8 @@ pub struct Frame<'a> {
 pub enum Framing<'a> {
     /// A whole packet.
     Complete(Frame<'a>),
-    /// An incomplete packet. The buffer must hold at least `wanted` bytes before another call can find more.
+    /// An incomplete packet. The buffer must hold at least `wanted` bytes before another call can
+    /// find more.
     Incomplete {
         /// Bytes from the packet's beginning; a lower bound.
         wanted: usize,
@@ -38,8 +39,8 @@ pub enum FrameError {
     },
 }
 
-/// Finds the packet at the beginning of `bytes`. A packet of more than `max_len` bytes is an error as
-/// soon as its length is known.
+/// Finds the packet at the beginning of `bytes`. A packet of more than `max_len` bytes is an error
+/// as soon as its length is known.
 ///
 /// # Errors
 /// See [`FrameError`].

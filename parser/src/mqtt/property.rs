@@ -191,8 +191,8 @@ impl<'a> Properties<'a> {
     /// None.
     pub const NONE: Properties<'static> = Properties { checked: &[] };
 
-    /// Takes the length and the properties from the front of `fields`. Each may be there once, and only
-    /// in packets that have it.
+    /// Takes the length and the properties from the front of `fields`. Each may be there once, and
+    /// only in packets that have it.
     pub(super) fn read(
         fields: &mut Fields<'a>,
         place: Place,
@@ -224,7 +224,8 @@ impl<'a> Properties<'a> {
     pub fn iter(&self) -> impl Iterator<Item = Property<'a>> + use<'a> {
         let mut rest = Fields::new(self.checked);
         std::iter::from_fn(move || {
-            // Stop before a read fails: building the error text costs more than the rest of the message.
+            // Stop before a read fails: building the error text costs more than the rest of the
+            // message.
             if rest.is_empty() {
                 return None;
             }

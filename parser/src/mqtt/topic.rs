@@ -1,8 +1,9 @@
 //! Topics of MQTT and subjects of NATS.
 //!
-//! Topic levels become tokens. A `/` escapes what NATS cannot have in a token: an empty level is `/`, a dot is `//`.
-//! Beyond the reference, a space is `/%20`, and the levels `*` and `>` are `/%2A` and `/%3E`. No other
-//! topic has such a subject, since a single `/` otherwise ends its token.
+//! Topic levels become tokens. A `/` escapes what NATS cannot have in a token: an empty level is
+//! `/`, a dot is `//`. Beyond the reference, a space is `/%20`, and the levels `*` and `>` are
+//! `/%2A` and `/%3E`. No other topic has such a subject, since a single `/` otherwise ends its
+//! token.
 
 use super::error::{PacketError, Reason};
 use crate::compat::quote::quote;
@@ -28,8 +29,8 @@ pub fn to_subject(topic: &str) -> Result<Cow<'_, str>, PacketError> {
     convert(topic, Reason::TopicNameInvalid)
 }
 
-/// The subject that matches what a topic filter matches. A filter that ends in `/#` also matches the
-/// level above: see [`level_above`].
+/// The subject that matches what a topic filter matches. A filter that ends in `/#` also matches
+/// the level above: see [`level_above`].
 ///
 /// # Errors
 /// Tabs, line ends, form feeds and DEL. The standard lets a server refuse control characters.
@@ -43,7 +44,8 @@ pub fn level_above(filter_subject: &str) -> Option<&str> {
     filter_subject.strip_suffix(".>").filter(|above| !above.is_empty())
 }
 
-/// The topic under which clients see messages of a subject. A `/` within a token that is not an escape is left out.
+/// The topic under which clients see messages of a subject. A `/` within a token that is not an
+/// escape is left out.
 #[must_use]
 pub fn from_subject(subject: &str) -> Cow<'_, str> {
     if !subject.bytes().any(|byte| matches!(byte, b'.' | b'/')) {

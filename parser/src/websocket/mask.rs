@@ -1,7 +1,7 @@
 //! Masking: every payload byte from a client is combined with a key of four bytes (RFC 6455 §5.3).
 
-/// Masks or unmasks `len` bytes at `from` and writes them at `to`, which must not exceed `from`; the two ranges may
-/// overlap. Returns the key for the bytes that follow.
+/// Masks or unmasks `len` bytes at `from` and writes them at `to`, which must not exceed `from`;
+/// the two ranges may overlap. Returns the key for the bytes that follow.
 ///
 /// # Panics
 /// When a range is outside `bytes`.
@@ -25,8 +25,8 @@ pub fn mask_into(bytes: &mut [u8], from: usize, to: usize, len: usize, key: [u8;
     next
 }
 
-/// Masks `bytes[done + shift..]` into `bytes[done..]` in whole blocks of `N` bytes, which the compiler turns into
-/// vector instructions. Returns the offset after the last block.
+/// Masks `bytes[done + shift..]` into `bytes[done..]` in whole blocks of `N` bytes, which the
+/// compiler turns into vector instructions. Returns the offset after the last block.
 #[inline]
 fn mask_blocks<const N: usize>(
     bytes: &mut [u8],

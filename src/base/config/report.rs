@@ -143,8 +143,8 @@ impl fmt::Display for Report {
 pub struct Places(HashMap<String, Position>);
 
 impl Places {
-    /// The keys of a table, and those of its blocks as `block.key`, and one key of each name at any depth as
-    /// `*.key`.
+    /// The keys of a table, and those of its blocks as `block.key`, and one key of each name at any
+    /// depth as `*.key`.
     #[must_use]
     pub fn of(table: &Table) -> Places {
         let mut places = HashMap::new();

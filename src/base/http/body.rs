@@ -26,7 +26,8 @@ pub enum Body {
 }
 
 impl Body {
-    /// Moves the available body bytes from the front of `input` to `body`; returns whether the body is complete.
+    /// Moves the available body bytes from the front of `input` to `body`; returns whether the body
+    /// is complete.
     ///
     /// # Errors
     /// It is malformed, or announced to be longer than `max_bytes`.

@@ -446,8 +446,8 @@ pub(super) fn validate_imports(imports: &[Import], importer: &str, issues: &mut 
     }
 }
 
-/// The imports of services in the way of former ones from the same account, by their places, and the
-/// subjects of those.
+/// The imports of services in the way of former ones from the same account, by their places, and
+/// the subjects of those.
 fn overlapping_imports(imports: &[Import], issues: &mut Issues) -> BTreeMap<usize, Vec<String>> {
     let mut by_account: BTreeMap<&str, Vec<(usize, String)>> = BTreeMap::new();
     for (place, import) in imports.iter().enumerate().filter(|(_, i)| i.share == Share::Service) {

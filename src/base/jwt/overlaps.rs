@@ -1,7 +1,7 @@
 //! Which of many subjects lie within others.
 //!
-//! Claims may have thousands of exports and imports. Each subject is looked up once in a tree of all
-//! of them, token by token, instead of being compared with every other one.
+//! Claims may have thousands of exports and imports. Each subject is looked up once in a tree of
+//! all of them, token by token, instead of being compared with every other one.
 
 use std::collections::BTreeMap;
 

@@ -6,8 +6,9 @@
 //! line to the next, since the conversion to local time is the dearest part of a line.
 //!
 //! With `log_format: json`, which the reference does not have, each line is an object instead:
-//! `{"time":"<RFC 3339>","level":"info","pid":<pid>,"msg":"<message>"}`, with what the line is about
-//! ([`About`]) in fields of its own.
+//! `{"time":"<RFC
+//! 3339>","level":"info","pid":<pid>,"msg":"<message>"}`, with what the line is about ([`About`])
+//! in fields of its own.
 
 use std::io::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -1,8 +1,8 @@
 //! What responders said of peers' certificates (`ocsp_cache`), kept in memory and, with
 //! the type `local`, in a file that the reference reads and writes as well.
 //!
-//! The file is an object in JSON, indented by one blank. Its keys are the certificates' fingerprints;
-//! `resp` is the response in DER, in the S2 stream format and then in base64:
+//! The file is an object in JSON, indented by one blank. Its keys are the certificates'
+//! fingerprints; `resp` is the response in DER, in the S2 stream format and then in base64:
 //!
 //! ```text
 //! {

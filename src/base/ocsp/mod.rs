@@ -7,8 +7,8 @@
 //! * [`chains`], [`peer`]: whether a client's certificates are good;
 //! * [`cache`]: what responders said of them.
 //!
-//! A reactor never waits: a handshake that may have to ask a responder is carried out by a thread pool
-//! ([`eventloop::Handshake`]), one step after the other.
+//! A reactor never waits: a handshake that may have to ask a responder is carried out by a thread
+//! pool ([`eventloop::Handshake`]), one step after the other.
 
 pub(crate) mod cache;
 pub mod certificate;
@@ -186,7 +186,8 @@ impl Ocsp {
         Err(rejected)
     }
 
-    /// Has a handshake taken a step further where it may wait; `done` gets it, and what was refused.
+    /// Has a handshake taken a step further where it may wait; `done` gets it, and what was
+    /// refused.
     ///
     /// # Errors
     /// When the system has no thread to give: the handshake is lost.

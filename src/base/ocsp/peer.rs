@@ -1,8 +1,8 @@
 //! Whether a client's certificates are good (`ocsp_peer`).
 //!
 //! A client is let in if one of its chains is good: it is trusted as it is, or none of its links
-//! names a responder, or all that do are good. What the responders say is fetched by [`PeerVerifier::ask`];
-//! the rest happens here, and the log tells each step.
+//! names a responder, or all that do are good. What the responders say is fetched by
+//! [`PeerVerifier::ask`]; the rest happens here, and the log tells each step.
 
 use super::cache::Cache;
 use super::certificate::Certificate;

@@ -1,9 +1,9 @@
 //! How long responders are waited for.
 //!
-//! A handshake waits on a thread for the responder of its client's certificate, and there are only so
-//! many threads. So that one responder that does not answer cannot take them all from the clients of
-//! others, few handshakes wait for one responder at a time; and once it has been silent, it is left
-//! alone for a moment, after which one handshake tries it again.
+//! A handshake waits on a thread for the responder of its client's certificate, and there are only
+//! so many threads. So that one responder that does not answer cannot take them all from the
+//! clients of others, few handshakes wait for one responder at a time; and once it has been silent,
+//! it is left alone for a moment, after which one handshake tries it again.
 
 use crate::base::config::url::Url;
 use parking_lot::{Condvar, Mutex};
@@ -122,7 +122,8 @@ mod tests {
     const URL: &str = "http://silent.example/ocsp";
     const LONG: Duration = Duration::from_secs(60);
 
-    /// 200 connections with one certificate, whose responder did not answer, kept everybody else out.
+    /// 200 connections with one certificate, whose responder did not answer, kept everybody else
+    /// out.
     #[test]
     fn few_wait_for_a_silent_responder_and_none_for_a_moment_afterwards() {
         let limiter = ResponderLimiter::default();

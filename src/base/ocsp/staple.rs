@@ -1,11 +1,11 @@
 //! The status of the server's own certificate, which it hands out with it (`ocsp`).
 //!
-//! A [`Staple`] is made when TLS is configured, and has a status from then on: from a file below the
-//! store directory, or from a responder. Its thread asks again when half of the time is over.
+//! A [`Staple`] is made when TLS is configured, and has a status from then on: from a file below
+//! the store directory, or from a responder. Its thread asks again when half of the time is over.
 //!
 //! No handshake waits for a responder. When the status does not hold any more, the certificate goes
-//! out without one, and the thread is told to ask again soon. Where this differs from the reference:
-//! there a responder that is silent for long enough stops every login.
+//! out without one, and the thread is told to ask again soon. Where this differs from the
+//! reference: there a responder that is silent for long enough stops every login.
 
 use super::cache::write_and_rename;
 use super::certificate::Certificate;
@@ -347,8 +347,8 @@ impl Staple {
         }
     }
 
-    /// Waits for as long, or for less if a client gets no status meanwhile. Tells whether the thread
-    /// has to end.
+    /// Waits for as long, or for less if a client gets no status meanwhile. Tells whether the
+    /// thread has to end.
     fn is_ended_within(&self, time: Duration) -> bool {
         let begun = Instant::now();
         let mut watch = self.watch.lock();

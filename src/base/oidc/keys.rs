@@ -1,7 +1,7 @@
 //! A JSON Web Key Set, and signatures by its keys.
 //!
-//! Only asymmetric algorithms exist here, and the key's type decides which of them a token may name.
-//! So neither `none` nor a public key that is used as an HMAC secret can pass.
+//! Only asymmetric algorithms exist here, and the key's type decides which of them a token may
+//! name. So neither `none` nor a public key that is used as an HMAC secret can pass.
 
 use aws_lc_rs::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use data_encoding::BASE64URL_NOPAD;

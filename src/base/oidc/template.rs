@@ -1,7 +1,7 @@
 //! Permissions with placeholders for claims, such as `orders.{{tenant}}.>`.
 //!
-//! Users often choose the values of their claims, so a value may only ever be (part of) one token of a
-//! subject. Where a value is missing or unfit, the result is less access, never more.
+//! Users often choose the values of their claims, so a value may only ever be (part of) one token
+//! of a subject. Where a value is missing or unfit, the result is less access, never more.
 
 use super::token::Claims;
 use crate::base::config::options::auth::{Permissions, SubjectPermission};

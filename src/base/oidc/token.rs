@@ -67,8 +67,8 @@ impl<'a> UnverifiedToken<'a> {
         self.claims.get("iss")?.as_str()
     }
 
-    /// Checks audience, times (`now` is in seconds since the epoch) and signature. `keys` must be those
-    /// of [`UnverifiedToken::issuer`].
+    /// Checks audience, times (`now` is in seconds since the epoch) and signature. `keys` must be
+    /// those of [`UnverifiedToken::issuer`].
     ///
     /// # Errors
     /// See [`TokenError`].

@@ -1,14 +1,15 @@
 //! The allocator, and what it holds.
 //!
-//! It is jemalloc: a thread of its own gives memory back to the system some seconds after it was freed.
-//! The C library's keeps most of what a burst took for good (1.7 GB after 9,000 clients that did not read;
-//! jemalloc 41 MB), and costs the same for each message.
+//! It is jemalloc: a thread of its own gives memory back to the system some seconds after it was
+//! freed. The C library's keeps most of what a burst took for good (1.7 GB after 9,000 clients that
+//! did not read; jemalloc 41 MB), and costs the same for each message.
 //!
-//! Static builds use it too, because musl's allocator has one lock for all threads. Other builds than those and
-//! x86-64 Linux keep the system's allocator: jemalloc is built for a largest page size, which differs among Arm
-//! machines. `packaging/build` chooses 64 KiB there.
+//! Static builds use it too, because musl's allocator has one lock for all threads. Other builds
+//! than those and x86-64 Linux keep the system's allocator: jemalloc is built for a largest page
+//! size, which differs among Arm machines. `packaging/build` chooses 64 KiB there.
 //!
-//! The library installs no allocator: the command and the benches make [`Allocator`] the global one.
+//! The library installs no allocator: the command and the benches make [`Allocator`] the global
+//! one.
 
 pub use imp::Allocator;
 
@@ -16,7 +17,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 static IS_GLOBAL: AtomicBool = AtomicBool::new(false);
 
-/// Declares that [`Allocator`] is the global one, so that the server may tune it and report its figures.
+/// Declares that [`Allocator`] is the global one, so that the server may tune it and report its
+/// figures.
 pub fn declare_global() {
     IS_GLOBAL.store(true, Ordering::Relaxed);
 }
@@ -42,7 +44,8 @@ impl Heap {
     }
 }
 
-/// Lets threads that serve clients interrupt those that give memory back, which are busy after a large purge.
+/// Lets threads that serve clients interrupt those that give memory back, which are busy after a
+/// large purge.
 pub fn give_way() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     if !IS_GLOBAL.load(Ordering::Relaxed) {

@@ -28,20 +28,22 @@ pub fn raise_open_files() -> io::Result<OpenFiles> {
     Ok(OpenFiles { soft: hard, hard })
 }
 
-/// How many descriptors the process holds, and how many it may; None where the system does not tell.
+/// How many descriptors the process holds, and how many it may; None where the system does not
+/// tell.
 pub fn open_files() -> Option<(u64, u64)> {
     let open = platform::open_descriptors()?;
     let (soft, _) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
     Some((open, soft))
 }
 
-/// Descriptors that clients leave to the rest of the process: files of streams, which are opened when
-/// they are needed, logs, configuration, answers to monitoring.
+/// Descriptors that clients leave to the rest of the process: files of streams, which are opened
+/// when they are needed, logs, configuration, answers to monitoring.
 const KEPT_FROM_CLIENTS: u64 = 48;
 /// The same for monitoring connections.
 const KEPT_FROM_MONITORING: u64 = 32;
 
-/// The first descriptor that clients do not get, and the first that monitoring connections do not get.
+/// The first descriptor that clients do not get, and the first that monitoring connections do not
+/// get.
 pub fn kept_descriptors() -> (RawFd, RawFd) {
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
     let first = |kept: u64| RawFd::try_from(limit - kept.min(limit / 2)).unwrap_or(RawFd::MAX);
@@ -53,8 +55,8 @@ pub fn total_memory_bytes() -> u64 {
     platform::memory_bytes().unwrap_or(0)
 }
 
-/// The memory that the process may use, in bytes: the machine's, or what its container or service is
-/// limited to; 0 when unknown.
+/// The memory that the process may use, in bytes: the machine's, or what its container or service
+/// is limited to; 0 when unknown.
 pub fn usable_memory_bytes() -> u64 {
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limit = memory_limit(&groups, Path::new("/sys/fs/cgroup"));
@@ -65,8 +67,8 @@ pub fn usable_memory_bytes() -> u64 {
     }
 }
 
-/// The lowest memory limit of the control groups that the process is in. `groups` is what the kernel
-/// lists in `/proc/self/cgroup`, `mounted` where the groups are.
+/// The lowest memory limit of the control groups that the process is in. `groups` is what the
+/// kernel lists in `/proc/self/cgroup`, `mounted` where the groups are.
 fn memory_limit(groups: &str, mounted: &Path) -> Option<u64> {
     let mut limits = Vec::new();
     for line in groups.lines() {

@@ -1,4 +1,5 @@
-//! Telling systemd that the server is ready (`Type=notify`): a datagram to the socket that it names.
+//! Telling systemd that the server is ready (`Type=notify`): a datagram to the socket that it
+//! names.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;

@@ -1,7 +1,7 @@
 //! Ends the process when any thread panics.
 //!
-//! A server that has lost a reactor or a shard would keep its routes and leaderships, and serve only
-//! a part of its clients. Its peers and its supervisor can replace one that has exited.
+//! A server that has lost a reactor or a shard would keep its routes and leaderships, and serve
+//! only a part of its clients. Its peers and its supervisor can replace one that has exited.
 
 use crate::base::logging::Logger;
 use std::sync::{Arc, mpsc};
@@ -13,7 +13,8 @@ const EXIT_STATUS: i32 = 2;
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Installs the process-wide panic hook: it reports to standard error and to `log`, then exits with
-/// status 2. Stores are not closed, since their state in memory may be wrong; they recover as after a kill.
+/// status 2. Stores are not closed, since their state in memory may be wrong; they recover as after
+/// a kill.
 pub(crate) fn exit_on_panic(log: Arc<Logger>) {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -22,7 +23,8 @@ pub(crate) fn exit_on_panic(log: Arc<Logger>) {
         let text =
             format!("Thread {:?} {panic}", thread.name().unwrap_or_default()).replace('\n', " ");
         let (log, (done, logged)) = (log.clone(), mpsc::channel());
-        // This thread may hold the log's lock. If the other one fails, standard error has the report.
+        // This thread may hold the log's lock. If the other one fails, standard error has the
+        // report.
         let _ = std::thread::Builder::new()
             .spawn(move || done.send(log.fatalf(format_args!("{text}"))));
         let _ = logged.recv_timeout(LOG_TIMEOUT);

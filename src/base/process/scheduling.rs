@@ -1,19 +1,21 @@
 //! Long work that gives way to threads that serve clients.
 //!
-//! Linux lets a running thread finish its time slice, a millisecond or more, before one that has just woken up gets
-//! its processor. Since 6.12 a thread may ask for a longer slice: it keeps its share of the processor, but threads with
-//! shorter slices interrupt it at once. Older kernels ignore the request.
+//! Linux lets a running thread finish its time slice, a millisecond or more, before one that has
+//! just woken up gets its processor. Since 6.12 a thread may ask for a longer slice: it keeps its
+//! share of the processor, but threads with shorter slices interrupt it at once. Older kernels
+//! ignore the request.
 
 use std::time::Duration;
 
-/// Runs `work` on this thread, and lets other threads interrupt it sooner. Threads that it starts inherit that. The work
-/// begins some 0.1 ms later, or 1 ms when all processors are busy.
+/// Runs `work` on this thread, and lets other threads interrupt it sooner. Threads that it starts
+/// inherit that. The work begins some 0.1 ms later, or 1 ms when all processors are busy.
 pub(crate) fn in_background<T>(work: impl FnOnce() -> T) -> T {
     /// Any slice above the default of a few milliseconds would do.
     const LONG_SLICE_NANOS: u64 = 20_000_000;
     const DEFAULT_SLICE: u64 = 0;
     if imp::set_slice(LONG_SLICE_NANOS) {
-        // The new slice begins when the thread next wakes. Until then others would wait for a tick, up to 4 ms.
+        // The new slice begins when the thread next wakes. Until then others would wait for a tick,
+        // up to 4 ms.
         std::thread::sleep(Duration::from_nanos(1));
     }
     let result = work();
@@ -26,7 +28,8 @@ pub(crate) fn in_background<T>(work: impl FnOnce() -> T) -> T {
 mod imp {
     use std::sync::LazyLock;
 
-    /// A filter of system calls may kill the process for `sched_setattr`, as those of hardened systemd units do.
+    /// A filter of system calls may kill the process for `sched_setattr`, as those of hardened
+    /// systemd units do.
     static IS_ALLOWED: LazyLock<bool> = LazyLock::new(|| {
         std::fs::read_to_string("/proc/self/status").is_ok_and(|status| is_unfiltered(&status))
     });
@@ -40,7 +43,8 @@ mod imp {
 
     /// The scheduling attributes of the calling thread.
     fn attributes() -> Option<libc::sched_attr> {
-        // SAFETY: the struct has only integers, and the kernel writes no more than the size that it is told.
+        // SAFETY: the struct has only integers, and the kernel writes no more than the size that it
+        // is told.
         unsafe {
             let mut found: libc::sched_attr = std::mem::zeroed();
             let size = size_of::<libc::sched_attr>();
@@ -49,8 +53,8 @@ mod imp {
         }
     }
 
-    /// Keeps the thread's policy and niceness. Returns whether the kernel has taken the request; a refusal costs only
-    /// latency.
+    /// Keeps the thread's policy and niceness. Returns whether the kernel has taken the request; a
+    /// refusal costs only latency.
     pub(super) fn set_slice(nanos: u64) -> bool {
         // Kernels that ignore the request report no slice.
         let has_slice = |found: &libc::sched_attr| {

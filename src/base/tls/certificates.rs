@@ -56,8 +56,8 @@ pub(crate) fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, Str
 /// RSA keys of fewer bits are refused.
 const MIN_RSA_BITS: usize = 2048;
 
-/// Says so if a certificate's key is an RSA key that is too short: nothing is signed with such a key,
-/// and no signature of one counts.
+/// Says so if a certificate's key is an RSA key that is too short: nothing is signed with such a
+/// key, and no signature of one counts.
 #[must_use]
 pub(crate) fn short_rsa_key(certificate: &X509Certificate<'_>) -> Option<String> {
     let Ok(PublicKey::RSA(key)) = certificate.public_key().parsed() else { return None };

@@ -1,8 +1,9 @@
 //! Certificates that could issue each other in more ways than anybody needs.
 //!
-//! A client may send authorities of its own making beside its certificate. The TLS library finds out
-//! by trying which of them issued which, and where many have the same name there are many orders to
-//! try: 30 of them kept a reactor busy for 80 ms. Here the ways are counted first, by names alone.
+//! A client may send authorities of its own making beside its certificate. The TLS library finds
+//! out by trying which of them issued which, and where many have the same name there are many
+//! orders to try: 30 of them kept a reactor busy for 80 ms. Here the ways are counted first, by
+//! names alone.
 
 use eventloop::rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
@@ -26,7 +27,8 @@ fn names(der: &CertificateDer<'_>) -> Option<Names> {
     Some(Names { subject: subject.to_vec(), issuer: issuer.to_vec() })
 }
 
-/// Whether finding the chain of a client's certificate among the others that it sent is too much work.
+/// Whether finding the chain of a client's certificate among the others that it sent is too much
+/// work.
 #[must_use]
 pub(crate) fn is_tangled(own: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> bool {
     if others.len() <= FEW {

@@ -12,8 +12,8 @@ use eventloop::rustls::pki_types::ServerName;
 use eventloop::rustls::sign::SingleCertAndKey;
 use std::sync::Arc;
 
-/// What a block asks for on the side that connects; without one, servers that the system's authorities
-/// vouch for are believed.
+/// What a block asks for on the side that connects; without one, servers that the system's
+/// authorities vouch for are believed.
 ///
 /// # Errors
 /// Certificates cannot be used.
@@ -43,8 +43,9 @@ pub(crate) fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, 
     }))
 }
 
-/// A session with the server at `address`, a `host:port`. It is to be called `name` where the address has
-/// none; its certificate may then be for either. A `verifier` takes the place of the usual one.
+/// A session with the server at `address`, a `host:port`. It is to be called `name` where the
+/// address has none; its certificate may then be for either. A `verifier` takes the place of the
+/// usual one.
 ///
 /// # Errors
 /// The address is none.

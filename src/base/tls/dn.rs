@@ -1,4 +1,5 @@
-//! Distinguished names: as certificates have them, as users are configured, and as they are printed.
+//! Distinguished names: as certificates have them, as users are configured, and as they are
+//! printed.
 //!
 //! Three forms of one subject are in use, because users have been configured with each of them:
 //! * the relative names in reverse order, for matching ([`DistinguishedName`]);

@@ -68,8 +68,8 @@ fn is_first_version(certificate: &X509Certificate<'_>) -> bool {
     certificate.version() == X509Version::V1
 }
 
-/// Whether the peer has signed with the key of its certificate, if that is of version 1: the library
-/// does not take the key out of those.
+/// Whether the peer has signed with the key of its certificate, if that is of version 1: the
+/// library does not take the key out of those.
 #[must_use]
 pub(crate) fn has_signed(
     der: &[u8],
@@ -112,8 +112,8 @@ pub(super) mod tests {
         [head, content].concat()
     }
 
-    /// A certificate of version 1 for the key of `subject`, signed by `issuer`: everything of another
-    /// one but what came with later versions.
+    /// A certificate of version 1 for the key of `subject`, signed by `issuer`: everything of
+    /// another one but what came with later versions.
     pub(crate) fn first_version(subject: &[u8], issuer: &impl SigningKey) -> Vec<u8> {
         const ECDSA_WITH_SHA256: [u8; 12] = [0x30, 10, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
         let (_, parsed) = X509Certificate::from_der(subject).unwrap();

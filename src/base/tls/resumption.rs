@@ -1,9 +1,9 @@
 //! Resuming the sessions of clients that presented a certificate.
 //!
-//! A ticket holds the client's certificates, and whoever shows one presents nothing else. The server
-//! therefore verifies them again, as of now: a certificate that has expired since the ticket was made
-//! does not let its owner in. Without a usable ticket the handshake goes on as a full one, so that a
-//! client with a new certificate notices nothing.
+//! A ticket holds the client's certificates, and whoever shows one presents nothing else. The
+//! server therefore verifies them again, as of now: a certificate that has expired since the ticket
+//! was made does not let its owner in. Without a usable ticket the handshake goes on as a full one,
+//! so that a client with a new certificate notices nothing.
 
 use super::verifier::take_refusal;
 use eventloop::rustls::pki_types::{CertificateDer, UnixTime};

@@ -33,7 +33,8 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
 // Suites are ring's: it encrypts with the wide instructions of processors that have them without
-// AVX-512, where aws-lc takes half as long again for a message of 1 KiB. Everything else is aws-lc's.
+// AVX-512, where aws-lc takes half as long again for a message of 1 KiB. Everything else is
+// aws-lc's.
 
 /// The suites of TLS 1.3; a configuration cannot restrict them.
 const SUITES_13: [SupportedCipherSuite; 3] = [
@@ -147,8 +148,9 @@ impl ServerTls {
                 let mut verifier =
                     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
                 if options.ca.is_none() {
-                    // Like the reference, do not list the system's authorities to clients. A Go client would
-                    // withhold a certificate from another issuer, and the log would not say what is wrong with it.
+                    // Like the reference, do not list the system's authorities to clients. A Go
+                    // client would withhold a certificate from another issuer, and the log would
+                    // not say what is wrong with it.
                     verifier = verifier.clear_root_hint_subjects();
                 }
                 if !options.verify {

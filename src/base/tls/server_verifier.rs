@@ -1,5 +1,5 @@
-//! Checking the certificate of a server that this one connects to: its chain, and its status where OCSP is
-//! configured.
+//! Checking the certificate of a server that this one connects to: its chain, and its status where
+//! OCSP is configured.
 
 use super::certificates;
 use super::verifier::refuse_as;
@@ -40,7 +40,8 @@ pub(crate) struct ServerVerifier {
 }
 
 impl ServerVerifier {
-    /// What a block asks for. There is none where servers are not verified, or no authority is known.
+    /// What a block asks for. There is none where servers are not verified, or no authority is
+    /// known.
     pub(crate) fn new(
         options: Option<&TlsOptions>,
         ocsp: &Arc<Ocsp>,

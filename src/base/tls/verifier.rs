@@ -1,4 +1,5 @@
-//! Checking clients' certificates, and remembering which ones were refused: the log names them, while the error of the session does not.
+//! Checking clients' certificates, and remembering which ones were refused: the log names them,
+//! while the error of the session does not.
 //!
 //! A handshake's step and the report of its failure happen on one thread without another handshake
 //! in between, so what was refused last on a thread belongs to the failure that is reported next. A
@@ -103,8 +104,8 @@ fn short_key(der: &[u8]) -> Option<String> {
     Some(format!("{REFUSED}: {text} ({described})"))
 }
 
-/// The failure that follows on this thread is called like this; the client hears that its certificate
-/// is bad.
+/// The failure that follows on this thread is called like this; the client hears that its
+/// certificate is bad.
 fn too_short(text: &str) -> Error {
     refuse_as(text);
     CertificateError::NotValidForName.into()
@@ -188,8 +189,8 @@ impl ClientCertVerifier for RecordingVerifier {
     }
 }
 
-/// The error whose alert is the one that clients of the reference get: a foreign authority of the same
-/// name as ours is unknown like any other.
+/// The error whose alert is the one that clients of the reference get: a foreign authority of the
+/// same name as ours is unknown like any other.
 fn with_known_alert(error: Error) -> Error {
     use CertificateError as E;
     match error {

@@ -1,5 +1,5 @@
-//! The part of `Client` that connections of other protocols use. MQTT clients log in, subscribe, publish and appear
-//! in monitoring like NATS clients, but parse and write their own packets.
+//! The part of `Client` that connections of other protocols use. MQTT clients log in, subscribe,
+//! publish and appear in monitoring like NATS clients, but parse and write their own packets.
 
 use super::Client;
 use crate::base::closed::ClosedState;
@@ -41,7 +41,8 @@ impl Client {
         self.limits.max_payload
     }
 
-    /// Consumes the PROXY header and TLS handshake from the front of `bytes`. Returns `false` until both are complete.
+    /// Consumes the PROXY header and TLS handshake from the front of `bytes`. Returns `false` until
+    /// both are complete.
     pub(crate) fn is_opened(&mut self, io: &mut Io<'_>, bytes: &[u8], pos: &mut usize) -> bool {
         self.opening.is_none() || self.opening_input(io, bytes, pos)
     }
@@ -67,8 +68,8 @@ impl Client {
         }
     }
 
-    /// The user name as presented. Empty for an OIDC user, because a reload removes the retained messages of names
-    /// that the configuration does not know.
+    /// The user name as presented. Empty for an OIDC user, because a reload removes the retained
+    /// messages of names that the configuration does not know.
     pub(crate) fn user_name(&self) -> &str {
         if self.login.user().is_some_and(|user| user.is_oidc) {
             ""
@@ -94,8 +95,8 @@ impl Client {
         allowed
     }
 
-    /// Adds a subscription. `is_own` means that the client asked for the subject; other subjects are refused only
-    /// by a deny rule.
+    /// Adds a subscription. `is_own` means that the client asked for the subject; other subjects
+    /// are refused only by a deny rule.
     ///
     /// # Errors
     /// Returns whether permissions caused the refusal, and a message for the log.

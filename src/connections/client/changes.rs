@@ -1,4 +1,5 @@
-//! Applies a change of its account to a connection: limits, imports, permissions, and whether it stays connected.
+//! Applies a change of its account to a connection: limits, imports, permissions, and whether it
+//! stays connected.
 
 use super::{Client, PublishCheck, TIMER_EXPIRY, TIMER_SUBSCRIPTIONS};
 use crate::base::closed::ClosedState;

@@ -53,8 +53,8 @@ impl Client {
         self.resume(io, step);
     }
 
-    /// Handles a command that arrives before CONNECT: logs in as the user for connections without credentials if
-    /// there is one, and closes the connection otherwise.
+    /// Handles a command that arrives before CONNECT: logs in as the user for connections without
+    /// credentials if there is one, and closes the connection otherwise.
     pub(super) fn login_without_connect(&mut self, io: &mut Io<'_>) {
         let authenticator = self.shared.server.authenticator();
         if self.login.has_begun() || !authenticator.may_skip_connect(self.shared.kind) {
@@ -108,8 +108,8 @@ impl Client {
         }
     }
 
-    /// Handles a client that hangs up during its login. `left` is the start of what it sent after CONNECT, and
-    /// `gone` means that it has stopped reading too.
+    /// Handles a client that hangs up during its login. `left` is the start of what it sent after
+    /// CONNECT, and `gone` means that it has stopped reading too.
     pub fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8], gone: bool) {
         if !self.login.waits() || self.reason.is_some() {
             return;
@@ -123,7 +123,8 @@ impl Client {
             self.shared.server.hash_pool.defer(&self.shared);
         }
         if expects_nothing && !gone {
-            // Probe the socket: a fully closed one answers with a reset, a half-closed one does not.
+            // Probe the socket: a fully closed one answers with a reset, a half-closed one does
+            // not.
             io.reply().extend_from_slice(encode::PING);
         }
     }
@@ -161,8 +162,8 @@ impl Client {
         }
     }
 
-    /// Moves the connection to another account. If that is full, the connection is registered with neither account
-    /// but is attributed to the new one.
+    /// Moves the connection to another account. If that is full, the connection is registered with
+    /// neither account but is attributed to the new one.
     fn enter_account(
         &mut self,
         account: Arc<Account>,
@@ -230,7 +231,8 @@ impl Client {
         }
     }
 
-    /// Updates the label that log lines carry. The name, language and version come from the first CONNECT only.
+    /// Updates the label that log lines carry. The name, language and version come from the first
+    /// CONNECT only.
     fn describe(&self, first: bool) {
         let o = &self.login.options;
         let user = user_label(&o.nkey, &o.user, self.login.token_user(), !o.auth_token.is_empty());
@@ -275,7 +277,8 @@ impl Client {
         self.refuse(io, denial, &account);
     }
 
-    /// Closes a connection that failed authentication. `account` is the one it tried to enter, if known.
+    /// Closes a connection that failed authentication. `account` is the one it tried to enter, if
+    /// known.
     #[cold]
     fn refuse(&mut self, io: &mut Io<'_>, denial: &Denial, account: &Arc<Account>) {
         // The server may have filled in default credentials.

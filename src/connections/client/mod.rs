@@ -130,7 +130,8 @@ impl PublishCheck {
         PublishCheck { permissions, verdicts: PermissionCache::new(PUBLISH_CACHED), checks_reads }
     }
 
-    /// Whether the user may publish to that subject, by its allow and deny lists or by a response permission.
+    /// Whether the user may publish to that subject, by its allow and deny lists or by a response
+    /// permission.
     fn allows(&mut self, shared: &ClientShared, subject: &[u8]) -> bool {
         let permissions = &self.permissions;
         self.verdicts.get(subject, b"", || permissions.may_publish(subject))
@@ -139,8 +140,8 @@ impl PublishCheck {
 }
 
 impl Client {
-    /// Creates a client for an accepted connection. If `room` is `false`, the connection limit is reached and the
-    /// client is refused.
+    /// Creates a client for an accepted connection. If `room` is `false`, the connection limit is
+    /// reached and the client is refused.
     pub fn accepted(
         server: Arc<ServerConnections>,
         shared: Arc<ClientShared>,
@@ -232,7 +233,8 @@ impl Client {
         &self.shared
     }
 
-    /// Whether it gets asynchronous INFO: its CONNECT asked for that, and it has been sent its first PONG.
+    /// Whether it gets asynchronous INFO: its CONNECT asked for that, and it has been sent its
+    /// first PONG.
     pub fn takes_async_info(&self) -> bool {
         self.login.options.protocol >= 1 && self.shared.had_first_pong()
     }
@@ -625,8 +627,8 @@ impl Client {
         }
     }
 
-    /// Updates shadow subscriptions after the account's stream imports changed. Those of unchanged imports stay in
-    /// place.
+    /// Updates shadow subscriptions after the account's stream imports changed. Those of unchanged
+    /// imports stay in place.
     pub(super) fn renew_shadows(&self) {
         let imports = self.account.stream_imports();
         for sub in self.shared.subscriptions() {
@@ -840,7 +842,8 @@ impl Client {
             return;
         }
         let memo = self.memo.take().filter(|memo| memo.is_for(&self.account, p.subject));
-        // With no match, only a reply subject or a reply that is routed back over a link needs more work.
+        // With no match, only a reply subject or a reply that is routed back over a link needs more
+        // work.
         if memo.as_ref().is_some_and(|memo| memo.matches().is_empty())
             && p.reply.is_empty()
             && !self.account.gateway_replies.any()

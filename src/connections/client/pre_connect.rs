@@ -1,11 +1,12 @@
 //! From the accepted socket to the first command: INFO, the PROXY protocol header and the TLS
 //! handshake, in the order that the configuration asks for.
 //!
-//! Each [`Stage`] ends with input from the peer or at its deadline. No commands are handled until the last stage
-//! ends; input beyond one stage is left for the next.
+//! Each [`Stage`] ends with input from the peer or at its deadline. No commands are handled until
+//! the last stage ends; input beyond one stage is left for the next.
 //!
-//! Difference from the reference: it waits for six bytes to distinguish a plain client from a TLS one, so a plain
-//! client that sends fewer is delayed by the whole TLS timeout. Here the first byte decides at once.
+//! Difference from the reference: it waits for six bytes to distinguish a plain client from a TLS
+//! one, so a plain client that sends fewer is delayed by the whole TLS timeout. Here the first byte
+//! decides at once.
 
 use super::{Client, TIMER_OPENING};
 use crate::base::closed::ClosedState;
@@ -62,8 +63,8 @@ fn ticks(time: Duration) -> u64 {
 }
 
 impl Client {
-    /// Sends INFO unless TLS comes first, and enters the first stage. If `room` is `false`, the connection limit is
-    /// reached and the client is refused without TLS.
+    /// Sends INFO unless TLS comes first, and enters the first stage. If `room` is `false`, the
+    /// connection limit is reached and the client is refused without TLS.
     pub(super) fn open(&mut self, settings: &Settings, room: bool, io: &mut Io<'_>) {
         if self.shared.is_websocket() {
             // PROXY protocol and TLS came before the upgrade.
@@ -92,16 +93,16 @@ impl Client {
         }
     }
 
-    /// Sends the INFO that precedes CONNECT. Behind a proxy, the client's address is unknown until the PROXY header
-    /// arrives.
+    /// Sends the INFO that precedes CONNECT. Behind a proxy, the client's address is unknown until
+    /// the PROXY header arrives.
     fn send_first_info(&self, io: &mut Io<'_>, tls_first: bool, without_address: bool) {
         if !self.shared.speaks_nats() || self.shared.kind == ConnectionType::Http {
             return;
         }
         let authenticator = self.shared.server.authenticator();
         let announced = match self.shared.kind {
-            // For WebSocket clients, `auth_required` is set even if there is a user for connections without
-            // credentials.
+            // For WebSocket clients, `auth_required` is set even if there is a user for connections
+            // without credentials.
             kind @ ConnectionType::Websocket => authenticator.required_for(kind),
             _ => authenticator.announced(),
         };
@@ -148,8 +149,8 @@ impl Client {
     }
 
     fn start_tls(&mut self, tls: &ServerTls, settings: &Settings, io: &mut Io<'_>) {
-        // INFO is sent unencrypted. If that write fails, skip the handshake: probes disconnect at once, and should
-        // not be logged as failed handshakes.
+        // INFO is sent unencrypted. If that write fails, skip the handshake: probes disconnect at
+        // once, and should not be logged as failed handshakes.
         io.hand_over_now();
         if let Some(error) = io.egress().take_write_error() {
             self.report_write_error(io, &error);
@@ -178,8 +179,8 @@ impl Client {
         self.start_timers(settings, io);
     }
 
-    /// Consumes the input of the opening stages from the front of `bytes`. Returns `false` until all stages are
-    /// complete.
+    /// Consumes the input of the opening stages from the front of `bytes`. Returns `false` until
+    /// all stages are complete.
     pub(super) fn opening_input(&mut self, io: &mut Io<'_>, bytes: &[u8], pos: &mut usize) -> bool {
         let settings = self.shared.server.settings();
         while let Some(opening) = &mut self.opening {

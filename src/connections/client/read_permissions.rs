@@ -11,7 +11,8 @@ use parser::encode::{self, Decimal};
 use std::sync::atomic::Ordering;
 
 impl Client {
-    /// Checks the content of a message against the user's permissions; a refusal is logged and counted.
+    /// Checks the content of a message against the user's permissions; a refusal is logged and
+    /// counted.
     #[inline]
     pub(crate) fn check_request(&self, message: Published<'_>) -> Result<(), Refusal> {
         let Some(check) = &self.permissions else { return Ok(()) };
@@ -42,7 +43,8 @@ impl Client {
         }
     }
 
-    /// Sends the usual permissions error, and also replies to the request so that it does not time out.
+    /// Sends the usual permissions error, and also replies to the request so that it does not time
+    /// out.
     #[cold]
     pub(super) fn refuse_request(
         &self,

@@ -1,12 +1,13 @@
-//! Applies a reload to a connection, which may have to be authenticated again and get new permissions.
+//! Applies a reload to a connection, which may have to be authenticated again and get new
+//! permissions.
 //!
 //! Where this differs from the reference:
-//! * Clients that presented a user name stay connected while it is valid, even if a single user or none is
-//!   configured; the reference closes all of those at every reload, changed or not.
+//! * Clients that presented a user name stay connected while it is valid, even if a single user or
+//!   none is configured; the reference closes all of those at every reload, changed or not.
 //! * A connection that has not sent CONNECT yet is not refused for it; it logs in by the new rules.
 //! * A password whose hash has not changed is not hashed again.
-//! * Clients admitted by an auth callout stay connected; the reference closes them if the configuration has no user
-//!   of their name, which is the usual case.
+//! * Clients admitted by an auth callout stay connected; the reference closes them if the
+//!   configuration has no user of their name, which is the usual case.
 
 use super::{Client, TIMER_AUTH};
 use crate::base::closed::ClosedState;
@@ -82,7 +83,8 @@ impl Client {
         account.is_none_or(|account| account.id != self.account.id)
     }
 
-    /// Applies the user's reloaded permissions and limits to a connection that passed authentication again.
+    /// Applies the user's reloaded permissions and limits to a connection that passed
+    /// authentication again.
     pub(super) fn stays(&mut self, io: &mut Io<'_>, user: Option<&User>) {
         let server = self.shared.server.clone();
         let account = user.map_or_else(|| server.global_account().id, |user| user.account.id);
@@ -106,7 +108,8 @@ impl Client {
     /// Removes the subscriptions that the permissions do not allow any longer.
     pub(super) fn drop_denied_subscriptions(&mut self, io: &mut Io<'_>) {
         let mut denied: Vec<Arc<Subscription>> = self.shared.subscriptions();
-        // The deliver subjects of MQTT consumers are chosen by the server, so user permissions do not remove them.
+        // The deliver subjects of MQTT consumers are chosen by the server, so user permissions do
+        // not remove them.
         let is_own = |sub: &Subscription| match &sub.to {
             Destination::Mqtt(receiver) => receiver.is_live(),
             _ => true,

@@ -1,8 +1,9 @@
-//! Rate limits on a connection: a message that exceeds one stays in the input, and the connection is not read until
-//! the limit allows the message (docs/extensions.md).
+//! Rate limits on a connection: a message that exceeds one stays in the input, and the connection
+//! is not read until the limit allows the message (docs/extensions.md).
 //!
-//! A message reserves budget from the user's, account's and stream's limiters in turn, and from each only after
-//! waiting for the previous one. A user who waits for its own limit thus takes nothing from the budget of others.
+//! A message reserves budget from the user's, account's and stream's limiters in turn, and from
+//! each only after waiting for the previous one. A user who waits for its own limit thus takes
+//! nothing from the budget of others.
 
 use super::{Client, TIMER_THROTTLE};
 use crate::core::account::Mapped;
@@ -35,7 +36,8 @@ pub(super) struct Throttle {
 }
 
 struct Waiting {
-    /// The limiter that the message waits for; `requested` counts the limiters that it has already reserved from.
+    /// The limiter that the message waits for; `requested` counts the limiters that it has already
+    /// reserved from.
     limiter: Arc<Limiter>,
     requested: usize,
     until: Instant,
@@ -55,7 +57,8 @@ impl Client {
                 self.shared.warn(format_args!("Tag {mistake}"));
             }
             let limit = if tagged.is_unlimited() { user.rate_limit } else { tagged };
-            // An auth callout generates a new key for each connection, so identify the user by name.
+            // An auth callout generates a new key for each connection, so identify the user by
+            // name.
             let token = user.token.as_ref().filter(|_| self.login.options.jwt.is_empty());
             let name = token.map(|token| &token.name).filter(|name| !name.is_empty());
             // Users of different issuers may have the same name.
@@ -99,8 +102,8 @@ impl Client {
         self.throttle.as_mut().map(|throttle| throttle.now = Instant::now()).is_some()
     }
 
-    /// Whether a message may be published now. If not, the connection is paused, and the caller must leave the
-    /// message in the input and ask again after the pause.
+    /// Whether a message may be published now. If not, the connection is paused, and the caller
+    /// must leave the message in the input and ask again after the pause.
     pub(crate) fn within_rate(&mut self, io: &mut Io<'_>, subject: &[u8], bytes: usize) -> bool {
         let Some(throttle) = self.throttle.as_deref_mut() else { return true };
         if let Some((last, limiter)) = &mut throttle.stream
@@ -152,8 +155,8 @@ impl Client {
         true
     }
 
-    /// Charges a published payload to the window of its stream, and pauses the connection if that is
-    /// full.
+    /// Charges a published payload to the window of its stream, and pauses the connection if that
+    /// is full.
     #[cold]
     pub(super) fn use_credit(&mut self, io: &mut Io<'_>, subject: &[u8], bytes: usize) {
         if bytes >= MIN_CREDITED_BYTES
@@ -173,8 +176,8 @@ impl Client {
         self.full_window.is_some()
     }
 
-    /// Whether a rate limit has paused the connection since the last call. Its PONGs then wait behind its messages,
-    /// so their absence does not make it stale.
+    /// Whether a rate limit has paused the connection since the last call. Its PONGs then wait
+    /// behind its messages, so their absence does not make it stale.
     pub(crate) fn take_was_throttled(&mut self) -> bool {
         self.throttle.as_mut().is_some_and(|throttle| {
             std::mem::replace(&mut throttle.was_paused, false) || throttle.waiting.is_some()

@@ -107,7 +107,8 @@ impl Client {
         }
     }
 
-    /// Sends the trace of a message that exceeds the maximum payload, using the headers received so far.
+    /// Sends the trace of a message that exceeds the maximum payload, using the headers received so
+    /// far.
     #[cold]
     pub(super) fn trace_oversized(
         &mut self,

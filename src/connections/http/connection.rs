@@ -1,7 +1,9 @@
-//! A connection to the HTTP gateway. It serves one request at a time: head, login, body, commands, response.
+//! A connection to the HTTP gateway. It serves one request at a time: head, login, body, commands,
+//! response.
 //!
-//! The client may pause the connection, for a login or a rate limit. The reactor only comes back to a
-//! paused connection that has input left, so the last byte of a request stays in the input meanwhile.
+//! The client may pause the connection, for a login or a rate limit. The reactor only comes back to
+//! a paused connection that has input left, so the last byte of a request stays in the input
+//! meanwhile.
 
 use super::request::{Action, Credentials, Failure, Head};
 use super::responder::{Awaited, Encoder, Responder};
@@ -34,10 +36,11 @@ const IDLE_MS: u64 = 60_000;
 const BODY_MS: u64 = 60_000;
 /// The interval of heartbeat comments on an event stream.
 const HEARTBEAT_MS: u64 = 15_000;
-/// How long a client that is still sending has to read an error, before the socket is closed and reset.
+/// How long a client that is still sending has to read an error, before the socket is closed and
+/// reset.
 const LINGER_MS: u64 = 2_000;
-/// The layer cannot wake the connection. Where something follows a response at once (a pipelined request, the
-/// end of the connection), the connection polls, at intervals that double up to this.
+/// The layer cannot wake the connection. Where something follows a response at once (a pipelined
+/// request, the end of the connection), the connection polls, at intervals that double up to this.
 const MAX_POLL_MS: u64 = 500;
 
 enum Stage {
@@ -71,7 +74,8 @@ pub struct Connection {
     requests: u64,
     keep_alive: bool,
     wants_events: bool,
-    /// The first byte of the input was already consumed; it was left there so that the reactor calls again.
+    /// The first byte of the input was already consumed; it was left there so that the reactor
+    /// calls again.
     holds_byte: bool,
 }
 
@@ -154,7 +158,8 @@ impl Connection {
         let has_commands = matches!(self.stage, Stage::Commands(..));
         self.holds_byte = used > 0 && (has_commands || is_logging_in);
         let used = used - usize::from(self.holds_byte);
-        // Commands may also remain because the turn's budget ran out, and then only `more` gets them handled.
+        // Commands may also remain because the turn's budget ran out, and then only `more` gets
+        // them handled.
         Taken { used, wanted: 0, more: has_commands, secure: false }
     }
 
@@ -225,13 +230,15 @@ impl Connection {
         let server = self.client.shared().server.clone();
         self.requests += 1;
         server.stats.http_gateway_requests.fetch_add(1, Ordering::Relaxed);
-        // Without this, any web page could publish through the browser of somebody who reaches the port.
+        // Without this, any web page could publish through the browser of somebody who reaches the
+        // port.
         if let Some(origin) = &head.origin
             && !server.options().http_gateway.allowed_origins.contains(&origin.to_lowercase())
         {
             return Err(Failure::new(403, "origin not allowed"));
         }
-        // Browsers send no credentials with a preflight request, so it must not hold memory or a connection.
+        // Browsers send no credentials with a preflight request, so it must not hold memory or a
+        // connection.
         let is_preflight = matches!(head.action, Action::Preflight(_));
         if is_preflight && head.body != Body::Length(0) {
             return Err(Failure::new(400, "OPTIONS takes no body"));
@@ -273,7 +280,8 @@ impl Connection {
             }
             Action::ReadKey { bucket, key } => {
                 let (inbox, subject) = (self.inbox(head)?, format!("$KV.{bucket}.{key}"));
-                // Every bucket supports a message get, but many users are only allowed a direct get.
+                // Every bucket supports a message get, but many users are only allowed a direct
+                // get.
                 let get = format!("$JS.API.STREAM.MSG.GET.KV_{bucket}");
                 if self.client.shared().permissions().is_none_or(|p| p.may_publish(get.as_bytes()))
                 {
@@ -413,7 +421,8 @@ impl Connection {
     }
 }
 
-/// Makes the reactor ask the layer for output. The responder turns the PING into a heartbeat, or drops it.
+/// Makes the reactor ask the layer for output. The responder turns the PING into a heartbeat, or
+/// drops it.
 fn flush(io: &mut Io<'_>) {
     io.reply().extend_from_slice(PING);
 }

@@ -1,7 +1,8 @@
 //! Requests to the HTTP gateway (RFC 9112): the head, what it asks for, and the body.
 //!
 //! Whatever is taken from a request is checked here, because it is written into the NATS protocol:
-//! no subject, queue group or header can hold a blank or a line end that would begin another command.
+//! no subject, queue group or header can hold a blank or a line end that would begin another
+//! command.
 
 use crate::base::config::text::parse_duration;
 use crate::base::http::body::{Body, BodyError};
@@ -230,8 +231,8 @@ fn credentials(authorization: Option<&str>, access_token: &str) -> Result<Creden
     }
 }
 
-/// The fields that begin with `Nats-`. HTTP does not keep the case of names, while NATS compares it: so
-/// names that came in lower case are written as NATS does, `Nats-Msg-Id`.
+/// The fields that begin with `Nats-`. HTTP does not keep the case of names, while NATS compares
+/// it: so names that came in lower case are written as NATS does, `Nats-Msg-Id`.
 fn message_header(fields: &[httparse::Header<'_>]) -> Vec<u8> {
     let mut block = Vec::new();
     for field in fields.iter().filter(|field| strip_prefix(field.name, "Nats-").is_some()) {

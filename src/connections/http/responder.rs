@@ -1,8 +1,9 @@
 //! Translates the server's NATS output for a client into HTTP responses.
 //!
 //! The [`Responder`] is an engine: its connection tells it which request is being served, and its
-//! [`Encoder`] layer gives it the connection's output in the NATS protocol. The connection ends each
-//! request's commands with a PING. The PONG says that the server has raised all errors about them.
+//! [`Encoder`] layer gives it the connection's output in the NATS protocol. The connection ends
+//! each request's commands with a PING. The PONG says that the server has raised all errors about
+//! them.
 
 use super::request::{Failure, HEADER_PREFIX, strip_prefix};
 use data_encoding::BASE64;
@@ -78,7 +79,8 @@ impl Responder {
         self.respond(204, fields.as_bytes(), b"");
     }
 
-    /// Answers with an error, unless the request is answered. With `closes` the connection ends after it.
+    /// Answers with an error, unless the request is answered. With `closes` the connection ends
+    /// after it.
     pub fn fail(&mut self, failure: &Failure, closes: bool) {
         self.keep_alive &= !closes;
         let json = json!({"error": {"code": failure.status, "description": failure.text}});
@@ -100,7 +102,8 @@ impl Responder {
         }
     }
 
-    /// Answers a request whose reply has not come. A publish is confirmed by its PONG, however late.
+    /// Answers a request whose reply has not come. A publish is confirmed by its PONG, however
+    /// late.
     pub fn time_out(&mut self) {
         if matches!(self.awaited, Some(Awaited::Reply | Awaited::DirectGet | Awaited::MessageGet)) {
             self.fail(&Failure::new(504, "no reply in time"), false);
@@ -126,7 +129,8 @@ impl Responder {
         std::mem::take(&mut self.output)
     }
 
-    /// Handles the operation at the front of `bytes`; returns the rest, or `None` if it is incomplete.
+    /// Handles the operation at the front of `bytes`; returns the rest, or `None` if it is
+    /// incomplete.
     fn operation<'a>(&mut self, bytes: &'a [u8]) -> Option<&'a [u8]> {
         let (line, mut rest) = bytes.split_at_checked(memchr::memchr(b'\n', bytes)? + 1)?;
         let line = line.strip_suffix(b"\r\n").unwrap_or(line);
@@ -214,8 +218,8 @@ impl Responder {
         self.reply(header, body);
     }
 
-    /// Responds with a message. Publishers control its header and body, so header names get a prefix that no
-    /// browser or proxy acts on, and the body is never served as a web page.
+    /// Responds with a message. Publishers control its header and body, so header names get a
+    /// prefix that no browser or proxy acts on, and the body is never served as a web page.
     fn reply(&mut self, header: &[u8], body: &[u8]) {
         let mut fields = b"Content-Type: application/octet-stream\r\n".to_vec();
         let is_of_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
@@ -238,7 +242,8 @@ impl Responder {
         self.awaited = Some(Awaited::Events(true));
     }
 
-    /// Writes a message as one line of JSON, so that no payload can end the event or forge another one.
+    /// Writes a message as one line of JSON, so that no payload can end the event or forge another
+    /// one.
     fn event(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
         if self.awaited == Some(Awaited::Events(false)) {
             self.begin_events();
@@ -308,7 +313,8 @@ impl Responder {
     }
 }
 
-/// Extracts header and payload from a message get response, adding the fields that a direct get would have.
+/// Extracts header and payload from a message get response, adding the fields that a direct get
+/// would have.
 fn stored_message(json: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     let response: Value = serde_json::from_slice(json).unwrap_or_default();
     let (error, message) = (&response["error"], &response["message"]);

@@ -13,8 +13,8 @@ pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The error of [`dial`] for a name that resolves only to this server.
 pub(crate) const ONLY_ITSELF: &str = "no other server has that name";
 
-/// Connects to one of the addresses that a `host:port` resolves to. `random` picks the first one to try; resolved
-/// addresses for which `is_own` holds are skipped.
+/// Connects to one of the addresses that a `host:port` resolves to. `random` picks the first one to
+/// try; resolved addresses for which `is_own` holds are skipped.
 ///
 /// # Errors
 /// Returns the text of the last failure, or [`ONLY_ITSELF`].
@@ -58,14 +58,15 @@ fn connect_to_any(
     Err(failure)
 }
 
-/// Whether a failed attempt is logged as an error rather than at debug level. `again` marks a reconnect.
+/// Whether a failed attempt is logged as an error rather than at debug level. `again` marks a
+/// reconnect.
 pub(crate) fn is_reported(options: &Options, attempt: u32, again: bool) -> bool {
     let every = if again { options.reconnect_error_reports } else { options.connect_error_reports };
     attempt == 1 || attempt.is_multiple_of(u32::try_from(every).unwrap_or(1).max(1))
 }
 
-/// Returns the host and port to announce for a listener: `advertise` if set, else the configured host, or one of
-/// the machine's addresses if it listens on all of them.
+/// Returns the host and port to announce for a listener: `advertise` if set, else the configured
+/// host, or one of the machine's addresses if it listens on all of them.
 ///
 /// # Errors
 /// `advertise` is not a valid address; the text names `option`.

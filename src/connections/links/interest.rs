@@ -1,13 +1,15 @@
 //! Sending local interest to a peer.
 //!
-//! A connection follows the accounts whose interest it sends. The first change wakes it; later ones do not, until
-//! it has read them. It sends a bounded number of changes at a time and continues when the output has drained, so
-//! hundreds of thousands of subscriptions neither fill the output queue nor block the reactor.
+//! A connection follows the accounts whose interest it sends. The first change wakes it; later ones
+//! do not, until it has read them. It sends a bounded number of changes at a time and continues
+//! when the output has drained, so hundreds of thousands of subscriptions neither fill the output
+//! queue nor block the reactor.
 //!
-//! A message must not overtake earlier subscriptions, or the reply to a request would find no interest. Publishers
-//! write to the link directly, so waking the connection also raises a fence in its egress queue
-//! ([`Egress::raise_fence`]), and [`InterestSender::notify`] releases their messages after the interest. Messages pass
-//! between two batches only after they have waited for [`MAX_HELD_ROUNDS`] of them.
+//! A message must not overtake earlier subscriptions, or the reply to a request would find no
+//! interest. Publishers write to the link directly, so waking the connection also raises a fence in
+//! its egress queue ([`Egress::raise_fence`]), and [`InterestSender::notify`] releases their
+//! messages after the interest. Messages pass between two batches only after they have waited for
+//! [`MAX_HELD_ROUNDS`] of them.
 
 use super::state::{LinkState, TIMER_SEND_INTEREST};
 use crate::connections::server::ServerConnections;
@@ -34,7 +36,8 @@ const PENDING_BYTES: usize = 1024 * 1024;
 
 /// Retry delay when too much output is pending.
 const RESEND_MS: u64 = 5;
-/// Batches of interest that messages wait for. Beyond them, churn or a slow peer would hold messages without bound.
+/// Batches of interest that messages wait for. Beyond them, churn or a slow peer would hold
+/// messages without bound.
 const MAX_HELD_ROUNDS: u32 = 32;
 
 /// A subscription as the engines see it.
@@ -45,8 +48,9 @@ pub(crate) fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
 
 /// Whether a change announces a queue group that has several local members already.
 ///
-/// A Go server that has the subject in its cache counts a new group as one member until the next update of the
-/// weight. Go peers send such an update for each member; this server merges a burst, so it sends the line twice.
+/// A Go server that has the subject in its cache counts a new group as one member until the next
+/// update of the weight. Go peers send such an update for each member; this server merges a burst,
+/// so it sends the line twice.
 fn is_new_group(change: &Change<'_, Arc<Subscription>>) -> bool {
     !change.known && change.counts.own > 1 && change.like.queue().is_some()
 }
@@ -133,8 +137,8 @@ impl InterestSender {
         true
     }
 
-    /// Follows those of the server's accounts that are wanted, and no others. Calls `begins` for each that is
-    /// new.
+    /// Follows those of the server's accounts that are wanted, and no others. Calls `begins` for
+    /// each that is new.
     pub(crate) fn follow_all(
         &mut self,
         server: &ServerCore,
@@ -156,8 +160,8 @@ impl InterestSender {
         }
     }
 
-    /// Withdraws all sent interest of the accounts that are not `wanted`, and stops following them. `say` appends
-    /// the line for one subscription.
+    /// Withdraws all sent interest of the accounts that are not `wanted`, and stops following them.
+    /// `say` appends the line for one subscription.
     pub(crate) fn retract(
         &mut self,
         wanted: impl Fn(&Account) -> bool,
@@ -185,9 +189,9 @@ impl InterestSender {
         }
     }
 
-    /// Sends one batch of interest changes and schedules the rest. `say` appends the line for a change and returns
-    /// whether the peer now knows the subscription. Its last argument is `true` during a resend, see
-    /// [`InterestSender::repeat`].
+    /// Sends one batch of interest changes and schedules the rest. `say` appends the line for a
+    /// change and returns whether the peer now knows the subscription. Its last argument is `true`
+    /// during a resend, see [`InterestSender::repeat`].
     pub(crate) fn notify(
         &mut self,
         io: &mut Io<'_>,

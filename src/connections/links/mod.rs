@@ -1,5 +1,5 @@
-//! Connections to other servers. The engines in `cluster::links` make the protocol decisions; this module provides
-//! their sockets, threads and clocks.
+//! Connections to other servers. The engines in `cluster::links` make the protocol decisions; this
+//! module provides their sockets, threads and clocks.
 //!
 //! - [`route::manager`]: all routes of this server, and the thread that dials them;
 //! - [`route::connection`]: one route on its reactor;

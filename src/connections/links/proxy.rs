@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 /// Size limit for the head of the proxy's response.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
 
-/// Connects through the proxy to `target`, a `host:port` that the proxy resolves. The timeout covers all steps.
+/// Connects through the proxy to `target`, a `host:port` that the proxy resolves. The timeout
+/// covers all steps.
 ///
 /// # Errors
 /// Returns a message for the log.
@@ -46,7 +47,8 @@ pub(crate) fn dial_through(
     Ok((stream, address))
 }
 
-/// Reads the head of the proxy's response byte by byte, so that no data from the server behind it is consumed.
+/// Reads the head of the proxy's response byte by byte, so that no data from the server behind it
+/// is consumed.
 fn read_head(stream: &mut TcpStream, deadline: Instant) -> Result<Vec<u8>, String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {

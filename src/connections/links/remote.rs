@@ -20,13 +20,15 @@ use std::time::{Duration, Instant};
 /// Minimum interval between attempts to fetch an account.
 const FETCH_AGAIN: Duration = Duration::from_secs(1);
 
-/// The maximum number of subscriptions of a closed link that its reactor removes itself: a few milliseconds of work.
+/// The maximum number of subscriptions of a closed link that its reactor removes itself: a few
+/// milliseconds of work.
 const MAX_FORGOTTEN_IN_A_TURN: usize = 8192;
 
 /// An account that the peer has named.
 struct Known {
     name: Box<str>,
-    /// `None` while the account does not exist here. The peer's subscriptions take effect as soon as it does.
+    /// `None` while the account does not exist here. The peer's subscriptions take effect as soon
+    /// as it does.
     account: Option<Arc<Account>>,
     /// When the last fetch of the account was started.
     fetched: Option<Instant>,
@@ -41,7 +43,8 @@ pub(crate) struct RemoteInterest {
     accounts: Vec<Known>,
     by_name: HashMap<Box<str>, AccountAt>,
     table: HashTable<Entry>,
-    /// The peer omits the origin cluster when it unsubscribes, so the origin is not part of a subscription's key.
+    /// The peer omits the origin cluster when it unsubscribes, so the origin is not part of a
+    /// subscription's key.
     ignores_origins: bool,
     /// New subscriptions of one account, to be added in one batch.
     waiting: Vec<Arc<Subscription>>,
@@ -65,7 +68,8 @@ impl Default for RemoteInterest {
     }
 }
 
-/// A subscription with its account and its hash. Storing the hash lets the table grow without reading subscriptions.
+/// A subscription with its account and its hash. Storing the hash lets the table grow without
+/// reading subscriptions.
 type Entry = (AccountAt, Arc<Subscription>, u32);
 
 /// Repeats a 32-bit hash in both halves, because the table uses both the high and the low bits.
@@ -165,8 +169,8 @@ impl RemoteInterest {
         self.table.len()
     }
 
-    /// Returns the peer's weight for a subscription: 0 if it has none, 1 for a plain one. Only for connections that
-    /// carry one account.
+    /// Returns the peer's weight for a subscription: 0 if it has none, 1 for a plain one. Only for
+    /// connections that carry one account.
     pub(crate) fn weight(&self, subject: &[u8], queue: Option<&[u8]>, origin: &[u8]) -> u32 {
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (0, self.origin(origin), subject, queue);
@@ -179,8 +183,8 @@ impl RemoteInterest {
         })
     }
 
-    /// Adds a subscription of the peer in `account`, or updates the weight of a queue group. Returns `false` if the
-    /// subscription is new and the account is unknown here.
+    /// Adds a subscription of the peer in `account`, or updates the weight of a queue group.
+    /// Returns `false` if the subscription is new and the account is unknown here.
     pub(crate) fn subscribe(
         &mut self,
         server: &ServerCore,
@@ -244,7 +248,8 @@ impl RemoteInterest {
         }
     }
 
-    /// Adds the batched subscriptions to their account. Call it at the end of a read and before delivering a message.
+    /// Adds the batched subscriptions to their account. Call it at the end of a read and before
+    /// delivering a message.
     pub(crate) fn flush(&mut self) {
         if self.waiting.is_empty() {
             return;
@@ -312,8 +317,9 @@ impl RemoteInterest {
         self.end(at, &gone);
     }
 
-    /// Removes everything; the connection has ended. Many subscriptions are removed by a thread of their own, so
-    /// that the other connections of the reactor do not wait. Messages are not sent to a closed link meanwhile.
+    /// Removes everything; the connection has ended. Many subscriptions are removed by a thread of
+    /// their own, so that the other connections of the reactor do not wait. Messages are not sent
+    /// to a closed link meanwhile.
     pub(crate) fn forget_all(&mut self) {
         if self.table.len() <= MAX_FORGOTTEN_IN_A_TURN {
             return self.forget(|_| true);

@@ -1,8 +1,9 @@
-//! The layer of compression between a connection's socket and its protocol: routes and leafnodes that have
-//! agreed on it exchange S2 frames.
+//! The layer of compression between a connection's socket and its protocol: routes and leafnodes
+//! that have agreed on it exchange S2 frames.
 //!
-//! Each flush is encoded as complete blocks, so that no output is held back. Input is decompressed one block at a
-//! time, as fast as the protocol consumes it. Compressors are thread-local, and an idle connection keeps no buffer.
+//! Each flush is encoded as complete blocks, so that no output is held back. Input is decompressed
+//! one block at a time, as fast as the protocol consumes it. Compressors are thread-local, and an
+//! idle connection keeps no buffer.
 
 use crate::core::peers::compression::Level;
 use bytes::Bytes;
@@ -32,8 +33,8 @@ thread_local! {
     static ENCODER: RefCell<Encoder> = RefCell::new(Encoder::new());
 }
 
-/// How many more bytes a connection may decompress. A few hundred bytes can stand for megabytes, so a
-/// peer gets little before its login. The protocol and the layer share it, on one thread.
+/// How many more bytes a connection may decompress. A few hundred bytes can stand for megabytes, so
+/// a peer gets little before its login. The protocol and the layer share it, on one thread.
 #[derive(Clone)]
 pub struct InputBudget(Arc<AtomicU64>);
 
@@ -90,8 +91,8 @@ impl Compression {
         }
     }
 
-    /// Creates a layer to go beneath others. With `spares_one`, the next flush, which holds the output written so
-    /// far, is not compressed.
+    /// Creates a layer to go beneath others. With `spares_one`, the next flush, which holds the
+    /// output written so far, is not compressed.
     pub fn below(level: Level, spares_one: bool) -> Compression {
         Compression { spares_one, ..Compression::new(level, Vec::new()) }
     }
@@ -227,8 +228,8 @@ impl Layer for Compression {
         chunks.push(Chunk::Owned(out));
     }
 
-    /// Leafnodes that are near their hub send uncompressed blocks by default. After the stream identifier each of
-    /// those stands alone, so a request need not wake the link's reactor.
+    /// Leafnodes that are near their hub send uncompressed blocks by default. After the stream
+    /// identifier each of those stands alone, so a request need not wake the link's reactor.
     fn framer(&self) -> Option<Framer> {
         let frame: Framer = |chunks, _| {
             std::mem::take(chunks).into_iter().for_each(|chunk| send_plain(chunk, chunks));

@@ -43,7 +43,8 @@ pub(crate) const TIMER_TLS: u8 = 7;
 /// Timeout of the whole handshake, unless another one is configured.
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// Accumulates the traffic of one account during a read, to avoid updating shared counters for each message.
+/// Accumulates the traffic of one account during a read, to avoid updating shared counters for each
+/// message.
 #[derive(Default)]
 pub(crate) struct AccountTraffic {
     account: Option<(Arc<Account>, TrafficBatch)>,
@@ -52,7 +53,8 @@ pub(crate) struct AccountTraffic {
 }
 
 impl AccountTraffic {
-    /// Counts a message of `bytes` bytes. Call it before the delivery, which counts for that account too.
+    /// Counts a message of `bytes` bytes. Call it before the delivery, which counts for that
+    /// account too.
     #[inline]
     pub(crate) fn add(
         &mut self,
@@ -89,8 +91,8 @@ impl AccountTraffic {
     }
 }
 
-/// Returns the login timeout for a configured value. The reference's defaults are replaced: they are too short when
-/// all peers reconnect at once.
+/// Returns the login timeout for a configured value. The reference's defaults are replaced: they
+/// are too short when all peers reconnect at once.
 pub(crate) fn login_time(configured: Duration) -> Duration {
     const DEFAULTS: [Duration; 3] =
         [Duration::ZERO, Duration::from_secs(2), Duration::from_secs(3)];
@@ -162,8 +164,8 @@ pub(crate) fn millis(time: Duration) -> u64 {
 }
 
 impl LinkState {
-    /// Creates the state of an accepted or dialed connection. It sends a PING every `interval` and allows `max`
-    /// unanswered ones.
+    /// Creates the state of an accepted or dialed connection. It sends a PING every `interval` and
+    /// allows `max` unanswered ones.
     pub fn new(
         server: Arc<ServerConnections>,
         reactor: usize,
@@ -264,7 +266,8 @@ impl LinkState {
 
     // ---- TLS ----
 
-    /// Starts the TLS handshake: as the client of the server named `dialed`, otherwise as the server.
+    /// Starts the TLS handshake: as the client of the server named `dialed`, otherwise as the
+    /// server.
     pub fn start_tls(&mut self, io: &mut Io<'_>, tls: Arc<LinkTls>, dialed: Option<&str>) {
         let (side, begun) = match dialed {
             Some(name) => ("client", tls.connect(io, name)),
@@ -289,7 +292,8 @@ impl LinkState {
         self.close(io, ClosedState::TlsHandshakeError);
     }
 
-    /// Checks the peer after a completed TLS handshake. Closes the connection and returns `false` if it is rejected.
+    /// Checks the peer after a completed TLS handshake. Closes the connection and returns `false`
+    /// if it is rejected.
     pub fn tls_ended(&mut self, io: &mut Io<'_>, session: &CommonState) -> bool {
         let Some(tls) = &self.tls else { return false };
         match tls.secured(session) {
@@ -314,8 +318,8 @@ impl LinkState {
 
     // ---- the handshake ----
 
-    /// Arms the handshake timer of a route or gateway. `login` is the configured timeout for an accepted peer; a
-    /// dialed one becomes stale like any peer that does not respond.
+    /// Arms the handshake timer of a route or gateway. `login` is the configured timeout for an
+    /// accepted peer; a dialed one becomes stale like any peer that does not respond.
     pub fn limit_handshake(&self, io: &mut Io<'_>, login: Option<Duration>) {
         io.arm(TIMER_HANDSHAKE, millis(login.map_or(self.limiter.min(HANDSHAKE), login_time)));
     }
@@ -364,7 +368,8 @@ impl LinkState {
         self.start_pings(io);
     }
 
-    /// Closes a connection whose handshake timed out. `awaits_connect` means that the peer's CONNECT is missing.
+    /// Closes a connection whose handshake timed out. `awaits_connect` means that the peer's
+    /// CONNECT is missing.
     pub fn handshake_overdue(&mut self, io: &mut Io<'_>, awaits_connect: bool) {
         if self.link.is_some() {
             return;
@@ -383,7 +388,8 @@ impl LinkState {
 
     // ---- compression ----
 
-    /// Compresses both directions from now on. With `thresholds`, the level follows the round-trip time.
+    /// Compresses both directions from now on. With `thresholds`, the level follows the round-trip
+    /// time.
     pub fn compress(&mut self, io: &mut Io<'_>, mode: Mode, thresholds: Option<Vec<Duration>>) {
         let level = compression::Level::new(self.choose_level(mode, thresholds));
         if self.is_websocket {
@@ -465,8 +471,8 @@ impl LinkState {
 
     // ---- passwords ----
 
-    /// Returns whether a peer's credentials match, or `None` if its password has to be hashed first. The connection then
-    /// pauses until `Notice::PasswordChecked` arrives.
+    /// Returns whether a peer's credentials match, or `None` if its password has to be hashed
+    /// first. The connection then pauses until `Notice::PasswordChecked` arrives.
     pub fn finish_check(&self, io: &mut Io<'_>, check: Check) -> Option<bool> {
         let hashed = match check {
             Check::Done(matches) => return Some(matches),

@@ -24,7 +24,8 @@ pub struct LinkTls {
     client: Option<Arc<ClientConfig>>,
     /// Verifies the certificates of dialed servers.
     verifier: Option<ServerVerifier>,
-    /// The server name to verify for a discovered server that is known only by IP address: a configured host name.
+    /// The server name to verify for a discovered server that is known only by IP address: a
+    /// configured host name.
     name: Option<String>,
     /// Pinned keys, one of which the peer must have; empty allows any.
     pinned: BTreeSet<String>,
@@ -34,8 +35,8 @@ pub struct LinkTls {
     verifies_status: bool,
 }
 
-/// Returns whether the peer's certificate names the configured user or a known server, or `None` if a password
-/// decides instead.
+/// Returns whether the peer's certificate names the configured user or a known server, or `None` if
+/// a password decides instead.
 pub(crate) fn certificate_decides(
     tls: Option<&TlsOptions>,
     secured: Option<&TlsState>,
@@ -72,8 +73,9 @@ fn covers(name: &str, host: &str) -> bool {
     (first.0 == Some("*") || first.0 == first.1) && names.eq(hosts)
 }
 
-/// The warning for routes and gateways with OCSP stapling. rustls has no way to put a staple into the Certificate
-/// message of a TLS client: up to 0.24.0-dev.2, `client::tls13` builds it with `None` for the OCSP response.
+/// The warning for routes and gateways with OCSP stapling. rustls has no way to put a staple into
+/// the Certificate message of a TLS client: up to 0.24.0-dev.2, `client::tls13` builds it with
+/// `None` for the OCSP response.
 pub(crate) const NO_STAPLE_WHEN_DIALING: &str = "this server sends no OCSP staple on connections that it dials, so Go \
     servers that staple refuse them with \"peer missing OCSP Staple\"; set `ocsp { mode: never }` on all servers \
     while any of them is a Go server";
@@ -81,12 +83,12 @@ pub(crate) const NO_STAPLE_WHEN_DIALING: &str = "this server sends no OCSP stapl
 const NOT_CONFIGURED: &str = "TLS is not configured for this side";
 
 impl LinkTls {
-    /// Builds the configuration for both sides from a TLS block. `urls` are the configured servers, and `kind`
-    /// names the link in errors.
+    /// Builds the configuration for both sides from a TLS block. `urls` are the configured servers,
+    /// and `kind` names the link in errors.
     ///
     /// If this server staples its OCSP status, peers need a good status too. A dialed peer must
-    /// staple it. The TLS library accepts no staple from a TLS client, so for an accepted peer its responder is
-    /// asked instead.
+    /// staple it. The TLS library accepts no staple from a TLS client, so for an accepted peer its
+    /// responder is asked instead.
     ///
     /// # Errors
     /// Returns a message for the operator if TLS cannot be set up.
@@ -163,8 +165,8 @@ impl LinkTls {
         })
     }
 
-    /// Builds the configuration for dialing `urls`. With `needs_staple`, which names the kind of link, the servers
-    /// must staple a good status.
+    /// Builds the configuration for dialing `urls`. With `needs_staple`, which names the kind of
+    /// link, the servers must staple a good status.
     ///
     /// # Errors
     /// Returns a message for the operator if TLS cannot be set up.

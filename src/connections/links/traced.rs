@@ -18,8 +18,9 @@ pub(crate) fn may_be_traced(message: &Message<'_>) -> bool {
 }
 
 impl LinkState {
-    /// Delivers a message that may request a trace. `original` is its subject before the account's mappings, and
-    /// `may_publish` returns whether the peer may use a subject as the trace destination.
+    /// Delivers a message that may request a trace. `original` is its subject before the account's
+    /// mappings, and `may_publish` returns whether the peer may use a subject as the trace
+    /// destination.
     #[expect(clippy::too_many_arguments)] // Those of a delivery, and three about the trace.
     #[cold]
     pub fn deliver_traced(

@@ -1,6 +1,7 @@
 //! The JetStream API requests and responses that MQTT sessions need.
 //!
-//! Requests go through the account like those of any client, so that JetStream may be on another server.
+//! Requests go through the account like those of any client, so that JetStream may be on another
+//! server.
 
 use super::names::{IdHash, SESSIONS};
 use data_encoding::BASE64;
@@ -37,7 +38,8 @@ pub(crate) mod code {
 pub struct Request {
     /// The request type, which becomes a token of the reply subject.
     pub kind: &'static str,
-    /// The session whose record is stored. Other servers watch these responses to detect a takeover.
+    /// The session whose record is stored. Other servers watch these responses to detect a
+    /// takeover.
     pub session: Option<IdHash>,
     /// The subject. The API prefix is added unless it begins with `$`.
     pub subject: String,

@@ -1,9 +1,9 @@
 //! A connection that speaks MQTT: the state machine between packets and the delivery path.
 //!
-//! One reactor owns the connection. It owns a [`Client`] for everything it shares with other clients: TLS, login,
-//! account, permissions and monitoring. When it needs JetStream (for its session after CONNECT, for SUBSCRIBE and
-//! for UNSUBSCRIBE), it pauses ([`Io::pause`]) until an [`Event`] arrives. Publishing does not pause it
-//! ([`publishing`](super::publish)).
+//! One reactor owns the connection. It owns a [`Client`] for everything it shares with other
+//! clients: TLS, login, account, permissions and monitoring. When it needs JetStream (for its
+//! session after CONNECT, for SUBSCRIBE and for UNSUBSCRIBE), it pauses ([`Io::pause`]) until an
+//! [`Event`] arrives. Publishing does not pause it ([`publishing`](super::publish)).
 
 use super::names::IdHash;
 use super::publish::{Lazy, Staged, Target};
@@ -143,9 +143,11 @@ pub struct Connection {
     pub(super) has_releases: bool,
     /// At least one subscription has the No Local option.
     pub(super) has_no_local: bool,
-    /// Live messages of finished SUBSCRIBEs are held back behind retained ones that wait for the window.
+    /// Live messages of finished SUBSCRIBEs are held back behind retained ones that wait for the
+    /// window.
     pub(super) holds_live: bool,
-    /// The count of JetStream confirmations at the last timer check; `None` if the timer is not armed.
+    /// The count of JetStream confirmations at the last timer check; `None` if the timer is not
+    /// armed.
     confirmed: Option<u32>,
     pub(super) trace: bool,
 }
@@ -515,7 +517,8 @@ impl Connection {
         match outcome {
             Outcome::Connected { present, restored } => {
                 self.connected(io, present);
-                // Send CONNACK first: other threads write to the client as soon as it has subscriptions.
+                // Send CONNACK first: other threads write to the client as soon as it has
+                // subscriptions.
                 io.hand_over_now();
                 self.restore(restored);
                 io.resume();
@@ -642,8 +645,8 @@ impl Connection {
         }
         self.shared().debug(format_args!("Keep alive: nothing received for {idle} ms"));
         self.say_end(io, Reason::KeepAliveTimeout);
-        // The reference records a read timeout. That state skips the flush, but an MQTT 5 client must get its
-        // DISCONNECT.
+        // The reference records a read timeout. That state skips the flush, but an MQTT 5 client
+        // must get its DISCONNECT.
         let state = match self.version() {
             Version::V311 => ClosedState::ReadError,
             Version::V5 => ClosedState::StaleConnection,
@@ -709,7 +712,8 @@ impl Connection {
             }
             leave.has_consumers = self.has_consumers;
             leave.has_staged = self.staged.is_used;
-            // As in the reference, a 3.1.1 client's will is not sent when a new connection replaces it.
+            // As in the reference, a 3.1.1 client's will is not sent when a new connection replaces
+            // it.
             if !(replaced && session.version == Version::V311) {
                 leave.will = self.send_will(tools, io);
                 // The session engine takes the will for published once this connection has left.
@@ -721,8 +725,9 @@ impl Connection {
         let hub = self.hub.clone();
         self.client.closed(io, cause);
         if let Some(session) = session.filter(|session| session.has_deliveries()) {
-            // NAK the unacknowledged messages. The subscriptions are gone, so JetStream keeps them until the client
-            // is back, or gives them to another member of the group. A session that ends takes its own consumers along.
+            // NAK the unacknowledged messages. The subscriptions are gone, so JetStream keeps them
+            // until the client is back, or gives them to another member of the group. A session
+            // that ends takes its own consumers along.
             let acks = session.deliveries().give_back();
             for ack in acks.into_iter().filter(|ack| !leave.ends || is_shared_ack(ack)) {
                 super::publish::send(tools, io, &account, &ack, b"", b"", b"-NAK");

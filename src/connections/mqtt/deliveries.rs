@@ -1,15 +1,16 @@
 //! What a session has sent and its client has not acknowledged yet.
 //!
-//! An engine without sockets: JetStream's thread offers messages, and the connection's reactor reports the client's
-//! acknowledgements. It lives as long as the connection. Messages still unacknowledged at the end are returned to
-//! JetStream, which redelivers them when the client is back, so an offline session needs no state here.
+//! An engine without sockets: JetStream's thread offers messages, and the connection's reactor
+//! reports the client's acknowledgements. It lives as long as the connection. Messages still
+//! unacknowledged at the end are returned to JetStream, which redelivers them when the client is
+//! back, so an offline session needs no state here.
 //!
-//! The packet id of a message is derived from its consumer and stream sequence. A message that is resent after a
-//! restart, or by another server of this implementation, therefore keeps its id, and a client that has already
-//! received it with QoS 2 recognises the duplicate.
+//! The packet id of a message is derived from its consumer and stream sequence. A message that is
+//! resent after a restart, or by another server of this implementation, therefore keeps its id, and
+//! a client that has already received it with QoS 2 recognises the duplicate.
 //!
-//! Invariants: an id belongs to one packet at a time; packets queued because the client's in-flight window is full
-//! are sent in order as it acknowledges.
+//! Invariants: an id belongs to one packet at a time; packets queued because the client's in-flight
+//! window is full are sent in order as it acknowledges.
 
 use super::message::seconds_left;
 use parser::mqtt::PacketId;
@@ -17,10 +18,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Size limit of the queued packets. A message beyond it is dropped, and JetStream redelivers it after `ack_wait`.
+/// Size limit of the queued packets. A message beyond it is dropped, and JetStream redelivers it
+/// after `ack_wait`.
 const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
-/// The same while the queues of the account's connections hold [`MAX_ACCOUNT_BYTES`]. Each has a copy of its own, and
-/// keeps it for as long as the client acknowledges nothing.
+/// The same while the queues of the account's connections hold [`MAX_ACCOUNT_BYTES`]. Each has a
+/// copy of its own, and keeps it for as long as the client acknowledges nothing.
 const ASSURED_WAITING_BYTES: usize = 256 * 1024;
 const MAX_ACCOUNT_BYTES: usize = 64 * 1024 * 1024;
 /// About what a queued packet takes besides its bytes: its entries and its ack subject.
@@ -151,7 +153,8 @@ pub struct Deliveries {
     waiting_bytes: QueuedBytes,
     /// The most unacknowledged packets that the client accepts.
     limit: usize,
-    /// MQTT 5 rules: a packet counts until its final acknowledgement, and is sent only once per connection.
+    /// MQTT 5 rules: a packet counts until its final acknowledgement, and is sent only once per
+    /// connection.
     strict: bool,
     /// Queued packets are being handed over to the socket; later ones must not overtake them.
     catching_up: bool,
@@ -159,7 +162,8 @@ pub struct Deliveries {
 }
 
 impl Deliveries {
-    /// Creates an empty state for a client that accepts `limit` unacknowledged packets. `strict` selects MQTT 5 rules.
+    /// Creates an empty state for a client that accepts `limit` unacknowledged packets. `strict`
+    /// selects MQTT 5 rules.
     pub fn new(limit: u16, strict: bool) -> Deliveries {
         Deliveries { limit: usize::from(limit).max(1), strict, ..Deliveries::default() }
     }
@@ -195,8 +199,8 @@ impl Deliveries {
         ids.filter_map(PacketId::new).find(|id| self.is_free(*id))
     }
 
-    /// Decides what to do with a message that JetStream delivers for the `deliveries`th time, with the ack subject
-    /// `ack`.
+    /// Decides what to do with a message that JetStream delivers for the `deliveries`th time, with
+    /// the ack subject `ack`.
     pub fn offer(&mut self, source: Source, deliveries: u64, ack: &[u8]) -> Offer {
         if deliveries > 1 {
             let known = self.sent.iter_mut().find(|(_, sent)| sent.source == Some(source));
@@ -239,14 +243,16 @@ impl Deliveries {
         self.check_invariants();
     }
 
-    /// Queues a packet after [`Offer::Wait`]. No acknowledgement may come between the two calls: it could be the last.
+    /// Queues a packet after [`Offer::Wait`]. No acknowledgement may come between the two calls: it
+    /// could be the last.
     pub fn wait(&mut self, source: Source, ack: &[u8], waiting: Waiting) {
         if self.has_room_for(&waiting) && self.waiting_acks.insert(source, ack.into()).is_none() {
             self.push(Some(source), waiting);
         }
     }
 
-    /// Queues a retained message for [`Deliveries::take_waiting`]. Returns `false` if the queue is full.
+    /// Queues a retained message for [`Deliveries::take_waiting`]. Returns `false` if the queue is
+    /// full.
     pub fn wait_retained(&mut self, waiting: Waiting) -> bool {
         let has_room = self.has_room_for(&waiting);
         if has_room {
@@ -265,8 +271,9 @@ impl Deliveries {
         std::mem::take(&mut self.expired)
     }
 
-    /// Appends the queued packets that now fit the window. Hand them over and call again until it returns `false`;
-    /// until then, new messages queue behind them. `now` is in milliseconds since the epoch.
+    /// Appends the queued packets that now fit the window. Hand them over and call again until it
+    /// returns `false`; until then, new messages queue behind them. `now` is in milliseconds since
+    /// the epoch.
     pub fn take_waiting(&mut self, out: &mut Vec<u8>, now: u64) -> bool {
         let before = out.len();
         while !self.is_full()
@@ -294,8 +301,8 @@ impl Deliveries {
         self.catching_up
     }
 
-    /// Handles a PUBACK, or the client's refusal of a PUBLISH. Returns the JetStream ack subject, which may be
-    /// empty, or `None` for an id that is not in use.
+    /// Handles a PUBACK, or the client's refusal of a PUBLISH. Returns the JetStream ack subject,
+    /// which may be empty, or `None` for an id that is not in use.
     pub fn acked(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         let sent = self.sent.remove(&id)?;
         self.abandoned -= usize::from(sent.abandoned);
@@ -319,13 +326,14 @@ impl Deliveries {
         self.check_invariants();
     }
 
-    /// Handles a PUBCOMP. Returns the JetStream ack subject, or `None` for an id that is not being released.
+    /// Handles a PUBCOMP. Returns the JetStream ack subject, or `None` for an id that is not being
+    /// released.
     pub fn completed(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         Some(self.releasing.remove(&id)?.ack)
     }
 
-    /// Abandons a consumer's messages after its subscription has ended: they are neither resent nor acknowledged to
-    /// JetStream. Their ids stay in use until the client acknowledges them.
+    /// Abandons a consumer's messages after its subscription has ended: they are neither resent nor
+    /// acknowledged to JetStream. Their ids stay in use until the client acknowledges them.
     pub fn abandon(&mut self, consumer: u64) {
         let is_its = |source: &Option<Source>| source.is_some_and(|s| s.consumer == consumer);
         for sent in self.sent.values_mut().filter(|sent| is_its(&sent.source) && !sent.abandoned) {
@@ -342,8 +350,8 @@ impl Deliveries {
         self.check_invariants();
     }
 
-    /// Resets the state after a disconnect. Returns the ack subjects of everything to redeliver: PUBREL packets
-    /// first, then messages in stream order.
+    /// Resets the state after a disconnect. Returns the ack subjects of everything to redeliver:
+    /// PUBREL packets first, then messages in stream order.
     pub fn give_back(&mut self) -> Vec<Box<[u8]>> {
         let sent = std::mem::take(&mut self.sent)
             .into_values()

@@ -10,9 +10,9 @@
 //! CR LF
 //! ```
 //!
-//! A user property becomes a header of its own, as NATS applications expect. One that is not a valid header, or has
-//! a name reserved for servers, is encoded in `Nmqtt-User-Property`.
-//! Another property whose value a header cannot hold becomes `Nmqtt-Encoded:<header name>.<base64>`.
+//! A user property becomes a header of its own, as NATS applications expect. One that is not a
+//! valid header, or has a name reserved for servers, is encoded in `Nmqtt-User-Property`. Another
+//! property whose value a header cannot hold becomes `Nmqtt-Encoded:<header name>.<base64>`.
 
 pub(crate) use crate::core::peers::mqtt::{Published, published};
 
@@ -45,7 +45,8 @@ const PLAIN_HEADER_BYTES: usize = START.len() + 5;
 pub struct MessageProperties<'a> {
     /// The properties of its PUBLISH.
     pub properties: Properties<'a>,
-    /// Whether to write the response topic as a header. Live messages carry it as the reply subject instead.
+    /// Whether to write the response topic as a header. Live messages carry it as the reply subject
+    /// instead.
     pub response_topic: bool,
     /// The hash of the publisher's client id if it has a No Local subscription, else empty.
     pub publisher: &'a [u8],

@@ -2,8 +2,8 @@
 //!
 //! * [`connection`]: a connection on its reactor; [`publish`] and [`subscribe`] are parts of it;
 //! * [`receiver`]: turns NATS messages into packets, on the delivering thread;
-//! * [`service`]: the thread that drives the [`sessions`] engine, which tracks the owner of each session and issues its
-//!   JetStream requests;
+//! * [`service`]: the thread that drives the [`sessions`] engine, which tracks the owner of each
+//!   session and issues its JetStream requests;
 //! * [`session`] and the [`deliveries`] engine: packets that a client has not acknowledged yet;
 //! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the reference;
 //! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;

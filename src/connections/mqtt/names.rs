@@ -83,8 +83,8 @@ impl fmt::Debug for IdHash {
 
 /// The subject under which a message with QoS 2 waits for its PUBREL, without the packet id.
 ///
-/// The reference uses the client id verbatim and rejects ids that are not valid tokens. We accept them and use
-/// their hash plus an extra token, so that no other id maps to the same subject.
+/// The reference uses the client id verbatim and rejects ids that are not valid tokens. We accept
+/// them and use their hash plus an extra token, so that no other id maps to the same subject.
 pub fn staging_prefix(client_id: &str) -> String {
     let is_token = client_id.len() <= MAX_PLAIN_ID_BYTES
         && !client_id.contains([' ', '\t', '\r', '\n', '\x0c', '.', '*', '>'])
@@ -96,7 +96,8 @@ pub fn staging_prefix(client_id: &str) -> String {
     format!("{STAGED_PREFIX}{digest}.id.")
 }
 
-/// Returns the second sid and subject for a filter that ends in `.>`, since MQTT's `#` also matches the parent level.
+/// Returns the second sid and subject for a filter that ends in `.>`, since MQTT's `#` also matches
+/// the parent level.
 pub fn level_above(filter: &str) -> Option<(String, &str)> {
     let above = parser::mqtt::topic::level_above(filter)?;
     Some((format!("{above} fwc"), above))

@@ -1,9 +1,10 @@
 //! Publishes from a client, and acknowledgements in both directions.
 //!
-//! A QoS 0 or 1 message goes to subscribers at once. With QoS 1 it is also stored for interested sessions, and
-//! JetStream's thread writes the PUBACK once it is stored. A QoS 2 message is staged in a stream until its PUBREL,
-//! then stored for subscribers, and only then removed from staging. If the server stops in between, the client
-//! resends PUBREL, and the message id prevents a second stored copy.
+//! A QoS 0 or 1 message goes to subscribers at once. With QoS 1 it is also stored for interested
+//! sessions, and JetStream's thread writes the PUBACK once it is stored. A QoS 2 message is staged
+//! in a stream until its PUBREL, then stored for subscribers, and only then removed from staging.
+//! If the server stops in between, the client resends PUBREL, and the message id prevents a second
+//! stored copy.
 
 use super::api::{self, ApiResponse, code};
 use super::connection::{Connection, ReactorContext, Will};
@@ -182,14 +183,15 @@ pub(super) struct Staged {
     pubrels: Vec<PacketId>,
     /// Released messages that are being stored: packet id, and sequence of the staged copy.
     released: Vec<(u16, u64)>,
-    /// Packet id and JetStream ack subject of messages whose PUBREC has arrived and whose PUBREL is being stored.
+    /// Packet id and JetStream ack subject of messages whose PUBREC has arrived and whose PUBREL is
+    /// being stored.
     received: Vec<(u16, Box<[u8]>)>,
     /// Whether the session is registered in `Publishers`, so that JetStream's responses reach it.
     is_registered: bool,
 }
 
-/// PUBREL packets of one client that are handled at a time. Each takes requests to the JetStream API, whose queue all
-/// accounts share.
+/// PUBREL packets of one client that are handled at a time. Each takes requests to the JetStream
+/// API, whose queue all accounts share.
 const MAX_PUBRELS: usize = 64;
 
 impl Staged {
@@ -251,7 +253,8 @@ fn emit(
 }
 
 impl Connection {
-    /// Builds the reply subject for a JetStream request of this connection, and starts waiting for the response.
+    /// Builds the reply subject for a JetStream request of this connection, and starts waiting for
+    /// the response.
     fn reply(&mut self, io: &mut Io<'_>, what: u8, id: u16) -> Reply {
         if !std::mem::replace(&mut self.staged.is_registered, true)
             && let Some(session) = &self.session
@@ -307,8 +310,8 @@ impl Connection {
         }
     }
 
-    /// Whether the rate limit allows a packet now; see [`Client::within_rate`]. A malformed packet passes, so that
-    /// it gets its error.
+    /// Whether the rate limit allows a packet now; see [`Client::within_rate`]. A malformed packet
+    /// passes, so that it gets its error.
     pub(super) fn within_rate(&mut self, io: &mut Io<'_>, frame: Frame<'_>) -> bool {
         let Ok(Packet::Publish(packet)) = decode(frame, self.version(), false) else { return true };
         let Ok(topic) = self.topic_of(&packet) else { return true };
@@ -375,8 +378,8 @@ impl Connection {
         }
     }
 
-    /// Delivers a message on the target's subject, and stores it if necessary. Returns `false` if the client may
-    /// not publish there.
+    /// Delivers a message on the target's subject, and stores it if necessary. Returns `false` if
+    /// the client may not publish there.
     fn deliver(
         &mut self,
         tools: &mut ReactorContext<'_>,
@@ -697,7 +700,8 @@ impl Connection {
         let response = message::response_topic(&header);
         let response = response.as_deref().and_then(|topic| to_subject(topic).ok());
         let hash = self.session.as_ref().map(|session| session.hash.to_string());
-        // The streams of other domains get the message too, and may know this client id and sequence.
+        // The streams of other domains get the message too, and may know this client id and
+        // sequence.
         let time: String = staged.time.chars().filter(char::is_ascii_digit).collect();
         let publication = Publication {
             published,
@@ -747,7 +751,8 @@ impl Connection {
         self.release_live(io);
     }
 
-    /// Uses the room that an acknowledgement has made in the window. `ack` is the ack subject of its delivery.
+    /// Uses the room that an acknowledgement has made in the window. `ack` is the ack subject of
+    /// its delivery.
     fn window_opened(
         &mut self,
         tools: &mut ReactorContext<'_>,
@@ -796,7 +801,8 @@ impl Connection {
         let is_known = known.is_some();
         let to = known.unwrap_or_default();
         if !self.has_releases {
-            // Without a PUBREL consumer, a stored PUBREL would never be delivered, so send it directly.
+            // Without a PUBREL consumer, a stored PUBREL would never be delivered, so send it
+            // directly.
             self.acked(tools, io, &to);
             let reason = if is_known { 0 } else { Reason::PacketIdentifierNotFound as u8 };
             return self.acknowledge(io, packet_type::PUBREL, id, reason);
@@ -858,8 +864,8 @@ impl Connection {
         })))
     }
 
-    /// Charges the will to the rate limits; see [`Client::within_rate`]. That happens at CONNECT, because
-    /// no connection is left to slow down when the will is published.
+    /// Charges the will to the rate limits; see [`Client::within_rate`]. That happens at CONNECT,
+    /// because no connection is left to slow down when the will is published.
     pub(super) fn will_within_rate(&mut self, io: &mut Io<'_>) -> bool {
         let Some(will) = self.peer.as_ref().and_then(|peer| peer.will.as_ref()) else {
             return true;

@@ -1,7 +1,7 @@
 //! The destinations of an MQTT client's subscriptions, which turn NATS messages into MQTT packets.
 //!
-//! All of this runs on the thread that delivers, which writes the packet into the client's stage: a reactor for
-//! messages with QoS 0, JetStream's thread for the others and for acknowledgements.
+//! All of this runs on the thread that delivers, which writes the packet into the client's stage: a
+//! reactor for messages with QoS 0, JetStream's thread for the others and for acknowledgements.
 
 use super::connection::Event;
 use super::deliveries::{Offer, Source, Waiting};
@@ -31,7 +31,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 
-/// Request kind: a QoS 1 message is stored. The kind is the first byte of the reply subject's last token.
+/// Request kind: a QoS 1 message is stored. The kind is the first byte of the reply subject's last
+/// token.
 pub(super) const STORED: u8 = b'a';
 /// Request kind: a QoS 1 message is stored, and a retained copy as well.
 pub(super) const STORED_TWICE: u8 = b'b';
@@ -120,7 +121,8 @@ pub(crate) enum Receiver {
 /// A buffer for the topic of an outgoing packet.
 type Topic = SmallVec<[u8; 128]>;
 
-/// Appends the topic for a subject. Returns `None` if the subject is not UTF-8 or contains NUL, which MQTT forbids.
+/// Appends the topic for a subject. Returns `None` if the subject is not UTF-8 or contains NUL,
+/// which MQTT forbids.
 fn put_topic(subject: &[u8], out: &mut Topic) -> Option<()> {
     let is_plain = |byte: &u8| !matches!(byte, b'/' | 0 | 0x80..);
     if subject.iter().all(is_plain) {
@@ -149,8 +151,8 @@ struct Outgoing<'a> {
 }
 
 impl Outgoing<'_> {
-    /// Appends everything but the payload and returns the offset of the packet id, or `None` if the packet is too
-    /// large or its topic invalid.
+    /// Appends everything but the payload and returns the offset of the packet id, or `None` if the
+    /// packet is too large or its topic invalid.
     fn put(&self, session: &Session, out: &mut Vec<u8>, payload_len: usize) -> Option<usize> {
         let start = out.len();
         let mut topic = Topic::new();
@@ -210,7 +212,8 @@ impl Outgoing<'_> {
         }
         let mut body = Vec::new();
         put_properties(&mut body, &own);
-        // Header properties do not outlive the callback, so encode them one by one and write the total length last.
+        // Header properties do not outlive the callback, so encode them one by one and write the
+        // total length last.
         let mut all = body.split_off(length_bytes(&body));
         message::properties(self.header, |property| {
             let mut one = Vec::new();
@@ -379,7 +382,8 @@ fn live(
     true
 }
 
-/// Appends a retained message for a new subscription, or queues it for the window if its QoS is 1 or 2.
+/// Appends a retained message for a new subscription, or queues it for the window if its QoS is 1
+/// or 2.
 pub(super) fn put_retained(
     session: &Session,
     filter: &Filter,
@@ -409,14 +413,16 @@ pub(super) fn put_retained(
             return;
         }
     }
-    // If the queue is full, QoS 0 is better than nothing: no consumer would deliver the message again.
+    // If the queue is full, QoS 0 is better than nothing: no consumer would deliver the message
+    // again.
     let packet = Outgoing { qos: QoS::AtMostOnce, id: None, ..packet };
     if packet.put(session, out, payload.len()).is_some() {
         out.extend_from_slice(payload);
     }
 }
 
-/// Stages a PUBLISH packet. Returns `false` if it is too large for the client or its topic is invalid.
+/// Stages a PUBLISH packet. Returns `false` if it is too large for the client or its topic is
+/// invalid.
 #[inline]
 fn write(
     session: &Session,
@@ -555,13 +561,15 @@ fn acknowledge(fanout: &mut Fanout, stager: &mut Stager, account: &Account, repl
     fanout.deliver(stager, account, &origin, &message, &mut || Bytes::from_static(b"\r\n"));
 }
 
-/// Whether JetStream has refused a message only because too many wait, so that the client should send it again.
+/// Whether JetStream has refused a message only because too many wait, so that the client should
+/// send it again.
 pub(super) fn is_overloaded(response: &[u8]) -> bool {
     memchr::memmem::find(response, br#""err_code":10167"#).is_some()
 }
 
-/// Handles JetStream's response to a client's request. The subject's last token holds the request kind, then its
-/// number and the packet id as one integer; the token before it is the connection id.
+/// Handles JetStream's response to a client's request. The subject's last token holds the request
+/// kind, then its number and the packet id as one integer; the token before it is the connection
+/// id.
 fn respond(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
     let mut tokens = message.subject.rsplit(|byte| *byte == b'.');
     let (Some(last), Some(connection)) = (tokens.next(), tokens.next()) else { return };

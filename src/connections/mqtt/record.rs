@@ -1,7 +1,7 @@
 //! The record of a session, in the reference's JSON.
 //!
-//! A reference server can read and rewrite the record. MQTT 5 state has a field of its own, which such a server
-//! drops; it does not serve MQTT 5 clients.
+//! A reference server can read and rewrite the record. MQTT 5 state has a field of its own, which
+//! such a server drops; it does not serve MQTT 5 clients.
 
 use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, level_above};
 use jetstream::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
@@ -10,7 +10,8 @@ use parser::line::has_no_separator;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
-/// How long a shared subscription's consumer survives with no member connected, in nanoseconds: one hour.
+/// How long a shared subscription's consumer survives with no member connected, in nanoseconds: one
+/// hour.
 const SHARED_INACTIVE_THRESHOLD: i64 = 3_600_000_000_000;
 
 /// The beginning of the names of shared subscriptions' consumers.
@@ -76,8 +77,8 @@ pub struct Mqtt5 {
     /// Options of its subscriptions, by filter.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub options: BTreeMap<String, StoredOptions>,
-    /// The QoS of its shared subscriptions, by [`subscription_key`]. A Go server would take them for plain ones in
-    /// [`Record::subs`].
+    /// The QoS of its shared subscriptions, by [`subscription_key`]. A Go server would take them
+    /// for plain ones in [`Record::subs`].
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub shared: BTreeMap<String, u8>,
 }
@@ -166,8 +167,8 @@ impl ConsumerSettings {
         self.config(format!("{session}_{durable}"), format!("{DELIVERY_PREFIX}{delivery}"), filter)
     }
 
-    /// Returns the consumers of a shared subscription. Their names are the same on every server and for every
-    /// session, and they expire unless a group member returns in time.
+    /// Returns the consumers of a shared subscription. Their names are the same on every server and
+    /// for every session, and they expire unless a group member returns in time.
     pub fn shared(&self, group: &str, filter: &str) -> Vec<ConsumerConfig> {
         let above = level_above(filter).map(|(_, subject)| subject);
         let make = |subject: &str| {

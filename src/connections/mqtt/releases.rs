@@ -1,7 +1,8 @@
 //! Remembers which QoS 2 messages were released lately.
 //!
-//! A client that loses its connection between PUBREL and PUBCOMP repeats the PUBREL, and the message may still be
-//! staged. A message id keeps it from being stored twice; this keeps it from reaching live subscribers twice.
+//! A client that loses its connection between PUBREL and PUBCOMP repeats the PUBREL, and the
+//! message may still be staged. A message id keeps it from being stored twice; this keeps it from
+//! reaching live subscribers twice.
 
 use super::api::StoredMessage;
 use ahash::RandomState;

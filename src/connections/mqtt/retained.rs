@@ -97,7 +97,8 @@ struct Legacy {
     subject: Option<String>,
 }
 
-/// Extracts the subject from a message of an older server, which stored all retained messages under one subject.
+/// Extracts the subject from a message of an older server, which stored all retained messages under
+/// one subject.
 pub fn subject_of_older(payload: &[u8]) -> Option<String> {
     serde_json::from_slice::<Legacy>(payload).ok()?.subject
 }

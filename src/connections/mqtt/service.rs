@@ -1,5 +1,5 @@
-//! The state that all MQTT connections share: the port, and the `mqtt` thread, which runs one [`Sessions`] engine
-//! for each account with MQTT clients.
+//! The state that all MQTT connections share: the port, and the `mqtt` thread, which runs one
+//! [`Sessions`] engine for each account with MQTT clients.
 //!
 //! A connection queues an [`Command`] without blocking, and is not read until a
 //! [`Message::Mqtt`] brings the outcome. That bounds the queue to one
@@ -115,7 +115,8 @@ fn consumers(o: &Options) -> ConsumerSettings {
 }
 
 impl MqttService {
-    /// Creates the hub, or returns `None` if no MQTT port is configured. `name` is the server's name.
+    /// Creates the hub, or returns `None` if no MQTT port is configured. `name` is the server's
+    /// name.
     pub fn new(
         o: &Options,
         name: &str,
@@ -182,7 +183,8 @@ impl MqttService {
         let _ = self.mail.send(Task::Review);
     }
 
-    /// Begins a shutdown. The receiver returns once all connections have left and their wills are published.
+    /// Begins a shutdown. The receiver returns once all connections have left and their wills are
+    /// published.
     pub(crate) fn stop(&self) -> mpsc::Receiver<()> {
         let (idle, receiver) = mpsc::sync_channel(1);
         // This fails only if the thread has stopped, and then the receiver returns at once.
@@ -219,8 +221,8 @@ impl MqttService {
         self.queues.lock().entry(account.id).or_default().clone()
     }
 
-    /// Returns a reply subject for the removal of a retained message. The response on it triggers the deletion of
-    /// the stored removal marker.
+    /// Returns a reply subject for the removal of a retained message. The response on it triggers
+    /// the deletion of the stored removal marker.
     pub(crate) fn removal_reply(&self, names: &Names) -> String {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         format!("{}RM.{number}", names.replies)
@@ -240,8 +242,8 @@ fn session_domain(o: &Options, account: &str) -> String {
     domain(o, account).or(own).unwrap_or_default()
 }
 
-/// The replicas of the streams that hold sessions: as configured, else one for each server of the cluster, three
-/// at most. One route may name many servers, so those that are connected count too.
+/// The replicas of the streams that hold sessions: as configured, else one for each server of the
+/// cluster, three at most. One route may name many servers, so those that are connected count too.
 fn stream_replicas(o: &Options, server: &ServerCore) -> usize {
     match usize::try_from(o.mqtt.stream_replicas) {
         Ok(configured @ 1..) => configured,
@@ -278,7 +280,8 @@ struct Driver {
     context: Context,
     accounts: HashMap<u32, Entry>,
     started: Instant,
-    /// The start time in milliseconds since the epoch. The engines' clock advances monotonically from it.
+    /// The start time in milliseconds since the epoch. The engines' clock advances monotonically
+    /// from it.
     from: u64,
     /// Set during a shutdown, which waits until all sessions are idle.
     stopping: Option<mpsc::SyncSender<()>>,
@@ -364,8 +367,8 @@ impl Driver {
         }
     }
 
-    /// Removes retained messages whose publishers no longer have permission to publish them. Only users in the
-    /// configuration can be looked up by name; others are not checked.
+    /// Removes retained messages whose publishers no longer have permission to publish them. Only
+    /// users in the configuration can be looked up by name; others are not checked.
     fn review(&mut self, now: u64) {
         let authenticator = self.context.server().authenticator();
         if !authenticator.has_users() || authenticator.operators().is_some() {
@@ -460,7 +463,8 @@ impl Driver {
                 entry.sessions.takeover(hash, message, now);
             }
         } else if is_own {
-            // Responses for session records arrive on both subscriptions; the engine ignores the duplicate.
+            // Responses for session records arrive on both subscriptions; the engine ignores the
+            // duplicate.
             if let Some(number) = number {
                 entry.sessions.replied(number, message.body, now);
             }

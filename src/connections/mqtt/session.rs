@@ -10,14 +10,16 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// Size limit for live messages held back for a new subscription. Beyond it, they overtake its retained messages.
+/// Size limit for live messages held back for a new subscription. Beyond it, they overtake its
+/// retained messages.
 const MAX_HELD_BYTES: usize = 1024 * 1024;
 
 /// Live messages held back until the retained messages of new subscriptions are sent.
 #[derive(Default)]
 struct Held {
     packets: Vec<u8>,
-    /// The subjects of held messages that are also retained, whose retained copy must not be sent as well.
+    /// The subjects of held messages that are also retained, whose retained copy must not be sent
+    /// as well.
     retained: Vec<Box<[u8]>>,
 }
 
@@ -56,7 +58,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Creates the session of a client that accepts packets up to `max_packet_bytes`, and `limit` unacknowledged ones.
+    /// Creates the session of a client that accepts packets up to `max_packet_bytes`, and `limit`
+    /// unacknowledged ones.
     pub fn new(
         client: Arc<ClientShared>,
         reactors: Arc<Reactors>,
@@ -117,8 +120,8 @@ impl Session {
         self.held.lock().get_or_insert_default();
     }
 
-    /// Holds a packet back and returns `true`, unless holding has ended or the buffer is full. `retained` is the
-    /// message's subject if it is also retained.
+    /// Holds a packet back and returns `true`, unless holding has ended or the buffer is full.
+    /// `retained` is the message's subject if it is also retained.
     pub fn held(&self, retained: Option<&[u8]>, put: impl FnOnce(&mut Vec<u8>)) -> bool {
         match &mut *self.held.lock() {
             Some(held) if held.packets.len() < MAX_HELD_BYTES => {
@@ -136,7 +139,8 @@ impl Session {
         held.as_ref().is_some_and(|held| held.retained.iter().any(|other| **other == *subject))
     }
 
-    /// Appends the held packets. Hand them over and call again until it returns `false`, which ends the holding.
+    /// Appends the held packets. Hand them over and call again until it returns `false`, which ends
+    /// the holding.
     pub fn take_held(&self, out: &mut Vec<u8>) -> bool {
         let mut held = self.held.lock();
         let Some(waiting) = held.as_mut().filter(|held| !held.packets.is_empty()) else {
@@ -170,7 +174,8 @@ impl Session {
         (requests.confirmed, requests.unconfirmed.is_empty())
     }
 
-    /// Records that this packet is stored twice and may be acknowledged only after both confirmations.
+    /// Records that this packet is stored twice and may be acknowledged only after both
+    /// confirmations.
     pub fn await_both(&self, id: u16) {
         self.doubly.lock().push(id);
     }
@@ -188,7 +193,8 @@ impl Session {
     }
 }
 
-/// The sessions of clients that publish with QoS 1 or 2, by connection id, for routing JetStream's responses.
+/// The sessions of clients that publish with QoS 1 or 2, by connection id, for routing JetStream's
+/// responses.
 #[derive(Default)]
 pub struct Publishers(RwLock<HashMap<u64, Arc<Session>, ahash::RandomState>>);
 

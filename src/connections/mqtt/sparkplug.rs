@@ -1,5 +1,5 @@
-//! Sparkplug B support: birth messages are retained as certificates, and death messages are stamped with their
-//! delivery time.
+//! Sparkplug B support: birth messages are retained as certificates, and death messages are stamped
+//! with their delivery time.
 
 /// The Sparkplug message type of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,8 +44,8 @@ fn parse(subject: &[u8], is_kept: bool) -> Option<Certificate> {
     }
 }
 
-/// The payload of a death with `now` (milliseconds since the epoch) as its time. A payload that is no
-/// Protocol Buffers message stays as it is.
+/// The payload of a death with `now` (milliseconds since the epoch) as its time. A payload that is
+/// no Protocol Buffers message stays as it is.
 pub(crate) fn with_time(payload: &[u8], now: u64) -> Vec<u8> {
     /// The Protocol Buffers key of field 1 as a varint.
     const TIMESTAMP: u64 = 1 << 3;

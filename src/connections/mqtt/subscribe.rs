@@ -1,8 +1,9 @@
 //! SUBSCRIBE and UNSUBSCRIBE.
 //!
-//! A filter has one subscription for live messages, and consumers for QoS 1 and 2 messages. The live subscription
-//! starts at once, but its messages are held back until the retained ones are sent, so that an old state never
-//! follows a new one. The consumers' deliver subjects are subscribed last; until then they keep their messages.
+//! A filter has one subscription for live messages, and consumers for QoS 1 and 2 messages. The
+//! live subscription starts at once, but its messages are held back until the retained ones are
+//! sent, so that an old state never follows a new one. The consumers' deliver subjects are
+//! subscribed last; until then they keep their messages.
 
 use super::connection::{Connection, TIMER_RETAINED, type_of};
 use super::names::{begins_with_wildcard, level_above};
@@ -34,7 +35,8 @@ const SHARED: &str = "$share/";
 const ANY_DELIVERY: &[u8] = b"$MQTT.sub.any";
 /// The code of 3.1.1 for a filter that is refused.
 const REFUSED: u8 = 0x80;
-/// The filters of one SUBSCRIBE that are served, all in one turn of the reactor; the rest is refused.
+/// The filters of one SUBSCRIBE that are served, all in one turn of the reactor; the rest is
+/// refused.
 const MAX_FILTERS: usize = 4_096;
 
 /// A filter of the SUBSCRIBE that was sent to the session engine.
@@ -167,8 +169,8 @@ impl Connection {
                 }
             };
             if parsed.group.is_some() {
-                // A message goes to another member when the first one leaves without acknowledging it, which
-                // QoS 2 forbids [MQTT-4.8.2-5].
+                // A message goes to another member when the first one leaves without acknowledging
+                // it, which QoS 2 forbids [MQTT-4.8.2-5].
                 qos = qos.min(QoS::AtLeastOnce);
             }
             // An operator may keep consumers from delivering to a user.
@@ -391,7 +393,8 @@ impl Connection {
         }
     }
 
-    /// Releases the live messages that were held back, subscribes to the consumers and resumes reading.
+    /// Releases the live messages that were held back, subscribes to the consumers and resumes
+    /// reading.
     fn finish_subscribing(&mut self, io: &mut Io<'_>) {
         let Some(subscribing) = self.subscribing.take() else { return };
         let Some(session) = self.session.clone() else { return };
@@ -416,7 +419,8 @@ impl Connection {
         io.resume();
     }
 
-    /// Releases the live messages that were held back beyond their SUBSCRIBE, once all retained ones are sent.
+    /// Releases the live messages that were held back beyond their SUBSCRIBE, once all retained
+    /// ones are sent.
     pub(super) fn release_live(&mut self, io: &mut Io<'_>) {
         let Some(session) = &self.session else { return };
         if !self.holds_live || self.subscribing.is_some() || session.has_waiting_retained() {
@@ -473,8 +477,8 @@ impl Connection {
         }
     }
 
-    /// Ends the deliveries of these filters' consumers. It visits all subscriptions, so call it once
-    /// for a packet.
+    /// Ends the deliveries of these filters' consumers. It visits all subscriptions, so call it
+    /// once for a packet.
     fn end_consumers<'a>(&mut self, filters: impl Iterator<Item = &'a Arc<Filter>>) {
         let filters: HashSet<_> = filters.map(Arc::as_ptr).collect();
         if !self.has_consumers || filters.is_empty() {
@@ -573,7 +577,8 @@ impl Connection {
 
     /// Sends UNSUBACK once the session record is updated.
     pub(super) fn unsubscribed(&mut self, io: &mut Io<'_>) {
-        // An unsubscribe ordered by `restore` has no packet to acknowledge, and a SUBSCRIBE may be under way by now.
+        // An unsubscribe ordered by `restore` has no packet to acknowledge, and a SUBSCRIBE may be
+        // under way by now.
         let Some(subscribing) = self.subscribing.take_if(|s| s.requested.is_empty()) else {
             return;
         };
@@ -589,7 +594,8 @@ impl Connection {
     }
 }
 
-/// Hashes a consumer name. The seeds are fixed because packet ids derive from the hash and must survive a restart.
+/// Hashes a consumer name. The seeds are fixed because packet ids derive from the hash and must
+/// survive a restart.
 fn hash(name: &str) -> u64 {
     RandomState::with_seeds(1, 2, 3, 4).hash_one(name)
 }

@@ -8,8 +8,8 @@ use std::cell::RefCell;
 const TAIL: [u8; 4] = [0, 0, 0xff, 0xff];
 /// The trailer plus an empty final block, which ends the inflater's input.
 const END: [u8; 9] = [0, 0, 0xff, 0xff, 1, 0, 0, 0xff, 0xff];
-/// The number of inflaters that a thread caches. More are in use only while more connections are paused in the
-/// middle of a message.
+/// The number of inflaters that a thread caches. More are in use only while more connections are
+/// paused in the middle of a message.
 const INFLATERS_KEPT: usize = 4;
 
 thread_local! {
@@ -27,7 +27,8 @@ pub(crate) fn compress<'a>(pieces: impl Iterator<Item = &'a [u8]>, out: &mut Vec
                 out.reserve(input.len() / 4 + 64);
                 let (before, room) = (compressor.total_in(), out.capacity() - out.len());
                 let written = compressor.total_out();
-                // This cannot fail: there is room for output, and the flushes come in a valid order.
+                // This cannot fail: there is room for output, and the flushes come in a valid
+                // order.
                 let _ = compressor.compress_vec(input, out, flush);
                 let used = usize::try_from(compressor.total_in() - before).unwrap_or(0);
                 input = input.get(used..).unwrap_or_default();
@@ -89,11 +90,12 @@ impl Inflating {
         self.ended
     }
 
-    /// Inflates as much as fits into `out`, and returns the number of bytes written. Reads at most `budget` bytes of
-    /// input, and subtracts them from it.
+    /// Inflates as much as fits into `out`, and returns the number of bytes written. Reads at most
+    /// `budget` bytes of input, and subtracts them from it.
     ///
     /// # Errors
-    /// The message is corrupt or too long. All bytes before the error were returned by earlier calls.
+    /// The message is corrupt or too long. All bytes before the error were returned by earlier
+    /// calls.
     pub(crate) fn read(
         &mut self,
         out: &mut [u8],

@@ -1,7 +1,8 @@
 //! The client's side of a WebSocket connection: leafnodes reach a hub that way.
 //!
-//! [`Dialing`] is the connection's layer from the first byte on. It sends the HTTP upgrade request, reads the
-//! response, and then exchanges frames, including any that arrived together with the response.
+//! [`Dialing`] is the connection's layer from the first byte on. It sends the HTTP upgrade request,
+//! reads the response, and then exchanges frames, including any that arrived together with the
+//! response.
 
 use super::frames::{Frames, Framing};
 use super::upgrade::accept_key;

@@ -1,11 +1,11 @@
 //! The layer of WebSocket frames between a connection's socket and its protocol.
 //!
-//! Input is unmasked in the read buffer and passed on without frame headers. Compressed messages are gathered, then
-//! inflated piece by piece as the protocol consumes them. Output is not copied: frame headers are inserted between
-//! its buffers.
+//! Input is unmasked in the read buffer and passed on without frame headers. Compressed messages
+//! are gathered, then inflated piece by piece as the protocol consumes them. Output is not copied:
+//! frame headers are inserted between its buffers.
 //!
-//! Bounds: one compressed message of [`Framing::max_message_bytes`], pongs of [`PONG_BYTES`], and the rest of the
-//! read that followed a compressed message. An idle connection keeps none of these.
+//! Bounds: one compressed message of [`Framing::max_message_bytes`], pongs of [`PONG_BYTES`], and
+//! the rest of the read that followed a compressed message. An idle connection keeps none of these.
 
 use super::deflate::{InflateError, Inflating, compress};
 use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, SHORT_BYTES, Staged};
@@ -21,11 +21,11 @@ const BROWSER_FRAME_BYTES: usize = 4096;
 const PLAIN_BYTES: usize = 64;
 /// Slices of a shared payload of at least this size are referenced instead of copied.
 const REFERENCE_BYTES: usize = 1024;
-/// Pongs that may wait for the socket. Beyond that only the last ping is answered, which is all that
-/// RFC 6455 asks for.
+/// Pongs that may wait for the socket. Beyond that only the last ping is answered, which is all
+/// that RFC 6455 asks for.
 const PONG_BYTES: usize = 4096;
-/// Compressed bytes that are inflated in one turn. Empty deflate blocks cost 3 µs a byte and produce no output, so
-/// the size of the read buffer does not bound the work.
+/// Compressed bytes that are inflated in one turn. Empty deflate blocks cost 3 µs a byte and
+/// produce no output, so the size of the read buffer does not bound the work.
 const INFLATE_BYTES: usize = 2048;
 /// The reference bounds a compressed message by this multiple of the largest payload.
 const MESSAGE_PAYLOADS: u64 = 8;
@@ -57,7 +57,8 @@ impl Framing {
         limit.min(MAX_MESSAGE_BYTES)
     }
 
-    /// The function that frames output, if any thread can afford to run it: nothing is masked or compressed.
+    /// The function that frames output, if any thread can afford to run it: nothing is masked or
+    /// compressed.
     pub fn framer(&self) -> Option<Framer> {
         let framer: Framer = if self.browser { frame_for_browser } else { frame_whole };
         (!self.masks && !self.deflate).then_some(framer)
@@ -78,8 +79,8 @@ struct Backlog {
 pub struct Frames {
     framing: Framing,
     decoder: Decoder,
-    /// Bytes to send before the next messages: first the upgrade response, which is sent before anything is read,
-    /// and later pongs.
+    /// Bytes to send before the next messages: first the upgrade response, which is sent before
+    /// anything is read, and later pongs.
     urgent: Vec<u8>,
     /// The compressed message that is being gathered.
     message: Vec<u8>,
@@ -180,7 +181,8 @@ impl Frames {
         }
     }
 
-    /// Handles a protocol error of the peer. It is deferred if `filled` bytes before it must still be passed on.
+    /// Handles a protocol error of the peer. It is deferred if `filled` bytes before it must still
+    /// be passed on.
     fn fail(&mut self, fault: Fault, filled: usize) -> Result<Decoded, String> {
         let (code, text) = match fault {
             Fault::Frame(violation) => (close_code::PROTOCOL_ERROR, violation.to_string()),
@@ -362,8 +364,8 @@ impl Layer for Frames {
     }
 }
 
-/// Seeds the mask generator. Masks only keep proxies from misreading the data; between servers they need not be
-/// unpredictable.
+/// Seeds the mask generator. Masks only keep proxies from misreading the data; between servers they
+/// need not be unpredictable.
 fn random_seed() -> u64 {
     let mut seed = [0; 8];
     // If the system has no randomness, the masks are the same on every connection.

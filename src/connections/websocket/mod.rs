@@ -7,7 +7,8 @@
 //! * [`deflate`]: compression of messages;
 //! * [`dial`]: the client side, for leafnodes that connect to a hub.
 //!
-//! After the upgrade, the connection is a [`Client`](crate::connections::client::Client) like any other.
+//! After the upgrade, the connection is a [`Client`](crate::connections::client::Client) like any
+//! other.
 
 pub(crate) mod deflate;
 pub(crate) mod dial;
@@ -29,8 +30,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use upgrade::Rules;
 
-/// The default timeout for handshake and upgrade. The reference has none, so a silent peer holds a socket there
-/// forever.
+/// The default timeout for handshake and upgrade. The reference has none, so a silent peer holds a
+/// socket there forever.
 const DEFAULT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The bound address of the port, and its connect URLs.

@@ -45,8 +45,9 @@ impl Origins {
         Origins { same: o.same_origin, allowed }
     }
 
-    /// Checks whether a page from `origin` may connect to the listener that it addresses as `host`; `secure` is
-    /// whether the listener uses TLS. Clients other than browsers send no origin and always pass.
+    /// Checks whether a page from `origin` may connect to the listener that it addresses as `host`;
+    /// `secure` is whether the listener uses TLS. Clients other than browsers send no origin and
+    /// always pass.
     ///
     /// # Errors
     /// Returns the reason for the refusal.

@@ -1,5 +1,5 @@
-//! A connection to the WebSocket port until its upgrade is answered: PROXY protocol header, TLS handshake, HTTP
-//! request, in this order. After that it becomes a client or leafnode connection.
+//! A connection to the WebSocket port until its upgrade is answered: PROXY protocol header, TLS
+//! handshake, HTTP request, in this order. After that it becomes a client or leafnode connection.
 
 use super::Port;
 use super::upgrade::{Protocol, Refusal, Upgrade};
@@ -226,7 +226,8 @@ impl PreConnect {
         }
         let acceptor = self.server.leafnodes().and_then(|leafnodes| leafnodes.acceptor.as_ref());
         if upgrade.protocol == Protocol::Leafnode && acceptor.is_none() {
-            // As the reference does, accept the upgrade and only then close for lack of a leafnode port.
+            // As the reference does, accept the upgrade and only then close for lack of a leafnode
+            // port.
             io.reply().extend_from_slice(&upgrade.response);
             self.server
                 .core()

@@ -113,7 +113,8 @@ pub struct Upgrade {
     pub response: Vec<u8>,
     /// How frames are exchanged.
     pub framing: Framing,
-    /// The client's address from `X-Forwarded-For`. Use it only for logging: any client can forge it.
+    /// The client's address from `X-Forwarded-For`. Use it only for logging: any client can forge
+    /// it.
     pub forwarded_for: Option<IpAddr>,
     /// Credentials, if there are any.
     pub cookies: Option<Box<Cookies>>,

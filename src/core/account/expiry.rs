@@ -1,5 +1,5 @@
-//! Expiry of pending service responses. One thread serves the tables of all accounts, and sleeps until the earliest
-//! deadline.
+//! Expiry of pending service responses. One thread serves the tables of all accounts, and sleeps
+//! until the earliest deadline.
 
 use super::Account;
 use parking_lot::{Condvar, Mutex};
@@ -37,8 +37,8 @@ impl Expiry {
         }
     }
 
-    /// Queues a check for an ended subscription to `subject`, in an account that awaits too many responses to check
-    /// inline.
+    /// Queues a check for an ended subscription to `subject`, in an account that awaits too many
+    /// responses to check inline.
     pub(super) fn look_at(&self, account: u32, subject: &[u8]) {
         let mut state = self.state.lock();
         if state.ended_interest.len() < MAX_ENDED_INTEREST {
@@ -70,7 +70,8 @@ impl Expiry {
         }
     }
 
-    /// Waits until work is due and returns the ended subscriptions, or `None` when the thread must end.
+    /// Waits until work is due and returns the ended subscriptions, or `None` when the thread must
+    /// end.
     fn wait(&self) -> Option<Vec<(u32, Box<[u8]>)>> {
         let mut state = self.state.lock();
         loop {

@@ -1,9 +1,9 @@
 //! Routes replies to other clusters before the interest in them has propagated.
 //!
-//! A request that arrives through a gateway may have a routed reply subject, whose prefix names the requesting
-//! server. The responder sees only the plain reply subject; the account remembers the routed one briefly.
-//! Conversely, outgoing requests get the prefix while the other cluster may not yet know the subscription for the
-//! reply.
+//! A request that arrives through a gateway may have a routed reply subject, whose prefix names the
+//! requesting server. The responder sees only the plain reply subject; the account remembers the
+//! routed one briefly. Conversely, outgoing requests get the prefix while the other cluster may not
+//! yet know the subscription for the reply.
 
 use super::Account;
 use crate::core::delivery::Kind;
@@ -90,10 +90,10 @@ impl GatewayReplyMap {
 }
 
 impl Account {
-    /// Strips the routing prefix from a reply subject, if it has one, and remembers the route. Returns the subject
-    /// that applications see, and the full one for other servers of this cluster. `from` is the leafnode connection
-    /// that the request arrived on, whose hub knows the rest of the route. `to_cluster` finds a gateway by cluster
-    /// hash.
+    /// Strips the routing prefix from a reply subject, if it has one, and remembers the route.
+    /// Returns the subject that applications see, and the full one for other servers of this
+    /// cluster. `from` is the leafnode connection that the request arrived on, whose hub knows the
+    /// rest of the route. `to_cluster` finds a gateway by cluster hash.
     pub fn take_gateway_reply<'a>(
         &self,
         to_cluster: impl FnOnce(&[u8]) -> Option<Arc<Link>>,
@@ -110,7 +110,8 @@ impl Account {
         (way.subject, Some(reply))
     }
 
-    /// Whether this cluster has interest in `reply` that may be too recent for other clusters to know.
+    /// Whether this cluster has interest in `reply` that may be too recent for other clusters to
+    /// know.
     pub fn waits_newly(&self, reply: &[u8]) -> bool {
         let since =
             milliseconds().saturating_sub(self.gateway_replies.subscribed.load(Ordering::Relaxed));

@@ -1,6 +1,7 @@
 //! The exports and imports of accounts, from configuration or claims.
 //!
-//! A [`Definition`] lists everything that one account exports and imports. [`ExportAuth`] decide who may import.
+//! A [`Definition`] lists everything that one account exports and imports. [`ExportAuth`] decide
+//! who may import.
 
 use crate::base::config::options::account::subject_index::SubjectIndex;
 use crate::base::config::options::account::{
@@ -12,8 +13,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// The system account's exports: subject, response type, and the position of the importing account's name in the
-/// subject, counted from 1.
+/// The system account's exports: subject, response type, and the position of the importing
+/// account's name in the subject, counted from 1.
 const SYSTEM_EXPORTS: [(&str, ResponseType, u64); 4] = [
     ("$SYS.REQ.ACCOUNT.*.CONNZ", ResponseType::Streamed, 4),
     ("$SYS.REQ.ACCOUNT.*.STATZ", ResponseType::Streamed, 4),
@@ -33,13 +34,15 @@ pub struct ExportAuth {
     pub token_position: u64,
     /// An activation is needed.
     pub token_required: bool,
-    /// Revoked activations: the importing account (or `*`), and the issue time in seconds up to which they are revoked.
+    /// Revoked activations: the importing account (or `*`), and the issue time in seconds up to
+    /// which they are revoked.
     pub revocations: BTreeMap<String, i64>,
 }
 
 impl ExportAuth {
-    /// Whether that account may import `subject`. `exact` means that it is the export's own subject, which has no
-    /// account name at the token position. `activated` is called only if an activation is required.
+    /// Whether that account may import `subject`. `exact` means that it is the export's own
+    /// subject, which has no account name at the token position. `activated` is called only if an
+    /// activation is required.
     pub fn admit(
         &self,
         importer: &str,
@@ -137,8 +140,8 @@ impl Clone for Exported {
 }
 
 impl Definition {
-    /// Builds a definition from the configuration. Accounts unknown to `exists` are dropped from the lists of
-    /// importers.
+    /// Builds a definition from the configuration. Accounts unknown to `exists` are dropped from
+    /// the lists of importers.
     pub fn of(configured: &AccountOptions, exists: impl Fn(&str) -> bool) -> Definition {
         let terms = |accounts: &Option<Vec<String>>, token_position| {
             let names = accounts.iter().flatten().filter(|name| exists(name));
@@ -174,12 +177,12 @@ impl Definition {
         }
     }
 
-    /// Adds the imports that every account has from the system account: the requests about the account itself and
-    /// about the requesting user. For the system account, adds the matching exports unless they are
-    /// configured.
+    /// Adds the imports that every account has from the system account: the requests about the
+    /// account itself and about the requesting user. For the system account, adds the matching
+    /// exports unless they are configured.
     ///
-    /// These subjects hold the account name in one token, so an account whose name is not a valid token gets no
-    /// such imports.
+    /// These subjects hold the account name in one token, so an account whose name is not a valid
+    /// token gets no such imports.
     pub(super) fn add_system(&mut self, account: &str, system: &str) {
         let is_token = is_valid_publish_subject(account.as_bytes()) && !account.contains('.');
         let user_info = |to: String| ServiceImport {
@@ -235,8 +238,8 @@ impl Definition {
         }
     }
 
-    /// On a server without JetStream, lets requests to its API reach the servers that have it: they go into the
-    /// system account, with a header that says whose they are.
+    /// On a server without JetStream, lets requests to its API reach the servers that have it: they
+    /// go into the system account, with a header that says whose they are.
     pub(super) fn add_jetstream_api(&mut self, account: &str, system: &str) {
         const API: &str = "$JS.API.>";
         if account == system && !self.service_exports.iter().any(|export| export.subject == API) {
@@ -262,7 +265,8 @@ impl Definition {
         }
     }
 
-    /// Replaces unchanged exports with their `Arc`s from `before`, so that imports of them need not be rebuilt.
+    /// Replaces unchanged exports with their `Arc`s from `before`, so that imports of them need not
+    /// be rebuilt.
     pub(super) fn reuse(&mut self, before: &Definition) {
         reuse(&mut self.stream_exports, &before.stream_exports, |e| &e.subject);
         reuse(&mut self.service_exports, &before.service_exports, |e| &e.subject);

@@ -1,9 +1,10 @@
 //! Services and streams imported from other accounts.
 //!
 //! A *stream import* has no subscription of its own: every subscription in the importing account
-//! that could match it gets a shadow in the exporting account, see [`StreamImport::shadow_subject`].
-//! A *service import* is a subscription in the importing account whose messages go on to the
-//! exporting one. Which imports an account has is decided in [`super::resolve_imports`].
+//! that could match it gets a shadow in the exporting account, see
+//! [`StreamImport::shadow_subject`]. A *service import* is a subscription in the importing account
+//! whose messages go on to the exporting one. Which imports an account has is decided in
+//! [`super::resolve_imports`].
 
 use super::Account;
 use super::import_export::ServiceExport;
@@ -91,8 +92,8 @@ impl ServiceImport {
         } else if from == to {
             Target::Same
         } else {
-            // Placeholders may appear on either side; build the transform from the side with wildcards, then
-            // reverse it.
+            // Placeholders may appear on either side; build the transform from the side with
+            // wildcards, then reverse it.
             to = transform_untokenize(&to).0;
             let transform = SubjectTransform::new_strict(&to, &transform_tokenize(&from))
                 .map_err(|e| no_transform("service", &from, &to, &e.to_string()))?
@@ -191,8 +192,8 @@ impl StreamImport {
         self.target.of(subject)
     }
 
-    /// Returns the subject of the shadow subscription in the exporting account for a subscription to `subject`, or
-    /// `None` if no message of the stream can match it.
+    /// Returns the subject of the shadow subscription in the exporting account for a subscription
+    /// to `subject`, or `None` if no message of the stream can match it.
     pub fn shadow_subject(&self, subject: &[u8]) -> Option<Vec<u8>> {
         if subject == self.to {
             return Some(self.from.clone());
@@ -219,8 +220,8 @@ impl StreamImport {
     }
 }
 
-/// Creates the shadows of a subscription in `account` for its stream imports, each paired with the exporting
-/// account to subscribe in.
+/// Creates the shadows of a subscription in `account` for its stream imports, each paired with the
+/// exporting account to subscribe in.
 pub(crate) fn shadows<'a>(
     account: &'a Arc<Account>,
     subscription: &'a Arc<Subscription>,
@@ -240,8 +241,8 @@ pub(crate) fn shadows<'a>(
     })
 }
 
-/// The subscriptions of leafnodes and internal clients in an account, and their shadows in the exporting accounts.
-/// Client connections manage their own shadows.
+/// The subscriptions of leafnodes and internal clients in an account, and their shadows in the
+/// exporting accounts. Client connections manage their own shadows.
 ///
 /// Sublists are locked under its lock: a subscription must not end while its shadows are made.
 #[derive(Default)]
@@ -308,7 +309,8 @@ impl Shadowed {
         let shadows = self.shadows.get(&(Arc::as_ptr(subscription) as usize));
         for shadow in shadows.into_iter().flatten() {
             if let Destination::Shadow(of) = &shadow.to {
-                // Not `Account::weight_changed`, which takes this lock; a shadow has no shadows anyway.
+                // Not `Account::weight_changed`, which takes this lock; a shadow has no shadows
+                // anyway.
                 of.import.exporter.recount(shadow);
             }
         }
@@ -331,7 +333,8 @@ pub(crate) fn remove_shadows(shadows: impl IntoIterator<Item = Arc<Subscription>
     }
 }
 
-/// Returns the intersection of two wildcard subjects, as far as the first can be narrowed to the second token by token.
+/// Returns the intersection of two wildcard subjects, as far as the first can be narrowed to the
+/// second token by token.
 fn overlap(subject: &[u8], other: &[u8]) -> Vec<u8> {
     let mut tokens: Vec<&[u8]> = ::sublist::subject::tokens(subject).collect();
     let others: Vec<&[u8]> = ::sublist::subject::tokens(other).collect();

@@ -1,9 +1,10 @@
 //! The single entry point for adding and removing an account's subscriptions.
 //!
-//! Links to other servers follow an account's interest. Once the first one does ([`Account::follow`]),
-//! subscriptions are counted in a [`Tally`], which each link reads at its own pace. An account without followers
-//! pays only for one flag check. The subscriptions from before the first follower are counted in steps, as the
-//! followers read, so that no turn of a reactor depends on the size of the account.
+//! Links to other servers follow an account's interest. Once the first one does
+//! ([`Account::follow`]), subscriptions are counted in a [`Tally`], which each link reads at its
+//! own pace. An account without followers pays only for one flag check. The subscriptions from
+//! before the first follower are counted in steps, as the followers read, so that no turn of a
+//! reactor depends on the size of the account.
 
 use super::Account;
 use crate::core::delivery::Kind;
@@ -15,9 +16,11 @@ use slab::Slab;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The maximum number of subscriptions that are counted while the interest lock is held once: about a millisecond of work.
+/// The maximum number of subscriptions that are counted while the interest lock is held once: about
+/// a millisecond of work.
 const COUNT_STEP: usize = 4096;
-/// The most scan steps of the sublist in one turn; enough to find [`COUNT_STEP`] subscriptions in a full table.
+/// The most scan steps of the sublist in one turn; enough to find [`COUNT_STEP`] subscriptions in a
+/// full table.
 const SCAN_STEPS: usize = 8;
 
 /// Wakes a link. It must not block or use the account.
@@ -50,9 +53,11 @@ struct State {
 }
 
 impl State {
-    /// Counts some of the subscriptions from before the first follower. Returns whether more remain.
+    /// Counts some of the subscriptions from before the first follower. Returns whether more
+    /// remain.
     ///
-    /// Counting a subscription twice, or after its end, changes nothing, so the scan may repeat itself.
+    /// Counting a subscription twice, or after its end, changes nothing, so the scan may repeat
+    /// itself.
     fn count_existing(&mut self, sublist: &Sublist<Arc<Subscription>>) -> bool {
         for _ in 0..SCAN_STEPS {
             let is_short = self.uncounted.len() < COUNT_STEP;
@@ -73,8 +78,8 @@ impl State {
         more
     }
 
-    /// Counts a subscription with its current weight, or as zero once it has ended. Returns whether followers have
-    /// a change to read.
+    /// Counts a subscription with its current weight, or as zero once it has ended. Returns whether
+    /// followers have a change to read.
     fn count(&mut self, subscription: &Arc<Subscription>, ended: bool) -> bool {
         let Some(part) = part(subscription) else { return false };
         let weight = if ended { None } else { Some(subscription.weight()) };
@@ -91,8 +96,8 @@ impl State {
     }
 }
 
-/// Returns the part of the tally that a subscription counts in, or `None` for a service import, which is announced
-/// separately.
+/// Returns the part of the tally that a subscription counts in, or `None` for a service import,
+/// which is announced separately.
 fn part(subscription: &Subscription) -> Option<Part> {
     match &subscription.to {
         // Not sent to routes, but still sent to leafnodes.
@@ -108,7 +113,8 @@ fn part(subscription: &Subscription) -> Option<Part> {
         Destination::Link(remote) => match remote.link.kind {
             Kind::Router => Some(Part::Routed),
             Kind::Leaf if remote.link.hub => Some(Part::Leafs),
-            // Sent only to leafnodes: other clusters have gateways of their own, but a leafnode has only its hub.
+            // Sent only to leafnodes: other clusters have gateways of their own, but a leafnode has
+            // only its hub.
             _ => Some(Part::Above),
         },
     }
@@ -144,14 +150,15 @@ impl Interest {
 }
 
 impl Account {
-    /// The account's sublist, for reading only. Use the methods below to add and remove subscriptions.
+    /// The account's sublist, for reading only. Use the methods below to add and remove
+    /// subscriptions.
     #[inline]
     pub fn sublist(&self) -> &Sublist<Arc<Subscription>> {
         &self.sublist
     }
 
-    /// The number of subscriptions that monitoring shows. As in the reference, the interest of other
-    /// clusters counts only in `/gatewayz`.
+    /// The number of subscriptions that monitoring shows. As in the reference, the interest of
+    /// other clusters counts only in `/gatewayz`.
     pub fn subscription_count(&self) -> u64 {
         let removes = self.interest.gateway_removes.load(Ordering::Relaxed);
         (self.sublist.count() + removes)
@@ -195,7 +202,8 @@ impl Account {
         refused
     }
 
-    /// Applies the changed weight of a subscription that represents remote members of a queue group.
+    /// Applies the changed weight of a subscription that represents remote members of a queue
+    /// group.
     pub fn weight_changed(&self, subscription: &Arc<Subscription>) {
         self.recount(subscription);
         if self.has_stream_imports() {
@@ -238,8 +246,8 @@ impl Account {
         }
     }
 
-    /// Starts following the account's interest. `wake` is called at once, and again whenever something changes
-    /// after the follower has read everything.
+    /// Starts following the account's interest. `wake` is called at once, and again whenever
+    /// something changes after the follower has read everything.
     pub fn follow(&self, wake: Wake) -> Follower {
         let mut state = self.interest.state.lock();
         if !self.interest.is_followed.swap(true, Ordering::AcqRel) {
@@ -263,8 +271,8 @@ impl Account {
         }
     }
 
-    /// Calls `tell` for at most `max` changes that the follower has not read yet, see [`Tally::read`]. Returns
-    /// whether more remain. `tell` must not subscribe.
+    /// Calls `tell` for at most `max` changes that the follower has not read yet, see
+    /// [`Tally::read`]. Returns whether more remain. `tell` must not subscribe.
     pub fn read_interest(
         &self,
         follower: &Follower,
@@ -283,7 +291,8 @@ impl Account {
         more
     }
 
-    /// Makes the follower read all interest again, after the rules for what its peer is sent have changed.
+    /// Makes the follower read all interest again, after the rules for what its peer is sent have
+    /// changed.
     pub fn read_interest_again(&self, follower: &Follower) {
         let mut state = self.interest.state.lock();
         let State { tally, followers, idle, .. } = &mut *state;
@@ -343,7 +352,8 @@ mod tests {
         assert_eq!(woken.load(Ordering::Relaxed), 2);
     }
 
-    /// The first follower used to count all subscriptions in one turn: seconds for a million of them.
+    /// The first follower used to count all subscriptions in one turn: seconds for a million of
+    /// them.
     #[test]
     fn existing_subscriptions_are_counted_in_steps_while_the_sublist_changes() {
         let account = account();

@@ -40,7 +40,8 @@ impl Mappings {
         self.list.iter()
     }
 
-    /// Returns the mappings plus a new one, unless that source is already mapped; `None` if the new mapping is invalid.
+    /// Returns the mappings plus a new one, unless that source is already mapped; `None` if the new
+    /// mapping is invalid.
     pub fn with(existing: Option<&Mappings>, source: &str, destination: &str) -> Option<Mappings> {
         let mut mappings = existing.cloned().unwrap_or_else(|| Mappings {
             list: SubjectMappings::default(),

@@ -103,7 +103,8 @@ impl Traffic {
     }
 }
 
-/// Traffic of one read batch, counted without atomics. Deliveries to internal clients are not counted.
+/// Traffic of one read batch, counted without atomics. Deliveries to internal clients are not
+/// counted.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TrafficBatch {
     /// Messages received.
@@ -126,8 +127,8 @@ impl TrafficBatch {
     }
 }
 
-/// What an account has exchanged with other servers, by kind of connection. Messages to several of them count
-/// several times.
+/// What an account has exchanged with other servers, by kind of connection. Messages to several of
+/// them count several times.
 #[derive(Default)]
 pub struct LinkTraffic {
     /// Over routes.
@@ -172,7 +173,8 @@ pub struct Account {
     pub rate_limits: RateLimits,
     /// Counters.
     pub traffic: Traffic,
-    /// Counters of what it exchanges with other servers. A delivering thread holds them until it has added its sum.
+    /// Counters of what it exchanges with other servers. A delivering thread holds them until it
+    /// has added its sum.
     pub link_traffic: Arc<LinkTraffic>,
     /// Its slow consumers since the start.
     pub slow_consumers: AtomicI64,
@@ -182,7 +184,8 @@ pub struct Account {
     trace_destination: Mutex<AccountDestination>,
     /// Its exports and imports.
     definition: RwLock<Arc<Definition>>,
-    /// The user-related part of its claims; `None` outside operator mode, or until claims are loaded.
+    /// The user-related part of its claims; `None` outside operator mode, or until claims are
+    /// loaded.
     trust: RwLock<Option<Arc<Trust>>>,
     /// It has expired or was deleted.
     expired: AtomicBool,
@@ -259,14 +262,15 @@ impl Account {
         }
     }
 
-    /// Creates a subscription that belongs to the account itself, for a service import or for responses.
+    /// Creates a subscription that belongs to the account itself, for a service import or for
+    /// responses.
     fn own_subscription(&self, subject: &[u8], to: Destination) -> Subscription {
         let sid = self.own_subscriptions.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
         Subscription::new(subject, None, sid.to_string().as_bytes(), to)
     }
 
-    /// Returns the connection id under which monitoring shows the account's own subscriptions. `next` allocates it
-    /// on first use.
+    /// Returns the connection id under which monitoring shows the account's own subscriptions.
+    /// `next` allocates it on first use.
     pub fn own_cid(&self, next: impl FnOnce() -> u64) -> u64 {
         *self.own_cid.get_or_init(next)
     }
@@ -397,8 +401,8 @@ impl Account {
         *self.stream_imports.write() = imports.into();
     }
 
-    /// Drops subscriptions, imports and pending responses after a shutdown. They refer back to accounts
-    /// and to the server, which would otherwise never be freed.
+    /// Drops subscriptions, imports and pending responses after a shutdown. They refer back to
+    /// accounts and to the server, which would otherwise never be freed.
     pub(crate) fn dissolve(&self) {
         self.unsubscribe_many(&self.sublist().all());
         self.set_stream_imports(Vec::new());
@@ -409,7 +413,8 @@ impl Account {
         }
     }
 
-    /// Creates the shadows of an internal client's subscription, and keeps them current until it ends.
+    /// Creates the shadows of an internal client's subscription, and keeps them current until it
+    /// ends.
     pub(crate) fn subscribed_internally(self: &Arc<Self>, subscription: &Arc<Subscription>) {
         self.shadowed.lock().add(self, subscription);
     }
@@ -450,8 +455,8 @@ impl Account {
         ids
     }
 
-    /// Returns the table of responses that its services owe. The first call creates it and subscribes to the
-    /// responses, with a subject prefix derived from `random`.
+    /// Returns the table of responses that its services owe. The first call creates it and
+    /// subscribes to the responses, with a subject prefix derived from `random`.
     pub fn responses(&self, random: u64) -> &Arc<Responses> {
         self.responses.get_or_init(|| {
             let responses = Arc::new(Responses::new(random, self.expiry.clone()));

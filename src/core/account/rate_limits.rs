@@ -1,8 +1,9 @@
 //! The rate limits of an account, its users and its streams on this server (docs/extensions.md).
 //!
-//! A [`Limiter`] is shared by all connections that it limits. It implements the generic cell rate algorithm: one
-//! atomic time for messages and one for bytes mark how far ahead the budget is spent. A publisher reserves its
-//! share and learns how long to wait, so waiting publishers are served in order.
+//! A [`Limiter`] is shared by all connections that it limits. It implements the generic cell rate
+//! algorithm: one atomic time for messages and one for bytes mark how far ahead the budget is
+//! spent. A publisher reserves its share and learns how long to wait, so waiting publishers are
+//! served in order.
 
 use super::publish_window::PublishWindow;
 use super::stream_table::StreamTable;
@@ -86,7 +87,8 @@ pub struct RateLimitInfo {
 /// All limiters of an account.
 #[derive(Default)]
 pub struct RateLimits {
-    /// Changes whenever the limit of the account or of a stream does; 0 as long as there never was one.
+    /// Changes whenever the limit of the account or of a stream does; 0 as long as there never was
+    /// one.
     generation: AtomicU64,
     account: Mutex<Option<Arc<Limiter>>>,
     users: Mutex<Users>,
@@ -94,7 +96,8 @@ pub struct RateLimits {
     windows: StreamTable<PublishWindow>,
 }
 
-/// The limiters of users. One outlives its connections until its budget is full again, so reconnecting gains nothing.
+/// The limiters of users. One outlives its connections until its budget is full again, so
+/// reconnecting gains nothing.
 #[derive(Default)]
 struct Users {
     limiters: HashMap<(String, RateLimit), Arc<Limiter>>,

@@ -1,7 +1,7 @@
 //! The accounts of a server by name, built from its configuration.
 //!
-//! The global account always exists. The system account is the configured one, else the one named `$SYS`, which is
-//! created unless that is disabled.
+//! The global account always exists. The system account is the configured one, else the one named
+//! `$SYS`, which is created unless that is disabled.
 
 use super::expiry::Expiry;
 use super::mappings::{DomainMappings, Pairs};
@@ -36,7 +36,8 @@ pub struct Accounts {
 /// The result of changing accounts.
 #[derive(Default)]
 pub struct Changes {
-    /// Accounts whose limits or stream imports may have changed; their connections must be notified.
+    /// Accounts whose limits or stream imports may have changed; their connections must be
+    /// notified.
     pub affected: Vec<Arc<Account>>,
     /// Accounts that were removed; their connections must be closed.
     pub removed: Vec<Arc<Account>>,
@@ -45,11 +46,12 @@ pub struct Changes {
 }
 
 impl Accounts {
-    /// Creates the accounts from options whose defaults are applied. `random` seeds the name of the internal user, if
-    /// the server has to add one.
+    /// Creates the accounts from options whose defaults are applied. `random` seeds the name of the
+    /// internal user, if the server has to add one.
     ///
     /// # Errors
-    /// Returns a message for the operator if the system account is missing, or mappings or imports are invalid.
+    /// Returns a message for the operator if the system account is missing, or mappings or imports
+    /// are invalid.
     pub fn new(o: &Options, mut random: u64) -> Result<Accounts, String> {
         let cache = !o.no_sublist_cache;
         let expiry = Arc::new(Expiry::default());
@@ -127,9 +129,9 @@ impl Accounts {
         Ok(accounts)
     }
 
-    /// Adds, changes and removes accounts to match the options. Remaining accounts keep their subscriptions, and
-    /// unchanged imports are not interrupted. In operator mode, where accounts are not configured, nothing is
-    /// removed.
+    /// Adds, changes and removes accounts to match the options. Remaining accounts keep their
+    /// subscriptions, and unchanged imports are not interrupted. In operator mode, where accounts
+    /// are not configured, nothing is removed.
     ///
     /// # Errors
     /// Returns a message for the operator if mappings are invalid; nothing is changed then.
@@ -211,8 +213,8 @@ impl Accounts {
         definition
     }
 
-    /// Changes one account under the `changing` lock. `edit` returns its new definition; then its imports, and
-    /// those of the accounts that import from it, are rebuilt.
+    /// Changes one account under the `changing` lock. `edit` returns its new definition; then its
+    /// imports, and those of the accounts that import from it, are rebuilt.
     pub fn change(
         &self,
         account: &Arc<Account>,
@@ -249,8 +251,8 @@ impl Accounts {
         changes
     }
 
-    /// Rebuilds the imports of an account after an activation expired or an exporter's terms changed. Returns
-    /// whether its connections must be notified.
+    /// Rebuilds the imports of an account after an activation expired or an exporter's terms
+    /// changed. Returns whether its connections must be notified.
     pub fn relink(&self, account: &Arc<Account>, activations: &dyn Activations) -> bool {
         let _changing = self.changing.lock();
         self.link(account, activations, &Paths::default()).streams_changed
@@ -306,7 +308,8 @@ impl Accounts {
         self.forwards_jetstream
     }
 
-    /// Permanently adds the JetStream domain mappings: `to_system` to the system account, `to_others` to all others.
+    /// Permanently adds the JetStream domain mappings: `to_system` to the system account,
+    /// `to_others` to all others.
     pub fn map_domain(&self, to_system: Pairs, to_others: Pairs) {
         let _changing = self.changing.lock();
         let system = self.system.as_ref().map_or_else(String::new, |system| system.name.clone());

@@ -13,8 +13,8 @@ pub struct Connections {
     pub leafnodes: usize,
 }
 
-/// An account's connection counts by server. Each server reports absolute counts, so the next report makes up for a
-/// lost one.
+/// An account's connection counts by server. Each server reports absolute counts, so the next
+/// report makes up for a lost one.
 #[derive(Default)]
 pub struct RemoteConnections {
     servers: Mutex<HashMap<Box<str>, Connections>>,

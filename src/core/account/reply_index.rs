@@ -1,7 +1,8 @@
-//! The responses that an account's connections await from services of other accounts, indexed by reply subject. A response is dropped when its reply subject has no interest left.
+//! The responses that an account's connections await from services of other accounts, indexed by
+//! reply subject. A response is dropped when its reply subject has no interest left.
 //!
-//! Entries are added and removed together with those in the responding account's table, see [`super::responses`].
-//! Neither lock is taken under the other.
+//! Entries are added and removed together with those in the responding account's table, see
+//! [`super::responses`]. Neither lock is taken under the other.
 
 use super::Account;
 use super::responses::{REPLY_PREFIX, Response};
@@ -13,8 +14,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The maximum number of responses checked inline when a subscription ends. With more, the expiry thread checks them, so that no
-/// connection is delayed.
+/// The maximum number of responses checked inline when a subscription ends. With more, the expiry
+/// thread checks them, so that no connection is delayed.
 const MAX_EXAMINED_PER_TURN: usize = 256;
 /// The maximum number of responses that the expiry thread checks under one lock.
 const STEP: usize = 4096;
@@ -50,8 +51,8 @@ impl ReplyIndex {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Scans at most `limit` entries after `after` for reply subjects that match `subject`. Returns the matches,
-    /// and the entry to continue after if the scan is incomplete.
+    /// Scans at most `limit` entries after `after` for reply subjects that match `subject`. Returns
+    /// the matches, and the entry to continue after if the scan is incomplete.
     fn matching(
         &self,
         subject: &[u8],
@@ -104,7 +105,8 @@ impl Account {
         self.reply_index.len()
     }
 
-    /// After a subscription to `subject` has ended, drops the awaited responses that have no interest left.
+    /// After a subscription to `subject` has ended, drops the awaited responses that have no
+    /// interest left.
     #[inline]
     pub fn interest_ended(&self, subject: &[u8]) {
         if self.reply_index.len() > 0 {

@@ -1,8 +1,8 @@
 //! Connecting what accounts import with what others export.
 //!
-//! [`link`] rebuilds the imports of one account from its definition. Unchanged imports are kept, so that
-//! connections unaffected by a change lose no messages. An import that is not possible, or no longer, is left out
-//! and reported.
+//! [`link`] rebuilds the imports of one account from its definition. Unchanged imports are kept, so
+//! that connections unaffected by a change lose no messages. An import that is not possible, or no
+//! longer, is left out and reported.
 //!
 //! Only one thread links at a time: see `Accounts::changing`.
 
@@ -101,8 +101,8 @@ pub(crate) struct Linked {
     pub streams_changed: bool,
 }
 
-/// Subject indexes of each account's imports, for cycle checks. Built on demand and reused while several accounts
-/// are linked.
+/// Subject indexes of each account's imports, for cycle checks. Built on demand and reused while
+/// several accounts are linked.
 #[derive(Default)]
 pub(super) struct Paths {
     streams: RefCell<HashMap<u32, Rc<SubjectIndex>>>,
@@ -260,8 +260,8 @@ fn stream(
     Ok(Arc::new(StreamImport::new(exporter, wanted)?))
 }
 
-/// Returns the next hops of the cycle check: the stream imports that deliver `to` into `account`. `made` holds the
-/// imports of `importer` that are not installed yet.
+/// Returns the next hops of the cycle check: the stream imports that deliver `to` into `account`.
+/// `made` holds the imports of `importer` that are not installed yet.
 fn streams_behind(
     importer: &Account,
     made: &Made<StreamImport>,
@@ -299,8 +299,8 @@ fn numbered(account: &Arc<Account>) -> Numbered<Arc<Account>> {
     (account.id as usize, account.clone())
 }
 
-/// Returns the hop to `exporter` if the import's subject `to` collides with `subject`. The hop follows `narrowed`
-/// if that is a subset of `subject`.
+/// Returns the hop to `exporter` if the import's subject `to` collides with `subject`. The hop
+/// follows `narrowed` if that is a subset of `subject`.
 fn behind(exporter: &Arc<Account>, subject: &[u8], to: &[u8], narrowed: &[u8]) -> Option<Behind> {
     subjects_collide(subject, to).then(|| {
         let next = if is_subset_match(narrowed, subject) { narrowed } else { subject };
@@ -437,8 +437,8 @@ fn service_of(subscription: &Arc<Subscription>) -> Option<&Arc<ServiceImport>> {
     }
 }
 
-/// Returns the next hops of the cycle check: the service imports that forward `from` out of `account`. `made` holds
-/// the imports of `importer` that are not installed yet.
+/// Returns the next hops of the cycle check: the service imports that forward `from` out of
+/// `account`. `made` holds the imports of `importer` that are not installed yet.
 fn services_behind(
     importer: &Account,
     made: &Made<Subscription>,

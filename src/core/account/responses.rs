@@ -1,9 +1,10 @@
 //! The responses that an account's services still owe to other accounts.
 //!
-//! A request that crosses into the account gets a reply subject `_R_.<6>.<6>`. The first part is fixed per account,
-//! so one subscription receives all responses; this table maps each to its destination. All reactors use the table,
-//! and no other lock is taken under its lock. Each entry is also indexed in the requesting account
-//! ([`super::reply_index`]), so that it can be dropped when its reply subject loses interest.
+//! A request that crosses into the account gets a reply subject `_R_.<6>.<6>`. The first part is
+//! fixed per account, so one subscription receives all responses; this table maps each to its
+//! destination. All reactors use the table, and no other lock is taken under its lock. Each entry
+//! is also indexed in the requesting account ([`super::reply_index`]), so that it can be dropped
+//! when its reply subject loses interest.
 
 use super::expiry::Expiry;
 use super::import_export::ServiceExport;
@@ -19,11 +20,12 @@ use std::time::Instant;
 const PART_LEN: usize = 6;
 /// What all reply subjects begin with.
 pub const REPLY_PREFIX: &[u8] = b"_R_.";
-/// The maximum number of responses that one account may owe; otherwise unanswered requests would pile up until they expire. A
-/// request is not delivered if its account already awaits more responses than the table has room left, so that some
-/// room always remains for other accounts.
+/// The maximum number of responses that one account may owe; otherwise unanswered requests would
+/// pile up until they expire. A request is not delivered if its account already awaits more
+/// responses than the table has room left, so that some room always remains for other accounts.
 const MAX_RESPONSES: usize = 1 << 20;
-/// The maximum number of responses shown to monitoring; copying more would lock reactors out of the table for too long.
+/// The maximum number of responses shown to monitoring; copying more would lock reactors out of the
+/// table for too long.
 const MAX_SHOWN: usize = 1 << 16;
 
 /// The destination of one pending response.
@@ -73,7 +75,8 @@ impl Response {
         Response { of_traces: true, ..self }
     }
 
-    /// Adds the request's latency measurement, and whether the service receives full details of the requestor.
+    /// Adds the request's latency measurement, and whether the service receives full details of the
+    /// requestor.
     #[must_use]
     pub fn to_request(mut self, share: bool, tracked: Option<Tracked>) -> Response {
         self.share = share;
@@ -131,7 +134,8 @@ impl Responses {
         [self.prefix.as_slice(), b">"].concat()
     }
 
-    /// Registers a pending response. Returns its reply subject, or `None` if too many responses are owed.
+    /// Registers a pending response. Returns its reply subject, or `None` if too many responses are
+    /// owed.
     pub fn expect(&self, response: Response, random: u64) -> Option<Vec<u8>> {
         let mut subject = self.prefix.clone();
         push_digits(&mut subject, random);
@@ -242,8 +246,8 @@ impl Responses {
 }
 
 impl Account {
-    /// Whether any subscription would receive a message on that subject. For a service response, the interest in
-    /// the requesting account decides.
+    /// Whether any subscription would receive a message on that subject. For a service response,
+    /// the interest in the requesting account decides.
     pub fn has_interest(&self, subject: &[u8]) -> bool {
         match self.existing_responses() {
             Some(responses) if subject.starts_with(&responses.prefix) => responses

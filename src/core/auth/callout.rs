@@ -33,9 +33,9 @@ pub struct CalloutTarget {
 }
 
 impl Policy {
-    /// Whether the service decides about a connection. `user` is the user that the server authenticated or, if that
-    /// failed, the one that the connection claims to be. `account` is that user's account; `None` if authentication
-    /// failed or it is the global account.
+    /// Whether the service decides about a connection. `user` is the user that the server
+    /// authenticated or, if that failed, the one that the connection claims to be. `account` is
+    /// that user's account; `None` if authentication failed or it is the global account.
     #[must_use]
     pub fn delegates(&self, user: &str, account: Option<&str>) -> bool {
         match self {
@@ -107,7 +107,8 @@ pub(crate) const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
 
 /// Asks authorization services about connections.
 pub trait Callouts: Send + Sync {
-    /// Starts a callout; the connection's reactor gets the outcome. Returns `false` if it cannot be started.
+    /// Starts a callout; the connection's reactor gets the outcome. Returns `false` if it cannot be
+    /// started.
     fn ask(&self, ask: CalloutRequest) -> bool;
 }
 

@@ -78,7 +78,8 @@ impl Default for ConnectOptions {
     }
 }
 
-/// The fields of a CONNECT with their types. The last three have no effect for clients, but their types are checked.
+/// The fields of a CONNECT with their types. The last three have no effect for clients, but their
+/// types are checked.
 const FIELDS: [(&str, Kind); 22] = [
     ("echo", Kind::Bool),
     ("verbose", Kind::Bool),
@@ -157,8 +158,8 @@ impl ConnectOptions {
         }
     }
 
-    /// The user JWT as monitoring may show it. A bearer token is a secret and is hidden, and so is anything that is
-    /// not a user JWT, since tokens of other services are sent in this field too.
+    /// The user JWT as monitoring may show it. A bearer token is a secret and is hidden, and so is
+    /// anything that is not a user JWT, since tokens of other services are sent in this field too.
     pub fn shown_jwt(&self) -> &str {
         if needs_signature(&self.jwt) { &self.jwt } else { "" }
     }

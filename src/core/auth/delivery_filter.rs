@@ -1,5 +1,5 @@
-//! Permission checks at delivery: filters out denied subjects that a wildcard subscription would match, and tracks
-//! the reply subjects that the connection may respond to.
+//! Permission checks at delivery: filters out denied subjects that a wildcard subscription would
+//! match, and tracks the reply subjects that the connection may respond to.
 //!
 //! Any thread may deliver to a connection, so a screen is behind a lock; connections without such
 //! permissions have none, and a flag says so (see `ClientShared`).
@@ -57,8 +57,8 @@ impl DeliveryFilter {
         }
     }
 
-    /// The screen of a connection whose permissions have changed: it keeps the replies it may answer
-    /// to, within the limits of the new permissions.
+    /// The screen of a connection whose permissions have changed: it keeps the replies it may
+    /// answer to, within the limits of the new permissions.
     pub fn after(
         before: Option<Box<DeliveryFilter>>,
         permissions: Arc<Permissions>,

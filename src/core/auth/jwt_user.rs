@@ -43,8 +43,8 @@ pub struct JwtUser {
     pub valid_for: Option<Duration>,
 }
 
-/// The fetch error for an expired account whose claims have not changed. Its users are then checked against the
-/// existing claims.
+/// The fetch error for an expired account whose claims have not changed. Its users are then checked
+/// against the existing claims.
 pub(crate) const SAME_CLAIMS: &str = "account expired, and its claims are the same";
 
 /// The result of fetching an unknown or expired account.
@@ -55,11 +55,13 @@ pub(crate) type Done = Box<dyn FnOnce(Fetched) + Send>;
 
 /// Fetches the claims of accounts that are not loaded yet.
 pub trait AccountFetcher: Send + Sync {
-    /// Fetches an account and calls `done` on another thread. Returns `false` if the server is stopping.
+    /// Fetches an account and calls `done` on another thread. Returns `false` if the server is
+    /// stopping.
     fn fetch(&self, account: String, done: Done) -> bool;
 }
 
-/// Decides about an attempt in operator mode. `trusted_proxy` means that a trusted proxy vouches for the connection.
+/// Decides about an attempt in operator mode. `trusted_proxy` means that a trusted proxy vouches
+/// for the connection.
 pub(crate) fn decide(
     operators: &Operators,
     attempt: &mut Attempt<'_>,
@@ -148,7 +150,8 @@ fn validate(
         let text = "Outside connect times".to_owned();
         return Err(Denial { error: Some(text), ..Denial::plain() });
     };
-    // The service is asked about users of the account only: whoever is refused here never reaches it.
+    // The service is asked about users of the account only: whoever is refused here never reaches
+    // it.
     if let Some(external) = &trust.external {
         attempt.subjected = Some(CalloutTarget {
             policy: Policy::Account(account.clone(), external.clone()),
@@ -162,7 +165,8 @@ fn validate(
     Ok(Decision::Granted(Some(Arc::new(user))))
 }
 
-/// Checks that one of the account's keys signed the user, and applies that key's scope to the claims.
+/// Checks that one of the account's keys signed the user, and applies that key's scope to the
+/// claims.
 fn sign_off(claims: &mut UserClaims, trust: &Trust) -> Result<Option<Scope>, Denial> {
     let Some(scope) = trust.signer(&claims.base.issuer) else {
         return Err(denied("User JWT issuer is not known"));

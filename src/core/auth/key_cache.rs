@@ -1,7 +1,8 @@
 //! The keys of an OpenID Connect provider, and the thread that fetches them.
 //!
-//! Logins only read the cache. The thread renews it at the configured interval, and when a login names
-//! an unknown key. It ends when the cache is dropped. Keys stay in use while the provider is unreachable.
+//! Logins only read the cache. The thread renews it at the configured interval, and when a login
+//! names an unknown key. It ends when the cache is dropped. Keys stay in use while the provider is
+//! unreachable.
 
 use crate::base::config::options::oidc::{KeyLocation, KeySource, is_secure_url};
 use crate::base::http::client::Request;
@@ -15,7 +16,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Pause after each fetch: anybody can send tokens with unknown keys, and must not make us flood the provider.
+/// Pause after each fetch: anybody can send tokens with unknown keys, and must not make us flood
+/// the provider.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// A failed fetch is repeated after this time at the latest.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -78,7 +80,8 @@ impl KeyCache {
         })
     }
 
-    /// Requests a new fetch and calls `waiter` after it. Returns `false` if the request cannot be queued.
+    /// Requests a new fetch and calls `waiter` after it. Returns `false` if the request cannot be
+    /// queued.
     pub fn refresh(&self, log: &Arc<Logger>, waiter: Waiter) -> bool {
         self.start(log).try_send(waiter).is_ok()
     }
@@ -104,8 +107,8 @@ fn renew(source: &KeySource, state: &State, waiters: &Receiver<Waiter>, log: &Lo
                 last_error = Some(error);
             }
         }
-        // Logins that arrived during the fetch may need a newer key, so they wait for the next one. The first fetch
-        // is the exception: it most likely brought their keys.
+        // Logins that arrived during the fetch may need a newer key, so they wait for the next one.
+        // The first fetch is the exception: it most likely brought their keys.
         if before.count() == 0 {
             waiting.extend(waiters.try_iter().take(MAX_WAITING));
         }

@@ -1,11 +1,12 @@
 //! A login: authenticates a connection's credentials and yields its user.
 //!
-//! Every connection that logs in owns a [`Login`], whatever its protocol. Most logins are decided at once.
-//! Otherwise the connection is not read ([`Step::Waits`]) until the result arrives through its reactor: of a
-//! password hash ([`Login::password_checked`]), an account fetch ([`Login::account_fetched`]) or an auth callout
-//! ([`Login::callout_replied`]).
+//! Every connection that logs in owns a [`Login`], whatever its protocol. Most logins are decided
+//! at once. Otherwise the connection is not read ([`Step::Waits`]) until the result arrives through
+//! its reactor: of a password hash ([`Login::password_checked`]), an account fetch
+//! ([`Login::account_fetched`]) or an auth callout ([`Login::callout_replied`]).
 //!
-//! Routes and gateways use the simple case ([`Login::begin_simple`]): one configured user, and no account.
+//! Routes and gateways use the simple case ([`Login::begin_simple`]): one configured user, and no
+//! account.
 
 use super::connect::ConnectOptions;
 use super::password::{self, Check};
@@ -31,7 +32,8 @@ pub enum LoginTrigger {
     LaterConnect,
     /// The configuration has changed.
     Reload,
-    /// A command before CONNECT, which is allowed if there is a user for connections without credentials.
+    /// A command before CONNECT, which is allowed if there is a user for connections without
+    /// credentials.
     OtherCommand,
 }
 
@@ -43,11 +45,13 @@ enum Phase {
     Hashing(Box<Hashing>),
     /// The account of its user, or the keys of its token's issuer, are being fetched.
     Fetching(LoginTrigger),
-    /// An authorization service is being asked. The server itself would have let it into that account.
+    /// An authorization service is being asked. The server itself would have let it into that
+    /// account.
     CallingOut(LoginTrigger, Option<Arc<Account>>),
     /// It was let in or refused.
     Decided,
-    /// A route or gateway was compared with these credentials, or its password is being hashed for that.
+    /// A route or gateway was compared with these credentials, or its password is being hashed for
+    /// that.
     Simple { configured: Box<(String, Secret)>, is_hashing: bool },
 }
 
@@ -73,7 +77,8 @@ pub enum Step {
     Waits,
     /// The connection is let in, as that user.
     Granted(LoginTrigger, Option<Arc<User>>),
-    /// The server refuses it. The event is published in that account, or else in the connection's own.
+    /// The server refuses it. The event is published in that account, or else in the connection's
+    /// own.
     Refused(Denial, Option<Arc<Account>>),
     /// An authorization service refuses it. It tried to get into that account, if that is known.
     RefusedByService(Denial, Option<Arc<Account>>),
@@ -88,8 +93,8 @@ pub struct Login {
     phase: Phase,
     /// The authenticated user; kept only if it has a token.
     user: Option<Arc<User>>,
-    /// User, password or nkey are those of the user without credentials or of a certificate, and were not
-    /// presented.
+    /// User, password or nkey are those of the user without credentials or of a certificate, and
+    /// were not presented.
     identity_filled_in: bool,
     compared: Option<Box<Compared>>,
 }
@@ -149,13 +154,15 @@ impl Login {
         who(&self.options, self.token_user())
     }
 
-    /// Discards what is cached about the previous credentials, because the connection presents new ones.
+    /// Discards what is cached about the previous credentials, because the connection presents new
+    /// ones.
     pub fn presents_anew(&mut self) {
         self.identity_filled_in = false;
         self.compared = None;
     }
 
-    /// Records a reload. Returns `true` if a login is in progress; the new rules apply when its result arrives.
+    /// Records a reload. Returns `true` if a login is in progress; the new rules apply when its
+    /// result arrives.
     pub fn configuration_changed(&mut self) -> bool {
         if let Phase::Hashing(hashing) = &mut self.phase {
             // The password is being compared with what was configured before.
@@ -179,8 +186,9 @@ impl Login {
         self.decide(client, trigger, None)
     }
 
-    /// Logs a route or gateway in. `by_certificate` is the verdict of its certificate, where that counts
-    /// instead of a password. The caller runs a slow check on another thread, and then calls [`Login::end_simple`].
+    /// Logs a route or gateway in. `by_certificate` is the verdict of its certificate, where that
+    /// counts instead of a password. The caller runs a slow check on another thread, and then calls
+    /// [`Login::end_simple`].
     pub fn begin_simple(
         &mut self,
         (user, pass): (&str, &str),
@@ -201,8 +209,8 @@ impl Login {
         }
     }
 
-    /// Whether a route's login holds under the credentials of a new configuration. A changed hash is not checked:
-    /// the peer can simply connect again.
+    /// Whether a route's login holds under the credentials of a new configuration. A changed hash
+    /// is not checked: the peer can simply connect again.
     pub fn holds_with(&self, (user, secret): (&str, &Secret)) -> bool {
         let Phase::Simple { configured, .. } = &self.phase else { return true };
         (configured.0 == user && configured.1 == *secret)
@@ -263,7 +271,8 @@ impl Login {
                 self.decide(client, trigger, Some(Err("account missing".to_owned())))
             }
             Decision::FetchKeys(keys) => {
-                // Capture only the token: a client that hangs up must not be kept alive until the fetch ends.
+                // Capture only the token: a client that hangs up must not be kept alive until the
+                // fetch ends.
                 let (owner, reactor, token) = (server.clone(), client.reactor, client.token());
                 let done = move || owner.notify(reactor, token, Notice::AccountFetched(Ok(())));
                 if keys.refresh(&server.log, Box::new(done)) {
@@ -288,7 +297,8 @@ impl Login {
         }
     }
 
-    /// Continues with the result of an account fetch. Returns `None` if the login is not waiting for one.
+    /// Continues with the result of an account fetch. Returns `None` if the login is not waiting
+    /// for one.
     pub fn account_fetched(
         &mut self,
         client: &Arc<ClientShared>,
@@ -298,7 +308,8 @@ impl Login {
         Some(self.decide(client, trigger, Some(fetched)))
     }
 
-    /// Continues with the result of a password check. Returns `None` if the login is not waiting for one.
+    /// Continues with the result of a password check. Returns `None` if the login is not waiting
+    /// for one.
     pub fn password_checked(&mut self, client: &Arc<ClientShared>, matches: bool) -> Option<Step> {
         if !self.is_hashing() {
             return None;
@@ -331,8 +342,8 @@ impl Login {
         let requested = subjected.filter(|subjected| {
             let account = user.map(|user| user.account.name.as_str());
             let account = account.filter(|name| *name != GLOBAL_ACCOUNT);
-            // Use the authenticated identity. Other fields of the CONNECT prove nothing: they could name one of the
-            // service's own users and so bypass the callout.
+            // Use the authenticated identity. Other fields of the CONNECT prove nothing: they could
+            // name one of the service's own users and so bypass the callout.
             let known_as = match (&result, user) {
                 (Ok(_), Some(user)) => user.name.clone(),
                 (Ok(_), None) => subjected.single_user.clone().unwrap_or_default(),
@@ -380,8 +391,8 @@ impl Login {
         }
     }
 
-    /// Continues with the outcome of an auth callout, or its timeout. Returns `None` if the login is not waiting
-    /// for one.
+    /// Continues with the outcome of an auth callout, or its timeout. Returns `None` if the login
+    /// is not waiting for one.
     pub fn callout_replied(
         &mut self,
         client: &Arc<ClientShared>,

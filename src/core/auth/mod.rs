@@ -1,8 +1,8 @@
 //! Who may connect, and as whom.
 //!
-//! [`Authenticator`] is built from the options and decides about one CONNECT at a time, without I/O or waiting. If
-//! a password has to be hashed, it returns that as its decision, and the connection is paused until the [`pool`]
-//! has done it.
+//! [`Authenticator`] is built from the options and decides about one CONNECT at a time, without I/O
+//! or waiting. If a password has to be hashed, it returns that as its decision, and the connection
+//! is paused until the [`pool`] has done it.
 //!
 //! The order in which ways to authenticate are tried is part of the protocol; see
 //! [`Authenticator::decide`].
@@ -126,7 +126,8 @@ struct ListenerAuth {
 }
 
 impl ListenerAuth {
-    /// Returns the settings of a port with its own block, whose credentials override the standard ones if it has any.
+    /// Returns the settings of a port with its own block, whose credentials override the standard
+    /// ones if it has any.
     fn own(
         standard: &ListenerAuth,
         tls: &Option<TlsOptions>,
@@ -200,7 +201,8 @@ pub struct Attempt<'a> {
     pub find: &'a dyn Fn(&str) -> Option<Arc<Account>>,
     /// Output: the auth callout that applies.
     pub subjected: Option<CalloutTarget>,
-    /// The result of an earlier [`Decision::Fetch`] or [`Decision::FetchKeys`] for the same attempt.
+    /// The result of an earlier [`Decision::Fetch`] or [`Decision::FetchKeys`] for the same
+    /// attempt.
     pub fetched: Option<Fetched>,
 }
 
@@ -299,8 +301,9 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// Builds an authenticator from options whose defaults are applied. `account` finds accounts by name; `None` is the
-    /// global one. `internal_user` names the user that the server added for clients without credentials.
+    /// Builds an authenticator from options whose defaults are applied. `account` finds accounts by
+    /// name; `None` is the global one. `internal_user` names the user that the server added for
+    /// clients without credentials.
     pub fn new(
         o: &Options,
         account: impl Fn(Option<&str>) -> Arc<Account>,
@@ -582,7 +585,8 @@ impl Authenticator {
             .then(|| Denial::because(format!("User {name} requires a client certificate")))
     }
 
-    /// Returns the key of the trusted proxy that vouches for a login, for ports with their own authentication rules.
+    /// Returns the key of the trusted proxy that vouches for a login, for ports with their own
+    /// authentication rules.
     ///
     /// # Errors
     /// The proxy signature is not that of a trusted proxy.
@@ -677,8 +681,8 @@ impl Authenticator {
         self.decide_user(attempt, trusted)
     }
 
-    /// Finds the user whose name is that distinguished name. An exact match wins; otherwise the parts may be in any
-    /// order, and the first user by name is taken.
+    /// Finds the user whose name is that distinguished name. An exact match wins; otherwise the
+    /// parts may be in any order, and the first user by name is taken.
     fn user_of_name(&self, name: &DistinguishedName, kind: ConnectionType) -> Option<&Arc<User>> {
         let mut in_any_order: Option<&Arc<User>> = None;
         for user in self.users.values().filter(|user| user.connection_types.allows(kind)) {

@@ -1,7 +1,8 @@
 //! Logins with tokens of OpenID Connect providers (docs/extensions.md).
 //!
-//! A token is judged here if it names a configured issuer; any other credentials are left to the other
-//! methods. A signature is checked on the reactor, like those of nkeys. Only fetching keys waits.
+//! A token is judged here if it names a configured issuer; any other credentials are left to the
+//! other methods. A signature is checked on the reactor, like those of nkeys. Only fetching keys
+//! waits.
 
 use super::jwt_user::JwtUser;
 use super::key_cache::KeyCache;
@@ -120,8 +121,8 @@ impl Providers {
         })
     }
 
-    /// Decides about a client whose token or password is a token of one of the providers; `None` for
-    /// any other attempt. `lacks_proxy` says that it should have come through a trusted proxy.
+    /// Decides about a client whose token or password is a token of one of the providers; `None`
+    /// for any other attempt. `lacks_proxy` says that it should have come through a trusted proxy.
     pub(super) fn decide(&self, attempt: &mut Attempt<'_>, lacks_proxy: bool) -> Option<Decision> {
         let is_leaf = matches!(attempt.kind, ConnectionType::Leafnode | ConnectionType::LeafnodeWs);
         if self.is_empty() || is_leaf {

@@ -9,9 +9,9 @@
 //!   empty into none.
 //! * A subscription is allowed if one entry covers all that it can match: `foo.*` does not allow
 //!   `foo.>`. The reference takes the `>` for a token like others and allows it.
-//! * A subscription is denied if an entry matches it token by token, its own wildcards being ordinary
-//!   tokens: `foo.*` denies `foo.>`. What a subscription covers beyond a denied subject is filtered
-//!   when messages are delivered, see [`super::delivery_filter`].
+//! * A subscription is denied if an entry matches it token by token, its own wildcards being
+//!   ordinary tokens: `foo.*` denies `foo.>`. What a subscription covers beyond a denied subject is
+//!   filtered when messages are delivered, see [`super::delivery_filter`].
 
 use crate::base::config::options::auth::{
     Permissions as Configured, ResponsePermission, SubjectPermission,
@@ -129,8 +129,8 @@ impl Permissions {
         })
     }
 
-    /// Compiles permissions. Invalid entries are skipped and returned as messages to log; permissions that the
-    /// configuration loader has accepted have none.
+    /// Compiles permissions. Invalid entries are skipped and returned as messages to log;
+    /// permissions that the configuration loader has accepted have none.
     pub fn compile(configured: &Configured) -> (Permissions, Vec<String>) {
         let mut errors = Vec::new();
         let mut permissions = Permissions {
@@ -230,8 +230,8 @@ impl Permissions {
             && !self.denies(subject, queue)
     }
 
-    /// Whether a client may get every stored message that a filter matches. Unlike a subscription, a
-    /// filter must not reach into what is denied: nothing screens the replies to a direct get.
+    /// Whether a client may get every stored message that a filter matches. Unlike a subscription,
+    /// a filter must not reach into what is denied: nothing screens the replies to a direct get.
     pub fn may_read(&self, filter: &[u8]) -> bool {
         let widest = &*widest_reading(filter);
         is_valid_subject(filter)
@@ -240,8 +240,8 @@ impl Permissions {
             && self.may_read_mqtt_copies(widest)
     }
 
-    /// MQTT keeps copies of messages under subjects of its own. Whether the user may read the topics
-    /// of all those that a subject or filter matches.
+    /// MQTT keeps copies of messages under subjects of its own. Whether the user may read the
+    /// topics of all those that a subject or filter matches.
     pub fn may_read_mqtt_copies(&self, filter: &[u8]) -> bool {
         let names_mqtt = filter.starts_with(b"$MQTT.");
         if !names_mqtt && !filter.starts_with(b"*.") {
@@ -270,8 +270,8 @@ impl Permissions {
         self.subscribe_allow.is_some() || self.subscribe_deny.is_some()
     }
 
-    /// Whether the list of denied subjects matches a subject and queue group (empty for none): asked
-    /// of subscriptions, and of messages on their way to one.
+    /// Whether the list of denied subjects matches a subject and queue group (empty for none):
+    /// asked of subscriptions, and of messages on their way to one.
     pub fn denies(&self, subject: &[u8], queue: &[u8]) -> bool {
         self.subscribe_deny.as_ref().is_some_and(|deny| {
             let found = deny.find(subject, queue);
@@ -291,8 +291,8 @@ impl Permissions {
     }
 }
 
-/// The filter with a wildcard for each token that contains a wildcard character. A subscription takes
-/// `*z` literally, but a transform takes it for `*`.
+/// The filter with a wildcard for each token that contains a wildcard character. A subscription
+/// takes `*z` literally, but a transform takes it for `*`.
 fn widest_reading(filter: &[u8]) -> Cow<'_, [u8]> {
     if memchr::memchr2(b'*', b'>', filter).is_none() {
         return Cow::Borrowed(filter);

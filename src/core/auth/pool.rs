@@ -3,9 +3,9 @@
 //! A connection whose password is being checked is not read meanwhile, so the queue holds at most
 //! one job per connection. The reply goes back to the connection's reactor as a message.
 //!
-//! Any client or peer can trigger a hash, which takes 100 ms or more. So client addresses are served round robin, a closed
-//! connection's job is dropped, and the job of a client that has hung up runs only when no other waits (see
-//! [`Turns`]).
+//! Any client or peer can trigger a hash, which takes 100 ms or more. So client addresses are
+//! served round robin, a closed connection's job is dropped, and the job of a client that has hung
+//! up runs only when no other waits (see [`Turns`]).
 
 use super::password::Hashed;
 use crate::core::peers::ClientShared;
@@ -30,8 +30,8 @@ struct Job {
 
 /// The queued jobs, served round robin by client address.
 ///
-/// Within one address, the newest connection is served first. Clients give up after a few seconds, so in first-come
-/// order all of them could be too late.
+/// Within one address, the newest connection is served first. Clients give up after a few seconds,
+/// so in first-come order all of them could be too late.
 struct Turns<J> {
     /// Never empty for an address of `order`, unless its jobs were taken back.
     waiting: HashMap<IpAddr, BTreeMap<u64, J>>,
@@ -100,7 +100,8 @@ impl<J> Turns<J> {
 
 struct Queue<J> {
     clients: Turns<J>,
-    /// Routes and gateways get every other turn, so that a flood of clients cannot keep a cluster apart.
+    /// Routes and gateways get every other turn, so that a flood of clients cannot keep a cluster
+    /// apart.
     peers: Turns<J>,
     is_turn_of_peers: bool,
     ended: bool,
@@ -159,7 +160,8 @@ impl HashPool {
         self.changed.notify_one();
     }
 
-    /// Like [`HashPool::check`] for a route or gateway, which has no [`ClientShared`]. `id` is the connection's id.
+    /// Like [`HashPool::check`] for a route or gateway, which has no [`ClientShared`]. `id` is the
+    /// connection's id.
     pub fn check_peer(
         &self,
         address: IpAddr,
@@ -179,8 +181,8 @@ impl HashPool {
         queue.clients.waiting.values().chain(queue.peers.waiting.values()).map(BTreeMap::len).sum()
     }
 
-    /// Defers the job of a client that has hung up until no other connection waits. Commands that it sent may still
-    /// have to run.
+    /// Defers the job of a client that has hung up until no other connection waits. Commands that
+    /// it sent may still have to run.
     pub fn defer(&self, client: &ClientShared) {
         self.queue.lock().clients.defer(client.peer().ip(), client.cid);
     }
@@ -192,8 +194,8 @@ impl HashPool {
         queue.peers.remove(address, id);
     }
 
-    /// Ends the threads after their current jobs, without waiting for them: a hash may take minutes, and its result
-    /// is no longer needed.
+    /// Ends the threads after their current jobs, without waiting for them: a hash may take
+    /// minutes, and its result is no longer needed.
     pub fn stop(&self) {
         *self.queue.lock() = Queue { ended: true, ..Queue::default() };
         self.changed.notify_all();

@@ -2,9 +2,9 @@
 //! (docs/extensions.md).
 //!
 //! The check runs where the client is connected, and the stream may be on another server, also a Go
-//! server. So it knows nothing of the stream: a request that names no subjects reads `>`. And it refuses
-//! JSON that two servers could read differently: repeated keys, keys that are not in lower case, and
-//! several values in one body.
+//! server. So it knows nothing of the stream: a request that names no subjects reads `>`. And it
+//! refuses JSON that two servers could read differently: repeated keys, keys that are not in lower
+//! case, and several values in one body.
 
 use super::permissions::Permissions;
 use jetstream::api::decode::decode;
@@ -61,8 +61,8 @@ pub struct Published<'a> {
     pub body: &'a [u8],
 }
 
-/// Checks a message of a user with permissions. `checks_reads` is the option `read_permissions`; the
-/// right to publish to a dead-letter subject is checked without it, too.
+/// Checks a message of a user with permissions. `checks_reads` is the option `read_permissions`;
+/// the right to publish to a dead-letter subject is checked without it, too.
 ///
 /// # Errors
 /// Returns what the user may not do.
@@ -90,8 +90,8 @@ pub fn check(
 }
 
 /// For a get of a key's revision, which names only a sequence: the body to check and send in its
-/// place, which is confined to the subjects of the bucket. The name `KV_<bucket>` alone proves nothing,
-/// because a stream of that name can store any subject.
+/// place, which is confined to the subjects of the bucket. The name `KV_<bucket>` alone proves
+/// nothing, because a stream of that name can store any subject.
 #[inline]
 pub fn confine_to_bucket(permissions: &Permissions, subject: &[u8], body: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
@@ -165,7 +165,8 @@ fn check_dead_letter_subject(permissions: &Permissions, body: &[u8]) -> Result<(
         return Ok(());
     }
     check_length(body)?;
-    // Only this server acts on the setting, so its own reading counts; what it cannot read, it refuses.
+    // Only this server acts on the setting, so its own reading counts; what it cannot read, it
+    // refuses.
     let request = decode::<CreateConsumerRequest>(body, &CREATE_CONSUMER_REQUEST, false);
     match request.as_ref().ok().and_then(|r| r.config.metadata.get(DEAD_LETTER_SUBJECT)) {
         Some(subject) if !permissions.may_publish(subject.as_bytes()) => {
@@ -192,7 +193,8 @@ fn ambiguous() -> String {
     "request is not plain JSON with unique keys in lower case".to_owned()
 }
 
-/// The keys of an object that are not looked at. Go would take `Filter_Subject` for `filter_subject`.
+/// The keys of an object that are not looked at. Go would take `Filter_Subject` for
+/// `filter_subject`.
 #[derive(Deserialize, Default)]
 struct OtherKeys(BTreeMap<String, IgnoredAny>);
 
@@ -321,7 +323,8 @@ impl StreamRequest {
         if self.republish.as_ref().is_some_and(|to| to.dest.as_deref().is_none_or(may_reach_api)) {
             return Err(INTO_THE_API.to_owned());
         }
-        // The stream's subjects do not bound these: consumers deliver into a stream under other subjects.
+        // The stream's subjects do not bound these: consumers deliver into a stream under other
+        // subjects.
         for transform in self.subject_transform.into_iter().chain(self.republish) {
             transform.other.check()?;
             subjects.push(transform.src.unwrap_or_default());

@@ -1,4 +1,5 @@
-//! Writes a message for a client as `MSG` or `HMSG`. [`Fanout`](super::Fanout) has decided that the client gets it.
+//! Writes a message for a client as `MSG` or `HMSG`. [`Fanout`](super::Fanout) has decided that the
+//! client gets it.
 
 use super::{Message, SHARE_ABOVE_BYTES, Share};
 use crate::core::peers::{ClientShared, Traits};
@@ -9,8 +10,8 @@ use eventloop::Stager;
 /// services are measured with it.
 const MEASURED_REPLY_BYTES: usize = 15;
 
-/// Appends the message to the client's stage. Returns its size as the client gets it, which is without headers if
-/// the client takes none.
+/// Appends the message to the client's stage. Returns its size as the client gets it, which is
+/// without headers if the client takes none.
 #[inline(always)]
 pub(super) fn stage_message(
     stager: &mut Stager,

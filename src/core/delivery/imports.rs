@@ -1,8 +1,8 @@
 //! Messages that cross from one account into another.
 //!
-//! This runs on the publisher's thread, as part of the delivery: a subscription that represents an import is
-//! matched like any other, and delivers the message again in the other account. [`Hop`]s record the services that a
-//! message has passed, so that cyclic imports do not loop forever.
+//! This runs on the publisher's thread, as part of the delivery: a subscription that represents an
+//! import is matched like any other, and delivers the message again in the other account. [`Hop`]s
+//! record the services that a message has passed, so that cyclic imports do not loop forever.
 
 use super::owned::confine_trace;
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
@@ -29,12 +29,13 @@ const FAST_BATCH_SUFFIX: &[u8] = b".$FI";
 /// Replies of this kind keep their subject, for the sake of pull consumers in other accounts.
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 
-/// The longest chain of service imports. Each hop is a nested delivery, so the accounts' imports must not control
-/// the recursion depth.
+/// The longest chain of service imports. Each hop is a nested delivery, so the accounts' imports
+/// must not control the recursion depth.
 const MAX_HOPS: usize = 64;
 
-/// The most account crossings of one message after its first service import. Accounts that each import a service
-/// from two others would otherwise double the work with every layer, on the publisher's reactor.
+/// The most account crossings of one message after its first service import. Accounts that each
+/// import a service from two others would otherwise double the work with every layer, on the
+/// publisher's reactor.
 const MAX_CROSSINGS: u32 = 1024;
 
 /// A service that the message being delivered has come through.
@@ -47,7 +48,8 @@ pub(super) struct Hop {
 }
 
 impl Fanout {
-    /// Delivers through a subscription that leads into another account. Returns whether anyone got the message.
+    /// Delivers through a subscription that leads into another account. Returns whether anyone got
+    /// the message.
     #[cold]
     pub(super) fn serve_import(
         &mut self,
@@ -107,7 +109,8 @@ impl Fanout {
             if !shadow.import.wanted.allow_trace {
                 if tracer.only {
                     tracer.left_export();
-                    // Report success: the publisher must not learn about the importer's subscriptions.
+                    // Report success: the publisher must not learn about the importer's
+                    // subscriptions.
                     return true;
                 }
                 untraced = self.tracer.take();
@@ -263,8 +266,8 @@ impl Fanout {
         any
     }
 
-    /// Stores an MQTT client's QoS 1 or 2 message for the MQTT sessions of an account that it enters through a
-    /// service import. Returns whether it was stored.
+    /// Stores an MQTT client's QoS 1 or 2 message for the MQTT sessions of an account that it
+    /// enters through a service import. Returns whether it was stored.
     fn store_for_devices(
         &mut self,
         stager: &mut Stager,
@@ -324,7 +327,8 @@ impl Fanout {
         tracer.requested(&import.exporter.name, message.routed_by(), to);
         let mut responses = None;
         let destination = if import.export.allow_trace {
-            // Other servers publish their traces of the request in the service's account; route those back.
+            // Other servers publish their traces of the request in the service's account; route
+            // those back.
             let header = message.header();
             let told = headers::get(header, DESTINATION.as_bytes());
             let wanted = told.unwrap_or_else(|| tracer.destination().as_bytes());
@@ -371,7 +375,8 @@ impl Fanout {
                 None => {}
             }
         }
-        // The response may have a reply subject itself, which is then mapped in the other direction.
+        // The response may have a reply subject itself, which is then mapped in the other
+        // direction.
         let keeps_reply = message.reply.is_empty() || message.reply.starts_with(ACK_PREFIX);
         let expected = if keeps_reply {
             None
@@ -445,10 +450,12 @@ impl Fanout {
         delivered.any
     }
 
-    /// Builds the requestor's details for the service. In a chain of imports, they describe the original requestor.
+    /// Builds the requestor's details for the service. In a chain of imports, they describe the
+    /// original requestor.
     fn request_info(&self, import: &ServiceImport, origin: &Origin<'_>) -> Option<ClientInfo> {
         let Some(client) = origin.client else {
-            // What the server sends on behalf of an MQTT client has no client, but needs an account.
+            // What the server sends on behalf of an MQTT client has no client, but needs an
+            // account.
             if origin.kind.is_connection() && origin.kind != Kind::Client {
                 return None;
             }
@@ -491,8 +498,8 @@ enum Traced {
     Not,
     /// It is traced up to here, and not delivered.
     Stops,
-    /// It continues with a changed header. `untraced` holds the tracer if the trace ends here, and `responses` is the
-    /// subject that other servers send their traces to.
+    /// It continues with a changed header. `untraced` holds the tracer if the trace ends here, and
+    /// `responses` is the subject that other servers send their traces to.
     Goes { owned: OwnedMessage, untraced: Option<Box<Tracer>>, responses: Option<Vec<u8>> },
 }
 

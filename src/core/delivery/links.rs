@@ -26,11 +26,12 @@ pub(super) struct LinkTarget<'m> {
 
 pub(super) type LinkTargets<'m> = SmallVec<[LinkTarget<'m>; 2]>;
 
-/// The maximum number of sums in [`ForwardedTraffic`]. They are searched for each message, and a thread may serve thousands of
-/// accounts between two hand-overs.
+/// The maximum number of sums in [`ForwardedTraffic`]. They are searched for each message, and a
+/// thread may serve thousands of accounts between two hand-overs.
 const MAX_SUMS: usize = 8;
 
-/// What one thread has sent to other servers and not yet added to the counters that all threads share.
+/// What one thread has sent to other servers and not yet added to the counters that all threads
+/// share.
 #[derive(Default)]
 pub(super) struct ForwardedTraffic {
     /// For the server's counters.
@@ -100,8 +101,9 @@ pub(super) fn target(subscription: &Subscription) -> Target<'_> {
     Target { side: link.side(), cluster: subscription.origin(), distance, denied: false }
 }
 
-/// Like `target` for a member of a queue group; one that must not get the message is marked so that it is not
-/// chosen. `exports` is whether the message may go to accounts that import it as a stream.
+/// Like `target` for a member of a queue group; one that must not get the message is marked so that
+/// it is not chosen. `exports` is whether the message may go to accounts that import it as a
+/// stream.
 #[inline]
 pub(super) fn member<'m>(
     subscription: &'m Subscription,
@@ -120,7 +122,8 @@ pub(super) fn member<'m>(
     Target { denied, ..target(subscription) }
 }
 
-/// Whether a subscriber would take a JetStream delivery that shows `subject` for a message published on it.
+/// Whether a subscriber would take a JetStream delivery that shows `subject` for a message
+/// published on it.
 fn mistakes_for_publish(subscription: &Subscription, subject: &[u8]) -> bool {
     match &subscription.to {
         Destination::Internal(endpoint) if endpoint.stores() => true,
@@ -145,11 +148,12 @@ impl Fanout {
         std::mem::take(&mut self.forwarded.total)
     }
 
-    /// Delivers a JetStream delivery whose sender may publish on the deliver subject, but not on the subject shown.
+    /// Delivers a JetStream delivery whose sender may publish on the deliver subject, but not on
+    /// the subject shown.
     ///
-    /// That is normal for a stream on a restricted leafnode, so the consumer's subscriber gets the message. But the
-    /// leafnode can make the shown subject up, so streams, and subscriptions that match the shown subject, do not get
-    /// it. The reference delivers to all of them.
+    /// That is normal for a stream on a restricted leafnode, so the consumer's subscriber gets the
+    /// message. But the leafnode can make the shown subject up, so streams, and subscriptions that
+    /// match the shown subject, do not get it. The reference delivers to all of them.
     pub fn deliver_with_forbidden_subject(
         &mut self,
         stager: &mut Stager,
@@ -194,7 +198,8 @@ impl Fanout {
         any
     }
 
-    /// Sends the message on one connection, for these queue groups, and counts it. Returns whether it was sent.
+    /// Sends the message on one connection, for these queue groups, and counts it. Returns whether
+    /// it was sent.
     #[inline]
     pub fn forward_to(
         &mut self,
@@ -215,7 +220,8 @@ impl Fanout {
         true
     }
 
-    /// Sends a message of a stream to a leafnode of the account that imports it, under the subject there.
+    /// Sends a message of a stream to a leafnode of the account that imports it, under the subject
+    /// there.
     #[cold]
     fn forward_imported(
         &mut self,
@@ -244,8 +250,8 @@ impl Fanout {
         sent
     }
 
-    /// If the message is a reply to a request from another cluster, sends it back over the link that the request
-    /// came on.
+    /// If the message is a reply to a request from another cluster, sends it back over the link
+    /// that the request came on.
     #[cold]
     pub(super) fn send_back(
         &mut self,

@@ -11,7 +11,8 @@ const TOO_MANY_BODY: &[u8] =
     br#"{"error":{"code":429,"err_code":10167,"description":"too many requests"},"stream":"","seq":0}"#;
 
 impl Fanout {
-    /// Records the loss for the log. A publisher that waits for a stream's acknowledgement gets status 429.
+    /// Records the loss for the log. A publisher that waits for a stream's acknowledgement gets
+    /// status 429.
     #[cold]
     pub(super) fn report_full_inbox(
         &mut self,

@@ -51,7 +51,8 @@ impl OwnedMessage {
     }
 }
 
-/// Calls `deliver` with a message that enters another account, its trace disabled unless `allow_trace`.
+/// Calls `deliver` with a message that enters another account, its trace disabled unless
+/// `allow_trace`.
 ///
 /// The next server would publish a trace to the message's destination, in whichever account the
 /// message is by then.

@@ -1,11 +1,13 @@
-//! Delivery to reply inboxes from the server's own threads, without writing to anything that those threads share.
+//! Delivery to reply inboxes from the server's own threads, without writing to anything that those
+//! threads share.
 //!
-//! Every acknowledgement of a stream has a subject of its own, so the match cache never has it, and matching takes
-//! the sublist's read lock. This cache keeps one result for a whole inbox instead ([`sublist::inbox_of`]), until
-//! the account's subscriptions change.
+//! Every acknowledgement of a stream has a subject of its own, so the match cache never has it, and
+//! matching takes the sublist's read lock. This cache keeps one result for a whole inbox instead
+//! ([`sublist::inbox_of`]), until the account's subscriptions change.
 //!
-//! One client often gets acknowledgements from several shards through one subscription. So its deliveries are
-//! counted here, and added to the subscription before they are handed over ([`Fanout::count_replies`]).
+//! One client often gets acknowledgements from several shards through one subscription. So its
+//! deliveries are counted here, and added to the subscription before they are handed over
+//! ([`Fanout::count_replies`]).
 
 use super::{CACHE_ENTRIES, Delivered, Fanout, Message, Origin, Share, slot_of};
 use crate::core::account::Account;
@@ -21,7 +23,8 @@ pub(super) struct InboxCache {
     slots: Vec<Option<Box<Entry>>>,
     /// The slots that may have uncounted deliveries.
     uncounted: Vec<usize>,
-    /// The slot of the last reply. Most replies follow one to the same inbox, and need no hash then.
+    /// The slot of the last reply. Most replies follow one to the same inbox, and need no hash
+    /// then.
     last: usize,
 }
 
@@ -30,7 +33,8 @@ struct Entry {
     account: u32,
     generation: u64,
     inbox: Vec<u8>,
-    /// Whether `matches` holds for all subjects of the inbox. If not, it is empty and each subject is matched alone.
+    /// Whether `matches` holds for all subjects of the inbox. If not, it is empty and each subject
+    /// is matched alone.
     is_uniform: bool,
     matches: Matches<Arc<Subscription>>,
     /// Deliveries to the only subscription of `matches` that its count lacks.
@@ -62,8 +66,8 @@ impl Entry {
 }
 
 impl Fanout {
-    /// Like [`Fanout::deliver`], for a thread that sends mostly replies. It must call [`Fanout::count_replies`]
-    /// before each hand-over.
+    /// Like [`Fanout::deliver`], for a thread that sends mostly replies. It must call
+    /// [`Fanout::count_replies`] before each hand-over.
     pub fn deliver_reply(
         &mut self,
         stager: &mut Stager,
@@ -120,11 +124,12 @@ impl Fanout {
         }
     }
 
-    /// Whether an earlier delivery to `subject`, or to its inbox, has shown that it has a subscriber here or on
-    /// another server. It takes no lock; false means unknown.
+    /// Whether an earlier delivery to `subject`, or to its inbox, has shown that it has a
+    /// subscriber here or on another server. It takes no lock; false means unknown.
     pub fn knows_listener(&self, account: &Account, subject: &[u8]) -> bool {
         self.cached_matches(account, subject).is_some_and(|matches| {
-            // For the response of a service, the requester's subscriptions in another account decide.
+            // For the response of a service, the requester's subscriptions in another account
+            // decide.
             let is_response = |sub: &Arc<Subscription>| matches!(sub.to, Destination::Responses(_));
             !matches.is_empty() && !matches.plain().iter().any(is_response)
         })

@@ -118,7 +118,8 @@ impl<'a> Received<'a> {
         self.shared.unwrap_or(self.frozen).slice_ref(self.body)
     }
 
-    /// The requestor's details as JSON, if the message came through a service import on this server.
+    /// The requestor's details as JSON, if the message came through a service import on this
+    /// server.
     pub fn request_info(&self) -> Option<&'a [u8]> {
         if self.identified { headers::get(self.header, REQUEST_INFO) } else { None }
     }
@@ -232,13 +233,14 @@ impl Batch {
         self.data.len() + self.frozen.len() + self.shared_bytes + self.items.len() * ITEM_BYTES
     }
 
-    /// The part of [`Batch::bytes`] from senders that a full inbox does not pause: all but clients and leafnodes.
+    /// The part of [`Batch::bytes`] from senders that a full inbox does not pause: all but clients
+    /// and leafnodes.
     pub(super) fn unpaused_bytes(&self) -> usize {
         self.unpaused_bytes
     }
 
-    /// Freezes the batch and counts the deliveries on their subscriptions. Call it before reading any message;
-    /// later calls do nothing.
+    /// Freezes the batch and counts the deliveries on their subscriptions. Call it before reading
+    /// any message; later calls do nothing.
     pub(super) fn seal(&mut self) {
         if !self.frozen.is_empty() {
             return;

@@ -21,7 +21,8 @@ pub struct Client {
 
 /// Chooses an inbox for each message, for a part of this server that has several.
 pub trait Router: Send + Sync {
-    /// The inbox for a message of that subject. It runs on the publisher's thread and must not wait.
+    /// The inbox for a message of that subject. It runs on the publisher's thread and must not
+    /// wait.
     fn inbox(&self, account: &Account, subject: &[u8]) -> &Arc<Inbox>;
 }
 
@@ -43,7 +44,8 @@ pub struct SubscribeOptions {
     pub stores: bool,
     /// It represents a service of the system account, which trace-only messages do not reach.
     pub is_service: bool,
-    /// Every server of the cluster has the same subscription for its own clients, so it is not sent to routes.
+    /// Every server of the cluster has the same subscription for its own clients, so it is not sent
+    /// to routes.
     pub is_everywhere: bool,
     /// The client's [`Router`] chooses the inbox of each message.
     pub is_routed: bool,
@@ -51,8 +53,8 @@ pub struct SubscribeOptions {
     pub has_priority: bool,
 }
 
-/// A subscription of an internal client, including its shadows in other accounts. It lasts until it is explicitly
-/// ended.
+/// A subscription of an internal client, including its shadows in other accounts. It lasts until it
+/// is explicitly ended.
 pub struct Interest(Arc<Subscription>);
 
 impl Interest {
@@ -96,8 +98,9 @@ impl Client {
         Arc::new(Client { id, kind, account: account.clone(), inbox: inbox.clone(), router: None })
     }
 
-    /// A client of a part of this server that has several inboxes, each with a client of the same `id`: none of them
-    /// gets what another one sends. Messages arrive in `inbox`, unless their subscription is routed.
+    /// A client of a part of this server that has several inboxes, each with a client of the same
+    /// `id`: none of them gets what another one sends. Messages arrive in `inbox`, unless their
+    /// subscription is routed.
     pub fn with_router(
         id: u64,
         kind: Kind,
@@ -185,8 +188,9 @@ impl Endpoint {
     ) -> Result<(), NotTaken> {
         let client = &self.client;
         let own = !origin.echo && origin.id == client.id;
-        // The system account and the JetStream API read the request, and the account it is about, from the subject.
-        // The subject that a JetStream delivery shows has passed neither permissions nor imports.
+        // The system account and the JetStream API read the request, and the account it is about,
+        // from the subject. The subject that a JetStream delivery shows has passed neither
+        // permissions nor imports.
         if message.route.is_some() && client.kind == Kind::System {
             return Err(NotTaken::Unwanted);
         }

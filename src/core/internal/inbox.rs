@@ -14,15 +14,16 @@ use std::time::Instant;
 
 /// Connections that fill an inbox beyond this size are paused.
 pub const INBOX_HOLD_BYTES: usize = 8 * 1024 * 1024;
-/// Accounts take turns at a shard, so its full inbox does not pause one that has no more than this in it.
+/// Accounts take turns at a shard, so its full inbox does not pause one that has no more than this
+/// in it.
 const LIGHT_ACCOUNT_BYTES: usize = 256 * 1024;
 /// Beyond this size it pauses all, because there may be many such accounts.
 const INBOX_HOLD_ALL_BYTES: usize = 4 * INBOX_HOLD_BYTES;
 /// All paused connections resume when the inbox has drained to this size.
 const INBOX_RESUME_BYTES: usize = 4 * 1024 * 1024;
-/// When senders that are not paused have queued this much, an inbox refuses messages for streams from routes and
-/// gateways. It is the reference's limit for the queue of a stream, and leaves room for acknowledgements, requests and
-/// the server's own threads during such a flood.
+/// When senders that are not paused have queued this much, an inbox refuses messages for streams
+/// from routes and gateways. It is the reference's limit for the queue of a stream, and leaves room
+/// for acknowledgements, requests and the server's own threads during such a flood.
 pub const INBOX_REFUSE_LINKS_BYTES: usize = 128 * 1024 * 1024;
 /// When they have queued this much, it refuses all their messages.
 pub const INBOX_REFUSE_BYTES: usize = 256 * 1024 * 1024;
@@ -34,27 +35,31 @@ struct State {
     batches: VecDeque<Box<Batch>>,
     /// The bytes that are queued, or taken but not yet settled.
     pending_bytes: usize,
-    /// In the inbox of a shard: those bytes by the id of the account, for batches that have only one.
+    /// In the inbox of a shard: those bytes by the id of the account, for batches that have only
+    /// one.
     pending_by_account: HashMap<u32, usize, ahash::RandomState>,
     /// The bytes of all batches that were ever settled.
     settled_bytes: u64,
-    /// The paused connections, each with the value of `settled_bytes` at which its own messages are done. It resumes
-    /// then at the latest: senders that are not paused may keep the inbox full for ever.
+    /// The paused connections, each with the value of `settled_bytes` at which its own messages are
+    /// done. It resumes then at the latest: senders that are not paused may keep the inbox full for
+    /// ever.
     waiters: VecDeque<(u64, Waiter)>,
     /// Watches whose interest changed; each is here at most once.
     changed: Vec<Arc<Watch>>,
     woken: bool,
     closed: bool,
-    /// One of several owners is working and checks the inbox again before it leaves, so no other needs waking.
+    /// One of several owners is working and checks the inbox again before it leaves, so no other
+    /// needs waking.
     attended: bool,
-    /// The sleeping owners. The last one to fall asleep is woken first, because its stack and data are still in the
-    /// CPU caches.
+    /// The sleeping owners. The last one to fall asleep is woken first, because its stack and data
+    /// are still in the CPU caches.
     asleep: Vec<Arc<Condvar>>,
     /// An owner was woken and has not run yet. It counts as attending, so that no other is woken.
     called: bool,
     /// When to wake the owner that handles deadlines.
     deadline: Option<Instant>,
-    /// The owners cannot take messages for now, so queued batches wake none of them. See [`Inbox::defer`].
+    /// The owners cannot take messages for now, so queued batches wake none of them. See
+    /// [`Inbox::defer`].
     deferred: bool,
 }
 
@@ -98,16 +103,16 @@ pub struct Inbox {
     closed: AtomicBool,
     /// A copy of the value in `state`, readable without the lock.
     pending_bytes: AtomicUsize,
-    /// The part of it from senders that are not paused. Only that counts towards refusing them: thousands of clients
-    /// with one read each must not lock routes out.
+    /// The part of it from senders that are not paused. Only that counts towards refusing them:
+    /// thousands of clients with one read each must not lock routes out.
     unpaused_bytes: AtomicUsize,
     refused: AtomicU64,
     /// See [`Inbox::with_priority`].
     priority: Option<Arc<Inbox>>,
     /// For a priority inbox: the inbox that its owners wait on.
     main: Weak<Inbox>,
-    /// A priority inbox pauses routes and gateways instead of refusing their messages: votes and confirmations must
-    /// not be dropped, and its owners read it however congested they are.
+    /// A priority inbox pauses routes and gateways instead of refusing their messages: votes and
+    /// confirmations must not be dropped, and its owners read it however congested they are.
     is_priority: bool,
 }
 
@@ -117,9 +122,10 @@ impl Inbox {
         Arc::default()
     }
 
-    /// An empty inbox with a second one for messages that must always be read ([`Inbox::priority`]). The second has
-    /// bounds of its own, so a full first one neither refuses its messages nor pauses their connections. It wakes the
-    /// owners of the first, and closes with it.
+    /// An empty inbox with a second one for messages that must always be read
+    /// ([`Inbox::priority`]). The second has bounds of its own, so a full first one neither refuses
+    /// its messages nor pauses their connections. It wakes the owners of the first, and closes with
+    /// it.
     pub fn with_priority() -> Arc<Inbox> {
         Arc::new_cyclic(|main| {
             let priority =
@@ -133,8 +139,8 @@ impl Inbox {
         self.priority.as_ref().unwrap_or(self)
     }
 
-    /// Checks whether it accepts a message from that kind of sender; `stores` says that it is for a stream. It refuses
-    /// a sender that it pauses only after it is closed.
+    /// Checks whether it accepts a message from that kind of sender; `stores` says that it is for a
+    /// stream. It refuses a sender that it pauses only after it is closed.
     #[inline]
     pub(crate) fn takes(&self, sender: Kind, stores: bool) -> Result<(), NotTaken> {
         if self.closed.load(Ordering::Relaxed) {
@@ -158,7 +164,8 @@ impl Inbox {
         self.pending_bytes.load(Ordering::Relaxed)
     }
 
-    /// In the inbox of a shard, the part of [`Inbox::pending_bytes`] that is known to be an account's.
+    /// In the inbox of a shard, the part of [`Inbox::pending_bytes`] that is known to be an
+    /// account's.
     pub fn pending_bytes_of(&self, account: &Account) -> usize {
         self.state.lock().pending_by_account.get(&account.id).copied().unwrap_or(0)
     }
@@ -173,7 +180,8 @@ impl Inbox {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Waits for messages until the deadline, and moves all of them into `into`, which must be empty.
+    /// Waits for messages until the deadline, and moves all of them into `into`, which must be
+    /// empty.
     pub fn receive(&self, into: &mut VecDeque<Box<Batch>>, deadline: Option<Instant>) -> Wake {
         debug_assert!(into.is_empty());
         let mut state = self.state.lock();
@@ -206,8 +214,9 @@ impl Inbox {
         }
     }
 
-    /// For an inbox with several owners: waits until there is work that no other owner attends to, and makes the
-    /// caller the attending owner. Returns `false` when the inbox is closed and empty.
+    /// For an inbox with several owners: waits until there is work that no other owner attends to,
+    /// and makes the caller the attending owner. Returns `false` when the inbox is closed and
+    /// empty.
     pub fn wait_for_turn(&self) -> bool {
         let bell = Arc::new(Condvar::new());
         let mut state = self.state.lock();
@@ -244,8 +253,9 @@ impl Inbox {
         into.range_mut(sealed..).for_each(|batch| batch.seal());
     }
 
-    /// Like [`Inbox::take`], for an owner that cannot take messages now. They stay queued, and count as work again
-    /// after the next `take`. Until then only [`Inbox::wake`] and the priority inbox wake an owner.
+    /// Like [`Inbox::take`], for an owner that cannot take messages now. They stay queued, and
+    /// count as work again after the next `take`. Until then only [`Inbox::wake`] and the priority
+    /// inbox wake an owner.
     pub fn defer(&self) {
         let mut state = self.state.lock();
         (state.attended, state.woken, state.deferred) = (true, false, true);
@@ -262,7 +272,8 @@ impl Inbox {
         is_done
     }
 
-    /// Ends the caller's turn unconditionally. Wakes another owner if work has arrived or `more` is set.
+    /// Ends the caller's turn unconditionally. Wakes another owner if work has arrived or `more` is
+    /// set.
     pub fn pass_on(&self, more: bool) {
         let mut state = self.state.lock();
         state.attended = false;
@@ -285,8 +296,8 @@ impl Inbox {
         }
     }
 
-    /// For the owner that handles deadlines: waits until the set deadline passes, and clears it. Returns `false`
-    /// when the inbox is closed.
+    /// For the owner that handles deadlines: waits until the set deadline passes, and clears it.
+    /// Returns `false` when the inbox is closed.
     pub fn wait_for_deadline(&self) -> bool {
         let mut state = self.state.lock();
         loop {

@@ -29,8 +29,8 @@ pub struct Outgoing<'a> {
 
 /// Stages the messages of one thread, and hands them over.
 ///
-/// Traffic is counted as in the reference: messages from internal clients do not count as received, but their
-/// deliveries count for the account and the server.
+/// Traffic is counted as in the reference: messages from internal clients do not count as received,
+/// but their deliveries count for the account and the server.
 pub struct Publisher {
     server: Arc<ServerCore>,
     fanout: Fanout,
@@ -73,14 +73,14 @@ impl Publisher {
         self.publish_in(from.account(), &from.origin(), message)
     }
 
-    /// Publishes in the client's account to the subscribers of `route`, who see the message's own subject. Returns
-    /// whether any subscriber received it.
+    /// Publishes in the client's account to the subscribers of `route`, who see the message's own
+    /// subject. Returns whether any subscriber received it.
     pub fn publish_by(&mut self, from: &Client, route: &[u8], message: &Outgoing<'_>) -> bool {
         self.send(from.account(), &from.origin(), Some(route), message, None)
     }
 
-    /// Like [`Publisher::publish`] for a body without a header, which receivers share instead of copying it. `body_crlf`
-    /// must end in CR LF, which is not part of the message.
+    /// Like [`Publisher::publish`] for a body without a header, which receivers share instead of
+    /// copying it. `body_crlf` must end in CR LF, which is not part of the message.
     pub fn publish_shared(
         &mut self,
         from: &Client,
@@ -220,8 +220,8 @@ impl Publisher {
         }
     }
 
-    /// Takes the connections that had much output pending after a hand-over. A sender of bulk data should let them
-    /// drain.
+    /// Takes the connections that had much output pending after a hand-over. A sender of bulk data
+    /// should let them drain.
     pub fn take_heavy(&mut self) -> Vec<Arc<Egress>> {
         std::mem::take(&mut self.heavy)
     }

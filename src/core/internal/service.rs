@@ -12,8 +12,8 @@ use std::time::Instant;
 
 /// The resources of a server component on its thread.
 ///
-/// A component's loop: call [`Context::wait`] with the next deadline; take each batch, handle its messages and
-/// settle it; check the mail and changed interest; repeat until [`Wake::Closed`].
+/// A component's loop: call [`Context::wait`] with the next deadline; take each batch, handle its
+/// messages and settle it; check the mail and changed interest; repeat until [`Wake::Closed`].
 pub struct Context {
     inbox: Arc<Inbox>,
     /// For sending messages.
@@ -57,8 +57,8 @@ impl Context {
     }
 }
 
-/// A queue of orders from other threads to a server component. It is bounded because the senders are few and wait
-/// for their results.
+/// A queue of orders from other threads to a server component. It is bounded because the senders
+/// are few and wait for their results.
 pub struct CommandQueue<T> {
     commands: Mutex<Vec<T>>,
     inbox: Arc<Inbox>,

@@ -447,7 +447,8 @@ fn replies_to_one_inbox_are_matched_once_until_subscriptions_change() {
     assert_eq!(reply_to_all(), 1);
 }
 
-/// While 65,536 answers waited for the disk, a shard read nothing: not even the heartbeats of its RAFT groups.
+/// While 65,536 answers waited for the disk, a shard read nothing: not even the heartbeats of its
+/// RAFT groups.
 #[test]
 fn priority_messages_are_read_while_the_others_are_deferred() {
     let server = server();
@@ -478,7 +479,8 @@ fn priority_messages_are_read_while_the_others_are_deferred() {
     assert!(inbox.priority().is_closed());
 }
 
-/// A hit in a thread's cache used to clone the sublist's result, so all threads wrote one reference count.
+/// A hit in a thread's cache used to clone the sublist's result, so all threads wrote one reference
+/// count.
 #[test]
 fn a_cached_match_is_used_without_writing_the_shared_reference_count() {
     let server = server();

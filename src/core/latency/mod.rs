@@ -1,8 +1,9 @@
 //! Latency tracking for exported services.
 //!
-//! [`sampling`] picks requests to a service with `latency`, and their state is [`Tracked`] beside the pending
-//! response. When the response arrives or the request fails, a [`Measurement`] goes to the system account's thread,
-//! which publishes it in the service's account. No measurement is built if its subject has no subscribers.
+//! [`sampling`] picks requests to a service with `latency`, and their state is [`Tracked`] beside
+//! the pending response. When the response arrives or the request fails, a [`Measurement`] goes to
+//! the system account's thread, which publishes it in the service's account. No measurement is
+//! built if its subject has no subscribers.
 //!
 //! Responses of internal clients are not measured, as in the reference.
 
@@ -57,8 +58,8 @@ impl Failure {
 }
 
 impl Tracked {
-    /// Starts tracking a request; `header` holds the headers that triggered the sampling. `share` means that the
-    /// service receives full details of the requestor.
+    /// Starts tracking a request; `header` holds the headers that triggered the sampling. `share`
+    /// means that the service receives full details of the requestor.
     pub fn new(requestor: Option<&Arc<ClientShared>>, share: bool, header: HeaderMap) -> Tracked {
         Tracked {
             requestor: requestor.cloned(),
@@ -192,7 +193,8 @@ impl Results {
         let _ = self.system.set(system);
     }
 
-    /// The suffix of a measured request's reply subject, which tells the responder's server where to report.
+    /// The suffix of a measured request's reply subject, which tells the responder's server where
+    /// to report.
     pub fn suffix(&self) -> &[u8] {
         self.suffix.get().map(Vec::as_slice).unwrap_or_default()
     }
@@ -222,7 +224,8 @@ impl Results {
         }
     }
 
-    /// If another server is measuring the request that a local client responds to, sends it this server's half.
+    /// If another server is measuring the request that a local client responds to, sends it this
+    /// server's half.
     #[cold]
     pub fn responses(&self, account: &Account, reply: &[u8], responder: &ClientShared) {
         if let Some(system) = self.system.get().and_then(Weak::upgrade)

@@ -1,6 +1,7 @@
 //! Services whose requestor and responder are on different servers: each of them measures a part.
 //!
-//! The responder's server times the service itself and reports to the requestor's server, which knows the total time.
+//! The responder's server times the service itself and reports to the requestor's server, which
+//! knows the total time.
 
 use super::{Measurement, Report, Responder, Tracked, sampling::HeaderMap};
 use crate::core::peers::ClientShared;
@@ -34,7 +35,8 @@ pub struct SentMeasurement {
 }
 
 impl SentMeasurement {
-    /// The subject to send it to, built from the other server's name hash, which precedes `.T` in the reply subject.
+    /// The subject to send it to, built from the other server's name hash, which precedes `.T` in
+    /// the reply subject.
     pub fn subject(&self) -> Vec<u8> {
         let name = self.req_id.rsplit('.').nth(1).unwrap_or_default();
         format!("$SYS.LATENCY.M2.{name}").into_bytes()
@@ -163,7 +165,8 @@ impl PartialLatencies {
     }
 }
 
-/// Combines both halves. The system time is the total minus the service time and the responder's round trip.
+/// Combines both halves. The system time is the total minus the service time and the responder's
+/// round trip.
 fn merged(mut report: Report, theirs: ReceivedMeasurement) -> Report {
     let measured = &mut report.measurement;
     let rtt = theirs.responder.get("rtt").and_then(serde_json::Value::as_i64).unwrap_or(0);

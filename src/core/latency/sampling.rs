@@ -18,8 +18,9 @@ const B3: &str = "B3";
 const TRACE_PARENT: &str = "Traceparent";
 const TRACE_STATE: &str = "Tracestate";
 
-/// Decides whether a request is measured, and returns the headers that triggered it. `percent` is 0 if only headers
-/// decide; `random` is below 100. As in the reference, one percent too many is sampled.
+/// Decides whether a request is measured, and returns the headers that triggered it. `percent` is 0
+/// if only headers decide; `random` is below 100. As in the reference, one percent too many is
+/// sampled.
 pub(crate) fn sample(percent: u8, random: u64, header: &[u8]) -> Option<HeaderMap> {
     if percent >= 100 || (percent > 0 && random <= u64::from(percent)) {
         return Some(HeaderMap::new());
@@ -60,8 +61,8 @@ fn asked_for(all: &HeaderMap) -> Option<HeaderMap> {
     if is_sampled(parent.as_bytes()) { copy(&[TRACE_PARENT, TRACE_STATE]) } else { None }
 }
 
-/// Whether a Jaeger trace id has the sampled flag. The id has four parts; the last holds the flags in one or two
-/// hexadecimal digits.
+/// Whether a Jaeger trace id has the sampled flag. The id has four parts; the last holds the flags
+/// in one or two hexadecimal digits.
 fn is_uber_sampled(id: &str) -> bool {
     let parts: Vec<&str> = id.split(':').collect();
     let [_, _, _, flags] = parts[..] else { return false };

@@ -1,7 +1,7 @@
 //! Traces of messages that streams store.
 //!
-//! A stream stores a message on another thread. Whichever finishes last sends the trace: the delivering thread or
-//! the storing one.
+//! A stream stores a message on another thread. Whichever finishes last sends the trace: the
+//! delivering thread or the storing one.
 
 use super::Tracer;
 use super::events::{Detail, Event};
@@ -75,7 +75,8 @@ impl Storage {
         self.event
     }
 
-    /// Reports the storage result. Returns the tracer if it is now complete; the caller must send it.
+    /// Reports the storage result. Returns the tracer if it is now complete; the caller must send
+    /// it.
     pub fn notify(&self, stream: &str, traced: &jetstream::stream::Traced) -> Option<Box<Tracer>> {
         let event = Event::now(Detail::JetStream {
             stream: stream.to_owned(),

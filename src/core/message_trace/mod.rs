@@ -1,8 +1,8 @@
 //! Message tracing: reports the path of one message to the subject that a header names.
 //!
-//! [`trigger`] reads the headers; a [`Tracer`] accompanies the message through the delivery path and records what
-//! happens to it; [`events`] defines the report. An untraced message costs one scan of its header names, and a
-//! message without headers nothing.
+//! [`trigger`] reads the headers; a [`Tracer`] accompanies the message through the delivery path
+//! and records what happens to it; [`events`] defines the report. An untraced message costs one
+//! scan of its header names, and a message without headers nothing.
 
 pub(crate) mod events;
 pub(crate) mod jetstream;
@@ -44,7 +44,8 @@ pub struct AccountDestination {
 }
 
 impl AccountDestination {
-    /// Whether a message is sampled; `random` is below 100. As in the reference, one percent too many is sampled.
+    /// Whether a message is sampled; `random` is below 100. As in the reference, one percent too
+    /// many is sampled.
     pub fn samples(&self, random: u64) -> bool {
         matches!(self.sampling, 0 | 100..) || random <= u64::from(self.sampling)
     }
@@ -86,7 +87,8 @@ impl Undelivered {
 pub enum Begun {
     /// It is not traced.
     Untraced,
-    /// It is not traced, and its header must be changed so that later servers do not trace it either.
+    /// It is not traced, and its header must be changed so that later servers do not trace it
+    /// either.
     Disabled,
     /// It is neither delivered nor traced.
     Dropped,
@@ -133,8 +135,8 @@ pub struct Tracer {
 }
 
 impl Tracer {
-    /// Begins the trace of a message, if its headers ask for one. `may_publish` tells whether its sender
-    /// may publish to a subject; `random` is below 100.
+    /// Begins the trace of a message, if its headers ask for one. `may_publish` tells whether its
+    /// sender may publish to a subject; `random` is below 100.
     pub fn begin(
         from: Ingress<'_>,
         account: &Arc<Account>,
@@ -232,8 +234,8 @@ impl Tracer {
         self.events.push(Event::now(Detail::ServiceImport { acc, from, to }));
     }
 
-    /// Records a request to a service of the system account, which does not allow tracing. Returns whether the
-    /// message ends here.
+    /// Records a request to a service of the system account, which does not allow tracing. Returns
+    /// whether the message ends here.
     pub fn requested_of_system(&mut self, subject: &[u8]) -> bool {
         let system = self.system.clone();
         self.requested(&system, subject, subject);
@@ -296,7 +298,8 @@ impl Tracer {
         }));
     }
 
-    /// Records that the message reaches a stream, which reports the result through the returned [`Storage`].
+    /// Records that the message reaches a stream, which reports the result through the returned
+    /// [`Storage`].
     pub fn stored(&mut self) -> Storage {
         let storing = self.storing.get_or_insert_default();
         let event = self.events.len();
@@ -317,7 +320,8 @@ impl Tracer {
         }
     }
 
-    /// Ends the delivery. Returns the tracer, unless streams still have to report; then the last of them gets it.
+    /// Ends the delivery. Returns the tracer, unless streams still have to report; then the last of
+    /// them gets it.
     pub fn delivered(mut self: Box<Tracer>) -> Option<Box<Tracer>> {
         match self.storing.take() {
             None => Some(self),
@@ -325,8 +329,8 @@ impl Tracer {
         }
     }
 
-    /// Builds the trace for the account's internal client to publish. Returns `None` without a system account,
-    /// which disables tracing.
+    /// Builds the trace for the account's internal client to publish. Returns `None` without a
+    /// system account, which disables tracing.
     pub fn finish(self, server: &ServerCore) -> Option<Trace> {
         let stamp = ServerInfo::stamp(server, server.events()?.next_seq());
         let message =

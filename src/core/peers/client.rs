@@ -65,8 +65,8 @@ const HAS_SHADOWS: u8 = 8;
 const KNOWS_RTT: u8 = 16;
 const HAD_FIRST_PONG: u8 = 32;
 
-/// A client gets no round-trip PING this soon after it was accepted, unless it has had its first PONG: many
-/// libraries expect that PONG before anything else.
+/// A client gets no round-trip PING this soon after it was accepted, unless it has had its first
+/// PONG: many libraries expect that PONG before anything else.
 const NO_PING_BEFORE: Duration = Duration::from_secs(2);
 const TAKES_ASYNC_INFO: u8 = 64;
 const HAS_ENDED: u8 = 128;
@@ -323,7 +323,8 @@ impl ClientShared {
         self.set_trait(TAKES_HEADERS, on);
     }
 
-    /// Whether it gets asynchronous INFO: its CONNECT asked for that, and it has been sent its first PONG.
+    /// Whether it gets asynchronous INFO: its CONNECT asked for that, and it has been sent its
+    /// first PONG.
     pub fn takes_async_info(&self) -> bool {
         self.traits.load(Ordering::Relaxed) & TAKES_ASYNC_INFO != 0
     }
@@ -352,8 +353,8 @@ impl ClientShared {
         self.set_trait(TRACKS_REPLIES, tracks);
     }
 
-    /// Frees the permissions of a connection that has ended. Deliveries under way that would have been
-    /// checked do not reach it any more.
+    /// Frees the permissions of a connection that has ended. Deliveries under way that would have
+    /// been checked do not reach it any more.
     pub(crate) fn forget_permissions(&self) {
         self.set_trait(HAS_ENDED, true);
         *self.delivery_filter.lock() = None;
@@ -491,8 +492,8 @@ impl ClientShared {
         self.subscriptions.lock().by_id.iter().cloned().collect()
     }
 
-    /// Returns its subscriptions for monitoring, without blocking the connection for the whole scan. Concurrent
-    /// changes may or may not be included.
+    /// Returns its subscriptions for monitoring, without blocking the connection for the whole
+    /// scan. Concurrent changes may or may not be included.
     pub fn look_at_subscriptions(&self) -> Vec<Arc<Subscription>> {
         'again: for _ in 0..LOOKS {
             let (mut all, mut at) = (Vec::new(), 0);
@@ -541,7 +542,8 @@ impl ClientShared {
         }
     }
 
-    /// Records a shadow subscription, which receives another account's messages for the subscription `of`.
+    /// Records a shadow subscription, which receives another account's messages for the
+    /// subscription `of`.
     pub fn remember_shadow(&self, of: &Arc<Subscription>, shadow: Arc<Subscription>) {
         self.set_trait(HAS_SHADOWS, true);
         let mut shadows = self.shadows.lock();

@@ -1,5 +1,5 @@
-//! The description of a client connection in events, in requests to services of other accounts and in latency
-//! measurements. Field order is that of the JSON.
+//! The description of a client connection in events, in requests to services of other accounts and
+//! in latency measurements. Field order is that of the JSON.
 
 use super::ClientShared;
 use crate::base::format::{Time, is_default, nanos};
@@ -53,7 +53,8 @@ pub struct ClientInfo {
 }
 
 impl ClientInfo {
-    /// Describes a client to other accounts: only account and round-trip time, or everything if `share` is set.
+    /// Describes a client to other accounts: only account and round-trip time, or everything if
+    /// `share` is set.
     pub fn shown(client: &ClientShared, share: bool) -> ClientInfo {
         let mut info = if share { ClientInfo::described(client) } else { ClientInfo::default() };
         info.rtt = nanos(client.rtt());

@@ -2,8 +2,8 @@
 //!
 //! A [`ClosedClient`] holds copies of what is shown and nothing else of the connection, so that
 //! permissions, subscriptions and queues are freed when the connection ends. [`ClosedClients`] is
-//! bounded in number (`max_closed_clients`) and in bytes: names, tokens and subscriptions are as long
-//! as clients make them.
+//! bounded in number (`max_closed_clients`) and in bytes: names, tokens and subscriptions are as
+//! long as clients make them.
 
 use crate::base::closed::ClosedState;
 use crate::core::peers::client::{ClientShared, Details};
@@ -201,8 +201,8 @@ impl ClosedSubscriptions {
 
 /// The last closed connections, oldest first.
 ///
-/// Invariants: `bytes` is what the entries take; the first `without_subscriptions` entries have given
-/// up theirs.
+/// Invariants: `bytes` is what the entries take; the first `without_subscriptions` entries have
+/// given up theirs.
 pub struct ClosedClients {
     entries: VecDeque<Arc<ClosedClient>>,
     capacity: usize,
@@ -223,8 +223,8 @@ impl ClosedClients {
         }
     }
 
-    /// Adds a connection. To make room, older ones drop their subscriptions, oldest first; whole entries are
-    /// dropped only when no subscriptions are left.
+    /// Adds a connection. To make room, older ones drop their subscriptions, oldest first; whole
+    /// entries are dropped only when no subscriptions are left.
     pub fn push(&mut self, client: ClosedClient) {
         if self.capacity == 0 {
             return;

@@ -38,7 +38,8 @@ pub struct Shown {
     pub cluster: String,
     /// The account at the other end of a leafnode connection.
     pub remote_account: String,
-    /// Set on the system account's connection to a hub, which carries the JetStream requests of all accounts.
+    /// Set on the system account's connection to a hub, which carries the JetStream requests of all
+    /// accounts.
     pub hub_accounts: Option<HubAccounts>,
     /// The connection was accepted rather than dialed.
     pub accepted: bool,
@@ -118,8 +119,8 @@ impl Shown {
     }
 }
 
-/// A registered route, gateway or leafnode connection. Only its filter and its monitoring details change while it
-/// is in use.
+/// A registered route, gateway or leafnode connection. Only its filter and its monitoring details
+/// change while it is in use.
 pub struct Link {
     /// `Router`, `Gateway` or `Leaf`.
     pub kind: Kind,
@@ -149,7 +150,8 @@ pub struct Link {
     pub log: LinkLog,
     /// The hash that identifies the route's server, or the gateway's cluster, in `_GR_.` subjects.
     pub name_hash: String,
-    /// The routing prefix for reply subjects whose interest the other cluster may not know yet; gateways only.
+    /// The routing prefix for reply subjects whose interest the other cluster may not know yet;
+    /// gateways only.
     pub reply_prefix: Box<[u8]>,
     /// The connection as a client, by which services and monitoring identify it; leafnodes only.
     pub peer: Option<Arc<ClientShared>>,
@@ -183,14 +185,15 @@ impl Link {
         }
     }
 
-    /// Whether the peer is a hub that this server's configuration names. An accepted leafnode can call
-    /// itself a hub too, which changes how interest spreads but must give it no rights.
+    /// Whether the peer is a hub that this server's configuration names. An accepted leafnode can
+    /// call itself a hub too, which changes how interest spreads but must give it no rights.
     pub fn is_dialed_hub(&self) -> bool {
         !self.hub && !self.shown.accepted
     }
 
-    /// Whether this stores QoS 2 state of an MQTT session whose record may not cross this leafnode connection.
-    /// Its subject names no domain: the other side would store it too, and use it for its own client of that id.
+    /// Whether this stores QoS 2 state of an MQTT session whose record may not cross this leafnode
+    /// connection. Its subject names no domain: the other side would store it too, and use it for
+    /// its own client of that id.
     fn keeps_session_state(&self, message: &Message<'_>) -> bool {
         let prefixes = [mqtt::STAGED_PREFIX, mqtt::RELEASE_PREFIX];
         if !prefixes.iter().any(|prefix| message.routed_by().starts_with(prefix.as_bytes())) {
@@ -231,8 +234,8 @@ impl Link {
         Some(OwnedMessage::with_rest(&header, rest))
     }
 
-    /// Stages a message in the link's protocol, listing these queue groups. Returns the bytes of headers and body
-    /// sent, or `None` if the message is not sent.
+    /// Stages a message in the link's protocol, listing these queue groups. Returns the bytes of
+    /// headers and body sent, or `None` if the message is not sent.
     pub fn send(
         &self,
         stager: &mut Stager,

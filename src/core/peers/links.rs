@@ -30,7 +30,8 @@ impl Links {
         self.in_use.lock().values().filter(|link| link.kind == kind).cloned().collect()
     }
 
-    /// The clusters that this server has dialled a gateway of, the one with the shortest round trip first.
+    /// The clusters that this server has dialled a gateway of, the one with the shortest round trip
+    /// first.
     pub fn nearest_clusters(&self) -> Vec<String> {
         let mut gateways = self.of_kind(Kind::Gateway);
         gateways.retain(|link| !link.shown.accepted);

@@ -1,5 +1,5 @@
-//! Connections as other threads see them: enough to deliver a message and to show them in monitoring.
-//! Their state machines are in `connections`, and belong to their reactors.
+//! Connections as other threads see them: enough to deliver a message and to show them in
+//! monitoring. Their state machines are in `connections`, and belong to their reactors.
 
 mod client;
 mod client_info;

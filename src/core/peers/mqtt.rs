@@ -1,4 +1,5 @@
-//! The MQTT types that delivery needs: a subscription's receiver, and the QoS and flags of a published message.
+//! The MQTT types that delivery needs: a subscription's receiver, and the QoS and flags of a
+//! published message.
 
 use super::ClientShared;
 use crate::core::account::Account;
@@ -47,7 +48,8 @@ pub(crate) const STAGED_PREFIX: &str = "$MQTT.qos2.in.";
 /// Before the hash of the client id in the subject of a PUBREL that is stored until its PUBCOMP.
 pub(crate) const RELEASE_PREFIX: &str = "$MQTT.out.pubrel.";
 
-/// The header of a staged message or a stored PUBREL that names the JetStream domain of its session, if that has one.
+/// The header of a staged message or a stored PUBREL that names the JetStream domain of its
+/// session, if that has one.
 pub(crate) const DOMAIN: &[u8] = b"Nmqtt-Domain";
 
 /// How a client has published a message.

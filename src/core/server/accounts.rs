@@ -78,8 +78,8 @@ impl ServerCore {
         self.accounts.internal_user()
     }
 
-    /// Fetches an account for a connection, which gets [`Notice::AccountFetched`]. Returns `false` if the
-    /// server fetches no accounts.
+    /// Fetches an account for a connection, which gets [`Notice::AccountFetched`]. Returns `false`
+    /// if the server fetches no accounts.
     pub fn fetch_account(&self, account: String, client: Arc<ClientShared>) -> bool {
         let done = move |fetched| client.notify(Notice::AccountFetched(fetched));
         self.fetch_account_then(account, Box::new(done))
@@ -90,8 +90,8 @@ impl ServerCore {
         self.hooks.accounts.get().is_some_and(|fetcher| fetcher.fetch(account, done))
     }
 
-    /// Asks an authorization service about a connection, which gets [`Notice::CalloutReplied`]. Returns
-    /// `false` if the server cannot ask.
+    /// Asks an authorization service about a connection, which gets [`Notice::CalloutReplied`].
+    /// Returns `false` if the server cannot ask.
     pub fn call_out(&self, ask: CalloutRequest) -> bool {
         self.hooks.callouts.get().is_some_and(|callouts| callouts.ask(ask))
     }

@@ -91,7 +91,8 @@ impl ServerCore {
         client.notify(Notice::Close(reason));
     }
 
-    /// Closes as many connections, chosen at random, as there are beyond the limit. Returns how many.
+    /// Closes as many connections, chosen at random, as there are beyond the limit. Returns how
+    /// many.
     pub fn close_over_limit(&self, limit: i64) -> usize {
         let mut clients = self.clients();
         let over = clients.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
@@ -102,8 +103,8 @@ impl ServerCore {
         over
     }
 
-    /// Closes the newest connections of an account that exceed its cluster-wide limits. Other servers do the same,
-    /// so more than necessary may be closed; those reconnect.
+    /// Closes the newest connections of an account that exceed its cluster-wide limits. Other
+    /// servers do the same, so more than necessary may be closed; those reconnect.
     pub fn expel_over_limit(&self, account: &Account) {
         let (limits, elsewhere) = (account.limits(), account.remote_connections.total());
         let leafnodes = account.leafnodes.load(Ordering::Relaxed);
@@ -125,7 +126,8 @@ impl ServerCore {
         }
     }
 
-    /// Notifies an account's clients and leafnodes that it has changed, and updates its shadow subscriptions.
+    /// Notifies an account's clients and leafnodes that it has changed, and updates its shadow
+    /// subscriptions.
     pub fn notify_account_changed(&self, account: &Arc<Account>) {
         account.renew_shadows();
         for client in account.client_ids().into_iter().filter_map(|cid| self.client(cid)) {

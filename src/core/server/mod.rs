@@ -1,8 +1,10 @@
-//! The part of the server that all layers share: options, accounts, the list of connections, threads.
+//! The part of the server that all layers share: options, accounts, the list of connections,
+//! threads.
 //!
-//! Each layer has a struct like this one, which adds its own state and dereferences to the one below:
-//! `Server`, `ServerServices`, `ServerConnections`, [`ServerCore`]. The core reaches upwards only
-//! through its [`Hooks`]. Locks here are taken one at a time, never under another, and never per message.
+//! Each layer has a struct like this one, which adds its own state and dereferences to the one
+//! below: `Server`, `ServerServices`, `ServerConnections`, [`ServerCore`]. The core reaches upwards
+//! only through its [`Hooks`]. Locks here are taken one at a time, never under another, and never
+//! per message.
 
 mod accounts;
 mod clients;
@@ -98,10 +100,12 @@ fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
 }
 
 impl ServerCore {
-    /// The core of a server that does not listen yet. The options have their defaults and are validated.
+    /// The core of a server that does not listen yet. The options have their defaults and are
+    /// validated.
     ///
     /// # Errors
-    /// Returns a message for the operator if the accounts are inconsistent or the system provides no randomness.
+    /// Returns a message for the operator if the accounts are inconsistent or the system provides
+    /// no randomness.
     pub fn new(options: Arc<Options>, log: Arc<Logger>) -> Result<Arc<ServerCore>, String> {
         let seed = random_bytes::<SEED_BYTES>;
         let identity = ServerIdentity::from_seeds(seed()?, seed()?).map_err(|e| e.to_string())?;

@@ -1,5 +1,5 @@
-//! Reloads certificates as soon as their files change. Unlike with the reference, renewing them needs no
-//! configuration reload.
+//! Reloads certificates as soon as their files change. Unlike with the reference, renewing them
+//! needs no configuration reload.
 
 use super::{LinksTls, made_http_tls, made_mqtt_tls, made_websocket_tls, make_tls, restart_ocsp};
 use crate::base::config::environment::ProcessEnvironment;
@@ -9,8 +9,8 @@ use crate::server::{Replacement, Server};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-/// Identifies a version of a file without reading it: device, inode, size, and modification time in seconds and
-/// nanoseconds. `None` if the file is missing.
+/// Identifies a version of a file without reading it: device, inode, size, and modification time in
+/// seconds and nanoseconds. `None` if the file is missing.
 type Stamp = Option<(u64, u64, u64, i64, i64)>;
 
 /// Watches the files of the `tls {}` blocks of all ports and remotes.
@@ -20,8 +20,8 @@ pub(crate) struct CertificateFiles {
 }
 
 impl CertificateFiles {
-    /// Loads new certificates, keys and CAs if the files have changed since the last call. Unusable files are
-    /// logged once, and the old certificates stay in use.
+    /// Loads new certificates, keys and CAs if the files have changed since the last call. Unusable
+    /// files are logged once, and the old certificates stay in use.
     pub(crate) fn follow(&mut self, server: &Arc<Server>) {
         let now: Vec<Stamp> = blocks(&server.core().options()).flat_map(files).map(stamp).collect();
         if now == self.seen {

@@ -1,11 +1,11 @@
 //! Finds the changed options, and checks that a running server can apply them.
 //!
-//! A pure function from old and new options to the changes or the reference's error. Options are compared in the
-//! reference's order, because only the first unsupported change is reported.
+//! A pure function from old and new options to the changes or the reference's error. Options are
+//! compared in the reference's order, because only the first unsupported change is reported.
 //!
-//! Differences from the reference: a missing `proxies {}` block counts as an empty list (the reference crashes when
-//! the block is added or removed). For a block that cannot be changed, the error names the field; the reference
-//! prints both blocks, including memory addresses.
+//! Differences from the reference: a missing `proxies {}` block counts as an empty list (the
+//! reference crashes when the block is added or removed). For a block that cannot be changed, the
+//! error names the field; the reference prints both blocks, including memory addresses.
 
 use super::change::Change;
 use crate::base::advertise::parse_host_port;
@@ -111,7 +111,8 @@ fn handshake(tls: &TlsOptions) -> TlsOptions {
     }
 }
 
-/// Lists the changes in the reference's order. Both options must have their defaults applied, and `new` must be validated.
+/// Lists the changes in the reference's order. Both options must have their defaults applied, and
+/// `new` must be validated.
 ///
 /// # Errors
 /// Returns a message for the operator that names the first unsupported change.
@@ -333,8 +334,8 @@ fn links(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), 
     if was.ping_max != is.ping_max {
         return Err(leafnode("MaxPingsOut", &was.ping_max, &is.ping_max));
     }
-    // Remotes can be added and removed. The settings for accepted leafnodes are negotiated at connect time and
-    // cannot change.
+    // Remotes can be added and removed. The settings for accepted leafnodes are negotiated at
+    // connect time and cannot change.
     for (field, changed) in [
         ("Username", was.username != is.username),
         ("Password", was.password != is.password),

@@ -3,14 +3,14 @@
 //! * [`compare`](mod@compare): finds the changed options and rejects unsupported changes;
 //! * [`change`]: one change, and its lines in the log;
 //! * [`certificates`]: picks up changed certificate files without a reload;
-//! * this file: the sequence. Every step that can fail runs before anything is changed, so an unusable file changes
-//!   nothing.
+//! * this file: the sequence. Every step that can fail runs before anything is changed, so an
+//!   unusable file changes nothing.
 //!
 //! `client::reload` applies a reload to one connection.
 //!
 //! Where this differs from the reference:
-//! * The whole command line overrides the file again, as at startup. The reference forgets most flags here: a
-//!   server started with `-n` or `-tls` refuses every reload.
+//! * The whole command line overrides the file again, as at startup. The reference forgets most
+//!   flags here: a server started with `-n` or `-tls` refuses every reload.
 //! * A log file that cannot be opened is an error of the reload; the reference exits.
 
 pub(crate) mod certificates;
@@ -45,8 +45,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// Reads the configuration file again and applies it. Returns when all connections have been updated. Only one
-/// reload runs at a time.
+/// Reads the configuration file again and applies it. Returns when all connections have been
+/// updated. Only one reload runs at a time.
 ///
 /// # Errors
 /// Returns a message for the operator; nothing is changed then.
@@ -260,8 +260,8 @@ fn restart_ocsp(server: &Arc<Server>, before: &[Arc<ServerTls>]) {
     server.connections().restart_ocsp_cache();
 }
 
-/// Returns the client port's TLS configuration after the reload. An unchanged one is kept, so that sessions can be
-/// resumed; one with OCSP stapling is always rebuilt.
+/// Returns the client port's TLS configuration after the reload. An unchanged one is kept, so that
+/// sessions can be resumed; one with OCSP stapling is always rebuilt.
 fn made_tls(
     server: &Server,
     old: &Options,

@@ -1,7 +1,7 @@
 //! `-t`: runs all startup checks at once, without side effects.
 //!
-//! It does not check whether ports are free, since a running server may hold them, or whether resolvers and OCSP
-//! responders are reachable.
+//! It does not check whether ports are free, since a running server may hold them, or whether
+//! resolvers and OCSP responders are reachable.
 
 use crate::base::advertise::parse_host_port;
 use crate::base::config::cli::{Exit, PROGRAM, Startup};
@@ -106,7 +106,8 @@ fn addresses(options: &Options) -> Vec<Finding> {
         if !port.is_set() {
             continue;
         }
-        // Bind a random port to check that the host is local; the server to be replaced may hold the configured port.
+        // Bind a random port to check that the host is local; the server to be replaced may hold
+        // the configured port.
         let possible = match port.to_bind() {
             Some(_) => listen(host, Port::RANDOM).err(),
             None => listen(host, port).err(),

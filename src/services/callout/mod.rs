@@ -2,7 +2,8 @@
 //!
 //! * [`request`]: builds the request to the service;
 //! * [`response`]: validates its response;
-//! * [`thread`]: the thread that sends requests, waits for responses and notifies the connection's reactor.
+//! * [`thread`]: the thread that sends requests, waits for responses and notifies the connection's
+//!   reactor.
 //!
 //! The connection is paused until the response arrives or the authentication timeout passes.
 

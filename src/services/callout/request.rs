@@ -15,8 +15,8 @@ use eventloop::rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-/// Builds the request for a connection. `subject` is the expected issuer of the response, `user_key` the key
-/// generated for the user, and `expires` is in seconds since the epoch.
+/// Builds the request for a connection. `subject` is the expected issuer of the response,
+/// `user_key` the key generated for the user, and `expires` is in seconds since the epoch.
 #[must_use]
 pub(crate) fn build(
     server: &ServerCore,
@@ -75,8 +75,8 @@ pub(crate) fn build(
     }
 }
 
-/// Returns the JWT to report. MQTT clients send it as their password, and the service may use it even if the server
-/// does not.
+/// Returns the JWT to report. MQTT clients send it as their password, and the service may use it
+/// even if the server does not.
 fn token_of(client: &ClientShared, o: &ConnectOptions) -> String {
     let is_token = || !client.speaks_nats() && decode_user(&o.pass).is_ok();
     if o.jwt.is_empty() && is_token() { o.pass.clone() } else { o.jwt.clone() }
@@ -113,7 +113,8 @@ fn tls(server: &ServerCore, client: &ClientShared) -> Option<TlsInformation> {
     Some(information)
 }
 
-/// Builds the chain from the presented certificate to its CA, as far as the intermediates are known.
+/// Builds the chain from the presented certificate to its CA, as far as the intermediates are
+/// known.
 fn verified_chain<'a>(
     presented: &'a [Box<[u8]>],
     authorities: &'a [CertificateDer<'static>],

@@ -1,6 +1,7 @@
 //! Validation of an authorization service's response.
 //!
-//! [`validate`] makes all checks that do not need the user's target account; [`place`] makes the rest.
+//! [`validate`] makes all checks that do not need the user's target account; [`place`] makes the
+//! rest.
 
 use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::ConnectionType;
@@ -177,7 +178,8 @@ fn check_proxy(user: &UserPermissions, arrival: &Arrival) -> Result<(), Refusal>
     Ok(())
 }
 
-/// Checks the user's time, connection type and source restrictions. The reference checks only the times.
+/// Checks the user's time, connection type and source restrictions. The reference checks only the
+/// times.
 fn check_arrival(
     claims: &UserClaims,
     arrival: &Arrival,

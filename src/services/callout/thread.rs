@@ -321,8 +321,8 @@ impl Thread {
             Ok(mut user) => {
                 let mut name = String::new();
                 if let Some(token) = &mut user.token {
-                    // Monitoring and events show the name and tags of the JWT that the client presented, not the
-                    // service's.
+                    // Monitoring and events show the name and tags of the JWT that the client
+                    // presented, not the service's.
                     let came_with = &pending.ask.presented;
                     token.tags.clone_from(&came_with.tags);
                     name = std::mem::replace(&mut token.name, came_with.name_tag.clone());

@@ -1,9 +1,9 @@
 //! Changes of accounts while the server runs: a reload, or claims that are fetched or updated.
 //!
-//! An account may bring or take away many stored streams, and a store without an index takes seconds to open. So
-//! changes pass through the thread `jetstream-open`, one after the other. It opens and closes the stores while the
-//! shards go on, and has each shard start or stop the streams a bounded part at a time. In a cluster the assignments
-//! decide what is opened.
+//! An account may bring or take away many stored streams, and a store without an index takes
+//! seconds to open. So changes pass through the thread `jetstream-open`, one after the other. It
+//! opens and closes the stores while the shards go on, and has each shard start or stop the streams
+//! a bounded part at a time. In a cluster the assignments decide what is opened.
 
 use super::Handle;
 use super::worker::now;
@@ -57,8 +57,8 @@ impl AccountChanges {
 }
 
 impl Handle {
-    /// Tells all shards what accounts may do from now on. `done` is called when they know, or JetStream has
-    /// stopped meanwhile. Returns `false` if it had stopped before.
+    /// Tells all shards what accounts may do from now on. `done` is called when they know, or
+    /// JetStream has stopped meanwhile. Returns `false` if it had stopped before.
     pub fn set_accounts(
         &self,
         accounts: Vec<AccountSpec>,
@@ -153,11 +153,13 @@ impl Handle {
         Some(opened)
     }
 
-    /// Stops the streams of an account, closes their files, and removes it. `None` if JetStream stops.
+    /// Stops the streams of an account, closes their files, and removes it. `None` if JetStream
+    /// stops.
     fn unload_account(&self, name: &str) -> Option<()> {
         let spread =
             self.on_shard(0, |engine, _, _| engine.engine().files().parallel_for().clone())?;
-        // The first shard holds the account's subscription to the API. It goes first, so that requests stop early.
+        // The first shard holds the account's subscription to the API. It goes first, so that
+        // requests stop early.
         for shard in 0..self.shards.len() {
             let mut warnings: Vec<String> = Vec::new();
             loop {
@@ -201,7 +203,8 @@ impl Handle {
         }
     }
 
-    /// Whether a shard may still answer. A reply may bring files that must be closed, so none is given up earlier.
+    /// Whether a shard may still answer. A reply may bring files that must be closed, so none is
+    /// given up earlier.
     fn has_workers(&self) -> bool {
         *self.running.lock() > 1
     }

@@ -1,21 +1,23 @@
 //! Messages that a shard has taken from an inbox and not yet handed to its engine.
 //!
-//! An inbox holds up to 8 MiB, which is tens of milliseconds of work, and seconds if they are requests. So a pass
-//! dispatches only what fits into a slice of time, and accounts take turns: a message waits behind those of its own
-//! account, not behind another one's flood.
+//! An inbox holds up to 8 MiB, which is tens of milliseconds of work, and seconds if they are
+//! requests. So a pass dispatches only what fits into a slice of time, and accounts take turns: a
+//! message waits behind those of its own account, not behind another one's flood.
 //!
-//! A *round* is what was there when it began. Batches that arrive during it are served too, but do not prolong it.
+//! A *round* is what was there when it began. Batches that arrive during it are served too, but do
+//! not prolong it.
 //!
-//! Invariants: the messages of an account keep their order. A batch without a lane, which is for several accounts or
-//! for the system account, overtakes nothing and is not overtaken: in a cluster, the system account brings requests
-//! about the streams of other accounts.
+//! Invariants: the messages of an account keep their order. A batch without a lane, which is for
+//! several accounts or for the system account, overtakes nothing and is not overtaken: in a
+//! cluster, the system account brings requests about the streams of other accounts.
 
 use crate::core::internal::{Batch, Inbox, Received};
 use ahash::RandomState;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-/// The cost, in bytes stored, after which the clock is read again and the next account follows: some 20 small messages.
+/// The cost, in bytes stored, after which the clock is read again and the next account follows:
+/// some 20 small messages.
 pub(super) const COST_BETWEEN_CHECKS: usize = 8 << 10;
 
 /// The id of the account whose batches a lane holds. `None` keeps the order with all others.
@@ -107,8 +109,9 @@ impl Backlog {
         }
     }
 
-    /// Dispatches messages until the round is over or `is_over` says so; at least one. `dispatch` returns the cost of a
-    /// message. A finished batch goes back to the inbox, which then has room for more.
+    /// Dispatches messages until the round is over or `is_over` says so; at least one. `dispatch`
+    /// returns the cost of a message. A finished batch goes back to the inbox, which then has room
+    /// for more.
     pub fn serve(
         &mut self,
         mut is_over: impl FnMut() -> bool,

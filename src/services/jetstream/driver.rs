@@ -30,8 +30,8 @@ use sublist::Subscription;
 type Map<K, V> = HashMap<K, V, RandomState>;
 type Interests = SmallVec<[Interest; 2]>;
 
-/// The lowest bits of a tag tell what its number stands for; they are zero where it has to be looked
-/// up.
+/// The lowest bits of a tag tell what its number stands for; they are zero where it has to be
+/// looked up.
 const KIND_BITS: u32 = 4;
 
 /// Subscriptions that are ended at a time.
@@ -122,7 +122,8 @@ pub(super) fn watcher_of(tag: u64) -> Watcher {
 }
 
 impl Subscriptions {
-    /// None yet, for the shard with that inbox. `system` is JetStream's client in the system account.
+    /// None yet, for the shard with that inbox. `system` is JetStream's client in the system
+    /// account.
     pub fn new(
         server: &ServerCore,
         router: &Arc<ApiRouter>,
@@ -206,7 +207,8 @@ impl Subscriptions {
         Some(client)
     }
 
-    /// Ends subscriptions that are not wanted any more, a bounded part of them. Whether there are more.
+    /// Ends subscriptions that are not wanted any more, a bounded part of them. Whether there are
+    /// more.
     pub fn end_some(&mut self) -> bool {
         let rest = self.ending.len().saturating_sub(MAX_ENDED_PER_TURN);
         self.ending.drain(rest..).for_each(Interest::end);
@@ -243,8 +245,8 @@ impl<'a> Driver<'a> {
     }
 }
 
-/// Whether anybody would get a message. The API's `$JS.API.>` matches pull requests and direct gets too, but
-/// takes none of them.
+/// Whether anybody would get a message. The API's `$JS.API.>` matches pull requests and direct gets
+/// too, but takes none of them.
 fn has_interest(account: &Account, subject: &[u8]) -> bool {
     if !jetstream::api::subjects::is_direct(subject) {
         // A request from another cluster can overtake the interest in its reply subject.
@@ -259,7 +261,8 @@ fn has_interest(account: &Account, subject: &[u8]) -> bool {
 
 impl Host for Driver<'_> {
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
-        // No clone of the server here: all shards would write its reference count for every message.
+        // No clone of the server here: all shards would write its reference count for every
+        // message.
         let Some(client) = self.subscriptions.client(self.publisher.server(), account, from) else {
             return false;
         };
@@ -415,7 +418,8 @@ impl Host for Driver<'_> {
 
     fn load_account(&mut self, account: &str) -> bool {
         let server = self.publisher.server();
-        // The account loader tells the engine what the claims allow; the log says if there are none.
+        // The account loader tells the engine what the claims allow; the log says if there are
+        // none.
         nkey::is_public(KeyType::Account, account)
             && server.account(account).is_none_or(|found| found.trust().is_none())
             && server.fetch_account_then(account.to_owned(), Box::new(|_| {}))

@@ -1,9 +1,10 @@
 //! JetStream of this server: from its configuration to its threads.
 //!
-//! The streams are spread over shards, each an engine ([`jetstream::shard::Shard`]) with an inbox and a
-//! worker. What a shard's streams and consumers subscribe to arrives in its inbox; the worker hands all of it to
-//! the engine, commits once, and sends what the engine says: the streams share a sync for all that was queued.
-//! Other threads ask the workers by [`Handle::ask`] and [`Handle::call_all`], and read counters that these keep.
+//! The streams are spread over shards, each an engine ([`jetstream::shard::Shard`]) with an inbox
+//! and a worker. What a shard's streams and consumers subscribe to arrives in its inbox; the worker
+//! hands all of it to the engine, commits once, and sends what the engine says: the streams share a
+//! sync for all that was queued. Other threads ask the workers by [`Handle::ask`] and
+//! [`Handle::call_all`], and read counters that these keep.
 
 mod accounts;
 mod backlog;
@@ -77,7 +78,8 @@ pub struct Handle {
     end: Condvar,
 }
 
-/// One shard as other threads see it. Its worker writes here in every pass, so no cache line is shared.
+/// One shard as other threads see it. Its worker writes here in every pass, so no cache line is
+/// shared.
 #[repr(align(128))]
 struct ShardHandle {
     questions: CommandQueue<ShardCall>,
@@ -156,8 +158,8 @@ impl Handle {
         self.syncs.snapshot()
     }
 
-    /// The longest time for which a thread has held a shard's lock since the last call. Processor time is measured from the
-    /// first call on.
+    /// The longest time for which a thread has held a shard's lock since the last call. Processor
+    /// time is measured from the first call on.
     pub fn take_longest_step(&self) -> LongestStep {
         self.shards
             .iter()
@@ -188,7 +190,8 @@ impl Handle {
         });
     }
 
-    /// The meta group as the worker last published it, a fraction of a second ago; `None` on a single server.
+    /// The meta group as the worker last published it, a fraction of a second ago; `None` on a
+    /// single server.
     pub fn meta(&self) -> Option<MetaReport> {
         self.meta.lock().clone()
     }
@@ -203,8 +206,8 @@ impl Handle {
         self.shards.len()
     }
 
-    /// Asks the first shard, which like all knows the accounts, and in a cluster runs the meta group. See
-    /// [`Handle::call_shard`].
+    /// Asks the first shard, which like all knows the accounts, and in a cluster runs the meta
+    /// group. See [`Handle::call_shard`].
     pub fn ask<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
@@ -212,8 +215,8 @@ impl Handle {
         self.call_shard(0, question)
     }
 
-    /// Has a shard's worker look at its engine between two passes. `None` if it does not come to it in
-    /// time, or has ended.
+    /// Has a shard's worker look at its engine between two passes. `None` if it does not come to it
+    /// in time, or has ended.
     pub fn call_shard<T: Send + 'static>(
         &self,
         shard: usize,
@@ -243,7 +246,8 @@ impl Handle {
         self.shards.iter().map(|shard| shard.post(question.clone())).collect()
     }
 
-    /// In a cluster, hands over everything that this server leads. Returns when the successors have been told.
+    /// In a cluster, hands over everything that this server leads. Returns when the successors have
+    /// been told.
     pub fn hand_over_leadership(&self) {
         let next_step = || self.call_all(|member, now, out| member.enter_lame_duck(now, out));
         while self.settings.clustered.is_some()
@@ -295,7 +299,8 @@ impl Handle {
 }
 
 impl ShardHandle {
-    /// Leaves a question for the worker. Returns where the reply will come; `None` if the worker has ended.
+    /// Leaves a question for the worker. Returns where the reply will come; `None` if the worker
+    /// has ended.
     fn post<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
@@ -327,8 +332,8 @@ pub fn stored_accounts(handle: &Handle) -> Vec<String> {
     names.filter(|name| !name.starts_with('.')).collect()
 }
 
-/// Lets accounts do what the configuration says of them now. Returns when that is so. With operators,
-/// claims say it.
+/// Lets accounts do what the configuration says of them now. Returns when that is so. With
+/// operators, claims say it.
 pub fn follow_accounts(server: &ServerServices) {
     let Some(handle) = server.jetstream() else { return };
     if server.core().authenticator().operators().is_some() {

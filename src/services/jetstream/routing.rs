@@ -1,8 +1,9 @@
 //! The one subscription to `$JS.API.>` that an account has, however many shards there are.
 //!
-//! The thread that delivers a request puts it into the inbox of the stream's shard, where the stream's messages go
-//! too. So a connection's publishes and requests for one stream arrive in the order in which it sent them. In a
-//! cluster all requests go to the meta shard, which relays them to the other servers.
+//! The thread that delivers a request puts it into the inbox of the stream's shard, where the
+//! stream's messages go too. So a connection's publishes and requests for one stream arrive in the
+//! order in which it sent them. In a cluster all requests go to the meta shard, which relays them
+//! to the other servers.
 
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
@@ -18,8 +19,8 @@ pub(super) struct ApiRouter {
     /// By shard; at least one.
     inboxes: Vec<Arc<Inbox>>,
     is_clustered: bool,
-    /// The id that the API has in each account, on all shards. So the API never takes a reply of its own for a
-    /// request, whatever reply subject a client has chosen.
+    /// The id that the API has in each account, on all shards. So the API never takes a reply of
+    /// its own for a request, whatever reply subject a client has chosen.
     client_ids: Mutex<HashMap<String, u64>>,
 }
 

@@ -314,8 +314,9 @@ pub(super) fn free_disk(dir: &Path) -> Option<i64> {
     i64::try_from(DiskSpace::of(dir).ok()?.free_bytes).ok()
 }
 
-/// Bytes that the files of a store directory take on the disk, as far as they can be seen. Those of consumers are left
-/// out: they count towards no limit, and visiting them would add a third to the start of a server that has many.
+/// Bytes that the files of a store directory take on the disk, as far as they can be seen. Those of
+/// consumers are left out: they count towards no limit, and visiting them would add a third to the
+/// start of a server that has many.
 pub(super) fn stored_bytes(dir: &Path) -> i64 {
     const BLOCK_BYTES: u64 = 512;
     let is_of_consumers = |path: &Path| {
@@ -401,7 +402,8 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpe
     all
 }
 
-/// Whoever asks for an interval gets the reference's way of waiting for no sync. An interval of zero allows no loss.
+/// Whoever asks for an interval gets the reference's way of waiting for no sync. An interval of
+/// zero allows no loss.
 pub(crate) fn commit(o: &JetStreamOptions) -> Commit {
     let is_lazy = o.sync_set && !o.sync_always && !o.sync_interval.is_zero();
     if is_lazy { Commit::Lazy(o.sync_interval) } else { Commit::Durable }
@@ -447,8 +449,8 @@ mod tests {
         }
     }
 
-    /// The limit that follows from the room on the disk fell with every start, until streams could not be
-    /// changed any more.
+    /// The limit that follows from the room on the disk fell with every start, until streams could
+    /// not be changed any more.
     #[test]
     fn what_is_stored_counts_as_room() {
         let store = tempfile::tempdir().expect("a directory");

@@ -1,9 +1,9 @@
 //! One server at a time on a store directory.
 //!
-//! Two servers on one directory overwrite each other's messages. The directory itself is locked: the
-//! kernel ends the lock with the process, however that ends, and no file is left for the reference to
-//! wonder about. The reference locks nothing: its processes are found by the files that they have open
-//! for writing, as far as `/proc` shows them.
+//! Two servers on one directory overwrite each other's messages. The directory itself is locked:
+//! the kernel ends the lock with the process, however that ends, and no file is left for the
+//! reference to wonder about. The reference locks nothing: its processes are found by the files
+//! that they have open for writing, as far as `/proc` shows them.
 
 use super::StartError;
 use nix::errno::Errno;
@@ -102,7 +102,8 @@ fn is_same(one: Option<Metadata>, other: Option<Metadata>) -> bool {
     one.map(place).is_some_and(|one| other.map(place) == Some(one))
 }
 
-/// Whether a process has a file open for writing, by the access mode in its `flags`: a backup only reads.
+/// Whether a process has a file open for writing, by the access mode in its `flags`: a backup only
+/// reads.
 fn is_written(process: &Path, file: &OsStr) -> bool {
     let info = fs::read_to_string(process.join("fdinfo").join(file)).unwrap_or_default();
     let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));

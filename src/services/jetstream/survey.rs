@@ -1,5 +1,5 @@
-//! What is in a store directory, for `--migrate`. The survey only reads, so another server may be running
-//! on the directory.
+//! What is in a store directory, for `--migrate`. The survey only reads, so another server may be
+//! running on the directory.
 
 use super::settings::{self, StoreDir};
 use super::store_lock;
@@ -94,7 +94,8 @@ fn streams(account: &Path) -> Vec<StoredStream> {
     children(&account.join("streams")).iter().filter_map(stream).collect()
 }
 
-/// `None` for what neither server takes for an asset: files, and directories that are being deleted.
+/// `None` for what neither server takes for an asset: files, and directories that are being
+/// deleted.
 fn asset(owner: &str, dir: &Path) -> Option<Asset> {
     let name = name_of(dir);
     if name.starts_with('.') || !dir.is_dir() {

@@ -128,7 +128,8 @@ pub(super) struct SlowSyncs {
 }
 
 impl SlowSyncs {
-    /// Call this after each job. Returns the mean time of all syncs when that is first seen to be slow.
+    /// Call this after each job. Returns the mean time of all syncs when that is first seen to be
+    /// slow.
     pub fn check(&self, syncs: &Histogram) -> Option<Duration> {
         if !(self.calls.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(MIN_SYNCS) {
             return None;

@@ -1,4 +1,5 @@
-//! Sums up a shard's warnings and errors of one kind: an outage concerns each of its thousands of groups alike.
+//! Sums up a shard's warnings and errors of one kind: an outage concerns each of its thousands of
+//! groups alike.
 //!
 //! Invariant: every warning is either logged or counted in a later summary.
 

@@ -1,22 +1,24 @@
 //! The threads that drive the shards.
 //!
-//! Each shard is an engine with its own inbox, lock, subscriptions and threads. A thread serves one shard and never
-//! takes the lock of another: what shards tell each other goes through their mail.
+//! Each shard is an engine with its own inbox, lock, subscriptions and threads. A thread serves one
+//! shard and never takes the lock of another: what shards tell each other goes through their mail.
 //!
-//! A few threads share a shard's engine, one at a time, and none keeps its lock while it waits for the disk. In a
-//! pass, a thread hands messages to the engine, starts the commits, lets consumers deliver and hands the output
-//! over. Then it unlocks the engine, runs one of its jobs (mostly a sync), locks it again and reports the end.
-//! Another thread serves what arrives meanwhile. So a lone publish is acknowledged by the thread that took it, a slow
-//! sync delays only its own stream, and what is published during a sync shares the next one.
+//! A few threads share a shard's engine, one at a time, and none keeps its lock while it waits for
+//! the disk. In a pass, a thread hands messages to the engine, starts the commits, lets consumers
+//! deliver and hands the output over. Then it unlocks the engine, runs one of its jobs (mostly a
+//! sync), locks it again and reports the end. Another thread serves what arrives meanwhile. So a
+//! lone publish is acknowledged by the thread that took it, a slow sync delays only its own stream,
+//! and what is published during a sync shares the next one.
 //!
-//! RAFT messages and other traffic between servers have a priority inbox. Every pass reads it first, also while the
-//! engine is congested and takes nothing from clients.
+//! RAFT messages and other traffic between servers have a priority inbox. Every pass reads it
+//! first, also while the engine is congested and takes nothing from clients.
 //!
-//! Invariants: only the thread that holds the engine takes batches and hands output over, so everything keeps its
-//! order; at least one thread is in no job; the thread that keeps the deadlines never runs one.
+//! Invariants: only the thread that holds the engine takes batches and hands output over, so
+//! everything keeps its order; at least one thread is in no job; the thread that keeps the
+//! deadlines never runs one.
 //!
-//! While a client that is sent messages takes them too slowly, no more are read from the stores for a
-//! moment: they would only move from the disk into memory.
+//! While a client that is sent messages takes them too slowly, no more are read from the stores for
+//! a moment: they would only move from the disk into memory.
 
 use super::backlog::{Backlog, COST_BETWEEN_CHECKS};
 use super::driver::{Driver, Subscriptions, watcher_of};
@@ -53,8 +55,8 @@ use std::sync::{Arc, mpsc};
 use std::thread::Scope;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// How long a pass works on each of priority messages, other messages and deliveries. Timers get half of that, the
-/// end of a job and the commit a quarter.
+/// How long a pass works on each of priority messages, other messages and deliveries. Timers get
+/// half of that, the end of a job and the commit a quarter.
 const SLICE: Duration = Duration::from_millis(2);
 /// What handing in a message costs besides its bytes.
 const COST_OF_MESSAGE: usize = 256;
@@ -62,9 +64,10 @@ const COST_OF_MESSAGE: usize = 256;
 const HOLD: Duration = Duration::from_millis(10);
 /// How often slow clients are looked at meanwhile.
 const HOLD_CHECK: Duration = Duration::from_millis(1);
-/// Most threads that take turns at one shard. All but one can wait for the disk at the same time: syncs of
-/// different streams share the journal's commit. A shard starts with one, and gets another whenever its last free
-/// thread takes a job. The engine runs at most nine jobs other than syncs and short ones at once.
+/// Most threads that take turns at one shard. All but one can wait for the disk at the same time:
+/// syncs of different streams share the journal's commit. A shard starts with one, and gets another
+/// whenever its last free thread takes a job. The engine runs at most nine jobs other than syncs
+/// and short ones at once.
 const THREADS: usize = 12;
 
 /// Randomness of the system.
@@ -181,7 +184,8 @@ struct Worker {
 /// See [`ServerShard::meta_fingerprint`].
 type MetaFingerprint = (Option<PeerId>, bool, usize);
 
-/// How often the report of the meta group is renewed while its leader and the number of groups stay the same.
+/// How often the report of the meta group is renewed while its leader and the number of groups stay
+/// the same.
 const META_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts the threads when everything stored is back.
@@ -351,7 +355,8 @@ impl WorkerPool {
         self.end();
     }
 
-    /// The thread that looks after the time. It leaves jobs to the others, so that it is never late.
+    /// The thread that looks after the time. It leaves jobs to the others, so that it is never
+    /// late.
     fn keep_time(&self) {
         while self.inbox.wait_for_deadline() {
             let mut worker = self.worker.lock();
@@ -482,8 +487,9 @@ impl Worker {
         self.engine.has_jobs() && self.in_jobs + 1 < THREADS
     }
 
-    /// Dispatches a bounded part of what has come, and carries out a bounded part of what follows. Returns whether
-    /// there is more to do that need not wait for anything. The shard is held since `locked`.
+    /// Dispatches a bounded part of what has come, and carries out a bounded part of what follows.
+    /// Returns whether there is more to do that need not wait for anything. The shard is held since
+    /// `locked`.
     fn pass(&mut self, inbox: &Arc<Inbox>, locked: StepStart) -> bool {
         let time = self.dispatch(inbox);
         inbox.take_changed(&mut self.changed);
@@ -492,7 +498,8 @@ impl Worker {
         for (tag, active) in changed.drain(..) {
             engine.engine_mut().interest_changed(watcher_of(tag), active, time, &mut out);
         }
-        // A shard that is stopping hears no peer. Its timers would call elections, and keep it busy for ever.
+        // A shard that is stopping hears no peer. Its timers would call elections, and keep it busy
+        // for ever.
         let is_due = |engine: &ServerShard| {
             !inbox.is_closed() && engine.next_deadline().is_some_and(|deadline| deadline <= time)
         };
@@ -551,12 +558,13 @@ impl Worker {
         false
     }
 
-    /// Hands messages to the engine: a slice of the traffic between servers, then a slice of the rest. Returns the
-    /// engine's time.
+    /// Hands messages to the engine: a slice of the traffic between servers, then a slice of the
+    /// rest. Returns the engine's time.
     fn dispatch(&mut self, inbox: &Arc<Inbox>) -> Timestamp {
         let is_new = self.backlog.is_round_over();
         if is_new {
-            // Before the inbox: a reply then counts every message that was handed over before the question was asked.
+            // Before the inbox: a reply then counts every message that was handed over before the
+            // question was asked.
             self.questions = self.handle.shards[self.shard].questions.take();
         }
         self.is_deferring = self.engine.engine().is_congested();
@@ -585,8 +593,8 @@ impl Worker {
             engine.engine_mut().set_backlog(Some(time));
         }
         let mut out = Driver::new(subscriptions, publisher);
-        // Taken after the messages and carried out before them: an interest stream must know of a new consumer
-        // before it gets that consumer's first message.
+        // Taken after the messages and carried out before them: an interest stream must know of a
+        // new consumer before it gets that consumer's first message.
         for order in handle.shards[*shard].commands.take() {
             engine.carry_out(order, time, &mut out);
         }
@@ -650,7 +658,8 @@ impl Worker {
         self.slow.is_empty() && self.engine.has_work()
     }
 
-    /// Leaves the report of the meta group for `/varz` and `STATSZ`, which must not wait for the engine.
+    /// Leaves the report of the meta group for `/varz` and `STATSZ`, which must not wait for the
+    /// engine.
     fn publish_meta(&mut self) {
         let Some(fingerprint) = self.engine.meta_fingerprint() else { return };
         let is_fresh = |(at, published): (Instant, _)| {

@@ -326,8 +326,8 @@ pub(crate) fn account_info(server: &ServerServices, account: &Account) -> Accoun
     let issues = claims.as_ref().map(|claims| claims.validate(now)).unwrap_or_default();
     let (mut exports, mut imports) = (exports(&definition), imports(account));
     if let Some(system) = server.core().system_account().filter(|_| running(server).is_some()) {
-        // Show the reference's JetStream API import and export, although here each account subscribes to the API
-        // itself.
+        // Show the reference's JetStream API import and export, although here each account
+        // subscribes to the API itself.
         if server.core().is_system_account(account) {
             exports.push(Export {
                 response_type: "Singleton",

@@ -537,8 +537,8 @@ fn choose(
     };
     if matches!(options.state, State::Open | State::All) {
         if options.cid > 0 {
-            // A lookup by id ignores all filters except the account, because users may ask only about their own
-            // account.
+            // A lookup by id ignores all filters except the account, because users may ask only
+            // about their own account.
             let of_account = |client: &Arc<ClientShared>| {
                 account.is_empty() || client.with_details(|details| details.account == account)
             };

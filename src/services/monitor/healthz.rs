@@ -140,8 +140,8 @@ struct Failure {
     errors: Vec<HealthError>,
 }
 
-/// Returns an error for each account that has stored data but is not configured. Skipped in operator mode, where
-/// accounts are loaded on demand.
+/// Returns an error for each account that has stored data but is not configured. Skipped in
+/// operator mode, where accounts are loaded on demand.
 fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
     if server.authenticator().operators().is_some() {
         return Vec::new();

@@ -158,7 +158,8 @@ impl JetStream {
         }
     }
 
-    /// The form for `STATSZ`: without the store directory, and with the meta group's members only on its leader.
+    /// The form for `STATSZ`: without the store directory, and with the meta group's members only
+    /// on its leader.
     #[must_use]
     pub(crate) fn for_statsz(mut self) -> JetStream {
         self.meta = self.meta.map(MetaReport::for_statsz);

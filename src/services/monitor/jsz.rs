@@ -201,8 +201,8 @@ pub fn account_details(
     details
 }
 
-/// An account with at least the first `max_streams` of its streams on one shard. `None` if the shard does not answer,
-/// `Some(None)` if the account has no JetStream.
+/// An account with at least the first `max_streams` of its streams on one shard. `None` if the
+/// shard does not answer, `Some(None)` if the account has no JetStream.
 fn detail_of_shard(
     handle: &Handle,
     shard: usize,

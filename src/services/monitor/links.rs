@@ -251,7 +251,8 @@ pub struct GatewayzOptions {
 }
 
 impl GatewayzOptions {
-    /// Describes the accounts on a gateway connection; `told` holds its peer's subscriptions by account.
+    /// Describes the accounts on a gateway connection; `told` holds its peer's subscriptions by
+    /// account.
     fn accounts(
         &self,
         server: &ServerCore,

@@ -1,17 +1,17 @@
-//! `/metrics`: the server's figures as text, in the format that is asked for ([`Format`]). The reference
-//! has no such endpoint; names and labels are those of `prometheus-nats-exporter`, so that dashboards
-//! and alerts for it work.
+//! `/metrics`: the server's figures as text, in the format that is asked for ([`Format`]). The
+//! reference has no such endpoint; names and labels are those of `prometheus-nats-exporter`, so
+//! that dashboards and alerts for it work.
 //!
 //! `prefix` replaces the first part of all names, as the exporter's option of that name does;
-//! `connections=true` adds figures of each connection (at most [`MAX_CONNECTIONS`]), `accounts=true`
-//! limits and state of each account, and `consumers=true` the figures of each consumer of JetStream:
-//! they are left out unless asked for because each of them makes new series. Accounts are shown up to
-//! [`MAX_ACCOUNTS`].
+//! `connections=true` adds figures of each connection (at most [`MAX_CONNECTIONS`]),
+//! `accounts=true` limits and state of each account, and `consumers=true` the figures of each
+//! consumer of JetStream: they are left out unless asked for because each of them makes new series.
+//! Accounts are shown up to [`MAX_ACCOUNTS`].
 //!
 //! Every family has a line in `metrics/help.txt`.
 //!
-//! Histograms are either computed at scrape time (pending bytes and round-trip times of connections), or recorded
-//! by each reactor once per pass; nothing is recorded per message.
+//! Histograms are either computed at scrape time (pending bytes and round-trip times of
+//! connections), or recorded by each reactor once per pass; nothing is recorded per message.
 
 mod families;
 mod help;

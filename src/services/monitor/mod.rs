@@ -2,18 +2,19 @@
 //!
 //! Serving:
 //! * [`service`]: the reactor of the monitoring port, with a thread of its own;
-//! * [`render_threads`]: the threads that make documents, so that a large one keeps nobody else waiting;
+//! * [`render_threads`]: the threads that make documents, so that a large one keeps nobody else
+//!   waiting;
 //! * [`http`]: the HTTP/1.1 connection engine: bytes in, requests out;
 //! * [`response`]: what is sent back, byte for byte;
 //! * [`request`]: a parsed request, its path and its query;
 //! * [`parameters`]: the typed query parameters and their error texts;
 //! * [`endpoints`]: which request gets which document.
 //!
-//! Documents, each a plain structure with the fields of the reference in its order, built from a snapshot of the
-//! server: [`varz`], [`connz`], [`subsz`], [`accountz`], [`accstatz`], [`healthz`], [`jsz`], [`raftz`], [`links`]
-//! (routes, gateways, leafnodes), [`queues`], [`debug`] and the page in [`root`]. The reference does not have
-//! [`statusz`], which feeds that page, or [`metrics`]. For a disabled subsystem, the documents show what the
-//! reference shows.
+//! Documents, each a plain structure with the fields of the reference in its order, built from a
+//! snapshot of the server: [`varz`], [`connz`], [`subsz`], [`accountz`], [`accstatz`], [`healthz`],
+//! [`jsz`], [`raftz`], [`links`] (routes, gateways, leafnodes), [`queues`], [`debug`] and the page
+//! in [`root`]. The reference does not have [`statusz`], which feeds that page, or [`metrics`]. For
+//! a disabled subsystem, the documents show what the reference shows.
 //!
 //! Invariant: nothing here holds a lock of the server for longer than a few microseconds at a time,
 //! whatever the number of connections, nor one that a message on its way needs.

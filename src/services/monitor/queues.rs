@@ -51,8 +51,8 @@ pub(crate) fn queues(
     queues
 }
 
-/// The queues that the reference has for each stream and consumer. What waits for those waits in the
-/// one inbox, so these are always empty.
+/// The queues that the reference has for each stream and consumer. What waits for those waits in
+/// the one inbox, so these are always empty.
 fn of_streams(server: &ServerServices, handle: &Handle) -> impl Iterator<Item = String> {
     let requested = RequestedDetails {
         accounts: true,

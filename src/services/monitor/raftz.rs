@@ -41,14 +41,16 @@ pub(crate) struct Group {
     pindex: u64,
     system_account: bool,
     traffic_account: String,
-    /// The engine takes proposals, entries and responses as they come: these three queues do not exist here.
+    /// The engine takes proposals, entries and responses as they come: these three queues do not
+    /// exist here.
     ipq_proposal_len: u64,
     ipq_entry_len: u64,
     ipq_resp_len: u64,
     /// Committed entries that are not applied yet.
     ipq_apply_len: u64,
     wal: StreamState,
-    /// The reference prints an empty object for any error, and tools decode that. `/healthz` has the text.
+    /// The reference prints an empty object for any error, and tools decode that. `/healthz` has
+    /// the text.
     #[serde(skip_serializing_if = "Option::is_none")]
     wal_error: Option<serde_json::Map<String, serde_json::Value>>,
     peers: BTreeMap<String, Peer>,
@@ -116,8 +118,8 @@ impl From<GroupReport> for Group {
     }
 }
 
-/// The groups of an account, or the one named `group`. An empty account is the system account, which has the meta
-/// group. `None` where JetStream is not clustered or does not answer.
+/// The groups of an account, or the one named `group`. An empty account is the system account,
+/// which has the meta group. `None` where JetStream is not clustered or does not answer.
 pub(crate) fn raftz(server: &ServerServices, account: &str, group: &str) -> Option<Raftz> {
     let account = match account {
         "" => server.core().system_account()?.name.clone(),

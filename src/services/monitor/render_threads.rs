@@ -1,5 +1,5 @@
-//! The threads that render monitoring documents, so that the monitoring reactor stays responsive and a probe never
-//! waits behind a large document.
+//! The threads that render monitoring documents, so that the monitoring reactor stays responsive
+//! and a probe never waits behind a large document.
 
 use super::endpoints;
 use super::request::{Method, Request};

@@ -1,9 +1,9 @@
 //! The reactor of the monitoring port: sockets on one side, [`HttpConnection`]s on the
 //! other. It has a thread of its own; the documents are made on those of [`RenderThreads`].
 //!
-//! Bounds: [`MAX_CONNECTIONS`] connections, beyond which the longest idle one is closed to make room; per
-//! connection, one response and [`WAITING_BYTES`] of pipelined requests. Unlike the reference, the server closes a
-//! connection whose peer reads nothing for [`WRITE_DEADLINE_MS`].
+//! Bounds: [`MAX_CONNECTIONS`] connections, beyond which the longest idle one is closed to make
+//! room; per connection, one response and [`WAITING_BYTES`] of pipelined requests. Unlike the
+//! reference, the server closes a connection whose peer reads nothing for [`WRITE_DEADLINE_MS`].
 
 use super::http::{Event, HttpConnection};
 use super::render_threads::{RenderThreads, RenderedResponse};
@@ -32,14 +32,15 @@ use std::time::{Duration, Instant};
 const MAX_CONNECTIONS: usize = 1024;
 /// Output above which the next request of a connection waits.
 const PENDING_BYTES: usize = 64 * 1024;
-/// The maximum number of bytes of requests that may wait for that output; a peer that sends more without reading is disconnected.
+/// The maximum number of bytes of requests that may wait for that output; a peer that sends more
+/// without reading is disconnected.
 const WAITING_BYTES: usize = 2 << 20;
 /// The longest time that a peer may read none of its pending output, in milliseconds.
 const WRITE_DEADLINE_MS: u64 = 60_000;
 /// The polling interval while waiting for pending output to drain, in milliseconds.
 const RESUME_MS: u64 = 5;
-/// How long the peer has to read an error response while its further input is dropped, in milliseconds. Closing at
-/// once could reset the connection and lose the response.
+/// How long the peer has to read an error response while its further input is dropped, in
+/// milliseconds. Closing at once could reset the connection and lose the response.
 const LINGER_MS: u64 = 500;
 
 const LISTENER: ListenerId = ListenerId(0);
@@ -144,7 +145,8 @@ enum Phase {
     Answering,
     /// The last reply is on its way; then the connection is closed.
     LastAnswer,
-    /// Like `LastAnswer`, but the connection lingers afterwards so that the peer can read the response.
+    /// Like `LastAnswer`, but the connection lingers afterwards so that the peer can read the
+    /// response.
     Refusal,
     /// It has been sent; the peer is given time to read it.
     Lingering,
@@ -161,7 +163,8 @@ struct Turns {
 }
 
 impl Turns {
-    /// Moves a connection to the end of the idle or the answering list, and updates its key in `place`.
+    /// Moves a connection to the end of the idle or the answering list, and updates its key in
+    /// `place`.
     fn record(&mut self, place: &mut u64, token: Token, answering: bool) {
         self.remove(*place);
         self.last += 1;

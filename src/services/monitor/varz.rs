@@ -174,7 +174,8 @@ document! {
 }
 
 document! {
-    /// What the reference does not have (docs/extensions.md). Each is shown only where it is in use.
+    /// What the reference does not have (docs/extensions.md). Each is shown only where it is in
+    /// use.
     struct Extensions(server: &ServerServices, o: &Options) with {
         let stats = &server.core().stats;
         let [violations, delays, requests] =
@@ -257,7 +258,8 @@ impl ByKind {
     }
 }
 
-/// The Go server's waits for its limit of concurrent disk operations. This server has no such limit, so all are 0.
+/// The Go server's waits for its limit of concurrent disk operations. This server has no such
+/// limit, so all are 0.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 struct DiskIoWait {
     waiters: i64,

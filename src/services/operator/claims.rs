@@ -273,7 +273,8 @@ impl Activations for ActivationCheck<'_> {
             return false;
         }
         let Ok(activation) = decode_activation(token) else { return false };
-        // Validate against a synthetic import, since the importer's claims do not describe the export.
+        // Validate against a synthetic import, since the importer's claims do not describe the
+        // export.
         let import = Import {
             account: exporter.name.clone(),
             subject: subject.to_owned(),

@@ -1,8 +1,8 @@
-//! The account loader, the thread `accounts`: it fetches and applies account claims, handles their expiry, and
-//! answers requests about them.
+//! The account loader, the thread `accounts`: it fetches and applies account claims, handles their
+//! expiry, and answers requests about them.
 //!
-//! It may block on the disk, but never on another server ([`loading`]). A connection that needs an account sends an
-//! [`Command`] and gets `Notice::AccountFetched`.
+//! It may block on the disk, but never on another server ([`loading`]). A connection that needs an
+//! account sends an [`Command`] and gets `Notice::AccountFetched`.
 
 use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
 use super::resolver::fetches::Fetches;
@@ -116,9 +116,9 @@ impl Applier<'_> {
     }
 }
 
-/// Prepares the system account at startup with its claims. If they are missing and the resolver is not a memory
-/// resolver, it trusts only the account's own key, so that its users can push claims. Returns whether the claims
-/// are still to be fetched.
+/// Prepares the system account at startup with its claims. If they are missing and the resolver is
+/// not a memory resolver, it trusts only the account's own key, so that its users can push claims.
+/// Returns whether the claims are still to be fetched.
 ///
 /// # Errors
 /// Returns a message for the operator.
@@ -591,14 +591,15 @@ impl AccountFetcher for CommandQueue<Command> {
 }
 
 impl ServerServices {
-    /// Reloads the preloaded claims and the resolver after a configuration reload. Returns when all affected
-    /// connections have been notified.
+    /// Reloads the preloaded claims and the resolver after a configuration reload. Returns when all
+    /// affected connections have been notified.
     pub fn reload_claims(&self, preloaded: &BTreeMap<String, String>, resolver: Option<Resolver>) {
         if let Some(commands) = self.account_loader() {
             let (done, wait) = mpsc::channel();
             // Closed only when the server ends.
             let _ = commands.send(Command::Reload { preloaded: preloaded.clone(), resolver, done });
-            // The loader drops the sender when it is done. If it is stopping, it may never take the order.
+            // The loader drops the sender when it is done. If it is stopping, it may never take the
+            // order.
             let look_again = Duration::from_secs(1);
             while wait.recv_timeout(look_again) == Err(RecvTimeoutError::Timeout)
                 && !commands.inbox().is_closed()

@@ -2,12 +2,12 @@
 //!
 //! * [`claims`]: converts an account's claims to its settings;
 //! * [`resolver`]: where the claims of accounts come from;
-//! * [`loader`]: the thread that fetches and applies them, handles their expiry, and answers requests about them. No
-//!   other thread changes accounts in this mode;
+//! * [`loader`]: the thread that fetches and applies them, handles their expiry, and answers
+//!   requests about them. No other thread changes accounts in this mode;
 //! * [`updates`]: checks of pushed claims, and the responses.
 //!
-//! A reactor uses only loaded accounts; for others, the connection is paused until the loader has fetched them
-//! (`Decision::Fetch`).
+//! A reactor uses only loaded accounts; for others, the connection is paused until the loader has
+//! fetched them (`Decision::Fetch`).
 
 pub(crate) mod claims;
 pub(crate) mod loader;

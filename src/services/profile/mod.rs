@@ -1,8 +1,8 @@
 //! Profiles, as `go tool pprof` reads them. [`service`] serves them on a port of their
 //! own.
 //!
-//! The CPU profile comes from samples ([`sampler`]), which are taken only while it is being made. [`runtime_profiles`] makes
-//! the profiles that are instant snapshots.
+//! The CPU profile comes from samples ([`sampler`]), which are taken only while it is being made.
+//! [`runtime_profiles`] makes the profiles that are instant snapshots.
 
 mod builder;
 pub(crate) mod runtime_profiles;

@@ -1,8 +1,8 @@
-//! A sampling CPU profiler: a timer sends [`FREQUENCY`] signals per second of processor time, and the interrupted
-//! thread records its stack, innermost frame first.
+//! A sampling CPU profiler: a timer sends [`FREQUENCY`] signals per second of processor time, and
+//! the interrupted thread records its stack, innermost frame first.
 //!
-//! Samples go into a record of [`RECORD_WORDS`] words, whose pages take memory only once written; samples that do
-//! not fit are lost. The record is freed when no thread is writing any more.
+//! Samples go into a record of [`RECORD_WORDS`] words, whose pages take memory only once written;
+//! samples that do not fit are lost. The record is freed when no thread is writing any more.
 
 #![expect(unsafe_code, reason = "signals and stacks have no safe interface")]
 
@@ -85,7 +85,8 @@ impl Sampler {
 
     /// Stops sampling and returns the samples.
     pub(super) fn finish(self) -> Samples {
-        // Skip `Drop`: another sampler may start as soon as the record is taken, and must not be stopped.
+        // Skip `Drop`: another sampler may start as soon as the record is taken, and must not be
+        // stopped.
         let record = ManuallyDrop::new(self).take();
         record.map(|record| record.samples()).unwrap_or_default()
     }
@@ -111,7 +112,8 @@ impl Drop for Sampler {
 
 fn handle(handler: SigHandler, flags: SaFlags) -> Result<(), Errno> {
     let action = SigAction::new(handler, flags, SigSet::empty());
-    // SAFETY: the handler does only what it may (see `take_sample`), and nobody else uses this signal.
+    // SAFETY: the handler does only what it may (see `take_sample`), and nobody else uses this
+    // signal.
     unsafe { sigaction(Signal::SIGPROF, &action) }.map(drop)
 }
 
@@ -159,8 +161,8 @@ impl Record {
             return;
         }
         let (mut frames, mut count) = ([0; MAX_FRAMES], 0);
-        // SAFETY: others may unwind at the same time, for which this takes no lock of its own. The code
-        // that was interrupted is none that unwinding waits for.
+        // SAFETY: others may unwind at the same time, for which this takes no lock of its own. The
+        // code that was interrupted is none that unwinding waits for.
         unsafe {
             backtrace::trace_unsynchronized(|frame| {
                 let instruction = frame.ip() as usize;

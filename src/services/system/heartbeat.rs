@@ -1,4 +1,5 @@
-//! The periodic connection count events of accounts, for servers that missed a change or joined later.
+//! The periodic connection count events of accounts, for servers that missed a change or joined
+//! later.
 
 use super::events::accounts_in_use;
 use crate::core::account::Account;

@@ -10,11 +10,12 @@
 //! * [`thread`]: the thread that owns all of this;
 //! * [`tracing`]: protocol traces of the system client.
 //!
-//! Other threads use [`System`] to queue events without waiting. No event is built if its subject has no subscribers.
+//! Other threads use [`System`] to queue events without waiting. No event is built if its subject
+//! has no subscribers.
 //!
-//! Difference from the reference, which sends nothing after the lame duck event: this server still publishes
-//! disconnect events, answers requests and announces its shutdown. It omits only what would make other servers
-//! think that it is back.
+//! Difference from the reference, which sends nothing after the lame duck event: this server still
+//! publishes disconnect events, answers requests and announces its shutdown. It omits only what
+//! would make other servers think that it is back.
 
 pub(crate) mod events;
 mod heartbeat;
@@ -54,8 +55,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 pub(crate) use outgoing::PendingReply;
 
-/// The maximum number of events queued for the thread; more are dropped and counted. The thread drains them faster than
-/// connections can come and go, unless it is starved.
+/// The maximum number of events queued for the thread; more are dropped and counted. The thread
+/// drains them faster than connections can come and go, unless it is starved.
 const MAX_WAITING: usize = 1 << 17;
 /// How long a shutdown waits for its announcement to be sent.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(1);
@@ -194,7 +195,8 @@ impl System {
         std::mem::take(&mut *self.waiting.lock())
     }
 
-    /// Whether an event on that subject is needed: it has a subscriber other than the system client, or it is traced.
+    /// Whether an event on that subject is needed: it has a subscriber other than the system
+    /// client, or it is traced.
     pub(crate) fn is_seen(&self, subject: &str) -> bool {
         if tracing::is_traced(&self.log) {
             return true;
@@ -213,8 +215,8 @@ impl System {
         self.leave(Command::Statsz);
     }
 
-    /// Sends a request to a service (`VARZ`, `JSZ`, …) of the server with that id, which has until `deadline` to reply.
-    /// The caller must bound the number of its pending requests.
+    /// Sends a request to a service (`VARZ`, `JSZ`, …) of the server with that id, which has until
+    /// `deadline` to reply. The caller must bound the number of its pending requests.
     pub fn request(&self, id: &str, service: &str, body: &str, deadline: Instant) -> PendingReply {
         let subject = format!("$SYS.REQ.SERVER.{id}.{service}");
         let (request, reply) = OutgoingRequest::new(subject, body.to_owned(), deadline);
@@ -227,8 +229,8 @@ impl System {
         self.leave(Command::LameDuck);
     }
 
-    /// Announces the shutdown, and returns when the event has been handed over or the wait times out. No later
-    /// events are published.
+    /// Announces the shutdown, and returns when the event has been handed over or the wait times
+    /// out. No later events are published.
     pub fn shut_down(&self) {
         let (done, all_done) = mpsc::channel();
         self.leave(Command::Shutdown(done));

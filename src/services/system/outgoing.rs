@@ -1,5 +1,5 @@
-//! Requests that other threads send to the services of other servers. The system account's thread publishes them, and
-//! passes the replies on without decoding them.
+//! Requests that other threads send to the services of other servers. The system account's thread
+//! publishes them, and passes the replies on without decoding them.
 
 use crate::core::internal::Received;
 use parser::headers;
@@ -48,8 +48,8 @@ impl OutgoingRequest {
 }
 
 impl PendingReply {
-    /// Waits for the body of the reply. `None` if it does not come by the deadline, cannot be decompressed or is larger
-    /// than 64 MiB, and when this server shuts down.
+    /// Waits for the body of the reply. `None` if it does not come by the deadline, cannot be
+    /// decompressed or is larger than 64 MiB, and when this server shuts down.
     pub fn wait(self) -> Option<Vec<u8>> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         let Reply { is_compressed, mut body } = self.receiver.recv_timeout(left).ok()?;

@@ -1,5 +1,5 @@
-//! What other servers report in the system account: their presence, their connection counts by account, and service
-//! latencies. Owned by the system account's thread.
+//! What other servers report in the system account: their presence, their connection counts by
+//! account, and service latencies. Owned by the system account's thread.
 
 use super::events::server_subject;
 use super::thread::SystemThread;
@@ -86,8 +86,8 @@ impl RemoteServers {
         }
     }
 
-    /// Makes the periodic check if it is due: expires latency measurements, and returns the ids of the servers that
-    /// have gone silent, as a killed server does.
+    /// Makes the periodic check if it is due: expires latency measurements, and returns the ids of
+    /// the servers that have gone silent, as a killed server does.
     fn check(&mut self, now: Instant) -> Vec<String> {
         if now < self.next_check {
             return Vec::new();

@@ -38,8 +38,8 @@ fn json_name(field: &'static str) -> &'static str {
 }
 
 impl Options {
-    /// Decodes a request's body, which may have the options `own` and the server filter. `name` is that of the
-    /// reference's structure. An empty body has no options.
+    /// Decodes a request's body, which may have the options `own` and the server filter. `name` is
+    /// that of the reference's structure. An empty body has no options.
     ///
     /// # Errors
     /// The text of the reply.

@@ -79,8 +79,8 @@ enum Service {
     Goodbye,
     /// A latency measurement from the responder's server.
     Latency,
-    /// A leafnode has connected to another server. The reference then sends all interest of its account; this
-    /// server always does.
+    /// A leafnode has connected to another server. The reference then sends all interest of its
+    /// account; this server always does.
     LeafnodeElsewhere,
 }
 

@@ -134,7 +134,8 @@ impl StatszMessage {
         let sent = |t: [i64; 4]| Data { msgs: t[2], bytes: t[3] };
         let accounts = server.core().accounts();
         let jetstream = running(server);
-        // An account with streams has internal clients, like the system account, so it counts as active.
+        // An account with streams has internal clients, like the system account, so it counts as
+        // active.
         let in_use = jetstream.as_deref().map(|handle| handle.accounts()).unwrap_or_default();
         let is_active = |account: &Account| {
             account.client_count() > 0
@@ -198,7 +199,8 @@ impl Schedule {
         self.next = now + self.interval;
     }
 
-    /// Whether a broadcast may be sent now. If not, it is rescheduled for the earliest allowed time.
+    /// Whether a broadcast may be sent now. If not, it is rescheduled for the earliest allowed
+    /// time.
     pub(crate) fn admits(&mut self, now: Instant) -> bool {
         let apart = LIMIT.min(self.interval);
         if let Some(sent) = self.sent {

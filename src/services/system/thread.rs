@@ -1,5 +1,5 @@
-//! The system account's thread: it publishes events in the order queued, responses in request order, and statistics
-//! when they are due.
+//! The system account's thread: it publishes events in the order queued, responses in request
+//! order, and statistics when they are due.
 
 use super::events::{
     ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, LeafnodeEvent,

@@ -1,6 +1,7 @@
 //! An ordered map that needs no allocation for one entry.
 //!
-//! Most nodes of a subject list have one child or one value, and a B-tree allocates room for eleven.
+//! Most nodes of a subject list have one child or one value, and a B-tree allocates room for
+//! eleven.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;

@@ -30,8 +30,8 @@ pub fn lazy_intersect<A, B>(
     }
 }
 
-/// Calls `visit` once for every subject of the tree that the list has interest in, in bytewise order. Stops and
-/// returns false as soon as `visit` returns false.
+/// Calls `visit` once for every subject of the tree that the list has interest in, in bytewise
+/// order. Stops and returns false as soon as `visit` returns false.
 pub fn intersect_gsl<V, T: Ord>(
     tree: &SubjectTree<V>,
     list: &GenericSublist<T>,
@@ -40,8 +40,8 @@ pub fn intersect_gsl<V, T: Ord>(
     tree.walk_until(Interested { list }, visit)
 }
 
-/// A filter that accepts the subjects a list has interest in. It follows the list token by token, so the walk
-/// abandons a subtree at the first byte that rules out interest.
+/// A filter that accepts the subjects a list has interest in. It follows the list token by token,
+/// so the walk abandons a subtree at the first byte that rules out interest.
 struct Interested<'a, T> {
     list: &'a GenericSublist<T>,
 }

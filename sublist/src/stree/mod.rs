@@ -87,7 +87,8 @@ impl<V> SubjectTree<V> {
         *self = Self::new();
     }
 
-    /// Whether a tree accepts `subject` as a key: it must not hold the byte 127, and its length must fit in 32 bits.
+    /// Whether a tree accepts `subject` as a key: it must not hold the byte 127, and its length
+    /// must fit in 32 bits.
     pub fn is_indexable(subject: &[u8]) -> bool {
         memchr::memchr(REFUSED_BYTE, subject).is_none() && u32::try_from(subject.len()).is_ok()
     }
@@ -102,8 +103,8 @@ impl<V> SubjectTree<V> {
         value.map(|value| std::mem::replace(place, value))
     }
 
-    /// The value of a literal subject, created with `make` if absent; the flag is true if it was created. `None` if
-    /// the subject is not [indexable](Self::is_indexable).
+    /// The value of a literal subject, created with `make` if absent; the flag is true if it was
+    /// created. `None` if the subject is not [indexable](Self::is_indexable).
     pub fn entry_or_insert_with(
         &mut self,
         subject: &[u8],
@@ -170,7 +171,8 @@ impl<V> SubjectTree<V> {
         });
     }
 
-    /// As [`match_filter`](Self::match_filter), but stops and returns false as soon as `visit` returns false.
+    /// As [`match_filter`](Self::match_filter), but stops and returns false as soon as `visit`
+    /// returns false.
     pub fn match_until(&self, filter: &[u8], visit: impl FnMut(&[u8], &V) -> bool) -> bool {
         filter.is_empty() || self.walk_until(Pattern::new(filter), visit)
     }
@@ -184,7 +186,8 @@ impl<V> SubjectTree<V> {
         filter.is_empty() || self.walk_until_mut(Pattern::new(filter), visit)
     }
 
-    /// Calls `visit` for every subject in bytewise order. Stops and returns false as soon as `visit` returns false.
+    /// Calls `visit` for every subject in bytewise order. Stops and returns false as soon as
+    /// `visit` returns false.
     pub fn iter_ordered(&self, visit: impl FnMut(&[u8], &V) -> bool) -> bool {
         self.walk_until(Everything, visit)
     }
@@ -194,7 +197,8 @@ impl<V> SubjectTree<V> {
         self.walk_until_mut(Everything, visit)
     }
 
-    /// Calls `visit` for every subject, in unspecified order. Stops and returns false as soon as `visit` returns false.
+    /// Calls `visit` for every subject, in unspecified order. Stops and returns false as soon as
+    /// `visit` returns false.
     pub fn iter_unordered(&self, visit: impl FnMut(&[u8], &V) -> bool) -> bool {
         // Links are kept sorted, so the order costs nothing.
         self.iter_ordered(visit)
@@ -353,7 +357,8 @@ impl<V> SubjectTree<V> {
         }
     }
 
-    /// Replaces an entry whose suffix differs from `rest` with a node that holds both it and a new entry.
+    /// Replaces an entry whose suffix differs from `rest` with a node that holds both it and a new
+    /// entry.
     fn split_leaf(&mut self, place: Place, old: LeafId, rest: &[u8], value: V) -> LeafId {
         let suffix: SmallVec<[u8; 64]> = SmallVec::from_slice(self.leaves.suffix(&self.arena, old));
         let shared = common_prefix_len(&suffix, rest);
@@ -374,7 +379,8 @@ impl<V> SubjectTree<V> {
         id
     }
 
-    /// Replaces a node whose prefix is not a prefix of `rest` with a node that holds both it and a new entry.
+    /// Replaces a node whose prefix is not a prefix of `rest` with a node that holds both it and a
+    /// new entry.
     fn split_node(&mut self, place: Place, at: BlockRef, rest: &[u8], value: V) -> LeafId {
         let node = Node::read(&self.arena, at);
         let old_len = node.record_len();
@@ -407,7 +413,8 @@ impl<V> SubjectTree<V> {
         }
     }
 
-    /// Unlinks a removed entry from its node. If only one member remains, that member replaces the node.
+    /// Unlinks a removed entry from its node. If only one member remains, that member replaces the
+    /// node.
     fn remove_member(&mut self, place: Place, at: BlockRef, member: Member) {
         let node = Node::read(&self.arena, at);
         let old_len = node.record_len();
@@ -441,7 +448,8 @@ impl<V> SubjectTree<V> {
         self.set_link(place, survivor);
     }
 
-    /// Prepends `path` to the suffix of the entry, or the prefix of the node, that `link` points to.
+    /// Prepends `path` to the suffix of the entry, or the prefix of the node, that `link` points
+    /// to.
     fn prepend(&mut self, mut path: SmallVec<[u8; 64]>, link: Link) -> Link {
         match link {
             Link::Leaf(id) => {

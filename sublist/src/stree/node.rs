@@ -1,8 +1,8 @@
 //! The nodes of a subject tree: one variable-sized record per inner node.
 //!
-//! A node holds the bytes that all its subjects share from this point on (the prefix), the entry whose subject ends
-//! after the prefix (the terminal entry), and one link per following byte. That byte is not repeated in the link's
-//! target.
+//! A node holds the bytes that all its subjects share from this point on (the prefix), the entry
+//! whose subject ends after the prefix (the terminal entry), and one link per following byte. That
+//! byte is not repeated in the link's target.
 //!
 //! ```text
 //! 0      2          6            6+4t     6+4t+p     6+4t+p+n          6+4t+p+5n
@@ -11,9 +11,9 @@
 //! |       | p: u32   | u32, if t  |        | sorted   | in order of keys |
 //! ```
 //!
-//! The low bits of the shape are the number of links (0 to 256), its top bit is `t`. Records have their exact size
-//! instead of one of a fixed set of node sizes: a vector search over at most 256 sorted bytes is as fast as a
-//! table, and ordered iteration is free.
+//! The low bits of the shape are the number of links (0 to 256), its top bit is `t`. Records have
+//! their exact size instead of one of a fixed set of node sizes: a vector search over at most 256
+//! sorted bytes is as fast as a table, and ordered iteration is free.
 //!
 //! Invariant: a node has at least two of (terminal entry, links), so every node separates subjects.
 

@@ -1,7 +1,7 @@
 //! Filters with wildcards as the subject tree reads them.
 //!
-//! A filter is cut into literal runs and wildcards. `*` and `>` are wildcards only when they are a whole token, `>`
-//! only as the last one; everywhere else they are ordinary bytes.
+//! A filter is cut into literal runs and wildcards. `*` and `>` are wildcards only when they are a
+//! whole token, `>` only as the last one; everywhere else they are ordinary bytes.
 //!
 //! Subjects with empty tokens are valid keys: `*` matches an empty token except at the end of a
 //! subject, and `foo.>` matches `foo.`, as in the reference.

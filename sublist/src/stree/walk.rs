@@ -1,7 +1,7 @@
 //! Ordered traversal of a subject tree, restricted by a filter.
 //!
-//! The walk keeps its own stack, so that the depth of the tree, which publishers control through the subjects they
-//! choose, cannot overflow the thread's stack.
+//! The walk keeps its own stack, so that the depth of the tree, which publishers control through
+//! the subjects they choose, cannot overflow the thread's stack.
 
 use smallvec::SmallVec;
 
@@ -138,8 +138,8 @@ impl<F: Filter> Walk<F> {
         None
     }
 
-    /// Follows a link: returns a matching entry, or pushes a frame for a node that may hold one. `state` is the one
-    /// before `key[from..]`.
+    /// Follows a link: returns a matching entry, or pushes a frame for a node that may hold one.
+    /// `state` is the one before `key[from..]`.
     fn visit<V>(
         &mut self,
         arena: &Arena,

@@ -234,8 +234,8 @@ fn arguments(token: &[u8], name: Name) -> Option<Vec<&[u8]>> {
     Some(first.chain(args.map(trim_whitespace_start)).collect())
 }
 
-/// The text between the parentheses of the first `{{name(...)}}` in a token. White space is allowed around the name
-/// and the parentheses. The match is greedy and does not span lines.
+/// The text between the parentheses of the first `{{name(...)}}` in a token. White space is allowed
+/// around the name and the parentheses. The match is greedy and does not span lines.
 fn argument_text(token: &[u8], name: Name) -> Option<&[u8]> {
     // A line without a closing `)}}` has none for a later opening either. Searching it again for
     // each of them would take quadratic time.
@@ -282,8 +282,8 @@ fn parse_int(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Parses a bucket count or a ceiling. Numbers above `i32::MAX` are rejected; those below `i32::MIN` are truncated
-/// to 32 bits, as in the reference.
+/// Parses a bucket count or a ceiling. Numbers above `i32::MAX` are rejected; those below
+/// `i32::MIN` are truncated to 32 bits, as in the reference.
 fn parse_bound(text: &[u8]) -> Option<i32> {
     let number = parse_int(trim_spaces(text))?;
     (number <= i64::from(i32::MAX)).then_some(number as i32)

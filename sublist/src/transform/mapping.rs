@@ -19,7 +19,8 @@ pub struct MapDestination {
     pub subject: Vec<u8>,
     /// The share of messages in percent.
     pub weight: u8,
-    /// The cluster whose servers use this destination; empty for all clusters without destinations of their own.
+    /// The cluster whose servers use this destination; empty for all clusters without destinations
+    /// of their own.
     pub cluster: String,
 }
 
@@ -116,8 +117,8 @@ impl SubjectMapping {
         &self.source
     }
 
-    /// Each transform with its cumulative weight in percent and its cluster's name. Those for all clusters come
-    /// first, with an empty name.
+    /// Each transform with its cumulative weight in percent and its cluster's name. Those for all
+    /// clusters come first, with an empty name.
     pub fn shares(&self) -> impl Iterator<Item = (&SubjectTransform, u8, &str)> {
         let everywhere = self.everywhere.iter().map(|(end, transform)| (transform, *end, ""));
         let of_clusters = self.by_cluster.iter().flat_map(|(cluster, shares)| {
@@ -134,8 +135,8 @@ impl SubjectMapping {
         subject::is_subset_match(subject, &self.source)
     }
 
-    /// Chooses a transform for a server of `cluster`, or none if the message is to be dropped. Calls `random` only
-    /// when there is a choice.
+    /// Chooses a transform for a server of `cluster`, or none if the message is to be dropped.
+    /// Calls `random` only when there is a choice.
     pub fn select(
         &self,
         cluster: &str,
@@ -219,9 +220,9 @@ impl SubjectMappings {
         let found = self.mappings.iter().enumerate().find(|(_, mapping)| mapping.matches(subject));
         let Some((index, mapping)) = found else { return Mapped::Unchanged };
         let Some(transform) = mapping.select(cluster, &mut random) else { return Mapped::Dropped };
-        // The reference tokenizes the subject only when it first reaches a mapping whose source is not literally
-        // the subject. A literal mapping at the head of the list therefore gets no tokens, and all its messages go
-        // to the partition of the empty key.
+        // The reference tokenizes the subject only when it first reaches a mapping whose source is
+        // not literally the subject. A literal mapping at the head of the list therefore gets no
+        // tokens, and all its messages go to the partition of the empty key.
         let tokens: TokenList<'_> = if index == 0 && mapping.is_literal && mapping.source == subject
         {
             TokenList::new()

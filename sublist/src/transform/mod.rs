@@ -1,8 +1,9 @@
-//! Subject transforms: from a subject that matches a source to a destination made of its tokens, and the weighted mappings of an account built on them.
+//! Subject transforms: from a subject that matches a source to a destination made of its tokens,
+//! and the weighted mappings of an account built on them.
 //!
 //! A transform is checked and resolved when it is made; applying it touches no state,
-//! and writes into a buffer of the caller. Randomness comes from the caller: a source of 32 uniformly
-//! distributed bits per call.
+//! and writes into a buffer of the caller. Randomness comes from the caller: a source of 32
+//! uniformly distributed bits per call.
 
 mod error;
 mod function;
@@ -134,9 +135,9 @@ impl SubjectTransform {
     /// # Errors
     ///
     /// [`TransformError::NoMatchingTransform`] if the subject does not match, and
-    /// [`TransformError::InvalidSubject`] if it is not literal; the identity transform from `>` to `>` skips that
-    /// check. [`TransformError::ResultTooLong`] beyond [`MAX_RESULT_BYTES`].
-    /// On error, `out` is unchanged.
+    /// [`TransformError::InvalidSubject`] if it is not literal; the identity transform from `>` to
+    /// `>` skips that check. [`TransformError::ResultTooLong`] beyond [`MAX_RESULT_BYTES`]. On
+    /// error, `out` is unchanged.
     pub fn match_into(
         &self,
         subject: &[u8],
@@ -168,8 +169,9 @@ impl SubjectTransform {
         self.match_into(subject, random, &mut out).map(|()| out)
     }
 
-    /// Transforms a subject known to match the source, and appends the result to `out`. If it does not match,
-    /// missing tokens are treated as empty. Only a strict transform bounds the length of this result.
+    /// Transforms a subject known to match the source, and appends the result to `out`. If it does
+    /// not match, missing tokens are treated as empty. Only a strict transform bounds the length of
+    /// this result.
     pub fn transform_into(&self, subject: &[u8], random: impl FnMut() -> u32, out: &mut Vec<u8>) {
         let tokens: TokenList<'_> = subject::tokens(subject).collect();
         // Without a limit it cannot fail.
@@ -241,11 +243,11 @@ impl SubjectTransform {
         Ok(())
     }
 
-    /// The inverse transform, from the destination back to the source. `None` if a function other than `wildcard`
-    /// is used, or if a wildcard of the source is unused or used twice.
+    /// The inverse transform, from the destination back to the source. `None` if a function other
+    /// than `wildcard` is used, or if a wildcard of the source is unused or used twice.
     ///
-    /// The reference pairs wildcards in written order, which is only correct if the destination at most swaps
-    /// pairs. Here, every permutation is inverted correctly.
+    /// The reference pairs wildcards in written order, which is only correct if the destination at
+    /// most swaps pairs. Here, every permutation is inverted correctly.
     pub fn reverse(&self) -> Option<Self> {
         let wildcard_positions = Outline::of(&self.source).ok()?.wildcard_positions;
         // For each wildcard of the destination, the source position it was taken from.
@@ -282,8 +284,9 @@ impl SubjectTransform {
     }
 }
 
-/// Checks a destination by the rules of account mappings and stream transforms, which allow neither `left`, `right`
-/// nor white space; an empty destination is valid. Then checks that the transform can be built.
+/// Checks a destination by the rules of account mappings and stream transforms, which allow neither
+/// `left`, `right` nor white space; an empty destination is valid. Then checks that the transform
+/// can be built.
 pub fn validate_mapping(source: &[u8], destination: &[u8]) -> Result<(), TransformError> {
     if destination.is_empty() {
         return Ok(());
@@ -390,8 +393,8 @@ fn resolve(
     })
 }
 
-/// Resolves a destination token for a source without wildcards: wildcard references are errors, and a partition
-/// uses the whole subject.
+/// Resolves a destination token for a source without wildcards: wildcard references are errors, and
+/// a partition uses the whole subject.
 fn resolve_for_literal_source(
     token: &[u8],
     placeholder: Placeholder,

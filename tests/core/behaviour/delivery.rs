@@ -71,7 +71,8 @@ fn pong_comes_behind_the_deliveries_of_earlier_publications() {
     }
 }
 
-/// PONG was written before the deliveries of the same read when another PING stood in front of them.
+/// PONG was written before the deliveries of the same read when another PING stood in front of
+/// them.
 #[test]
 fn pong_says_that_everything_before_it_can_be_read() {
     let server = Server::start("");
@@ -97,8 +98,8 @@ fn pong_says_that_everything_before_it_can_be_read() {
                 !there
             })
             .collect();
-        // While the owner of a connection writes to it, it takes messages behind that: the PONG or the
-        // message of before, or the server's own PING, which then is what can be read.
+        // While the owner of a connection writes to it, it takes messages behind that: the PONG or
+        // the message of before, or the server's own PING, which then is what can be read.
         let is_late = |at: usize| {
             let mut first = [0; 1];
             subs[at].stream.peek(&mut first).expect("a byte");

@@ -242,8 +242,8 @@ fn more_than_one_write_deadline_covers_is_delivered_whole() {
 }
 
 /// A subscriber that read nothing for a moment got no more consideration until its queue was empty:
-/// a publisher of 1 KiB messages filled it within a second and had it closed, where the process that
-/// read was merely not scheduled. Near the limit a publisher is held back in any case.
+/// a publisher of 1 KiB messages filled it within a second and had it closed, where the process
+/// that read was merely not scheduled. Near the limit a publisher is held back in any case.
 #[test]
 fn a_reader_that_goes_on_when_the_publisher_is_stalled_loses_nothing() {
     let server = Server::start("http: \"127.0.0.1:-1\"\ndebug: true");

@@ -5,8 +5,8 @@ use std::net::Shutdown;
 use std::time::Duration;
 use support::Server;
 
-/// A turn ends after some milliseconds here, so taking in what was read takes seconds only where the machine
-/// stands still: it is overloaded, swaps, or was suspended.
+/// A turn ends after some milliseconds here, so taking in what was read takes seconds only where
+/// the machine stands still: it is overloaded, swaps, or was suspended.
 #[test]
 fn reads_that_take_seconds_are_told_of() {
     let server = Server::start("");

@@ -136,7 +136,8 @@ fn what_begins_like_a_number_and_is_none_is_a_string() {
     assert!(error("a = 1.").contains("Floats must have a digit"));
 }
 
-/// The text of a variable was parsed as if it stood in the file: `a,b` gave `a`, and `a b` an error.
+/// The text of a variable was parsed as if it stood in the file: `a,b` gave `a`, and `a b` an
+/// error.
 #[test]
 fn environment_variables_that_are_no_value_are_strings() {
     for text in

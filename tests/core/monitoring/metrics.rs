@@ -4,7 +4,8 @@ use crate::monitoring::{Monitored, request_with, start, start_with};
 use std::collections::BTreeMap;
 use support::wait_until;
 
-/// Samples by name and labels, checked to be well-formed and grouped by family, each with a help text.
+/// Samples by name and labels, checked to be well-formed and grouped by family, each with a help
+/// text.
 fn samples(text: &str) -> BTreeMap<String, f64> {
     let mut family = String::new();
     let mut seen = Vec::new();

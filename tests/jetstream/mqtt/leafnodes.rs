@@ -1,6 +1,7 @@
 //! Devices on two servers of which one is a leafnode of the other.
 //!
-//! Sessions and what is retained are in one domain: that of `js_domain`, else that of the server itself.
+//! Sessions and what is retained are in one domain: that of `js_domain`, else that of the server
+//! itself.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -247,8 +248,8 @@ fn a_publish_gets_one_acknowledgement_when_both_servers_have_streams() {
     device.expect_nothing();
 }
 
-/// The streams of both sides listen on the same subjects. The other side's reply to a session record
-/// closed subscribers, and one client id on both sides looked like a takeover.
+/// The streams of both sides listen on the same subjects. The other side's reply to a session
+/// record closed subscribers, and one client id on both sides looked like a takeover.
 #[test]
 fn sessions_stay_on_their_side_without_domains() {
     let jetstream = |domain| format!("jetstream {{ {domain} store_dir: store }}");

@@ -233,7 +233,8 @@ fn new_consumers_follow_the_options() {
     }
 }
 
-/// What servers before 2.10 have stored: a stream for each session, and one subject for what is retained.
+/// What servers before 2.10 have stored: a stream for each session, and one subject for what is
+/// retained.
 #[test]
 fn records_of_older_servers_are_taken_over() {
     let server = start("", "");

@@ -140,8 +140,9 @@ fn a_group_shares_the_messages_of_a_filter() {
     assert_eq!(got, (0..60).collect::<Vec<_>>());
 }
 
-/// A group was granted QoS 2, although a message that one member has received may go to another one. And what a
-/// member with a clean session left unanswered reached the others only after `ack_wait`.
+/// A group was granted QoS 2, although a message that one member has received may go to another
+/// one. And what a member with a clean session left unanswered reached the others only after
+/// `ack_wait`.
 #[test]
 fn a_group_gets_qos_1_at_most_and_a_refused_message_goes_to_nobody_else() {
     let server = start("", "");

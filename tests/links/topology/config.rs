@@ -1,4 +1,5 @@
-//! From the words of a script to a configuration file. Each word may have a `{ block }` that is added to its own.
+//! From the words of a script to a configuration file. Each word may have a `{ block }` that is
+//! added to its own.
 //!
 //! | Word | Meaning |
 //! |---|---|
@@ -12,18 +13,19 @@
 //! | `name=X` | has another name than in the script |
 //! | `{ … }` | anything else |
 //!
-//! The password of every user is `p`. `localhost!A` names a server by host name. Anywhere in a script, `<A.route>` is
-//! the address of a port, `<A.route.port>` its number, `<A.id>` the id of a server, and `%name` a variable; those of
-//! [`Certificates`] are always there.
+//! The password of every user is `p`. `localhost!A` names a server by host name. Anywhere in a
+//! script, `<A.route>` is the address of a port, `<A.route.port>` its number, `<A.id>` the id of a
+//! server, and `%name` a variable; those of [`Certificates`] are always there.
 
 use super::{Topology, json};
 use rcgen::{ExtendedKeyUsagePurpose, PublicKeyData, SanType};
 use sha2::Digest;
 use support::certificates::{Authority, Pair};
 
-/// Members of `tls {}` blocks: `%ca` names the authority; `%cert` is for `localhost` and `127.0.0.1`, `%cert_name` and
-/// `%cert_ip` for one of them, and `%cert_other` for `other`, each with that common name; `%pin` is the key of `%cert`.
-/// `%tls` is a whole block with `%cert` and `%ca`.
+/// Members of `tls {}` blocks: `%ca` names the authority; `%cert` is for `localhost` and
+/// `127.0.0.1`, `%cert_name` and `%cert_ip` for one of them, and `%cert_other` for `other`, each
+/// with that common name; `%pin` is the key of `%cert`. `%tls` is a whole block with `%cert` and
+/// `%ca`.
 pub struct Certificates {
     _files: Authority,
 }

@@ -1,9 +1,9 @@
 //! Checks of JSON documents, separated by blanks; `'…'` keeps blanks in one.
 //!
-//! A path has `.` between its steps. `*` stands for all members, and `[key:value]` for those that have this value.
-//! `path=text`, `path~part`, `path!absent`, `path>number` and `path<number` must hold for all that the path finds, and
-//! it must find something.
-//! `path#2` counts what it finds, and `path` alone asks for anything.
+//! A path has `.` between its steps. `*` stands for all members, and `[key:value]` for those that
+//! have this value. `path=text`, `path~part`, `path!absent`, `path>number` and `path<number` must
+//! hold for all that the path finds, and it must find something. `path#2` counts what it finds, and
+//! `path` alone asks for anything.
 
 use serde_json::Value;
 

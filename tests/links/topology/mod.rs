@@ -1,5 +1,5 @@
-//! Tests of several servers, written as scripts: one command a line, `#` begins a comment, and a line that ends with
-//! `\` goes on in the next one.
+//! Tests of several servers, written as scripts: one command a line, `#` begins a comment, and a
+//! line that ends with `\` goes on in the next one.
 //!
 //! | Command | Meaning |
 //! |---|---|
@@ -29,10 +29,11 @@
 //! | `ours A,B command` | marks what Go servers do differently: skips the command if one of these is the peer program |
 //! | `ours A,B` | the same for the rest of the script |
 //!
-//! Ranges include their end. The commands of [`PLURAL`] take lists: `pub A,B/user …` runs for `A/user` and `B/user`.
+//! Ranges include their end. The commands of [`PLURAL`] take lists: `pub A,B/user …` runs for
+//! `A/user` and `B/user`.
 //!
-//! With `NATS_PEER_BIN`, every second server is that program; `NATS_PEER_FIRST` makes it begin with the first, and
-//! `NATS_PEER_ALL` uses it for all servers.
+//! With `NATS_PEER_BIN`, every second server is that program; `NATS_PEER_FIRST` makes it begin with
+//! the first, and `NATS_PEER_ALL` uses it for all servers.
 
 mod config;
 mod json;

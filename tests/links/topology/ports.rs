@@ -1,8 +1,8 @@
 //! Ports that a server keeps over restarts, and that others may name before it starts.
 //!
-//! A port that the system chose could go to another test while its server is down, and servers of two tests would
-//! meet. These ports lie below the ephemeral range, and a UDP socket with the same number reserves each of them
-//! against other tests and other processes.
+//! A port that the system chose could go to another test while its server is down, and servers of
+//! two tests would meet. These ports lie below the ephemeral range, and a UDP socket with the same
+//! number reserves each of them against other tests and other processes.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
@@ -46,8 +46,8 @@ impl Ports {
     }
 }
 
-/// Whether nobody listens there. Listening on trial would not do: a child process that another test starts at that
-/// moment inherits the socket until it executes the server.
+/// Whether nobody listens there. Listening on trial would not do: a child process that another test
+/// starts at that moment inherits the socket until it executes the server.
 fn is_free(address: SocketAddr) -> bool {
     TcpStream::connect(address).is_err()
 }

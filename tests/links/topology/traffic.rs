@@ -1,4 +1,5 @@
-//! The clients of a script. `A/user` says where and as whom one connects; a user may be a bearer token.
+//! The clients of a script. `A/user` says where and as whom one connects; a user may be a bearer
+//! token.
 //!
 //! | Command | Meaning |
 //! |---|---|
@@ -11,10 +12,11 @@
 //! | `event s checks` | the client gets a message that passes them |
 //! | `trace A/user subject => events` | the trace of such a message, see [`summary`]; `;` is between servers |
 //!
-//! Behind the arrow of `pub`, each word is one delivery of every message, and nobody else may get it: to `s`, to `t`
-//! under another subject, to `u` or `v`, to `w` or `x` of which each has a fair share, or to `y+z@90` of which the last
-//! one has about 90 %. Interest takes time to spread, so batches are published until one arrives exactly like that. A
-//! message of that batch that arrives later fails the test. A `+` before the subject adds a header.
+//! Behind the arrow of `pub`, each word is one delivery of every message, and nobody else may get
+//! it: to `s`, to `t` under another subject, to `u` or `v`, to `w` or `x` of which each has a fair
+//! share, or to `y+z@90` of which the last one has about 90 %. Interest takes time to spread, so
+//! batches are published until one arrives exactly like that. A message of that batch that arrives
+//! later fails the test. A `+` before the subject adds a header.
 
 use super::{eventually, json, split};
 use serde_json::Value;
@@ -216,8 +218,9 @@ impl Clients {
         self.complete.insert(body);
     }
 
-    /// Gateways connect one direction at a time, so requests are repeated until there is a way back. Those after that
-    /// are not: the subscription to the reply must not arrive after its request.
+    /// Gateways connect one direction at a time, so requests are repeated until there is a way
+    /// back. Those after that are not: the subscription to the reply must not arrive after its
+    /// request.
     fn ask(&mut self, from: &str, subject: &str, expected: &str) {
         self.publish(from, subject, expected);
         let first = split(expected).0.split(['|', '+']);
@@ -319,8 +322,8 @@ impl Clients {
     }
 }
 
-/// The body of a message as JSON, with the subject as `_subject` and the header as `_header`. What is no object stands
-/// in `_body`.
+/// The body of a message as JSON, with the subject as `_subject` and the header as `_header`. What
+/// is no object stands in `_body`.
 fn document(message: &Message) -> Value {
     let parsed = serde_json::from_str(&message.body).ok().filter(Value::is_object);
     let mut document = parsed.unwrap_or_else(|| serde_json::json!({ "_body": message.body }));
@@ -359,8 +362,9 @@ fn compare(got: &[(String, Message)], count: usize, expected: &str) -> Result<()
     if left.values().all(|left| *left == 0) { Ok(()) } else { wrong }
 }
 
-/// A trace event in few words: the server, `<` where the message came from, and in alphabetical order `>` where it
-/// went (`!` with an error), `map:`, `stream:` and `service:`. Behind `#` stands how many links it has crossed.
+/// A trace event in few words: the server, `<` where the message came from, and in alphabetical
+/// order `>` where it went (`!` with an error), `map:`, `stream:` and `service:`. Behind `#` stands
+/// how many links it has crossed.
 fn summary(trace: &Value) -> String {
     let mut words = Vec::new();
     for event in json::select(trace, "events.*") {

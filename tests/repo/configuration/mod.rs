@@ -1,7 +1,8 @@
 //! docs/configuration.md against the parser and the rules of a reload.
 //!
-//! Each `##` section of the page is a [`Block`], and each row of its tables a [`Row`]. A default is compared if it is written
-//! as a value, in backticks. The others are prose, mostly because the options keep a zero that a later stage replaces.
+//! Each `##` section of the page is a [`Block`], and each row of its tables a [`Row`]. A default is
+//! compared if it is written as a value, in backticks. The others are prose, mostly because the
+//! options keep a zero that a later stage replaces.
 
 mod samples;
 
@@ -169,7 +170,8 @@ fn every_block_knows_exactly_the_keys_of_its_section() {
     let mut differing = Vec::new();
     for block in &BLOCKS {
         let reaction = |word: &str| {
-            // Few keys take a time. Some blocks call a key unknown unless its value has the right type.
+            // Few keys take a time. Some blocks call a key unknown unless its value has the right
+            // type.
             ["2020-01-01T00:00:00Z", "a", "true"].map(|value| {
                 let text = samples.fill(block.template, &format!("{word}: {value}"));
                 let errors = load(&text).err().unwrap_or_default();

@@ -81,8 +81,8 @@ const OWN_TEMPLATES: [(&str, &str, &str); 9] = [
     ("http_gateway", "no_tls", "http_gateway { port: 8080, tls {} @ }"),
 ];
 
-/// Heading, key and value of the keys that do not take just any value of their type. An empty heading matches all.
-/// `#` becomes 1 in one sample and 2 in the other.
+/// Heading, key and value of the keys that do not take just any value of their type. An empty
+/// heading matches all. `#` becomes 1 in one sample and 2 in the other.
 #[rustfmt::skip]
 const OWN_VALUES: [(&str, &str, &str); 52] = [
     ("Top level", "accounts", "{ A# {} }"),
@@ -194,7 +194,8 @@ impl Samples {
         self.fill(find(&OWN_TEMPLATES, row).unwrap_or(row.block.template), entry)
     }
 
-    /// Values of the row's type. The first and the last differ, and the last of two numbers is the higher.
+    /// Values of the row's type. The first and the last differ, and the last of two numbers is the
+    /// higher.
     pub fn values(&self, row: &Row) -> Vec<String> {
         let values: &[&str] = match (find(&OWN_VALUES, row), row.kind.as_str()) {
             (_, "refused") => &[],

@@ -385,8 +385,8 @@ fn the_service_sees_the_signature_of_a_user_with_a_key() {
     assert_eq!(info["permissions"]["publish"]["deny"], denied, "{info}");
 }
 
-/// Whoever had a valid password or token could name a user of the service beside it, and the service
-/// was not asked.
+/// Whoever had a valid password or token could name a user of the service beside it, and the
+/// service was not asked.
 #[test]
 fn naming_a_user_of_the_service_keeps_nobody_from_it() {
     let issuer = KeyPair::new_account();
@@ -450,8 +450,8 @@ fn a_reload_leaves_the_users_of_the_service_alone() {
     }
 }
 
-/// Whoever may answer is looked up when the reply comes: the reference takes it from the key that was
-/// there when the login began.
+/// Whoever may answer is looked up when the reply comes: the reference takes it from the key that
+/// was there when the login began.
 #[test]
 fn a_key_that_is_replaced_answers_for_no_login_under_way() {
     let (old, new) = (KeyPair::new_account(), KeyPair::new_account());

@@ -1,4 +1,5 @@
-//! Read permissions, rate limits, OIDC logins and the HTTP gateway (docs/extensions.md), over sockets.
+//! Read permissions, rate limits, OIDC logins and the HTTP gateway (docs/extensions.md), over
+//! sockets.
 
 mod http;
 mod oidc;

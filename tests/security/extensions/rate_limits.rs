@@ -63,7 +63,8 @@ fn others_go_on_while_one_waits_and_a_reload_ends_the_wait() {
     let config = |ann| format!("{MONITOR}{}", users("rate_limit { bytes: 200KB }", ann));
     let server = Server::start(&config("rate_limit { bytes: 4 }"));
     let (mut reader, mut ann) = (subscriber(&server, "a"), user(&server, "ann"));
-    // Seven hours of her budget, in a message that is larger than a read and written in an unusual way.
+    // Seven hours of her budget, in a message that is larger than a read and written in an unusual
+    // way.
     ann.send(format!("pub \t a  100000\r\n{}0000\r\n", "x".repeat(99_996)));
     ann.send(numbered("a", 1..3));
     await_delay(&server);

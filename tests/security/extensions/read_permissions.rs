@@ -132,7 +132,8 @@ fn a_dead_letter_subject_needs_the_right_to_publish() {
     assert!(!allowed(&mut ann, "CONSUMER.CREATE.S.c", &request("open")).contains("\"error\""));
 }
 
-/// Like [`start`], but ann may subscribe to everything except `s.bob`, also as a leafnode of the domain `hub`.
+/// Like [`start`], but ann may subscribe to everything except `s.bob`, also as a leafnode of the
+/// domain `hub`.
 fn start_denying(store: &tempfile::TempDir) -> (Server, Wire, Wire) {
     let config = config(store, true)
         .replace(r#"subscribe: ["s.ann", "_INBOX.ann"]"#, r#"subscribe { deny: "s.bob" }"#)
@@ -195,7 +196,8 @@ fn the_copies_that_mqtt_keeps_need_the_right_to_their_topic() {
     );
 }
 
-/// Creates a bucket with the revisions 1 and 3, and a message between them that is none of its keys.
+/// Creates a bucket with the revisions 1 and 3, and a message between them that is none of its
+/// keys.
 fn add_bucket(admin: &mut Wire) {
     let stream = r#"{"name":"KV_b","subjects":["$KV.b.>","other"],"allow_direct":true}"#;
     admin_request(admin, "$JS.API.STREAM.CREATE.KV_b", stream);

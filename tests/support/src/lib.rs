@@ -23,8 +23,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 /// How long anything that must happen may take; generous, because nothing waits for it in vain.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
-/// The server under test; another one, to see whether it passes the same tests, if `NATS_SERVER_BIN`
-/// names its binary.
+/// The server under test; another one, to see whether it passes the same tests, if
+/// `NATS_SERVER_BIN` names its binary.
 pub fn binary() -> std::ffi::OsString {
     std::env::var_os("NATS_SERVER_BIN").unwrap_or_else(|| {
         // Cargo puts tests into `deps`, and the binaries that they need beside that directory.
@@ -33,8 +33,8 @@ pub fn binary() -> std::ffi::OsString {
     })
 }
 
-/// An address that nobody listens on yet, and that no other socket gets while this process runs. A server can listen on
-/// it, because both set `SO_REUSEADDR`.
+/// An address that nobody listens on yet, and that no other socket gets while this process runs. A
+/// server can listen on it, because both set `SO_REUSEADDR`.
 pub fn reserved_address() -> SocketAddr {
     use socket2::{Domain, Socket, Type};
     static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
@@ -137,7 +137,8 @@ pub fn is_fault(line: &str) -> bool {
         "maximum control line exceeded",
         "maximum payload exceeded",
     ];
-    // An alert or a handshake: only one side uses TLS. Whether it is read before the close is a race.
+    // An alert or a handshake: only one side uses TLS. Whether it is read before the close is a
+    // race.
     const TLS_RECORDS: [&str; 2] = [r#"proto='"\x15\x03"#, r#"proto='"\x16\x03"#];
     let has_any = |texts: &[&str]| texts.iter().any(|text| line.contains(text));
     has_any(&CRASHES) || (has_any(&LINKS) && has_any(&PARSE_ERRORS) && !has_any(&TLS_RECORDS))
@@ -205,8 +206,8 @@ impl Server {
         Server::spawn(command, Some(&config), &[]).listening()
     }
 
-    /// Starts `program` (by default the server under test) with a configuration that names its own ports, and
-    /// waits until it is ready.
+    /// Starts `program` (by default the server under test) with a configuration that names its own
+    /// ports, and waits until it is ready.
     pub fn start_program(program: Option<&Path>, config: &str) -> Server {
         let command = program.map_or_else(|| Command::new(binary()), Command::new);
         Server::spawn(command, Some(config), &[]).listening()

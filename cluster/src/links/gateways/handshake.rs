@@ -25,8 +25,8 @@ pub fn validate_info(info: &Info, own: &str, wanted: &str) -> Result<(), Refusal
     Ok(())
 }
 
-/// Validates the CONNECT of an authenticated server. `admitted` says whether its cluster may connect to the cluster
-/// `own`.
+/// Validates the CONNECT of an authenticated server. `admitted` says whether its cluster may
+/// connect to the cluster `own`.
 ///
 /// # Errors
 /// The peer is not a gateway, or its cluster is not admitted.

@@ -1,7 +1,7 @@
 //! Interest propagation over gateways.
 //!
-//! The peer gets the interest of this whole cluster, per account, without queue weights. Each account is switched
-//! to interest-only mode before its first subscription is sent.
+//! The peer gets the interest of this whole cluster, per account, without queue weights. Each
+//! account is switched to interest-only mode before its first subscription is sent.
 
 use crate::links::interest::{InterestUpdate, Merged, Subscribed};
 use parser::link::Info;
@@ -31,7 +31,8 @@ impl GatewayInterestEncoder {
         GatewayInterestEncoder { name: name.to_owned(), told: HashMap::new() }
     }
 
-    /// Appends the commands that switch an account to interest-only mode. `payload` is the account name in Base64.
+    /// Appends the commands that switch an account to interest-only mode. `payload` is the account
+    /// name in Base64.
     pub fn begin(&self, out: &mut Vec<u8>, payload: &str) {
         for gateway_cmd in [ALL_INTEREST_BEGINS, ALL_INTEREST_ENDS] {
             let info = Info {
@@ -44,8 +45,8 @@ impl GatewayInterestEncoder {
         }
     }
 
-    /// Appends the interest update, if any, for the new `counts` of `what`. Returns the next value of `known`:
-    /// whether the peer now knows of this interest.
+    /// Appends the interest update, if any, for the new `counts` of `what`. Returns the next value
+    /// of `known`: whether the peer now knows of this interest.
     pub fn notify(
         &mut self,
         out: &mut Vec<u8>,

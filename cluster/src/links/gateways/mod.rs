@@ -1,11 +1,12 @@
 //! Gateways: connections to other clusters.
 //!
-//! Every server connects to one server of each other cluster. Messages leave on this outbound connection, and the
-//! remote interest comes back on it. So any server can send to another cluster directly, and any server there can
-//! receive.
+//! Every server connects to one server of each other cluster. Messages leave on this outbound
+//! connection, and the remote interest comes back on it. So any server can send to another cluster
+//! directly, and any server there can receive.
 //!
-//! Peers since 2.9 use interest-only mode for every account, as we do: a cluster gets only messages that it has
-//! subscribed to. Older peers expect every message until they refuse it ([`optimistic`]).
+//! Peers since 2.9 use interest-only mode for every account, as we do: a cluster gets only messages
+//! that it has subscribed to. Older peers expect every message until they refuse it
+//! ([`optimistic`]).
 //!
 //! - [`handshake`]: validation of the peer;
 //! - [`interest`]: propagation of subscriptions;
@@ -47,8 +48,8 @@ pub struct Settings {
     pub reject_unknown: bool,
 }
 
-/// A request to connect. The driver then calls [`Gateways::failed`], or [`Gateways::connected`] and later
-/// [`Gateways::ended`].
+/// A request to connect. The driver then calls [`Gateways::failed`], or [`Gateways::connected`] and
+/// later [`Gateways::ended`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
     /// The cluster.
@@ -226,8 +227,8 @@ impl Gateways {
         }
     }
 
-    /// Records discovered addresses of a cluster; with `all`, they replace the earlier ones. Returns whether
-    /// anything changed.
+    /// Records discovered addresses of a cluster; with `all`, they replace the earlier ones.
+    /// Returns whether anything changed.
     pub fn told_of(&mut self, name: &str, urls: &[String], all: bool, now: Time) -> bool {
         if name.is_empty() || name == self.settings.name || urls.is_empty() || !self.admits(name) {
             return false;

@@ -1,7 +1,8 @@
 //! The optimistic mode of an outbound gateway connection.
 //!
-//! A server before 2.9 does not announce `gateway_iom`. It expects every message of an account until it refuses
-//! the account (`A-`) or the subject (`RS-`), or switches the account to interest-only mode.
+//! A server before 2.9 does not announce `gateway_iom`. It expects every message of an account
+//! until it refuses the account (`A-`) or the subject (`RS-`), or switches the account to
+//! interest-only mode.
 
 use super::replies::PREFIX;
 use std::collections::{HashMap, HashSet};
@@ -46,8 +47,8 @@ impl Refusals {
         }
     }
 
-    /// Handles `A+`, or `A-` if `refused`. Treat `A-` as `A+` if the peer has queue groups in the account, because
-    /// it sends no `A+` after announcing one.
+    /// Handles `A+`, or `A-` if `refused`. Treat `A-` as `A+` if the peer has queue groups in the
+    /// account, because it sends no `A+` after announcing one.
     pub fn set_account(&mut self, account: &[u8], refused: bool) {
         if self.refused_subjects(account).is_some() {
             let mode = if refused { Mode::Refused } else { Mode::Optimistic(HashSet::new()) };
@@ -62,8 +63,8 @@ impl Refusals {
         }
     }
 
-    /// A plain `RS+`, or with `refused` an `RS-`. Returns `false` in interest-only mode, where these are
-    /// subscriptions.
+    /// A plain `RS+`, or with `refused` an `RS-`. Returns `false` in interest-only mode, where
+    /// these are subscriptions.
     pub fn set_subject(&mut self, account: &[u8], subject: &[u8], refused: bool) -> bool {
         let optimistic = || Mode::Optimistic(HashSet::new());
         match self.0.entry(account.into()).or_insert_with(optimistic) {

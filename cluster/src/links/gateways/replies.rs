@@ -1,8 +1,8 @@
 //! Routing of replies across gateways.
 //!
-//! A reply can be published before the requester's interest reaches the other cluster. So the reply subject is sent
-//! with a return path as prefix: `_GR_.`, a six-character cluster hash and a six-character server hash. The
-//! responder sees the plain subject.
+//! A reply can be published before the requester's interest reaches the other cluster. So the reply
+//! subject is sent with a return path as prefix: `_GR_.`, a six-character cluster hash and a
+//! six-character server hash. The responder sees the plain subject.
 
 /// The prefix of a routed reply subject.
 pub const PREFIX: &[u8] = b"_GR_.";

@@ -24,7 +24,8 @@ fn refusal(text: impl Into<String>, reason: Reason) -> Refusal {
 /// Validates the CONNECT of an authenticated leafnode.
 ///
 /// # Errors
-/// The peer is a client or a gateway, its cluster name is invalid or the same as ours, or its version is too old.
+/// The peer is a client or a gateway, its cluster name is invalid or the same as ours, or its
+/// version is too old.
 pub fn validate_connect(
     connect: &LeafConnect,
     own_cluster: &str,

@@ -1,7 +1,8 @@
 //! Interest propagation over leafnode connections.
 //!
-//! `LS+` carries no origin, so subscriptions that differ only in origin are [`Merged`]. Interest that is not a
-//! subscription, such as the sources of the account's mappings, is sent the same way ([`LeafInterestEncoder::also`]).
+//! `LS+` carries no origin, so subscriptions that differ only in origin are [`Merged`]. Interest
+//! that is not a subscription, such as the sources of the account's mappings, is sent the same way
+//! ([`LeafInterestEncoder::also`]).
 
 use super::LOOP_MARK;
 use super::rules::Subjects;
@@ -46,7 +47,8 @@ impl LeafInterestEncoder {
         self.rules = rules;
     }
 
-    /// The number of subscriptions to announce. `own` counts those of the peer itself, which are left out.
+    /// The number of subscriptions to announce. `own` counts those of the peer itself, which are
+    /// left out.
     fn count(&self, what: &Subscribed<'_>, counts: Counts, own: u32) -> u32 {
         let same = !what.origin.is_empty() && *what.origin == *self.cluster;
         if same && what.subject.starts_with(LOOP_MARK) && !self.isolated {
@@ -73,8 +75,8 @@ impl LeafInterestEncoder {
         all
     }
 
-    /// Appends the interest update, if any, for the new `counts` of `what`. Returns whether the peer now knows of
-    /// this interest.
+    /// Appends the interest update, if any, for the new `counts` of `what`. Returns whether the
+    /// peer now knows of this interest.
     pub fn notify(
         &mut self,
         out: &mut Vec<u8>,
@@ -98,7 +100,8 @@ impl LeafInterestEncoder {
         }
     }
 
-    /// Replaces the set of subjects announced in addition to subscriptions, and appends the updates.
+    /// Replaces the set of subjects announced in addition to subscriptions, and appends the
+    /// updates.
     pub fn also(&mut self, out: &mut Vec<u8>, subjects: BTreeSet<Vec<u8>>) {
         let before = std::mem::take(&mut self.also);
         let one = |subject| Subscribed { subject, queue: None, origin: b"" };

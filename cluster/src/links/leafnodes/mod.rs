@@ -1,7 +1,8 @@
 //! Leafnodes: connections that extend one account to a remote server.
 //!
-//! The side that connects is the *spoke*, unless it asks to be the hub. A hub sends its spokes all interest in the
-//! account; a spoke sends its hub only its own and its leafnodes' interest, so that each message has one path.
+//! The side that connects is the *spoke*, unless it asks to be the hub. A hub sends its spokes all
+//! interest in the account; a spoke sends its hub only its own and its leafnodes' interest, so that
+//! each message has one path.
 //!
 //! - [`handshake`]: validation of the peer's CONNECT and INFO;
 //! - [`remotes`]: which servers to connect to, and when;

@@ -18,8 +18,8 @@ pub struct Place {
     pub disabled: bool,
 }
 
-/// A request to connect. The driver then calls [`Remotes::failed`], or [`Remotes::connected`] and later
-/// [`Remotes::ended`].
+/// A request to connect. The driver then calls [`Remotes::failed`], or [`Remotes::connected`] and
+/// later [`Remotes::ended`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
     /// The index of the remote.
@@ -80,7 +80,8 @@ impl Remotes {
         Remotes { remotes, reconnect, random, stopped: false }
     }
 
-    /// Adds or replaces the remote at index `number`. An existing connection stays; the caller closes it if needed.
+    /// Adds or replaces the remote at index `number`. An existing connection stays; the caller
+    /// closes it if needed.
     pub fn set(&mut self, number: usize, place: Place, now: Time) {
         let mut urls = place.urls.clone();
         if !place.keeps_order {
@@ -178,7 +179,8 @@ impl Remotes {
         }
     }
 
-    /// Records that the connection has ended. `delay` overrides the reconnect interval after a lasting error.
+    /// Records that the connection has ended. `delay` overrides the reconnect interval after a
+    /// lasting error.
     pub fn ended(&mut self, place: usize, delay: Option<Duration>, now: Time) {
         let until = now + delay.unwrap_or(self.reconnect);
         if let Some(remote) = self.remotes.get_mut(place) {

@@ -1,7 +1,8 @@
 //! What may cross a leafnode connection.
 //!
-//! The leafnode's user limits it like a client: publish permissions apply to its messages, subscribe permissions to
-//! its interest. Both sides know these rules, and the connecting side adds its own.
+//! The leafnode's user limits it like a client: publish permissions apply to its messages,
+//! subscribe permissions to its interest. Both sides know these rules, and the connecting side adds
+//! its own.
 
 use crate::links::gateways::replies::routed_reply;
 use parser::compat::json_read::SubjectLists;
@@ -66,14 +67,15 @@ fn is_exempt(subject: &[u8]) -> bool {
         || subject.starts_with(b"_GR_.")
 }
 
-/// Whether this is an internal subject of MQTT. Leafnodes send those whatever their allow lists say,
-/// so one that is refused is no sign of a wrong configuration.
+/// Whether this is an internal subject of MQTT. Leafnodes send those whatever their allow lists
+/// say, so one that is refused is no sign of a wrong configuration.
 #[must_use]
 pub fn is_mqtt(subject: &[u8]) -> bool {
     routed_reply(subject).map_or(subject, |way| way.subject).starts_with(b"$MQTT.")
 }
 
-/// The subject filter of the records of MQTT sessions that are stored in a domain, which may be empty.
+/// The subject filter of the records of MQTT sessions that are stored in a domain, which may be
+/// empty.
 #[must_use]
 pub fn mqtt_records(domain: &str) -> String {
     let dot = if domain.is_empty() { "" } else { "." };
@@ -81,8 +83,8 @@ pub fn mqtt_records(domain: &str) -> String {
 }
 
 impl Subjects {
-    /// The subject of the topic, if this is the subject of a stored or retained MQTT message and the
-    /// lists apply to those.
+    /// The subject of the topic, if this is the subject of a stored or retained MQTT message and
+    /// the lists apply to those.
     fn mqtt_topic<'a>(&self, subject: &'a [u8]) -> Option<&'a [u8]> {
         if !self.restricts_mqtt {
             return None;
@@ -128,7 +130,8 @@ impl Subjects {
         self.allow_for_queue(subject, None)
     }
 
-    /// Whether a message may cross for that queue group. The prefix of a routed reply does not count.
+    /// Whether a message may cross for that queue group. The prefix of a routed reply does not
+    /// count.
     #[must_use]
     pub fn allow_for_queue(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         let subject = routed_reply(subject).map_or(subject, |way| way.subject);
@@ -145,8 +148,8 @@ impl Subjects {
             || (!self.restricts_mqtt && is_mqtt(subject))
     }
 
-    /// Whether a subscription may cross. A wildcard may if it overlaps an allowed subject, because each message is
-    /// checked too.
+    /// Whether a subscription may cross. A wildcard may if it overlaps an allowed subject, because
+    /// each message is checked too.
     #[must_use]
     pub fn allow_interest(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         if is_exempt(subject) {
@@ -185,8 +188,8 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// The rules on the accepting side, from the permissions of the leafnode's user. `unwanted` lists subjects that
-    /// the peer refuses.
+    /// The rules on the accepting side, from the permissions of the leafnode's user. `unwanted`
+    /// lists subjects that the peer refuses.
     #[must_use]
     pub fn of_acceptor(
         publish: Option<&SubjectLists>,
@@ -204,15 +207,16 @@ impl Rules {
         rules
     }
 
-    /// Applies the lists to MQTT's internal subjects too, which otherwise bypass allow lists. A stored
-    /// or retained message then counts as one of its topic.
+    /// Applies the lists to MQTT's internal subjects too, which otherwise bypass allow lists. A
+    /// stored or retained message then counts as one of its topic.
     pub fn restrict_mqtt(&mut self) {
         for subjects in [&mut self.out, &mut self.told, &mut self.taken] {
             subjects.restricts_mqtt = true;
         }
     }
 
-    /// The rules on the connecting side, from the peer's INFO and the local `deny_exports` and `deny_imports`.
+    /// The rules on the connecting side, from the peer's INFO and the local `deny_exports` and
+    /// `deny_imports`.
     #[must_use]
     pub fn of_dialer(
         export: Option<&SubjectLists>,
@@ -227,9 +231,10 @@ impl Rules {
         Rules { out, taken: told.clone(), told }
     }
 
-    /// Keeps the MQTT sessions of a side that stores them itself away from the other side's streams,
-    /// which listen on the same subjects and would reply too. A side that has a domain or accepts the
-    /// connection may also store the sessions of the other one, so it only keeps its records from leaving.
+    /// Keeps the MQTT sessions of a side that stores them itself away from the other side's
+    /// streams, which listen on the same subjects and would reply too. A side that has a domain or
+    /// accepts the connection may also store the sessions of the other one, so it only keeps its
+    /// records from leaving.
     pub fn separate_mqtt_sessions(&mut self, own_domain: &str, dials: bool) {
         if own_domain.is_empty() && dials {
             self.out.deny(MQTT_SESSIONS);

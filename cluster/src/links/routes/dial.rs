@@ -1,9 +1,10 @@
 //! Which servers to dial, and when.
 //!
-//! A [`Target`] is a configured or discovered address. It is dialed until a connection to its server exists. A host
-//! name can resolve to several servers, so further connections go to the address at which the server was found
-//! ([`Reach`]). When the server is lost, that address becomes a target, because no gossip reconnects two servers
-//! that have lost only each other. The reference tries once and leaves the mesh incomplete.
+//! A [`Target`] is a configured or discovered address. It is dialed until a connection to its
+//! server exists. A host name can resolve to several servers, so further connections go to the
+//! address at which the server was found ([`Reach`]). When the server is lost, that address becomes
+//! a target, because no gossip reconnects two servers that have lost only each other. The reference
+//! tries once and leaves the mesh incomplete.
 
 use super::gossip::OVERRIDE;
 use super::{Command, ConnectionId, Dial, Effect, Endpoint, Phase, Reason, Routes};
@@ -16,8 +17,8 @@ use std::time::Duration;
 const BETWEEN_ATTEMPTS: Duration = Duration::from_secs(1);
 /// The longest pause with backoff.
 const BETWEEN_ATTEMPTS_MAX: Duration = Duration::from_secs(30);
-/// A lost connection is made again after a random part of this, so that two servers that lost it do not
-/// dial at once.
+/// A lost connection is made again after a random part of this, so that two servers that lost it do
+/// not dial at once.
 const AFTER_LOSS: Duration = Duration::from_millis(100);
 
 /// How long a lost server that is not configured is redialed.
@@ -253,8 +254,8 @@ impl Routes {
         attempt.not_before = attempt.not_before.max(now + pause);
     }
 
-    /// Handles a dial that reached this server itself. A host name may also resolve to others, so it is retried
-    /// with backoff; an IP address is dropped.
+    /// Handles a dial that reached this server itself. A host name may also resolve to others, so
+    /// it is retried with backoff; an IP address is dropped.
     pub(super) fn reached_itself(&mut self, dial: &Dial, now: Time) {
         let Goal::Target(number) = dial.goal else { return };
         let Some(target) = self.targets.get_mut(&number) else { return };
@@ -282,8 +283,8 @@ impl Routes {
         });
     }
 
-    /// Takes over another list of servers to connect to. Connections to those that are not in it any more
-    /// are closed.
+    /// Takes over another list of servers to connect to. Connections to those that are not in it
+    /// any more are closed.
     pub fn set_routes(&mut self, routes: Vec<Endpoint>, now: Time) {
         let is_gone = |target: &Target| target.explicit && !routes.contains(&target.endpoint);
         let gone: Vec<u64> =

@@ -49,8 +49,9 @@ impl Routes {
         }
     }
 
-    /// Announces all other servers to one that may have missed gossip. A server is announced once, on one
-    /// connection, so the announcement can be lost with it. The reference does not repeat it.
+    /// Announces all other servers to one that may have missed gossip. A server is announced once,
+    /// on one connection, so the announcement can be lost with it. The reference does not repeat
+    /// it.
     pub(super) fn resend(&mut self, server_id: &str, on: ConnectionId) {
         let Some(remote) = self.remotes.get_mut(server_id) else { return };
         if !std::mem::take(&mut remote.missed_events) {

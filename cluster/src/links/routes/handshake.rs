@@ -93,7 +93,8 @@ impl Routes {
         (0..15).map(|_| letter()).collect()
     }
 
-    /// An accepted connection has said CONNECT. `authorized` says whether its credentials are right.
+    /// An accepted connection has said CONNECT. `authorized` says whether its credentials are
+    /// right.
     pub fn connect(
         &mut self,
         id: ConnectionId,
@@ -209,8 +210,8 @@ impl Routes {
         self.register(id, info, now);
     }
 
-    /// Negotiates compression. Returns `None` if that is already done, else whether the handshake continues now
-    /// rather than with another INFO.
+    /// Negotiates compression. Returns `None` if that is already done, else whether the handshake
+    /// continues now rather than with another INFO.
     fn negotiate(&mut self, id: ConnectionId, info: &Info, now: Time) -> Option<bool> {
         let connection = self.connections.get_mut(&id)?;
         if connection.compression.is_some() {

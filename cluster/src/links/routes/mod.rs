@@ -1,24 +1,26 @@
 //! The servers of a cluster, and the connections between them.
 //!
-//! [`Routes`] tracks every route of this server: it runs handshakes, gossips about other servers, resolves
-//! duplicate connections, and decides which servers to dial. The driver owns sockets and threads:
+//! [`Routes`] tracks every route of this server: it runs handshakes, gossips about other servers,
+//! resolves duplicate connections, and decides which servers to dial. The driver owns sockets and
+//! threads:
 //!
-//! - it calls [`Routes::accepted`] or [`Routes::dialed`] for each new connection, behind a TLS handshake
-//!   where there is one, then [`Routes::connect`], [`Routes::info`] and [`Routes::pong`] with what it
-//!   receives, and [`Routes::closed`] at its end;
+//! - it calls [`Routes::accepted`] or [`Routes::dialed`] for each new connection, behind a TLS
+//!   handshake where there is one, then [`Routes::connect`], [`Routes::info`] and [`Routes::pong`]
+//!   with what it receives, and [`Routes::closed`] at its end;
 //! - after each call, and at [`Routes::deadline`] after [`Routes::tick`], it carries out
-//!   [`Routes::take_effects`]. [`Effect::Wake`] says that a connection has [`Command`]s, which its owner takes
-//!   with [`Routes::take_commands`] and follows in their order. So the engine can stand behind a lock while
-//!   connections belong to several threads.
+//!   [`Routes::take_effects`]. [`Effect::Wake`] says that a connection has [`Command`]s, which its
+//!   owner takes with [`Routes::take_commands`] and follows in their order. So the engine can stand
+//!   behind a lock while connections belong to several threads.
 //!
-//! Two servers share a pool of connections, each at the same pool index on both sides, plus one for each pinned
-//! account. Any side that can reach the other fills the free slots one at a time, each after the previous one is
-//! confirmed. There is no work queue: [`Routes`] compares the existing connections with the required ones.
+//! Two servers share a pool of connections, each at the same pool index on both sides, plus one for
+//! each pinned account. Any side that can reach the other fills the free slots one at a time, each
+//! after the previous one is confirmed. There is no work queue: [`Routes`] compares the existing
+//! connections with the required ones.
 //!
-//! When two servers dial each other at once, each would refuse the other's connection. The one dialed by the server
-//! with the lower id stays; a Go server always refuses ours, so its own stays. If a peer redials a connection that
-//! it has given up, the new one replaces the old, whereas the reference refuses it until it notices that the old
-//! one is dead.
+//! When two servers dial each other at once, each would refuse the other's connection. The one
+//! dialed by the server with the lower id stays; a Go server always refuses ours, so its own stays.
+//! If a peer redials a connection that it has given up, the new one replaces the old, whereas the
+//! reference refuses it until it notices that the old one is dead.
 
 mod dial;
 mod gossip;
@@ -43,8 +45,8 @@ use std::time::Duration;
 pub struct Settings {
     /// The INFO of this server, without what differs between connections.
     pub info: Info,
-    /// The number of pooled connections to each server. If not positive, one connection carries everything, as with
-    /// old servers.
+    /// The number of pooled connections to each server. If not positive, one connection carries
+    /// everything, as with old servers.
     pub pool_size: i64,
     /// Accounts that have a connection of their own.
     pub pinned_accounts: Vec<String>,
@@ -143,8 +145,8 @@ pub enum Command {
     Register(Box<Registration>),
     /// Send the peer all interest again.
     Resend,
-    /// Send the interest of the accounts that [`Settings::tells`] now selects, except these, which have dedicated
-    /// routes to the peer.
+    /// Send the interest of the accounts that [`Settings::tells`] now selects, except these, which
+    /// have dedicated routes to the peer.
     Follow(Vec<String>),
     /// The permissions of the settings have changed.
     ApplyPermissions,
@@ -263,8 +265,8 @@ pub struct Routes {
     remotes: BTreeMap<String, Remote>,
     targets: BTreeMap<u64, Target>,
     next_target: u64,
-    /// Accounts that are not pinned here, but may be on a peer: it has asked for that, or a reload has
-    /// unpinned them here first.
+    /// Accounts that are not pinned here, but may be on a peer: it has asked for that, or a reload
+    /// has unpinned them here first.
     moved_accounts: BTreeSet<String>,
     effects: Vec<Effect>,
     stopped: bool,

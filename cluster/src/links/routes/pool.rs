@@ -133,8 +133,8 @@ impl Routes {
         }
     }
 
-    /// Chooses between two connections for one slot. `free` means that the slot was free on the peer's side when it
-    /// announced it.
+    /// Chooses between two connections for one slot. `free` means that the slot was free on the
+    /// peer's side when it announced it.
     fn choose(
         &self,
         place: Place,
@@ -149,7 +149,8 @@ impl Routes {
             |c| matches!(&c.phase, Phase::Registered(registered) if registered.confirmed),
         );
         if dialed == was_dialed {
-            // Both were made by the same side. If it says that the place is free, the other one is dead.
+            // Both were made by the same side. If it says that the place is free, the other one is
+            // dead.
             return if free { Verdict::Replace(place, other) } else { Verdict::Duplicate(other) };
         }
         if free && confirmed {

@@ -1,12 +1,13 @@
-//! Simulates whole clusters from one seed: servers that stop and restart under new ids, connections that are cut or
-//! go silent, and host names that resolve to several servers.
+//! Simulates whole clusters from one seed: servers that stop and restart under new ids, connections
+//! that are cut or go silent, and host names that resolve to several servers.
 //!
-//! Simulated connections carry the real protocol bytes. Compression is modelled by scrambling, which exposes a
-//! switch at the wrong byte. After the faults end, [`World::settle`] waits, and [`World::check_mesh`] checks that
-//! every pair of servers has all its connections, in the same slots on both sides, and that dialing has stopped.
+//! Simulated connections carry the real protocol bytes. Compression is modelled by scrambling,
+//! which exposes a switch at the wrong byte. After the faults end, [`World::settle`] waits, and
+//! [`World::check_mesh`] checks that every pair of servers has all its connections, in the same
+//! slots on both sides, and that dialing has stopped.
 //!
-//! Meanwhile clients subscribe, unsubscribe and publish (`messages`). No subscription or queue group may ever get a
-//! message twice; once settled, each gets every message exactly once.
+//! Meanwhile clients subscribe, unsubscribe and publish (`messages`). No subscription or queue
+//! group may ever get a message twice; once settled, each gets every message exactly once.
 
 mod messages;
 mod wire;

@@ -57,8 +57,8 @@ fn desired(group: &Group) -> &Desired {
     group.desired.as_ref().expect("a change")
 }
 
-/// A consumer whose last peer was the one that its stream kept passed for a move under way, and the stream
-/// waited for it for ever.
+/// A consumer whose last peer was the one that its stream kept passed for a move under way, and the
+/// stream waited for it for ever.
 #[test]
 fn a_consumer_follows_a_scale_down_whichever_peer_stays() {
     for stays in peers("abc") {

@@ -1,7 +1,7 @@
 //! Checks the replies that clients received against the group's final state.
 //!
-//! An operation answered before another was requested is ordered before it; no confirmed operation is lost or
-//! reordered; all members apply the same entries; a term has at most one leader.
+//! An operation answered before another was requested is ordered before it; no confirmed operation
+//! is lost or reordered; all members apply the same entries; a term has at most one leader.
 
 use std::collections::BTreeMap;
 

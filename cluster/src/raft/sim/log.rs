@@ -1,4 +1,5 @@
-//! The real log of one member, on a simulated disk. It performs the operations that `Disk` only models.
+//! The real log of one member, on a simulated disk. It performs the operations that `Disk` only
+//! models.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -105,8 +106,8 @@ impl RealLog {
         self.log.as_mut().expect("it is open").write(write);
     }
 
-    /// Starts a job for the queued writes. With `at_once`, the job runs now, so a crash before [`RealLog::finish`]
-    /// leaves the writes on disk but unreported.
+    /// Starts a job for the queued writes. With `at_once`, the job runs now, so a crash before
+    /// [`RealLog::finish`] leaves the writes on disk but unreported.
     pub(crate) fn begin(&mut self, now: Time, at_once: bool) {
         self.job = self.log.as_mut().expect("it is open").begin(moment(now));
         self.has_run = at_once;
@@ -129,8 +130,8 @@ impl RealLog {
         if power { self.disk.power_loss() } else { self.disk.sync_all() }
     }
 
-    /// Damages the files of a stopped member. Settles the log first, because entries confirmed in the last second
-    /// have no mark yet and their loss would be undetectable.
+    /// Damages the files of a stopped member. Settles the log first, because entries confirmed in
+    /// the last second have no mark yet and their loss would be undetectable.
     pub(crate) fn harm(&mut self, harm: DiskDamage, now: Time, random: &mut Random) -> bool {
         self.open(PeerState::default(), true, now);
         if let Some(log) = &mut self.log

@@ -76,8 +76,9 @@ fn groups_on_the_real_log_lose_nothing_either() {
 }
 
 /// Takes out each safeguard in turn. Some are missed within a few seeds. For the others, which take
-/// up to hundreds, run `RAFT_SEEDS=0..1000 cargo test -p cluster safeguard -- --nocapture`: it tells
-/// which seed notices which. `RAFT_WITHOUT=OnlyOwnTermCommits` tries that one only.
+/// up to hundreds, run `RAFT_SEEDS=0..1000 cargo test -p cluster safeguard --
+/// --nocapture`: it tells which seed notices which. `RAFT_WITHOUT=OnlyOwnTermCommits` tries that
+/// one only.
 #[test]
 fn safeguards_are_missed_when_they_are_taken_out() {
     use Safeguard::{BetterLogsWin, EntriesAreSaved, MatchingEntriesStay, VotesAreSaved};

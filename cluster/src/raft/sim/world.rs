@@ -94,7 +94,8 @@ struct Running {
 
 enum SimEvent {
     Message(usize, Incoming),
-    /// This and the next three events apply only to one run of a server, identified by its start count.
+    /// This and the next three events apply only to one run of a server, identified by its start
+    /// count.
     Synced(usize, u64, WriteId),
     Read(usize, u64, LogRead),
     Wake(usize, u64),
@@ -215,8 +216,8 @@ impl World {
         self.history.check(longest)
     }
 
-    /// Whether every wanted server is a member, sound, and has applied what the others have, and all that was
-    /// applied before is applied again: a restart forgets the commit index.
+    /// Whether every wanted server is a member, sound, and has applied what the others have, and
+    /// all that was applied before is applied again: a restart forgets the commit index.
     fn settled(&self) -> bool {
         let running = |at: &usize| self.servers[*at].running.as_ref();
         let applied = self.wanted.iter().map(|at| running(at).map(|it| it.applied.0));

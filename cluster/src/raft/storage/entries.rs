@@ -1,8 +1,8 @@
 //! The entries of one group in a message store: each append entry, as it was sent, is a message
 //! without subject whose sequence is the entry's index.
 //!
-//! A log needs only the contiguous entries after its snapshot. Older entries are kept for lagging members as long
-//! as that is cheap.
+//! A log needs only the contiguous entries after its snapshot. Older entries are kept for lagging
+//! members as long as that is cheap.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use crate::raft::types::{Index, LogSummary, Position, Record};
 /// The block sizes of the reference.
 const META_BLOCK: u64 = 1 << 20;
 const BLOCK: u64 = 4 << 20;
-/// Once compacted entries exceed this many bytes, they are removed even if that takes more than deleting files.
+/// Once compacted entries exceed this many bytes, they are removed even if that takes more than
+/// deleting files.
 const MAX_STALE: u64 = 256 << 10;
 /// Sequences have two bits for other uses in the files.
 const LAST_INDEX: Index = Index((1 << 62) - 2);
@@ -239,8 +240,9 @@ impl Entries {
         Ok(())
     }
 
-    /// Drops entries up to `last`, which a snapshot covers. A file store removes only whole blocks, to keep entries
-    /// for lagging members, unless the snapshot covers the whole log and it exceeds `MAX_STALE`.
+    /// Drops entries up to `last`, which a snapshot covers. A file store removes only whole blocks,
+    /// to keep entries for lagging members, unless the snapshot covers the whole log and it exceeds
+    /// `MAX_STALE`.
     pub(super) fn compact(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
         let end = self.bounds(now)?.1;
         let behind = sequence(last.next());
@@ -269,7 +271,8 @@ impl Entries {
         self.call(now, |store| store.start_sync())
     }
 
-    /// Gives everything to the operating system. Entries that a snapshot has replaced by then never reach the disk.
+    /// Gives everything to the operating system. Entries that a snapshot has replaced by then never
+    /// reach the disk.
     pub(super) fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
         self.call(now, |store| store.flush())?;
         match self.store(now)? {

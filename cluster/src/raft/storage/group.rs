@@ -95,7 +95,8 @@ impl GroupFiles {
         let was_used = was_member || end > Position::START || mark.marked() > Position::START;
         let votes_lost = !has_voted && was_used;
         let mut reached = found_entries.headless.max(found.damaged.unwrap_or_default());
-        // A mark with a term that the member never saw is left over from an earlier use of this directory.
+        // A mark with a term that the member never saw is left over from an earlier use of this
+        // directory.
         if votes_lost || mark.marked().term <= hard_state.term {
             reached = reached.max(mark.marked());
         }
@@ -141,8 +142,8 @@ impl GroupFiles {
         votes.write(Content { condition: content.condition.with(damage), ..content })
     }
 
-    /// Takes writes off the front of `writes` and performs them, up to one that must wait until those
-    /// before it are durable. Run the returned jobs, then call [`GroupFiles::end_sync`].
+    /// Takes writes off the front of `writes` and performs them, up to one that must wait until
+    /// those before it are durable. Run the returned jobs, then call [`GroupFiles::end_sync`].
     /// Entries that are `lazy` get no sync, once it is durable that the log has such entries.
     pub(super) fn write(
         &mut self,

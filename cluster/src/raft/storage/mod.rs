@@ -1,15 +1,17 @@
 //! The durable log of a RAFT group.
 //!
-//! A [`GroupLog`] belongs to the engine's thread and never waits for the disk. It queues the engine's writes and
-//! reads. [`GroupLog::begin`] moves them and the group's files into a [`LogJob`], which any thread can run;
-//! [`GroupLog::finish`] takes the files back and reports what is durable. So a leader sends an entry while it syncs
-//! it, and writes that arrive meanwhile share the next sync.
+//! A [`GroupLog`] belongs to the engine's thread and never waits for the disk. It queues the
+//! engine's writes and reads. [`GroupLog::begin`] moves them and the group's files into a
+//! [`LogJob`], which any thread can run; [`GroupLog::finish`] takes the files back and reports what
+//! is durable. So a leader sends an entry while it syncs it, and writes that arrive meanwhile share
+//! the next sync.
 //!
-//! When the jobs of many groups wait, [`LogJob::run_together`] lets them share a sync of the store's
-//! [journal](jetstream::disk::Journal).
+//! When the jobs of many groups wait, [`LogJob::run_together`] lets them share a sync of the
+//! store's [journal](jetstream::disk::Journal).
 //!
-//! With a [sync interval](GroupLog::set_sync_interval), ordinary entries are reported once they are written. `checked.idx`
-//! says so before the first of them, and until the next sync: a log that is opened in that state counts as damaged.
+//! With a [sync interval](GroupLog::set_sync_interval), ordinary entries are reported once they are
+//! written. `checked.idx` says so before the first of them, and until the next sync: a log that is
+//! opened in that state counts as damaged.
 //!
 //! A group's directory, which a Go server can take over and give back:
 //!
@@ -21,10 +23,10 @@
 //! | `checked.idx` | term, vote, members and condition, with a checksum | ours |
 //! | `mark.idx` | up to where the log was synced | ours |
 //!
-//! We assume that synced data either survives a crash or is detectably damaged. Checksums on entries, snapshots and
-//! our own files detect damage. A member marks its votes as empty if its log ends below the mark, or
-//! at an unreadable entry. Only a last write that ends early, or in
-//! zeros, counts as torn and so as never confirmed.
+//! We assume that synced data either survives a crash or is detectably damaged. Checksums on
+//! entries, snapshots and our own files detect damage. A member marks its votes as empty if its log
+//! ends below the mark, or at an unreadable entry. Only a last write that ends early, or in zeros,
+//! counts as torn and so as never confirmed.
 
 mod entries;
 mod group;
@@ -59,7 +61,8 @@ pub use self::recovery::{LOGS_DIR, StoredLogs};
 
 /// How long the mark may lag behind the last durable entry.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
-/// Maintenance falls due on these ticks, so that a thousand logs do not wake the server a thousand times a second.
+/// Maintenance falls due on these ticks, so that a thousand logs do not wake the server a thousand
+/// times a second.
 const MAINTENANCE_TICK_NANOS: i64 = 50_000_000;
 /// How long an idle log keeps its store open. A server may have ten thousand logs.
 const CLOSE_AFTER: Duration = Duration::from_secs(60);
@@ -95,8 +98,8 @@ impl fmt::Debug for LogOptions {
     }
 }
 
-/// The reference always encrypts logs with ChaCha, whatever is configured, and derives their keys from the group's
-/// name.
+/// The reference always encrypts logs with ChaCha, whatever is configured, and derives their keys
+/// from the group's name.
 fn encryption(keys: Option<&Keys>, group: &str) -> Option<EncryptionConfig> {
     let keys = keys?;
     let config = EncryptionConfig::new(&keys.current, group, Cipher::ChaCha);
@@ -127,7 +130,8 @@ impl GroupLog {
     /// Opens a log, or makes one. Waits for the disk.
     ///
     /// # Errors
-    /// The directory is unusable or the keys do not decrypt it. Damage is not an error: `Recovered` reports it.
+    /// The directory is unusable or the keys do not decrypt it. Damage is not an error: `Recovered`
+    /// reports it.
     pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<(GroupLog, Recovered)> {
         let (mut files, recovered) = GroupFiles::open(options, now)?;
         let warnings = files.take_warnings();
@@ -146,8 +150,8 @@ impl GroupLog {
         Ok((log, recovered))
     }
 
-    /// Lets ordinary entries wait that long for their sync; `None` syncs them before they are reported. Votes and
-    /// changes of members are always synced. Returns whether that is a change.
+    /// Lets ordinary entries wait that long for their sync; `None` syncs them before they are
+    /// reported. Votes and changes of members are always synced. Returns whether that is a change.
     pub fn set_sync_interval(&mut self, interval: Option<Duration>, now: Timestamp) -> bool {
         let before = std::mem::replace(&mut self.sync_interval, interval);
         if before.is_some() && before != interval {
@@ -182,8 +186,9 @@ impl GroupLog {
         self.files.as_ref().and(self.settle_at)
     }
 
-    /// Moves the queued work into a job, which the caller must run and pass to [`GroupLog::finish`]. Returns `None`
-    /// if there is no work, a job is running, or the log has failed.
+    /// Moves the queued work into a job, which the caller must run and pass to
+    /// [`GroupLog::finish`]. Returns `None` if there is no work, a job is running, or the log has
+    /// failed.
     pub fn begin(&mut self, now: Timestamp) -> Option<LogJob> {
         // Also after the clock was set back.
         let longest = CLOSE_AFTER.max(self.sync_interval.unwrap_or_default());
@@ -196,7 +201,8 @@ impl GroupLog {
         self.begin_with(now, self.settle_at.is_some() || !self.writes.is_empty())
     }
 
-    /// Whether the last job would only close the store. That spares the next start a scan of the last block.
+    /// Whether the last job would only close the store. That spares the next start a scan of the
+    /// last block.
     pub fn only_closes(&self) -> bool {
         !self.has_work() && self.files.as_ref().is_some_and(|files| files.rest() == Rest::Open)
     }
@@ -255,8 +261,8 @@ impl GroupLog {
         events
     }
 
-    /// Removes the group's directory, waiting for the disk. Does nothing while a job is running or after a failure;
-    /// the caller must remove the directory then.
+    /// Removes the group's directory, waiting for the disk. Does nothing while a job is running or
+    /// after a failure; the caller must remove the directory then.
     ///
     /// # Errors
     /// Files that cannot be removed.
@@ -322,7 +328,8 @@ pub struct LogJob {
 }
 
 impl LogJob {
-    /// Whether it is better run together with others: it writes little, and so would not hold them up.
+    /// Whether it is better run together with others: it writes little, and so would not hold them
+    /// up.
     pub fn shares_syncs(&self) -> bool {
         let bytes = |write: &LogWrite| match write {
             LogWrite::Append(record) => {

@@ -1,4 +1,5 @@
-//! Term and vote (`tav.idx`) and the members (`peers.idx`), as the reference keeps them, and a copy of both that is ours alone.
+//! Term and vote (`tav.idx`) and the members (`peers.idx`), as the reference keeps them, and a copy
+//! of both that is ours alone.
 //!
 //! The reference's files have no checksum, and a flipped bit in them lets a member vote twice or
 //! count with the wrong quorum. `checked.idx` has the same content with a checksum, and the log's
@@ -134,8 +135,8 @@ impl VoteFiles {
     }
 }
 
-/// Reconciles term and vote from both files. The later term wins. Within one term, a vote wins over none, and the
-/// checked vote over the plain one.
+/// Reconciles term and vote from both files. The later term wins. Within one term, a vote wins over
+/// none, and the checked vote over the plain one.
 fn settle_hard_state(plain: Option<HardState>, checked: Option<HardState>) -> Option<HardState> {
     let (Some(plain), Some(checked)) = (plain, checked) else { return plain.or(checked) };
     Some(match plain.term.cmp(&checked.term) {
@@ -147,8 +148,9 @@ fn settle_hard_state(plain: Option<HardState>, checked: Option<HardState>) -> Op
     })
 }
 
-/// Reconciles the members from both files. The reference changes several bytes when a member joins or leaves; a
-/// change of the cluster size alone is also in its log or snapshot. So a difference of one byte is damage.
+/// Reconciles the members from both files. The reference changes several bytes when a member joins
+/// or leaves; a change of the cluster size alone is also in its log or snapshot. So a difference of
+/// one byte is damage.
 fn settle_peers(plain: Option<&[u8]>, checked: Option<PeerState>) -> Option<PeerState> {
     let decoded = plain.and_then(|plain| PeerState::decode(plain).ok());
     let (Some(plain), Some(copy)) = (plain, checked.as_ref().map(PeerState::encode)) else {

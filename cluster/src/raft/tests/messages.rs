@@ -359,7 +359,8 @@ fn a_member_that_restarts_while_it_joins_still_waits_unless_it_has_entries() {
     assert_eq!(restart(&mut group), State::Candidate);
 }
 
-/// Seeds 80588 and 94214 of the simulator: the members could elect nobody without this server's vote.
+/// Seeds 80588 and 94214 of the simulator: the members could elect nobody without this server's
+/// vote.
 #[test]
 fn a_server_outside_the_group_campaigns_when_its_better_log_blocks_elections() {
     let mut group = Group::of(true);

@@ -514,7 +514,8 @@ fn a_leader_that_restarted_does_not_vouch_for_a_damaged_member() {
     };
     let (record, reply) = group.sent.iter().rev().find_map(heartbeat).unwrap();
 
-    // For all that the damaged member knows, it and `other` have confirmed entries that the leader has lost.
+    // For all that the damaged member knows, it and `other` have confirmed entries that the leader
+    // has lost.
     group.stop(other);
     group.restart(leader);
     group.stop(damaged);
@@ -583,7 +584,8 @@ fn a_damaged_member_stops_waiting_for_the_entries_of_a_removed_one() {
     assert_eq!(group.wait_for_leader(), other);
 }
 
-/// Eviction is refused here, because the four that remain are a majority; but two of them cast empty votes.
+/// Eviction is refused here, because the four that remain are a majority; but two of them cast
+/// empty votes.
 #[test]
 fn an_election_with_damaged_voters_does_not_wait_for_a_dropped_member() {
     let mut group = Group::new(5);

@@ -47,8 +47,9 @@ pub(crate) struct Admin {
 }
 
 impl Admin {
-    /// Serves a request whose subject is one of [`is_for_cluster`](jetstream::api::subjects::is_for_cluster).
-    /// Accounts that may not make it get no reply.
+    /// Serves a request whose subject is one of
+    /// [`is_for_cluster`](jetstream::api::subjects::is_for_cluster). Accounts that may not make it
+    /// get no reply.
     pub(crate) fn serve(
         &mut self,
         request: &Request<'_>,
@@ -418,8 +419,8 @@ mod tests {
         }
     }
 
-    /// A header without its last line break hid the field that names the client's account. The other servers then took
-    /// the request for one of the system account.
+    /// A header without its last line break hid the field that names the client's account. The
+    /// other servers then took the request for one of the system account.
     #[test]
     fn no_header_makes_a_request_one_of_the_system_account() {
         let mut cluster = TestCluster::with_stream(json!({}));

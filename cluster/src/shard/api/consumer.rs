@@ -117,7 +117,8 @@ impl<'a> ConsumerApi<'a> {
         Ok(paused)
     }
 
-    /// `CONSUMER.PEER.REMOVE` and `CONSUMER.PEER.EVACUATE`: another peer of the stream takes one's place.
+    /// `CONSUMER.PEER.REMOVE` and `CONSUMER.PEER.EVACUATE`: another peer of the stream takes one's
+    /// place.
     pub(super) fn remove_peer(
         &self,
         consumer: &str,
@@ -142,8 +143,9 @@ impl<'a> ConsumerApi<'a> {
     }
 }
 
-/// Whether an update changes a deliver subject that still has interest. Sourcing consumers are exempt: the former
-/// leader of a mirror or source may still be subscribed, and must not block its successor.
+/// Whether an update changes a deliver subject that still has interest. Sourcing consumers are
+/// exempt: the former leader of a mirror or source may still be subscribed, and must not block its
+/// successor.
 fn takes_away_deliveries(
     old: &ConsumerAssignment,
     new: &ConsumerConfig,
@@ -155,7 +157,8 @@ fn takes_away_deliveries(
         && cx.out.has_interest(old.account(), subject.as_bytes())
 }
 
-/// Adds the request's subject and reply subject to the assignment, so that the consumer's leader can answer.
+/// Adds the request's subject and reply subject to the assignment, so that the consumer's leader
+/// can answer.
 fn requested_by(assignment: ConsumerAssignment, request: &Request<'_>) -> ConsumerAssignment {
     ConsumerAssignment { subject: request.subject.to_owned(), reply: request.reply(), ..assignment }
 }
@@ -288,7 +291,8 @@ mod tests {
         assert_eq!(cluster.info_of("S")["state"]["consumer_count"], 3);
     }
 
-    /// Each replica once looked for listeners itself, after the change was committed, and stayed unhealthy.
+    /// Each replica once looked for listeners itself, after the change was committed, and stayed
+    /// unhealthy.
     #[test]
     fn a_deliver_subject_in_use_is_not_changed() {
         let mut cluster = TestCluster::with_stream(json!({}));

@@ -1,7 +1,7 @@
 //! The rate at which an account may send large requests, or ask for large replies (docs/limits.md).
 //!
-//! The requests of all accounts share the queues of a cluster's shards, and their cost grows with the
-//! size of the configurations in them. Refusing a request costs next to nothing.
+//! The requests of all accounts share the queues of a cluster's shards, and their cost grows with
+//! the size of the configurations in them. Refusing a request costs next to nothing.
 //!
 //! Invariant: an account is refused only for what it has spent itself.
 

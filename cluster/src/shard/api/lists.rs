@@ -1,7 +1,7 @@
 //! List responses for streams and consumers, whose states are spread over the servers.
 //!
-//! The meta leader knows which assets exist, and asks each asset's leader for its info. Assets whose info does not
-//! arrive in time are listed as missing.
+//! The meta leader knows which assets exist, and asks each asset's leader for its info. Assets
+//! whose info does not arrive in time are listed as missing.
 //!
 //! Invariant: each list is answered once, at the latest after the timeout.
 
@@ -35,7 +35,8 @@ use sublist::subject::subjects_collide;
 const TIMEOUT: Time = Time::from_secs(4);
 /// The maximum number of lists that wait for replies; further lists are sent at once, incomplete.
 const MAX_LISTS: usize = 1_024;
-/// The bytes of configurations that the lists of one account may wait for; further lists are refused.
+/// The bytes of configurations that the lists of one account may wait for; further lists are
+/// refused.
 const MAX_ACCOUNT_BYTES: usize = 16 << 20;
 /// A list counts at least this much, so that an account has at most a quarter of [`MAX_LISTS`].
 const MIN_LIST_BYTES: usize = 4 * MAX_ACCOUNT_BYTES / MAX_LISTS;

@@ -1,12 +1,12 @@
 //! Relays local clients' requests to the other servers, and the replies back.
 //!
-//! Requests go out in the system account, with a header that identifies the client and a reply subject of this server.
-//! The relay forwards the first reply on that subject to the client. Around a change of leader, two
-//! servers may both reply.
+//! Requests go out in the system account, with a header that identifies the client and a reply
+//! subject of this server. The relay forwards the first reply on that subject to the client. Around
+//! a change of leader, two servers may both reply.
 //!
-//! The reply to a creation travels in the system account and the interest of the new stream or consumer in the
-//! client's, over another connection. The reply waits here for that interest, or the client's first publish would
-//! find no responders.
+//! The reply to a creation travels in the system account and the interest of the new stream or
+//! consumer in the client's, over another connection. The reply waits here for that interest, or
+//! the client's first publish would find no responders.
 //!
 //! Invariant: a client gets at most one reply to a request, and no account displaces the requests
 //! of another.
@@ -143,7 +143,8 @@ impl Relay {
         (!self.held.is_empty()).then_some(self.next_look)
     }
 
-    /// Forwards held replies whose interest has arrived or whose wait is over, and drops expired requests.
+    /// Forwards held replies whose interest has arrived or whose wait is over, and drops expired
+    /// requests.
     pub(crate) fn tick(&mut self, now: Time, out: &mut dyn Host) {
         self.next_look = now + INTEREST_WAIT.1;
         self.held.retain(|Held { client, response, subject, until }| {
@@ -180,7 +181,8 @@ fn deliver(client: &Waiting, response: &Incoming, out: &mut dyn Host) {
     out.send(&client.account, ClientId::API, Outgoing { header: &response.header, ..message });
 }
 
-/// Whether a request makes a server subscribe: it creates or updates a stream or consumer, or starts a restore.
+/// Whether a request makes a server subscribe: it creates or updates a stream or consumer, or
+/// starts a restore.
 fn creates(subject: &[u8]) -> bool {
     let verbs = [
         "STREAM.CREATE.",

@@ -213,8 +213,8 @@ pub(super) fn request_info(message: &Incoming) -> Option<Value> {
     serde_json::from_slice(headers::value(&message.header, headers::REQUEST_INFO)?).ok()
 }
 
-/// Counts the response to a request that went through a log, and publishes its audit advisory. The log does not
-/// carry the request's body.
+/// Counts the response to a request that went through a log, and publishes its audit advisory. The
+/// log does not carry the request's body.
 pub(crate) fn audit_logged(
     client: &Requester,
     subject: &str,
@@ -229,7 +229,8 @@ pub(crate) fn audit_logged(
     cx.engine_context().record_response(&replied);
 }
 
-/// Audits the deletion of a stream or consumer that a client has asked for, once the meta group has committed it.
+/// Audits the deletion of a stream or consumer that a client has asked for, once the meta group has
+/// committed it.
 pub(crate) fn audit_deletion(op: &Op, cx: &mut ClusterContext<'_>) {
     let (client, subject) = match op {
         Op::RemoveStream(gone) if !gone.reply.is_empty() => (&gone.client, &gone.subject),

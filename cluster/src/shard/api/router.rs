@@ -1,11 +1,12 @@
 //! Which server answers which request to the API.
 //!
-//! Every server receives every request. The meta leader answers which assets exist, and plans changes; the leader of a
-//! stream or consumer answers for its state. A change that the meta leader has proposed is answered by the server that
-//! carries it out.
+//! Every server receives every request. The meta leader answers which assets exist, and plans
+//! changes; the leader of a stream or consumer answers for its state. A change that the meta leader
+//! has proposed is answered by the server that carries it out.
 //!
-//! Within a server, the meta shard receives the requests. It forwards those for a stream's or consumer's leader to the
-//! stream's shard. That sends back what it cannot answer, if this server is the meta leader.
+//! Within a server, the meta shard receives the requests. It forwards those for a stream's or
+//! consumer's leader to the stream's shard. That sends back what it cannot answer, if this server
+//! is the meta leader.
 //!
 //! Invariant: the requests that wait are bounded in number, and each in time.
 
@@ -69,15 +70,16 @@ struct WaitingRequest {
 
 /// Whether a message without `Nats-Request-Info` is the request of a user of the system account.
 ///
-/// Go servers send those without an identity. Whatever else can appear in that account differs in its
-/// reply subject: traces, events and replies have none, and a request of another account has one that
-/// no client may use.
+/// Go servers send those without an identity. Whatever else can appear in that account differs in
+/// its reply subject: traces, events and replies have none, and a request of another account has
+/// one that no client may use.
 fn is_from_system_user(message: &Incoming) -> bool {
     let reply = &message.reply;
     !(reply.is_empty() || reply.starts_with(b"_R_.") || reply.starts_with(b"$JS.ACK."))
 }
 
-/// The stream or consumer whose leader answers a call. For the creation of a consumer see [`is_direct`].
+/// The stream or consumer whose leader answers a call. For the creation of a consumer see
+/// [`is_direct`].
 fn asset_of(call: &Call<'_>, account: &str) -> Option<Asset> {
     match *call {
         Call::Stream {
@@ -190,7 +192,8 @@ impl Router {
         self.relay.tick(cx.time, cx.out);
     }
 
-    /// Handles another server's reply; `false` if the message is none that this shard has asked for.
+    /// Handles another server's reply; `false` if the message is none that this shard has asked
+    /// for.
     pub(crate) fn on_reply(
         &mut self,
         subject: &str,
@@ -298,7 +301,8 @@ impl Router {
         if !cx.shards.is_meta_shard() {
             return self.serve_request(&request, true, to, cx);
         }
-        // The stream's shard does not lead the asset. If no other server can, the meta leader says why.
+        // The stream's shard does not lead the asset. If no other server can, the meta leader says
+        // why.
         if cx.meta.leads()
             && let Some(call) = Call::parse(request.subject)
             && let Some(asset) = asset_of(&call, &request.account)
@@ -373,7 +377,8 @@ impl Router {
             {
                 return self.serve_unassigned_info(&asset, &call, request, may_wait, cx);
             }
-            // Decide this now: by the time the stream's shard has looked, a later request may have created the asset.
+            // Decide this now: by the time the stream's shard has looked, a later request may have
+            // created the asset.
             let is_known = |assignments: &Assignments| assignments.has(&asset);
             let is_unknown =
                 cx.meta.leads() && !is_known(cx.meta.planned()) && !is_known(cx.meta.assignments());
@@ -402,8 +407,8 @@ impl Router {
 
     /// A request for the info of an asset whose assignment this server has not applied.
     ///
-    /// Until the assignment is committed, the meta leader replies that there is no such asset. After
-    /// that it leaves the reply to the peers, so those wait for the entries that they have.
+    /// Until the assignment is committed, the meta leader replies that there is no such asset.
+    /// After that it leaves the reply to the peers, so those wait for the entries that they have.
     fn serve_unassigned_info(
         &mut self,
         asset: &Asset,
@@ -450,7 +455,8 @@ impl Router {
             cx.groups.wake(id, Suspicion::Orphaned, cx.time, cx.out);
         }
         if is_info(&call) && may_wait && assets.awaits_leader(&asset, cx) {
-            // A restore or a step-down is confirmed before the election, and tools ask for the info at once.
+            // A restore or a step-down is confirmed before the election, and tools ask for the info
+            // at once.
             return self.wait(request, Awaited::Election(asset), cx);
         }
         if may_wait
@@ -601,7 +607,8 @@ impl Router {
         }
     }
 
-    /// A request for the leader of a stream or consumer. Other servers answer only when the leader cannot.
+    /// A request for the leader of a stream or consumer. Other servers answer only when the leader
+    /// cannot.
     fn serve_asset_request(
         &mut self,
         asset: &Asset,
@@ -718,9 +725,9 @@ fn account_info(
     Ok(())
 }
 
-/// Whether a request is for a consumer that exists only on the leader of its stream, as those of mirrors and
-/// sources do. On an interest stream or work queue they decide which messages stay, so they are assigned like
-/// any other.
+/// Whether a request is for a consumer that exists only on the leader of its stream, as those of
+/// mirrors and sources do. On an interest stream or work queue they decide which messages stay, so
+/// they are assigned like any other.
 fn is_direct(stream: &str, request: &Request<'_>, cx: &ClusterContext<'_>) -> bool {
     #[derive(Default, Deserialize)]
     #[serde(default)]

@@ -198,7 +198,8 @@ pub(crate) fn find_peer(group: &Group, peer: &str) -> Result<PeerId, ApiError> {
     candidates.find(|peer| group.involves(*peer)).ok_or(ErrorKind::ClusterPeerNotMember.into())
 }
 
-/// Adds the request's subject and reply subject to the assignment, so that the stream's leader can answer.
+/// Adds the request's subject and reply subject to the assignment, so that the stream's leader can
+/// answer.
 fn requested_by(assignment: StreamAssignment, request: &Request<'_>) -> StreamAssignment {
     StreamAssignment { subject: request.subject.to_owned(), reply: request.reply(), ..assignment }
 }
@@ -215,8 +216,8 @@ pub(crate) fn new_assignment(
     StreamAssignment::new(client, created, config, group, sync)
 }
 
-/// While a single replica moves from or to a server of version 2.14, any further assignment makes that server
-/// stop replicating.
+/// While a single replica moves from or to a server of version 2.14, any further assignment makes
+/// that server stop replicating.
 fn check_single_replica_is_at_rest(
     stream: &StreamAssignment,
     cx: &ClusterContext<'_>,

@@ -1,8 +1,8 @@
 //! Makes this server's streams and consumers follow their assignments.
 //!
-//! Changes are queued and carried out a few at a time, in order for each stream. Changes to a stream whose store is
-//! busy wait without blocking other streams. The streams of an account that is not loaded are queued again when it
-//! loads.
+//! Changes are queued and carried out a few at a time, in order for each stream. Changes to a
+//! stream whose store is busy wait without blocking other streams. The streams of an account that
+//! is not loaded are queued again when it loads.
 //!
 //! A change that has started a job or needs more turns is [`Poll::Pending`]. It is then carried out
 //! again from its beginning, because the assignments and the stream may have changed meanwhile. So
@@ -87,7 +87,8 @@ impl Attempt {
 pub(crate) struct Hosting {
     /// The errors of jobs, until their changes are carried out again.
     failed_jobs: BTreeMap<Asset, ApiError>,
-    /// The logs that consumers have left, by engine id. Each stays until its consumer's state is saved.
+    /// The logs that consumers have left, by engine id. Each stays until its consumer's state is
+    /// saved.
     retired_logs: BTreeMap<ConsumerId, String>,
     /// Accounts with streams on this server that are not loaded, and when to ask for each again.
     missing_accounts: BTreeMap<String, Time>,
@@ -157,7 +158,8 @@ impl Hosting {
                 if followed.is_pending()
                     || cx.engine.openings().is_opening(&stream.account, &stream.stream)
                 {
-                    // The change is carried out again soon, and not before the store is open or closed.
+                    // The change is carried out again soon, and not before the store is open or
+                    // closed.
                     cx.changes.block(stream, change, origin, cx.time);
                 }
                 left -= 1;
@@ -252,7 +254,8 @@ impl Hosting {
         }
     }
 
-    /// Clears the failures that a change ends. Returns why the assignment that it replaces had failed.
+    /// Clears the failures that a change ends. Returns why the assignment that it replaces had
+    /// failed.
     fn forget_failures(&mut self, change: &Change) -> Option<String> {
         let changed = asset_of(change);
         if let Change::NoStream(..) = change {
@@ -465,7 +468,8 @@ impl Hosting {
             if cx.with_stream(id, StreamEntry::spawn_replicate).unwrap_or(false) {
                 return Poll::Pending;
             }
-            // An assignment that has failed is tried again, so a full disk only delays the scale-up.
+            // An assignment that has failed is tried again, so a full disk only delays the
+            // scale-up.
             let replicated = cx.try_with_stream(id, StreamEntry::replicate_stream);
             replicated.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
             assets.join_stream(id, new, attempt.is_starting, cx);
@@ -473,8 +477,8 @@ impl Hosting {
         Poll::Ready(Ok(id))
     }
 
-    /// Reopens a bounded number of an unreplicated stream's consumers, and starts the stream after the last one: it must
-    /// know which consumers need a message before it accepts one.
+    /// Reopens a bounded number of an unreplicated stream's consumers, and starts the stream after
+    /// the last one: it must know which consumers need a message before it accepts one.
     fn reopen_consumers(
         &mut self,
         stream: StreamId,
@@ -659,7 +663,8 @@ fn is_stored_as_assigned(assignment: &StreamAssignment, cx: &ClusterContext<'_>)
     }
     let (account, name) = (assignment.account(), assignment.name());
     let stored = cx.engine.stored_stream(account, name);
-    // A stream that is opened without one of its consumers would remove the messages that only this one needs.
+    // A stream that is opened without one of its consumers would remove the messages that only this
+    // one needs.
     let is_assigned =
         |consumer: &String| cx.meta.assignments().consumer(account, name, consumer).is_some();
     has_log(group, cx)
@@ -722,8 +727,8 @@ fn defers(
     true
 }
 
-/// Starts a job that syncs a stream and clears its [`ScaleDownMarker`], if the assignment needs that.
-/// The replica applies nothing until the change is repeated, so nothing is left to sync then.
+/// Starts a job that syncs a stream and clears its [`ScaleDownMarker`], if the assignment needs
+/// that. The replica applies nothing until the change is repeated, so nothing is left to sync then.
 fn sync_first(
     id: StreamId,
     new: &StreamAssignment,
@@ -801,8 +806,8 @@ fn follow_consumer_removal(
     }
 }
 
-/// The group of an asset's [`ScaleDownMarker`], if it must run in place of the `assigned` one: until
-/// this server leads it, and so has applied the whole log.
+/// The group of an asset's [`ScaleDownMarker`], if it must run in place of the `assigned` one:
+/// until this server leads it, and so has applied the whole log.
 fn unreplayed_log(
     asset: &Asset,
     assigned: &Group,

@@ -17,7 +17,8 @@ pub(crate) enum Origin {
     Log,
     /// Committed earlier, and confirmed by a meta leader.
     Recovery,
-    /// Read from this server's last snapshot and possibly stale: the change may only open assets that are stored.
+    /// Read from this server's last snapshot and possibly stale: the change may only open assets
+    /// that are stored.
     Unconfirmed,
 }
 
@@ -31,7 +32,8 @@ struct Blocked {
 #[derive(Default)]
 pub(crate) struct ChangeQueue {
     queued: VecDeque<(Change, Origin)>,
-    /// Unreplicated streams that were opened, by their ids, with the consumers that they still wait for.
+    /// Unreplicated streams that were opened, by their ids, with the consumers that they still wait
+    /// for.
     reopening: VecDeque<(StreamId, VecDeque<Change>)>,
     /// By stream.
     blocked: BTreeMap<Asset, Blocked>,

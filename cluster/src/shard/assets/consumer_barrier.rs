@@ -1,8 +1,9 @@
 //! The reply to the creation or update of a consumer on an interest stream.
 //!
-//! The stream's leader acknowledges and drops a message that no consumer wants. Its server may learn of the consumer
-//! later than the quorum that has created it. So the consumer's leader replies only when the stream's leader has
-//! confirmed that it knows the consumer's filters. A Go server cannot be asked, and has this gap.
+//! The stream's leader acknowledges and drops a message that no consumer wants. Its server may
+//! learn of the consumer later than the quorum that has created it. So the consumer's leader
+//! replies only when the stream's leader has confirmed that it knows the consumer's filters. A Go
+//! server cannot be asked, and has this gap.
 //!
 //! ```text
 //! $JSC.KNOWS.<peer id>.ask    {account, stream, consumer, fingerprint}, answered only by a shard that knows it
@@ -109,8 +110,8 @@ impl Confirmations {
         waits
     }
 
-    /// Whether a new consumer's leader must not propose its start yet. Followers take the commit for
-    /// the sign that the client has its reply.
+    /// Whether a new consumer's leader must not propose its start yet. Followers take the commit
+    /// for the sign that the client has its reply.
     pub(crate) fn delays_start(&self, consumer: ConsumerId, engine: &Shard) -> bool {
         let mut waiting = self.0.values();
         engine.consumer(consumer).is_some_and(|entry| {

@@ -14,7 +14,8 @@ use jetstream::shard::{Announcement, Level};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How soon assignments that have failed are tried again, at first and at least. The disk may have been full.
+/// How soon assignments that have failed are tried again, at first and at least. The disk may have
+/// been full.
 const FAILURE_RETRY: (Time, Time) = (Time::from_secs(2), Time::from_secs(300));
 
 /// See the module.

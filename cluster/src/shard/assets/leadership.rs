@@ -1,5 +1,5 @@
-//! Which groups this server leads: step-downs on request, lame duck mode, observers, and spreading leaders after
-//! a restart.
+//! Which groups this server leads: step-downs on request, lame duck mode, observers, and spreading
+//! leaders after a restart.
 //!
 //! Invariant: after a change of whether this server may lead, each group concerned is among the
 //! unchecked or the pending ones until it has followed.
@@ -18,24 +18,27 @@ use std::sync::PoisonError;
 
 /// Leader balancing starts this long after a server joins, by which time it has opened its groups.
 const BALANCE_AFTER: Time = Time::from_secs(3);
-/// Balancing ends this long after its start or its last transfer. Otherwise leaders stay where operators put them.
+/// Balancing ends this long after its start or its last transfer. Otherwise leaders stay where
+/// operators put them.
 const BALANCE_FOR: Time = Time::from_secs(60);
-/// A server transfers a group if, of the groups it shares with a peer, it leads this many more than the peer,
-/// and one more for each so many groups in use. Among thousands, chance makes more of a difference than that.
+/// A server transfers a group if, of the groups it shares with a peer, it leads this many more than
+/// the peer, and one more for each so many groups in use. Among thousands, chance makes more of a
+/// difference than that.
 const IMBALANCE: i64 = 3;
 const GROUPS_PER_IMBALANCE: i64 = 50;
 
-/// A shard waits [`COUNT_INTERVAL`] for each so many groups before it counts them again, which takes milliseconds.
+/// A shard waits [`COUNT_INTERVAL`] for each so many groups before it counts them again, which
+/// takes milliseconds.
 const GROUPS_PER_COUNT: usize = 2_000;
-/// It hands over one more group after each count for so many groups, up to a limit: the server that has
-/// returned is still opening logs, and a transfer that takes too long ends in an election.
+/// It hands over one more group after each count for so many groups, up to a limit: the server that
+/// has returned is still opening logs, and a transfer that takes too long ends in an election.
 const GROUPS_PER_TRANSFER: usize = 100;
 const MAX_BALANCED_PER_COUNT: usize = 32;
 const COUNT_INTERVAL: Time = Time::from_millis(250);
 
-/// Of the quiescent groups that a shard must give up, it transfers so many at once, and so many more at each tick
-/// without a backlog of writes. Each keeps three servers busy for seconds. Those that are left at a stop elect as
-/// after a kill.
+/// Of the quiescent groups that a shard must give up, it transfers so many at once, and so many
+/// more at each tick without a backlog of writes. Each keeps three servers busy for seconds. Those
+/// that are left at a stop elect as after a kill.
 const FIRST_TRANSFERS: usize = if cfg!(test) { 8 } else { 256 };
 const TRANSFERS_PER_TICK: usize = if cfg!(test) { 2 } else { 32 };
 
@@ -53,11 +56,13 @@ pub(crate) struct Leadership {
     is_lame_duck: bool,
     /// The groups that have yet to follow a change of whether this server may lead.
     unchecked: BTreeSet<GroupId>,
-    /// Quiescent groups that this server still leads although it must not, those with clients first.
+    /// Quiescent groups that this server still leads although it must not, those with clients
+    /// first.
     pending: VecDeque<GroupId>,
     /// How many of them may be transferred now.
     allowed_transfers: usize,
-    /// This server extends another cluster's domain over a leafnode; the meta leader is in that cluster.
+    /// This server extends another cluster's domain over a leafnode; the meta leader is in that
+    /// cluster.
     is_meta_observer: bool,
     /// Accounts whose leafnode connection is down.
     observed_accounts: BTreeSet<String>,
@@ -132,8 +137,9 @@ impl Leadership {
         }
     }
 
-    /// Transfers leadership of all groups, and stops campaigning. The replicas keep running and count towards quorums.
-    /// Returns whether some groups are left for the next turn; see also [`FIRST_TRANSFERS`].
+    /// Transfers leadership of all groups, and stops campaigning. The replicas keep running and
+    /// count towards quorums. Returns whether some groups are left for the next turn; see also
+    /// [`FIRST_TRANSFERS`].
     pub(crate) fn enter_lame_duck(
         &mut self,
         assets: &mut Assets,
@@ -147,7 +153,8 @@ impl Leadership {
         self.check_observed(assets, cx)
     }
 
-    /// Makes the next groups follow a change of [`Leadership::must_observe`]. Returns [`Leadership::has_work`].
+    /// Makes the next groups follow a change of [`Leadership::must_observe`]. Returns
+    /// [`Leadership::has_work`].
     pub(crate) fn check_observed(
         &mut self,
         assets: &mut Assets,
@@ -179,7 +186,8 @@ impl Leadership {
         }
     }
 
-    /// Keeps this server from leading the groups of an account, or lets it again (`jetstream_cluster_migrate`).
+    /// Keeps this server from leading the groups of an account, or lets it again
+    /// (`jetstream_cluster_migrate`).
     pub(crate) fn observe_account(
         &mut self,
         account: &str,
@@ -227,8 +235,8 @@ impl Leadership {
         self.check_observed(assets, cx);
     }
 
-    /// Hands groups over to the peer that leads the fewest of the groups that it shares with this server. Only groups
-    /// with clients count and move: an idle leader costs nothing.
+    /// Hands groups over to the peer that leads the fewest of the groups that it shares with this
+    /// server. Only groups with clients count and move: an idle leader costs nothing.
     pub(crate) fn tick_balance(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let now = cx.time;
         self.balancing.take_if(|balancing| balancing.until <= now);
@@ -237,7 +245,8 @@ impl Leadership {
         };
         let groups = assets.replicas().count();
         balancing.count_due = now + COUNT_INTERVAL * (groups / GROUPS_PER_COUNT) as u32;
-        // For each peer: how many more of the shared groups this server leads, and those that the peer could take.
+        // For each peer: how many more of the shared groups this server leads, and those that the
+        // peer could take.
         let mut surplus: BTreeMap<PeerId, (i64, Vec<GroupId>)> = BTreeMap::new();
         let mut in_use = 0;
         for (id, group) in assets.registry().iter() {
@@ -262,7 +271,8 @@ impl Leadership {
                 }
             }
         }
-        // The surplus of the whole server counts. Every shard has published its own by the time one may act.
+        // The surplus of the whole server counts. Every shard has published its own by the time one
+        // may act.
         let shared = cx.shards.shared().clone();
         let mut by_shard = shared.surplus_leaders.lock().unwrap_or_else(PoisonError::into_inner);
         let mut own: BTreeMap<PeerId, i64> =
@@ -452,7 +462,8 @@ mod tests {
     fn leaders_spread_by_the_surplus_of_all_shards() {
         let mut cluster = with_streams([16; 3], 6, 3);
         cluster.stop(2);
-        // Simulated servers keep their ids. A real one comes back with a new id, which starts the balancing.
+        // Simulated servers keep their ids. A real one comes back with a new id, which starts the
+        // balancing.
         let earlier =
             json!({ "server": { "name": "s2", "id": "OLD", "cluster": "C", "flags": 1 } });
         cluster.publish_as_system(0, "$SYS.SERVER.OLD.STATSZ", "", earlier.to_string().as_bytes());

@@ -1,8 +1,9 @@
 //! Drives a group towards the peers that its assignment wants.
 //!
-//! [`convergence`] finds the next step; this module gives it the facts and takes the step. A new peer confirms
-//! a stream's snapshot in the RAFT log before it has fetched the messages that the snapshot stands for, so the
-//! leader asks each peer whether it has them on disk before any other peer may leave.
+//! [`convergence`] finds the next step; this module gives it the facts and takes the step. A new
+//! peer confirms a stream's snapshot in the RAFT log before it has fetched the messages that the
+//! snapshot stands for, so the leader asks each peer whether it has them on disk before any other
+//! peer may leave.
 //!
 //! Invariant: each migrating group is in the schedule once, at the earliest time that was asked
 //! for.
@@ -31,9 +32,11 @@ const SOON: Time = Time::from_millis(5);
 const INTERVAL: Time = Time::from_millis(100);
 /// How often the same request to the meta leader is repeated.
 const REPEAT: Time = Time::from_millis(500);
-/// How long a peer's confirmation that it has the messages is valid, and how long a RAFT response counts as online.
+/// How long a peer's confirmation that it has the messages is valid, and how long a RAFT response
+/// counts as online.
 const RECENT: Time = Time::from_secs(3);
-/// Our servers answer here whether their replica is complete; Go servers are asked for `HEALTHZ` or `RAFTZ`.
+/// Our servers answer here whether their replica is complete; Go servers are asked for `HEALTHZ` or
+/// `RAFTZ`.
 pub(crate) const CHECK_PREFIX: &str = "$JSC.STORED.";
 
 #[derive(Default)]
@@ -52,7 +55,7 @@ struct Migration {
 enum Preparation {
     #[default]
     No,
-    /// A task writes its files.
+    /// A job writes its files.
     Running,
     Done,
 }
@@ -61,13 +64,14 @@ enum Preparation {
 pub(crate) struct Migrations {
     groups: BTreeMap<GroupId, Migration>,
     due: BTreeSet<(Time, GroupId)>,
-    /// Groups whose preparation found no task free. The end of a task checks the next one at once.
+    /// Groups whose preparation found no job free. The end of a job checks the next one at once.
     unprepared: BTreeSet<GroupId>,
     /// The prefix of the subjects on which peers answer.
     inbox: String,
 }
 
-/// A request to check whether a replica is complete. Its first two fields also form a `HEALTHZ` request.
+/// A request to check whether a replica is complete. Its first two fields also form a `HEALTHZ`
+/// request.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Check {
@@ -312,8 +316,8 @@ impl Migrations {
         }
     }
 
-    /// Prepares an asset for a step that leaves this server as the only peer, which deletes the log. Returns whether
-    /// the step may proceed.
+    /// Prepares an asset for a step that leaves this server as the only peer, which deletes the
+    /// log. Returns whether the step may proceed.
     fn is_durable_without_log(
         &mut self,
         id: GroupId,
@@ -355,7 +359,8 @@ impl Migrations {
         false
     }
 
-    /// Handles the end of a task of [`Migrations::is_durable_without_log`]. After a failure the next check tries again.
+    /// Handles the end of a job of [`Migrations::is_durable_without_log`]. After a failure the next
+    /// check tries again.
     pub(crate) fn end_preparing(&mut self, id: GroupId, is_saved: bool, now: Time) {
         if let Some(next) = self.unprepared.pop_first() {
             self.schedule(next, now);
@@ -414,7 +419,8 @@ impl Migrations {
         };
         let (account, stream) = (asset.account.clone(), asset.stream.clone());
         let check = json!(Check { account, stream, applied: raft.log_start().index.0 }).to_string();
-        // A Go server calls every stream healthy whose configuration has one replica, also while it catches up.
+        // A Go server calls every stream healthy whose configuration has one replica, also while it
+        // catches up.
         let single = cx.meta.assigned_group(asset, cx.nodes).filter(|(_, replicas)| *replicas == 1);
         let raftz = single
             .map(|(group, _)| json!({ "account": asset.account, "group": group.name }).to_string());
@@ -433,8 +439,8 @@ impl Migrations {
     }
 }
 
-/// Whether a peer's reply shows that it has the messages of the leader's snapshot. The leader's log has the
-/// entries after `snapshot` up to `last`.
+/// Whether a peer's reply shows that it has the messages of the leader's snapshot. The leader's log
+/// has the entries after `snapshot` up to `last`.
 fn says_complete(response: &Value, snapshot: Index, last: Index) -> bool {
     fn first(object: &Value) -> Option<&Value> {
         object.as_object()?.values().next()
@@ -443,8 +449,8 @@ fn says_complete(response: &Value, snapshot: Index, last: Index) -> bool {
     if let Some(status) = data.get("status") {
         return status == "ok";
     }
-    // `RAFTZ` lists groups by account. A Go server counts a snapshot as applied before it has fetched the messages,
-    // and pauses its group while it fetches them.
+    // `RAFTZ` lists groups by account. A Go server counts a snapshot as applied before it has
+    // fetched the messages, and pauses its group while it fetches them.
     first(data).and_then(first).is_some_and(|group| {
         let applied = Index(group.get("applied").and_then(Value::as_u64).unwrap_or(0));
         group.get("paused").is_none_or(|paused| paused == false)
@@ -472,8 +478,8 @@ fn finish_move(asset: &Asset, peers: Vec<PeerId>, cx: &mut ClusterContext<'_>) {
     cx.forward_proposal(op);
 }
 
-/// Evicts peers that an operator has removed, from a group that cannot elect a leader while it counts them. Returns
-/// whether the group must be checked again.
+/// Evicts peers that an operator has removed, from a group that cannot elect a leader while it
+/// counts them. Returns whether the group must be checked again.
 fn evict(id: GroupId, asset: &Asset, removed: &[PeerId], cx: &mut ClusterContext<'_>) -> bool {
     let members = cx.groups.raft(id).map(|raft| raft.committed_members().peers).unwrap_or_default();
     if !members.contains(&cx.own) || !removed.iter().any(|peer| members.contains(peer)) {
@@ -512,8 +518,9 @@ pub(crate) fn reply_to_check(message: &Incoming, replicas: &Replicas, cx: &mut C
 mod tests {
     use super::*;
 
-    /// The leader of a single replica that moved to a Go server handed over while that server was still fetching
-    /// messages. The Go server did not campaign, and could not fetch without a leader.
+    /// The leader of a single replica that moved to a Go server handed over while that server was
+    /// still fetching messages. The Go server did not campaign, and could not fetch without a
+    /// leader.
     #[test]
     fn a_go_server_that_still_fetches_messages_is_not_complete() {
         let raftz = |fields: &str| {

@@ -1,5 +1,5 @@
-//! The RAFT groups of this server's streams and consumers as the control side sees them: which asset each belongs
-//! to, who leads it, and which client waits for it.
+//! The RAFT groups of this server's streams and consumers as the control side sees them: which
+//! asset each belongs to, who leads it, and which client waits for it.
 //!
 //! Invariant: the [`Registry`] and the [`Replicas`] have the same groups, and a group that is left
 //! keeps no migration and no reply.
@@ -122,8 +122,8 @@ impl Assets {
         })
     }
 
-    /// Whether this server is about to create an asset, has a replica of one whose election is under way,
-    /// or has just been elected to lead it.
+    /// Whether this server is about to create an asset, has a replica of one whose election is
+    /// under way, or has just been elected to lead it.
     pub(crate) fn awaits_leader(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
         if local_id(asset, cx.engine).is_none() {
             let changes = &cx.changes;
@@ -286,7 +286,8 @@ impl Assets {
         self.migrations.tick(&self.registry, &mut self.replicas, cx);
     }
 
-    /// Serves a request to step down as a group's leader. Does nothing for an asset without a group.
+    /// Serves a request to step down as a group's leader. Does nothing for an asset without a
+    /// group.
     pub(crate) fn step_down(
         &mut self,
         id: Option<GroupId>,
@@ -301,8 +302,8 @@ impl Assets {
         Ok(())
     }
 
-    /// Transfers leadership of a group, if this server leads it. Without a `successor`, prefers a member that is
-    /// online, and so not in lame duck mode.
+    /// Transfers leadership of a group, if this server leads it. Without a `successor`, prefers a
+    /// member that is online, and so not in lame duck mode.
     pub(crate) fn transfer(
         &mut self,
         id: GroupId,
@@ -321,7 +322,8 @@ impl Assets {
         cx.groups.set_observer(id, true, cx.time, cx.out);
     }
 
-    /// Leaves a bounded number of the groups of an account that is being removed. Returns whether it had any.
+    /// Leaves a bounded number of the groups of an account that is being removed. Returns whether
+    /// it had any.
     pub(crate) fn leave_account_groups(
         &mut self,
         account: &str,
@@ -335,7 +337,8 @@ impl Assets {
         !groups.is_empty()
     }
 
-    /// Leaves a local asset's group if `group` replaces it or needs no log. Returns whether it left.
+    /// Leaves a local asset's group if `group` replaces it or needs no log. Returns whether it
+    /// left.
     pub(crate) fn leave_replaced_group(
         &mut self,
         local: AssetId,
@@ -351,8 +354,8 @@ impl Assets {
         true
     }
 
-    /// Whether this server answers a request to delete an asset. The asset's leader answers, or the meta leader if no
-    /// replica can.
+    /// Whether this server answers a request to delete an asset. The asset's leader answers, or the
+    /// meta leader if no replica can.
     pub(crate) fn replies_to_removal(
         &self,
         asset: &Asset,
@@ -384,8 +387,8 @@ impl Assets {
         Poll::Ready(())
     }
 
-    /// Leaves a bounded number of the groups of a stream's consumers, and last the stream's own. Pending while some
-    /// are left.
+    /// Leaves a bounded number of the groups of a stream's consumers, and last the stream's own.
+    /// Pending while some are left.
     pub(crate) fn leave_stream_groups(
         &mut self,
         stream: &Asset,
@@ -417,8 +420,8 @@ impl Assets {
         self.unload_stream(stream, Files::Keep, cx)
     }
 
-    /// Takes the next step to stop a stream and its consumers. Their stores stay; `logs` says whether their RAFT logs
-    /// do. Pending until the files are closed.
+    /// Takes the next step to stop a stream and its consumers. Their stores stay; `logs` says
+    /// whether their RAFT logs do. Pending until the files are closed.
     pub(crate) fn unload_stream(
         &mut self,
         stream: &Asset,
@@ -449,7 +452,8 @@ impl Assets {
     }
 }
 
-/// A consumer that was unreplicated has a state that its new log lacks. Its first entry gives it to the peers.
+/// A consumer that was unreplicated has a state that its new log lacks. Its first entry gives it to
+/// the peers.
 fn seed_consumer_log(id: GroupId, local: ConsumerId, term: Term, cx: &mut ClusterContext<'_>) {
     let has_snapshot = cx.groups.raft(id).is_some_and(|raft| raft.log_start().index > Index(0));
     if has_snapshot {

@@ -33,7 +33,8 @@ pub(crate) struct OrphanSweeper {
 }
 
 impl OrphanSweeper {
-    /// Records that this server has started without meta state, so that its streams are offered to the cluster.
+    /// Records that this server has started without meta state, so that its streams are offered to
+    /// the cluster.
     pub(crate) fn start_as_new_member(&mut self, cx: &mut ClusterContext<'_>) {
         self.is_new_member = true;
         begin_adoption(cx);
@@ -75,14 +76,16 @@ impl OrphanSweeper {
         let running: Vec<String> = std::mem::take(checked).into_values().flatten().collect();
         if !cx.meta.assignments().is_recovering() {
             self.remove_orphaned_logs(&running, cx);
-            // If the file remains, the next start proposes streams that were deleted meanwhile; nothing is lost.
+            // If the file remains, the next start proposes streams that were deleted meanwhile;
+            // nothing is lost.
             if cx.engine.disk().exists(&adoption_file(cx)) {
                 let _ = cx.engine.disk().remove_file(&adoption_file(cx));
             }
         }
     }
 
-    /// Removes the logs of groups that this server has left, so that it never votes with them or reuses them.
+    /// Removes the logs of groups that this server has left, so that it never votes with them or
+    /// reuses them.
     fn remove_orphaned_logs(&mut self, running: &[String], cx: &mut ClusterContext<'_>) {
         let mut used: BTreeSet<&str> = running.iter().map(String::as_str).collect();
         for stream in cx.meta.assignments().all() {
@@ -129,9 +132,9 @@ impl OrphanSweeper {
     }
 }
 
-/// Removes directories in the background. They are moved away first, because their names may be used again before
-/// that has happened. If the server stops in between, the next sweep finds orphans from 1970. Returns whether any
-/// was moved.
+/// Removes directories in the background. They are moved away first, because their names may be
+/// used again before that has happened. If the server stops in between, the next sweep finds
+/// orphans from 1970. Returns whether any was moved.
 fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
     let (disk, orphans) = (cx.engine.disk(), cx.engine.settings().store_dir.join(ORPHANS_DIR));
     let mut moved = Vec::new();
@@ -144,7 +147,8 @@ fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
             }
         }
     }
-    // One sync for all, or a power loss could bring back half a log. If it fails, they wait for the sweep.
+    // One sync for all, or a power loss could bring back half a log. If it fails, they wait for the
+    // sweep.
     let is_moved = !moved.is_empty() && disk.sync_dir(&orphans).is_ok();
     if is_moved {
         moved.into_iter().for_each(|dir| cx.groups.remove_dir(disk.clone(), dir));

@@ -1,12 +1,12 @@
 //! Stored streams, consumers and logs that no assignment names.
 //!
-//! The server looks for orphans only after a meta leader has confirmed the assignments. It never deletes a stream for
-//! being unknown: the stream's directory moves to `.orphans` in the store directory, and stays there for a day. A
-//! server without meta state, such as a single server that was given a `cluster` block, proposes its streams as
-//! assignments.
+//! The server looks for orphans only after a meta leader has confirmed the assignments. It never
+//! deletes a stream for being unknown: the stream's directory moves to `.orphans` in the store
+//! directory, and stays there for a day. A server without meta state, such as a single server that
+//! was given a `cluster` block, proposes its streams as assignments.
 //!
-//! Each stream shard checks its own streams. When all have finished, the meta shard removes the logs that nobody uses
-//! ([`super::orphan_sweeper`]).
+//! Each stream shard checks its own streams. When all have finished, the meta shard removes the
+//! logs that nobody uses ([`super::orphan_sweeper`]).
 //!
 //! Invariant: no stream is deleted here unless its deletion was committed.
 
@@ -30,11 +30,14 @@ use std::path::PathBuf;
 use std::task::{Poll, ready};
 use sublist::subject::subjects_collide;
 
-/// The directory of streams that were set aside, each named `<seconds since 1970>.<account>.<stream>`.
+/// The directory of streams that were set aside, each named
+/// `<seconds since 1970>.<account>.<stream>`.
 pub(super) const ORPHANS_DIR: &str = ".orphans";
-/// The same for streams that the cluster could not take over. These stay until an operator removes them.
+/// The same for streams that the cluster could not take over. These stay until an operator removes
+/// them.
 const CONFLICTS_DIR: &str = ".conflicts";
-/// This file exists while the server still has to propose streams that it stored before joining the cluster.
+/// This file exists while the server still has to propose streams that it stored before joining the
+/// cluster.
 const ADOPTION_FILE: &str = "adopting";
 /// Streams that are compared with their assignments in one turn.
 const CHECKED_PER_TURN: usize = 32;
@@ -126,8 +129,8 @@ impl Orphans {
             .command(META_SHARD, move |meta, cx| meta.orphan_sweeper.checked(shard, running, cx));
     }
 
-    /// Whether a stream that is being taken over has stored consumers without an assignment. Opened without them,
-    /// an interest stream would drop its messages.
+    /// Whether a stream that is being taken over has stored consumers without an assignment. Opened
+    /// without them, an interest stream would drop its messages.
     pub(crate) fn awaits_adopted_consumers(
         &self,
         account: &str,
@@ -183,7 +186,8 @@ fn stored_streams(cx: &ClusterContext<'_>) -> Vec<StreamKey> {
     streams
 }
 
-/// Records that the stored streams are new to the meta group, so that they are not treated as orphans.
+/// Records that the stored streams are new to the meta group, so that they are not treated as
+/// orphans.
 pub(crate) fn begin_adoption(cx: &mut ClusterContext<'_>) {
     if cx.engine.files().stored_stream_names().is_empty() {
         return;
@@ -200,7 +204,8 @@ pub(crate) fn begin_adoption(cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Removes or proposes a stream's consumers that have no assignment. Returns whether any was proposed.
+/// Removes or proposes a stream's consumers that have no assignment. Returns whether any was
+/// proposed.
 fn check_consumers(
     account: &str,
     stream: &str,
@@ -254,7 +259,8 @@ fn own_group(kind: char, cx: &mut ClusterContext<'_>) -> Group {
     Group { name, peers: vec![cx.own], storage, cluster, ..Group::default() }
 }
 
-/// Proposes a stored stream with one replica on this server. Returns whether it must be checked again.
+/// Proposes a stored stream with one replica on this server. Returns whether it must be checked
+/// again.
 fn adopt_stream(
     account: &str,
     name: &str,
@@ -285,8 +291,8 @@ fn adopt_stream(
     true
 }
 
-/// Sets aside a stream whose assignment went while this server was down. It may only be missing from a snapshot,
-/// which does not show that anybody deleted it.
+/// Sets aside a stream whose assignment went while this server was down. It may only be missing
+/// from a snapshot, which does not show that anybody deleted it.
 pub(crate) fn set_aside_missing(
     gone: &StreamAssignment,
     assets: &mut Assets,
@@ -328,9 +334,9 @@ pub(crate) fn set_aside_all(cx: &mut ClusterContext<'_>) {
     }
 }
 
-/// Sets aside the store of a replica that stopped before its first sync, which names the metadata files. The
-/// group's log stays and refills the replica: no snapshot replaces a log before the store is synced. Returns whether
-/// the store is being moved.
+/// Sets aside the store of a replica that stopped before its first sync, which names the metadata
+/// files. The group's log stays and refills the replica: no snapshot replaces a log before the
+/// store is synced. Returns whether the store is being moved.
 pub(crate) fn set_aside_unsynced(account: &str, name: &str, cx: &mut ClusterContext<'_>) -> bool {
     let (disk, dir) = (cx.engine.disk(), cx.engine.files().stream_dir(account, name));
     let has = |file| disk.exists(&dir.join(file));
@@ -349,7 +355,7 @@ fn set_aside(
     ready_if(!move_files(account, name, is_conflict, cx))
 }
 
-/// Returns whether there were files to move, and a task now makes that durable.
+/// Returns whether there were files to move, and a job now makes that durable.
 fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterContext<'_>) -> bool {
     let stream = asset(account, name, None);
     if !cx.engine.disk().exists(&cx.engine.files().stream_dir(account, name)) {

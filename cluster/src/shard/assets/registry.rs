@@ -11,9 +11,11 @@ use jetstream::shard::{AssetId, GroupId};
 use jetstream::util::time::Timestamp;
 use std::collections::BTreeMap;
 
-/// A group counts as leaderless after this long, which is enough for a leadership transfer to finish.
+/// A group counts as leaderless after this long, which is enough for a leadership transfer to
+/// finish.
 const LEADERLESS_AFTER: Time = Time::from_secs(1);
-/// A group that is leaderless this long has lost its quorum. A new group gets the same time to reach one.
+/// A group that is leaderless this long has lost its quorum. A new group gets the same time to
+/// reach one.
 const QUORUM_LOST_AFTER: Time = Time::from_secs(10);
 /// How often the loss is reported again.
 const QUORUM_LOST_REPEAT: Time = Time::from_secs(60);
@@ -29,7 +31,8 @@ pub(crate) struct Replicated {
     pub leads: Option<(Term, Timestamp)>,
     /// This server starts the first election.
     pub is_preferred: bool,
-    /// Another server starts it. A second early candidate would split the votes when the third peer is down.
+    /// Another server starts it. A second early candidate would split the votes when the third peer
+    /// is down.
     pub prefers_other: bool,
     pub has_had_leader: bool,
     pub has_led: bool,
@@ -119,7 +122,8 @@ impl Registry {
         self.leaderless.get(&id).is_some_and(|found| found.since + grace <= now)
     }
 
-    /// The groups whose lost quorum is to be reported now, of those for which this server `can_tell`.
+    /// The groups whose lost quorum is to be reported now, of those for which this server
+    /// `can_tell`.
     pub(crate) fn take_lost_quorums(
         &mut self,
         now: Time,

@@ -19,10 +19,12 @@ use jetstream::store::limits::Limits;
 use jetstream::stream::Stream;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The maximum number of replies that wait for one group. Beyond that the oldest is dropped: its client has given up.
+/// The maximum number of replies that wait for one group. Beyond that the oldest is dropped: its
+/// client has given up.
 const MAX_REPLIES: usize = 1_024;
 /// How long a follower keeps the reply to an update that it has left to its leader. That may have
-/// begun a transfer before it applies the update. If it has replied, the relay drops the second reply.
+/// begun a transfer before it applies the update. If it has replied, the relay drops the second
+/// reply.
 const STANDBY: Time = Time::from_secs(1);
 
 /// A client that waits to hear that its asset was created or updated.
@@ -36,14 +38,17 @@ pub(crate) struct Reply {
     pub group: String,
     /// It need not wait for the stream's leader any more: see [`super::consumer_barrier`].
     is_confirmed: bool,
-    /// Sending it changes nothing: a creation has an advisory, and a source's request resets its consumer.
+    /// Sending it changes nothing: a creation has an advisory, and a source's request resets its
+    /// consumer.
     is_repeatable: bool,
-    /// It was left to an earlier leader, which may have logged later updates than this server knows.
+    /// It was left to an earlier leader, which may have logged later updates than this server
+    /// knows.
     is_inherited: bool,
 }
 
 impl Reply {
-    /// Steps of a migration repeat the reply subject of the request that began it; that is answered once.
+    /// Steps of a migration repeat the reply subject of the request that began it; that is answered
+    /// once.
     pub(crate) fn of_stream(
         new: &StreamAssignment,
         old: Option<&StreamAssignment>,
@@ -88,7 +93,8 @@ impl Reply {
 #[derive(Default)]
 pub(super) struct Replies {
     waiting: BTreeMap<GroupId, Vec<Reply>>,
-    /// Groups that have heard of another leader since their last reply was added. It is expected to send them.
+    /// Groups that have heard of another leader since their last reply was added. It is expected to
+    /// send them.
     left_to_leader: BTreeSet<GroupId>,
     /// Groups that this server leads and that have replies to send.
     due: BTreeSet<GroupId>,
@@ -172,8 +178,9 @@ impl Assets {
         }
     }
 
-    /// Sends the waiting replies of the groups that this server leads; for a consumer, once its start is committed and
-    /// its messages are counted; for a stream, once its new limits are committed and enforced.
+    /// Sends the waiting replies of the groups that this server leads; for a consumer, once its
+    /// start is committed and its messages are counted; for a stream, once its new limits are
+    /// committed and enforced.
     pub(crate) fn send_replies(&mut self, cx: &mut ClusterContext<'_>) {
         for id in std::mem::take(&mut self.replies.due) {
             let Some(group) = self.registry.get(id).filter(|it| it.leads.is_some()) else {
@@ -187,7 +194,8 @@ impl Assets {
                     if updates.any(|it| !it.is_inherited) {
                         cx.with_stream(stream, StreamEntry::propose_limits);
                     }
-                    // For an inherited reply, the checks of replicas propose the limits when that is safe.
+                    // For an inherited reply, the checks of replicas propose the limits when that
+                    // is safe.
                     let lags = |it: &Stream| {
                         it.has_limits_in_flight()
                             || (has_updates && it.limits_in_force() != Limits::of(it.config()))
@@ -224,9 +232,10 @@ impl Assets {
         }
     }
 
-    /// Forgets the replies that are left to another server, once that can send them: an entry of its term is committed,
-    /// and a consumer's start. If it falls before that, its successor replies. So a leader
-    /// proposes a consumer's start only when the reply can follow: see [`Confirmations::delays_start`].
+    /// Forgets the replies that are left to another server, once that can send them: an entry of
+    /// its term is committed, and a consumer's start. If it falls before that, its successor
+    /// replies. So a leader proposes a consumer's start only when the reply can follow: see
+    /// [`Confirmations::delays_start`].
     ///
     /// [`Confirmations::delays_start`]: super::consumer_barrier::Confirmations::delays_start
     pub(crate) fn forget_sent_replies(&mut self, id: GroupId, cx: &ClusterContext<'_>) {
@@ -243,7 +252,8 @@ impl Assets {
         }
     }
 
-    /// Asks for the missing confirmations again, and sends the replies that cannot be confirmed any more.
+    /// Asks for the missing confirmations again, and sends the replies that cannot be confirmed any
+    /// more.
     pub(crate) fn retry_confirmations(&mut self, cx: &mut ClusterContext<'_>) {
         for key in self.confirmations.keys() {
             if let Some(waiting) = self.confirmations.retry(key, &self.replicas, cx) {

@@ -1,9 +1,10 @@
 //! Restoring a stream from a backup in a cluster.
 //!
-//! The meta leader assigns the stream with `restore_state`. The preferred peer unpacks the archive as a single server
-//! would, answers the client, and then joins the stream's group; the other peers do not campaign before they have heard
-//! from it, and fetch the messages by catch-up. It then proposes the archive's consumers, with itself as their first
-//! leader. Until the catch-up is over, the restored messages are on that one server.
+//! The meta leader assigns the stream with `restore_state`. The preferred peer unpacks the archive
+//! as a single server would, answers the client, and then joins the stream's group; the other peers
+//! do not campaign before they have heard from it, and fetch the messages by catch-up. It then
+//! proposes the archive's consumers, with itself as their first leader. Until the catch-up is over,
+//! the restored messages are on that one server.
 //!
 //! Invariant: a restore is kept until its archive has ended and each of its consumers has an
 //! assignment.
@@ -44,8 +45,9 @@ pub(crate) struct Restores {
 }
 
 impl Restores {
-    /// Follows the assignment of a stream that is to be restored. The preferred peer starts receiving the archive and
-    /// returns `None`; any other peer returns an assignment that makes it wait for the preferred peer.
+    /// Follows the assignment of a stream that is to be restored. The preferred peer starts
+    /// receiving the archive and returns `None`; any other peer returns an assignment that makes it
+    /// wait for the preferred peer.
     pub(crate) fn begin(
         &mut self,
         new: &StreamAssignment,
@@ -92,7 +94,8 @@ impl Restores {
     }
 }
 
-/// Makes a restored stream a replica, or has its assignment removed. Returns the assignments for its consumers.
+/// Makes a restored stream a replica, or has its assignment removed. Returns the assignments for
+/// its consumers.
 fn end_restore(
     stream: &StreamAssignment,
     failures: &mut Failures,
@@ -217,7 +220,8 @@ mod tests {
         }
     }
 
-    /// The server started one job at a time, and always had a log or a stream to sync: the archive waited for a minute.
+    /// The server started one job at a time, and always had a log or a stream to sync: the archive
+    /// waited for a minute.
     #[test]
     fn a_restore_goes_on_while_its_server_is_short_of_processor_time() {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -285,7 +289,8 @@ mod tests {
         }
     }
 
-    /// A member with a damaged log waits for an answer from all peers, which Go servers do not give.
+    /// A member with a damaged log waits for an answer from all peers, which Go servers do not
+    /// give.
     #[test]
     fn a_restored_stream_needs_only_a_majority_for_its_first_leader() {
         let mut cluster = TestCluster::with_stream(json!({}));

@@ -1,9 +1,11 @@
-//! The file that names the log which a stream or consumer gives up as it scales down to one replica.
+//! The file that names the log which a stream or consumer gives up as it scales down to one
+//! replica.
 //!
-//! Until its own files are synced, confirmed messages or acknowledgements may be only in that log. A
-//! server that finds the file at its start replays the log first.
+//! Until its own files are synced, confirmed messages or acknowledgements may be only in that log.
+//! A server that finds the file at its start replays the log first.
 //!
-//! Invariant: a power loss undoes neither [`ScaleDownMarker::write`] nor [`ScaleDownMarker::clear`].
+//! Invariant: a power loss undoes neither [`ScaleDownMarker::write`] nor
+//! [`ScaleDownMarker::clear`].
 
 use crate::meta::convergence::Asset;
 use jetstream::disk::{Durability, SharedDisk, remove_file_if_exists};
@@ -49,8 +51,8 @@ impl ScaleDownMarker {
         remove_file_if_exists(self.disk.as_ref(), &self.dir.join(FILE)).unwrap_or_default()
     }
 
-    /// Removes the record, and waits for the disk if there was one: if it reappeared after a power loss, the remains of
-    /// a deleted log would be replayed.
+    /// Removes the record, and waits for the disk if there was one: if it reappeared after a power
+    /// loss, the remains of a deleted log would be replayed.
     pub(crate) fn clear(&self) {
         if self.remove() {
             // The next sync meets the error too.

@@ -42,7 +42,8 @@ pub(crate) enum GroupWork {
     Open(Box<Opening>),
     Logs(Vec<(GroupId, LogJob)>),
     Remove(SharedDisk, PathBuf),
-    /// Makes the payload of a large append entry, as [`Host::send_shared`](jetstream::shard::Host::send_shared) takes it.
+    /// Makes the payload of a large append entry, as
+    /// [`Host::send_shared`](jetstream::shard::Host::send_shared) takes it.
     Encode {
         id: GroupId,
         record: Arc<Record>,
@@ -97,8 +98,8 @@ impl Opening {
         &self.options
     }
 
-    /// Whether the log is that of a consumer that was assigned before this server started. There may be 100,000 of them,
-    /// and none is of use without its stream.
+    /// Whether the log is that of a consumer that was assigned before this server started. There
+    /// may be 100,000 of them, and none is of use without its stream.
     pub(crate) fn is_of_restarted_consumer(&self) -> bool {
         self.options.was_member && self.options.metadata.get("type") == Some("consumer")
     }

@@ -1,4 +1,5 @@
-//! The RAFT groups that this server is a member of: their messages, their logs, and what they have agreed on.
+//! The RAFT groups that this server is a member of: their messages, their logs, and what they have
+//! agreed on.
 //!
 //! [`Groups`] runs each group's engine, and passes its effects to its [`Transport`], to its log and
 //! to its owner. Other threads write the logs ([`WorkQueue`]).
@@ -38,14 +39,15 @@ use unapplied::Unapplied;
 use work_queue::WorkQueue;
 use xxhash_rust::xxh64::xxh64;
 
-/// Bytes of entries that wait for the disk from which on a follower drops new ones and a leader proposes none.
-/// Both go on when the log has written them.
+/// Bytes of entries that wait for the disk from which on a follower drops new ones and a leader
+/// proposes none. Both go on when the log has written them.
 const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
 /// Bytes that are read from a log at once.
 const READ_BYTES: usize = 1 << 20;
 /// The most idle logs that a stop closes. Each takes two syncs, and is complete without.
 const MAX_CLOSED_AT_STOP: usize = 1_024;
-/// How long a group's turn to hold an election lasts. One that has no quorum must not keep all others waiting.
+/// How long a group's turn to hold an election lasts. One that has no quorum must not keep all
+/// others waiting.
 pub(super) const MAX_ELECTION: Time = Time::from_secs(5);
 /// Whom the log is read for when this server wants to know its own entries.
 const SELF: PeerId = PeerId([0; 8]);
@@ -96,7 +98,8 @@ struct Group {
 }
 
 impl Group {
-    /// Whether its timers stand still until [`Groups::wake`]. It still votes, and follows a leader that it hears of.
+    /// Whether its timers stand still until [`Groups::wake`]. It still votes, and follows a leader
+    /// that it hears of.
     fn awaits_election(&self, now: Time) -> bool {
         self.origin.0.managed
             && self.raft.state() != State::Leader
@@ -144,7 +147,8 @@ pub(crate) struct Groups {
     due: BTreeSet<(Time, GroupId)>,
     logs_due: BTreeSet<(Timestamp, GroupId)>,
     failed: FailedLogs,
-    /// Leaders whose inboxes this server has seen interest in, by account, each with one of its groups.
+    /// Leaders whose inboxes this server has seen interest in, by account, each with one of its
+    /// groups.
     reachable: BTreeMap<(PeerId, Arc<str>), GroupId>,
     /// A group has changed its leader or its account since `reachable` was made.
     has_new_leader: bool,
@@ -163,7 +167,8 @@ pub(crate) struct Groups {
     references: BTreeSet<PeerId>,
 }
 
-/// Whether none of the `references` is, or is about to be, in a group that has the `config` and so far the `members`.
+/// Whether none of the `references` is, or is about to be, in a group that has the `config` and so
+/// far the `members`.
 fn has_extensions(references: &BTreeSet<PeerId>, config: &Config, members: &PeerState) -> bool {
     let is_known = members.peers.len() >= members.cluster_size as usize;
     let mut peers = members.peers.iter().chain(&config.assigned);
@@ -193,7 +198,8 @@ impl Groups {
         }
     }
 
-    /// Has a group opened under an id that nobody else has. [`GroupEvent::Opened`] tells when that is done.
+    /// Has a group opened under an id that nobody else has. [`GroupEvent::Opened`] tells when that
+    /// is done.
     pub(crate) fn open(&mut self, id: GroupId, config: Config, opening: Opening) {
         let (name, options) = (opening.name().to_owned(), opening.options().clone());
         let account = self.account.clone();
@@ -235,7 +241,8 @@ impl Groups {
         let unapplied = match earlier {
             // The owner keeps its state, and gets the entries behind it.
             Some(earlier) => {
-                // A member that still joins is an observer already, and must stop being one by itself.
+                // A member that still joins is an observer already, and must stop being one by
+                // itself.
                 if raft.is_observer() != earlier.raft.is_observer() {
                     raft.set_observer(earlier.raft.is_observer(), now);
                 }
@@ -266,7 +273,8 @@ impl Groups {
         self.record_log_deadline(id);
     }
 
-    /// The log of a group has failed for a full disk: the member is gone until it can open the log again.
+    /// The log of a group has failed for a full disk: the member is gone until it can open the log
+    /// again.
     fn close_for_now(&mut self, id: GroupId, out: &mut dyn Host) {
         let Some(group) = self.groups.get(&id) else { return };
         let (mut config, mut options) = (*group.origin).clone();
@@ -310,7 +318,8 @@ impl Groups {
         std::mem::take(&mut self.active)
     }
 
-    /// Whether [`Groups::notice_lost_leaders`] has nothing to do. Looks at one group of each leader.
+    /// Whether [`Groups::notice_lost_leaders`] has nothing to do. Looks at one group of each
+    /// leader.
     pub(crate) fn reaches_leaders(&self, out: &dyn Host) -> bool {
         !self.has_new_leader
             && self.reachable.iter().all(|((_, account), id)| {
@@ -342,11 +351,13 @@ impl Groups {
         let (mut seen, mut lost) = (BTreeMap::new(), BTreeSet::new());
         self.has_new_leader = false;
         let awake = || self.awake().filter_map(|id| self.groups.get_key_value(&id));
-        // A leader whose groups are all quiescent stays known: it may be killed right after one has woken.
+        // A leader whose groups are all quiescent stays known: it may be killed right after one has
+        // woken.
         let known = self.reachable.values().filter_map(|id| self.groups.get_key_value(id));
         for (id, group) in known.chain(awake()) {
             let Some((leader, inbox)) = group.raft.leader_inbox() else { continue };
-            // Each account counts for itself: a wildcard subscription of a client looks like a leader's inbox.
+            // Each account counts for itself: a wildcard subscription of a client looks like a
+            // leader's inbox.
             let leader = (leader, group.transport.account().clone());
             if seen.contains_key(&leader) {
                 continue;
@@ -368,7 +379,8 @@ impl Groups {
         orphaned
     }
 
-    /// The groups that have timers: all that are open, not quiescent, and not waiting for their turn to hold an election.
+    /// The groups that have timers: all that are open, not quiescent, and not waiting for their
+    /// turn to hold an election.
     pub(crate) fn awake(&self) -> impl Iterator<Item = GroupId> {
         self.due.iter().map(|(_, id)| *id)
     }
@@ -396,7 +408,8 @@ impl Groups {
         self.partners.received(payload, now);
     }
 
-    /// The groups that may have to be woken, since the last call: quiescent ones, and those without a leader.
+    /// The groups that may have to be woken, since the last call: quiescent ones, and those without
+    /// a leader.
     pub(crate) fn take_suspects(&mut self) -> Vec<(GroupId, Suspicion)> {
         let mut suspects = self.partners.take_suspects();
         suspects.extend(self.leaderless.drain(..).map(|id| (id, Suspicion::Orphaned)));
@@ -453,7 +466,8 @@ impl Groups {
         self.groups.get(&id).is_some_and(|group| group.unwritten_bytes > MAX_UNWRITTEN_BYTES)
     }
 
-    /// The last applied entry of a group and the entries up to it, if a snapshot of its owner can replace some.
+    /// The last applied entry of a group and the entries up to it, if a snapshot of its owner can
+    /// replace some.
     pub(crate) fn compactable(&self, id: GroupId) -> Option<(Index, u64)> {
         let group = self.groups.get(&id)?;
         let (applied, start) = (group.raft.progress().1, group.raft.log_start().index);
@@ -699,7 +713,8 @@ impl Groups {
         if !(is_entry && self.is_congested(id)) {
             self.step(id, Input::Message(message), now, out);
         }
-        // A candidate whose log is worse keeps trying until this member campaigns, so they share its turn.
+        // A candidate whose log is worse keeps trying until this member campaigns, so they share
+        // its turn.
         let has_refused = |group: &&mut Group| group.raft.hard_state().vote.is_none();
         if is_vote_request && let Some(group) = self.groups.get_mut(&id).filter(has_refused) {
             group.elects_until = now + MAX_ELECTION;
@@ -865,7 +880,8 @@ impl Groups {
     fn carry_out(&mut self, id: GroupId, effects: Effects, now: Time, out: &mut dyn Host) {
         let Effects { writes, reads, messages, events } = effects;
         let Some(group) = self.groups.get_mut(&id) else { return };
-        // A request takes its way back through a gateway only if its inbox is subscribed to already.
+        // A request takes its way back through a gateway only if its inbox is subscribed to
+        // already.
         for event in &events {
             if let Event::Subscribe(inbox) = event {
                 group.transport.subscribe(inbox, out);
@@ -962,7 +978,8 @@ impl Groups {
         self.run_at_once(last, spread);
     }
 
-    /// Runs jobs on several threads, and gives the logs their files back. Nobody is told of their events.
+    /// Runs jobs on several threads, and gives the logs their files back. Nobody is told of their
+    /// events.
     fn run_at_once(
         &mut self,
         jobs: impl IntoIterator<Item = (GroupId, LogJob)>,
@@ -990,7 +1007,8 @@ mod tests {
     use std::collections::BTreeSet;
     use std::time::Duration;
 
-    /// A vote is written by a job of its own. Those waited until all logs were open: 40 s behind 5,000 new consumers.
+    /// A vote is written by a job of its own. Those waited until all logs were open: 40 s behind
+    /// 5,000 new consumers.
     #[test]
     fn a_group_elects_a_leader_while_the_logs_of_others_are_opened() {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -1014,7 +1032,8 @@ mod tests {
         assert!(cluster.elected("S").is_some(), "{}", cluster.log());
     }
 
-    /// The log of the first membership was removed by a job, which found that of the second in its place.
+    /// The log of the first membership was removed by a job, which found that of the second in its
+    /// place.
     #[test]
     fn a_server_leaves_a_group_and_joins_it_again_at_once() {
         let mut cluster = TestCluster::with_stream(json!({}));

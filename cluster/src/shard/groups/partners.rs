@@ -1,16 +1,17 @@
 //! The heartbeats between shards that stand for those of their quiescent groups.
 //!
-//! Two shards of different servers are **partners** while a group is quiescent between them. Each sends the other one
-//! heartbeat, however many groups they share. It comes from the pass that also runs those groups, so a shard
-//! that hangs falls silent.
+//! Two shards of different servers are **partners** while a group is quiescent between them. Each
+//! sends the other one heartbeat, however many groups they share. It comes from the pass that also
+//! runs those groups, so a shard that hangs falls silent.
 //!
 //! ```text
 //! $JSC.BEAT.<id of the receiver>:  u64 id of the sender · 64 × u32 digest
 //! ```
 //!
-//! A digest sums up the names and last entries of the shared groups that hash to it. A member that has missed its
-//! group's waking, or whose partner has lost the group, would otherwise sleep for ever. A difference that
-//! stays the same over some heartbeats is no message in transit, and wakes the groups of that digest.
+//! A digest sums up the names and last entries of the shared groups that hash to it. A member that
+//! has missed its group's waking, or whose partner has lost the group, would otherwise sleep for
+//! ever. A difference that stays the same over some heartbeats is no message in transit, and wakes
+//! the groups of that digest.
 //!
 //! Invariant: a partner's digests are those of its groups.
 
@@ -85,8 +86,9 @@ impl Partners {
         subject(self.own)
     }
 
-    /// The partner that a group's message names; `None` while it is lost. A new one is forgotten at the
-    /// next check unless it gets a group. Only heartbeats keep it alive: a group's messages may travel in a tenant's account.
+    /// The partner that a group's message names; `None` while it is lost. A new one is forgotten at
+    /// the next check unless it gets a group. Only heartbeats keep it alive: a group's messages may
+    /// travel in a tenant's account.
     pub(super) fn named(&mut self, id: u64, now: Time) -> Option<Liveness> {
         let partner = self.partners.entry(id).or_insert_with(|| {
             let liveness = Liveness::new(id);
@@ -139,7 +141,8 @@ impl Partners {
         (!self.partners.is_empty()).then_some(self.check_due)
     }
 
-    /// Sends the heartbeats that are due, in the system `account`, and suspects the groups of partners that have gone.
+    /// Sends the heartbeats that are due, in the system `account`, and suspects the groups of
+    /// partners that have gone.
     pub(super) fn tick(
         &mut self,
         account: &str,

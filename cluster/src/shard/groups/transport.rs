@@ -13,12 +13,14 @@ use jetstream::shard::{GroupId, Host, Outgoing as Message, Target};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Bytes of entries from which on a job encodes their append entry. Copying 10 MB to fresh memory takes about 7 ms.
+/// Bytes of entries from which on a job encodes their append entry. Copying 10 MB to fresh memory
+/// takes about 7 ms.
 pub(crate) const LARGE_RECORD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 2 << 20 };
-/// How long messages wait for that job before the group's next step sends them. All threads may be waiting for the disk, and
-/// followers that miss heartbeats elect another leader.
+/// How long messages wait for that job before the group's next step sends them. All threads may be
+/// waiting for the disk, and followers that miss heartbeats elect another leader.
 const LONGEST_HOLD: Time = Time::from_millis(100);
-/// The most large append entries of a group that wait for jobs. A catch-up reads them as fast as it can.
+/// The most large append entries of a group that wait for jobs. A catch-up reads them as fast as it
+/// can.
 const MAX_HELD_RECORDS: usize = 2;
 /// The subjects of every member: vote requests and append entries.
 const MEMBER_KINDS: [&str; 2] = ["V", "AE"];
@@ -115,8 +117,8 @@ impl Transport {
         to_encode
     }
 
-    /// Sends a large append entry, and the messages that have waited for it. Returns the next record
-    /// to encode.
+    /// Sends a large append entry, and the messages that have waited for it. Returns the next
+    /// record to encode.
     pub(super) fn send_encoded(
         &mut self,
         record: &Arc<Record>,

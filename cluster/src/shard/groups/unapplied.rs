@@ -1,7 +1,7 @@
 //! The entries of a RAFT group that are in its log but not yet handed to its owner.
 //!
-//! The newest entries stay in memory until they are handed over. Older ones are read from the log again, so an
-//! owner that is far behind costs no memory.
+//! The newest entries stay in memory until they are handed over. Older ones are read from the log
+//! again, so an owner that is far behind costs no memory.
 //!
 //! Invariant: the owner gets only committed entries, in order and once.
 

@@ -13,10 +13,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// How many jobs of open logs go ahead of each opening. A new group soon needs several such jobs for its election. If logs
-/// were opened faster than those are done, the votes of all groups would wait behind thousands of them.
+/// How many jobs of open logs go ahead of each opening. A new group soon needs several such jobs
+/// for its election. If logs were opened faster than those are done, the votes of all groups would
+/// wait behind thousands of them.
 const LONE_JOBS_PER_OPENING: u8 = 15;
-/// The most jobs of logs that one thread runs together. It bounds what one commit of the journal holds in memory.
+/// The most jobs of logs that one thread runs together. It bounds what one commit of the journal
+/// holds in memory.
 const MAX_SHARED_JOBS: usize = 256;
 /// The logs that may wait for the disk before elections and transfers slow down.
 const MAX_BACKLOG: usize = 128;
@@ -29,7 +31,8 @@ type Begin<'a> = dyn FnMut(GroupId) -> Option<LogJob> + 'a;
 pub(crate) struct WorkQueue {
     /// Groups whose logs have something to write or read.
     logs: VecDeque<GroupId>,
-    /// Jobs that wait for their own files. Each gets a thread, so that shared syncs do not wait behind them.
+    /// Jobs that wait for their own files. Each gets a thread, so that shared syncs do not wait
+    /// behind them.
     lone_jobs: VecDeque<(GroupId, LogJob)>,
     /// The jobs of logs that have begun and not finished.
     open_jobs: usize,
@@ -42,7 +45,8 @@ pub(crate) struct WorkQueue {
     openings: VecDeque<Opening>,
     /// Openings that wait for all others.
     late_openings: VecDeque<Opening>,
-    /// Openings that wait for the removal of an earlier log: a server can leave a group and join it again at once.
+    /// Openings that wait for the removal of an earlier log: a server can leave a group and join it
+    /// again at once.
     postponed: Vec<Opening>,
     /// The first of each group's unsent messages.
     large_records: VecDeque<(GroupId, Arc<Record>)>,
@@ -132,8 +136,8 @@ impl WorkQueue {
             || !self.removals.is_empty()
     }
 
-    /// The next work for another thread. Writes that share a sync take turns with all other work, so that neither
-    /// waits for a long queue of the other.
+    /// The next work for another thread. Writes that share a sync take turns with all other work,
+    /// so that neither waits for a long queue of the other.
     pub(crate) fn next(&mut self, begin: &mut Begin<'_>) -> Option<GroupWork> {
         self.shared_first = !self.shared_first;
         if self.shared_first {
@@ -143,8 +147,8 @@ impl WorkQueue {
         }
     }
 
-    /// Whether a waiting job of the engine goes ahead of the groups' work, as every fourth one does. A server that is
-    /// short of processor time always has a log to write.
+    /// Whether a waiting job of the engine goes ahead of the groups' work, as every fourth one
+    /// does. A server that is short of processor time always has a log to write.
     pub(crate) fn gives_way(&mut self) -> bool {
         self.jobs_ahead = (self.jobs_ahead + 1) % 4;
         self.jobs_ahead == 0

@@ -1,9 +1,10 @@
-//! Keeps the meta group apart from that of another cluster, which a wrong route has brought within reach.
+//! Keeps the meta group apart from that of another cluster, which a wrong route has brought within
+//! reach.
 //!
-//! All meta groups have one name, and RAFT's messages do not say which cluster they belong to. A member that followed
-//! the other leader would take its assignments, and give up its own streams. So a member ignores leaders and candidates
-//! that are not in its group while its own leader lives. It cannot ignore them for good: it may have missed the entry
-//! that added them.
+//! All meta groups have one name, and RAFT's messages do not say which cluster they belong to. A
+//! member that followed the other leader would take its assignments, and give up its own streams.
+//! So a member ignores leaders and candidates that are not in its group while its own leader lives.
+//! It cannot ignore them for good: it may have missed the entry that added them.
 //!
 //! Invariant: a follower ignores foreign peers for no longer than the timeout without a sign of its
 //! own leader.
@@ -13,10 +14,11 @@ use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
 use jetstream::shard::{GroupId, Incoming, Level};
 
-/// For how many heartbeats a foreign peer is ignored without a sign of the group's own leader. That is less than an
-/// election timeout, so a member that is merely behind disturbs nobody.
+/// For how many heartbeats a foreign peer is ignored without a sign of the group's own leader. That
+/// is less than an election timeout, so a member that is merely behind disturbs nobody.
 const TIMEOUT: u32 = 3;
-/// After this many ignored entries or heartbeats the log tells of the other cluster, and again after ten times as many.
+/// After this many ignored entries or heartbeats the log tells of the other cluster, and again
+/// after ten times as many.
 const REPORT_AFTER: u32 = 10;
 
 /// What this server has heard from outside its meta group.
@@ -27,7 +29,8 @@ pub(crate) struct ForeignPeers {
     ignored: u32,
 }
 
-/// The leader or candidate behind a message, and whether it leads. Inquiries and empty candidates do no harm.
+/// The leader or candidate behind a message, and whether it leads. Inquiries and empty candidates
+/// do no harm.
 fn claimant(message: &Incoming) -> Option<(PeerId, bool)> {
     if message.subject.starts_with(b"$NRG.AE.") {
         let record = Record::decode(message.payload.clone()).ok()?;
@@ -88,8 +91,8 @@ mod tests {
     use crate::shard::tests::test_cluster::TestCluster;
     use serde_json::json;
 
-    /// The two meta groups once became one without a word in the log, with different assignments on its members, and had
-    /// no quorum when the route was removed.
+    /// The two meta groups once became one without a word in the log, with different assignments on
+    /// its members, and had no quorum when the route was removed.
     #[test]
     fn two_clusters_of_one_name_stay_apart_when_a_route_joins_them() {
         for (elections, compacts) in [(0, false), (1, false), (3, true)] {

@@ -1,7 +1,8 @@
 //! The meta leader's work that goes through many assignments, done in steps.
 //!
-//! A task reads the assignments as they are when its turn comes. A leader that steps down drops the rest: its successor
-//! heals all streams and their consumers, and an operator's request stays unanswered.
+//! A task reads the assignments as they are when its turn comes. A leader that steps down drops the
+//! rest: its successor heals all streams and their consumers, and an operator's request stays
+//! unanswered.
 //!
 //! Invariant: the tasks of a turn wait until those of the turn before are applied, so other
 //! requests queue behind one turn's proposals at most.

@@ -1,9 +1,10 @@
 //! Finishes changes of peers that wait for a group leader of version 2.14.
 //!
-//! Such a leader ignores a desired state. A Go meta leader of version 2.15 writes one regardless, and a group can
-//! elect an old peer while it has one. So the meta leader asks the old peers of every group with a desired state
-//! whether they lead it, and rewrites the assignment if one does. It asks for `RAFTZ`, because an old follower whose
-//! stream scales to one replica calls itself the leader in the stream's info.
+//! Such a leader ignores a desired state. A Go meta leader of version 2.15 writes one regardless,
+//! and a group can elect an old peer while it has one. So the meta leader asks the old peers of
+//! every group with a desired state whether they lead it, and rewrites the assignment if one does.
+//! It asks for `RAFTZ`, because an old follower whose stream scales to one replica calls itself the
+//! leader in the stream's info.
 //!
 //! Invariant: an assignment is rewritten only for a single old peer, or for one that says that it
 //! leads the group.
@@ -81,7 +82,8 @@ impl LegacyLeaders {
         self.requested = groups.into_iter().map(|(asset, _)| asset).collect();
     }
 
-    /// Handles an old peer's `RAFTZ`. A reply from an earlier round names another group, and is ignored.
+    /// Handles an old peer's `RAFTZ`. A reply from an earlier round names another group, and is
+    /// ignored.
     pub(crate) fn peer_replied(
         &self,
         index: &str,
@@ -181,9 +183,10 @@ fn rewrite_for_legacy_leader(
     log_rewrite(asset, leader, cx);
 }
 
-/// Ends the way of a stream to a single replica on its old leader. That server stops replicating when it gets an
-/// assignment with one replica, so no other peer may have its latest messages. Another such assignment would make
-/// it replicate again after a gap: the stream's stays as it is until the consumers have arrived.
+/// Ends the way of a stream to a single replica on its old leader. That server stops replicating
+/// when it gets an assignment with one replica, so no other peer may have its latest messages.
+/// Another such assignment would make it replicate again after a gap: the stream's stays as it is
+/// until the consumers have arrived.
 fn leave_stream_to_legacy_leader(
     old: &StreamAssignment,
     leader: PeerId,
@@ -198,7 +201,8 @@ fn leave_stream_to_legacy_leader(
     (desired.peers, desired.scale_down) = (vec![leader], false);
     let mut ops = remap_with_desired_states(&old.with_group(group.clone()), cx);
     for op in &mut ops {
-        // Both forms at once: without a desired state, a new leader of a consumer would wait for its stream.
+        // Both forms at once: without a desired state, a new leader of a consumer would wait for
+        // its stream.
         if let Op::AssignConsumer(consumer) = op {
             let desired = consumer.group.desired.clone();
             cx.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, 1));
@@ -238,7 +242,8 @@ mod tests {
     use crate::shard::tests::test_cluster::TestCluster;
     use serde_json::{Value, json};
 
-    /// Answers `RAFTZ` for ten seconds in the name of an old server, which says of every group that it is in `state`.
+    /// Answers `RAFTZ` for ten seconds in the name of an old server, which says of every group that
+    /// it is in `state`.
     fn reply_with_raftz(cluster: &mut TestCluster, server: usize, state: &str) {
         let requests =
             cluster.subscribe_as_system(server, &format!("$SYS.REQ.SERVER.ID{server}.RAFTZ"));

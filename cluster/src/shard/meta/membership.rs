@@ -20,9 +20,11 @@ const UNRESPONSIVE: Time = Time::from_secs(4);
 const INQUIRE_FOR: Time = Time::from_secs(2);
 /// How often the reason for having no meta leader is logged.
 const LEADERLESS_REPORT: Time = Time::from_secs(10);
-/// The file with the names of the members, so that the log can name those that are missing after a restart.
+/// The file with the names of the members, so that the log can name those that are missing after a
+/// restart.
 const NAMES_FILE: &str = "members.json";
-/// This file exists if the last leafnode connection showed that the server does not extend the hub's domain.
+/// This file exists if the last leafnode connection showed that the server does not extend the
+/// hub's domain.
 const NOT_EXTENDED_FILE: &str = "not-extended";
 
 /// This server's view of the other servers and of its own membership.
@@ -30,11 +32,13 @@ const NOT_EXTENDED_FILE: &str = "not-extended";
 pub(crate) struct Servers {
     /// New members of the meta group that have not published their statistics yet.
     newcomers: BTreeSet<PeerId>,
-    /// Servers whose subscriptions have been seen. When these vanish, the connection to the server has closed.
+    /// Servers whose subscriptions have been seen. When these vanish, the connection to the server
+    /// has closed.
     connected: BTreeSet<PeerId>,
     /// When to log next why there is no meta leader.
     next_report: Option<Time>,
-    /// Until when to keep asking a newly seen server, whose RAFT groups may not have subscribed yet.
+    /// Until when to keep asking a newly seen server, whose RAFT groups may not have subscribed
+    /// yet.
     inquire_until: Time,
     /// The content of [`NAMES_FILE`].
     saved_names: Vec<String>,
@@ -169,7 +173,8 @@ impl Servers {
         }
     }
 
-    /// A server is offline when the connection to it has closed, or when it does not answer the meta leader.
+    /// A server is offline when the connection to it has closed, or when it does not answer the
+    /// meta leader.
     fn check_presence(&mut self, cx: &mut ClusterContext<'_>) {
         let progress = cx.groups.raft(cx.meta.id()).map(|raft| raft.replicas()).unwrap_or_default();
         let (system, connected) = (&cx.settings.system_account, &mut self.connected);
@@ -197,7 +202,8 @@ impl Servers {
     }
 }
 
-/// Two servers with one name have one peer id and would vote twice. The one that started later gives up.
+/// Two servers with one name have one peer id and would vote twice. The one that started later
+/// gives up.
 fn name_conflict(other: &Node, cx: &ClusterContext<'_>) -> Option<String> {
     let own = cx.nodes.get(cx.own).filter(|own| own.room.is_some())?;
     let is_later = (own.started, &own.server_id) > (other.started, &other.server_id);
@@ -209,8 +215,8 @@ fn name_conflict(other: &Node, cx: &ClusterContext<'_>) -> Option<String> {
     })
 }
 
-/// A new meta group expects a member for each configured route. Once all of these servers are known, those
-/// without JetStream are left out.
+/// A new meta group expects a member for each configured route. Once all of these servers are
+/// known, those without JetStream are left out.
 fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
     let Some(raft) = cx.groups.raft(cx.meta.id()).filter(|raft| raft.last().index == Index(0))
     else {

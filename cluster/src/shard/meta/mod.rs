@@ -1,8 +1,8 @@
 //! The meta group on this server: its log, the resulting assignments, and start-up.
 //!
-//! After a start the assignments are *recovering*: the log may be out of date, so nothing is created or removed
-//! until a leader has confirmed it. If no leader shows up, the server runs the assets whose files agree with its
-//! last snapshot, so that streams with their own quorum go on.
+//! After a start the assignments are *recovering*: the log may be out of date, so nothing is
+//! created or removed until a leader has confirmed it. If no leader shows up, the server runs the
+//! assets whose files agree with its last snapshot, so that streams with their own quorum go on.
 //!
 //! This module passes the group's events and entries to the parts that they concern. The state is
 //! in [`state`].
@@ -48,7 +48,8 @@ pub(super) const NAME: &str = "_meta_";
 const LEADER_SUBJECTS: &str = "$SYS.JSC.*.ASSIGNMENT.*";
 
 impl ServerShard {
-    /// Sets the thresholds of the meta log after a reload, on the meta shard. A single server has no such log.
+    /// Sets the thresholds of the meta log after a reload, on the meta shard. A single server has
+    /// no such log.
     pub fn set_meta_compaction(&mut self, thresholds: MetaCompaction) {
         if let Some(cluster) = &mut self.cluster {
             cluster.services.settings.meta_compaction = thresholds;
@@ -142,7 +143,8 @@ impl ClusterState {
         self.assets.withdraw(cx.meta.id(), cx);
     }
 
-    /// Restores the assignments from a snapshot. An unreadable snapshot fails the meta group and removes no assets.
+    /// Restores the assignments from a snapshot. An unreadable snapshot fails the meta group and
+    /// removes no assets.
     fn restore(&mut self, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
         self.meta_snapshots.restored(snapshot.len());
         match cx.meta.restore(snapshot) {
@@ -197,7 +199,8 @@ impl ClusterState {
         self.meta_snapshots.record_change(cx.time);
     }
 
-    /// Lets the stream shards run their assignments once those are confirmed, or no leader has come.
+    /// Lets the stream shards run their assignments once those are confirmed, or no leader has
+    /// come.
     pub(super) fn check_recovered(&mut self, cx: &mut ClusterContext<'_>) {
         let Some((changes, origin)) = cx.meta.check_recovered(cx.groups, cx.since, cx.time) else {
             return;
@@ -213,7 +216,8 @@ impl ClusterState {
         self.meta_snapshots.tick(cx);
     }
 
-    /// Reads the files that the last run left beside the logs. Must be called before the meta group's log is opened.
+    /// Reads the files that the last run left beside the logs. Must be called before the meta
+    /// group's log is opened.
     pub(super) fn start_membership(&mut self, cx: &mut ClusterContext<'_>) {
         self.servers.load_names(cx);
         if cx.settings.is_observer && membership::was_not_extended(cx) {
@@ -317,8 +321,8 @@ impl ClusterState {
         });
     }
 
-    /// Disables JetStream after an operator has removed this server. Deletes the logs and sets the streams aside, so
-    /// that nothing can restart under the old assignments.
+    /// Disables JetStream after an operator has removed this server. Deletes the logs and sets the
+    /// streams aside, so that nothing can restart under the old assignments.
     fn removed_from_cluster(&mut self, cx: &mut ClusterContext<'_>) {
         cx.out
             .log(Level::Error, "JetStream being DISABLED, our server was removed from the cluster");
@@ -356,7 +360,8 @@ impl ClusterState {
         cx.close_group(cx.meta.id(), NAME);
     }
 
-    /// Gives up this server's own meta state to join another meta group. Its streams are offered to that one.
+    /// Gives up this server's own meta state to join another meta group. Its streams are offered to
+    /// that one.
     fn reset_meta(&mut self, cx: &mut ClusterContext<'_>) {
         if cx.shards.is_disabled() {
             return;
@@ -498,7 +503,8 @@ mod tests {
             });
         }
         assert_eq!(cluster.content("S"), numbers(0..2));
-        // A leader knows its own operations before they are committed, so it shows this one only as a follower.
+        // A leader knows its own operations before they are committed, so it shows this one only as
+        // a follower.
         cluster.step_down("S.c");
         cluster.assert_on_replicas("S.c", json!({ "num_ack_pending": 1 }));
     }

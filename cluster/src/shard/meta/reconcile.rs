@@ -1,5 +1,5 @@
-//! The meta leader's side of changes of peers: it proposes them, answers the steps that group leaders ask for,
-//! and heals groups that have lost peers.
+//! The meta leader's side of changes of peers: it proposes them, answers the steps that group
+//! leaders ask for, and heals groups that have lost peers.
 //!
 //! Invariant: a stream has at most one queued task that remaps its consumers.
 
@@ -63,7 +63,8 @@ impl Reconciler {
         }
     }
 
-    /// Queues a task for each of these streams. It gets the assignment of its time, unless the stream was deleted.
+    /// Queues a task for each of these streams. It gets the assignment of its time, unless the
+    /// stream was deleted.
     pub(crate) fn add_stream_tasks(
         &mut self,
         streams: Vec<Arc<StreamAssignment>>,
@@ -98,7 +99,8 @@ impl Reconciler {
         cx.propose_ops(std::iter::once(Op::UpdateStream(new)).chain(consumers).collect());
     }
 
-    /// The first operations that bring a stream's consumers onto its target peers. Tasks propose the others.
+    /// The first operations that bring a stream's consumers onto its target peers. Tasks propose
+    /// the others.
     fn remap_consumers(
         &mut self,
         stream: &StreamAssignment,
@@ -113,8 +115,9 @@ impl Reconciler {
         first: &str,
         cx: &mut ClusterContext<'_>,
     ) -> Vec<Op> {
-        // A leader of version 2.14 would end a move without the consumers that have not begun theirs. An unreplicated
-        // stream that starts anew on another server would drop what only the missing consumers need.
+        // A leader of version 2.14 would end a move without the consumers that have not begun
+        // theirs. An unreplicated stream that starts anew on another server would drop what only
+        // the missing consumers need.
         let needs_all = cx.nodes.has_old_peer(&stream.group)
             || (!stream.group.is_replicated()
                 && stream.stream.config.retention == RetentionPolicy::Interest);
@@ -174,8 +177,9 @@ impl Reconciler {
             let current = stream.and_then(|stream| stream.consumers.get(&new.name));
             !current.is_some_and(|current| cx.meta.follows_in_the_old_way(current, old, cx.nodes))
         });
-        // A leader of version 2.14 takes the old peers out of the RAFT group without waiting for the consumers. Its
-        // successor then asks to unassign those peers, which would delete the consumers' replicas on them.
+        // A leader of version 2.14 takes the old peers out of the RAFT group without waiting for
+        // the consumers. Its successor then asks to unassign those peers, which would delete the
+        // consumers' replicas on them.
         let hosts_consumer = |peer: PeerId| {
             stream.is_some_and(|stream| stream.consumers.values().any(|c| c.group.has(peer)))
         };
@@ -189,8 +193,8 @@ impl Reconciler {
         cx.propose_ops(update.into_iter().chain(consumers).collect());
     }
 
-    /// Replaces the peers that have left the meta group and fills missing replicas, on `newcomer` alone if there
-    /// is one.
+    /// Replaces the peers that have left the meta group and fills missing replicas, on `newcomer`
+    /// alone if there is one.
     pub(crate) fn heal_streams(&mut self, newcomer: Option<PeerId>, cx: &mut ClusterContext<'_>) {
         let streams = supported_streams(cx);
         self.add_stream_tasks(streams, move |reconciler, old, cx| {
@@ -227,8 +231,8 @@ impl Reconciler {
     }
 }
 
-/// Refuses to move a single replica between Go servers of 2.14 and of 2.15. The newer one needs further
-/// assignments for that, and the first of them makes the older one stop replicating.
+/// Refuses to move a single replica between Go servers of 2.14 and of 2.15. The newer one needs
+/// further assignments for that, and the first of them makes the older one stop replicating.
 pub(crate) fn check_single_move(
     group: &Group,
     replicas: usize,
@@ -252,8 +256,8 @@ pub(crate) fn supported_streams(cx: &ClusterContext<'_>) -> Vec<Arc<StreamAssign
     all.filter(|found| found.stream.unsupported().is_none()).cloned().collect()
 }
 
-/// A peer that has left a stream has deleted its consumers. If `new` brings it back before all of them were remapped,
-/// the others are remapped now: they would seem to run there.
+/// A peer that has left a stream has deleted its consumers. If `new` brings it back before all of
+/// them were remapped, the others are remapped now: they would seem to run there.
 fn remap_before_return(new: &StreamAssignment, cx: &mut ClusterContext<'_>) {
     let Some(stream) = cx.meta.planned().stream(new.account(), new.name()) else { return };
     let old = stream.assignment.clone();
@@ -272,8 +276,9 @@ pub(crate) fn propose_consumer_change(mut new: ConsumerAssignment, cx: &mut Clus
     cx.propose(Op::AssignConsumer(new));
 }
 
-/// Gives a consumer's change the form of version 2.14, which assigns new peers at once. It keeps its desired state
-/// until its stream is assigned to them: a server refuses a consumer whose stream it does not host.
+/// Gives a consumer's change the form of version 2.14, which assigns new peers at once. It keeps
+/// its desired state until its stream is assigned to them: a server refuses a consumer whose stream
+/// it does not host.
 fn fit_to_old_peers(
     consumer: &mut ConsumerAssignment,
     stream: &StreamAssignment,
@@ -287,7 +292,8 @@ fn fit_to_old_peers(
     }
 }
 
-/// The operations that bring a stream's consumers onto its target peers, whatever versions those run.
+/// The operations that bring a stream's consumers onto its target peers, whatever versions those
+/// run.
 pub(crate) fn remap_with_desired_states(
     stream: &StreamAssignment,
     cx: &mut ClusterContext<'_>,
@@ -295,7 +301,8 @@ pub(crate) fn remap_with_desired_states(
     remap_step(stream, "", usize::MAX, cx).0
 }
 
-/// At most `limit` of those operations, for the consumers from the name `first` on, and the name to go on with.
+/// At most `limit` of those operations, for the consumers from the name `first` on, and the name to
+/// go on with.
 fn remap_step(
     stream: &StreamAssignment,
     first: &str,

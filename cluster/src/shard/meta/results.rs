@@ -1,8 +1,8 @@
 //! Assignments that a server could not carry out.
 //!
-//! The server reports the failure to the meta leader. The meta leader answers the client, and removes the asset if it
-//! was only just created, so that a failed request leaves nothing behind. A new stream that found no room is first
-//! retried in the clusters farther from its client.
+//! The server reports the failure to the meta leader. The meta leader answers the client, and
+//! removes the asset if it was only just created, so that a failed request leaves nothing behind. A
+//! new stream that found no room is first retried in the clusters farther from its client.
 //!
 //! Invariant: a report removes only an asset that is new or being restored.
 

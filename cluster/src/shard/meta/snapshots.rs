@@ -12,8 +12,9 @@ const SNAPSHOT_DELAY: (Time, Time) = (Time::from_secs(2), Time::from_secs(60));
 /// What each byte of the last snapshot adds to that delay.
 const SNAPSHOT_DELAY_PER_BYTE: Time = Time::from_micros(100);
 
-/// How long the log of the meta group must be before a snapshot replaces it. One threshold that is passed is enough;
-/// without any, a snapshot follows soon after every change. A shutdown always takes one.
+/// How long the log of the meta group must be before a snapshot replaces it. One threshold that is
+/// passed is enough; without any, a snapshot follows soon after every change. A shutdown always
+/// takes one.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MetaCompaction {
     /// `meta_compact`: entries in the log; 0 for no such threshold.

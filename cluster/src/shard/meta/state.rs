@@ -130,7 +130,8 @@ impl Meta {
         Ok(found.ok_or(ErrorKind::StreamNotFound)?.assignment.clone())
     }
 
-    /// The assignment of a consumer, proposals in flight included, without the request that made it.
+    /// The assignment of a consumer, proposals in flight included, without the request that made
+    /// it.
     pub(crate) fn planned_consumer(
         &self,
         account: &str,
@@ -156,8 +157,9 @@ impl Meta {
         Some((&consumer.group, if waits { consumer.group.peers.len() } else { replicas }))
     }
 
-    /// Whether a consumer is moving to the target peers of its stream without a desired state, because the stream
-    /// has a peer of version 2.14. The stream can have one nevertheless: a Go leader of version 2.15 asks for it.
+    /// Whether a consumer is moving to the target peers of its stream without a desired state,
+    /// because the stream has a peer of version 2.14. The stream can have one nevertheless: a Go
+    /// leader of version 2.15 asks for it.
     pub(crate) fn follows_in_the_old_way(
         &self,
         consumer: &ConsumerAssignment,
@@ -196,7 +198,8 @@ impl Meta {
         }
     }
 
-    /// Keeps a stream shard's copy current. Changes that do not come from the log replace what it knows.
+    /// Keeps a stream shard's copy current. Changes that do not come from the log replace what it
+    /// knows.
     pub(crate) fn follow(&mut self, changes: &[Change], origin: Origin) {
         match origin {
             Origin::Log => {}
@@ -277,9 +280,9 @@ impl Meta {
         }
     }
 
-    /// Ends the recovery once this server has applied an entry of the current leader's own term: everything that
-    /// was ever committed comes before it. The leader's commit index alone proves nothing; it lags after an
-    /// election. Returns the assignments that may run from now on.
+    /// Ends the recovery once this server has applied an entry of the current leader's own term:
+    /// everything that was ever committed comes before it. The leader's commit index alone proves
+    /// nothing; it lags after an election. Returns the assignments that may run from now on.
     pub(super) fn check_recovered(
         &mut self,
         groups: &Groups,

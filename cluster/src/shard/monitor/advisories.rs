@@ -1,6 +1,7 @@
 //! Advisories about leaders, quorums and members.
 //!
-//! Invariant: an advisory is built only if its subject has interest, and only the system account's copy names the account.
+//! Invariant: an advisory is built only if its subject has interest, and only the system account's
+//! copy names the account.
 
 use super::info::ClusterView;
 use crate::shard::ClusterContext;

@@ -1,12 +1,13 @@
 //! Whether this server's part of the cluster is ready, as `/healthz` reports it.
 //!
-//! The check only reads: it never repairs anything. Its texts are those of the reference. Where servers are
-//! missing, their names follow after a colon.
+//! The check only reads: it never repairs anything. Its texts are those of the reference. Where
+//! servers are missing, their names follow after a colon.
 //!
-//! Unlike the reference, a replica whose group has no leader is not healthy: a rolling restart that went on at that
-//! moment could take the group's quorum away.
+//! Unlike the reference, a replica whose group has no leader is not healthy: a rolling restart that
+//! went on at that moment could take the group's quorum away.
 //!
-//! Invariant: a check in several parts visits every asset that exists from its first part to its last.
+//! Invariant: a check in several parts visits every asset that exists from its first part to its
+//! last.
 
 use super::info::ClusterView;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
@@ -23,10 +24,11 @@ use jetstream::util::time::Timestamp;
 use parser::compat::quote::quote;
 use std::ops::Bound::{Included, Unbounded};
 
-/// A consumer that was created within this time need not run yet. Clients create consumers all the time, and each
-/// would fail a readiness probe until it has a leader.
+/// A consumer that was created within this time need not run yet. Clients create consumers all the
+/// time, and each would fail a readiness probe until it has a leader.
 const NEW_CONSUMER: Time = Time::from_secs(5);
-/// A stream replica counts as current for this long after it last was: a busy follower is often an entry behind.
+/// A stream replica counts as current for this long after it last was: a busy follower is often an
+/// entry behind.
 const RECENTLY: Time = Time::from_secs(1);
 
 /// The maximum number of streams and consumers that one call checks.
@@ -39,7 +41,8 @@ pub struct HealthCheck {
     pub problems: Vec<Unhealthy>,
     /// Whether everything is checked.
     pub is_done: bool,
-    /// The account, the stream and the consumer to go on with. Without a consumer, the stream itself is next.
+    /// The account, the stream and the consumer to go on with. Without a consumer, the stream
+    /// itself is next.
     next: [String; 3],
 }
 
@@ -50,15 +53,16 @@ impl HealthCheck {
 }
 
 impl ServerShard {
-    /// Why the meta layer of this server is not ready; `None` if it is, and on any shard but the meta shard.
+    /// Why the meta layer of this server is not ready; `None` if it is, and on any shard but the
+    /// meta shard.
     pub fn meta_problem(&self, now: Timestamp) -> Option<String> {
         let cluster = self.meta_shard()?;
         meta_problem(cluster.view(&self.engine, now), cluster.state.leadership.is_meta_observer())
     }
 
-    /// Checks the streams and consumers that this shard stores or, in a cluster, is assigned. An empty name
-    /// stands for all. A server of a cluster ignores `stored`, and checks a bounded part in each call: the caller repeats it
-    /// until `check` is done.
+    /// Checks the streams and consumers that this shard stores or, in a cluster, is assigned. An
+    /// empty name stands for all. A server of a cluster ignores `stored`, and checks a bounded part
+    /// in each call: the caller repeats it until `check` is done.
     pub fn check_assets(
         &self,
         names: [&str; 3],
@@ -161,7 +165,8 @@ impl Check<'_> {
         }
     }
 
-    /// Checks consumers from `first` on, while any are `left` for this call. Returns the one to go on with.
+    /// Checks consumers from `first` on, while any are `left` for this call. Returns the one to go
+    /// on with.
     fn consumers<'a>(
         &self,
         stream: &'a Stream,

@@ -126,7 +126,8 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    /// Info on the given peers of a RAFT group, sorted by name. Only a leader knows the others' progress.
+    /// Info on the given peers of a RAFT group, sorted by name. Only a leader knows the others'
+    /// progress.
     pub(crate) fn replica_infos(&self, id: GroupId, peers: &[PeerId]) -> Vec<ReplicaInfo> {
         let raft = self.groups.raft(id);
         let progress = raft.map(|raft| raft.replicas()).unwrap_or_default();
@@ -179,8 +180,8 @@ impl<'a> ClusterView<'a> {
     }
 }
 
-/// Gives the engine the cluster details for a local asset's next info response. Alternates are listed only for a
-/// `client`.
+/// Gives the engine the cluster details for a local asset's next info response. Alternates are
+/// listed only for a `client`.
 pub(crate) fn show_asset(
     asset: &Asset,
     client: Option<&Requester>,

@@ -23,7 +23,8 @@ impl<'a> ClusterLog<'a> {
         ClusterLog { nodes, out }
     }
 
-    /// Logs the peers that committed changes add to streams and remove from them. Consumers follow their streams.
+    /// Logs the peers that committed changes add to streams and remove from them. Consumers follow
+    /// their streams.
     pub(crate) fn peer_changes(self, changes: &[Change]) {
         let ClusterLog { nodes, out } = self;
         let without = |peers: &[PeerId], others: &[PeerId]| -> Vec<PeerId> {
@@ -51,7 +52,8 @@ impl<'a> ClusterLog<'a> {
         }
     }
 
-    /// Logs that `server` has started without the messages of a stream of which it has the only replica.
+    /// Logs that `server` has started without the messages of a stream of which it has the only
+    /// replica.
     pub(crate) fn recreated(self, stream: &StreamAssignment, server: &str) {
         let (level, why) = match stream.stream.config.storage {
             StorageType::File => (Level::Error, "its files are missing"),
@@ -101,7 +103,8 @@ impl<'a> ClusterLog<'a> {
             Notice::Sound => {
                 (Level::Info, "the log is up to date, and this server votes in full".to_owned())
             }
-            // A server may have thousands of consumers, and each lacks a few entries after a restart.
+            // A server may have thousands of consumers, and each lacks a few entries after a
+            // restart.
             Notice::CaughtUp(_) if asset.is_some_and(|asset| asset.consumer.is_some()) => return,
             Notice::CaughtUp(index) => {
                 (Level::Info, format!("caught up with its leader at entry {}", index.0))

@@ -1,7 +1,8 @@
-//! What monitoring shows of the cluster: `meta_cluster`, `/raftz`, the peers in `/jsz`, and the streams that the
-//! metrics count as degraded.
+//! What monitoring shows of the cluster: `meta_cluster`, `/raftz`, the peers in `/jsz`, and the
+//! streams that the metrics count as degraded.
 //!
-//! Every report is this server's view. Only a group's leader knows the progress of the other members.
+//! Every report is this server's view. Only a group's leader knows the progress of the other
+//! members.
 //!
 //! Invariant: a report only reads, and wakes no quiescent group.
 
@@ -23,8 +24,8 @@ use jetstream::util::time::Timestamp;
 use serde::Serialize;
 use std::ops::Not;
 
-/// A follower counts as behind when it lacks this many entries, or lacks any and has been silent for this long. A
-/// busy follower always lacks a few.
+/// A follower counts as behind when it lacks this many entries, or lacks any and has been silent
+/// for this long. A busy follower always lacks a few.
 const BEHIND: (u64, Time) = (100, Time::from_secs(3));
 
 /// The meta group, as `meta_cluster` in `/jsz` and `meta` in `/varz` and `STATSZ`.
@@ -49,8 +50,8 @@ pub struct MetaReport {
     /// An operator has lowered the quorum.
     #[serde(skip_serializing_if = "Not::not")]
     pub rescue: bool,
-    /// API requests that wait. The engine answers in the turn in which it reads a request, unless it has to load
-    /// the account first.
+    /// API requests that wait. The engine answers in the turn in which it reads a request, unless
+    /// it has to load the account first.
     pending: usize,
     pending_requests: usize,
     pending_infos: usize,
@@ -180,15 +181,16 @@ impl ServerShard {
         Some(cluster.view(&self.engine, now).meta_report(cluster.state.router.waiting()))
     }
 
-    /// The assignments of the whole cluster, the known servers, and the members of the meta group; `None` on any shard
-    /// but the meta shard. The assignments are shared, not copied.
+    /// The assignments of the whole cluster, the known servers, and the members of the meta group;
+    /// `None` on any shard but the meta shard. The assignments are shared, not copied.
     pub fn meta_state(&self) -> Option<(Assignments, Nodes, Vec<PeerId>)> {
         let Services { meta, nodes, groups, shards, .. } = &self.meta_shard()?.services;
         let members = shards.meta_members(meta, groups).to_vec();
         Some((meta.assignments().clone(), nodes.clone(), members))
     }
 
-    /// A value that is cheap to compute and changes with the main figures of [`ServerShard::meta_report`].
+    /// A value that is cheap to compute and changes with the main figures of
+    /// [`ServerShard::meta_report`].
     pub fn meta_fingerprint(&self) -> Option<(Option<PeerId>, bool, usize)> {
         let Services { meta, shards, .. } = &self.meta_shard()?.services;
         Some((meta.leader(), meta.leads(), shards.shared().ha_assets()))
@@ -204,8 +206,9 @@ impl ServerShard {
         (totals.streams.saturating_sub(streams), totals.consumers.saturating_sub(consumers))
     }
 
-    /// Adds to the details of an account the requests that other servers answered, the peers of each stream and
-    /// consumer, and with `raft` the names of their groups. A single server adds nothing.
+    /// Adds to the details of an account the requests that other servers answered, the peers of
+    /// each stream and consumer, and with `raft` the names of their groups. A single server adds
+    /// nothing.
     pub fn add_cluster_details(&self, account: &mut AccountDetail, raft: bool, now: Timestamp) {
         let Some(cluster) = self.cluster.as_deref() else { return };
         let view = cluster.view(&self.engine, now);
@@ -217,7 +220,8 @@ impl ServerShard {
         }
     }
 
-    /// This shard's RAFT groups that `is_wanted` accepts by asset and group name; `None` on a single server.
+    /// This shard's RAFT groups that `is_wanted` accepts by asset and group name; `None` on a
+    /// single server.
     pub fn group_reports(
         &self,
         mut is_wanted: impl FnMut(&Asset, &str) -> bool,
@@ -234,7 +238,8 @@ impl ServerShard {
         Some(wanted.filter_map(|(id, asset, name)| view.group_report(id, asset, name)).collect())
     }
 
-    /// The streams whose replicas are behind or missing, on whichever servers, as far as they hash to this shard.
+    /// The streams whose replicas are behind or missing, on whichever servers, as far as they hash
+    /// to this shard.
     pub fn degraded_streams(&self, now: Timestamp) -> Vec<DegradedStream> {
         let Some(cluster) = self.cluster.as_deref() else { return Vec::new() };
         let view = cluster.view(&self.engine, now);

@@ -1,4 +1,5 @@
-//! The catch-ups and repairs that this shard serves from its stores; see [`super::streams::catchup`].
+//! The catch-ups and repairs that this shard serves from its stores; see
+//! [`super::streams::catchup`].
 //!
 //! Invariant: each peer has at most one sender for a group, and the bytes in flight to it exceed
 //! its window by one message at most.

@@ -1,14 +1,16 @@
 //! Periodic checks of a server's replicas.
 //!
 //! - A follower whose leader's server has gone campaigns at once, not after the election timeout.
-//! - A replica answers direct gets only while it is current, and feeds consumers only while it is consistent.
-//! - A replica that is elected but cannot serve hands the leadership on. It is no observer: its log may be the
-//!   only one that can win, and as the leader it passes that log to a member that has the messages.
+//! - A replica answers direct gets only while it is current, and feeds consumers only while it is
+//!   consistent.
+//! - A replica that is elected but cannot serve hands the leadership on. It is no observer: its log
+//!   may be the only one that can win, and as the leader it passes that log to a member that has
+//!   the messages.
 //! - A replica that failed for a full disk tries again.
 //!
-//! Busy and troubled replicas are checked four times a second, idle ones once: a server may have thousands. Quiescent
-//! consumers are checked only when something has happened to them or their stream. Quiescent streams stay in the
-//! sweep, because their stores can fail without an entry.
+//! Busy and troubled replicas are checked four times a second, idle ones once: a server may have
+//! thousands. Quiescent consumers are checked only when something has happened to them or their
+//! stream. Quiescent streams stay in the sweep, because their stores can fail without an entry.
 //!
 //! Invariant: a check or a sweep reaches all its replicas before the next one of its kind begins.
 
@@ -25,7 +27,8 @@ use std::collections::{BTreeSet, VecDeque};
 const INTERVAL: Time = Time::from_millis(250);
 /// How often all replicas are checked.
 const SWEEP_INTERVAL: Time = Time::from_secs(1);
-/// The quiescent consumers of a stream that is behind are checked after so many sweeps. After a start, that may be all.
+/// The quiescent consumers of a stream that is behind are checked after so many sweeps. After a
+/// start, that may be all.
 const SWEEPS_PER_CONSUMER_CHECK: u64 = 4;
 /// The maximum number of replicas that a sweep, or a check of the busy ones, visits in one turn.
 const MAX_SWEPT_PER_TURN: usize = 256;
@@ -70,7 +73,8 @@ impl CheckSchedule {
         }
     }
 
-    /// If a check is due, schedules the next one and returns whether this one is a sweep of all replicas.
+    /// If a check is due, schedules the next one and returns whether this one is a sweep of all
+    /// replicas.
     fn take_due(&mut self, now: Time) -> Option<bool> {
         (self.check_due <= now).then(|| {
             self.check_due = now + INTERVAL;
@@ -84,7 +88,8 @@ impl CheckSchedule {
         if self.unchecked.is_empty() {
             self.unchecked.extend(watched.union(&self.watched));
         } else {
-            // The last check is not over. Starting again would keep it from the groups with high ids.
+            // The last check is not over. Starting again would keep it from the groups with high
+            // ids.
             self.watched.extend(watched);
         }
     }
@@ -184,7 +189,8 @@ impl Replicas {
             if turn.is_multiple_of(SWEEPS_PER_CONSUMER_CHECK)
                 && self.stream(id).is_some_and(|it| it.is_behind(Time::ZERO, BEHIND_FOR, cx))
             {
-                // Unused ones stay where they are: thousands of transfers would hold up the stream's recovery.
+                // Unused ones stay where they are: thousands of transfers would hold up the
+                // stream's recovery.
                 let now = cx.time;
                 self.watch_consumers(id, |it| it.leads() && it.has_clients(now), cx);
             }
@@ -214,7 +220,8 @@ impl Replicas {
             if !replica.check(is_settling, cx) {
                 cx.work.checks.watch(id);
             } else if !cx.work.checks.watched.contains(&id) {
-                // It is left out of the checks before the next sweep, and counts as having passed them.
+                // It is left out of the checks before the next sweep, and counts as having passed
+                // them.
                 let last_check = cx.work.checks.sweep_due.saturating_sub(INTERVAL);
                 replica.extend_current(last_check.max(cx.time));
             }
@@ -227,7 +234,8 @@ impl Replicas {
         }
     }
 
-    /// Tells interest and work-queue streams when the assignments become uncertain, or certain again.
+    /// Tells interest and work-queue streams when the assignments become uncertain, or certain
+    /// again.
     pub(crate) fn follow_assignments(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         let trusts = trusts_assignments(is_settling, cx);
         if std::mem::replace(&mut cx.work.trusts_assignments, trusts) == trusts {
@@ -266,7 +274,8 @@ impl Replicas {
         }
     }
 
-    /// Handles a server's announcement that its disk is full. Publishers could use up the reserve before the next check.
+    /// Handles a server's announcement that its disk is full. Publishers could use up the reserve
+    /// before the next check.
     pub(crate) fn record_full_server(&mut self, peer: &[u8], cx: &mut ClusterContext<'_>) {
         if let Ok(peer) = peer.try_into().map(PeerId)
             && cx.nodes.get(peer).is_some()
@@ -278,9 +287,9 @@ impl Replicas {
     }
 }
 
-/// For a leader that cannot serve: a member that has this server's whole log, once there is one. The
-/// choice is random, because that member may be unable to serve too. A leader that still `serves` does not
-/// wait until its log is committed.
+/// For a leader that cannot serve: a member that has this server's whole log, once there is one.
+/// The choice is random, because that member may be unable to serve too. A leader that still
+/// `serves` does not wait until its log is committed.
 pub(super) fn ready_successor(
     id: GroupId,
     serves: bool,

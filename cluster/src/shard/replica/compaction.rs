@@ -1,7 +1,8 @@
 //! Snapshots that replace the logs of streams and consumers.
 //!
-//! The log is what makes a replica durable. A stream's snapshot has only counts and deleted sequences, so the
-//! stream's store is synced before the snapshot replaces the log. A consumer's snapshot has its whole state.
+//! The log is what makes a replica durable. A stream's snapshot has only counts and deleted
+//! sequences, so the stream's store is synced before the snapshot replaces the log. A consumer's
+//! snapshot has its whole state.
 //!
 //! Invariant: no snapshot of a stream is installed before a sync that began after it has succeeded.
 

@@ -30,9 +30,11 @@ pub(super) const BEHIND_FOR: Time = Time::from_secs(10);
 /// come if all replicas have lost them.
 const MAX_PENDING_WAIT: Time = Time::from_secs(10);
 
-/// A consumer counts as in use for this long after its creation, an operation, or a pull request that had to wait.
+/// A consumer counts as in use for this long after its creation, an operation, or a pull request
+/// that had to wait.
 const IN_USE_FOR: Time = Time::from_secs(60);
-/// The operations for which a quiescent consumer takes a snapshot. Fewer are replayed sooner than one is written.
+/// The operations for which a quiescent consumer takes a snapshot. Fewer are replayed sooner than
+/// one is written.
 const QUIESCENT_OPERATIONS: usize = 64;
 
 /// This server's replica of a consumer.
@@ -61,9 +63,9 @@ pub(crate) struct ConsumerReplica {
     is_push: bool,
     /// Operations applied since the last snapshot.
     operations: usize,
-    /// The last entry in the snapshot that a task encodes.
+    /// The last entry in the snapshot that a job encodes.
     encoding: Option<Index>,
-    /// The mark of the task that decodes a snapshot. Later entries wait for it.
+    /// The mark of the job that decodes a snapshot. Later entries wait for it.
     decoding: Option<JobId>,
 }
 
@@ -179,8 +181,8 @@ impl ConsumerReplica {
         }
     }
 
-    /// Lets an elected leader deliver once the local stream replica is readable: a consumer treats a missing message as
-    /// deleted.
+    /// Lets an elected leader deliver once the local stream replica is readable: a consumer treats
+    /// a missing message as deleted.
     fn start_delivering(&mut self, group: Option<GroupId>, cx: &mut ClusterContext<'_>) {
         let id = self.consumer;
         let Some(stream) = cx.engine.entry(id).map(StreamEntry::id) else { return };
@@ -218,7 +220,7 @@ impl ConsumerReplica {
         }
     }
 
-    /// Returns whether the snapshot is restored; a large one is when a task has decoded it.
+    /// Returns whether the snapshot is restored; a large one is when a job has decoded it.
     fn restore(&mut self, state: &Bytes, cx: &mut ClusterContext<'_>) -> bool {
         if DecodedState::is_large(state) {
             let mark = cx.engine_context().spawn_decode(&self.account, state.clone());
@@ -246,7 +248,7 @@ impl ConsumerReplica {
         cx.groups.step_down(self.id, None, cx.time, cx.out);
     }
 
-    /// Applies an entry to a consumer. False if a task finishes that.
+    /// Applies an entry to a consumer. False if a job finishes that.
     pub(super) fn apply(&mut self, record: &Arc<Record>, cx: &mut ClusterContext<'_>) -> bool {
         if self.failure.is_some() {
             return true;
@@ -295,7 +297,8 @@ impl ConsumerReplica {
         true
     }
 
-    /// Adopts the snapshot that a task has decoded, unless a newer one has come. Returns whether it did.
+    /// Adopts the snapshot that a job has decoded, unless a newer one has come. Returns whether it
+    /// did.
     pub(super) fn decoded(
         &mut self,
         mark: JobId,
@@ -341,7 +344,7 @@ impl ConsumerReplica {
         }
     }
 
-    /// Installs the snapshot that a task has encoded.
+    /// Installs the snapshot that a job has encoded.
     pub(crate) fn encoded(&mut self, state: Bytes, cx: &mut ClusterContext<'_>) {
         if let Some(index) = self.encoding.take() {
             cx.groups.install_snapshot(self.id, index, state, cx.time, cx.out);
@@ -380,7 +383,8 @@ impl ConsumerReplica {
         self.requests = replies;
     }
 
-    /// Returns whether the replica follows, or leads and is able to. `stream` is its stream's replica.
+    /// Returns whether the replica follows, or leads and is able to. `stream` is its stream's
+    /// replica.
     pub(super) fn check(
         &mut self,
         stream: Option<&StreamReplica>,

@@ -63,7 +63,7 @@ pub(crate) struct Worklists {
     cut: BTreeSet<GroupId>,
     /// Stream replicas whose review continues in the next turn.
     reviewing: BTreeSet<GroupId>,
-    /// Consumers whose snapshots a task decodes, by the mark of the task.
+    /// Consumers whose snapshots a job decodes, by the mark of the job.
     decoding: BTreeMap<JobId, GroupId>,
     /// Replicas that are catching up, by their inboxes.
     inboxes: BTreeMap<String, GroupId>,
@@ -83,7 +83,8 @@ impl Worklists {
         self.repairs
     }
 
-    /// Has the next sweep also visit the quiescent groups, because they may belong in another account.
+    /// Has the next sweep also visit the quiescent groups, because they may belong in another
+    /// account.
     pub(crate) fn review_traffic_accounts(&mut self) {
         self.checks.include_quiescent();
     }
@@ -329,7 +330,8 @@ impl Replicas {
         }
     }
 
-    /// Takes a snapshot of a stream or consumer, if its log has entries and all of them are applied.
+    /// Takes a snapshot of a stream or consumer, if its log has entries and all of them are
+    /// applied.
     pub(crate) fn compact(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         if let Some(replica) = self.consumers.get_mut(&id) {
             replica.compact(cx);
@@ -406,7 +408,8 @@ impl Replicas {
         }
     }
 
-    /// Passes a decoded snapshot to its consumer. Returns the group, if the consumer has adopted it.
+    /// Passes a decoded snapshot to its consumer. Returns the group, if the consumer has adopted
+    /// it.
     pub(crate) fn decoded(
         &mut self,
         mark: JobId,
@@ -481,7 +484,8 @@ impl Replicas {
     }
 }
 
-/// Opens the group of a stream or consumer. `is_starting`: it was assigned before this server started.
+/// Opens the group of a stream or consumer. `is_starting`: it was assigned before this server
+/// started.
 fn open_group(
     group: &Group,
     labels: &[(&str, &str)],
@@ -510,8 +514,9 @@ fn open_group(
     config.parameters = cx.settings.raft.clone();
     config.assigned.clone_from(&group.peers);
     config.initializing = !is_starting;
-    // The preferred peer may have the only copy of the data in its store, and an empty log like everybody else.
-    // After a restart the assignment may be old: wait for that peer only if it still belongs to the group.
+    // The preferred peer may have the only copy of the data in its store, and an empty log like
+    // everybody else. After a restart the assignment may be old: wait for that peer only if it
+    // still belongs to the group.
     let can_wait = !is_starting || group.preferred.is_some_and(|peer| group.has(peer));
     config.joining = group.scale_up && group.preferred != Some(cx.own) && can_wait;
     config.has_only_state = group.scale_up && group.preferred == Some(cx.own);
@@ -538,7 +543,8 @@ mod tests {
         cluster
     }
 
-    /// Asserts where the groups of `S` and `S.c` listen, and that the next message goes through both.
+    /// Asserts where the groups of `S` and `S.c` listen, and that the next message goes through
+    /// both.
     #[track_caller]
     fn assert_replicates_in(cluster: &mut TestCluster, account: &str, message: usize) {
         cluster.converge();

@@ -1,8 +1,9 @@
 //! Handing the proposals of stream and consumer leaders to their RAFT groups.
 //!
-//! Proposals accumulate in the engine during a turn, and are sent together at its end. While a group has entries in
-//! flight they keep accumulating, so that a busy stream pays for one entry and one sync per round trip.
-//! Acknowledgements that nobody waits for linger a moment, so that they share the entry of the next deliveries.
+//! Proposals accumulate in the engine during a turn, and are sent together at its end. While a
+//! group has entries in flight they keep accumulating, so that a busy stream pays for one entry and
+//! one sync per round trip. Acknowledgements that nobody waits for linger a moment, so that they
+//! share the entry of the next deliveries.
 //!
 //! Invariant: an asset with proposals stays a proposer until its group has got them.
 
@@ -33,7 +34,8 @@ use std::collections::BTreeSet;
 const ENTRIES_IN_FLIGHT: u64 = 2;
 /// Proposals of this size gain nothing by waiting for more.
 const FULL_ENTRY_BYTES: u64 = 128 << 10;
-/// The longest that acknowledgements linger. If the leader dies meanwhile, their messages are delivered again.
+/// The longest that acknowledgements linger. If the leader dies meanwhile, their messages are
+/// delivered again.
 const LINGER: Time = Time::from_millis(5);
 
 /// The streams and consumers whose proposals wait.
@@ -47,7 +49,8 @@ pub(super) struct Proposers {
 }
 
 impl Proposers {
-    /// Adds those whose wait is over to the `new` proposers. Also returns whether any may still linger.
+    /// Adds those whose wait is over to the `new` proposers. Also returns whether any may still
+    /// linger.
     fn take(&mut self, mut new: BTreeSet<AssetId>, now: Time) -> (BTreeSet<AssetId>, bool) {
         new.append(&mut self.held_back);
         let may_linger = self.lingering.is_empty() || now < self.linger_until;
@@ -126,9 +129,9 @@ impl Replicas {
         }
     }
 
-    /// Whether a message for a group is a forwarded proposal that must not get into its log. Every member would stop
-    /// at an entry that it cannot read, also after a restart. And a leader counts the messages and deliveries that
-    /// are in flight, so only it may propose those.
+    /// Whether a message for a group is a forwarded proposal that must not get into its log. Every
+    /// member would stop at an entry that it cannot read, also after a restart. And a leader counts
+    /// the messages and deliveries that are in flight, so only it may propose those.
     pub(crate) fn refuses_forwarded(
         &self,
         id: GroupId,
@@ -156,7 +159,8 @@ impl Replicas {
         !is_sound
     }
 
-    /// Proposes a client's purge or deletion, if the request is one and this server leads the stream's replicas.
+    /// Proposes a client's purge or deletion, if the request is one and this server leads the
+    /// stream's replicas.
     pub(crate) fn change_stream(
         &self,
         stream: &str,
@@ -204,8 +208,8 @@ pub(super) fn propose_all(
     cx: &mut ClusterContext<'_>,
 ) {
     if let Some(term) = leads.filter(|_| !entries.is_empty()) {
-        // A refusal means that the leadership has ended. The event for that follows, and drops the proposals in
-        // flight.
+        // A refusal means that the leadership has ended. The event for that follows, and drops the
+        // proposals in flight.
         let _refused = cx.groups.propose(id, term, entries, cx.time, cx.out);
     }
 }
@@ -237,7 +241,8 @@ fn delete_of(
     read: &MessageDeleteRequest,
 ) -> Result<Delete, ApiError> {
     stream.check_delete()?;
-    // A reference server that replays the entry would delete the message that gets this sequence later.
+    // A reference server that replays the entry would delete the message that gets this sequence
+    // later.
     if read.sequence > stream.expected_last() {
         return Err(ErrorKind::StreamMsgDeleteFailed.with(StoreError::Eof));
     }

@@ -32,7 +32,8 @@ struct Grant {
     bytes: u64,
 }
 
-/// The credit that the streams of one shard owe. A stream is here only while it gets large messages.
+/// The credit that the streams of one shard owe. A stream is here only while it gets large
+/// messages.
 #[derive(Default)]
 pub(crate) struct OwedCredit {
     streams: BTreeMap<StreamId, Owed>,
@@ -69,7 +70,8 @@ impl OwedCredit {
         }
     }
 
-    /// The streams that grant credit now, with its bytes. `backlog` gives the bytes that wait for one.
+    /// The streams that grant credit now, with its bytes. `backlog` gives the bytes that wait for
+    /// one.
     fn take_grants(
         &mut self,
         now: Time,

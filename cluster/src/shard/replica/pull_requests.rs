@@ -1,9 +1,9 @@
 //! Pull requests across a change of a consumer's leader.
 //!
-//! A leader that steps down ends the requests it holds with `409 Leadership Change`. One that dies cannot, so its
-//! followers keep the reply subjects, and the next leader ends them. The reference writes each request into the
-//! consumer's log. Here the leader sends the list of open requests as a plain message, so that an idle consumer
-//! writes nothing to the disk:
+//! A leader that steps down ends the requests it holds with `409 Leadership Change`. One that dies
+//! cannot, so its followers keep the reply subjects, and the next leader ends them. The reference
+//! writes each request into the consumer's log. Here the leader sends the list of open requests as
+//! a plain message, so that an idle consumer writes nothing to the disk:
 //!
 //! ```text
 //! $JSC.PULLS.<peer id of the follower>:  group name · for each request: ' ' reply subject
@@ -20,7 +20,8 @@ use std::collections::BTreeSet;
 
 /// The subject prefix of these messages.
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
-/// The least time between two lists of a consumer. Requests that are served sooner are never shared.
+/// The least time between two lists of a consumer. Requests that are served sooner are never
+/// shared.
 const INTERVAL: Time = Time::from_millis(50);
 /// Requests of one consumer that a follower keeps.
 pub(crate) const MAX_KEPT: usize = 4_096;

@@ -3,7 +3,8 @@
 //! Such a read waits here until its replica has applied everything that was committed when it came
 //! ([`Raft::read`]), and is then served as any other.
 //!
-//! Invariant: a read that waits is served after its group has confirmed it, or gets an error within [`MAX_WAIT`].
+//! Invariant: a read that waits is served after its group has confirmed it, or gets an error within
+//! [`MAX_WAIT`].
 
 use super::Replicas;
 use crate::raft::types::Term;
@@ -34,7 +35,8 @@ const TOO_MANY: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
 pub(crate) enum Read {
     DirectGet(Target, Incoming),
     MessageGet(PendingRequest),
-    /// The reply to a publish that has expected another state, and the term in which this server led when it refused.
+    /// The reply to a publish that has expected another state, and the term in which this server
+    /// led when it refused.
     Refusal(Outbound, Option<Term>),
     /// A new consumer, with its group if it has one. It asks again; see [`Reads::may_start`].
     Start(Option<GroupId>),
@@ -53,7 +55,8 @@ impl Read {
             }
     }
 
-    /// A refusal has read the state before its round, which proves that state current only while the same leader leads.
+    /// A refusal has read the state before its round, which proves that state current only while
+    /// the same leader leads.
     fn is_outdated(&self, raft: Option<&Raft>) -> bool {
         matches!(self, Read::Refusal(_, term) if term.is_none() || *term != raft.and_then(led_term))
     }
@@ -74,7 +77,8 @@ struct Queue {
 #[derive(Default)]
 pub(crate) struct Reads {
     queues: BTreeMap<GroupId, Queue>,
-    /// The reads of new consumers, by the stream's group and the consumer's name and time of creation.
+    /// The reads of new consumers, by the stream's group and the consumer's name and time of
+    /// creation.
     starts: BTreeMap<(GroupId, String, Timestamp), (ReadTicket, Time)>,
     due: Time,
 }
@@ -159,8 +163,8 @@ fn begin(id: GroupId, cx: &mut ClusterContext<'_>) -> Option<Option<ReadTicket>>
 }
 
 impl Replicas {
-    /// Serves a read of a stream that [`is_strong`]: when its group has confirmed it, or at once if it
-    /// has no group or a Go member.
+    /// Serves a read of a stream that [`is_strong`]: when its group has confirmed it, or at once if
+    /// it has no group or a Go member.
     pub(crate) fn read(&self, stream: StreamId, read: Read, cx: &mut ClusterContext<'_>) {
         let Some(id) = self.group_id(stream) else { return serve(stream, read, None, cx) };
         let is_full = cx.work.reads.queues.get(&id).is_some_and(|it| it.bytes > MAX_WAITING_BYTES);
@@ -183,7 +187,8 @@ impl Replicas {
         self.read(stream, Read::Refusal(reply, term), cx);
     }
 
-    /// Serves the reads that are confirmed, and refuses those that have expired, as long as the turn lasts.
+    /// Serves the reads that are confirmed, and refuses those that have expired, as long as the
+    /// turn lasts.
     pub(crate) fn serve_reads(&self, cx: &mut ClusterContext<'_>) {
         if cx.work.reads.queues.is_empty() {
             return;
@@ -191,7 +196,8 @@ impl Replicas {
         let mut served = 0;
         for id in cx.work.reads.queues.keys().copied().collect::<Vec<_>>() {
             let Some(stream) = self.stream(id).map(|replica| replica.stream()) else {
-                // The stream has left this server. Its clients time out, as for any request on its way there.
+                // The stream has left this server. Its clients time out, as for any request on its
+                // way there.
                 cx.work.reads.queues.remove(&id);
                 continue;
             };

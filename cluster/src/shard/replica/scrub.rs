@@ -1,4 +1,5 @@
-//! The scrub: reads all replicas in the background, so that [`super::streams::repair`] finds damage early.
+//! The scrub: reads all replicas in the background, so that [`super::streams::repair`] finds damage
+//! early.
 //!
 //! Invariant: one block is read at a time, no faster than [`Scrub::bytes_per_second`].
 
@@ -11,7 +12,8 @@ use jetstream::store::Scrubbed;
 use jetstream::store::error::StoreResult;
 use jetstream::types::StreamSequence;
 
-/// How fast a server reads all its replicas to find damage, and how fast it compares those it leads.
+/// How fast a server reads all its replicas to find damage, and how fast it compares those it
+/// leads.
 #[derive(Clone, Copy, Debug)]
 pub struct Scrub {
     /// The wait after the server's start.

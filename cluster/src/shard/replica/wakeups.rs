@@ -1,12 +1,14 @@
-//! The order in which groups are woken and hold elections, when a server has gone or many start together.
+//! The order in which groups are woken and hold elections, when a server has gone or many start
+//! together.
 //!
-//! Tens of thousands of elections at once would keep each other from ending, so only some are under way at a time.
-//! Groups that have clients do not wait for the others. A suspicion is checked when its turn comes: after a short
-//! outage, the groups that were not reached yet stay quiescent. While the disk is behind, only a sixteenth of the others'
-//! places is given out: an election that has timed out has left its writes behind.
+//! Tens of thousands of elections at once would keep each other from ending, so only some are under
+//! way at a time. Groups that have clients do not wait for the others. A suspicion is checked when
+//! its turn comes: after a short outage, the groups that were not reached yet stay quiescent. While
+//! the disk is behind, only a sixteenth of the others' places is given out: an election that has
+//! timed out has left its writes behind.
 //!
-//! Invariant: a group waits once, and gets its turn before any other of its queue gets a second one. It holds its place
-//! until it has a leader or [`MAX_ELECTION`] is over.
+//! Invariant: a group waits once, and gets its turn before any other of its queue gets a second
+//! one. It holds its place until it has a leader or [`MAX_ELECTION`] is over.
 
 use crate::raft::Time;
 use crate::shard::groups::MAX_ELECTION;
@@ -18,7 +20,8 @@ use std::collections::BTreeMap;
 const MAX_URGENT: usize = 1_024;
 const MAX_ORDINARY: usize = if cfg!(test) { 4 } else { 256 };
 
-/// A woken group sends heartbeats for seconds, so it keeps its place this long even if it has a leader.
+/// A woken group sends heartbeats for seconds, so it keeps its place this long even if it has a
+/// leader.
 const MIN_ELECTION: Time = Time::from_secs(1);
 
 /// Groups that wait for one of a limited number of places.

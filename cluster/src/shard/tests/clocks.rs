@@ -1,4 +1,5 @@
-//! Replicated consumers while wall clocks are set. Their logs and snapshots carry the times of the leader's clock.
+//! Replicated consumers while wall clocks are set. Their logs and snapshots carry the times of the
+//! leader's clock.
 
 use super::script::{SECOND, text};
 use super::test_cluster::TestCluster;
@@ -7,7 +8,8 @@ use jetstream::util::time::Timestamp;
 use serde_json::json;
 use std::time::Duration;
 
-/// Message 0 is unacknowledged, with an ack wait of 30 s. Message 1 has a NAK with a delay of 100 s.
+/// Message 0 is unacknowledged, with an ack wait of 30 s. Message 1 has a NAK with a delay of 100
+/// s.
 fn with_pending_messages() -> TestCluster {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "ack_wait": 30 * SECOND }));
@@ -41,7 +43,8 @@ fn assert_waits_keep_their_length(cluster: &mut TestCluster) {
     assert_eq!(cluster.consume("c", 2), ["1"], "after the delay");
 }
 
-/// Only the leader shifted the times of pending messages. Its successor waited until the clock was back.
+/// Only the leader shifted the times of pending messages. Its successor waited until the clock was
+/// back.
 #[test]
 fn a_new_leader_redelivers_in_time_after_the_clocks_were_set() {
     for seconds in [-1_200, 1_200] {
@@ -52,7 +55,8 @@ fn a_new_leader_redelivers_in_time_after_the_clocks_were_set() {
     }
 }
 
-/// A follower whose clock is behind its leader's sees the same: entries and snapshots from the future.
+/// A follower whose clock is behind its leader's sees the same: entries and snapshots from the
+/// future.
 #[test]
 fn logs_and_snapshots_of_a_clock_that_was_ahead_delay_no_redelivery() {
     for has_snapshot in [false, true] {

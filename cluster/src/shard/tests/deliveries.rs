@@ -8,7 +8,8 @@ use jetstream::shard::Incoming;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// The fields of a consumer's info for its last delivery and its ack floor, each a consumer and a stream sequence.
+/// The fields of a consumer's info for its last delivery and its ack floor, each a consumer and a
+/// stream sequence.
 fn position(delivered: (u64, u64), ack_floor: (u64, u64)) -> Value {
     let pair = |(consumer, stream)| json!({ "consumer_seq": consumer, "stream_seq": stream });
     json!({ "delivered": pair(delivered), "ack_floor": pair(ack_floor) })

@@ -1,5 +1,5 @@
-//! Replicas leave slow work on their stores to tasks, and still agree. [`TestCluster`] itself checks that no shard of a healthy
-//! server waits for a sync.
+//! Replicas leave slow work on their stores to jobs, and still agree. [`TestCluster`] itself checks
+//! that no shard of a healthy server waits for a sync.
 
 use super::operator::assert_has;
 use super::script::{error_code, header, numbers, text};
@@ -13,8 +13,8 @@ fn in_batch(number: usize, last: usize, lines: &str) -> String {
     format!("Nats-Batch-Id: b\r\nNats-Batch-Sequence: {number}{commit}{lines}")
 }
 
-/// A large stream's roll-up waited for the end of the replica's turn. The messages before that displaced old ones, and
-/// their number differed between replicas.
+/// A large stream's roll-up waited for the end of the replica's turn. The messages before that
+/// displaced old ones, and their number differed between replicas.
 #[test]
 fn messages_behind_a_rollup_find_the_room_that_it_makes() {
     for (storage, is_batch) in [("file", false), ("memory", false), ("file", true)] {

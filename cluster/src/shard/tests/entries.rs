@@ -1,4 +1,5 @@
-//! What publishers get from a replicated stream, and entries in its log that only another implementation writes.
+//! What publishers get from a replicated stream, and entries in its log that only another
+//! implementation writes.
 
 use super::script::{error_code, header, numbers, text};
 use super::test_cluster::TestCluster;

@@ -1,4 +1,5 @@
-//! What an unreplicated stream or consumer does, done with three replicas and over changes of leader.
+//! What an unreplicated stream or consumer does, done with three replicas and over changes of
+//! leader.
 
 use super::script::{SECOND, error_code, numbers, text};
 use super::test_cluster::TestCluster;
@@ -252,7 +253,8 @@ fn an_interest_stream_keeps_only_what_a_consumer_takes() {
     assert_eq!(cluster.content("S"), numbers(0..0));
 }
 
-/// A review once removed everything below a consumer's last delivery, whether a consumer took it or not.
+/// A review once removed everything below a consumer's last delivery, whether a consumer took it or
+/// not.
 #[test]
 fn a_work_queue_keeps_what_no_consumer_has_acknowledged() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));

@@ -37,8 +37,8 @@ fn require_level(cluster: &mut TestCluster, asset: &str, level: u32) -> String {
     format!("unsupported - required API level: {level}, current API level: {API_LEVEL}")
 }
 
-/// Runs `check` before and after all servers restart from their snapshots. They must be healthy, or a downgrade
-/// could not go on.
+/// Runs `check` before and after all servers restart from their snapshots. They must be healthy, or
+/// a downgrade could not go on.
 fn also_after_a_restart(cluster: &mut TestCluster, check: impl Fn(&mut TestCluster)) {
     for restarts in [false, true] {
         if restarts {

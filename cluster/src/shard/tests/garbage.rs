@@ -46,8 +46,8 @@ fn garbage() -> Vec<Bytes> {
     all
 }
 
-/// A leader once proposed whatever came on the subject for forwarded proposals. All members then stopped at that
-/// entry, also after a restart.
+/// A leader once proposed whatever came on the subject for forwarded proposals. All members then
+/// stopped at that entry, also after a restart.
 #[test]
 fn garbage_on_any_subject_of_the_system_account_changes_nothing() {
     let mut cluster = at_work(TestCluster::new(3));
@@ -71,7 +71,8 @@ fn garbage_on_any_subject_of_the_system_account_changes_nothing() {
     assert_unharmed(&mut cluster);
 }
 
-/// The wire has no checksums, so a message with a flipped bit may be believed: only panics and hangs count here.
+/// The wire has no checksums, so a message with a flipped bit may be believed: only panics and
+/// hangs count here.
 #[test]
 fn damaged_copies_of_real_messages_between_servers_crash_no_server() {
     let seeds = std::env::var("GARBAGE_SEEDS").map_or(4, |count| count.parse().expect("a number"));

@@ -1,5 +1,5 @@
-//! Steps that wait for a simulated cluster, and what they see inside its servers. An *asset* is a stream (`S`), one
-//! of its consumers (`S.c`), or the meta group (empty).
+//! Steps that wait for a simulated cluster, and what they see inside its servers. An *asset* is a
+//! stream (`S`), one of its consumers (`S.c`), or the meta group (empty).
 
 use super::script::{error_code, merged};
 use super::test_cluster::TestCluster;
@@ -200,8 +200,8 @@ impl TestCluster {
         entries.into_iter().map(|entry| entry.name).filter(|name| name.contains("-R")).collect()
     }
 
-    /// Lets a snapshot replace all that the log of a stream or of the meta group (empty) has now, so that a server
-    /// that is away gets the snapshot. A short log would stay beside it.
+    /// Lets a snapshot replace all that the log of a stream or of the meta group (empty) has now,
+    /// so that a server that is away gets the snapshot. A short log would stay beside it.
     pub(crate) fn outdate_log(&mut self, name: &str) {
         let leader = self.leading(name);
         let first = |cluster: &TestCluster| {

@@ -1,4 +1,5 @@
-//! What streams in a cluster do with messages: limits, rollups, markers, schedules, mirrors and sources.
+//! What streams in a cluster do with messages: limits, rollups, markers, schedules, mirrors and
+//! sources.
 
 use super::operator::{assert_has, assert_refused, durable, header_of, payloads};
 use super::script::{SECOND, error_code, numbers, text};
@@ -7,7 +8,8 @@ use jetstream::shard::Incoming;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Runs a test on a stream with this configuration, with one and three replicas, in files and in memory.
+/// Runs a test on a stream with this configuration, with one and three replicas, in files and in
+/// memory.
 fn on_each_kind_of_stream(config: Value, test: impl Fn(&mut TestCluster)) {
     let mut cluster = TestCluster::new(3);
     for (replicas, storage) in [(1, "file"), (1, "memory"), (3, "file"), (3, "memory")] {
@@ -160,7 +162,8 @@ fn with_schedules(test: impl Fn(&mut TestCluster)) {
     on_each_kind_of_stream(json!({ "allow_msg_schedules": true, "allow_direct": true }), test);
 }
 
-/// The header lines of a schedule that is due at once. A header whose name has the schedule's as a prefix is first.
+/// The header lines of a schedule that is due at once. A header whose name has the schedule's as a
+/// prefix is first.
 const DUE: &str = "Nats-Schedule-Target: s.target\r\nNats-Schedule: @at 1970-01-01T00:00:00Z";
 
 #[test]
@@ -198,7 +201,8 @@ fn a_schedule_publishes_the_last_message_of_its_source_or_else_its_own() {
 #[test]
 fn a_schedule_repeats_until_it_is_deleted() {
     with_schedules(|cluster| {
-        // These headers of the source must not reach the published messages, where they would name another schedule.
+        // These headers of the source must not reach the published messages, where they would name
+        // another schedule.
         cluster.send("s.data", "Nats-Schedule-Next: purge\r\nNats-Scheduler: s.other", "data");
         let lines = "Nats-Schedule: @every 2s\r\nNats-Schedule-Target: s.target\r\nNats-Schedule-Source: s.data";
         cluster.send("s.plan", lines, "");
@@ -251,7 +255,8 @@ fn a_publisher_can_cancel_a_schedule_and_nothing_else() {
     });
 }
 
-/// Adds the mirror `M` and the stream `SOURCED`, which both read `origin` and have these further fields.
+/// Adds the mirror `M` and the stream `SOURCED`, which both read `origin` and have these further
+/// fields.
 fn add_mirror_and_source(cluster: &mut TestCluster, origin: Value, mut config: Value) {
     let mut mirror = config.clone();
     (mirror["name"], mirror["mirror"]) = ("M".into(), origin.clone());

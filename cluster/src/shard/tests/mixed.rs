@@ -1,5 +1,5 @@
-//! Changes of peers beside servers that claim version 2.14. `tests/jetstream_cluster/mixed.rs` runs the
-//! same with real Go servers.
+//! Changes of peers beside servers that claim version 2.14. `tests/jetstream_cluster/mixed.rs` runs
+//! the same with real Go servers.
 
 use super::features::{back_up, restore};
 use super::script::{SECOND, error_code, numbers};
@@ -105,7 +105,8 @@ fn a_single_replica_moves_between_old_servers() {
     assert_ne!(hosts(&cluster), before);
 }
 
-/// The consumer arrived first, took the empty replica for a stream that had lost its messages, and started again.
+/// The consumer arrived first, took the empty replica for a stream that had lost its messages, and
+/// started again.
 #[test]
 fn a_consumer_that_moves_ahead_of_its_single_replica_keeps_its_position() {
     let mut cluster = filled(1);
@@ -121,8 +122,9 @@ fn a_consumer_that_moves_ahead_of_its_single_replica_keeps_its_position() {
     assert_nothing_is_lost(&mut cluster);
 }
 
-/// A meta leader of version 2.14 does not mark the new peer of a move as one that joins. When the first request for
-/// votes was lost, that peer was elected, and the stream and its consumer went on without their data.
+/// A meta leader of version 2.14 does not mark the new peer of a move as one that joins. When the
+/// first request for votes was lost, that peer was elected, and the stream and its consumer went on
+/// without their data.
 #[test]
 fn the_empty_peer_of_a_move_by_an_old_meta_leader_is_not_elected() {
     let mut cluster = filled(1);
@@ -145,8 +147,9 @@ fn the_empty_peer_of_a_move_by_an_old_meta_leader_is_not_elected() {
     assert_eq!(hosts(&cluster), [to]);
 }
 
-/// A Go leader of version 2.15 has the change of its stream turned into a desired state. The consumer's leader then
-/// waited for a desired state of its own, which it never gets beside an old peer.
+/// A Go leader of version 2.15 has the change of its stream turned into a desired state. The
+/// consumer's leader then waited for a desired state of its own, which it never gets beside an old
+/// peer.
 #[test]
 fn a_consumer_follows_a_stream_whose_leader_has_asked_for_a_desired_state() {
     let mut cluster = filled(3);
@@ -185,7 +188,8 @@ fn a_single_replica_does_not_move_between_go_servers_of_both_versions() {
     assert_eq!(hosts(&cluster), [host]);
 }
 
-/// The request reached a new Go leader before its subscription, and the next one came after it had handed over.
+/// The request reached a new Go leader before its subscription, and the next one came after it had
+/// handed over.
 #[test]
 fn a_catch_up_starts_as_soon_as_the_leader_listens() {
     for seconds in [4, 5] {
@@ -206,7 +210,8 @@ fn a_catch_up_starts_as_soon_as_the_leader_listens() {
     }
 }
 
-/// Assigns the consumer `c` of a stream with ten messages as a Go server does: with its state in the assignment.
+/// Assigns the consumer `c` of a stream with ten messages as a Go server does: with its state in
+/// the assignment.
 fn assigned_with_state(replicas: usize, state: impl Fn(&TestCluster) -> Value) -> TestCluster {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
     cluster.add_consumer(json!({ "ack_wait": 5 * SECOND }));
@@ -219,7 +224,8 @@ fn assigned_with_state(replicas: usize, state: impl Fn(&TestCluster) -> Value) -
     cluster
 }
 
-/// The state was ignored, so a consumer that a Go server had restored started again when this server came to lead it.
+/// The state was ignored, so a consumer that a Go server had restored started again when this
+/// server came to lead it.
 #[test]
 fn a_consumer_that_a_go_server_has_restored_starts_with_the_state_in_its_assignment() {
     for (replicas, restarts) in [(1, false), (1, true), (3, false), (3, true)] {
@@ -247,7 +253,8 @@ fn a_consumer_that_a_go_server_has_restored_starts_with_the_state_in_its_assignm
     }
 }
 
-/// Version 2.14 hands a consumer to another server without its pending messages when a stream scales down.
+/// Version 2.14 hands a consumer to another server without its pending messages when a stream
+/// scales down.
 #[test]
 fn messages_above_the_ack_floor_come_again_if_the_assigned_state_lacks_the_pending_ones() {
     let mut cluster = assigned_with_state(1, |_| {
@@ -259,7 +266,8 @@ fn messages_above_the_ack_floor_come_again_if_the_assigned_state_lacks_the_pendi
     assert_nothing_is_lost(&mut cluster);
 }
 
-/// A restore on a server of version 2.14 failed for the newer format, and tar backups lacked replicated consumers.
+/// A restore on a server of version 2.14 failed for the newer format, and tar backups lacked
+/// replicated consumers.
 #[test]
 fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_on_a_new_one() {
     let mut cluster = filled(3);
@@ -279,8 +287,8 @@ fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_
     assert_nothing_is_lost(&mut cluster);
 }
 
-/// The final assignment came while the old peers were still members. They deleted their logs, and the three that
-/// were left of six never had a quorum again.
+/// The final assignment came while the old peers were still members. They deleted their logs, and
+/// the three that were left of six never had a quorum again.
 #[test]
 fn a_stream_that_moves_off_all_its_peers_keeps_its_quorum() {
     let mut cluster = TestCluster::new(6);
@@ -300,7 +308,8 @@ pub(crate) fn peer(server: usize) -> PeerId {
     peer_id(&format!("s{server}"))
 }
 
-/// The group with a desired state on these servers, as a Go meta leader of version 2.15 begins a change.
+/// The group with a desired state on these servers, as a Go meta leader of version 2.15 begins a
+/// change.
 pub(crate) fn desiring(group: &Group, servers: &[usize], replicas: usize) -> Group {
     let desired = Desired {
         id: "begun".to_owned(),
@@ -321,8 +330,8 @@ pub(crate) fn begin_stream_change(cluster: &mut TestCluster, servers: &[usize], 
     cluster.propose_to_meta(&Op::UpdateStream(new));
 }
 
-/// A leader of version 2.14 had handed over a moving stream and dropped the old peers from its RAFT group. Its
-/// successor had them unassigned while the consumer still needed them.
+/// A leader of version 2.14 had handed over a moving stream and dropped the old peers from its RAFT
+/// group. Its successor had them unassigned while the consumer still needed them.
 #[test]
 fn a_peer_beside_an_old_one_is_not_unassigned_while_it_hosts_a_consumer() {
     let mut cluster = filled(3);

@@ -31,7 +31,8 @@ fn a_pull_is_told_once_that_its_consumer_has_another_leader() {
     }
 }
 
-/// Followers once dropped the reply for a leader that had stepped down before it applied the update.
+/// Followers once dropped the reply for a leader that had stepped down before it applied the
+/// update.
 #[test]
 fn updates_during_a_transfer_of_leadership_get_one_reply_each() {
     let mut cluster = TestCluster::with_stream(json!({}));

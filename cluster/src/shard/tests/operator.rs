@@ -1,4 +1,5 @@
-//! What an operator asks of a simulated cluster. An *asset* is a stream (`S`) or a consumer (`S.c`).
+//! What an operator asks of a simulated cluster. An *asset* is a stream (`S`) or a consumer
+//! (`S.c`).
 
 use super::script::{error_code, text};
 use super::test_cluster::TestCluster;
@@ -64,8 +65,8 @@ pub(crate) fn durable(name: &str, mut config: Value) -> Value {
     config
 }
 
-/// The configuration of the ephemeral consumer `e`, which outlasts any test. It has one replica under limits
-/// retention.
+/// The configuration of the ephemeral consumer `e`, which outlasts any test. It has one replica
+/// under limits retention.
 pub(crate) fn ephemeral() -> Value {
     json!({ "name": "e", "inactive_threshold": 3_600 * super::script::SECOND })
 }
@@ -188,7 +189,8 @@ impl TestCluster {
         number_of(&info["cluster"]["leader"]).unwrap_or_else(|| panic!("no leader in {info}"))
     }
 
-    /// The server that has won the election of an asset's group, even if it has not taken up its work yet.
+    /// The server that has won the election of an asset's group, even if it has not taken up its
+    /// work yet.
     pub(crate) fn elected(&self, asset: &str) -> Option<usize> {
         let (stream, consumer) = asset
             .split_once('.')
@@ -247,8 +249,8 @@ impl TestCluster {
         (0..self.servers()).filter(|server| self.runs(*server)).filter(hosts).collect()
     }
 
-    /// Waits until an asset has a leader, no change of peers under way, and a current replica on exactly those
-    /// of its peers that run. Returns its peers, sorted.
+    /// Waits until an asset has a leader, no change of peers under way, and a current replica on
+    /// exactly those of its peers that run. Returns its peers, sorted.
     #[track_caller]
     pub(crate) fn settled(&mut self, asset: &str) -> Vec<usize> {
         let (subject, mut info) = (format!("$JS.API.{}.INFO.{asset}", kind_of(asset)), Value::Null);
@@ -271,7 +273,8 @@ impl TestCluster {
         panic!("{asset} on {:?} does not settle: {info}\n{}", self.hosts(asset), self.log());
     }
 
-    /// Stops a server gracefully, and waits until the others have taken over and know that it is offline.
+    /// Stops a server gracefully, and waits until the others have taken over and know that it is
+    /// offline.
     pub(crate) fn take_down(&mut self, server: usize) {
         self.stop(server);
         self.seconds(8);

@@ -1,4 +1,5 @@
-//! Servers that are away or have lost files: what the API says meanwhile, and what they have when they return.
+//! Servers that are away or have lost files: what the API says meanwhile, and what they have when
+//! they return.
 
 use super::operator::{assert_has, assert_refused, durable, peers_in};
 use super::script::{SECOND, numbers};
@@ -249,8 +250,8 @@ fn five_servers_keep_a_message_while_one_disk_has_it() {
     assert_eq!(cluster.content("S"), ["0"]);
 }
 
-/// The group once stayed without a leader: the new replicas had the longer logs, and did not campaign while they
-/// waited for a catch-up.
+/// The group once stayed without a leader: the new replicas had the longer logs, and did not
+/// campaign while they waited for a catch-up.
 #[test]
 fn new_replicas_that_have_lost_their_files_wait_for_the_original_one() {
     for loses_logs in [true, false] {

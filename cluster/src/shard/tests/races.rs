@@ -6,7 +6,8 @@ use jetstream::disk::Disk;
 use serde_json::json;
 use std::time::Duration;
 
-/// The new replicas had synced their logs, but not the messages that they had fetched from the old ones.
+/// The new replicas had synced their logs, but not the messages that they had fetched from the old
+/// ones.
 #[test]
 fn a_stream_survives_a_power_loss_right_after_its_move() {
     let mut cluster = TestCluster::super_cluster(&[3, 3]);
@@ -19,7 +20,8 @@ fn a_stream_survives_a_power_loss_right_after_its_move() {
     assert_eq!(cluster.content("S").len(), 10);
 }
 
-/// The first stream of an account creates the account's directory, and its followers sync nothing for minutes.
+/// The first stream of an account creates the account's directory, and its followers sync nothing
+/// for minutes.
 #[test]
 fn a_synced_replica_survives_a_power_loss_although_the_first_of_its_account_never_synced() {
     for seed in 0..4 {
@@ -44,7 +46,8 @@ fn a_synced_replica_survives_a_power_loss_although_the_first_of_its_account_neve
     }
 }
 
-/// A replicated stream and its consumer, each with the subject and the body of the request that creates it.
+/// A replicated stream and its consumer, each with the subject and the body of the request that
+/// creates it.
 const CREATIONS: [(&str, &str, &str); 2] = [
     ("S", "$JS.API.STREAM.CREATE.S", r#"{"name":"S","num_replicas":3}"#),
     ("S.c", "$JS.API.CONSUMER.CREATE.S.c", r#"{"stream_name":"S","config":{"durable_name":"c"}}"#),
@@ -91,7 +94,8 @@ fn later_leaders_do_not_answer_a_creation_again() {
     }
 }
 
-/// No entry follows when a follower finds its old leader again, so none can show that the leader has answered.
+/// No entry follows when a follower finds its old leader again, so none can show that the leader
+/// has answered.
 #[test]
 fn a_follower_that_missed_its_leader_during_an_update_does_not_answer_it_later() {
     let mut cluster = TestCluster::with_stream(json!({}));

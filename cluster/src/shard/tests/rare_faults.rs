@@ -1,4 +1,5 @@
-//! Rare faults of a whole cluster: a majority without room, a long absence, a route between two clusters.
+//! Rare faults of a whole cluster: a majority without room, a long absence, a route between two
+//! clusters.
 
 use super::script::{SECOND, error_code, numbers};
 use super::test_cluster::TestCluster;

@@ -24,7 +24,8 @@ pub(crate) fn peer_ids(servers: Range<usize>) -> Vec<PeerId> {
     servers.map(|server| peer_id(&format!("s{server}"))).collect()
 }
 
-/// Two clusters of three. The stream is in `C0`, with ten messages and a consumer that has acknowledged four.
+/// Two clusters of three. The stream is in `C0`, with ten messages and a consumer that has
+/// acknowledged four.
 pub(crate) fn two_clusters(replicas: usize) -> TestCluster {
     let mut cluster = TestCluster::super_cluster(&[3, 3]);
     cluster.add_stream(json!({ "num_replicas": replicas, "placement": { "tags": ["C0"] } }));
@@ -34,7 +35,8 @@ pub(crate) fn two_clusters(replicas: usize) -> TestCluster {
     cluster
 }
 
-/// Waits until the stream of [`two_clusters`] and its consumer are in a cluster, and checks their state.
+/// Waits until the stream of [`two_clusters`] and its consumer are in a cluster, and checks their
+/// state.
 #[track_caller]
 fn assert_arrives(servers: &mut TestCluster, cluster: &str, replicas: usize) {
     let peers = servers.settled("S");

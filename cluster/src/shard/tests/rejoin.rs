@@ -140,7 +140,8 @@ fn a_replica_that_lacks_messages_does_not_serve_as_leader() {
     assert_eq!(cluster.content("S"), numbers(0..11));
 }
 
-/// Of two servers that are left, one is out of date, and the other has lost its store and keeps its logs.
+/// Of two servers that are left, one is out of date, and the other has lost its store and keeps its
+/// logs.
 #[test]
 fn an_outdated_replica_never_wins_against_one_that_has_the_log() {
     let mut cluster = TestCluster::with_stream(json!({}));

@@ -1,4 +1,5 @@
-//! The API in a cluster: what the meta leader accepts and refuses, also while earlier requests are in flight.
+//! The API in a cluster: what the meta leader accepts and refuses, also while earlier requests are
+//! in flight.
 
 use super::script::{SECOND, error_code, numbers, text};
 use super::test_cluster::TestCluster;
@@ -12,8 +13,8 @@ pub(crate) fn consumer(name: &str, mut config: Value) -> Value {
     json!({ "stream_name": "S", "config": config })
 }
 
-/// Sends requests at the same moment, each from another server than the one before; returns the replies in their
-/// order, null where none came.
+/// Sends requests at the same moment, each from another server than the one before; returns the
+/// replies in their order, null where none came.
 pub(crate) fn at_once(cluster: &mut TestCluster, requests: &[(String, Value)]) -> Vec<Value> {
     let prefix = format!("at.{}", cluster.now.nanos());
     let running: Vec<usize> =

@@ -143,7 +143,8 @@ fn streams_that_are_created_at_once_overflow_into_another_cluster() {
     assert_ne!(cluster.settled("S"), cluster.settled("T"));
 }
 
-/// The meta leader once passed the servers' refusal on to the client, although other clusters had room.
+/// The meta leader once passed the servers' refusal on to the client, although other clusters had
+/// room.
 #[test]
 fn a_stream_that_its_servers_have_no_room_for_is_placed_in_the_next_cluster() {
     for (placement, full, outcome) in [

@@ -221,7 +221,8 @@ fn a_scale_down_without_a_quorum_ends_when_the_dead_peers_are_removed() {
     }
 }
 
-/// The only server with the data is gone before the change reaches it, and learns of it from a snapshot.
+/// The only server with the data is gone before the change reaches it, and learns of it from a
+/// snapshot.
 #[test]
 fn a_scale_up_waits_for_the_server_that_has_the_data() {
     for asset in ["S", "S.c"] {

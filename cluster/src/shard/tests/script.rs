@@ -1,4 +1,5 @@
-//! Steps that tests of replicated streams share. The stream is `S` with the subjects `s.>`, its consumer `c`.
+//! Steps that tests of replicated streams share. The stream is `S` with the subjects `s.>`, its
+//! consumer `c`.
 
 use super::test_cluster::TestCluster;
 use jetstream::shard::Incoming;
@@ -44,7 +45,8 @@ impl TestCluster {
         self.api(self.any(), &format!("STREAM.CREATE.{name}"), &config.to_string());
     }
 
-    /// Creates or updates a consumer of the stream; by default the durable `c` with explicit acknowledgements.
+    /// Creates or updates a consumer of the stream; by default the durable `c` with explicit
+    /// acknowledgements.
     pub(crate) fn add_consumer(&mut self, config: Value) -> Value {
         let mut usual = json!({ "name": "c", "ack_policy": "explicit" });
         if config["name"].is_null() {
@@ -94,7 +96,8 @@ impl TestCluster {
         self.seconds(1);
     }
 
-    /// Sends messages (subject, header lines, payload) at once; returns the replies of the next second.
+    /// Sends messages (subject, header lines, payload) at once; returns the replies of the next
+    /// second.
     pub(crate) fn send_all(&mut self, messages: &[(&str, &str, &str)]) -> Vec<Value> {
         let (server, reply) = (self.any(), format!("reply.{}", self.now.nanos()));
         let inbox = self.subscribe(server, &reply);

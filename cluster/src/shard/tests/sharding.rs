@@ -1,4 +1,5 @@
-//! Servers whose streams are on several shards. The simulation of whole servers varies the number of shards too.
+//! Servers whose streams are on several shards. The simulation of whole servers varies the number
+//! of shards too.
 
 use super::test_cluster::{Profile, TestCluster};
 use jetstream::disk::{Disk, JOURNAL_DIR};
@@ -9,7 +10,8 @@ pub(crate) fn name(n: usize) -> String {
     format!("S{n}")
 }
 
-/// Three servers with different numbers of shards, and so many streams with a message and a consumer each.
+/// Three servers with different numbers of shards, and so many streams with a message and a
+/// consumer each.
 pub(crate) fn with_streams(shards: [usize; 3], streams: usize, replicas: usize) -> TestCluster {
     let profiles = shards.map(|shards| Profile { shards, ..Profile::default() });
     let mut cluster = TestCluster::of(profiles.to_vec(), Default::default(), 0);

@@ -46,8 +46,8 @@ fn every_retention_is_copied_with_a_provided_consumer_and_without() {
     }
 }
 
-/// The origin's leader once created that consumer by itself, unknown to the other servers. The next leader then
-/// dropped messages of an interest stream that no consumer seemed to need.
+/// The origin's leader once created that consumer by itself, unknown to the other servers. The next
+/// leader then dropped messages of an interest stream that no consumer seemed to need.
 #[test]
 fn an_interest_stream_keeps_messages_for_a_mirror_over_changes_of_leader() {
     for config in both(json!({})) {
@@ -276,8 +276,8 @@ fn a_mirror_takes_a_huge_gap_in_one_entry() {
     assert_eq!(cluster.extent("T"), [2, 1, 100_000_001]);
 }
 
-/// The next leader once started its count of deliveries anew. The source passed over them until the new count had
-/// reached the old one, and then acknowledged them all.
+/// The next leader once started its count of deliveries anew. The source passed over them until the
+/// new count had reached the old one, and then acknowledged them all.
 #[test]
 fn a_source_of_a_work_queue_misses_nothing_when_its_consumer_changes_leader_or_is_reset() {
     for is_reset in [false, true] {

@@ -1,5 +1,5 @@
-//! A whole cluster in one thread: real engines on simulated disks, and a network that delivers what they say
-//! to each other. Time goes on only when told, and when nothing else is left to do.
+//! A whole cluster in one thread: real engines on simulated disks, and a network that delivers what
+//! they say to each other. Time goes on only when told, and when nothing else is left to do.
 
 mod probes;
 mod topology;
@@ -292,7 +292,8 @@ pub(crate) struct TestCluster {
     disks: Vec<SimDisk>,
     /// Syncs that shards have waited for, other than at a server's start and stop.
     pub syncs_in_steps: u64,
-    /// No server has crashed, and no test has tampered with a disk. Until then, no shard may wait for a sync.
+    /// No server has crashed, and no test has tampered with a disk. Until then, no shard may wait
+    /// for a sync.
     is_healthy: Cell<bool>,
     router: Router,
     pub now: Timestamp,
@@ -305,7 +306,8 @@ pub(crate) struct TestCluster {
     pub saturated: Option<usize>,
     /// The timers and thresholds of all servers.
     settings: Settings,
-    /// What differs between them. A change takes effect at the next start; one of tags with the next statistics.
+    /// What differs between them. A change takes effect at the next start; one of tags with the
+    /// next statistics.
     pub profiles: Vec<Profile>,
 }
 
@@ -554,7 +556,8 @@ impl TestCluster {
         let after = self.disks[server].sync_counts();
         let syncs = (after.files - before.files) + (after.directories - before.directories);
         member.debug_check();
-        // These wait for the disk: the meta shard's removal of orphaned logs, and leaving the cluster's JetStream.
+        // These wait for the disk: the meta shard's removal of orphaned logs, and leaving the
+        // cluster's JetStream.
         let is_excused = || {
             (shard == META_SHARD && self.disks[server].exists("/js/.orphans".as_ref()))
                 || self.meta_shard(server).disabled_reason().is_some()
@@ -605,7 +608,8 @@ impl TestCluster {
         self.router.log.push(format!("== {} {text}", self.now));
     }
 
-    /// The payloads of a stream by sequence, if all its replicas hold the same messages and wait for nothing.
+    /// The payloads of a stream by sequence, if all its replicas hold the same messages and wait
+    /// for nothing.
     pub(crate) fn common_content(&mut self, stream: &str) -> Result<BTreeMap<u64, String>, String> {
         let mut replicas = Vec::new();
         for (server, shards) in self.members.iter_mut().enumerate() {
@@ -757,7 +761,8 @@ impl TestCluster {
         panic!("waited in vain\n{}", self.log());
     }
 
-    /// Delivers what was sent, and gives each shard a pass. Returns whether there was anything to do.
+    /// Delivers what was sent, and gives each shard a pass. Returns whether there was anything to
+    /// do.
     pub(crate) fn run_round(&mut self) -> bool {
         let mut is_busy = self.deliver_queued();
         while let Some((server, pending)) = self.router.transit.take_due(self.now) {
@@ -780,7 +785,8 @@ impl TestCluster {
         let has_any = !self.router.queue.is_empty();
         while let Some(sent) = self.router.queue.pop_front() {
             for (server, to) in self.router.receivers(&sent) {
-                // Each account has its connection, and RAFT's inboxes may be on another one than its subjects.
+                // Each account has its connection, and RAFT's inboxes may be on another one than
+                // its subjects.
                 let kind = if sent.account == SYSTEM {
                     1 + sent.to.starts_with("$NRG.CR") as usize
                 } else {

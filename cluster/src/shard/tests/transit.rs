@@ -1,5 +1,5 @@
-//! What makes a simulated cluster slow and unreliable: messages that take time, overtake each other or get lost,
-//! and jobs that take time. By default nothing does.
+//! What makes a simulated cluster slow and unreliable: messages that take time, overtake each other
+//! or get lost, and jobs that take time. By default nothing does.
 
 use crate::shard::{ShardCommand, Work};
 use jetstream::util::random::Random;
@@ -7,7 +7,8 @@ use jetstream::util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Connections between two servers. Each keeps its order; accounts and kinds of subjects use different ones.
+/// Connections between two servers. Each keeps its order; accounts and kinds of subjects use
+/// different ones.
 const CONNECTIONS: usize = 3;
 
 /// What ends at a later time.
@@ -27,7 +28,8 @@ pub(crate) struct Transit<M> {
     pub delay: Duration,
     /// The longest time that a job takes, for each server.
     pub job_time: BTreeMap<usize, Duration>,
-    /// Commands take time too, which lets forwarded requests overtake them. A real shard reads them first.
+    /// Commands take time too, which lets forwarded requests overtake them. A real shard reads them
+    /// first.
     pub delays_commands: bool,
     /// Lost messages in a thousand.
     pub loss: u64,
@@ -81,7 +83,8 @@ impl<M> Transit<M> {
         None
     }
 
-    /// Takes an order for a shard. Returns it if messages take no time; otherwise the shard is slow to read it.
+    /// Takes an order for a shard. Returns it if messages take no time; otherwise the shard is slow
+    /// to read it.
     pub(crate) fn command(
         &mut self,
         server: usize,

@@ -1,4 +1,5 @@
-//! Streams with many messages, consumers or gaps, and clients that work while leaders and peers change.
+//! Streams with many messages, consumers or gaps, and clients that work while leaders and peers
+//! change.
 
 use super::features::{back_up, restore};
 use super::inspection::figures;
@@ -9,7 +10,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Publishes messages without waiting for each; the payload is the number, from which `subject` makes a subject.
+/// Publishes messages without waiting for each; the payload is the number, from which `subject`
+/// makes a subject.
 pub(crate) fn flood(cluster: &mut TestCluster, count: usize, subject: impl Fn(usize) -> String) {
     let leader = cluster.leading("S");
     (0..count).for_each(|n| cluster.publish(leader, &subject(n), "", "", &n.to_string()));

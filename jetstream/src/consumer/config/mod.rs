@@ -25,7 +25,8 @@ pub struct ConsumerLimits {
     pub server_max_ack_pending: i64,
     /// Messages of one pull request, by the server's configuration.
     pub server_max_request_batch: i64,
-    /// Consumers per stream, by the server's configuration. Applies if neither the stream nor the account sets a limit.
+    /// Consumers per stream, by the server's configuration. Applies if neither the stream nor the
+    /// account sets a limit.
     pub server_max_consumers: i64,
     /// Messages delivered and not acknowledged, by the account's limits.
     pub account_max_ack_pending: i64,

@@ -65,8 +65,8 @@ pub fn decode(bytes: &[u8]) -> StoreResult<ConsumerState> {
     decode_fields(input, *version).ok_or(StoreError::CorruptState)
 }
 
-/// The earliest time at which a state can have been encoded, by the clock of its writer. Only a state with pending
-/// messages has one.
+/// The earliest time at which a state can have been encoded, by the clock of its writer. Only a
+/// state with pending messages has one.
 pub fn encoded_at(bytes: &[u8]) -> Option<Timestamp> {
     let [MAGIC, VERSION, input @ ..] = bytes else { return None };
     let input = &mut &*input;

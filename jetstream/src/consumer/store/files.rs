@@ -3,8 +3,9 @@
 //! Every file is replaced as a whole. With encryption, `meta.inf`
 //! and `o.dat` are sealed with the consumer's seed, which lies sealed in `meta.key`.
 //!
-//! Opening a new consumer does not wait for the disk: its files are created, and [`ConsumerFiles::job`] syncs them.
-//! An ephemeral consumer's files need not be durable before the API responds; they are synced with its first state.
+//! Opening a new consumer does not wait for the disk: its files are created, and
+//! [`ConsumerFiles::job`] syncs them. An ephemeral consumer's files need not be durable before the
+//! API responds; they are synced with its first state.
 
 use super::codec;
 use super::state::ConsumerState;
@@ -32,7 +33,8 @@ const BYTES_PER_MESSAGE: u64 = 8;
 /// Fills a buffer with randomness.
 pub type RandomSource = Box<dyn Fn(&mut [u8]) + Send + Sync>;
 
-/// The location and settings of the files of a stream's consumers, shared because there may be many.
+/// The location and settings of the files of a stream's consumers, shared because there may be
+/// many.
 pub struct ConsumerDirectory {
     /// The file system.
     pub disk: SharedDisk,
@@ -257,8 +259,8 @@ impl ConsumerFiles {
         Ok(())
     }
 
-    /// Writes the first state of a new consumer along with its other files. Returns false, without writing, if the
-    /// consumer is not new.
+    /// Writes the first state of a new consumer along with its other files. Returns false, without
+    /// writing, if the consumer is not new.
     pub(super) fn write_first_state(
         &mut self,
         state: &ConsumerState,
@@ -285,7 +287,8 @@ impl ConsumerFiles {
         self.is_awaited
     }
 
-    /// Writes what is to be written, with the state if there is a new one. The job encodes it, which can take long.
+    /// Writes what is to be written, with the state if there is a new one. The job encodes it,
+    /// which can take long.
     pub(super) fn job(&mut self, state: Option<ConsumerState>, now: Timestamp) -> DiskJob {
         let mut job = self.first.take().map(|job| *job).unwrap_or_default();
         (self.is_awaited, self.is_fresh) = (false, false);
@@ -315,7 +318,8 @@ impl ConsumerFiles {
         }
     }
 
-    /// Removes the directory, `meta.inf` first, so that anything left by a crash is not recovered as a consumer.
+    /// Removes the directory, `meta.inf` first, so that anything left by a crash is not recovered
+    /// as a consumer.
     pub(super) fn remove(&mut self) -> StoreResult<()> {
         let disk = self.directory.disk.as_ref();
         disk::remove_file_if_exists(disk, &self.path().join(META))

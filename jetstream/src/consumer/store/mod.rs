@@ -7,8 +7,9 @@
 //! With files, changes are written by [`ConsumerStore::tick`], which is due at
 //! [`ConsumerStore::next_deadline`]: at once after the first change, then no sooner than a tenth
 //! of a second after the last write. An explicitly set position ([`ConsumerStore::set_starting`],
-//! [`ConsumerStore::reset`], [`ConsumerStore::force_update`]), a new configuration and a new durable consumer are
-//! due at once, and their API responses wait for [`ConsumerStore::is_written`].
+//! [`ConsumerStore::reset`], [`ConsumerStore::force_update`]), a new configuration and a new
+//! durable consumer are due at once, and their API responses wait for
+//! [`ConsumerStore::is_written`].
 
 pub mod codec;
 pub mod files;
@@ -63,8 +64,8 @@ impl ConsumerStore {
     ///
     /// # Errors
     /// [`StoreError::BadConsumerConfig`] for a name that is no file name; what keeps the directory
-    /// from being made or read; [`StoreError::CorruptState`] and [`StoreError::UnsupportedVersion`] for a
-    /// state that cannot be understood.
+    /// from being made or read; [`StoreError::CorruptState`] and [`StoreError::UnsupportedVersion`]
+    /// for a state that cannot be understood.
     pub fn in_files(
         directory: Arc<ConsumerDirectory>,
         name: &str,
@@ -197,14 +198,16 @@ impl ConsumerStore {
         self.changed(changed, result)
     }
 
-    /// Forgets a message that is gone from the stream, and returns its delivery if it was pending. The floor stays.
+    /// Forgets a message that is gone from the stream, and returns its delivery if it was pending.
+    /// The floor stays.
     pub fn remove_pending(&mut self, stream: StreamSequence) -> Option<PendingDelivery> {
         let removed = self.state.pending.remove(&stream);
         let was_redelivered = self.state.redelivered.remove(&stream).is_some();
         self.changed(removed.is_some() || was_redelivered, removed)
     }
 
-    /// Moves the last delivery and the floor forward, and forgets the pending messages up to that floor.
+    /// Moves the last delivery and the floor forward, and forgets the pending messages up to that
+    /// floor.
     pub fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {
         self.state.advance(delivered, floor);
         self.changed(true, ());
@@ -262,7 +265,8 @@ impl ConsumerStore {
         }
     }
 
-    /// Changes the configuration without writing it, for values that are reported but derived again at each start.
+    /// Changes the configuration without writing it, for values that are reported but derived again
+    /// at each start.
     pub fn amend_config(&mut self, change: impl FnOnce(&mut ConsumerConfig)) {
         change(&mut self.config);
     }
@@ -317,8 +321,8 @@ impl ConsumerStore {
         self.write_from == Timestamp::ZERO
     }
 
-    /// Before a delivery: lets its write wait a little. An acknowledgement that follows at once then
-    /// need not wait for that write before its own.
+    /// Before a delivery: lets its write wait a little. An acknowledgement that follows at once
+    /// then need not wait for that write before its own.
     pub fn linger(&mut self, now: Timestamp) {
         if !self.dirty && !self.is_hurried() {
             self.write_from = self.write_from.max(now.saturating_add(LINGER));

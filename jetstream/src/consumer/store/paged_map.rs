@@ -1,10 +1,11 @@
 //! The ordered map for a consumer's pending messages, of which there may be millions.
 //!
-//! A shard must copy, split and drop such a map within one turn, which takes a `BTreeMap` tens of milliseconds for a
-//! million entries. Here these cost one step for each page, and copies share a page until one of them changes it.
+//! A shard must copy, split and drop such a map within one turn, which takes a `BTreeMap` tens of
+//! milliseconds for a million entries. Here these cost one step for each page, and copies share a
+//! page until one of them changes it.
 //!
-//! Invariants: a page's bound is at most its first key, and above all keys of earlier pages; only the sole page may be
-//! empty; no page has more than [`PAGE`] entries.
+//! Invariants: a page's bound is at most its first key, and above all keys of earlier pages; only
+//! the sole page may be empty; no page has more than [`PAGE`] entries.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -17,7 +18,8 @@ const PAGE: usize = if cfg!(test) { 8 } else { 256 };
 /// The capacity up to which an emptied page is kept for the next entry.
 const KEPT: usize = 16;
 
-/// A map with the methods of `BTreeMap` that consumers need. Adding at the end and removing at the start are fastest.
+/// A map with the methods of `BTreeMap` that consumers need. Adding at the end and removing at the
+/// start are fastest.
 #[derive(Clone)]
 pub struct PagedMap<K, V> {
     /// One word, because every idle consumer has five maps.
@@ -137,7 +139,8 @@ impl<K: Copy + Ord, V: Clone> PagedMap<K, V> {
         Some(value)
     }
 
-    /// Drops an empty page, or merges a small one with a small neighbour, so that memory follows the number of entries.
+    /// Drops an empty page, or merges a small one with a small neighbour, so that memory follows
+    /// the number of entries.
     fn merge_small(&mut self, position: usize) {
         if let [sole] = self.pages.as_slice() {
             if self.len == 0 && sole.entries.capacity() > KEPT {

@@ -7,8 +7,8 @@ use crate::util::time::Timestamp;
 use std::fmt;
 use std::ops::RangeBounds;
 
-/// The delivery time of a message that order per key holds back: the epoch, which survives the rounding to seconds in
-/// files. It is never shifted.
+/// The delivery time of a message that order per key holds back: the epoch, which survives the
+/// rounding to seconds in files. It is never shifted.
 pub(crate) const NEVER_DELIVERED: Timestamp = Timestamp::from_nanos(0);
 
 /// A delivery time, `nanos` later.

@@ -39,8 +39,8 @@ impl ConsumerState {
     /// Whether the parts fit each other.
     ///
     /// # Errors
-    /// [`StoreError::SequencesExhausted`], [`StoreError::BadConsumerAckFloor`], [`StoreError::BadStreamAckFloor`],
-    /// [`StoreError::BadPendingEntry`].
+    /// [`StoreError::SequencesExhausted`], [`StoreError::BadConsumerAckFloor`],
+    /// [`StoreError::BadStreamAckFloor`], [`StoreError::BadPendingEntry`].
     pub fn check(&self) -> StoreResult<()> {
         if self.delivered.consumer.get().max(self.delivered.stream.get()) > MAX_SEQUENCE {
             return Err(StoreError::SequencesExhausted);

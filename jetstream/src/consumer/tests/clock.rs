@@ -1,7 +1,7 @@
 //! What is under way when the wall clock is set lasts as long as it should.
 //!
-//! Deadlines used to stand still for an hour when the clock was set back by one, and all passed at once
-//! when it was set forward.
+//! Deadlines used to stand still for an hour when the clock was set back by one, and all passed at
+//! once when it was set forward.
 
 use super::*;
 use crate::util::clock::WallClock;

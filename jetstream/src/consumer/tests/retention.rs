@@ -57,8 +57,8 @@ fn acknowledging_all_tells_what_was_pending_only() {
     assert!(needed(&fixture, "b", 7).is_empty());
 }
 
-/// The sequence that an acknowledgement names was taken for delivered. On a work queue, that removed what
-/// another consumer was to get, or nobody had asked for yet.
+/// The sequence that an acknowledgement names was taken for delivered. On a work queue, that
+/// removed what another consumer was to get, or nobody had asked for yet.
 #[test]
 fn only_delivered_messages_are_told_whatever_an_acknowledgement_names() {
     for ack_policy in [AckPolicy::Explicit, AckPolicy::All] {

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A frame is synced before the next one is written, so only the last one can be torn. It counts as
-//! torn if a part of it still has the zeros that it was written over. Any other bad frame is damage.
+//! torn if a part of it still has the zeros that it was written over. Any other bad frame is
+//! damage.
 
 use std::ffi::OsStr;
 use std::io;
@@ -26,7 +27,8 @@ const RECORD_HEADER_LEN: usize = 25;
 const END: u8 = 0xff;
 /// The least that a disk writes atomically.
 const SECTOR_LEN: usize = 512;
-/// The bytes before its offset that a [`Kind::Append`] repeats: the checksum of a block's previous record.
+/// The bytes before its offset that a [`Kind::Append`] repeats: the checksum of a block's previous
+/// record.
 pub(super) const ANCHOR_LEN: u64 = 8;
 
 /// What a record says about its path.
@@ -152,7 +154,8 @@ pub(super) fn read_segment(
             records.push(take_record(&mut body).ok_or_else(unknown)?);
         }
     }
-    // Nothing behind a bad header is replayed: what looks like a frame there may be a client's payload.
+    // Nothing behind a bad header is replayed: what looks like a frame there may be a client's
+    // payload.
     let (header, rest) = from(offset).split_at_checked(FRAME_HEADER_LEN).unwrap_or_default();
     let mut later = (offset..content.len()).step_by(FRAME_HEADER_LEN);
     let is_torn = is_zero(rest)

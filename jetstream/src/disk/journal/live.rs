@@ -123,9 +123,9 @@ impl LivePaths {
         path.ancestors().filter(move |above| self.paths.get(*above).is_some_and(is_young_root))
     }
 
-    /// Adds a young root with all that belongs to it, and returns those paths. Replay recreates it from its
-    /// records alone, so no part can be forgotten before the whole. Other creations in it, such as a
-    /// stream's consumers, stand on their own.
+    /// Adds a young root with all that belongs to it, and returns those paths. Replay recreates it
+    /// from its records alone, so no part can be forgotten before the whole. Other creations in it,
+    /// such as a stream's consumers, stand on their own.
     pub(super) fn add_creation(&self, root: &Path, unsynced: &mut Unsynced) -> Vec<PathBuf> {
         let (mut paths, mut nested) = (Vec::new(), None);
         for (path, live) in below(&self.paths, root) {

@@ -2,9 +2,9 @@
 //! streams, consumers and RAFT groups share one sync.
 //!
 //! A change is written to its own file, unsynced, and to the journal, which is synced. A Go server
-//! therefore finds everything after a kill or a stop. After a power loss, [`Journal::recover`] restores
-//! what the files lack. Records hold the bytes of the files, so those of an encrypted store are
-//! encrypted.
+//! therefore finds everything after a kill or a stop. After a power loss, [`Journal::recover`]
+//! restores what the files lack. Records hold the bytes of the files, so those of an encrypted
+//! store are encrypted.
 //!
 //! A **checkpoint** begins a new segment, syncs all files that the old ones have records of, and
 //! removes those segments. To **settle** a path is the same for that path alone: its files are
@@ -63,7 +63,8 @@ pub(crate) enum CheckpointNeed {
     Now,
 }
 
-/// See the module. Any thread may call it; all calls but those that say otherwise may wait for the disk.
+/// See the module. Any thread may call it; all calls but those that say otherwise may wait for the
+/// disk.
 #[derive(Debug)]
 pub struct Journal {
     /// The disk below the journal.
@@ -157,7 +158,8 @@ impl Journal {
         self.checkpoint_with(MAX_SINGLE_SYNCS)
     }
 
-    /// A quicker [`Journal::checkpoint`], for a client that waits until some bytes are in no segment.
+    /// A quicker [`Journal::checkpoint`], for a client that waits until some bytes are in no
+    /// segment.
     ///
     /// # Errors
     /// As [`Journal::checkpoint`].
@@ -239,7 +241,8 @@ impl Journal {
         is_durable
     }
 
-    /// Passes a result through. If it tells of a full disk, asks for a checkpoint to free the journal's room.
+    /// Passes a result through. If it tells of a full disk, asks for a checkpoint to free the
+    /// journal's room.
     fn making_room(&self, result: io::Result<()>) -> io::Result<()> {
         if result.as_ref().is_err_and(is_full) && self.writer.len() > Some(0) {
             self.raise_need(CheckpointNeed::Now);

@@ -94,7 +94,8 @@ impl Change {
     }
 }
 
-/// Unlike [`Disk::exists`], it does not take an error for a removal: that would drop the path's records.
+/// Unlike [`Disk::exists`], it does not take an error for a removal: that would drop the path's
+/// records.
 fn is_there(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     disk.metadata(path)
         .map(|_| true)

@@ -1,4 +1,5 @@
-//! The journal under a small store of its own, which uses every kind of record and every call that conflicts with one.
+//! The journal under a small store of its own, which uses every kind of record and every call that
+//! conflicts with one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

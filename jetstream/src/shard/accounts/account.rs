@@ -28,7 +28,8 @@ pub struct AccountSpec {
     /// It imports another account's API, or has a `default_js_domain`. Unless it may use JetStream
     /// itself, this server offers it no API.
     pub asks_elsewhere: bool,
-    /// `cluster_traffic: owner`: its streams and consumers replicate in this account, not in the system account.
+    /// `cluster_traffic: owner`: its streams and consumers replicate in this account, not in the
+    /// system account.
     pub owns_cluster_traffic: bool,
 }
 
@@ -143,7 +144,8 @@ impl Accounts {
         changes_tiers
     }
 
-    /// An account whose first limits are refused gets no API here: another server may have the room.
+    /// An account whose first limits are refused gets no API here: another server may have the
+    /// room.
     pub(crate) fn refuse(&mut self, name: &str, out: &mut dyn Host) {
         if self.get(name).is_some_and(|account| !account.enabled) {
             self.set_api(name, false, out);
@@ -340,7 +342,8 @@ impl Accounts {
         })
     }
 
-    /// This server's usage for the accounts that have used JetStream here, and for those that `also` accepts.
+    /// This server's usage for the accounts that have used JetStream here, and for those that
+    /// `also` accepts.
     pub fn local_usage(&self, also: impl Fn(&str) -> bool) -> Vec<(&str, LocalUsage)> {
         let in_use = self.by_name.iter().filter(|(name, account)| {
             account.enabled

@@ -1,6 +1,7 @@
 //! Limits of accounts that change while the server runs.
 //!
-//! Invariant: an account whose new limits are refused keeps its former ones, and one that is removed keeps its files.
+//! Invariant: an account whose new limits are refused keeps its former ones, and one that is
+//! removed keeps its files.
 
 use super::account::AccountSpec;
 use crate::api::error::ApiError;
@@ -8,13 +9,13 @@ use crate::shard::{AccountOpener, Closing, Host, OpenedAccount, Shard, StreamKey
 use crate::util::time::Timestamp;
 
 impl Shard {
-    /// Sets an account's limits on a single-shard server. An unknown account is added, and its stored streams are
-    /// recovered. An account that loses JetStream keeps its streams, which accept and deliver nothing until it is
-    /// enabled again.
+    /// Sets an account's limits on a single-shard server. An unknown account is added, and its
+    /// stored streams are recovered. An account that loses JetStream keeps its streams, which
+    /// accept and deliver nothing until it is enabled again.
     ///
     /// # Errors
-    /// When the limits exceed what the server has; the account keeps its previous limits. An account that had none gets
-    /// no API here: another server may have the room.
+    /// When the limits exceed what the server has; the account keeps its previous limits. An
+    /// account that had none gets no API here: another server may have the room.
     pub fn set_account(
         &mut self,
         spec: AccountSpec,
@@ -26,8 +27,9 @@ impl Shard {
         verdict
     }
 
-    /// The part of [`Shard::set_account`] that one shard does for all: it asks the catalog whether the server can cover
-    /// the account's limits. Reservations change at any time, so shards that decided separately could disagree.
+    /// The part of [`Shard::set_account`] that one shard does for all: it asks the catalog whether
+    /// the server can cover the account's limits. Reservations change at any time, so shards that
+    /// decided separately could disagree.
     ///
     /// # Errors
     /// When the limits exceed what a single server has.
@@ -60,8 +62,8 @@ impl Shard {
         self.apply_opened_account(spec, is_admitted, None, now, out);
     }
 
-    /// Like [`Shard::apply_account`], with the streams that [`Shard::account_opener`] has opened. They are
-    /// started by [`Shard::recover_account_step`].
+    /// Like [`Shard::apply_account`], with the streams that [`Shard::account_opener`] has opened.
+    /// They are started by [`Shard::recover_account_step`].
     pub fn apply_opened_account(
         &mut self,
         spec: AccountSpec,
@@ -83,16 +85,16 @@ impl Shard {
         }
     }
 
-    /// Removes an account and stops its streams, which waits for the disk. File streams are recovered if the account
-    /// is added again.
+    /// Removes an account and stops its streams, which waits for the disk. File streams are
+    /// recovered if the account is added again.
     pub fn remove_account(&mut self, name: &str, now: Timestamp, out: &mut dyn Host) {
         while let Some(closing) = self.remove_account_step(name, now, out) {
             closing.run_now(&mut self.context(now, out));
         }
     }
 
-    /// A bounded part of [`Shard::remove_account`]. The caller closes what it returns, on any thread, and calls
-    /// again. `None` when the account is gone.
+    /// A bounded part of [`Shard::remove_account`]. The caller closes what it returns, on any
+    /// thread, and calls again. `None` when the account is gone.
     pub fn remove_account_step(
         &mut self,
         name: &str,
@@ -140,8 +142,8 @@ impl Shard {
             || self.creations.of_account(account).next().is_some()
     }
 
-    /// What opens this shard's streams of an account, if this would make it bring them back. In a cluster
-    /// the assignments decide that instead.
+    /// What opens this shard's streams of an account, if this would make it bring them back. In a
+    /// cluster the assignments decide that instead.
     pub fn account_opener(&self, spec: &AccountSpec) -> Option<AccountOpener> {
         let (name, limits) = (&spec.name, spec.limits.as_ref()?);
         let opens = self.recovers(spec) && self.catalog.check_promise(name, limits).is_ok();

@@ -1,9 +1,10 @@
 //! Usage, limits and reservations of accounts and the server.
 //!
-//! Every stored message changes these numbers and is checked against them, on all shards at once. So each shard
-//! counts in a cache line of its own, and takes a *lease* on somewhat more than it holds. While the sum of the
-//! leases is within a limit, a check reads only that sum, which changes once in [`LEASE_BYTES`]. Nearer to the limit
-//! it adds up the exact counts. Shards that store at the same moment can pass a limit by one message each.
+//! Every stored message changes these numbers and is checked against them, on all shards at once.
+//! So each shard counts in a cache line of its own, and takes a *lease* on somewhat more than it
+//! holds. While the sum of the leases is within a limit, a check reads only that sum, which changes
+//! once in [`LEASE_BYTES`]. Nearer to the limit it adds up the exact counts. Shards that store at
+//! the same moment can pass a limit by one message each.
 //!
 //! Invariant: a shard's lease is never less than what it holds.
 
@@ -22,7 +23,8 @@ pub const UNTIERED: &str = "";
 /// The limits of an account: under one name without tiers, or one set a tier.
 pub type Tiers = BTreeMap<String, AccountLimits>;
 
-/// How many bytes a shard leases beyond its usage, and how far its usage changes before it renews the lease.
+/// How many bytes a shard leases beyond its usage, and how far its usage changes before it renews
+/// the lease.
 pub const LEASE_BYTES: i64 = 256 << 10;
 
 /// One number for memory and one for files.
@@ -63,7 +65,8 @@ struct Share {
     leased: ByStorage,
 }
 
-/// Bytes in memory and in files. Every shard reads it for every message, so it shares its cache lines with nothing.
+/// Bytes in memory and in files. Every shard reads it for every message, so it shares its cache
+/// lines with nothing.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct Bytes {
@@ -202,8 +205,9 @@ impl ServerUsage {
     }
 }
 
-/// An account's usage and limits, by tier. The limits may change while its streams read them. Each shard has its own
-/// instance, because even a read writes to the lock; the shards share the tiers' [`Bytes`].
+/// An account's usage and limits, by tier. The limits may change while its streams read them. Each
+/// shard has its own instance, because even a read writes to the lock; the shards share the tiers'
+/// [`Bytes`].
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct AccountUsage {
@@ -243,7 +247,8 @@ impl AccountUsage {
         })
     }
 
-    /// Borrows that tier on the message path, where a clone would write to a reference count that shards share.
+    /// Borrows that tier on the message path, where a clone would write to a reference count that
+    /// shards share.
     pub(crate) fn with_tier<T>(
         &self,
         replicas: i64,
@@ -398,7 +403,8 @@ impl Resources for StreamResources {
     }
 }
 
-/// The bytes that a stream reserves in its account: for one replica with tiers, otherwise for all replicas.
+/// The bytes that a stream reserves in its account: for one replica with tiers, otherwise for all
+/// replicas.
 pub fn account_reservation(config: &StreamConfig, tiered: bool) -> i64 {
     // A stream without a limit still needs something.
     let bytes = if config.max_bytes < 0 { 1 } else { config.max_bytes };

@@ -1,9 +1,10 @@
 //! Requests about a whole account: its usage, lists of its streams, its purge.
 //!
-//! The shard that receives such a request validates it, gathers the data from all shards ([`Exchange::gather`]), and
-//! then answers. It serves other requests meanwhile.
+//! The shard that receives such a request validates it, gathers the data from all shards
+//! ([`Exchange::gather`]), and then answers. It serves other requests meanwhile.
 //!
-//! Invariant: a reply covers all shards, and a purge leaves the files of a stream that was created after it had passed.
+//! Invariant: a reply covers all shards, and a purge leaves the files of a stream that was created
+//! after it had passed.
 
 use super::info::InfoOptions;
 use super::request::{ApiResult, PendingRequest, Request, Served};
@@ -118,7 +119,8 @@ fn list_page(pending: PendingRequest, page: MixedPage<String>, exchange: &mut Ex
 }
 
 impl Shard {
-    /// This shard's streams of an account whose subjects overlap `subject`, each with its id or offline reason.
+    /// This shard's streams of an account whose subjects overlap `subject`, each with its id or
+    /// offline reason.
     fn streams_with(&self, account: &str, subject: &str) -> Listed {
         let Some(state) = self.accounts.get(account) else { return Vec::new() };
         let collides = |own: &String| subjects_collide(own.as_bytes(), subject.as_bytes());
@@ -213,8 +215,8 @@ fn check_not_opening(catalog: &Catalog, account: &str) -> ApiResult<()> {
     Ok(())
 }
 
-/// Removes the directory of a purged account. It stays if a shard has created a stream since its part of
-/// the purge: that stream's messages are acknowledged.
+/// Removes the directory of a purged account. It stays if a shard has created a stream since its
+/// part of the purge: that stream's messages are acknowledged.
 fn remove_account_directory(
     account: &str,
     cx: &mut ShardContext<'_>,
@@ -320,7 +322,7 @@ mod tests {
         server.deliver_from(requested);
         assert!(!server.shards[0].0.has_streams("$G"), "the first shard has deleted its stream");
         server.send(&format!("STREAM.CREATE.{new}"), &stream(&new, ""));
-        // The purge ends while a task has created the files, and the stream does not run yet.
+        // The purge ends while a job has created the files, and the stream does not run yet.
         let jobs: Vec<Job> = std::iter::from_fn(|| server.shards[0].0.next_job()).collect();
         jobs.iter().for_each(Job::run);
         while (0..SHARDS).any(|shard| server.deliver_from(shard)) {}

@@ -1,4 +1,5 @@
-//! The replies to requests that a cluster's meta group has committed, sent by a server that has the asset.
+//! The replies to requests that a cluster's meta group has committed, sent by a server that has the
+//! asset.
 //!
 //! Invariant: a success is sent only once the change survives a power loss.
 
@@ -27,8 +28,8 @@ impl<'a> ReplyTo<'a> {
         ReplyTo { account, reply }
     }
 
-    /// Answers the request for a stream or consumer with its info, once that survives a power loss. `request` is
-    /// the subject and the client of the request.
+    /// Answers the request for a stream or consumer with its info, once that survives a power loss.
+    /// `request` is the subject and the client of the request.
     pub fn announce(
         self,
         entry: &mut StreamEntry,
@@ -56,7 +57,8 @@ impl<'a> ReplyTo<'a> {
             AssetId::Consumer(id) => {
                 entry.with_consumer(id, cx, |it, turn| it.consumer.reset_for_source(turn));
                 let Some(mut info) = entry.consumer_info(id, true, cx) else { return };
-                // A replicated consumer has begun to deliver by now. Clients count on `num_pending` from before that.
+                // A replicated consumer has begun to deliver by now. Clients count on `num_pending`
+                // from before that.
                 let unsent = entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut());
                 if let Some(first) =
                     unsent.and_then(|unsent| unsent.first_info.take()).filter(|_| is_new)
@@ -112,8 +114,8 @@ pub enum Announcement {
     Updated,
 }
 
-/// Replies to the deletion of a stream or consumer, once that is durable. The reply can be made in a
-/// later turn than the request.
+/// Replies to the deletion of a stream or consumer, once that is durable. The reply can be made in
+/// a later turn than the request.
 pub(crate) fn announce_removal(
     call: Call<'static>,
     requested: Option<ReplyTo<'_>>,

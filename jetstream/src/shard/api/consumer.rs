@@ -1,6 +1,7 @@
 //! Requests about consumers.
 //!
-//! Invariant: the reply to a change of a durable consumer waits until that is durable, and a refused creation leaves no files.
+//! Invariant: the reply to a change of a durable consumer waits until that is durable, and a
+//! refused creation leaves no files.
 
 use super::request::{ApiResult, Request, Served};
 use crate::api::command::check_identity;

@@ -118,7 +118,8 @@ impl Shard {
         self.run_exchange(now, out);
     }
 
-    /// Handles the commands that concern an account or the name of a stream, and passes on the others.
+    /// Handles the commands that concern an account or the name of a stream, and passes on the
+    /// others.
     fn execute(
         &mut self,
         request: &Request<'_>,

@@ -123,7 +123,8 @@ impl<'a> Request<'a> {
         Request { account, subject, header: &message.header, message, requester, call }
     }
 
-    /// The `type` of the reply. A Go server asks for a stream's info in place of a repeated creation.
+    /// The `type` of the reply. A Go server asks for a stream's info in place of a repeated
+    /// creation.
     pub(crate) fn response_type(&self) -> String {
         let is_create = matches!(self.call, Call::Stream { call: StreamCall::Info, .. })
             && headers::value(self.header, headers::RESPONSE_TYPE) == Some(b"create");
@@ -163,7 +164,8 @@ impl<'a> Request<'a> {
             .ok_or_else(|| ErrorKind::NotEnabledForAccount.into())
     }
 
-    /// Sends, delays or holds the reply, if there is one, and counts it. `entry` is the request's stream.
+    /// Sends, delays or holds the reply, if there is one, and counts it. `entry` is the request's
+    /// stream.
     pub(crate) fn reply(
         &self,
         served: Served,
@@ -204,9 +206,9 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Runs `work` on a stream's store, and then `finish`: at once if that is [`Cost::Trivial`], and
-    /// otherwise in a job. No other input reaches the stream in between. If the stream is gone by
-    /// then, the request is refused.
+    /// Runs `work` on a stream's store, and then `finish`: at once if that is [`Cost::Trivial`],
+    /// and otherwise in a job. No other input reaches the stream in between. If the stream is gone
+    /// by then, the request is refused.
     pub(crate) fn on_store<T: Send + 'static>(
         &self,
         entry: &mut StreamEntry,
@@ -317,7 +319,8 @@ impl ShardContext<'_> {
         self.audit(replied);
     }
 
-    /// Sends a cluster's reply after half a second, so that a better one from another server arrives first.
+    /// Sends a cluster's reply after half a second, so that a better one from another server
+    /// arrives first.
     pub fn reply_later(&mut self, reply: &Bytes, json: Vec<u8>) {
         self.replies.delay(self.settings.replies_in(""), reply, &json, self.now);
     }

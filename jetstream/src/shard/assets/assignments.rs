@@ -1,7 +1,8 @@
-//! Streams and consumers that a cluster has assigned to this server. The meta group has already validated and committed
-//! their existence and configuration.
+//! Streams and consumers that a cluster has assigned to this server. The meta group has already
+//! validated and committed their existence and configuration.
 //!
-//! Invariant: the files of a stream that has messages and cannot be read are never replaced. A call that is repeated creates nothing twice.
+//! Invariant: the files of a stream that has messages and cannot be read are never replaced. A call
+//! that is repeated creates nothing twice.
 
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::subjects::{Call, StreamCall};
@@ -19,11 +20,12 @@ use std::path::Path;
 use std::task::Poll;
 
 impl Shard {
-    /// Creates a stream, or opens the one stored by an earlier run. Its consumers are hosted separately. A replica
-    /// stays idle until the cluster drives it. Returns the stream's id, and whether it is new.
+    /// Creates a stream, or opens the one stored by an earlier run. Its consumers are hosted
+    /// separately. A replica stays idle until the cluster drives it. Returns the stream's id, and
+    /// whether it is new.
     ///
-    /// A job opens or creates its files. [`ShardEvent::Ready`](crate::shard::ShardEvent::Ready) then
-    /// follows, and the assignment must be carried out again.
+    /// A job opens or creates its files. [`ShardEvent::Ready`](crate::shard::ShardEvent::Ready)
+    /// then follows, and the assignment must be carried out again.
     ///
     /// # Errors
     /// When its files cannot be created or read.
@@ -93,8 +95,8 @@ impl Shard {
         Poll::Ready(Ok((id, false)))
     }
 
-    /// Deletes a stream with its consumers, if it runs here, and answers `requested` once that is durable. Many
-    /// consumers take several turns; the stream cannot apply anything meanwhile.
+    /// Deletes a stream with its consumers, if it runs here, and answers `requested` once that is
+    /// durable. Many consumers take several turns; the stream cannot apply anything meanwhile.
     pub fn remove_hosted_stream(
         &mut self,
         id: Option<StreamId>,
@@ -135,7 +137,8 @@ impl Shard {
         announce_removal(call, requested)(Ok(awaited), &mut self.replies, out);
     }
 
-    /// Has a job open or create the files of an assigned stream. Returns whether that job still runs.
+    /// Has a job open or create the files of an assigned stream. Returns whether that job still
+    /// runs.
     fn open_ahead(
         &mut self,
         account: &str,
@@ -173,7 +176,8 @@ impl Shard {
         let files = self.files.while_serving();
         self.openings.open(key, None, &mut self.jobs, move || {
             let found = files.find_stream(&owner, &dir).ok().map(|found| found.meta);
-            // `host_stream` deals with files that are unreadable, or belong to another stream of this name.
+            // `host_stream` deals with files that are unreadable, or belong to another stream of
+            // this name.
             let Some(meta) =
                 found.filter(|meta| meta.created.to_timestamp() == created.to_timestamp())
             else {
@@ -185,7 +189,8 @@ impl Shard {
         true
     }
 
-    /// Drops what tasks have prepared for a change of a stream's assignment, if the change has not used it.
+    /// Drops what jobs have prepared for a change of a stream's assignment, if the change has not
+    /// used it.
     pub fn close_opened(
         &mut self,
         account: &str,
@@ -225,11 +230,11 @@ impl Shard {
     }
 
     /// Moves the directory of a stream that does not run to `to`. The stream [is
-    /// opening](crate::shard::Openings::is_opening) until a task has made that durable: a power
+    /// opening](crate::shard::Openings::is_opening) until a job has made that durable: a power
     /// loss must not undo the move when another stream has taken its place.
     ///
     /// # Errors
-    /// When it cannot be renamed. A failure of the task is logged.
+    /// When it cannot be renamed. A failure of the job is logged.
     pub fn move_stored_stream(
         &mut self,
         account: &str,

@@ -1,7 +1,8 @@
 //! Making the engine of a consumer. Every consumer is made here: a new one alone or in a cluster, a
 //! recovered one, and the successor of a replica.
 //!
-//! Invariant: the state in a consumer's own store wins over the one that it is given to start with. Only a replica that does not lead takes that as committed.
+//! Invariant: the state in a consumer's own store wins over the one that it is given to start with.
+//! Only a replica that does not lead takes that as committed.
 
 use crate::config::{ConsumerConfig, StorageType};
 use crate::consumer::store::ConsumerStore;

@@ -1,8 +1,8 @@
 //! Creating streams.
 //!
-//! Creating a file waits for the file system's journal, which is slow while other streams sync. So a task creates
-//! the files of a new stream. The catalog has its name and subjects meanwhile, and requests about it wait. For a cluster, see
-//! [`Shard::host_stream`].
+//! Creating a file waits for the file system's journal, which is slow while other streams sync. So
+//! a job creates the files of a new stream. The catalog has its name and subjects meanwhile, and
+//! requests about it wait. For a cluster, see [`Shard::host_stream`].
 
 use crate::api::error::ErrorKind;
 use crate::config::{StorageType, StreamConfig};
@@ -81,7 +81,7 @@ impl Shard {
         let account = request.account;
         let name = StreamKey::new(account, &requested.name);
         if self.creations.contains(&name) {
-            // A long request gets here after a task has decoded it.
+            // A long request gets here after a job has decoded it.
             let input =
                 Input::message(Target::Api, account, request.message.clone(), request.requester);
             self.backlog.push_by_name(name, self.backlog.admit(input));
@@ -118,7 +118,8 @@ impl Shard {
         Ok(None)
     }
 
-    /// Adds a stream whose files a task was to create, and answers. Waits for the files if the task has not finished.
+    /// Adds a stream whose files a job was to create, and answers. Waits for the files if the job
+    /// has not finished.
     pub(crate) fn end_creation(&mut self, name: StreamKey, now: Timestamp, out: &mut dyn Host) {
         let Some(Creation { config, created, requester, store, .. }) =
             self.creations.0.remove(&name)
@@ -151,9 +152,9 @@ impl Shard {
 
     /// A function that creates the store of a stream that the catalog has recorded, on any thread.
     ///
-    /// A replica's store is synced at once, because its next sync may be minutes away. Until then its
-    /// metadata has no name that a Go server reads, and a power loss may take its directory, with the
-    /// only copy of its unreplicated consumers.
+    /// A replica's store is synced at once, because its next sync may be minutes away. Until then
+    /// its metadata has no name that a Go server reads, and a power loss may take its directory,
+    /// with the only copy of its unreplicated consumers.
     pub(crate) fn store_creator(
         &self,
         new: &NewStream<'_>,
@@ -176,7 +177,8 @@ impl Shard {
             let mut store =
                 files.create_store(&account, &config, created, has_durable_sibling, now)?;
             if has_leftovers {
-                // The leftovers of another stream, or of an interrupted creation, have a different configuration or none.
+                // The leftovers of another stream, or of an interrupted creation, have a different
+                // configuration or none.
                 store.update_config(config, now)?;
             }
             if is_replica {
@@ -316,8 +318,8 @@ mod tests {
         assert!(!watched.bench.engine.backlog.has_names());
     }
 
-    /// Power is lost at every call of a creation. Whatever it leaves, the same can be created after it,
-    /// and is there after the next loss.
+    /// Power is lost at every call of a creation. Whatever it leaves, the same can be created after
+    /// it, and is there after the next loss.
     #[test]
     fn a_creation_that_was_cut_short_can_be_repeated() {
         let create = |bench: &mut Bench| {

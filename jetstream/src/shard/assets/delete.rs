@@ -1,9 +1,11 @@
 //! Deleting and stopping streams.
 //!
-//! A stream may have very many consumers, so they leave in steps. Meanwhile the stream is suspended: it stores,
-//! delivers and removes nothing, so no message is removed because the consumer that needs it has left already.
+//! A stream may have very many consumers, so they leave in steps. Meanwhile the stream is
+//! suspended: it stores, delivers and removes nothing, so no message is removed because the
+//! consumer that needs it has left already.
 //!
-//! Invariant: a stream leaves the shard after its last consumer, and frees its name and subjects only then.
+//! Invariant: a stream leaves the shard after its last consumer, and frees its name and subjects
+//! only then.
 
 use crate::api::error::ErrorKind;
 use crate::shard::api::request::ApiResult;
@@ -43,8 +45,8 @@ impl Shard {
         );
     }
 
-    /// Deletes a stream with its consumers. `then` gets what a reply must wait for until that is durable, if
-    /// anything. A stream with few consumers and no task is gone when this returns.
+    /// Deletes a stream with its consumers. `then` gets what a reply must wait for until that is
+    /// durable, if anything. A stream with few consumers and no job is gone when this returns.
     pub(crate) fn delete_stream(
         &mut self,
         id: StreamId,
@@ -74,7 +76,8 @@ impl Shard {
         self.run_step(steps(part, end), now, out);
     }
 
-    /// Deletes a stream that has no consumers. It is not found if it was deleted or unloaded meanwhile.
+    /// Deletes a stream that has no consumers. It is not found if it was deleted or unloaded
+    /// meanwhile.
     fn delete_lone_stream(
         &mut self,
         id: StreamId,
@@ -119,8 +122,8 @@ impl Shard {
         Some(entry)
     }
 
-    /// Stops a stream and removes it from the engine. Its files stay. It waits for the disk, so it is for a server that
-    /// stops all of JetStream.
+    /// Stops a stream and removes it from the engine. Its files stay. It waits for the disk, so it
+    /// is for a server that stops all of JetStream.
     pub fn unload_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let mut closing = Closing::default();
         while !self.unload_step(id, &mut closing, now, out) {}
@@ -149,7 +152,8 @@ impl Shard {
         self.run_step(steps(part, close), now, out);
     }
 
-    /// Moves a bounded number of a stream's consumers into `closing`, and then the stream. Returns whether it is gone.
+    /// Moves a bounded number of a stream's consumers into `closing`, and then the stream. Returns
+    /// whether it is gone.
     pub(crate) fn unload_step(
         &mut self,
         id: StreamId,

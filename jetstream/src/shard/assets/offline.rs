@@ -1,7 +1,8 @@
 //! Assets this server does not understand.
 //!
-//! A stream is not opened if a newer server stored it or one of its consumers: its files stay untouched for that
-//! server. The API shows that the stream exists and why it is offline, and can delete it.
+//! A stream is not opened if a newer server stored it or one of its consumers: its files stay
+//! untouched for that server. The API shows that the stream exists and why it is offline, and can
+//! delete it.
 
 use crate::api::command::Command;
 use crate::api::decode::decode;
@@ -41,7 +42,8 @@ pub(crate) struct StoredConsumer {
     pub offline: Option<String>,
 }
 
-/// Why a stored asset with this metadata is offline; `strict` is the result of decoding it with unknown fields refused.
+/// Why a stored asset with this metadata is offline; `strict` is the result of decoding it with
+/// unknown fields refused.
 fn reason(metadata: &Metadata, strict: Result<(), String>) -> Option<String> {
     if level::supports(metadata) {
         return strict.err().map(|error| format!("decoding error: {error}"));
@@ -146,8 +148,8 @@ impl OfflineStreams {
         self.0.retain(|key, _| key.account != account);
     }
 
-    /// Deletes the consumer that `call` names, and returns the directory that must be synced. If that
-    /// consumer kept its stream offline, the stream runs again after the next start.
+    /// Deletes the consumer that `call` names, and returns the directory that must be synced. If
+    /// that consumer kept its stream offline, the stream runs again after the next start.
     pub(crate) fn remove_consumer(
         &mut self,
         account: &str,
@@ -166,7 +168,8 @@ impl OfflineStreams {
 /// Assets by name, each with its id or offline reason.
 pub(crate) type Listed<Id = StreamId> = Vec<(String, Result<Id, String>)>;
 
-/// A page of a list with offline assets: up to `limit` online assets, and the reasons of the offline ones among them.
+/// A page of a list with offline assets: up to `limit` online assets, and the reasons of the
+/// offline ones among them.
 pub(crate) struct MixedPage<Id = StreamId> {
     pub page: Page,
     pub online: Vec<Id>,

@@ -32,7 +32,8 @@ impl FileStaging {
         FileStaging { files: files.clone(), account: account.to_owned(), dir, now }
     }
 
-    /// Completes the batch that a stream was committing when the server stopped, and drops other ones.
+    /// Completes the batch that a stream was committing when the server stopped, and drops other
+    /// ones.
     pub(crate) fn recover(mut self, stream: &mut Stream, out: &mut dyn Host) {
         let finished = stream.unfinished_batch().map_or(Ok(()), |(hash, stored)| {
             stream.recover_batch(&mut *self.open(&hash)?, stored, self.now).map(drop)
@@ -65,8 +66,8 @@ mod tests {
     use crate::disk::Fault;
     use crate::shard::tests::*;
 
-    /// A batch was half moved into its stream when the power went. A disk that fails while the rest is
-    /// moved must not cost the rest: its stage was removed once the start was over.
+    /// A batch was half moved into its stream when the power went. A disk that fails while the rest
+    /// is moved must not cost the rest: its stage was removed once the start was over.
     #[test]
     fn a_batch_whose_recovery_failed_keeps_its_stage() {
         const MESSAGES: usize = 8;

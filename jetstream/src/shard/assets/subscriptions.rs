@@ -33,7 +33,8 @@ pub(crate) struct Subscriptions {
     /// For direct gets, with their targets.
     direct: Vec<(String, Target)>,
     sources: BTreeSet<SubscriptionId>,
-    /// Some consumer takes acknowledgements, so the stream is subscribed to the version 2 ack subjects.
+    /// Some consumer takes acknowledgements, so the stream is subscribed to the version 2 ack
+    /// subjects.
     takes_acks: bool,
 }
 
@@ -90,7 +91,8 @@ impl Subscriptions {
         }
     }
 
-    /// Subscribes to direct gets as the configuration says. A replica serves them only while it is current.
+    /// Subscribes to direct gets as the configuration says. A replica serves them only while it is
+    /// current.
     pub(crate) fn update_direct(&mut self, stream: &Stream, out: &mut dyn Host) {
         let (config, is_current) = (stream.config(), stream.replica_status().is_current);
         let own = config.allow_direct.then_some(self.stream.name.as_str());
@@ -166,8 +168,8 @@ impl Subscriptions {
                 self.subscribe(&subject, None, Target::FlowControl(id), cx.out);
             }
         }
-        // A pull request to a push consumer gets an error. Nobody pulls from the consumers of MQTT sessions, and
-        // there may be one for every device, so they do without this subscription.
+        // A pull request to a push consumer gets an error. Nobody pulls from the consumers of MQTT
+        // sessions, and there may be one for every device, so they do without this subscription.
         if !config.deliver_subject.starts_with(MQTT_DELIVERY_PREFIX) {
             self.subscribe(&next_subscription(stream, name), None, Target::Next(id), cx.out);
         }

@@ -1,11 +1,11 @@
 //! Restores: turning a client's archive into a stream.
 //!
-//! The stream is built as the archive arrives, in a directory beside the account's streams. Once complete, it is moved
-//! into place and added like a stream recovered at start-up; on any failure it is removed. The client gets the error
-//! after it has sent everything.
+//! The stream is built as the archive arrives, in a directory beside the account's streams. Once
+//! complete, it is moved into place and added like a stream recovered at start-up; on any failure
+//! it is removed. The client gets the error after it has sent everything.
 //!
-//! Tasks do all work whose cost depends on the archive ([`Unpacker`]): the engine only handles a task's result, and
-//! starts the next.
+//! Jobs do all work whose cost depends on the archive ([`Unpacker`]): the engine only handles a
+//! job's result, and starts the next.
 
 use super::unpack::{Complete, Placed, Plan, Unpacker, failed};
 use crate::api::error::{ApiError, ErrorKind};
@@ -42,8 +42,8 @@ use std::time::Duration;
 const CHUNK_WAIT: Duration = Duration::from_secs(5);
 /// Restores of one account on a shard. On a single server they count as streams only when they end.
 const MAX_RESTORES: usize = 64;
-/// Bytes of chunks that may wait to be unpacked. Clients wait for each one to be acknowledged, or for
-/// a few together.
+/// Bytes of chunks that may wait to be unpacked. Clients wait for each one to be acknowledged, or
+/// for a few together.
 const MAX_WAITING: usize = 32 << 20;
 /// The placeholder for a chunk that is discarded after a failure.
 const PASSED_OVER: &[u8] = b"-";
@@ -81,7 +81,7 @@ pub(crate) struct Restoring {
     created: Option<DateTime>,
     /// Where the archive is unpacked.
     dir: PathBuf,
-    /// The unpacker, unless a task has it.
+    /// The unpacker, unless a job has it.
     unpacker: Option<Unpacker>,
     has_job: bool,
     /// Chunks with their reply subjects; the first one is being unpacked. An empty one is the end.
@@ -126,7 +126,7 @@ impl Restoring {
         self.resume(cx);
     }
 
-    /// Fails a restore. The unpacked files are removed once no task is running for it.
+    /// Fails a restore. The unpacked files are removed once no job is running for it.
     fn fail(&mut self, error: ApiError, cx: &mut ShardContext<'_>) {
         self.failed.get_or_insert(error);
         for (_, chunk) in self.chunks.iter_mut().filter(|(_, chunk)| !chunk.is_empty()) {
@@ -140,7 +140,7 @@ impl Restoring {
         self.resume(cx);
     }
 
-    /// Starts a task that unpacks the first waiting chunk, unless one is running.
+    /// Starts a job that unpacks the first waiting chunk, unless one is running.
     fn resume(&mut self, cx: &mut ShardContext<'_>) {
         if self.has_job {
             return;
@@ -273,7 +273,7 @@ impl Restoring {
     }
 }
 
-/// The result of a restore task.
+/// The result of a restore job.
 enum Step {
     /// A part was unpacked; `true` if more received data remains.
     Unpacked(Box<Unpacker>, Result<bool, ApiError>),
@@ -308,8 +308,8 @@ impl Shard {
         Ok(Some(request.response(started)))
     }
 
-    /// Starts receiving the archive of a validated stream. In a cluster, `created` is the time of the stream's
-    /// assignment. Returns the id of the restore, and the reply for the client.
+    /// Starts receiving the archive of a validated stream. In a cluster, `created` is the time of
+    /// the stream's assignment. Returns the id of the restore, and the reply for the client.
     pub fn start_restore(
         &mut self,
         account: &str,
@@ -390,7 +390,7 @@ impl Shard {
         }
     }
 
-    /// Starts a task that moves a complete stream into place and opens it.
+    /// Starts a job that moves a complete stream into place and opens it.
     fn place_restored(
         &mut self,
         id: RestoreId,

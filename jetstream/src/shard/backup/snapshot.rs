@@ -1,11 +1,12 @@
 //! Sending snapshots to clients.
 //!
-//! A snapshot contains what the stream held when it was requested. Messages that are removed while it is sent are kept
-//! until it ends, up to their account's storage limit.
+//! A snapshot contains what the stream held when it was requested. Messages that are removed while
+//! it is sent are kept until it ends, up to their account's storage limit.
 //!
-//! The archive is read while it is sent. Each chunk takes a slot, there are as many slots as chunks fit the window, and
-//! each acknowledgement frees a slot. Reading is slow, because whole blocks are read and compressed, so a
-//! [`Job`](crate::shard::Job) reads a bounded part at a time while the engine serves other clients.
+//! The archive is read while it is sent. Each chunk takes a slot, there are as many slots as chunks
+//! fit the window, and each acknowledgement frees a slot. Reading is slow, because whole blocks are
+//! read and compressed, so a [`Job`](crate::shard::Job) reads a bounded part at a time while the
+//! engine serves other clients.
 
 use crate::api::error::ErrorKind;
 use crate::api::requests::SnapshotRequest;
@@ -56,7 +57,8 @@ const ACK_WAIT: Duration = Duration::from_secs(5);
 /// Bytes read by one job, and sent after it.
 const TURN_BYTES: usize = 1 << 20;
 
-/// A snapshot's share of its account's snapshot limits across all shards. Dropping it releases the share.
+/// A snapshot's share of its account's snapshot limits across all shards. Dropping it releases the
+/// share.
 struct Allowance {
     counters: Arc<AccountCounters>,
     kept_bytes: i64,
@@ -211,8 +213,8 @@ impl Snapshot {
         let event = TransferEvent::SnapshotCreate(&state);
         cx.advise_transfer(&self.account, &self.name, event, &self.client);
         let to = Delivery { subject: &self.deliver_subject, queue: None };
-        // Wait for a subscription to exactly this subject: clients with a wildcard subscription for all their replies
-        // add a literal one after the response to their request arrives.
+        // Wait for a subscription to exactly this subject: clients with a wildcard subscription for
+        // all their replies add a literal one after the response to their request arrives.
         if cx.out.watch(&self.account, Some(to), Watcher::Snapshot(self.id)) {
             self.start_sending(cx);
         } else {
@@ -446,8 +448,8 @@ impl TarEntry {
 }
 
 impl ShardContext<'_> {
-    /// Says whether the cluster has servers before 2.15. A restore may be placed on one of them, so backups are
-    /// written in the tar format then, which every version reads.
+    /// Says whether the cluster has servers before 2.15. A restore may be placed on one of them, so
+    /// backups are written in the tar format then, which every version reads.
     pub fn set_old_peers(&mut self, has_old_peers: bool) {
         self.snapshots.has_old_peers = has_old_peers;
     }
@@ -473,8 +475,9 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Limits the removed messages that an account's snapshots keep to its storage limit: a slow client
-    /// must not fill the disk. Over the limit, ends the snapshot on this shard that keeps the most.
+    /// Limits the removed messages that an account's snapshots keep to its storage limit: a slow
+    /// client must not fill the disk. Over the limit, ends the snapshot on this shard that keeps
+    /// the most.
     pub(crate) fn bound_kept_messages(&mut self, entry: &StreamEntry) {
         let keeping = self
             .snapshots
@@ -504,8 +507,9 @@ impl ShardContext<'_> {
     }
 }
 
-/// Starts a snapshot: copies the states of the consumers, and then takes the archive. Many consumers
-/// are copied in steps. The stream is suspended meanwhile, so that no acknowledgement changes them.
+/// Starts a snapshot: copies the states of the consumers, and then takes the archive. Many
+/// consumers are copied in steps. The stream is suspended meanwhile, so that no acknowledgement
+/// changes them.
 pub(crate) fn start(
     entry: &mut StreamEntry,
     request: &Request<'_>,

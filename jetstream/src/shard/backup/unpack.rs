@@ -1,9 +1,11 @@
 //! Building a stream from a client's upload: a backup, or a file archive from a server before 2.15.
 //!
-//! The stream is built with the requested configuration, in its own directory beside the account's streams unless it is
-//! a memory stream. The engine does not know it until it is complete: nothing is delivered, scheduled or expired.
+//! The stream is built with the requested configuration, in its own directory beside the account's
+//! streams unless it is a memory stream. The engine does not know it until it is complete: nothing
+//! is delivered, scheduled or expired.
 //!
-//! Invariant: until it is placed, an archive writes only in its own directory, and within the room of its [`Plan`].
+//! Invariant: until it is placed, an archive writes only in its own directory, and within the room
+//! of its [`Plan`].
 
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
@@ -159,8 +161,8 @@ impl Unpacker {
     }
 }
 
-/// Validates the consumers of an unpacked file archive. They are recovered from their files like the
-/// server's own, but a client has written these.
+/// Validates the consumers of an unpacked file archive. They are recovered from their files like
+/// the server's own, but a client has written these.
 fn check_archived_consumers(plan: &Plan) -> Result<(), ApiError> {
     let (files, mut checked) = (&plan.files, Vec::new());
     for dir in files.consumer_dirs(&plan.dir) {
@@ -315,7 +317,8 @@ impl RestoreWriter {
         self.created = state.created.unwrap_or_else(|| now.to_date_time());
         self.sources.clone_from(&state.sources);
         self.last = state.last_seq.into();
-        // `first_seq` may have been configured after messages were stored; it applies only to new streams.
+        // `first_seq` may have been configured after messages were stored; it applies only to new
+        // streams.
         let is_older = (1..plan.config.first_seq).contains(&state.first_seq);
         let first_seq = if is_older { 0 } else { plan.config.first_seq };
         let config = &StreamConfig { first_seq, ..plan.config.clone() };
@@ -459,8 +462,8 @@ impl RestoreWriter {
 struct Refused(&'static str, String);
 
 impl Complete {
-    /// Moves the stream into place, and opens it with the current configuration. `created` replaces the archive's time
-    /// of creation.
+    /// Moves the stream into place, and opens it with the current configuration. `created` replaces
+    /// the archive's time of creation.
     pub(crate) fn place(
         self,
         config: &StreamConfig,
@@ -506,8 +509,8 @@ impl Files {
         remove_dir_if_exists(self.disk().as_ref(), place)?;
         let Some(streams) = place.parent() else { return Ok(()) };
         self.disk().create_dir_all(streams)?;
-        // The parent directories, the account's and those in it, may be new too. Sync the outermost first: it may still
-        // have to record the removal of a directory of the same name.
+        // The parent directories, the account's and those in it, may be new too. Sync the outermost
+        // first: it may still have to record the removal of a directory of the same name.
         let sync_above = |path: &Path| {
             let above: Vec<&Path> = path.ancestors().skip(1).take(3).collect();
             above.into_iter().rev().try_for_each(|above| self.disk().sync_dir(above))
@@ -520,7 +523,8 @@ impl Files {
         sync_above(place)
     }
 
-    /// Opens the store of a restored stream. For a memory stream, copies the messages from the files.
+    /// Opens the store of a restored stream. For a memory stream, copies the messages from the
+    /// files.
     fn restored_store(
         &self,
         account: &str,
@@ -616,7 +620,8 @@ mod tests {
         assert_eq!(leftovers(&disk), 0);
     }
 
-    /// The name in an archived consumer's metadata became its directory, which went when it expired.
+    /// The name in an archived consumer's metadata became its directory, which went when it
+    /// expired.
     #[test]
     fn consumers_of_a_file_archive_are_validated() {
         let mut bench = Bench::on(Arc::new(SimDisk::new(1)));

@@ -21,7 +21,8 @@ pub(super) struct KnownAccount {
 }
 
 impl Catalog {
-    /// Checks that the server can cover the limits of all accounts if those of `account` become `limits`.
+    /// Checks that the server can cover the limits of all accounts if those of `account` become
+    /// `limits`.
     pub(crate) fn check_promise(&self, account: &str, limits: &Tiers) -> Result<(), ApiError> {
         let accounts = lock(&self.accounts);
         for storage in [StorageType::Memory, StorageType::File] {
@@ -42,7 +43,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Records that `shard` serves an account with these limits, and returns them for the shard to keep.
+    /// Records that `shard` serves an account with these limits, and returns them for the shard to
+    /// keep.
     pub(crate) fn set_account(&self, account: &str, limits: Tiers, shard: ShardId) -> Arc<Tiers> {
         let mut accounts = lock(&self.accounts);
         let known = accounts.entry(account.to_owned()).or_default();

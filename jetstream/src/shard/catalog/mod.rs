@@ -1,15 +1,19 @@
 //! The catalog: the state and decisions that all shards of one server share.
 //!
-//! It has the accounts and their limits (`accounts`), and the configuration of every stream ([`Assignments`]). Its
-//! `planner` checks a request to create, update or restore a stream against all of these, and records the assignment
-//! before it unlocks. So of two requests that exclude each other, exactly one succeeds.
+//! It has the accounts and their limits (`accounts`), and the configuration of every stream
+//! ([`Assignments`]). Its `planner` checks a request to create, update or restore a stream against
+//! all of these, and records the assignment before it unlocks. So of two requests that exclude each
+//! other, exactly one succeeds.
 //!
-//! The catalog has no thread: it runs on that of the stream's shard, which then applies the assignment at once.
+//! The catalog has no thread: it runs on that of the stream's shard, which then applies the
+//! assignment at once.
 //!
-//! Publishes, acknowledgements, pulls, direct gets and requests about consumers never take this lock.
+//! Publishes, acknowledgements, pulls, direct gets and requests about consumers never take this
+//! lock.
 //!
-//! Invariants: a stream is assigned from before its files are created until its subscriptions have ended; no thread
-//! waits for the disk while it holds the assignments, and the only lock that it takes then is that of the accounts.
+//! Invariants: a stream is assigned from before its files are created until its subscriptions have
+//! ended; no thread waits for the disk while it holds the assignments, and the only lock that it
+//! takes then is that of the accounts.
 
 mod accounts;
 mod planner;
@@ -29,7 +33,8 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use sublist::gsl::GenericSublist;
 
-/// The maximum number of subjects of other streams that an overlap check visits one by one before it compares all at once.
+/// The maximum number of subjects of other streams that an overlap check visits one by one before
+/// it compares all at once.
 const MAX_EXAMINED: usize = 200_000;
 
 /// The state that all shards of a server share.
@@ -76,8 +81,8 @@ pub(crate) struct Assignments {
 #[derive(Default)]
 struct AccountStreams {
     by_name: BTreeMap<String, Assignment>,
-    /// The subjects that streams are subscribed to, with the keys of the streams. Shards add and remove them a
-    /// bounded part at a time, so a stream that is gone may still have some here.
+    /// The subjects that streams are subscribed to, with the keys of the streams. Shards add and
+    /// remove them a bounded part at a time, so a stream that is gone may still have some here.
     subjects: GenericSublist<GlobalStreamId>,
     /// The keys of the streams that run.
     running: BTreeSet<GlobalStreamId>,
@@ -146,9 +151,11 @@ impl Catalog {
         shared(&self.counters, account, AccountCounters::default)
     }
 
-    /// Runs `remove`, which removes the directories of an account, unless the account has a stream in files.
+    /// Runs `remove`, which removes the directories of an account, unless the account has a stream
+    /// in files.
     ///
-    /// A stream that is assigned meanwhile creates its files afterwards ([`Catalog::await_directory_removal`]).
+    /// A stream that is assigned meanwhile creates its files afterwards
+    /// ([`Catalog::await_directory_removal`]).
     pub(crate) fn remove_unused_directories<T>(
         &self,
         account: &str,
@@ -185,7 +192,8 @@ impl Catalog {
         lock(&self.opening).iter().any(|(name, _)| name == account)
     }
 
-    /// Waits for a removal of directories that another shard began before the caller's stream was assigned.
+    /// Waits for a removal of directories that another shard began before the caller's stream was
+    /// assigned.
     pub(crate) fn await_directory_removal(&self) {
         drop(lock(&self.directories));
     }
@@ -361,7 +369,8 @@ mod tests {
         assert_eq!(server.publish("x.y", "")["stream"], c);
     }
 
-    /// A stream subscribes to a hundred subjects a turn. The others were free for the taking meanwhile.
+    /// A stream subscribes to a hundred subjects a turn. The others were free for the taking
+    /// meanwhile.
     #[test]
     fn subjects_are_taken_before_their_stream_has_subscribed_to_them() {
         let (mut server, [a, b, _]) = (Server::new(), names());
@@ -388,7 +397,8 @@ mod tests {
                 code(&serde_json::from_slice(&response).expect("JSON"))
             };
             for _ in 0..100 {
-                // The deletion of one stream removes the account's directory while another stream is made in it.
+                // The deletion of one stream removes the account's directory while another stream
+                // is made in it.
                 match request("CREATE", &stream(name, r#","subjects":["x"],"max_bytes":1000"#)) {
                     0 => created.fetch_add(1, Ordering::SeqCst),
                     10065 => continue,

@@ -1,7 +1,7 @@
 //! Turning requests to create, update or restore a stream into assignments.
 //!
-//! The rules are the same on a single server and in a cluster. A single server records the assignment before it
-//! unlocks; a cluster proposes it to the meta group.
+//! The rules are the same on a single server and in a cluster. A single server records the
+//! assignment before it unlocks; a cluster proposes it to the meta group.
 //!
 //! Invariant: a request that is refused leaves the assignments and reservations as they were.
 
@@ -98,8 +98,9 @@ impl Planner<'_> {
         Ok(planned)
     }
 
-    /// Plans an update of a running stream on a single server, and records the assignment. The store may take long to
-    /// follow, and no other stream must take the subjects or bytes meanwhile.
+    /// Plans an update of a running stream on a single server, and records the assignment. The
+    /// store may take long to follow, and no other stream must take the subjects or bytes
+    /// meanwhile.
     pub(crate) fn assign_update<'c>(
         &self,
         old: &StreamConfig,
@@ -109,13 +110,14 @@ impl Planner<'_> {
     ) -> Result<StreamConfig, ApiError> {
         let mut assignments = self.catalog.assignments();
         let planned = self.update(Scope::Server(&assignments), old, consumers, requested, pedantic);
-        // A request that had to wait for the store, and fails now, gives back what it took the first time.
+        // A request that had to wait for the store, and fails now, gives back what it took the
+        // first time.
         assignments.assign(self.account, planned.as_ref().unwrap_or(old));
         planned
     }
 
-    /// Plans a create request: returns the configuration of a new stream, or that of an identical existing one. The
-    /// checks come in the reference's order.
+    /// Plans a create request: returns the configuration of a new stream, or that of an identical
+    /// existing one. The checks come in the reference's order.
     pub(crate) fn create(
         &self,
         scope: Scope<'_>,
@@ -161,7 +163,8 @@ impl Planner<'_> {
         Ok(Planned::New(config))
     }
 
-    /// Plans an update of the stream with the configuration `old`, and returns the new configuration.
+    /// Plans an update of the stream with the configuration `old`, and returns the new
+    /// configuration.
     pub(crate) fn update<'c>(
         &self,
         scope: Scope<'_>,
@@ -175,7 +178,8 @@ impl Planner<'_> {
             check_update(old, &requested, context)
         })?;
         if config.num_replicas != old.num_replicas && matches!(scope, Scope::Server(_)) {
-            // A stream taken over from a cluster keeps its replica count until an update changes it.
+            // A stream taken over from a cluster keeps its replica count until an update changes
+            // it.
             check_replicas(&config)?;
         }
         // A request that is handled a second time has reserved its bytes the first time.
@@ -193,8 +197,8 @@ impl Planner<'_> {
         Ok(config)
     }
 
-    /// Checks an update of the stream `name` that finds no stream or names another one. The errors of
-    /// its configuration come first.
+    /// Checks an update of the stream `name` that finds no stream or names another one. The errors
+    /// of its configuration come first.
     pub(crate) fn validate_update(
         &self,
         scope: Scope<'_>,
@@ -206,7 +210,8 @@ impl Planner<'_> {
         if requested.name == name { Ok(()) } else { Err(ErrorKind::StreamMismatch.into()) }
     }
 
-    /// Checks the configuration of an archive against the rules and limits. Returns it with its defaults.
+    /// Checks the configuration of an archive against the rules and limits. Returns it with its
+    /// defaults.
     pub(crate) fn restore(
         &self,
         assignments: &Assignments,
@@ -218,7 +223,8 @@ impl Planner<'_> {
         Ok(config)
     }
 
-    /// Checks a configuration by itself and against the streams that it names. Returns it with its defaults.
+    /// Checks a configuration by itself and against the streams that it names. Returns it with its
+    /// defaults.
     pub(crate) fn validate(
         &self,
         scope: Scope<'_>,
@@ -228,7 +234,8 @@ impl Planner<'_> {
         self.with_context(scope, requested, pedantic, |context| validate(requested, context))
     }
 
-    /// The last checks of a new stream: the filters of its origins are subjects, and its own overlap with no other's.
+    /// The last checks of a new stream: the filters of its origins are subjects, and its own
+    /// overlap with no other's.
     pub(crate) fn check_subjects(
         &self,
         scope: Scope<'_>,
@@ -246,7 +253,8 @@ impl Planner<'_> {
         Visible { scope, account: self.account }.check_overlap(config)
     }
 
-    /// The bytes that an archive for a stream of this configuration may unpack to, beyond the stream's reservation.
+    /// The bytes that an archive for a stream of this configuration may unpack to, beyond the
+    /// stream's reservation.
     pub(crate) fn room_for_archive(&self, config: &StreamConfig) -> u64 {
         let (storage, usage) = (config.storage, &self.catalog.usage);
         let mut room = usage.max(storage).saturating_sub(usage.reserved.get(storage));
@@ -309,8 +317,9 @@ impl Planner<'_> {
             .fold(0, i64::saturating_add)
     }
 
-    /// Checks a stream's needs against the account's and the server's limits. `added` is the number of bytes that it
-    /// newly reserves on the server. In a cluster, placement checks the servers' capacity instead.
+    /// Checks a stream's needs against the account's and the server's limits. `added` is the number
+    /// of bytes that it newly reserves on the server. In a cluster, placement checks the servers'
+    /// capacity instead.
     fn check_limits(
         &self,
         scope: Scope<'_>,
@@ -386,7 +395,8 @@ mod tests {
         }
     }
 
-    /// A stream that was told by an update to have three replicas could not be opened by the reference.
+    /// A stream that was told by an update to have three replicas could not be opened by the
+    /// reference.
     #[test]
     fn only_a_stream_of_a_cluster_has_several_replicas() {
         let mut server = TestServer::new();

@@ -1,5 +1,5 @@
-//! Validation of stream and consumer requests against an account's existing streams. The rules are the same on a single
-//! server and in a cluster.
+//! Validation of stream and consumer requests against an account's existing streams. The rules are
+//! the same on a single server and in a cluster.
 //!
 //! Invariant: planning changes no stream and no consumer.
 
@@ -45,8 +45,9 @@ pub enum PlannedConsumer {
     There(String),
 }
 
-/// Applies the defaults to a requested configuration, and validates it in isolation. `current` is the configuration of
-/// the existing consumer of that name; `name` is used if the consumer has none.
+/// Applies the defaults to a requested configuration, and validates it in isolation. `current` is
+/// the configuration of the existing consumer of that name; `name` is used if the consumer has
+/// none.
 ///
 /// # Errors
 /// The first rule that it breaks.
@@ -136,7 +137,8 @@ impl ShardContext<'_> {
     ) -> Result<PlannedConsumer, ApiError> {
         let CreateConsumerRequest { stream_name, mut config, action, pedantic } = requested;
         let stream = view.stream(account, &stream_name).ok_or(ErrorKind::StreamNotFound)?;
-        // A consumer counts in the tier of its own replicas; that of a mirror or source has the stream's.
+        // A consumer counts in the tier of its own replicas; that of a mirror or source has the
+        // stream's.
         let replicas = if config.sourcing { stream.num_replicas } else { config.replicas(stream) };
         let usage = self.accounts.get(account).map(|state| &state.usage);
         if usage.is_some_and(|usage| usage.tier(replicas).is_none()) {

@@ -1,8 +1,8 @@
 //! Group commits: stored data becomes durable, then the replies that waited for it are sent.
 //!
 //! The shard never waits for the disk here. A stream that has stored something gets a flush, which
-//! another thread runs; data stored meanwhile waits for the next one. A consumer's state is written in
-//! the same way. Small flushes join in one [`Job`], and share a sync of the journal.
+//! another thread runs; data stored meanwhile waits for the next one. A consumer's state is written
+//! in the same way. Small flushes join in one [`Job`], and share a sync of the journal.
 
 use super::checkpoint::CheckpointTimer;
 use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
@@ -40,7 +40,8 @@ pub(crate) struct SyncState {
     late_at: Option<Timestamp>,
 }
 
-/// The directory from which entries were removed: its account, and the removal that replies wait for.
+/// The directory from which entries were removed: its account, and the removal that replies wait
+/// for.
 pub(crate) type Vacated = (String, RemovalId);
 
 /// What the next commit has to write.
@@ -87,7 +88,8 @@ impl GroupCommit {
         self.hurried.push(consumer);
     }
 
-    /// Has the next commit sync a directory. Returns the removal that all its entries share until then.
+    /// Has the next commit sync a directory. Returns the removal that all its entries share until
+    /// then.
     pub(super) fn vacate(&mut self, dir: PathBuf, new: impl FnOnce() -> Vacated) -> RemovalId {
         self.vacated.entry(dir).or_insert_with(new).1
     }

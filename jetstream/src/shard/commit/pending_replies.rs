@@ -1,7 +1,7 @@
 //! API replies that are held until the change they report survives a power loss.
 //!
-//! The engine does not wait for that: the change becomes durable with the next job of its stream or consumer, together
-//! with their other pending writes.
+//! The engine does not wait for that: the change becomes durable with the next job of its stream or
+//! consumer, together with their other pending writes.
 
 use super::group_commit::Vacated;
 use crate::api::error::ErrorKind;
@@ -48,7 +48,8 @@ pub(crate) enum SyncTarget {
     Removal(RemovalId),
 }
 
-/// The number of jobs after which a change is durable: the first may have started before the change.
+/// The number of jobs after which a change is durable: the first may have started before the
+/// change.
 const JOBS_OF_CHANGE: u8 = 2;
 /// The same for messages that are removed: files are unlinked between two syncs.
 const JOBS_OF_REMOVAL: u8 = 3;
@@ -70,7 +71,8 @@ pub(crate) struct PendingReply {
     pub removes: bool,
     /// The consumer that starts delivering once this answer is sent.
     announces: Option<ConsumerId>,
-    /// If set, this is not a reply but a mark that tells the cluster that all earlier changes are durable.
+    /// If set, this is not a reply but a mark that tells the cluster that all earlier changes are
+    /// durable.
     mark: Option<GroupId>,
     /// Counts it in [`PendingReplies`] while it is held.
     _charge: Option<Charge>,
@@ -156,7 +158,8 @@ impl ApiResponse {
     }
 }
 
-/// Takes the replies that are due after a job has finished. `is_behind` means that another sync is needed.
+/// Takes the replies that are due after a job has finished. `is_behind` means that another sync is
+/// needed.
 pub(crate) fn take_due(
     responses: &mut ThinVec<PendingReply>,
     is_behind: bool,
@@ -188,9 +191,11 @@ struct Delayed {
     json: Vec<u8>,
 }
 
-/// The replies of a shard that no stream or consumer holds, and the count of all that wait for the disk.
+/// The replies of a shard that no stream or consumer holds, and the count of all that wait for the
+/// disk.
 ///
-/// Invariant: an API reply counts from [`StreamEntry::hold`] until it is dropped, wherever it is kept.
+/// Invariant: an API reply counts from [`StreamEntry::hold`] until it is dropped, wherever it is
+/// kept.
 #[derive(Default)]
 pub(crate) struct PendingReplies {
     api_replies: Meter,
@@ -345,14 +350,15 @@ impl StreamEntry {
 }
 
 impl ShardContext<'_> {
-    /// Hides a stream's directory at once, and removes it in a job; returns what a reply must wait for.
+    /// Hides a stream's directory at once, and removes it in a job; returns what a reply must wait
+    /// for.
     pub(crate) fn discard_dir(&mut self, account: &str, dir: &Path) -> io::Result<SyncTarget> {
         let removal = hide_dir(self.files.disk(), dir, dir.file_name().unwrap_or_default())?;
         Ok(self.start_removal(account, Arc::new(removal)))
     }
 
-    /// Queues the disk job that completes a removal; returns what a reply must wait for. That is only the sync: the
-    /// files are unlinked afterwards, which may take seconds.
+    /// Queues the disk job that completes a removal; returns what a reply must wait for. That is
+    /// only the sync: the files are unlinked afterwards, which may take seconds.
     pub(crate) fn start_removal(&mut self, account: &str, disk: Arc<DiskJob>) -> SyncTarget {
         let unlinking = Some(Arc::new(disk.split_off_removals())).filter(|job| !job.is_empty());
         let id = self.replies.begin_removal();
@@ -360,8 +366,8 @@ impl ShardContext<'_> {
         SyncTarget::Removal(id)
     }
 
-    /// Records a removal from a directory; returns what a reply must wait for. All removals from one directory until
-    /// the next commit share a sync.
+    /// Records a removal from a directory; returns what a reply must wait for. All removals from
+    /// one directory until the next commit share a sync.
     pub(crate) fn keep_removed(&mut self, account: &str, dir: PathBuf) -> SyncTarget {
         let new = || (account.to_owned(), self.replies.begin_removal());
         SyncTarget::Removal(self.commits.vacate(dir, new))
@@ -394,7 +400,8 @@ impl ShardContext<'_> {
             } else if let Some(unlinking) = unlinking {
                 cx.spawn_removal(JobClass::Unlink, (account.clone(), id), unlinking, None);
             }
-            // Until its last removal the account's directory is not empty, and may take long to list.
+            // Until its last removal the account's directory is not empty, and may take long to
+            // list.
             if !cx.jobs.has_unlinks(&account) {
                 cx.catalog.remove_unused_directories(&account, || {
                     cx.files.remove_empty_dirs(&account, cx.out)

@@ -11,7 +11,8 @@ use crate::stream::Stream;
 use crate::util::time::Timestamp;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Streams and consumers that have left the engine, and whose files are still to be written and closed.
+/// Streams and consumers that have left the engine, and whose files are still to be written and
+/// closed.
 #[derive(Default)]
 pub struct Closing {
     assets: Vec<Mutex<Stopped>>,
@@ -61,7 +62,8 @@ impl Closing {
 }
 
 impl StreamEntry {
-    /// Deletes a bounded number of the consumers of a stream that is being deleted. Their files go with the stream's.
+    /// Deletes a bounded number of the consumers of a stream that is being deleted. Their files go
+    /// with the stream's.
     pub(crate) fn dismiss_consumers(&mut self, cx: &mut ShardContext<'_>) -> Progress<()> {
         let is_leased = self.queue.is_leased();
         if self.is_busy() || !self.consumers.is_empty() {
@@ -82,14 +84,15 @@ impl StreamEntry {
         Progress::More
     }
 
-    /// Carries out a bounded number of the effects that a suspended stream has left, among them changes of its usage.
-    /// Returns whether that was all.
+    /// Carries out a bounded number of the effects that a suspended stream has left, among them
+    /// changes of its usage. Returns whether that was all.
     fn drain_effects(&mut self, cx: &mut ShardContext<'_>) -> bool {
         self.pump_stream(cx);
         !self.is_cut_short
     }
 
-    /// Moves a bounded number of its consumers into `closing`. Returns whether the stream can follow.
+    /// Moves a bounded number of its consumers into `closing`. Returns whether the stream can
+    /// follow.
     pub(crate) fn unload_consumers(
         &mut self,
         closing: &mut Closing,

@@ -1,8 +1,10 @@
 //! The calls by which a cluster drives the replicas of consumers on this server.
 //!
-//! A leader sends deliveries and confirmations once the RAFT group has committed the proposals before them.
+//! A leader sends deliveries and confirmations once the RAFT group has committed the proposals
+//! before them.
 //!
-//! Invariant: an effect leaves [`Unsent`] in order, and not before the proposals ahead of it are committed.
+//! Invariant: an effect leaves [`Unsent`] in order, and not before the proposals ahead of it are
+//! committed.
 
 use super::retention::Release;
 use super::store_jobs::{Cost, Moment};
@@ -32,7 +34,7 @@ const FULL_ENTRY: usize = 512;
 /// The status that ends the pull requests of a former leader.
 const LEADERSHIP_CHANGE: &[u8] = b"NATS/1.0 409 Leadership Change\r\n\r\n";
 
-/// The entries from which a task encodes or decodes a state, and about the bytes of each.
+/// The entries from which a job encodes or decodes a state, and about the bytes of each.
 pub(crate) const LARGE_STATE: usize = 4_096;
 const ENTRY_BYTES: usize = 4;
 
@@ -75,7 +77,8 @@ impl Unsent {
         !self.proposals.is_empty() || self.has_new_requests
     }
 
-    /// Whether the proposals are a few acknowledgements, and no effect or answer waits for their commit.
+    /// Whether the proposals are a few acknowledgements, and no effect or answer waits for their
+    /// commit.
     fn can_wait(&self) -> bool {
         let taken = self.proposed.saturating_sub(self.proposals.len() as u64);
         (1..FULL_ENTRY).contains(&self.proposals.len())
@@ -178,7 +181,8 @@ impl ConsumerEntry {
         ready.or_else(|| Some(codec::encode(self.consumer.committed_state()?, now).into()))
     }
 
-    /// The work of [`ConsumerEntry::encode_state`], if the state is so large that a job should do it.
+    /// The work of [`ConsumerEntry::encode_state`], if the state is so large that a job should do
+    /// it.
     pub fn slow_encoding(&self, now: Timestamp) -> Option<impl FnOnce() -> Vec<u8> + Send + use<>> {
         let state =
             self.consumer.committed_state().filter(|it| it.entries() > LARGE_STATE)?.clone();
@@ -187,9 +191,9 @@ impl ConsumerEntry {
 }
 
 impl StreamEntry {
-    /// Starts or stops delivering a consumer's messages. A former leader ends the pull requests that it holds. A new
-    /// consumer that must search for its start sleeps until a task has done so, and reports an error of that with
-    /// [`ShardEvent::NotLed`].
+    /// Starts or stops delivering a consumer's messages. A former leader ends the pull requests
+    /// that it holds. A new consumer that must search for its start sleeps until a job has done so,
+    /// and reports an error of that with [`ShardEvent::NotLed`].
     ///
     /// # Errors
     /// When reading messages to find the consumer's start fails.
@@ -216,7 +220,8 @@ impl StreamEntry {
         Ok(())
     }
 
-    /// Starts a task for the next elected consumer of a stream that must search for its start. Returns whether it did.
+    /// Starts a job for the next elected consumer of a stream that must search for its start.
+    /// Returns whether it did.
     pub(crate) fn spawn_start(&mut self, cx: &mut ShardContext<'_>) -> bool {
         let Some(id) = self.consumers.pop_elected() else { return false };
         let start = self.successor_of(id, true, cx);
@@ -237,7 +242,8 @@ impl StreamEntry {
         })
     }
 
-    /// Returns the function that creates a replica anew, as leader or follower, from its committed state.
+    /// Returns the function that creates a replica anew, as leader or follower, from its committed
+    /// state.
     fn successor_of(
         &mut self,
         id: ConsumerId,
@@ -298,9 +304,10 @@ impl StreamEntry {
         }
     }
 
-    /// Writes a replica's configuration to its directory, if its stream has interest or work-queue retention. This
-    /// server reads the configuration from the meta group. But a reference server that takes over the directory reads
-    /// it there before it hears from that group, and would empty an interest stream that seems to have no consumers.
+    /// Writes a replica's configuration to its directory, if its stream has interest or work-queue
+    /// retention. This server reads the configuration from the meta group. But a reference server
+    /// that takes over the directory reads it there before it hears from that group, and would
+    /// empty an interest stream that seems to have no consumers.
     pub(crate) fn store_replica_config(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         if !self.stream.removes_acknowledged()
             || self.stream.config().storage != StorageType::File
@@ -368,7 +375,8 @@ impl StreamEntry {
         self.pump_consumer(id, cx);
     }
 
-    /// Requests a stream review after a consumer has skipped messages without acknowledging each of them.
+    /// Requests a stream review after a consumer has skipped messages without acknowledging each of
+    /// them.
     fn review_for_consumer(&mut self, id: ConsumerId) {
         let Some(entry) = self.consumers.get(id) else { return };
         let delivered = entry.consumer.committed_state().map(|state| state.delivered.stream);
@@ -391,8 +399,8 @@ impl StreamEntry {
         Ok(())
     }
 
-    /// Whether no client would notice if a consumer's proposals were committed a little later. Those that remove
-    /// messages from the stream are noticed.
+    /// Whether no client would notice if a consumer's proposals were committed a little later.
+    /// Those that remove messages from the stream are noticed.
     pub fn proposals_can_wait(&self, id: ConsumerId) -> bool {
         self.consumers.get(id).is_some_and(|entry| {
             entry.unsent.as_deref().is_some_and(Unsent::can_wait)
@@ -409,8 +417,8 @@ impl StreamEntry {
             && pending.map(|(last, _)| *last) > Some(self.stream.last_sequence())
     }
 
-    /// Starts a task that writes the state of a replica to the consumer's own files, and then runs
-    /// `after_write`; [`ShardEvent::Saved`] follows with `mark`. False while enough such tasks run.
+    /// Starts a job that writes the state of a replica to the consumer's own files, and then runs
+    /// `after_write`; [`ShardEvent::Saved`] follows with `mark`. False while enough such jobs run.
     pub fn save_consumer(
         &mut self,
         id: ConsumerId,
@@ -424,7 +432,8 @@ impl StreamEntry {
             })
     }
 
-    /// Starts the job of [`StateWrites::begin`](super::state_writes::StateWrites::begin). False if the consumer is gone.
+    /// Starts the job of [`StateWrites::begin`](super::state_writes::StateWrites::begin). False if
+    /// the consumer is gone.
     fn spawn_save(
         &mut self,
         id: ConsumerId,
@@ -448,19 +457,20 @@ impl StreamEntry {
         true
     }
 
-    /// Whether a task is writing the files of this consumer, or of any consumer of this stream.
+    /// Whether a job is writing the files of this consumer, or of any consumer of this stream.
     pub fn is_saving(&self, id: AssetId) -> bool {
         self.saving.is_saving(id)
     }
 
-    /// Drops the files that such a task has reopened, if the assignment has not used them.
+    /// Drops the files that such a job has reopened, if the assignment has not used them.
     pub(crate) fn forget_saved(&mut self) {
         self.saving.forget_result();
     }
 
-    /// Makes a consumer that is in no group a replica that does not lead yet, or an unreplicated consumer. It keeps its
-    /// state; clients with pull requests are told to ask again. A job writes the state to the files, and then runs
-    /// `after_write`. [`ShardEvent::Ready`] then follows, and the assignment must be carried out again.
+    /// Makes a consumer that is in no group a replica that does not lead yet, or an unreplicated
+    /// consumer. It keeps its state; clients with pull requests are told to ask again. A job writes
+    /// the state to the files, and then runs `after_write`. [`ShardEvent::Ready`] then follows, and
+    /// the assignment must be carried out again.
     ///
     /// # Errors
     /// When its files cannot be read or written.
@@ -509,7 +519,8 @@ impl StreamEntry {
         Poll::Pending
     }
 
-    /// Replaces a consumer with one on `store`, and returns the former. A replica takes over the former's state.
+    /// Replaces a consumer with one on `store`, and returns the former. A replica takes over the
+    /// former's state.
     fn restart_consumer(
         &mut self,
         id: ConsumerId,

@@ -1,6 +1,7 @@
 //! Creating, updating and deleting the consumers of a stream.
 //!
-//! Invariant: every consumer enters through [`StreamEntry::add_consumer`], and a refused request changes no other.
+//! Invariant: every consumer enters through [`StreamEntry::add_consumer`], and a refused request
+//! changes no other.
 
 use super::effects::Listeners;
 use crate::api::error::{ApiError, ErrorKind};
@@ -45,7 +46,8 @@ pub(crate) enum ConsumerPlan {
 }
 
 impl StreamEntry {
-    /// Completes a client's request for a consumer, and checks it against the stream and its limits.
+    /// Completes a client's request for a consumer, and checks it against the stream and its
+    /// limits.
     pub(crate) fn plan_requested_consumer(
         &mut self,
         requested: &CreateConsumerRequest,
@@ -92,8 +94,8 @@ impl StreamEntry {
         })
     }
 
-    /// Has `change` give a consumer a new configuration. Then updates the filter index, the stream's
-    /// interest and the delivery watch.
+    /// Has `change` give a consumer a new configuration. Then updates the filter index, the
+    /// stream's interest and the delivery watch.
     fn change_consumer(
         &mut self,
         id: ConsumerId,
@@ -124,9 +126,9 @@ impl StreamEntry {
     }
 
     /// Creates a consumer that a cluster has assigned, opens the one stored by an earlier run, or
-    /// updates the running one. A replica stays idle until the cluster drives it. A consumer that has
-    /// no state on this server yet starts with `initial`. [`StreamEntry::convert_consumer`] must follow
-    /// unless the consumer stays in its group.
+    /// updates the running one. A replica stays idle until the cluster drives it. A consumer that
+    /// has no state on this server yet starts with `initial`. [`StreamEntry::convert_consumer`]
+    /// must follow unless the consumer stays in its group.
     ///
     /// A job creates a consumer that must search a large stream. [`ShardEvent::Ready`] or
     /// [`ShardEvent::Failed`] then follows, and the assignment must be carried out again.
@@ -206,8 +208,8 @@ impl StreamEntry {
         Poll::Ready(Ok(id))
     }
 
-    /// Adds the consumer that a job of [`StreamEntry::host_consumer`] has created. That happens at once, so that it misses
-    /// no change of its stream.
+    /// Adds the consumer that a job of [`StreamEntry::host_consumer`] has created. That happens at
+    /// once, so that it misses no change of its stream.
     fn add_created(
         &mut self,
         name: String,
@@ -241,7 +243,8 @@ impl StreamEntry {
         ConsumerFiles { directory, storage, name: name.to_owned(), created, config }
     }
 
-    /// Recovers a stored consumer, whose store may be among the `opened` ones. Returns the text for the log if that fails.
+    /// Recovers a stored consumer, whose store may be among the `opened` ones. Returns the text for
+    /// the log if that fails.
     pub(crate) fn recover_consumer(
         &mut self,
         StoredConsumer { name, meta, .. }: StoredConsumer,
@@ -316,8 +319,8 @@ impl StreamEntry {
         }
     }
 
-    /// The interest in a consumer's deliver subject may have changed. A wildcard subscriber does not
-    /// count: its messages would be treated as delivered.
+    /// The interest in a consumer's deliver subject may have changed. A wildcard subscriber does
+    /// not count: its messages would be treated as delivered.
     pub(crate) fn interest_changed(
         &mut self,
         id: ConsumerId,
@@ -330,7 +333,8 @@ impl StreamEntry {
     /// Deletes a consumer whose stream still exists.
     pub(crate) fn remove_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let Some(entry) = self.consumers.get_mut(id) else { return };
-        // The messages that it still needed are above its ack floor, except those that it gave up on.
+        // The messages that it still needed are above its ack floor, except those that it gave up
+        // on.
         let needed_from =
             entry.consumer.store().state().map_or(StreamSequence::default(), |state| {
                 let floor = state.ack_floor.stream.next();
@@ -360,7 +364,8 @@ impl StreamEntry {
         }
     }
 
-    /// Carries out the last effects of a deleted consumer, and drops it. False if it has left already.
+    /// Carries out the last effects of a deleted consumer, and drops it. False if it has left
+    /// already.
     pub(crate) fn drop_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) -> bool {
         self.pump_consumer(id, cx);
         let Some(entry) = self.take_consumer(id, cx) else { return false };
@@ -461,7 +466,8 @@ mod tests {
         assert_eq!(code(&server.create_consumer("MAXC", json!({"deliver_subject": "d"}))), 10026);
     }
 
-    /// In the reference, a consumer's name that was too long deleted the stream called `obs` of the same account.
+    /// In the reference, a consumer's name that was too long deleted the stream called `obs` of the
+    /// same account.
     #[test]
     fn a_consumer_that_is_refused_touches_nothing_else() {
         let mut server = TestServer::new();

@@ -17,11 +17,12 @@ use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
 
-/// The budget for notifying a stream's consumers in one turn. A new message costs one unit per consumer, and a removed
-/// message several.
+/// The budget for notifying a stream's consumers in one turn. A new message costs one unit per
+/// consumer, and a removed message several.
 const MAX_NOTIFIED_PER_TURN: usize = 4_000;
 const COST_OF_REMOVAL: usize = 4;
-/// The maximum number of messages that a stream sends in one turn. One sync can release four times as many acknowledgements.
+/// The maximum number of messages that a stream sends in one turn. One sync can release four times
+/// as many acknowledgements.
 const MAX_SENT_PER_TURN: usize = 16_384;
 
 /// Answers consumers' questions about interest.
@@ -163,7 +164,8 @@ impl StreamEntry {
         if must_commit {
             self.mark_dirty(cx);
         }
-        // First, or a consumer's acknowledgements would come back here and do the next part in the same turn.
+        // First, or a consumer's acknowledgements would come back here and do the next part in the
+        // same turn.
         if lags {
             self.queue.lag(cx.backlog, cx.ready);
         }

@@ -215,7 +215,8 @@ impl StreamEntry {
         }
     }
 
-    /// Whether work on the stream must wait: a job has its store, or its consumers are not up to date.
+    /// Whether work on the stream must wait: a job has its store, or its consumers are not up to
+    /// date.
     pub(crate) fn is_busy(&self) -> bool {
         self.queue.is_busy()
     }
@@ -236,7 +237,8 @@ impl StreamEntry {
         self.notifications.has_unaware()
     }
 
-    /// Suspends a stream until [`StreamEntry::begin_stream`], so that its consumers can be opened in several turns.
+    /// Suspends a stream until [`StreamEntry::begin_stream`], so that its consumers can be opened
+    /// in several turns.
     pub fn suspend(&mut self, cx: &mut ShardContext<'_>) {
         self.queue.suspend(Phase::Starting, cx.backlog);
     }
@@ -255,8 +257,8 @@ impl StreamEntry {
         self.pump_stream(cx);
     }
 
-    /// Makes the stream's subscriptions match its configuration. Many changes take several turns, and messages and
-    /// requests for the stream wait until then.
+    /// Makes the stream's subscriptions match its configuration. Many changes take several turns,
+    /// and messages and requests for the stream wait until then.
     pub(crate) fn update_subscriptions(&mut self, cx: &mut ShardContext<'_>) {
         self.subscriptions.update(&self.stream, cx);
         if !self.change_subjects(cx) {
@@ -348,7 +350,8 @@ impl StreamEntry {
         self.pump_stream(cx);
     }
 
-    /// Applies a configuration that was given to the stream's store. It is too late to refuse it, even after an error.
+    /// Applies a configuration that was given to the stream's store. It is too late to refuse it,
+    /// even after an error.
     pub(crate) fn adopt_config(
         &mut self,
         (config, stored): Updated,
@@ -509,8 +512,8 @@ mod tests {
         assert_eq!(bench.engine.usage().reserved.get(StorageType::File), 0);
     }
 
-    /// Consumers went by the retention the stream had when they came: after an update to interest, what
-    /// they acknowledged stayed.
+    /// Consumers went by the retention the stream had when they came: after an update to interest,
+    /// what they acknowledged stayed.
     #[test]
     fn updates_of_retention_reach_consumers() {
         let mut bench = Bench::new();

@@ -11,7 +11,8 @@ use crate::types::StreamSequence;
 /// Many messages that were removed at once.
 pub(super) enum Removal {
     Unknown,
-    /// Messages matching `filter` were purged; `first` is the first remaining match, or the next sequence.
+    /// Messages matching `filter` were purged; `first` is the first remaining match, or the next
+    /// sequence.
     Purge {
         filter: SubjectFilter,
         first: StreamSequence,
@@ -74,8 +75,8 @@ impl Notifications {
         stream.restart_interest(consumers.is_empty());
     }
 
-    /// Notifies the next consumer of that policy, and the stream of that consumer's filters. Returns how many
-    /// notifications that were; `None` if all consumers know.
+    /// Notifies the next consumer of that policy, and the stream of that consumer's filters.
+    /// Returns how many notifications that were; `None` if all consumers know.
     pub(super) fn notify_retention(
         &mut self,
         stream: &mut Stream,

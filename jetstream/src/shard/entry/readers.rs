@@ -4,7 +4,8 @@ use crate::shard::scheduler::run_queue::{RunQueue, Runnable};
 use crate::shard::scheduler::store_queue::StoreQueue;
 use crate::store::{Access, Store};
 
-/// How many accesses are remembered as prefetched: more than can wait for one stream at the same time.
+/// How many accesses are remembered as prefetched: more than can wait for one stream at the same
+/// time.
 const MAX_PREFETCHED: usize = 16;
 
 /// Who needs a job.
@@ -20,21 +21,22 @@ pub(crate) enum Reader {
 
 /// The turns of those who lease a stream's store to read.
 ///
-/// Invariant: a reader that was refused has its turn before the replica's next, and the other way round.
+/// Invariant: a reader that was refused has its turn before the replica's next, and the other way
+/// round.
 #[derive(Default)]
 pub(crate) struct Readers {
     /// Accesses whose blocks a job has loaded, and that were not repeated yet.
     prefetched: Vec<Access<'static>>,
-    /// Set if the replica has had the store since the last reader. It then leaves the store to the readers that were
-    /// refused, until the engine has served this many of its queue.
+    /// Set if the replica has had the store since the last reader. It then leaves the store to the
+    /// readers that were refused, until the engine has served this many of its queue.
     readers_first_until: Option<u64>,
     /// The replica has been refused, and has not had a try with a free store since.
     is_replica_refused: bool,
 }
 
 impl Readers {
-    /// Whether a job should load blocks before `access`. Right after such a job the answer is no, so that a block
-    /// which cannot be loaded, or does not stay, stops nothing for good.
+    /// Whether a job should load blocks before `access`. Right after such a job the answer is no,
+    /// so that a block which cannot be loaded, or does not stay, stops nothing for good.
     pub(super) fn needs_prefetch(&mut self, access: &Access<'_>, store: &mut dyn Store) -> bool {
         let known = self.prefetched.iter().position(|known| known == access);
         known.map(|position| self.prefetched.remove(position)).is_none() && !store.is_cached(access)
@@ -69,7 +71,8 @@ impl Readers {
         !self.is_replica_refused
     }
 
-    /// Whether the engine's turn must end, so that the next reader does not take the store before a refused replica.
+    /// Whether the engine's turn must end, so that the next reader does not take the store before a
+    /// refused replica.
     pub(super) fn yields_to_replica(&mut self, queue: &StoreQueue) -> bool {
         queue.can_lend_to_reader() && std::mem::take(&mut self.is_replica_refused)
     }

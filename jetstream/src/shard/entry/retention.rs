@@ -2,7 +2,8 @@
 //!
 //! A large range takes several turns, and messages for the stream wait until it is done.
 //!
-//! Invariant: a message goes only while no consumer needs it, and a work queue keeps what matches no consumer.
+//! Invariant: a message goes only while no consumer needs it, and a work queue keeps what matches
+//! no consumer.
 
 use super::store_jobs::Cost;
 use crate::config::RetentionPolicy;
@@ -27,9 +28,9 @@ pub(crate) enum Release {
     Range(Range),
     /// What is left of an acknowledgement of many messages.
     Acknowledged(Box<Acknowledged>),
-    /// Those whose subjects no consumer takes. A task finds them.
+    /// Those whose subjects no consumer takes. A job finds them.
     Unwanted,
-    /// No messages, but a task.
+    /// No messages, but a job.
     Preparation(Preparation),
 }
 
@@ -40,7 +41,7 @@ impl Release {
     }
 }
 
-/// What a task does before a range goes on.
+/// What a job does before a range goes on.
 #[derive(Clone, Copy)]
 pub(crate) enum Preparation {
     /// The syncs that the next removal needs.
@@ -56,13 +57,14 @@ pub(crate) struct Range {
     last: StreamSequence,
     /// Messages that match no consumer stay: in a work queue, one may be added later.
     keeps_unwanted: bool,
-    /// The task that has prepared the first message. If it failed, a second one would fail too.
+    /// The job that has prepared the first message. If it failed, a second one would fail too.
     prepared: Option<Preparation>,
 }
 
 impl Range {
     /// Removes a bounded number of messages. Returns the rest of the range, if any is left, or the
-    /// sequence that could not be removed. The caller must prepare a rest that is marked as prepared.
+    /// sequence that could not be removed. The caller must prepare a rest that is marked as
+    /// prepared.
     fn step(
         self,
         stream: &mut Stream,
@@ -135,7 +137,8 @@ impl StreamEntry {
         last: StreamSequence,
         cx: &mut ShardContext<'_>,
     ) {
-        // A consumer acknowledges each pending message that a limit has removed, and there may be millions.
+        // A consumer acknowledges each pending message that a limit has removed, and there may be
+        // millions.
         if last < self.stream.state().first_seq {
             return;
         }
@@ -154,8 +157,8 @@ impl StreamEntry {
         }
     }
 
-    /// Checks an unreplicated stream that was opened, or was a replica. It may have stopped between an
-    /// acknowledgement or a consumer's deletion and the removal of the messages.
+    /// Checks an unreplicated stream that was opened, or was a replica. It may have stopped between
+    /// an acknowledgement or a consumer's deletion and the removal of the messages.
     pub(crate) fn release_opened(&mut self, cx: &mut ShardContext<'_>) {
         let stream = &self.stream;
         if !stream.removes_acknowledged() || stream.is_replicated() {

@@ -1,13 +1,16 @@
-//! Reads that are too slow for a turn, done by tasks (see [`crate::store::read_budget`]).
+//! Reads that are too slow for a turn, done by jobs (see [`crate::store::read_budget`]).
 //!
-//! A direct get or a consumer repeats its lookup in a task, and goes on with the result. A publish or a removal has a task
-//! load the blocks that it needs, and is then handled again. Meanwhile the stream's other messages wait, as for any task.
+//! A direct get or a consumer repeats its lookup in a job, and goes on with the result. A publish
+//! or a removal has a job load the blocks that it needs, and is then handled again. Meanwhile the
+//! stream's other messages wait, as for any job.
 //!
-//! A reader that needs one task after the other must not keep the store to itself. So the messages and consumers that
-//! have waited for one of its tasks go before the next ([`super::readers`]). Only a get for the last messages of
-//! several subjects keeps the store, for at most 1,024 messages: its reply must be of one moment.
+//! A reader that needs one job after the other must not keep the store to itself. So the messages
+//! and consumers that have waited for one of its jobs go before the next ([`super::readers`]). Only
+//! a get for the last messages of several subjects keeps the store, for at most 1,024 messages: its
+//! reply must be of one moment.
 //!
-//! Invariant: a message whose block a job has loaded is handled before any later one for its stream.
+//! Invariant: a message whose block a job has loaded is handled before any later one for its
+//! stream.
 
 use super::readers::Reader;
 use super::store_jobs::Cost;
@@ -21,7 +24,8 @@ use crate::stream::{DirectGet, Reading};
 const MAX_SENT_PER_TURN: usize = 256 << 10;
 /// The cost in bytes of reading and sending a message, in addition to its size.
 const COST_OF_SENDING: usize = 1 << 10;
-/// The most unfinished answers to direct gets of one stream. Further requests for several messages are refused.
+/// The most unfinished answers to direct gets of one stream. Further requests for several messages
+/// are refused.
 pub(crate) const MAX_UNFINISHED: usize = 4_096;
 
 impl StreamEntry {
@@ -38,7 +42,8 @@ impl StreamEntry {
         response.header.len() + response.payload.len() + COST_OF_SENDING
     }
 
-    /// Starts a task that loads the blocks which `access` needs. False if the stream is busy, and no task has started.
+    /// Starts a job that loads the blocks which `access` needs. False if the stream is busy, and no
+    /// job has started.
     fn prefetch(
         &mut self,
         access: Access<'_>,
@@ -56,7 +61,8 @@ impl StreamEntry {
         })
     }
 
-    /// Starts a task if a message for the stream needs blocks that are not loaded. Returns whether it did.
+    /// Starts a job if a message for the stream needs blocks that are not loaded. Returns whether
+    /// it did.
     pub(crate) fn prefetches_for(&mut self, message: &Incoming, cx: &mut ShardContext<'_>) -> bool {
         let access = self.stream.access_of(&message.subject, &message.header, &message.payload);
         let access =
@@ -64,7 +70,7 @@ impl StreamEntry {
         access.is_some_and(|access| self.prefetch(access, Reader::Message, cx))
     }
 
-    /// Whether `access` to a replica must wait for a task that loads blocks. It must then be
+    /// Whether `access` to a replica must wait for a job that loads blocks. It must then be
     /// repeated once the stream [`can_apply`](crate::shard::Shard::can_apply).
     pub fn awaits_prefetch(&mut self, access: Access<'_>, cx: &mut ShardContext<'_>) -> bool {
         if !self.readers.needs_prefetch(&access, self.stream.store()) {
@@ -77,7 +83,8 @@ impl StreamEntry {
             || self.prefetch(access, Reader::Replica, cx)
     }
 
-    /// Starts a task for the lookup that a consumer has given up, or queues the consumer to try that again.
+    /// Starts a job for the lookup that a consumer has given up, or queues the consumer to try that
+    /// again.
     pub(crate) fn spawn_lookup(&mut self, consumer: ConsumerId, cx: &mut ShardContext<'_>) {
         let can_lend = self.queue.can_lend_to_reader();
         let Some(entry) = self.consumers.get_mut(consumer) else { return };
@@ -152,7 +159,8 @@ impl StreamEntry {
         }
     }
 
-    /// Starts a task for the next lookup of a direct get: a short one, and a long one if that gives up.
+    /// Starts a job for the next lookup of a direct get: a short one, and a long one if that gives
+    /// up.
     fn spawn_get(
         &mut self,
         get: DirectGet,
@@ -240,7 +248,8 @@ mod tests {
         assert_eq!(watched.bench.got("answer").len(), 1);
     }
 
-    /// A reader that needed a task for each block had the store lent again before anything that waited was served.
+    /// A reader that needed a job for each block had the store lent again before anything that
+    /// waited was served.
     #[test]
     fn a_reader_of_many_blocks_lets_publishers_and_other_consumers_go_between_them() {
         let readers = [
@@ -281,7 +290,7 @@ mod tests {
         let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
             bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
             bench.request("S.rare", "first");
-            // One task searches a block or two, so three blocks would be too few.
+            // One job searches a block or two, so three blocks would be too few.
             add_blocks(bench, 2);
         });
         watched.bench.request("S.rare", "last");
@@ -306,7 +315,8 @@ mod tests {
         assert_eq!(watched.bench.got("answer"), ["last"]);
     }
 
-    /// The reply went on in later turns. A put removed a listed message meanwhile, and the reply ended with 404.
+    /// The reply went on in later turns. A put removed a listed message meanwhile, and the reply
+    /// ended with 404.
     #[test]
     fn the_last_messages_of_many_subjects_are_those_of_one_moment() {
         let mut watched = cold_stream(r#","max_msgs_per_subject":1"#, |_| {});

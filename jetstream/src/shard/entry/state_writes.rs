@@ -1,7 +1,8 @@
-//! Writing a replicated consumer's state to its own files, when the consumer gains or loses its RAFT log.
+//! Writing a replicated consumer's state to its own files, when the consumer gains or loses its
+//! RAFT log.
 //!
-//! A job does that. Nothing else may change the files meanwhile, so the cluster changes neither the consumer nor its
-//! stream while it [`is_saving`](crate::shard::StreamEntry::is_saving).
+//! A job does that. Nothing else may change the files meanwhile, so the cluster changes neither the
+//! consumer nor its stream while it [`is_saving`](crate::shard::StreamEntry::is_saving).
 
 use super::consumer_replica::LARGE_STATE;
 use crate::consumer::Consumer;
@@ -15,7 +16,8 @@ use crate::util::time::Timestamp;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
-/// The maximum number of jobs that prepare scale-downs, for one stream. A state that waited for long would be stale.
+/// The maximum number of jobs that prepare scale-downs, for one stream. A state that waited for
+/// long would be stale.
 const MAX_SAVING: usize = 2;
 
 /// The work on the files of a stream's replicated consumers.
@@ -49,8 +51,8 @@ impl StateWrites {
         self.running.len() < MAX_SAVING && !self.running.contains(&id)
     }
 
-    /// Returns the job that stops `former`, writes the committed state of a replica, runs `after_write`
-    /// and opens the files again. [`StateWrites::end`] must follow.
+    /// Returns the job that stops `former`, writes the committed state of a replica, runs
+    /// `after_write` and opens the files again. [`StateWrites::end`] must follow.
     pub(super) fn begin<F: FnOnce() -> StoreResult<()>>(
         &mut self,
         (id, replica): (ConsumerId, &mut Consumer),

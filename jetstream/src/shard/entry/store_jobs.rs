@@ -1,4 +1,5 @@
-//! Jobs on a stream's store. The store is leased to the job, and the stream's input waits meanwhile.
+//! Jobs on a stream's store. The store is leased to the job, and the stream's input waits
+//! meanwhile.
 //!
 //! Invariant: a store has at most one lease, and returns to its stream when that job is finished.
 
@@ -80,8 +81,8 @@ impl StreamEntry {
         self.cost_on(true, self.changes_slowly())
     }
 
-    /// The cost of an erasure. In files it waits for a checkpoint, which grows with the whole server:
-    /// as short jobs, one account's erasures could take all threads.
+    /// The cost of an erasure. In files it waits for a checkpoint, which grows with the whole
+    /// server: as short jobs, one account's erasures could take all threads.
     pub(crate) fn cost_of_erasure(&self) -> Cost {
         let in_files = self.stream.config().storage == StorageType::File;
         if in_files { Cost::Grows } else { self.cost_of_change() }
@@ -99,8 +100,8 @@ impl StreamEntry {
         !self.is_busy() && self.spawn_to_catch_up(cost, Moment::AfterFirstRound, work, cx, done)
     }
 
-    /// Like [`StreamEntry::spawn_on_store`], also while the stream lags: for work that it needs to catch
-    /// up. Returns false if the store is leased.
+    /// Like [`StreamEntry::spawn_on_store`], also while the stream lags: for work that it needs to
+    /// catch up. Returns false if the store is leased.
     pub(crate) fn spawn_to_catch_up<T: Send + 'static>(
         &mut self,
         cost: Cost,
@@ -317,8 +318,8 @@ impl StreamEntry {
         })
     }
 
-    /// Runs a stream's due timers. Its store's maintenance is deferred if that may wait for the disk
-    /// or take long.
+    /// Runs a stream's due timers. Its store's maintenance is deferred if that may wait for the
+    /// disk or take long.
     pub(crate) fn tick_stream(&mut self, cx: &mut ShardContext<'_>) {
         // A stream whose store is leased is checked when the store returns.
         if self.is_busy() {
@@ -341,7 +342,8 @@ impl StreamEntry {
             && self.stream.is_maintenance_due(cx.now)
         {
             if self.maintenance.is_overdue && cx.jobs.can_maintain() {
-                // By the time a thread asks for a job, the next message would have leased the store.
+                // By the time a thread asks for a job, the next message would have leased the
+                // store.
                 let job = self.maintenance_job(cx.now, cx.backlog, cx.jobs);
                 self.queue_store_job(job, cx);
                 return;
@@ -384,7 +386,7 @@ mod tests {
     use crate::shard::scheduler::job::JobClass;
     use crate::shard::tests::*;
 
-    /// A stream of 1,200 messages on 600 subjects, with its first task taken and not run.
+    /// A stream of 1,200 messages on 600 subjects, with its first job taken and not run.
     fn lease(request: &str, body: &str) -> (Bench, Job) {
         let mut bench = Bench::new();
         bench.create("other", "");

@@ -6,7 +6,8 @@
 //! [`Shard::can_apply`](crate::shard::Shard::can_apply), with [`StreamEntry::end_applying`] after
 //! each run.
 //!
-//! Invariant: nothing is applied while a job has the store, or while the work of an earlier entry is unfinished.
+//! Invariant: nothing is applied while a job has the store, or while the work of an earlier entry
+//! is unfinished.
 
 use super::store_jobs::Cost;
 use crate::api::error::ApiError;
@@ -38,8 +39,8 @@ fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreResult<
 }
 
 impl StreamEntry {
-    /// Applies a committed configuration to a stream. The store of a replica that `stays_replicated`
-    /// keeps its [`Limits`] until its log changes them.
+    /// Applies a committed configuration to a stream. The store of a replica that
+    /// `stays_replicated` keeps its [`Limits`] until its log changes them.
     ///
     /// A job does that for a stream that is large or in files, and reports an error with
     /// [`ShardEvent::Failed`]. It has ended once the stream [`can_apply`](StreamEntry::can_apply).
@@ -78,7 +79,8 @@ impl StreamEntry {
         }
         self.stream.set_leads(leads, cx.now);
         if leads {
-            // The last leader may have stopped before it removed the messages that consumers had acknowledged.
+            // The last leader may have stopped before it removed the messages that consumers had
+            // acknowledged.
             let last = self.stream.last_sequence();
             self.stream.request_review(StreamSequence::ZERO, last);
         } else {
@@ -108,16 +110,17 @@ impl StreamEntry {
         Ok(())
     }
 
-    /// Makes a replica that has left its group forget its position in that log. Its next log then begins
-    /// with the state of its store, which tells new peers what to fetch.
+    /// Makes a replica that has left its group forget its position in that log. Its next log then
+    /// begins with the state of its store, which tells new peers what to fetch.
     pub fn restart_replica(&mut self, cx: &mut ShardContext<'_>) {
         if self.stream.is_replicated() {
             self.stream.replicate(cx.settings.queue_limits(), cx.now);
         }
     }
 
-    /// Starts a task that syncs an unreplicated stream in files, which becomes a replica as soon as that is done. Returns
-    /// whether it did; [`ShardEvent::Ready`] then follows. An error shows in [`StreamEntry::replicate_stream`].
+    /// Starts a job that syncs an unreplicated stream in files, which becomes a replica as soon as
+    /// that is done. Returns whether it did; [`ShardEvent::Ready`] then follows. An error shows in
+    /// [`StreamEntry::replicate_stream`].
     pub fn spawn_replicate(&mut self, cx: &mut ShardContext<'_>) -> bool {
         let must_sync = |stream: &Stream| {
             !stream.is_replicated()
@@ -132,8 +135,8 @@ impl StreamEntry {
             && self.spawn_on_store(Cost::Waits, |store| store.sync(), cx, replicate)
     }
 
-    /// Starts a job that waits for the disk, and has the store to itself: the replica applies nothing
-    /// meanwhile. The event that it returns follows. False while the stream is busy.
+    /// Starts a job that waits for the disk, and has the store to itself: the replica applies
+    /// nothing meanwhile. The event that it returns follows. False while the stream is busy.
     pub fn spawn_job(
         &mut self,
         work: impl FnOnce(&mut dyn Store) -> Option<ShardEvent> + Send + 'static,
@@ -144,7 +147,8 @@ impl StreamEntry {
         })
     }
 
-    /// Starts a job that repairs a replica; [`ShardEvent::Repaired`] follows. False while the stream is busy.
+    /// Starts a job that repairs a replica; [`ShardEvent::Repaired`] follows. False while the
+    /// stream is busy.
     pub fn spawn_repair(&mut self, repairs: Repairs, cx: &mut ShardContext<'_>) -> bool {
         let repair = move |store: &mut dyn Store| (repairs.apply_to(store), repairs);
         self.spawn_on_store(self.cost_by_size(), repair, cx, |entry, (result, repairs), cx| {
@@ -177,13 +181,14 @@ impl StreamEntry {
         }
     }
 
-    /// Whether committed entries can be applied to a stream now. They cannot while another thread has its store,
-    /// or while work that an earlier entry began is unfinished.
+    /// Whether committed entries can be applied to a stream now. They cannot while another thread
+    /// has its store, or while work that an earlier entry began is unfinished.
     pub fn can_apply(&self) -> bool {
         !(self.is_busy() || self.stream.has_more() || self.stream.has_rollup())
     }
 
-    /// Carries out the effects of the entries applied to a stream: acknowledgements, deliveries, proposals.
+    /// Carries out the effects of the entries applied to a stream: acknowledgements, deliveries,
+    /// proposals.
     pub fn end_applying(&mut self, cx: &mut ShardContext<'_>) {
         if self.queue.is_leased() {
             return;
@@ -251,8 +256,9 @@ impl StreamEntry {
         self.change_store((is_stored && waits, cost), remove, finish, ShardEvent::Removed, cx)
     }
 
-    /// Has a replica take over a snapshot, see [`Stream::follow_snapshot`]. A job does slow removals;
-    /// [`ShardEvent::Followed`] then follows. Must be called only while [`StreamEntry::can_apply`].
+    /// Has a replica take over a snapshot, see [`Stream::follow_snapshot`]. A job does slow
+    /// removals; [`ShardEvent::Followed`] then follows. Must be called only while
+    /// [`StreamEntry::can_apply`].
     pub fn follow_snapshot(
         &mut self,
         state: &ReplicatedState,
@@ -275,12 +281,12 @@ impl StreamEntry {
         }
     }
 
-    /// Starts a task that gives a replica's store other limits, unless the stream is busy. The
+    /// Starts a job that gives a replica's store other limits, unless the stream is busy. The
     /// caller checks [`Stream::limits_in_force`] once the stream
     /// [`can_apply`](crate::shard::Shard::can_apply).
     ///
     /// # Errors
-    /// The stream's write error, which is how a failure of the task shows.
+    /// The stream's write error, which is how a failure of the job shows.
     pub fn enforce_limits(&mut self, limits: Limits, cx: &mut ShardContext<'_>) -> StoreResult<()> {
         self.end_applying(cx);
         let (stream, now) = (&self.stream, cx.now);
@@ -291,7 +297,8 @@ impl StreamEntry {
             return Err(error.clone());
         }
         let config = limits.applied_to(stream.config());
-        // Recovery enforces the limits that it finds, so they must be durable before later messages.
+        // Recovery enforces the limits that it finds, so they must be durable before later
+        // messages.
         let update = move |store: &mut dyn Store| {
             store.update_config(config, now)?;
             store.sync()
@@ -326,8 +333,8 @@ impl StreamEntry {
         )
     }
 
-    /// Returns the state of a stream for a snapshot, and starts a sync of its store. The snapshot may replace the
-    /// log once [`ShardEvent::Reached`] reports `mark`.
+    /// Returns the state of a stream for a snapshot, and starts a sync of its store. The snapshot
+    /// may replace the log once [`ShardEvent::Reached`] reports `mark`.
     ///
     /// # Errors
     /// When its store fails.
@@ -341,7 +348,8 @@ impl StreamEntry {
         Ok(state)
     }
 
-    /// Whether a replica's messages up to `last` would survive a power loss without its log. If not, starts a sync.
+    /// Whether a replica's messages up to `last` would survive a power loss without its log. If
+    /// not, starts a sync.
     pub fn sync_through(&mut self, last: StreamSequence, cx: &mut ShardContext<'_>) -> bool {
         if self.is_busy() {
             return false;
@@ -366,7 +374,8 @@ impl StreamEntry {
         self.hold(SyncTarget::Stream, response, cx);
     }
 
-    /// Runs one step of an interest or work-queue stream's review. Returns whether the next step can follow at once.
+    /// Runs one step of an interest or work-queue stream's review. Returns whether the next step
+    /// can follow at once.
     pub fn retention_scan_step(&mut self, cx: &mut ShardContext<'_>) -> bool {
         if !self.can_apply() {
             return false;

@@ -1,7 +1,8 @@
-//! Opening stored streams and consumers. This needs no engine state, so that at start-up the driver's threads can open
-//! many streams at once.
+//! Opening stored streams and consumers. This needs no engine state, so that at start-up the
+//! driver's threads can open many streams at once.
 //!
-//! Invariant: a stream's metadata is used only if its checksum matches, and a name in a file is used only if it is a file name.
+//! Invariant: a stream's metadata is used only if its checksum matches, and a name in a file is
+//! used only if it is a file name.
 
 use super::paths;
 use crate::config::{ConsumerConfig, ConsumerMeta, StorageType, StreamConfig, StreamMeta};
@@ -27,7 +28,8 @@ const META: &str = "meta.inf";
 const META_SUM: &str = "meta.sum";
 const META_KEY: &str = "meta.key";
 
-/// A shard's store directory, and all that opening the files in it needs. Any thread may use a clone.
+/// A shard's store directory, and all that opening the files in it needs. Any thread may use a
+/// clone.
 #[derive(Clone)]
 pub struct Files {
     disk: SharedDisk,
@@ -105,7 +107,8 @@ impl Files {
         self.create_store(account, config, created, true, now)
     }
 
-    /// Opens the store of a stream whose files say `stored`, and gives it the configuration `wanted`.
+    /// Opens the store of a stream whose files say `stored`, and gives it the configuration
+    /// `wanted`.
     pub(crate) fn reopen(
         &self,
         account: &str,
@@ -129,8 +132,9 @@ impl Files {
         Ok(store)
     }
 
-    /// Opens the store of a new stream. Unless `are_parents_durable`, its first sync covers the account's directories too:
-    /// another stream may have created them, and a replica does not sync for minutes.
+    /// Opens the store of a new stream. Unless `are_parents_durable`, its first sync covers the
+    /// account's directories too: another stream may have created them, and a replica does not sync
+    /// for minutes.
     pub(crate) fn create_store(
         &self,
         account: &str,
@@ -253,9 +257,9 @@ impl Files {
         dirs.iter().map(|dir| self.find_consumer(account, stream, dir)).collect()
     }
 
-    /// Completes an interrupted metadata change. `meta.inf` and `meta.sum` are staged, then renamed one after the
-    /// other. If the server was killed in between, the staged file matches the renamed one, and is renamed too. Does
-    /// nothing if the two files match, or if no pair does.
+    /// Completes an interrupted metadata change. `meta.inf` and `meta.sum` are staged, then renamed
+    /// one after the other. If the server was killed in between, the staged file matches the
+    /// renamed one, and is renamed too. Does nothing if the two files match, or if no pair does.
     fn finish_meta_change(&self, dir: &Path) {
         let (meta, sum) = (dir.join(META), dir.join(META_SUM));
         let (staged_meta, staged_sum) = (staging_path(&meta), staging_path(&sum));
@@ -279,15 +283,16 @@ impl Files {
         };
         // A failure shows when the two files are read.
         let renamed = staged.iter().try_for_each(|(from, to)| {
-            // The killed server may not have synced the file, and a power loss would leave it empty.
+            // The killed server may not have synced the file, and a power loss would leave it
+            // empty.
             self.disk.open(from, crate::disk::OpenMode::ReadWrite)?.sync_data()?;
             self.disk.rename(from, to)
         });
         let _ = renamed.and_then(|()| self.disk.sync_dir(dir));
     }
 
-    /// The verified content of an asset's `meta.inf`; its key is derived from `name`. A consumer's checksum file must
-    /// exist, but is not compared.
+    /// The verified content of an asset's `meta.inf`; its key is derived from `name`. A consumer's
+    /// checksum file must exist, but is not compared.
     pub(crate) fn read_meta(
         &self,
         account: &str,
@@ -375,8 +380,8 @@ mod tests {
     use crate::shard::tests::*;
     use serde_json::json;
 
-    /// After some kills during updates, `meta.inf` was the new one and `meta.sum` the old one: the stream
-    /// was not found any more.
+    /// After some kills during updates, `meta.inf` was the new one and `meta.sum` the old one: the
+    /// stream was not found any more.
     #[test]
     fn a_stream_is_there_whenever_its_update_is_cut_short() {
         let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;

@@ -1,4 +1,5 @@
-//! The assets in the store directory, whether they run or not. A clustered server compares them with its assignments.
+//! The assets in the store directory, whether they run or not. A clustered server compares them
+//! with its assignments.
 //!
 //! Invariant: the directory of a deletion that was cut short never counts as a stream.
 
@@ -10,8 +11,8 @@ use crate::shard::{Files, Host, Level, ShardContext, StreamKey};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The names of the stream directories in a store, by account. Listing thousands takes long, so the thread that asks
-/// for a health check does it.
+/// The names of the stream directories in a store, by account. Listing thousands takes long, so the
+/// thread that asks for a health check does it.
 #[derive(Debug, Default)]
 pub struct StoredStreams(BTreeMap<String, Vec<String>>);
 
@@ -62,8 +63,8 @@ impl Files {
         self.subdirectories(store).flat_map(of_account).collect()
     }
 
-    /// Removes what deletions that were cut short have left of purged accounts, and in a cluster of streams. It waits
-    /// for the disk, so it is for the start.
+    /// Removes what deletions that were cut short have left of purged accounts, and in a cluster of
+    /// streams. It waits for the disk, so it is for the start.
     pub fn remove_hidden(&self, out: &mut dyn Host) {
         let store = &self.settings().store_dir;
         let hidden_in = |dir: PathBuf, label: &str| {
@@ -106,8 +107,8 @@ impl Files {
         }
     }
 
-    /// Removes an account's empty directories. That needs no sync: if they come back they are empty,
-    /// and the account's next stream syncs the new ones.
+    /// Removes an account's empty directories. That needs no sync: if they come back they are
+    /// empty, and the account's next stream syncs the new ones.
     pub(crate) fn remove_empty_dirs(&self, account: &str, out: &mut dyn Host) {
         let streams = self.settings().paths().streams(account);
         let is_empty = |dir: &Path| self.disk().list(dir).is_ok_and(|entries| entries.is_empty());

@@ -76,8 +76,8 @@ impl Starting {
 }
 
 impl Shard {
-    /// Brings back this shard's streams of an account, each with its consumers, and waits for the disk. Streams that
-    /// were opened before are left to [`Shard::recover_account_step`].
+    /// Brings back this shard's streams of an account, each with its consumers, and waits for the
+    /// disk. Streams that were opened before are left to [`Shard::recover_account_step`].
     pub(super) fn recover_account(
         &mut self,
         account: &str,
@@ -111,8 +111,8 @@ impl Shard {
         }
     }
 
-    /// Starts a bounded part of the streams and consumers that [`Shard::apply_opened_account`] got. Returns whether
-    /// more are left.
+    /// Starts a bounded part of the streams and consumers that [`Shard::apply_opened_account`] got.
+    /// Returns whether more are left.
     pub fn recover_account_step(
         &mut self,
         account: &str,
@@ -126,8 +126,8 @@ impl Shard {
         has_more
     }
 
-    /// Serves an account's requests, now that its streams run on all shards. Before, a new stream could take the name
-    /// or the subjects of a stored one.
+    /// Serves an account's requests, now that its streams run on all shards. Before, a new stream
+    /// could take the name or the subjects of a stored one.
     pub fn end_recovery(&mut self, account: &str) {
         self.accounts.replace_recovery(account, None);
     }

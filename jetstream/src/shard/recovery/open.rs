@@ -1,4 +1,5 @@
-//! Opening the stored streams of an account that comes while the server runs, without holding the shard.
+//! Opening the stored streams of an account that comes while the server runs, without holding the
+//! shard.
 //!
 //! A store without an index is read from end to end, which takes seconds. So the driver asks each
 //! shard for an [`AccountOpener`], runs it on a thread that holds no lock, and gives the result to
@@ -117,7 +118,8 @@ impl AccountOpener {
 pub struct Openings {
     /// `None` while the job runs.
     stores: BTreeMap<StreamKey, Option<Opened>>,
-    /// The new streams. Their directories must not be read: the first sync puts the metadata in place.
+    /// The new streams. Their directories must not be read: the first sync puts the metadata in
+    /// place.
     created: BTreeMap<StreamKey, StreamMeta>,
 }
 
@@ -161,8 +163,8 @@ impl Openings {
         self.created.get(key)
     }
 
-    /// Whether [`Shard::host_stream`](crate::shard::Shard::host_stream) is creating a stream that is
-    /// not hosted yet.
+    /// Whether [`Shard::host_stream`](crate::shard::Shard::host_stream) is creating a stream that
+    /// is not hosted yet.
     pub fn is_created_ahead(&self, account: &str, stream: &str) -> bool {
         self.created(&StreamKey::new(account, stream)).is_some()
     }

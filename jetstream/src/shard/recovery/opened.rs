@@ -14,8 +14,9 @@ use crate::util::time::Timestamp;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 
-/// A stream's store with the configuration it was opened with, and its consumers' stores. These are large and may be
-/// many, so they share one allocation, which leaves no holes in the heap when it is freed.
+/// A stream's store with the configuration it was opened with, and its consumers' stores. These are
+/// large and may be many, so they share one allocation, which leaves no holes in the heap when it
+/// is freed.
 struct OpenedStream {
     account: String,
     config: StreamConfig,
@@ -24,14 +25,15 @@ struct OpenedStream {
     consumers: HashMap<String, ConsumerStore>,
 }
 
-/// Stores that were opened ahead of the engine, by stream. A store that is missing here, or was opened with a different
-/// configuration, is opened when it is needed.
+/// Stores that were opened ahead of the engine, by stream. A store that is missing here, or was
+/// opened with a different configuration, is opened when it is needed.
 #[derive(Default)]
 pub(crate) struct Opened(BTreeMap<String, OpenedStream>);
 
 impl Opened {
-    /// Reads these stream directories of an account, and opens the streams that can run as they are, each with its
-    /// consumers. The caller opens any other stream itself, and gets the error then.
+    /// Reads these stream directories of an account, and opens the streams that can run as they
+    /// are, each with its consumers. The caller opens any other stream itself, and gets the error
+    /// then.
     pub(crate) fn together(
         files: &Files,
         account: &str,

@@ -1,7 +1,8 @@
-//! Dispatches the input in a stream's [`StoreQueue`](super::store_queue::StoreQueue) once the stream
-//! has caught up.
+//! Dispatches the input in a stream's [`StoreQueue`](super::store_queue::StoreQueue) once the
+//! stream has caught up.
 //!
-//! Invariant: a stream's input is handled in the order in which it came, also across the stream's creation and deletion.
+//! Invariant: a stream's input is handled in the order in which it came, also across the stream's
+//! creation and deletion.
 
 use super::job::Continuation;
 use super::run_queue::{Progress, Runnable};

@@ -90,7 +90,8 @@ impl Job {
         Job { class, work: Work::Closure(Mutex::new(State::Waiting(Box::new(run)))) }
     }
 
-    /// The sync of a stream, or the write of a consumer's state. `is_awaited` means that a client waits for it.
+    /// The sync of a stream, or the write of a consumer's state. `is_awaited` means that a client
+    /// waits for it.
     pub(crate) fn flush(asset: AssetId, disk: Arc<DiskJob>, is_awaited: bool) -> Job {
         let shares_syncs = disk.shares_syncs();
         let class = match asset {

@@ -37,8 +37,8 @@ pub(crate) struct JobQueue {
 }
 
 impl JobQueue {
-    /// Queues a job, or adds it to one with which it can share a sync. Accounts take turns with their
-    /// long jobs and unlinks.
+    /// Queues a job, or adds it to one with which it can share a sync. Accounts take turns with
+    /// their long jobs and unlinks.
     pub(crate) fn push(&mut self, account: &str, mut job: Job) {
         let queue = match job.class() {
             JobClass::Sync | JobClass::Short | JobClass::Maintenance => &mut self.short,

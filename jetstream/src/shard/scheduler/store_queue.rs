@@ -53,7 +53,8 @@ impl Waiting {
 
 /// The totals of a shard's [`StoreQueue`]s, and the requests that wait for a name.
 ///
-/// Invariant: the totals cover exactly the queues and inputs that exist, because each holds a charge.
+/// Invariant: the totals cover exactly the queues and inputs that exist, because each holds a
+/// charge.
 #[derive(Default)]
 pub(crate) struct Backlog {
     bytes: Meter,
@@ -149,7 +150,8 @@ pub(crate) struct StoreQueue {
     stream: StreamId,
     /// Kept until the stream has caught up. Boxed, because most streams need none.
     open: Option<Box<Open>>,
-    /// Consumers and other work that wait: the next message is not durable yet, or a job has the store.
+    /// Consumers and other work that wait: the next message is not durable yet, or a job has the
+    /// store.
     parked: Vec<Runnable>,
 }
 
@@ -249,7 +251,8 @@ impl StoreQueue {
         self.open.iter_mut().for_each(|open| open.is_leased = false);
     }
 
-    /// Marks a stream whose work or consumer notifications exceed one turn, and queues the next turn.
+    /// Marks a stream whose work or consumer notifications exceed one turn, and queues the next
+    /// turn.
     pub(crate) fn lag(&mut self, backlog: &Backlog, ready: &mut RunQueue) {
         if !self.is_busy() {
             ready.push(Runnable::Stream(self.stream));

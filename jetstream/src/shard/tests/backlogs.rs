@@ -1,4 +1,5 @@
-//! Whatever visits all pending messages of a consumer, or all keys that it has to deliver, takes short turns.
+//! Whatever visits all pending messages of a consumer, or all keys that it has to deliver, takes
+//! short turns.
 
 use super::*;
 use crate::util::clock::WallClock;
@@ -171,7 +172,8 @@ fn a_task_indexes_many_pending_messages_for_order_per_key() {
     assert_eq!(bench.deliveries().len(), 3, "the waiting request gets the held message at once");
 }
 
-/// The consumer counted its messages, and gave up those that had expired meanwhile, in the turn that started it.
+/// The consumer counted its messages, and gave up those that had expired meanwhile, in the turn
+/// that started it.
 #[test]
 fn a_stored_consumer_starts_in_short_turns() {
     let disk = Arc::new(SimDisk::new(1));

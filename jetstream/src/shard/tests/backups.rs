@@ -351,8 +351,8 @@ fn a_refused_backup_leaves_nothing() {
     assert_eq!(code(&bench.restore("S", config, &whole)), 0);
 }
 
-/// A stream went through its messages for ever when its last sequence was the last number, and listed
-/// every one that was skipped.
+/// A stream went through its messages for ever when its last sequence was the last number, and
+/// listed every one that was skipped.
 #[test]
 fn the_last_sequences_there_are_do_no_harm() {
     let largest = crate::store::file::record::MAX_SEQUENCE;

@@ -1,5 +1,5 @@
-//! Backups that were damaged, or made by somebody who means harm: each is refused and leaves nothing, or
-//! becomes a stream that works.
+//! Backups that were damaged, or made by somebody who means harm: each is refused and leaves
+//! nothing, or becomes a stream that works.
 
 use super::backups::{backup, compressed};
 use super::requests::Choices;

@@ -1,5 +1,5 @@
-//! The server is killed, or the power goes, at every call to the disk that a request makes: what was
-//! confirmed before is there, and so is what the request did, if it was answered.
+//! The server is killed, or the power goes, at every call to the disk that a request makes: what
+//! was confirmed before is there, and so is what the request did, if it was answered.
 
 use super::*;
 use crate::disk::Fault;
@@ -13,8 +13,8 @@ enum End {
     PowerLoss,
 }
 
-/// A server with a stream in files that has two messages and a consumer, and a stream that keeps what
-/// its consumer needs.
+/// A server with a stream in files that has two messages and a consumer, and a stream that keeps
+/// what its consumer needs.
 fn prepare(disk: SharedDisk) -> Bench {
     let mut bench = Bench::on(disk);
     bench.create("S", r#","subjects":["s.*"]"#);
@@ -50,7 +50,8 @@ fn interrupt(
 ) {
     for end in [End::Killed, End::PowerLoss] {
         for chance in 0..6 {
-            // Without a journal, as when the disk has no room for it; with one that is empty; and with all in it.
+            // Without a journal, as when the disk has no room for it; with one that is empty; and
+            // with all in it.
             let wrap = |disk: Arc<SimDisk>| -> SharedDisk {
                 if chance % 3 == 0 { disk } else { journaled(&disk) }
             };
@@ -101,8 +102,9 @@ fn a_consumer_whose_deletion_was_answered_does_not_come_back() {
     }
 }
 
-/// The consumer's state was written and the removal of the message was not: it stayed in the work queue,
-/// and a new consumer got it again. What was acknowledged behind an open message was not looked at either.
+/// The consumer's state was written and the removal of the message was not: it stayed in the work
+/// queue, and a new consumer got it again. What was acknowledged behind an open message was not
+/// looked at either.
 #[test]
 fn a_message_whose_acknowledgement_was_confirmed_does_not_come_back() {
     let acknowledge = |bench: &mut Bench| {

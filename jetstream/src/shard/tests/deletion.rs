@@ -1,4 +1,5 @@
-//! Streams and accounts with very many consumers come and go in short turns, and lose nothing meanwhile.
+//! Streams and accounts with very many consumers come and go in short turns, and lose nothing
+//! meanwhile.
 
 use super::*;
 
@@ -59,7 +60,8 @@ fn an_account_is_purged_in_short_turns() {
     assert_eq!(Bench::on(disk).api("STREAM.NAMES", "")["total"], 0);
 }
 
-/// The server stopped after the states of the consumers were written, and before the messages were removed.
+/// The server stopped after the states of the consumers were written, and before the messages were
+/// removed.
 #[test]
 fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
     for (retention, messages, left) in

@@ -89,7 +89,8 @@ impl Watched {
     }
 }
 
-/// The periodic sync and the sync for a reply each queued the same job. The second end then ran the next sync.
+/// The periodic sync and the sync for a reply each queued the same job. The second end then ran the
+/// next sync.
 #[test]
 fn a_stream_has_one_sync_job_although_its_interval_ends() {
     for is_periodic_first in [true, false] {
@@ -240,7 +241,8 @@ fn removals_from_a_bucket_at_its_limit_sync_only_in_jobs() {
     }
 }
 
-/// A subject's first and last block say nothing about the blocks between them, and one turn read them all.
+/// A subject's first and last block say nothing about the blocks between them, and one turn read
+/// them all.
 #[test]
 fn a_consumer_searches_a_few_blocks_in_each_turn() {
     let mut watched = Watched::new();
@@ -337,7 +339,8 @@ fn requests_of_an_account_are_served_although_another_one_has_filled_the_queue()
     assert_eq!((bench.got("A").len(), bench.got("B").len()), (3, 3));
 }
 
-/// Messages in a stream of three blocks. They take turns at 50 subjects, and the first has the subject `S.0`.
+/// Messages in a stream of three blocks. They take turns at 50 subjects, and the first has the
+/// subject `S.0`.
 pub(crate) const STORED: usize = 100;
 
 /// A stream whose blocks are neither loaded nor marked, as after a start.
@@ -485,7 +488,8 @@ fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
     watched.bench.after(60);
     let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
     watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
-    // The consumer searches from the first block on, and the replica's entries need one block each from the last on.
+    // The consumer searches from the first block on, and the replica's entries need one block each
+    // from the last on.
     let mut entries = (0..BLOCKS).rev().map(|n| StreamSequence::new(n * IN_BLOCK + 5)).peekable();
     let mut borrowers = String::new();
     while borrowers.len() < 5 {
@@ -559,7 +563,8 @@ fn unfinished_answers_to_gets_are_bounded_and_end_without_a_receiver() {
     assert!(!get(&mut bench, "answer", batch));
 }
 
-/// A turn that ended among the readers left the stream before some of them in the queue, and one took the store again.
+/// A turn that ended among the readers left the stream before some of them in the queue, and one
+/// took the store again.
 #[test]
 fn a_refused_replica_has_the_store_before_the_next_reader() {
     let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
@@ -698,7 +703,8 @@ fn jobs_write_the_keys_of_blocks_that_fill_within_one_turn() {
     assert_eq!((work.syncs, watched.messages()), (0, 4.into()));
 }
 
-/// Each commit read and verified a whole block in its step, to erase the acknowledged message in place.
+/// Each commit read and verified a whole block in its step, to erase the acknowledged message in
+/// place.
 #[test]
 fn a_work_queue_on_a_full_disk_makes_room_only_in_jobs() {
     let mut watched = Watched::new();

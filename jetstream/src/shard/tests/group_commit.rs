@@ -8,7 +8,7 @@ impl Bench {
         std::iter::from_fn(|| self.engine.next_job()).collect()
     }
 
-    /// Runs the tasks that create files, and none of the syncs that follow.
+    /// Runs the jobs that create files, and none of the syncs that follow.
     pub(crate) fn create_files(&mut self) {
         while let Some(task) = self.engine.jobs.pop_short() {
             self.finish(&[task]);
@@ -211,7 +211,8 @@ fn a_disk_that_does_not_keep_up_ends_the_intake() {
     assert!(!bench.engine.is_congested());
 }
 
-/// An acknowledgement that changed nothing and came during a write waited for the next write, and there was none.
+/// An acknowledgement that changed nothing and came during a write waited for the next write, and
+/// there was none.
 #[test]
 fn an_acknowledgement_that_changes_nothing_is_confirmed_by_the_write_under_way() {
     let mut bench = Bench::new();

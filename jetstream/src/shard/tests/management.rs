@@ -436,8 +436,8 @@ fn a_stored_stream_beyond_the_size_limits_runs_and_can_be_corrected() {
     assert!(updated["error"].is_null(), "{updated}");
 }
 
-/// A Go server takes any number of subjects. Clients create their streams again when they start: that was
-/// refused for a stream of such a server, as if it were a new one.
+/// A Go server takes any number of subjects. Clients create their streams again when they start:
+/// that was refused for a stream of such a server, as if it were a new one.
 #[test]
 fn a_stream_with_more_subjects_than_allowed_can_be_created_again_as_it_is() {
     let mut server = TestServer::new();
@@ -773,8 +773,8 @@ fn sources_are_checked_the_same_with_an_empty_external() {
     }
 }
 
-/// The time of the first restart took its place in the reference. Who sources the stream takes it for
-/// another one then.
+/// The time of the first restart took its place in the reference. Who sources the stream takes it
+/// for another one then.
 #[test]
 fn a_stream_stays_as_old_as_it_is() {
     let mut server = TestServer::new();

@@ -349,8 +349,8 @@ fn source_that_comes_back_goes_on_where_it_was() {
     });
 }
 
-/// Mirrors and sources of an origin that had not reached the start that was asked for got what came before
-/// it.
+/// Mirrors and sources of an origin that had not reached the start that was asked for got what came
+/// before it.
 #[test]
 fn nothing_before_the_start_that_is_asked_for_is_taken() {
     let start = json!({"name": "ORIGIN", "opt_start_seq": 20});

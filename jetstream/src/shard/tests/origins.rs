@@ -1,12 +1,12 @@
-//! Which stream a source means, and how far it has come: origins that are made anew, positions that outlive
-//! their messages.
+//! Which stream a source means, and how far it has come: origins that are made anew, positions that
+//! outlive their messages.
 
 use super::test_server::{TestServer, both};
 use super::*;
 use serde_json::json;
 
-/// A consumer that was provided delivers to the same subject again when it is made anew with its stream: its
-/// messages were passed over, and acknowledged.
+/// A consumer that was provided delivers to the same subject again when it is made anew with its
+/// stream: its messages were passed over, and acknowledged.
 #[test]
 fn a_provided_consumer_that_counts_anew_loses_nothing() {
     let mut server = TestServer::new();
@@ -53,8 +53,8 @@ fn origins(server: &mut TestServer, stream: &str) -> Vec<u64> {
     found
 }
 
-/// A stream that sourced another one ignored all messages after that one was made anew, until it had got as
-/// far as the one before.
+/// A stream that sourced another one ignored all messages after that one was made anew, until it
+/// had got as far as the one before.
 #[test]
 fn an_origin_that_is_made_anew_is_taken_from_its_start() {
     for retention in ["limits", "interest", "workqueue"] {
@@ -235,7 +235,8 @@ fn positions_are_found_after_a_crash() {
     assert!(left[0].starts_with("O 8 "), "{left:?}");
 }
 
-/// Clients could say that a message came from a source, and so mislead the stream about how far it has come.
+/// Clients could say that a message came from a source, and so mislead the stream about how far it
+/// has come.
 #[test]
 fn only_sources_say_where_messages_come_from() {
     let mut server = TestServer::new();

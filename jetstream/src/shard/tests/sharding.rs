@@ -202,8 +202,9 @@ fn names_spread_evenly_and_requests_follow_their_stream() {
     }
 }
 
-/// The store of a large stream takes a new configuration on another thread. The request is handled a second time
-/// afterwards, and must then neither have lost its subjects nor count its reservation twice.
+/// The store of a large stream takes a new configuration on another thread. The request is handled
+/// a second time afterwards, and must then neither have lost its subjects nor count its reservation
+/// twice.
 #[test]
 fn an_update_keeps_what_it_was_granted_while_its_store_is_lent() {
     let settings = Settings { max_memory: 10 << 20, ..settings() };
@@ -310,7 +311,8 @@ fn snapshots_of_all_shards_count_against_their_account() {
     assert_eq!(codes.iter().filter(|code| **code == 0).count(), 16, "{codes:?}");
 }
 
-/// An account that came with a reload or a login used to have its stores opened under the locks of the shards.
+/// An account that came with a reload or a login used to have its stores opened under the locks of
+/// the shards.
 #[test]
 fn the_streams_of_an_account_that_comes_back_are_opened_beside_the_shards() {
     let disk = Arc::new(SimDisk::new(1));

@@ -89,8 +89,9 @@ impl Bench {
     }
 }
 
-/// A volume was filled by large messages. After the next start it took no small ones, and nothing could be
-/// removed from it but whole streams: the half of a message was in the way, and was taken for damage.
+/// A volume was filled by large messages. After the next start it took no small ones, and nothing
+/// could be removed from it but whole streams: the half of a message was in the way, and was taken
+/// for damage.
 #[test]
 fn a_full_volume_takes_small_messages_and_removals_over_restarts() {
     const CAPACITY: u64 = 1 << 20;
@@ -158,8 +159,8 @@ fn a_full_disk_is_told_to_publishers_who_wait_for_no_sync() {
     assert!(bench.stores("S", "x"));
 }
 
-/// A stream that needed a new file while the process had no descriptor left took nothing more until the
-/// server was started again.
+/// A stream that needed a new file while the process had no descriptor left took nothing more until
+/// the server was started again.
 #[test]
 fn streams_go_on_when_there_are_descriptors_again() {
     for max in 0..4 {

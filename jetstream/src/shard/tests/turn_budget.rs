@@ -1,9 +1,10 @@
 //! No request and no message makes a turn of the engine long: each part of the API, each field of a
-//! configuration and each header gets the costliest content that we know of. What is measured is the
-//! work of each call of the engine, in steps ([`crate::util::work_counter`]); what jobs do is no part of it.
+//! configuration and each header gets the costliest content that we know of. What is measured is
+//! the work of each call of the engine, in steps ([`crate::util::work_counter`]); what jobs do is
+//! no part of it.
 //!
-//! A fifth of a megabyte is enough, and may take a fourth of the steps: what grows faster than its length
-//! shows all the same, and the test is over sooner.
+//! A fifth of a megabyte is enough, and may take a fourth of the steps: what grows faster than its
+//! length shows all the same, and the test is over sooner.
 //!
 //! One message of 40 bytes once stopped JetStream for seconds, for all accounts.
 
@@ -328,7 +329,8 @@ fn headers_take_short_turns() {
     }
 }
 
-/// A chunk of some hundred bytes can hold thousands of files, or be followed by gigabytes of nothing.
+/// A chunk of some hundred bytes can hold thousands of files, or be followed by gigabytes of
+/// nothing.
 #[test]
 fn archives_are_unpacked_in_short_parts() {
     let packed = |tar: &[u8]| {
@@ -412,8 +414,8 @@ fn large_streams_take_short_turns() {
     }
 }
 
-/// What falls due in a store is no work of a turn: blocks that are rewritten, the index file, messages
-/// whose time is over.
+/// What falls due in a store is no work of a turn: blocks that are rewritten, the index file,
+/// messages whose time is over.
 #[test]
 fn upkeep_takes_short_turns() {
     const MAX_STEPS: u64 = 9_000;
@@ -585,7 +587,8 @@ fn searches_among_many_subjects_take_short_turns() {
     }
 }
 
-/// A consumer without a limit had all its pending messages checked in one turn: half a second for a million.
+/// A consumer without a limit had all its pending messages checked in one turn: half a second for a
+/// million.
 #[test]
 fn many_pending_messages_expire_and_are_removed_in_short_turns() {
     check_many_pending("limits");

@@ -79,7 +79,8 @@ impl FileStore {
         }
         self.tidy()?;
         if self.blocks.back().is_some_and(|block| block.pending() >= FLUSH_THRESHOLD) {
-            // The message is stored regardless. A later call reports the write error, at the latest the sync.
+            // The message is stored regardless. A later call reports the write error, at the latest
+            // the sync.
             let _ = self.flush_last();
         }
         self.index.mark_stale();
@@ -99,7 +100,8 @@ impl FileStore {
         if next > MAX_SEQUENCE { Err(StoreError::SequencesExhausted) } else { Ok(next) }
     }
 
-    /// Adds an appended message to the block's and stream's totals. Returns what its subject held before.
+    /// Adds an appended message to the block's and stream's totals. Returns what its subject held
+    /// before.
     fn account_message(&mut self, record: &NewRecord<'_>, len: u64, ttl: MessageTtl) -> HeldBefore {
         let mark = Mark { seq: record.seq, timestamp: record.timestamp };
         let block = self.blocks.back_mut().expect("the record was appended to it");
@@ -212,7 +214,8 @@ impl FileStore {
     pub(super) fn append_tombstone(&mut self, seq: u64, timestamp: i64) -> StoreResult<()> {
         let record = NewRecord::tombstone(seq, timestamp);
         if self.repeats_indexed_tail(&record) {
-            // The index would look up to date, and recovery would miss the records between the two copies.
+            // The index would look up to date, and recovery would miss the records between the two
+            // copies.
             self.drop_index_file()?;
             self.sync_names()?;
         }
@@ -224,8 +227,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Whether a record is identical to the one that marks the end of the last block in an index file. Only
-    /// tombstones can be written twice.
+    /// Whether a record is identical to the one that marks the end of the last block in an index
+    /// file. Only tombstones can be written twice.
     fn repeats_indexed_tail(&self, record: &NewRecord<'_>) -> bool {
         if self.index.tails().is_empty() {
             return false;
@@ -255,7 +258,8 @@ impl FileStore {
             return Err(StoreError::MessageTooLarge);
         }
         if block.pending() >= 2 * FLUSH_THRESHOLD {
-            // The record is buffered regardless and must be accounted for. The next call reports the error.
+            // The record is buffered regardless and must be accounted for. The next call reports
+            // the error.
             let _ = self.flush_last();
         }
         Ok(())
@@ -343,8 +347,8 @@ impl FileStore {
         written.map_err(|error| disk_error("write", path, &error))
     }
 
-    /// Makes the files of a new block in `dir`; the block's name ends like `suffix`. `key` is the block's key if its
-    /// key file exists already.
+    /// Makes the files of a new block in `dir`; the block's name ends like `suffix`. `key` is the
+    /// block's key if its key file exists already.
     pub(super) fn create_block_in(
         &mut self,
         dir: &std::path::Path,
@@ -431,7 +435,8 @@ impl FileStore {
     }
 }
 
-/// Writes a block's buffered bytes to its file. A partial write is cut off, to leave its space for smaller records.
+/// Writes a block's buffered bytes to its file. A partial write is cut off, to leave its space for
+/// smaller records.
 pub(super) fn write_pending(
     disk: &dyn crate::disk::Disk,
     path: &std::path::Path,

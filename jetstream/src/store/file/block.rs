@@ -40,13 +40,14 @@ const NO_RECORD: u32 = u32::MAX;
 pub(super) const MAX_SPAN: u64 = 1 << 24;
 /// Scanning this many sketches costs as much as checking one record.
 const SKETCHES_FOR_A_RECORD: usize = 32;
-/// The capacity of a tail; a larger record gets its own. One ordinary record more than the flush threshold fits, so
-/// that a flush needs one write.
+/// The capacity of a tail; a larger record gets its own. One ordinary record more than the flush
+/// threshold fits, so that a flush needs one write.
 const TAIL_CAPACITY: usize = super::FLUSH_THRESHOLD as usize + (16 << 10);
 /// Tails that are kept for blocks to come: those of one block of the largest size.
 const SPARE_TAILS: usize = super::MAX_BLOCK_SIZE as usize / super::FLUSH_THRESHOLD as usize;
 
-/// Buffers of evicted blocks, reused for new records because fresh memory costs more than writing to it.
+/// Buffers of evicted blocks, reused for new records because fresh memory costs more than writing
+/// to it.
 #[derive(Debug, Default)]
 pub(super) struct SpareTails(Vec<BytesMut>);
 
@@ -125,10 +126,12 @@ pub(super) struct Block {
     pub schedules: u64,
     pub last_checksum: Checksum,
     pub prior_tombstones: PriorTombstones,
-    /// The first sequence that the block's file has or ever had. Tombstones in other blocks may be needed from here on.
+    /// The first sequence that the block's file has or ever had. Tombstones in other blocks may be
+    /// needed from here on.
     pub file_first: u64,
-    /// The highest sequence known to be in a record of this block, tombstones included: a lower bound on the
-    /// stream's last sequence that the file alone proves. May be too low, never too high.
+    /// The highest sequence known to be in a record of this block, tombstones included: a lower
+    /// bound on the stream's last sequence that the file alone proves. May be too low, never too
+    /// high.
     pub told: u64,
     pub file: Option<Arc<dyn DiskFile>>,
     /// Bytes handed to the file.
@@ -158,7 +161,8 @@ pub(super) struct Block {
 /// load it to count its pending messages.
 #[derive(Debug)]
 pub(super) struct Counted {
-    /// The block's message count and last sequence at that time. Any removal or append changes one of them.
+    /// The block's message count and last sequence at that time. Any removal or append changes one
+    /// of them.
     messages: u64,
     last: u64,
     subjects: Box<[(Box<[u8]>, u64)]>,
@@ -649,8 +653,8 @@ impl Loaded {
         self.content.bytes_at(self.record_offset(seq)?)
     }
 
-    /// Prefetches the record's estimated position, so that a random read waits for the offset and the record in
-    /// parallel.
+    /// Prefetches the record's estimated position, so that a random read waits for the offset and
+    /// the record in parallel.
     #[inline]
     fn touch_about(&self, seq: u64) {
         if let [(_, content)] = self.content.segments.as_slice()
@@ -753,7 +757,8 @@ impl Loaded {
         index.count_from(subject, hash, from, &places)
     }
 
-    /// Calls `visit` with each live sequence from `from` on and its subject, ascending, until it returns false.
+    /// Calls `visit` with each live sequence from `from` on and its subject, ascending, until it
+    /// returns false.
     pub(super) fn visit_from(&mut self, from: u64, mut visit: impl FnMut(u64, &[u8]) -> bool) {
         let mut subjects = Subjects::of(&self.content, &self.offsets);
         for slot in self.slot_from(from) as usize..self.offsets.len() {
@@ -766,8 +771,8 @@ impl Loaded {
         }
     }
 
-    /// The first live sequence from `from` on whose subject matches, using sketches to skip records. Computes
-    /// missing sketches on the way.
+    /// The first live sequence from `from` on whose subject matches, using sketches to skip
+    /// records. Computes missing sketches on the way.
     pub(super) fn next_by_sketch(
         &mut self,
         from: u64,
@@ -830,8 +835,8 @@ pub(super) struct MissingRecords {
 }
 
 impl Block {
-    /// Locates and verifies the records of the live sequences in the loaded bytes. After a damaged record, searches
-    /// for the next valid one.
+    /// Locates and verifies the records of the live sequences in the loaded bytes. After a damaged
+    /// record, searches for the next valid one.
     pub(super) fn index_loaded(&mut self) -> Option<MissingRecords> {
         let mut loaded = self.loaded.take()?;
         loaded.subjects = None;

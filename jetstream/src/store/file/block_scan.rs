@@ -26,8 +26,8 @@ pub(super) struct Findings {
     pub lost_bytes: u64,
     /// Ranges of sequences that damaged regions may have held.
     pub lost_ranges: Vec<(u64, u64)>,
-    /// A block ended in damage: the last sequence before it, and the damaged bytes. The next valid record shows
-    /// which sequences they held.
+    /// A block ended in damage: the last sequence before it, and the damaged bytes. The next valid
+    /// record shows which sequences they held.
     pub open_damage: Option<(u64, u64)>,
 }
 
@@ -35,7 +35,8 @@ impl Findings {
     /// Notes `bytes` of damage between two sequences that are there.
     pub(super) fn damage_between(&mut self, before: u64, after: u64, bytes: u64) {
         let count = after.saturating_sub(before).saturating_sub(1);
-        // If more sequences are missing than records fit in the damaged bytes, the gap existed before.
+        // If more sequences are missing than records fit in the damaged bytes, the gap existed
+        // before.
         if count > 0 && count <= bytes / EMPTY_RECORD_LEN as u64 {
             self.lost_ranges.push((before + 1, after - 1));
         }
@@ -136,7 +137,8 @@ impl<'a> BlockScan<'a> {
             return;
         }
         if !self.block.is_empty() && seq - self.block.first.seq >= MAX_SPAN {
-            // No writer makes a block span so many sequences; accepting it would cost unbounded memory.
+            // No writer makes a block span so many sequences; accepting it would cost unbounded
+            // memory.
             self.damaged_bytes += record.len as u64;
             return;
         }
@@ -200,7 +202,8 @@ impl<'a> BlockScan<'a> {
         self.damaged_bytes == self.data.len().saturating_sub(self.end) as u64
     }
 
-    /// Whether the block ends in a torn record: the server stopped while writing it, so it was never acknowledged.
+    /// Whether the block ends in a torn record: the server stopped while writing it, so it was
+    /// never acknowledged.
     pub(super) fn ends_in_a_part(&self) -> bool {
         let rest = self.data.get(self.end..).unwrap_or_default();
         let is_cut =

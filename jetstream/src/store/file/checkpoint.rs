@@ -1,7 +1,8 @@
 //! The messages of a store at one moment, for a backup.
 //!
-//! The block files are hard-linked into the backup's directory, so they survive later removals and rewrites. If the
-//! file system has no hard links, the blocks are read in place, and messages removed by then are missing.
+//! The block files are hard-linked into the backup's directory, so they survive later removals and
+//! rewrites. If the file system has no hard links, the blocks are read in place, and messages
+//! removed by then are missing.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};

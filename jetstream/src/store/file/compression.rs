@@ -233,8 +233,8 @@ pub struct Salvaged {
     pub stated: u64,
 }
 
-/// Decompresses a block as far as possible, keeping the chunks before any damage. `max_len` guards against corrupt
-/// lengths.
+/// Decompresses a block as far as possible, keeping the chunks before any damage. `max_len` guards
+/// against corrupt lengths.
 pub fn decompress_block(data: &[u8], max_len: usize) -> Salvaged {
     let mut rest = data.get(BLOCK_MAGIC.len() + 1..).unwrap_or_default();
     let stated = take_uvarint(&mut rest).unwrap_or(0);

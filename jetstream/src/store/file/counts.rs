@@ -65,7 +65,8 @@ impl FileStore {
         let Some(middle_block) = self.blocks.get(middle).map(|block| block.index) else {
             return Ok(0);
         };
-        // Most subjects lie entirely on one side of the start. For the others, count the blocks on the shorter side.
+        // Most subjects lie entirely on one side of the start. For the others, count the blocks on
+        // the shorter side.
         let mut count = 0;
         candidates.retain(|one| {
             if one.first_block > middle_block {

@@ -207,8 +207,9 @@ impl FileStore {
         }
     }
 
-    /// Removes, or proposes to remove, messages older than `max_age`. Returns the time until the next one expires,
-    /// and whether any proposal is outstanding. `left` is the remaining budget of messages, and is decremented.
+    /// Removes, or proposes to remove, messages older than `max_age`. Returns the time until the
+    /// next one expires, and whether any proposal is outstanding. `left` is the remaining budget of
+    /// messages, and is decremented.
     pub(super) fn expire_by_age(
         &mut self,
         now: Timestamp,
@@ -303,8 +304,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Asks the stream to remove an expired message, or to publish a marker if it is its subject's last. Returns
-    /// false if that was requested recently.
+    /// Asks the stream to remove an expired message, or to publish a marker if it is its subject's
+    /// last. Returns false if that was requested recently.
     fn propose_removal(&mut self, message: &StoredMessage, now: Timestamp) -> bool {
         let seq = message.sequence().get();
         let subject = message.subject();

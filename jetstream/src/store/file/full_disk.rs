@@ -1,9 +1,10 @@
 //! Storing and removing messages where the disk has little room left, or none.
 //!
-//! A message is accepted only if the disk is sure to have room for it: when space is low, the file system is asked
-//! to reserve it. Removals need space too, for tombstones. If there is none, records are erased in place, and a
-//! purge unlinks files before its tombstone is durable. It does so oldest first, and never unlinks the only record
-//! of the last durable sequence, so a crash leaves merely a partial purge.
+//! A message is accepted only if the disk is sure to have room for it: when space is low, the file
+//! system is asked to reserve it. Removals need space too, for tombstones. If there is none,
+//! records are erased in place, and a purge unlinks files before its tombstone is durable. It does
+//! so oldest first, and never unlinks the only record of the last durable sequence, so a crash
+//! leaves merely a partial purge.
 
 use super::FileStore;
 use super::block::{Block, Mark};
@@ -26,13 +27,14 @@ use std::sync::Arc;
 
 /// With this much free space, none is reserved per message.
 const AMPLE_ROOM: u64 = 64 << 20;
-/// The bytes that may then be stored, and the nanoseconds that may pass, before free space is checked again.
+/// The bytes that may then be stored, and the nanoseconds that may pass, before free space is
+/// checked again.
 const UNASKED_BYTES: u64 = 1 << 20;
 const UNASKED_NANOS: i64 = 1_000_000_000;
 /// Room that is kept behind each message for tombstones.
 const FOR_TOMBSTONES: u64 = 4 << 10;
-/// The same for compressed stores, even with ample space: compressed records cannot be erased in place, so every
-/// removal needs a tombstone. Enough for about 1,900.
+/// The same for compressed stores, even with ample space: compressed records cannot be erased in
+/// place, so every removal needs a tombstone. Enough for about 1,900.
 const FOR_TOMBSTONES_OF_PACKED: u64 = 64 << 10;
 /// Bytes that may be stored there before room is kept again.
 const UNASKED_BYTES_OF_PACKED: u64 = 256 << 10;
@@ -83,7 +85,8 @@ impl FileStore {
         !self.doomed.is_empty() && !self.maintenance.doomed_displaced
     }
 
-    /// Whether finding room for a message may unlink blocks, or flush to start a new one. After a sync it does not.
+    /// Whether finding room for a message may unlink blocks, or flush to start a new one. After a
+    /// sync it does not.
     #[inline]
     pub(super) fn finds_room_slowly(&self, len: u64) -> bool {
         let flushes =
@@ -106,8 +109,8 @@ impl FileStore {
         flush().unwrap_or(true) && self.unmarked.len() <= self.unmarkable
     }
 
-    /// Reserves space for tombstones, so that messages in compressed blocks can be removed on a full disk. Returns
-    /// whether the store has such blocks.
+    /// Reserves space for tombstones, so that messages in compressed blocks can be removed on a
+    /// full disk. Returns whether the store has such blocks.
     pub(super) fn keep_room_for_tombstones(&self, len: u64) -> bool {
         if self.compression != StoreCompression::S2 || self.blocks.len() < 2 {
             return false;
@@ -175,8 +178,8 @@ impl FileStore {
         done
     }
 
-    /// Starts a last block without a file, after `error` prevented creating one; the file follows when there is
-    /// room. Not possible with encryption, which needs a key file at once.
+    /// Starts a last block without a file, after `error` prevented creating one; the file follows
+    /// when there is room. Not possible with encryption, which needs a key file at once.
     pub(super) fn start_block_without_file(&mut self, error: StoreError) -> StoreResult<()> {
         if !error.is_passing() || self.encryption.is_some() {
             return Err(error);
@@ -189,8 +192,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Erases in place the messages removed while writes were failing, which makes the removals durable before
-    /// their tombstones.
+    /// Erases in place the messages removed while writes were failing, which makes the removals
+    /// durable before their tombstones.
     pub(super) fn mark_removed(&mut self) -> StoreResult<()> {
         if self.unmarked.len() <= self.unmarkable {
             return Ok(());
@@ -204,8 +207,8 @@ impl FileStore {
         erased.map(drop)
     }
 
-    /// Erases messages in place instead of writing their buffered tombstones, and drops those. Returns `false` if
-    /// other records are buffered too, or a tombstone is needed.
+    /// Erases messages in place instead of writing their buffered tombstones, and drops those.
+    /// Returns `false` if other records are buffered too, or a tombstone is needed.
     pub(super) fn erase_instead(&mut self) -> StoreResult<bool> {
         let Some((wanted, waits_alone)) = self.waiting_tombstones() else { return Ok(false) };
         if !self.erase_records(&wanted, &mut Unchanged)? {
@@ -258,8 +261,8 @@ impl FileStore {
         Some((sequences, waits_alone))
     }
 
-    /// Erases records in place, which needs no space, and syncs. Returns `false`, possibly after erasing some, if a
-    /// block is compressed or no other record would preserve the last sequence.
+    /// Erases records in place, which needs no space, and syncs. Returns `false`, possibly after
+    /// erasing some, if a block is compressed or no other record would preserve the last sequence.
     ///
     /// A power loss can leave such a record torn; recovery then skips it.
     pub(super) fn erase_records(
@@ -284,7 +287,8 @@ impl FileStore {
         if !with_last {
             return Ok(true);
         }
-        // Its own record may be torn while it is overwritten, so a tombstone must preserve the sequence first.
+        // Its own record may be torn while it is overwritten, so a tombstone must preserve the
+        // sequence first.
         let Some(position) = self.position_of_last_file().filter(|_| word.is_none()) else {
             return Ok(false);
         };
@@ -297,7 +301,8 @@ impl FileStore {
         self.blocks.iter().rposition(|block| block.file_first <= last && block.last.seq >= last)
     }
 
-    /// As [`FileStore::erase_records`], in one block. The first record becomes a tombstone for `word`.
+    /// As [`FileStore::erase_records`], in one block. The first record becomes a tombstone for
+    /// `word`.
     fn erase_in_block(
         &mut self,
         position: usize,
@@ -361,8 +366,8 @@ impl FileStore {
         Ok(true)
     }
 
-    /// Makes room for a purge: removes all blocks before the one that records the last durable sequence, and cuts
-    /// that one down to a tombstone.
+    /// Makes room for a purge: removes all blocks before the one that records the last durable
+    /// sequence, and cuts that one down to a tombstone.
     pub(super) fn purge_first_blocks(&mut self) -> StoreResult<()> {
         let Some(reporting) = self.blocks.iter().rposition(|block| self.reports_durable(block))
         else {
@@ -397,7 +402,8 @@ impl FileStore {
                 .is_ok_and(|content| highest(&content.data, &block.hash) >= self.durable)
     }
 
-    /// Reduces the first block's file to a tombstone for the last durable sequence, if that is possible in place.
+    /// Reduces the first block's file to a tombstone for the last durable sequence, if that is
+    /// possible in place.
     fn cut_first_block(&mut self) -> StoreResult<()> {
         let last = Mark { seq: self.durable, timestamp: self.totals.last.timestamp };
         let block = &mut self.blocks[0];
@@ -419,11 +425,11 @@ impl FileStore {
         }
     }
 
-    /// Unlinks the files of dropped blocks before the buffered records are durable, to make room for them. Returns
-    /// whether any were unlinked.
+    /// Unlinks the files of dropped blocks before the buffered records are durable, to make room
+    /// for them. Returns whether any were unlinked.
     ///
-    /// Only requested removals may go ahead like this: a message displaced by a limit must stay until the message
-    /// that displaced it is durable.
+    /// Only requested removals may go ahead like this: a message displaced by a limit must stay
+    /// until the message that displaced it is durable.
     pub(super) fn unlink_early(&mut self) -> StoreResult<bool> {
         self.settle_sync()?;
         if !self.can_unlink_early() {
@@ -444,9 +450,9 @@ impl FileStore {
     }
 }
 
-/// Writes a tombstone over the first records of a block's file, and cuts off the rest once that is durable. Returns
-/// the new length, or `None` when the file cannot be cut like this: it is compressed, or one of its first records
-/// holds the last sequence.
+/// Writes a tombstone over the first records of a block's file, and cuts off the rest once that is
+/// durable. Returns the new length, or `None` when the file cannot be cut like this: it is
+/// compressed, or one of its first records holds the last sequence.
 fn cut_to_tombstone(
     disk: &dyn Disk,
     path: &Path,

@@ -1,14 +1,16 @@
 //! HighwayHash-64 of records, one or several at a time.
 //!
-//! The hashed part of a record is in two or three pieces: 16 bytes, then the body, which a header splits in two.
-//! The `highway` crate buffers each piece and selects its instructions for each, which costs several times the hash
-//! itself for typical records. This module reads packets directly from the record, and interleaves several records,
-//! because each round depends on the previous one and leaves most of the processor idle.
+//! The hashed part of a record is in two or three pieces: 16 bytes, then the body, which a header
+//! splits in two. The `highway` crate buffers each piece and selects its instructions for each,
+//! which costs several times the hash itself for typical records. This module reads packets
+//! directly from the record, and interleaves several records, because each round depends on the
+//! previous one and leaves most of the processor idle.
 //!
-//! This needs AVX2, which is detected at run time. Without it the crate is used; the tests compare both.
+//! This needs AVX2, which is detected at run time. Without it the crate is used; the tests compare
+//! both.
 //!
-//! The unsafe code calls AVX2 functions after detecting AVX2, and loads from slices of sufficient length, for which
-//! there is no safe intrinsic.
+//! The unsafe code calls AVX2 functions after detecting AVX2, and loads from slices of sufficient
+//! length, for which there is no safe intrinsic.
 
 use highway::{HighwayHash, HighwayHasher, Key};
 

@@ -398,8 +398,8 @@ fn indexed(block: &Block) -> IndexedBlock {
 }
 
 impl FileStore {
-    /// Syncs, then writes the index file and the timer files. The renames of the latter become durable with the
-    /// next sync.
+    /// Syncs, then writes the index file and the timer files. The renames of the latter become
+    /// durable with the next sync.
     pub(super) fn write_index(&mut self) -> StoreResult<()> {
         let mut durability = Durability::Synced;
         for (path, content) in self.state_files()? {
@@ -421,8 +421,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// The asynchronous form of [`FileStore::write_index`], for a closing store: stages the files and returns the
-    /// job that syncs and renames them.
+    /// The asynchronous form of [`FileStore::write_index`], for a closing store: stages the files
+    /// and returns the job that syncs and renames them.
     pub(super) fn start_index(&mut self) -> StoreResult<DiskJob> {
         let files = self.state_files()?;
         let dir = &self.paths.msgs;
@@ -437,8 +437,9 @@ impl FileStore {
         Ok(job)
     }
 
-    /// Syncs, then returns the contents of the index file and the timer files. They can be rebuilt: a failed write
-    /// is reported, and the next change removes the old file that it did not replace.
+    /// Syncs, then returns the contents of the index file and the timer files. They can be rebuilt:
+    /// a failed write is reported, and the next change removes the old file that it did not
+    /// replace.
     fn state_files(&mut self) -> StoreResult<Vec<(PathBuf, Vec<u8>)>> {
         // The index does not record which deletes have tombstones, so write the missing ones first.
         self.bury_displaced()?;
@@ -504,8 +505,8 @@ impl FileStore {
         index
     }
 
-    /// Resolves the last block of each subject for which only a bound is known, because the index file needs the
-    /// exact one.
+    /// Resolves the last block of each subject for which only a bound is known, because the index
+    /// file needs the exact one.
     fn pin_last_blocks(&mut self) -> StoreResult<()> {
         let mut vague: Vec<Box<[u8]>> = Vec::new();
         self.subjects.iter_ordered(|subject, info| {

@@ -1,7 +1,8 @@
 //! Limits by count and size.
 //!
 //! Removals by limits leave no tombstone: opening the store enforces the limits again. That gives
-//! the same messages only while nothing has made room since, so whatever does writes the tombstones.
+//! the same messages only while nothing has made room since, so whatever does writes the
+//! tombstones.
 
 use super::FileStore;
 use super::append::HeldBefore;
@@ -14,7 +15,8 @@ use crate::store::limits::Limits;
 use crate::store::{DiscardNewCheck, NewMessage, StoreEffect};
 use crate::types::StreamSequence;
 
-/// The maximum number of messages that a lowered limit removes one by one; more are removed in one scan.
+/// The maximum number of messages that a lowered limit removes one by one; more are removed in one
+/// scan.
 const MAX_BY_ITSELF: u64 = 1_000;
 
 pub(super) fn limit(configured: i64) -> Option<u64> {
@@ -22,8 +24,8 @@ pub(super) fn limit(configured: i64) -> Option<u64> {
 }
 
 impl FileStore {
-    /// Checks a message against the limits of a stream that discards new messages. Returns true if it replaces the
-    /// oldest message of its subject.
+    /// Checks a message against the limits of a stream that discards new messages. Returns true if
+    /// it replaces the oldest message of its subject.
     pub(super) fn admit(
         &mut self,
         message: &NewMessage<'_>,
@@ -128,8 +130,8 @@ impl FileStore {
         Ok(true)
     }
 
-    /// Removes the oldest messages above the stream's limits. A stream that discards new messages keeps what it
-    /// has, even above a lowered limit.
+    /// Removes the oldest messages above the stream's limits. A stream that discards new messages
+    /// keeps what it has, even above a lowered limit.
     pub(super) fn enforce_stream_limits(&mut self) -> StoreResult<()> {
         if self.config.discard != DiscardPolicy::Old {
             return Ok(());
@@ -162,8 +164,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes the whole first block if `whole` accepts its messages and bytes, else the first message. Returns
-    /// false if there is nothing to remove.
+    /// Removes the whole first block if `whole` accepts its messages and bytes, else the first
+    /// message. Returns false if there is nothing to remove.
     fn remove_front(&mut self, whole: impl Fn(u64, u64) -> bool) -> StoreResult<bool> {
         let Some(position) = self.blocks.iter().position(|block| !block.is_empty()) else {
             return Ok(false);
@@ -201,8 +203,8 @@ impl FileStore {
         self.tidy()
     }
 
-    /// Removes the `excess` oldest messages of subjects that have more than `max`. One scan costs less than a
-    /// lookup for each.
+    /// Removes the `excess` oldest messages of subjects that have more than `max`. One scan costs
+    /// less than a lookup for each.
     fn remove_excess(&mut self, max: u64, excess: u64) -> StoreResult<()> {
         let (mut messages, mut bytes, mut next) = (0, 0, self.totals.first.seq);
         while messages < excess

@@ -15,7 +15,8 @@ use crate::store::{Lookup, Search};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 
-/// The maximum number of subjects looked up one by one in a block's index; for more, the records are scanned.
+/// The maximum number of subjects looked up one by one in a block's index; for more, the records
+/// are scanned.
 const MAX_REQUESTED: usize = 2048;
 /// Like [`MAX_REQUESTED`], when sketches can speed up the scan.
 const FEW_ASKED: usize = 32;
@@ -226,8 +227,8 @@ impl FileStore {
         })
     }
 
-    /// The same, within an allowance of bytes. The subject tree knows only a subject's first and last block, so all
-    /// blocks between them may have to be searched.
+    /// The same, within an allowance of bytes. The subject tree knows only a subject's first and
+    /// last block, so all blocks between them may have to be searched.
     fn find_within(
         &mut self,
         filter: &SubjectFilter,
@@ -565,8 +566,8 @@ pub(super) fn last_in_block(block: &mut Block, subject: &[u8], to: u64) -> Optio
     block.loaded.as_mut()?.last_of(subject, SubjectHash::of(subject), to)
 }
 
-/// Whether to look up the matching subjects one by one in the block's index. Building an index costs more than many
-/// sketch searches, and an existing one pays off only for few subjects.
+/// Whether to look up the matching subjects one by one in the block's index. Building an index
+/// costs more than many sketch searches, and an existing one pays off only for few subjects.
 fn asks_index(block: &Block, filter: &SubjectFilter, subjects: usize) -> bool {
     let indexed = block.loaded.as_ref().is_some_and(Loaded::deserves_index);
     match filter {

@@ -1,5 +1,5 @@
-//! Background maintenance: compressing and compacting blocks, dropping cached blocks, writing the index file,
-//! emptying the trash.
+//! Background maintenance: compressing and compacting blocks, dropping cached blocks, writing the
+//! index file, emptying the trash.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,7 +24,8 @@ use crate::util::work_counter;
 const INDEX_INTERVAL: Duration = Duration::from_secs(120);
 /// Above this many subjects or deletes, the periodic write of the index file is skipped.
 const MAX_OPTIONAL_ENTRIES: u64 = 1_000_000;
-/// The maximum number of tombstones for displaced messages that a periodic write of the index file may cost.
+/// The maximum number of tombstones for displaced messages that a periodic write of the index file
+/// may cost.
 const MAX_BURIED: u64 = 100_000;
 /// An empty last block larger than this is replaced with a new one.
 const IDLE_EMPTY_BLOCK: u64 = 64 << 10;
@@ -36,8 +37,8 @@ const TRASH_BATCH: usize = 64;
 struct RemovedElsewhere {
     /// Deleted sequences between live messages.
     between: SequenceSet,
-    /// Ranges (first, last) before a block's first live message, ascending. They may span any number of skipped
-    /// sequences, so they are not stored in a set.
+    /// Ranges (first, last) before a block's first live message, ascending. They may span any
+    /// number of skipped sequences, so they are not stored in a set.
     beside: Vec<(u64, u64)>,
 }
 
@@ -49,8 +50,8 @@ impl RemovedElsewhere {
     }
 }
 
-/// The key of a block that does not exist yet. Its file is written ahead, because that takes a sync. Recovery ignores
-/// a key file without a block.
+/// The key of a block that does not exist yet. Its file is written ahead, because that takes a
+/// sync. Recovery ignores a key file without a block.
 #[derive(Debug)]
 pub(super) struct NextKey {
     pub index: u32,
@@ -144,8 +145,8 @@ impl FileStore {
         [self.maintenance.cache_deadline, index].into_iter().flatten().min()
     }
 
-    /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones it: the old files
-    /// are intact.
+    /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones it:
+    /// the old files are intact.
     pub(super) fn run_maintenance(&mut self, now: Timestamp) -> StoreResult<()> {
         match self.look_after_files(now) {
             Err(error) if error.is_passing() && self.failed.is_none() => Ok(()),
@@ -163,7 +164,8 @@ impl FileStore {
             self.write_key_ahead(index)?;
         }
         if self.effects.iter().any(|effect| matches!(effect, StoreEffect::ProposeRemoval { .. })) {
-            // The stream removes these expired messages next, on a thread that must not wait for the disk.
+            // The stream removes these expired messages next, on a thread that must not wait for
+            // the disk.
             self.bury_displaced()?;
         }
         if self.maintenance.trash {
@@ -175,8 +177,8 @@ impl FileStore {
             retired => retired?,
         }
         if self.maintenance.has_work() {
-            // Rewriting drops the records of displaced messages, so the messages that displaced them must be
-            // durable first.
+            // Rewriting drops the records of displaced messages, so the messages that displaced
+            // them must be durable first.
             self.sync_now()?;
         }
         while let Some(index) = self.maintenance.compact.pop_first() {
@@ -215,7 +217,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// The block whose key is to be written ahead: the next one, once the last block is a quarter full and growing.
+    /// The block whose key is to be written ahead: the next one, once the last block is a quarter
+    /// full and growing.
     fn wanted_key(&self) -> Option<u32> {
         let is_due = |last: &Block| !last.is_empty() && last.raw_len >= self.block_size / 4;
         self.missing_key()
@@ -281,7 +284,8 @@ impl FileStore {
         self.maintenance.cache_deadline = next;
     }
 
-    /// Removes one batch of purged files. After an error, the rest is retried when the store is next opened.
+    /// Removes one batch of purged files. After an error, the rest is retried when the store is
+    /// next opened.
     fn empty_trash(&mut self) {
         let trash = self.paths.purged();
         let Ok(entries) = self.disk.list(&trash) else {
@@ -307,7 +311,8 @@ impl FileStore {
         }
     }
 
-    /// Replaces an empty last block that holds many dead bytes. It would otherwise keep them until it fills up.
+    /// Replaces an empty last block that holds many dead bytes. It would otherwise keep them until
+    /// it fills up.
     fn retire_empty_last_block(&mut self) -> StoreResult<()> {
         let idle = self
             .blocks
@@ -381,8 +386,8 @@ impl FileStore {
                     fresh && block.is_live(raw.seq)
                 }
                 RecordKind::Tombstone => {
-                    // Keep it even below the stream's first sequence: without it, recovery from the blocks alone
-                    // would resurrect the message.
+                    // Keep it even below the stream's first sequence: without it, recovery from the
+                    // blocks alone would resurrect the message.
                     let needed = raw.seq < first && removed_elsewhere.contains(raw.seq);
                     if needed {
                         prior.add(raw.seq);
@@ -422,7 +427,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Moves a block's end back to its last live message; the deleted sequences after it become a gap between blocks.
+    /// Moves a block's end back to its last live message; the deleted sequences after it become a
+    /// gap between blocks.
     fn pull_back_last(&mut self, position: usize) {
         let block = &mut self.blocks[position];
         let mut last = block.last.seq;
@@ -445,8 +451,8 @@ impl FileStore {
             }
         }
         removed.beside.sort_unstable();
-        // Ranges may overlap. Give each the highest end so far, so that a lookup needs only the last range that
-        // starts at or before the sequence.
+        // Ranges may overlap. Give each the highest end so far, so that a lookup needs only the
+        // last range that starts at or before the sequence.
         let mut highest = 0;
         for (_, end) in &mut removed.beside {
             highest = highest.max(*end);

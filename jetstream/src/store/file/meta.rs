@@ -88,8 +88,9 @@ impl FileStore {
         Ok(!convert)
     }
 
-    /// Writes the meta files of a new stream, with a key if it is encrypted. The next sync makes the stream
-    /// durable: the key is synced before `meta.inf` is renamed, so that no unreadable stream exists.
+    /// Writes the meta files of a new stream, with a key if it is encrypted. The next sync makes
+    /// the stream durable: the key is synced before `meta.inf` is renamed, so that no unreadable
+    /// stream exists.
     pub(super) fn write_new_meta(&mut self) -> StoreResult<()> {
         if let Some(encryption) = &self.encryption {
             let random = &mut self.random;

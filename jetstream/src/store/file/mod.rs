@@ -1,26 +1,28 @@
 //! The file store: a stream's messages in message blocks.
 //!
-//! A [`FileStore`] owns one stream's directory. It has no thread and no clock: its driver appends, then calls
-//! [`Store::sync`](crate::store::Store::sync), which makes everything appended so far durable with one sync of one
-//! file, and runs its timers with [`Store::tick`](crate::store::Store::tick).
+//! A [`FileStore`] owns one stream's directory. It has no thread and no clock: its driver appends,
+//! then calls [`Store::sync`](crate::store::Store::sync), which makes everything appended so far
+//! durable with one sync of one file, and runs its timers with
+//! [`Store::tick`](crate::store::Store::tick).
 //!
 //! How acknowledged data stays safe:
-//! * Removals reach the files only after everything appended before them is durable: emptied blocks are unlinked,
-//!   and blocks rewritten, after a sync. So a crash that loses a new message never also loses the message it
-//!   displaced.
+//! * Removals reach the files only after everything appended before them is durable: emptied blocks
+//!   are unlinked, and blocks rewritten, after a sync. So a crash that loses a new message never
+//!   also loses the message it displaced.
 //! * Removals that limits would not repeat write a tombstone, which is synced like a message.
 //! * A replacement file is synced before it is renamed into place.
-//! * After a failed write or sync, the store accepts nothing until it is reopened. After a transient error, such as
-//!   a full disk, the unwritten data is still in memory, and [`Store::try_again`](crate::store::Store::try_again)
-//!   writes it.
+//! * After a failed write or sync, the store accepts nothing until it is reopened. After a
+//!   transient error, such as a full disk, the unwritten data is still in memory, and
+//!   [`Store::try_again`](crate::store::Store::try_again) writes it.
 //!
 //! We assume that changes to a directory become durable in the order in which they were made.
 //!
-//! The parts: `record`, `highway64` (checksums), `compression`, `encryption` (formats), `block`, `subject_index`,
-//! `scan`, `sketch`, `point_read` (one block in memory, or one record of it), `append` (write path), `sync`, `remove`,
-//! `purge`, `limits`, `expiry`, `maintenance`, `full_disk` (removal), `repair` (lost messages), `lookup`, `counts`,
-//! `prefetch` (queries), `index_db`, `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`,
-//! `archive`, `restore` (backups), `raft_log` (for RAFT logs).
+//! The parts: `record`, `highway64` (checksums), `compression`, `encryption` (formats), `block`,
+//! `subject_index`, `scan`, `sketch`, `point_read` (one block in memory, or one record of it),
+//! `append` (write path), `sync`, `remove`, `purge`, `limits`, `expiry`, `maintenance`, `full_disk`
+//! (removal), `repair` (lost messages), `lookup`, `counts`, `prefetch` (queries), `index_db`,
+//! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`,
+//! `restore` (backups), `raft_log` (for RAFT logs).
 
 mod append;
 pub mod archive;
@@ -99,7 +101,8 @@ pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
 pub const DEFAULT_CACHE_BYTES: usize = 64 << 20;
 /// The cache starts at `cache_bytes` divided by this.
 const FIRST_SHARE: usize = 4;
-/// The cache grows to at most this multiple of `cache_bytes` while readers keep reloading evicted blocks.
+/// The cache grows to at most this multiple of `cache_bytes` while readers keep reloading evicted
+/// blocks.
 const MAX_TIMES: usize = 8;
 /// How long a loaded block stays without being read.
 pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
@@ -117,8 +120,9 @@ pub struct FileStoreOptions {
     /// Bytes of a message block; 0 for the default of the stream's configuration. At most
     /// [`MAX_BLOCK_SIZE`].
     pub block_size: u64,
-    /// A stream up to this many bytes may stay fully loaded. A larger one keeps a fourth of this, and up to eight
-    /// times this while readers reload evicted blocks. One block is always kept, even if it is larger.
+    /// A stream up to this many bytes may stay fully loaded. A larger one keeps a fourth of this,
+    /// and up to eight times this while readers reload evicted blocks. One block is always kept,
+    /// even if it is larger.
     pub cache_bytes: usize,
     /// How long a loaded block stays without being read.
     pub cache_expire: Duration,
@@ -130,9 +134,11 @@ pub struct FileStoreOptions {
     pub random: Box<dyn RandomSource + Send>,
     /// The threads that scan the blocks if there is no valid index file.
     pub spread: ParallelFor,
-    /// How many directories above `dir` may exist without being durable. The first sync makes them so.
+    /// How many directories above `dir` may exist without being durable. The first sync makes them
+    /// so.
     pub unsynced_parents: usize,
-    /// The store is opened after a crash only if all of it was synced, so a block's key need not be durable first.
+    /// The store is opened after a crash only if all of it was synced, so a block's key need not be
+    /// durable first.
     pub is_temporary: bool,
     /// Damage behind the last message of a block uses up one sequence, so that it shows as a gap
     /// like all other damage, even after a crash in recovery. A torn write does not.
@@ -224,7 +230,8 @@ pub struct FileStore {
     /// The stream's own key, when it is encrypted.
     key: Option<AssetKey>,
     block_size: u64,
-    /// How blocks are compressed. A configuration change applies only to blocks rolled after the next open.
+    /// How blocks are compressed. A configuration change applies only to blocks rolled after the
+    /// next open.
     compression: StoreCompression,
     cache_bytes: usize,
     /// The current limit of the block cache, in bytes.
@@ -248,7 +255,8 @@ pub struct FileStore {
     failed: failure::Failure,
     /// Sequences removed since the failure that are not yet erased in place.
     unmarked: BTreeSet<u64>,
-    /// How many of them were left by the last attempt to erase them. The next one waits for another removal.
+    /// How many of them were left by the last attempt to erase them. The next one waits for another
+    /// removal.
     unmarkable: usize,
     room: full_disk::SpaceReserve,
     closed: bool,
@@ -341,7 +349,8 @@ impl FileStore {
         if is_it(&self.last_position.get()) {
             return self.last_position.get();
         }
-        // Blocks mostly span similar numbers of sequences, so try the interpolated position before a binary search.
+        // Blocks mostly span similar numbers of sequences, so try the interpolated position before
+        // a binary search.
         let guess = self.even_position(seq);
         let near = [guess, guess + 1, guess.saturating_sub(1)].into_iter().find(is_it);
         let found =
@@ -368,7 +377,8 @@ impl FileStore {
         self.blocks.binary_search_by_key(&index, |block| block.index).ok()
     }
 
-    /// Loads and indexes a block. Live messages without a valid record are removed and reported as lost.
+    /// Loads and indexes a block. Live messages without a valid record are removed and reported as
+    /// lost.
     fn load_block(&mut self, position: usize) -> StoreResult<()> {
         self.access += 1;
         let access = self.access;
@@ -497,8 +507,8 @@ impl FileStore {
             if self.blocks[position].is_empty() {
                 continue;
             }
-            // Damage in another block re-enters this function. The nested call then counts everything, so this one
-            // must stop.
+            // Damage in another block re-enters this function. The nested call then counts
+            // everything, so this one must stop.
             let messages = self.totals.messages;
             let loaded = self.load_block(position);
             if self.totals.messages != messages {

@@ -1,9 +1,10 @@
 //! Reading single records of blocks that are not loaded.
 //!
-//! Random reads in a large stream, or updates of a large key-value stream, would otherwise load a whole block per
-//! record. Every block that was once appended to or loaded keeps the offsets of some records ([`Marks`]), so only
-//! the span between two marks is read, or a larger window for sequential readers ([`super::readahead`]). A read that
-//! meets anything unexpected loads the block, which handles damage.
+//! Random reads in a large stream, or updates of a large key-value stream, would otherwise load a
+//! whole block per record. Every block that was once appended to or loaded keeps the offsets of
+//! some records ([`Marks`]), so only the span between two marks is read, or a larger window for
+//! sequential readers ([`super::readahead`]). A read that meets anything unexpected loads the
+//! block, which handles damage.
 
 use bytes::Bytes;
 
@@ -19,7 +20,8 @@ const SPACING: u32 = 16 << 10;
 const NEAR: u64 = 64;
 /// Single reads after which a block of a stream that fits into the cache is loaded.
 const READS_BEFORE_LOADING: u32 = 32;
-/// The maximum number of bytes behind a block's last mark that are read for one record. Only a load marks them.
+/// The maximum number of bytes behind a block's last mark that are read for one record. Only a load
+/// marks them.
 const MAX_UNMARKED: u64 = 2 << 20;
 /// What a quick read pays at least for asking the disk.
 const COST_OF_SEEK: u64 = 128 << 10;

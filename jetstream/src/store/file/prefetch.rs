@@ -1,4 +1,5 @@
-//! Loading ahead the blocks that a publish or a removal will need, writing the key of a new block, and making room on a full disk.
+//! Loading ahead the blocks that a publish or a removal will need, writing the key of a new block,
+//! and making room on a full disk.
 
 use super::FileStore;
 use super::limits::limit;

@@ -32,12 +32,12 @@ struct Matches {
 impl FileStore {
     /// Removes everything; the next message gets `next`, or one past the last sequence.
     ///
-    /// A new block with a tombstone for the last sequence is synced in a new directory, which then replaces the
-    /// message directory: after a crash either all messages are there or none. The slow disk work runs in a sync,
-    /// which has started when this returns.
+    /// A new block with a tombstone for the last sequence is synced in a new directory, which then
+    /// replaces the message directory: after a crash either all messages are there or none. The
+    /// slow disk work runs in a sync, which has started when this returns.
     ///
-    /// On a full disk, the oldest blocks are removed first to make room, and the purge completes at once. That also
-    /// clears the full-disk failure, since the unwritten data is purged.
+    /// On a full disk, the oldest blocks are removed first to make room, and the purge completes at
+    /// once. That also clears the full-disk failure, since the unwritten data is purged.
     pub(super) fn purge_to(&mut self, next: Option<u64>) -> StoreResult<u64> {
         self.open_check()?;
         // A failure shows in `writable` below.
@@ -225,8 +225,8 @@ impl FileStore {
         Matches { total: Some(total), blocks: first..=last }
     }
 
-    /// The first matches in a block below `below`, if that is not 0; at most `max`. One way through all
-    /// records costs less than looking for each match.
+    /// The first matches in a block below `below`, if that is not 0; at most `max`. One way through
+    /// all records costs less than looking for each match.
     fn matches_in_block(
         &mut self,
         position: usize,
@@ -333,8 +333,8 @@ impl FileStore {
             }
         }
         if rewrite {
-            // These removals have no tombstones, so the rewrite must be durable before anything relies on it, and
-            // the files of dropped blocks must be gone first.
+            // These removals have no tombstones, so the rewrite must be durable before anything
+            // relies on it, and the files of dropped blocks must be gone first.
             self.tidy()?;
             self.sync_now()?;
             if let Some(position) = self.position_of_block(index) {
@@ -373,8 +373,8 @@ impl FileStore {
         let position = self.position_of_cut(seq);
         let timestamp = self.truncated_time(position, seq)?;
         let absent = self.position_of(seq).is_none();
-        // The blocks to be removed may hold tombstones, so copy those to new blocks first. Tombstones below the cut
-        // are kept; those above it only until their records are gone.
+        // The blocks to be removed may hold tombstones, so copy those to new blocks first.
+        // Tombstones below the cut are kept; those above it only until their records are gone.
         let (mut kept, above) =
             self.tombstones_behind(position, seq)?.into_iter().partition::<Vec<_>, _>(below(seq));
         if absent {
@@ -403,8 +403,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Takes the totals from the blocks that are left, and reports what has gone. Must follow the removal of blocks
-    /// before anything can fail: a failed store still serves reads.
+    /// Takes the totals from the blocks that are left, and reports what has gone. Must follow the
+    /// removal of blocks before anything can fail: a failed store still serves reads.
     fn recount_after_truncation(&mut self) {
         let before = self.totals;
         self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
@@ -417,7 +417,8 @@ impl FileStore {
         }
     }
 
-    /// Ends the block at `position` with `last`, and removes all later ones except those from `end` to `kept_end`.
+    /// Ends the block at `position` with `last`, and removes all later ones except those from `end`
+    /// to `kept_end`.
     fn cut_blocks(
         &mut self,
         position: usize,
@@ -458,8 +459,8 @@ impl FileStore {
         {
             return position;
         }
-        // A crash may have lost messages around the cut but left their tombstones. Those must go too, because the
-        // sequences are reused.
+        // A crash may have lost messages around the cut but left their tombstones. Those must go
+        // too, because the sequences are reused.
         self.blocks.range(..position).rposition(|block| !block.is_empty()).unwrap_or(0)
     }
 
@@ -503,8 +504,8 @@ impl FileStore {
         Ok(block.timestamp(seq).unwrap_or(block.last.timestamp))
     }
 
-    /// The tombstones in the blocks from `position` on that refer to earlier blocks, except those for `seq`, the
-    /// sequence of the cut.
+    /// The tombstones in the blocks from `position` on that refer to earlier blocks, except those
+    /// for `seq`, the sequence of the cut.
     fn tombstones_behind(&mut self, position: usize, seq: u64) -> StoreResult<Vec<(u64, i64)>> {
         let mut kept = Vec::new();
         for at in position..self.blocks.len() {
@@ -732,7 +733,8 @@ pub(super) fn highest(content: &[u8], hash: &NamedHash) -> u64 {
     highest
 }
 
-/// Visits a block's valid records with their bytes. Skips damage, so that a rewrite does not lose the records after it.
+/// Visits a block's valid records with their bytes. Skips damage, so that a rewrite does not lose
+/// the records after it.
 pub(super) fn each_record(
     content: &[u8],
     hash: &NamedHash,

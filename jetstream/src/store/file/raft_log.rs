@@ -6,8 +6,8 @@ use crate::store::error::StoreResult;
 use crate::types::StreamSequence;
 
 impl FileStore {
-    /// How far towards `sequence` [`compact`](crate::store::Store::compact) can go by only removing whole files,
-    /// without writing tombstones or rewriting a block.
+    /// How far towards `sequence` [`compact`](crate::store::Store::compact) can go by only removing
+    /// whole files, without writing tombstones or rewriting a block.
     pub fn start_of_block(&self, sequence: StreamSequence) -> StreamSequence {
         let seq = sequence.get();
         let block = self.blocks.get(self.position_at_or_after(seq));
@@ -17,8 +17,9 @@ impl FileStore {
         }
     }
 
-    /// Unlinks the blocks that a compaction has dropped, without the sync that otherwise comes first. A power loss
-    /// may bring any of them back, torn: the caller must have what replaces them durably, and expect that.
+    /// Unlinks the blocks that a compaction has dropped, without the sync that otherwise comes
+    /// first. A power loss may bring any of them back, torn: the caller must have what replaces
+    /// them durably, and expect that.
     ///
     /// # Errors
     /// A file cannot be removed.

@@ -1,7 +1,7 @@
 //! Read windows: cached parts of blocks, for sequential readers.
 //!
-//! A sequential reader needs each record once, and there may be hundreds of readers at different positions. One
-//! window per reader takes little memory and is cheap to reload after an eviction.
+//! A sequential reader needs each record once, and there may be hundreds of readers at different
+//! positions. One window per reader takes little memory and is cheap to reload after an eviction.
 
 use bytes::Bytes;
 
@@ -25,7 +25,8 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// Verifies the records in `bytes`, up to the first invalid one. `bytes` must start at a record.
+    /// Verifies the records in `bytes`, up to the first invalid one. `bytes` must start at a
+    /// record.
     pub(super) fn new(block: u32, bytes: Vec<u8>, hash: &NamedHash, now: i64) -> Window {
         let (mut records, mut run) = (Vec::new(), RecordRun::default());
         let (mut at, mut previous) = (0, 0);

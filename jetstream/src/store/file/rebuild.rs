@@ -1,8 +1,8 @@
 //! Recovers a store from its blocks when there is no valid index file.
 //!
-//! Ordinary blocks do not depend on earlier ones, so they are read in parallel, which is most of the work. The
-//! results are then merged in order. Unusual blocks (damaged, needing a key change, or with repeated sequences) are
-//! read again during the merge.
+//! Ordinary blocks do not depend on earlier ones, so they are read in parallel, which is most of
+//! the work. The results are then merged in order. Unusual blocks (damaged, needing a key change,
+//! or with repeated sequences) are read again during the merge.
 
 use std::cmp::Reverse;
 use std::io;
@@ -191,7 +191,8 @@ impl FileStore {
         for repeated in &findings.repeated {
             let block = self.position_of(repeated.seq).and_then(|at| self.blocks.get(at));
             if !block.is_some_and(|block| block.is_live(repeated.seq)) {
-                // Without a tombstone, the duplicate would count as a message once the earlier block is gone.
+                // Without a tombstone, the duplicate would count as a message once the earlier
+                // block is gone.
                 self.append_tombstone(repeated.seq, repeated.timestamp)?;
             }
         }
@@ -334,8 +335,8 @@ impl FileStore {
         block.last_checksum = trailing_checksum(&content[..end]).unwrap_or_default();
     }
 
-    /// An encryption conversion interrupted between its two renames leaves a key that does not fit the block. Uses
-    /// the staged block instead, or reads the block as unencrypted.
+    /// An encryption conversion interrupted between its two renames leaves a key that does not fit
+    /// the block. Uses the staged block instead, or reads the block as unencrypted.
     fn finish_conversion(
         &mut self,
         number: u32,
@@ -426,7 +427,8 @@ impl FileStore {
         self.disk.sync_dir(&self.paths.msgs)
     }
 
-    /// Renames an unreadable block to `.bad`, so that no server deletes data that an operator might still recover.
+    /// Renames an unreadable block to `.bad`, so that no server deletes data that an operator might
+    /// still recover.
     fn set_aside(&mut self, number: u32, reason: &str) {
         self.warn(format!("Message block {number}.blk is set aside: {reason}"));
         for path in [self.paths.block(number), self.paths.block_key(number)] {
@@ -483,8 +485,8 @@ impl FileStore {
             let block = self.position_of(tombstone.seq).and_then(|at| self.blocks.get(at));
             let precedes = block.is_some_and(|block| block.index > tombstone.block);
             let removed = self.take_out(tombstone.seq, Removal::Replay)?;
-            // A tombstone's block is kept only for earlier blocks. If the message is in a later one, which no store
-            // writes, it would return once the tombstone's block is gone.
+            // A tombstone's block is kept only for earlier blocks. If the message is in a later
+            // one, which no store writes, it would return once the tombstone's block is gone.
             if precedes && removed.is_some() {
                 self.append_tombstone(tombstone.seq, tombstone.timestamp)?;
             }
@@ -501,8 +503,9 @@ fn was_dead(prior: &IndexFile, seq: u64) -> bool {
     seq <= prior.last_seq && !prior.blocks.iter().any(live)
 }
 
-/// Finds messages that the index lists as live but no block holds: those of missing blocks (dropping a block would
-/// have removed the index) and, with `behind`, those after the last sequence found.
+/// Finds messages that the index lists as live but no block holds: those of missing blocks
+/// (dropping a block would have removed the index) and, with `behind`, those after the last
+/// sequence found.
 fn missing_from(
     prior: &IndexFile,
     numbers: &[u32],

@@ -12,10 +12,11 @@
 //! -8  8          HighwayHash-64 over bytes 4..20, subject, header, payload
 //! ```
 //!
-//! [`RawRecord`] is parsed but unverified; it becomes a [`Record`] when its checksum matches. The lengths are not
-//! covered by the checksum, but the total length and the header bit decide which bytes are, so that a wrong one
-//! shows as a wrong checksum. A wrong subject length (without a header) or header length only moves a border
-//! between parts that are hashed together; the format cannot detect that.
+//! [`RawRecord`] is parsed but unverified; it becomes a [`Record`] when its checksum matches. The
+//! lengths are not covered by the checksum, but the total length and the header bit decide which
+//! bytes are, so that a wrong one shows as a wrong checksum. A wrong subject length (without a
+//! header) or header length only moves a border between parts that are hashed together; the format
+//! cannot detect that.
 
 use std::fmt;
 use std::ops::{Deref, Range};
@@ -259,7 +260,8 @@ impl RecordRun {
     /// until they are used.
     const MAX: usize = 32;
 
-    /// Reads one run of records from `at` on. Returns those before the first invalid one, with their offsets.
+    /// Reads one run of records from `at` on. Returns those before the first invalid one, with
+    /// their offsets.
     pub(super) fn read(
         &mut self,
         data: &[u8],
@@ -458,17 +460,17 @@ fn overwrite(
     true
 }
 
-/// Searches `data` from `from` on for the next valid record, as after damage: any offset may be the start of one,
-/// and the checksum decides. `plausible` may reject sequences that cannot be there before their checksum is
-/// computed.
+/// Searches `data` from `from` on for the next valid record, as after damage: any offset may be the
+/// start of one, and the checksum decides. `plausible` may reject sequences that cannot be there
+/// before their checksum is computed.
 pub fn find_next(
     data: &[u8],
     from: usize,
     hash: &NamedHash,
     plausible: &dyn Fn(&RawRecord) -> bool,
 ) -> Option<(usize, Record)> {
-    // Corrupt lengths could make each offset hash megabytes. So the work is bounded by a multiple of the data,
-    // beyond which only records of ordinary size are tried.
+    // Corrupt lengths could make each offset hash megabytes. So the work is bounded by a multiple
+    // of the data, beyond which only records of ordinary size are tried.
     let mut budget = (data.len() as u64).saturating_mul(64).saturating_add(1 << 20);
     for at in from..data.len().saturating_sub(EMPTY_RECORD_LEN - 1) {
         let rest = &data[at..];

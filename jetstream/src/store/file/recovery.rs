@@ -1,8 +1,8 @@
 //! Opening a store: from its index file when that is up to date, otherwise from its blocks.
 //!
-//! Whatever mix of stale, truncated, damaged and missing files recovery finds, it keeps every record with a valid
-//! checksum and serves no other. It rewrites damaged blocks without the damage, so that the reference, which
-//! truncates a block at its first bad record, keeps the rest too.
+//! Whatever mix of stale, truncated, damaged and missing files recovery finds, it keeps every
+//! record with a valid checksum and serves no other. It rewrites damaged blocks without the damage,
+//! so that the reference, which truncates a block at its first bad record, keeps the rest too.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -51,7 +51,8 @@ pub(super) fn encryption_error(error: EncryptionError) -> StoreError {
     }
 }
 
-/// The error for a directory that could not be created. A shortage keeps its kind, so that the caller tries again.
+/// The error for a directory that could not be created. A shortage keeps its kind, so that the
+/// caller tries again.
 fn not_created(what: &str, error: &std::io::Error) -> StoreError {
     let text = format!("could not create {what} directory - {error}");
     if is_full(error) {
@@ -67,8 +68,8 @@ impl FileStore {
     /// Opens a stream's store, creating its directory if needed.
     ///
     /// # Errors
-    /// The directory is unusable, the configuration is invalid, or the keys do not decrypt the store. Damage is not
-    /// an error: the state and the effects report it.
+    /// The directory is unusable, the configuration is invalid, or the keys do not decrypt the
+    /// store. Damage is not an error: the state and the effects report it.
     pub fn open(
         options: FileStoreOptions,
         config: StreamConfig,
@@ -172,8 +173,8 @@ impl FileStore {
             store.recover_from_blocks(prior.as_deref(), &options.spread)?;
         }
         if store.config.num_replicas > 1 && !store.lost.sequences.is_empty() {
-            // Recovery has removed the damage, so the lost sequences must be persisted now: the next open could not
-            // detect them.
+            // Recovery has removed the damage, so the lost sequences must be persisted now: the
+            // next open could not detect them.
             store.expect_repairs(true);
             store.lost.come_back = false;
         }
@@ -207,7 +208,8 @@ impl FileStore {
         job.run().map_err(|failure| disk_error("sync", &failure.path, &failure.error()))
     }
 
-    /// Creates the missing directories. Returns the directories that gained entries and need a sync.
+    /// Creates the missing directories. Returns the directories that gained entries and need a
+    /// sync.
     fn prepare_directories(&mut self, unsynced_parents: usize) -> StoreResult<Vec<PathBuf>> {
         let dir = self.paths.dir.clone();
         let is_unsynced = |level: usize| unsynced_parents > 0 && level <= unsynced_parents;
@@ -265,8 +267,8 @@ impl FileStore {
         let staging = self.paths.new_msgs();
         let failed = |path: &Path, error: io::Error| disk_error("recover", path, &error);
         if let Ok(entries) = self.disk.list(&staging) {
-            // An empty staged block means that its content never reached the disk. If the old message directory is
-            // still in place, the purge did not happen.
+            // An empty staged block means that its content never reached the disk. If the old
+            // message directory is still in place, the purge did not happen.
             let old_moved = !self.disk.exists(&self.paths.msgs);
             let complete = entries.iter().any(|entry| {
                 numbered(&entry.name, ".blk").is_some()
@@ -297,8 +299,8 @@ impl FileStore {
         let old = self.paths.purged();
         if !self.disk.exists(&self.paths.msgs) {
             if self.disk.exists(&old) {
-                // The purge stopped after its first rename and the staged directory is missing, so restore the old
-                // messages.
+                // The purge stopped after its first rename and the staged directory is missing, so
+                // restore the old messages.
                 self.disk.rename(&old, &self.paths.msgs).map_err(|error| failed(&old, error))?;
             } else {
                 self.disk
@@ -323,8 +325,8 @@ impl FileStore {
         Ok(numbers)
     }
 
-    /// Recovers from the index file if all cheap checks agree with it. On failure, returns the file's content if at
-    /// least its checksum was valid.
+    /// Recovers from the index file if all cheap checks agree with it. On failure, returns the
+    /// file's content if at least its checksum was valid.
     fn recover_from_index(&mut self) -> Result<(), Option<Box<IndexFile>>> {
         let path = self.paths.index_db();
         let file = match self.disk.read(&path) {
@@ -436,7 +438,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Compares the last block's checksum with the one in the index, and detects which blocks are compressed.
+    /// Compares the last block's checksum with the one in the index, and detects which blocks are
+    /// compressed.
     fn check_last_block(&mut self, index: &IndexFile) -> Result<(), String> {
         let outdated =
             || "Stream state outdated, last block has additional entries, will rebuild".to_owned();
@@ -512,14 +515,15 @@ impl FileStore {
             ));
             self.rebuild_subjects();
         }
-        // Same order as when storing: messages displaced by the per-subject limit must not count against the stream
-        // limits, or older messages would be removed in their place.
+        // Same order as when storing: messages displaced by the per-subject limit must not count
+        // against the stream limits, or older messages would be removed in their place.
         self.enforce_per_subject_everywhere()?;
         self.enforce_stream_limits()?;
         self.expire_at_open(now)?;
         self.maintenance.emptied = true;
         self.tidy()?;
-        // If the stream ever had messages, `first_seq` was configured later and must not remove them.
+        // If the stream ever had messages, `first_seq` was configured later and must not remove
+        // them.
         if self.config.first_seq > 0 && self.totals.last.seq == 0 {
             self.compact_to(self.config.first_seq)?;
         }
@@ -603,7 +607,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Applies `max_age` on open. With delete markers, expiry is left to the timer, because it may have to publish.
+    /// Applies `max_age` on open. With delete markers, expiry is left to the timer, because it may
+    /// have to publish.
     fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.config.max_age > 0 && self.config.subject_delete_marker_ttl <= 0 {
             let mut all = usize::MAX;

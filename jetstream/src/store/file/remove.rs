@@ -1,4 +1,5 @@
-//! Removing single messages and whole blocks from the store's totals and indexes, and dropping emptied blocks.
+//! Removing single messages and whole blocks from the store's totals and indexes, and dropping
+//! emptied blocks.
 
 use std::collections::BTreeSet;
 
@@ -27,8 +28,8 @@ pub(super) const LAST_BLOCK_IS_BOUND: u64 = u64::MAX;
 pub(super) enum Removal {
     /// An explicit request. A tombstone records the removal.
     Request,
-    /// A limit displaced it. Recovery derives that from the newer messages, so a tombstone is written only before
-    /// one of those is removed too.
+    /// A limit displaced it. Recovery derives that from the newer messages, so a tombstone is
+    /// written only before one of those is removed too.
     Limit,
     /// Recovery found a tombstone for it.
     Replay,
@@ -69,8 +70,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes a message and overwrites its bytes in the file. Encrypted blocks are not overwritten: reusing the
-    /// keystream for different bytes would reveal the plaintext.
+    /// Removes a message and overwrites its bytes in the file. Encrypted blocks are not
+    /// overwritten: reusing the keystream for different bytes would reveal the plaintext.
     pub(super) fn erase_message(
         &mut self,
         seq: u64,
@@ -103,8 +104,9 @@ impl FileStore {
         if let Some((offset, len)) = place {
             match self.overwrite(index, seq, offset, len, random) {
                 Err(error) if error.is_passing() && self.failed.is_none() => {
-                    // There is no room for a new file, so overwrite the record in place. In a compressed block, the
-                    // overwrite must wait for free space; meanwhile a tombstone marks the removal.
+                    // There is no room for a new file, so overwrite the record in place. In a
+                    // compressed block, the overwrite must wait for free space; meanwhile a
+                    // tombstone marks the removal.
                     if !self.erase_records(&BTreeSet::from([seq]), random)? {
                         self.maintenance.erase.insert(index);
                     }
@@ -142,8 +144,8 @@ impl FileStore {
         self.rewrite_block(position, content, !is_last)
     }
 
-    /// Replaces a block's records with `content`, which must hold the same live messages. The block must have no
-    /// pending writes.
+    /// Replaces a block's records with `content`, which must hold the same live messages. The block
+    /// must have no pending writes.
     pub(super) fn rewrite_block(
         &mut self,
         position: usize,
@@ -197,8 +199,8 @@ impl FileStore {
         Ok(raw.map_or(0, |raw| raw.len as u64))
     }
 
-    /// Removes a live message from all totals and indexes, and writes a tombstone if the removal was requested.
-    /// Returns `None` if the message is absent or damaged.
+    /// Removes a live message from all totals and indexes, and writes a tombstone if the removal
+    /// was requested. Returns `None` if the message is absent or damaged.
     pub(super) fn take_out(
         &mut self,
         seq: u64,
@@ -213,7 +215,8 @@ impl FileStore {
             self.bury_displaced()?;
         }
         let Some(position) = self.position_of(seq) else { return Ok(None) };
-        // Removing a block's first message needs the next message's timestamp, so the block must be loaded.
+        // Removing a block's first message needs the next message's timestamp, so the block must be
+        // loaded.
         let cold = if self.blocks[position].first.seq == seq {
             None
         } else {
@@ -300,7 +303,8 @@ impl FileStore {
         };
         let Ok(raw) = block.verified(seq) else { return Ok(None) };
         let Some(bytes) = block.record_bytes(seq) else { return Ok(None) };
-        // Only the bytes before the payload are needed. Copy them: a slice would keep the whole block in memory.
+        // Only the bytes before the payload are needed. Copy them: a slice would keep the whole
+        // block in memory.
         let Some(before) = bytes.get(..raw.payload.start) else { return Ok(None) };
         Ok(Some((raw, Bytes::copy_from_slice(before))))
     }
@@ -367,7 +371,8 @@ impl FileStore {
         if block.pending() == 0 {
             block.loaded = None;
         } else {
-            // Keep the unwritten bytes loaded, and reindex so that none of their records counts as live.
+            // Keep the unwritten bytes loaded, and reindex so that none of their records counts as
+            // live.
             block.index_loaded();
         }
         self.maintenance.emptied = true;
@@ -402,17 +407,19 @@ impl FileStore {
         !self.maintenance.displaced.is_empty() || self.maintenance.doomed_displaced
     }
 
-    /// Writes tombstones for messages that limits displaced and that are still in block files. Must precede any
-    /// requested removal: once the newer messages are gone, recovery could not derive the displacement.
+    /// Writes tombstones for messages that limits displaced and that are still in block files. Must
+    /// precede any requested removal: once the newer messages are gone, recovery could not derive
+    /// the displacement.
     pub(super) fn bury_displaced(&mut self) -> StoreResult<()> {
         if self.has_displaced() {
-            // A crash must not keep the tombstones but lose the messages that caused the displacement. Nor may it
-            // bring back the files of dropped blocks, whose displaced messages get no tombstones.
+            // A crash must not keep the tombstones but lose the messages that caused the
+            // displacement. Nor may it bring back the files of dropped blocks, whose displaced
+            // messages get no tombstones.
             self.sync_now()?;
         }
         if self.append_tombstones_of_displaced()? {
-            // Nor may a crash lose these tombstones but keep later writes, which may remove the displacing
-            // messages: disks do not guarantee write order.
+            // Nor may a crash lose these tombstones but keep later writes, which may remove the
+            // displacing messages: disks do not guarantee write order.
             self.sync_now()?;
         }
         Ok(())
@@ -435,7 +442,8 @@ impl FileStore {
         Ok(has_any)
     }
 
-    /// Drops blocks that hold no live message and no needed tombstone. The next sync unlinks their files.
+    /// Drops blocks that hold no live message and no needed tombstone. The next sync unlinks their
+    /// files.
     pub(super) fn tidy(&mut self) -> StoreResult<()> {
         if !std::mem::take(&mut self.maintenance.emptied) {
             return Ok(());
@@ -478,8 +486,8 @@ impl FileStore {
         last == 0 || others.rev().any(|(_, block)| block.told >= last || block.is_live(last))
     }
 
-    /// Writes a tombstone for the stream's last sequence unless a remaining block records it. Otherwise, unlinking
-    /// the dropped blocks could cause sequences to be reused after a restart.
+    /// Writes a tombstone for the stream's last sequence unless a remaining block records it.
+    /// Otherwise, unlinking the dropped blocks could cause sequences to be reused after a restart.
     pub(super) fn send_last(&mut self) -> StoreResult<()> {
         if self.last_is_reported(None) {
             return Ok(());

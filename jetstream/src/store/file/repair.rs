@@ -1,8 +1,9 @@
 //! Restoring lost messages in a replica's store.
 //!
-//! An unreplicated store reports a damaged message once, and readers continue after it. For a replica, *lost is not
-//! deleted*: the store records lost sequences in `lost.db`, and neither readers nor the first sequence move past
-//! one until a peer sends the message or reports it as deleted.
+//! An unreplicated store reports a damaged message once, and readers continue after it. For a
+//! replica, *lost is not deleted*: the store records lost sequences in `lost.db`, and neither
+//! readers nor the first sequence move past one until a peer sends the message or reports it as
+//! deleted.
 
 use std::collections::BTreeMap;
 
@@ -36,8 +37,8 @@ impl FileStore {
         }
     }
 
-    /// Persists the lost sequences: once the index lists them as absent, nothing else distinguishes them from
-    /// deleted ones.
+    /// Persists the lost sequences: once the index lists them as absent, nothing else distinguishes
+    /// them from deleted ones.
     pub(super) fn remember_lost(&mut self) {
         if !self.lost.come_back {
             return;
@@ -84,8 +85,8 @@ impl FileStore {
         }
     }
 
-    /// Writes lost messages back into their blocks, ignoring those in `messages` that are not lost. Returns the
-    /// number restored.
+    /// Writes lost messages back into their blocks, ignoring those in `messages` that are not lost.
+    /// Returns the number restored.
     pub(super) fn restore_lost(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
         self.writable()?;
         let mut by_block: BTreeMap<u32, BTreeMap<u64, &Restored<'_>>> = BTreeMap::new();
@@ -209,7 +210,8 @@ impl FileStore {
         }
     }
 
-    /// Rereads the first non-empty block at or after `from` from the disk, and verifies every record.
+    /// Rereads the first non-empty block at or after `from` from the disk, and verifies every
+    /// record.
     pub(super) fn scrub_block(&mut self, from: u64) -> StoreResult<Option<Scrubbed>> {
         self.open_check()?;
         let mut positions = self.position_at_or_after(from)..self.blocks.len();

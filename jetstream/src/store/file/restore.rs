@@ -1,8 +1,9 @@
 //! Unpacking a snapshot's archive into a directory.
 //!
-//! The archive arrives in chunks and is unpacked in bounded steps, because a small chunk may decompress to a lot of
-//! data. Bytes after the end of the archive are ignored. Paths are checked before anything is written, and sizes
-//! are reported before the content is read, so that the caller can enforce its limits.
+//! The archive arrives in chunks and is unpacked in bounded steps, because a small chunk may
+//! decompress to a lot of data. Bytes after the end of the archive are ignored. Paths are checked
+//! before anything is written, and sizes are reported before the content is read, so that the
+//! caller can enforce its limits.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -45,8 +46,8 @@ const FILES_AT_A_TIME: usize = 16;
 /// The cost of creating a file, expressed in bytes copied.
 const STEPS_OF_A_FILE: usize = 10_000;
 
-/// An archive being unpacked. For each chunk, call [`Restore::feed`] and then [`Restore::unpack`] until it returns
-/// false. At the end, call [`Restore::finish`].
+/// An archive being unpacked. For each chunk, call [`Restore::feed`] and then [`Restore::unpack`]
+/// until it returns false. At the end, call [`Restore::finish`].
 #[derive(Debug)]
 pub struct Restore {
     disk: SharedDisk,
@@ -76,7 +77,8 @@ impl Restore {
         }
     }
 
-    /// Takes over from another reader of the same stream: its decoder, and the `content` it had already decoded.
+    /// Takes over from another reader of the same stream: its decoder, and the `content` it had
+    /// already decoded.
     pub fn continue_from(&mut self, decoder: StreamDecoder, content: &[u8]) {
         self.decoder = decoder;
         self.reader.feed(content);
@@ -97,7 +99,8 @@ impl Restore {
     /// Unpacks a bounded part of the input. Returns false when nothing is left to unpack.
     ///
     /// # Errors
-    /// The archive is invalid or too large, or the disk failed. The caller must remove the unpacked files.
+    /// The archive is invalid or too large, or the disk failed. The caller must remove the unpacked
+    /// files.
     pub fn unpack(&mut self) -> Result<bool, RestoreError> {
         let (mut bytes, mut files) = (0, 0);
         while bytes < BYTES_AT_A_TIME && files < FILES_AT_A_TIME {

@@ -1,7 +1,8 @@
 //! Scanning the bytes of a block that may be damaged.
 //!
-//! Every record is verified by its checksum. After an invalid record, the scan searches byte by byte for the next
-//! valid one, so that only the damaged records are lost (the reference truncates the block there).
+//! Every record is verified by its checksum. After an invalid record, the scan searches byte by
+//! byte for the next valid one, so that only the damaged records are lost (the reference truncates
+//! the block there).
 
 use std::ops::Range;
 
@@ -34,8 +35,8 @@ pub(super) fn scan_verified(data: &[u8], hash: &NamedHash, visit: &mut dyn FnMut
         if at > start {
             continue;
         }
-        // Stale records in reused disk space have lower sequences than those before the damage, so accept only
-        // records that continue the block.
+        // Stale records in reused disk space have lower sequences than those before the damage, so
+        // accept only records that continue the block.
         let found = find_next(data, at + 1, hash, &|raw| {
             raw.kind == RecordKind::Tombstone || raw.seq > previous
         });

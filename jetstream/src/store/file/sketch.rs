@@ -1,8 +1,9 @@
 //! Subject sketches: four-byte summaries that rule out most non-matching subjects.
 //!
-//! A wildcard search in a block with many subjects would read one record after another, each at a different place
-//! in memory. A block's sketches are contiguous instead. A sketch has one hash byte for each of the first four
-//! tokens, or 0 if the token is absent. The search reads only the records whose sketch may match.
+//! A wildcard search in a block with many subjects would read one record after another, each at a
+//! different place in memory. A block's sketches are contiguous instead. A sketch has one hash byte
+//! for each of the first four tokens, or 0 if the token is absent. The search reads only the
+//! records whose sketch may match.
 
 use smallvec::SmallVec;
 
@@ -18,7 +19,8 @@ const TOGETHER: usize = 16;
 /// One hash byte for each of a subject's first four tokens.
 pub(super) type Sketch = u32;
 
-/// The sketch is not computed yet. No subject has this sketch, because every subject has a first token.
+/// The sketch is not computed yet. No subject has this sketch, because every subject has a first
+/// token.
 pub(super) const UNKNOWN: Sketch = 0;
 
 fn of_token(token: &[u8]) -> u8 {

@@ -1,8 +1,8 @@
 //! Taking a snapshot of a stream.
 //!
-//! The archive is built lazily: each block is read, decrypted and compressed when the reader reaches it. The store
-//! keeps running meanwhile. A block that has disappeared by then held only messages that were since removed; in
-//! that case the index would be stale and is left out.
+//! The archive is built lazily: each block is read, decrypted and compressed when the reader
+//! reaches it. The store keeps running meanwhile. A block that has disappeared by then held only
+//! messages that were since removed; in that case the index would be stale and is left out.
 
 use std::collections::VecDeque;
 use std::fmt;

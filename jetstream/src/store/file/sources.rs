@@ -1,13 +1,14 @@
 //! `sources.db`: the stream's position in each of its sources.
 //!
-//! The file is outside the message directory, so that it survives a purge. It is written with the index file, once
-//! all messages it covers are durable: with a position ahead of them, a lost message would never be sourced again.
-//! On open, messages stored after the file was written are rescanned, including removed ones: in a stream that
-//! retains nothing, they may be the only record of the position.
+//! The file is outside the message directory, so that it survives a purge. It is written with the
+//! index file, once all messages it covers are durable: with a position ahead of them, a lost
+//! message would never be sourced again. On open, messages stored after the file was written are
+//! rescanned, including removed ones: in a stream that retains nothing, they may be the only record
+//! of the position.
 //!
-//! Invariant: the file is durable before any change after which that rescan would not find a position: before a
-//! configuration names a new source, before a purge, a truncation or the unlinking of a block, and before the last
-//! entry of a catch-up.
+//! Invariant: the file is durable before any change after which that rescan would not find a
+//! position: before a configuration names a new source, before a purge, a truncation or the
+//! unlinking of a block, and before the last entry of a catch-up.
 
 use super::block::Loaded;
 use super::purge::each_record;
@@ -33,8 +34,9 @@ impl FileStore {
         }
     }
 
-    /// Saves the start of the sources that a configuration is about to add. After a crash, a configured source that
-    /// the file lacks would count as lost, and resume after messages that were never copied.
+    /// Saves the start of the sources that a configuration is about to add. After a crash, a
+    /// configured source that the file lacks would count as lost, and resume after messages that
+    /// were never copied.
     pub(super) fn add_sources(&mut self, sources: &[StreamSource]) -> StoreResult<()> {
         let is_configured = |source| self.config.sources.contains(source);
         if !sources.iter().all(is_configured) {
@@ -45,9 +47,10 @@ impl FileStore {
         Ok(())
     }
 
-    /// Saves the positions for a store that is about to be truncated after `last`. They stay ahead of its messages,
-    /// because replay restores those, but the log need not reach back to the last message of each source. With its old
-    /// stamp, the file would look like that of a stream that has lost its tail.
+    /// Saves the positions for a store that is about to be truncated after `last`. They stay ahead
+    /// of its messages, because replay restores those, but the log need not reach back to the last
+    /// message of each source. With its old stamp, the file would look like that of a stream that
+    /// has lost its tail.
     pub(super) fn save_sources_for_truncation(&mut self, last: u64) -> StoreResult<()> {
         let Some(content) = self.sources.encode(last.saturating_add(1)) else { return Ok(()) };
         let path = self.paths.sources_db();
@@ -77,7 +80,8 @@ impl FileStore {
         let Ok(file) = self.disk.read(&path) else { return };
         let stamp = match self.sources.decode(&file) {
             Ok(stamp) if stamp <= last.saturating_add(1) => stamp,
-            // A replica has stored only committed messages, and gets those that it has lost again before it leads.
+            // A replica has stored only committed messages, and gets those that it has lost again
+            // before it leads.
             Ok(_) if self.config.num_replicas > 1 => return,
             Ok(_) => {
                 // The stream lost its tail, including messages that the file covers.

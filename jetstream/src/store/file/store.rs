@@ -227,7 +227,8 @@ impl Store for FileStore {
     fn fast_state(&self) -> StreamState {
         let mut state = self.state_without_lists();
         if let Some((lost, _)) = self.awaited() {
-            // Consumers drop everything below the first sequence, so it must not pass a lost message.
+            // Consumers drop everything below the first sequence, so it must not pass a lost
+            // message.
             state.first_seq = state.first_seq.min(lost.into());
         }
         state

@@ -1,9 +1,9 @@
 //! Which sequences of a loaded block belong to which subject.
 //!
-//! A hash table holds one entry per subject with its first and last slot, and every slot of the block links to the
-//! next one of the same subject, so that finding a subject's next message takes one step. Removed slots stay linked
-//! and are skipped. Subjects are not copied: they are read from the block's bytes, which do not change while the
-//! block is loaded.
+//! A hash table holds one entry per subject with its first and last slot, and every slot of the
+//! block links to the next one of the same subject, so that finding a subject's next message takes
+//! one step. Removed slots stay linked and are skipped. Subjects are not copied: they are read from
+//! the block's bytes, which do not change while the block is loaded.
 
 use hashbrown::HashTable;
 
@@ -42,7 +42,8 @@ struct Entry {
     named_at: u32,
     first: u32,
     last: u32,
-    /// Where the last search for this subject ended. Readers move forward, so the next search resumes here.
+    /// Where the last search for this subject ended. Readers move forward, so the next search
+    /// resumes here.
     cursor: u32,
     count: u32,
 }

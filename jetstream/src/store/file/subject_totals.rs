@@ -1,9 +1,10 @@
 //! Counting the subjects of a store while all its blocks are read.
 //!
-//! The subject tree is built for lookups and matching; counting millions of messages in it in random order is
-//! dominated by cache misses. So messages are counted in hash tables, and each subject is inserted into the tree
-//! once. There are many tables, and a block's subjects are first grouped by table: each table is small enough to
-//! stay in the CPU cache, and threads that read different blocks rarely contend for one.
+//! The subject tree is built for lookups and matching; counting millions of messages in it in
+//! random order is dominated by cache misses. So messages are counted in hash tables, and each
+//! subject is inserted into the tree once. There are many tables, and a block's subjects are first
+//! grouped by table: each table is small enough to stay in the CPU cache, and threads that read
+//! different blocks rarely contend for one.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -96,8 +97,9 @@ impl SubjectTotals {
         let common = all().map(|(name, _)| name).reduce(common_start).unwrap_or_default().len();
         let mut entries: Vec<(u64, &[u8], &Entry)> =
             all().map(|(name, entry)| (word_at(name, common), name, entry)).collect();
-        // Inserting in sorted order keeps consecutive inserts close together in the tree. Most subjects differ in
-        // the eight bytes after the common prefix, so the sort rarely compares whole subjects.
+        // Inserting in sorted order keeps consecutive inserts close together in the tree. Most
+        // subjects differ in the eight bytes after the common prefix, so the sort rarely compares
+        // whole subjects.
         entries.sort_unstable_by_key(|(word, name, _)| (*word, *name));
         for (_, name, entry) in entries {
             let info = SubjectInfo {

@@ -1,13 +1,14 @@
 //! Making appended data durable, and then unlinking the files that are no longer needed.
 //!
-//! A sync has three phases, so that another thread can run the only blocking one while the store keeps working.
-//! [`FileStore::start_sync`] flushes everything to the operating system and lists what to sync. The [`DiskJob`]
-//! syncs it, and then unlinks the blocks dropped before the start. [`FileStore::end_sync`] records the result.
-//! [`FileStore::sync_now`] does all three in one call.
+//! A sync has three phases, so that another thread can run the only blocking one while the store
+//! keeps working. [`FileStore::start_sync`] flushes everything to the operating system and lists
+//! what to sync. The [`DiskJob`] syncs it, and then unlinks the blocks dropped before the start.
+//! [`FileStore::end_sync`] records the result. [`FileStore::sync_now`] does all three in one call.
 //!
-//! Invariants: at most one sync is in progress. The data it covers is no longer marked as unsynced, although it is
-//! not durable yet, so any code that relies on durability, or replaces or removes files, first calls
-//! [`FileStore::settle_sync`]. Files of blocks dropped during a sync wait for the next one.
+//! Invariants: at most one sync is in progress. The data it covers is no longer marked as unsynced,
+//! although it is not durable yet, so any code that relies on durability, or replaces or removes
+//! files, first calls [`FileStore::settle_sync`]. Files of blocks dropped during a sync wait for
+//! the next one.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -48,7 +49,8 @@ pub(super) struct InFlightSync {
     last: u64,
     /// Whether it ends by unlinking the index file and dropped blocks.
     unlinks: bool,
-    /// How many of the oldest index files can no longer reappear after a crash once this sync is done.
+    /// How many of the oldest index files can no longer reappear after a crash once this sync is
+    /// done.
     indexes_gone: usize,
     /// Whether it renames staged meta files into place.
     pub changes_meta: bool,
@@ -68,9 +70,9 @@ impl FileStore {
         Ok(self.durable)
     }
 
-    /// Starts making everything appended so far durable. Returns `None` if it already is. Otherwise the caller must
-    /// run the job, on any thread, and then call [`FileStore::end_sync`]. If a sync is in progress, returns its
-    /// job.
+    /// Starts making everything appended so far durable. Returns `None` if it already is. Otherwise
+    /// the caller must run the job, on any thread, and then call [`FileStore::end_sync`]. If a sync
+    /// is in progress, returns its job.
     pub(super) fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
         self.mark_removed()?;
         self.writable()?;
@@ -143,7 +145,8 @@ impl FileStore {
         Ok(Some(job))
     }
 
-    /// Starts a purge: `swap` replaces the message directory with a new one. Pending and running sync work runs first.
+    /// Starts a purge: `swap` replaces the message directory with a new one. Pending and running
+    /// sync work runs first.
     pub(super) fn start_purge(&mut self, swap: DiskJob, last: u64) {
         let (mut job, mut changes_meta) = (DiskJob::default(), false);
         if let Some(under_way) = self.under_way.take() {
@@ -177,8 +180,8 @@ impl FileStore {
         job.sync_written(self.disk.clone(), path, block.file.clone(), written);
     }
 
-    /// Records the result of a sync whose job has run, and returns the last durable sequence. Does nothing if no
-    /// sync is in progress, or if an unfinished purge has absorbed the sync.
+    /// Records the result of a sync whose job has run, and returns the last durable sequence. Does
+    /// nothing if no sync is in progress, or if an unfinished purge has absorbed the sync.
     pub(super) fn end_sync(&mut self) -> StoreResult<u64> {
         let is_other = |under_way: &InFlightSync| under_way.purges && !under_way.job.is_done();
         if !self.under_way.as_ref().is_some_and(is_other) {
@@ -187,7 +190,8 @@ impl FileStore {
         Ok(self.durable)
     }
 
-    /// Completes the sync in progress, if any: runs its job, or waits for the thread that is running it.
+    /// Completes the sync in progress, if any: runs its job, or waits for the thread that is
+    /// running it.
     pub(super) fn settle_sync(&mut self) -> StoreResult<()> {
         let Some(under_way) = self.under_way.take() else { return Ok(()) };
         if let Err(failure) = under_way.job.run() {
@@ -235,8 +239,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Unlinks the files of dropped blocks at once, to make room on a full disk. Removes the index file first, as a
-    /// sync does.
+    /// Unlinks the files of dropped blocks at once, to make room on a full disk. Removes the index
+    /// file first, as a sync does.
     pub(super) fn unlink(&mut self, doomed: Vec<PathBuf>) -> StoreResult<()> {
         if doomed.is_empty() {
             return Ok(());

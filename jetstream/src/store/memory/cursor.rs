@@ -1,15 +1,16 @@
 //! Iterating over the messages of a filter that matches few subjects.
 //!
-//! For every subject that matched at its creation, a cursor holds the first message not yet passed, and follows the
-//! subject's links from there. It covers only the messages that existed at its creation: later ones may have
-//! subjects that it does not know.
+//! For every subject that matched at its creation, a cursor holds the first message not yet passed,
+//! and follows the subject's links from there. It covers only the messages that existed at its
+//! creation: later ones may have subjects that it does not know.
 
 use super::Slots;
 use crate::store::filter::SubjectFilter;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// The maximum number of messages a cursor skips to reach the start of a search; beyond that, a new cursor is cheaper.
+/// The maximum number of messages a cursor skips to reach the start of a search; beyond that, a new
+/// cursor is cheaper.
 const MAX_PASSED: usize = 256;
 
 /// The next matches of a filter.

@@ -17,7 +17,8 @@ use sublist::stree::SubjectTree;
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between passes while proposed removals wait to be applied.
 const PROPOSED_INTERVAL: Duration = Duration::from_secs(2);
-/// The maximum number of messages one pass removes or proposes. If more remain, the next pass is due immediately.
+/// The maximum number of messages one pass removes or proposes. If more remain, the next pass is
+/// due immediately.
 const MAX_PER_PASS: usize = 10_000;
 
 /// Gives the schedules access to the store's messages.
@@ -60,7 +61,8 @@ impl MemoryStore {
         }
     }
 
-    /// The first message with a caller-supplied timestamp may already be old, so schedule an early expiry pass.
+    /// The first message with a caller-supplied timestamp may already be old, so schedule an early
+    /// expiry pass.
     pub(super) fn record_replicated(&mut self, timestamp: Timestamp, now: Timestamp) {
         if !self.received_any && self.config.max_age != 0 && timestamp.nanos() > 0 {
             self.received_any = true;
@@ -75,8 +77,8 @@ impl MemoryStore {
         }
     }
 
-    /// Sets the deadline: no later than it was, and no sooner than [`MIN_INTERVAL`]. `oldest_left` is the time
-    /// until the oldest message expires, if known.
+    /// Sets the deadline: no later than it was, and no sooner than [`MIN_INTERVAL`]. `oldest_left`
+    /// is the time until the oldest message expires, if known.
     fn arm_expiry(&mut self, oldest_left: Option<Duration>, now: Timestamp) {
         let next_ttl = self.wheel.as_ref().and_then(TimeWheel::next_expiry);
         let max_age = self.max_age();
@@ -176,8 +178,8 @@ impl MemoryStore {
         }
     }
 
-    /// Removes an expired message. With delete markers, asks the stream instead to remove it or replace it with a
-    /// marker. Returns false if that request is already pending.
+    /// Removes an expired message. With delete markers, asks the stream instead to remove it or
+    /// replace it with a marker. Returns false if that request is already pending.
     fn expire_one(&mut self, sequence: u64, now: Timestamp) -> bool {
         let marker_ttl = self.config.subject_delete_marker_ttl;
         if marker_ttl < 1_000_000_000 {

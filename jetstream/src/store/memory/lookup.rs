@@ -15,7 +15,8 @@ use crate::util::work_counter;
 
 /// Messages scanned before a search falls back to the subject tree.
 const SCAN_FIRST: usize = 64;
-/// The maximum number of subjects one search visits in the tree. A filter that matches more is likely to find a message by scanning.
+/// The maximum number of subjects one search visits in the tree. A filter that matches more is
+/// likely to find a message by scanning.
 const MAX_SUBJECTS_REQUESTED: usize = 4096;
 /// The maximum number of links one search follows before it falls back to scanning.
 const MAX_STEPS: usize = 1 << 16;
@@ -115,8 +116,8 @@ impl MemoryStore {
         found
     }
 
-    /// Returns a subject's first message at or after `start`, and the number of links followed from the nearer end.
-    /// The subject's last message must be at or after `start`.
+    /// Returns a subject's first message at or after `start`, and the number of links followed from
+    /// the nearer end. The subject's last message must be at or after `start`.
     fn next_linked(&self, state: &SubjectState, start: u64) -> (u64, usize) {
         let mut steps = 0;
         if start.saturating_sub(state.first) < state.last - start {

@@ -1,8 +1,9 @@
 //! The memory store: one stream's messages, lost when the server stops.
 //!
 //! [`slots::Slots`] holds the messages by sequence. Each subject's
-//! messages form a doubly linked list, and a subject tree holds its ends and count. Per-subject limits, lookups and
-//! counts therefore follow links instead of scanning. Deleted sequences are not recorded: they are simply absent.
+//! messages form a doubly linked list, and a subject tree holds its ends and count. Per-subject
+//! limits, lookups and counts therefore follow links instead of scanning. Deleted sequences are not
+//! recorded: they are simply absent.
 //!
 //! Invariants ([`MemoryStore::check_invariants`]): the links of a subject visit its messages in
 //! ascending order, and the tree's entry names the first, the last and their number; `bytes` is
@@ -47,7 +48,8 @@ use std::sync::Arc;
 use subjects::SubjectState;
 use sublist::stree::SubjectTree;
 
-/// A gap of at least this many sequences is encoded for replicas as a range, not as members of a set.
+/// A gap of at least this many sequences is encoded for replicas as a range, not as members of a
+/// set.
 const MIN_RUN: u64 = 1 << 16;
 
 /// A message store in memory.
@@ -71,7 +73,8 @@ pub struct MemoryStore {
     markers: MarkerProposals,
     /// When to look for expired messages next.
     age_deadline: Option<Timestamp>,
-    /// Whether a message with a caller-supplied timestamp (a replicated one, for example) was stored.
+    /// Whether a message with a caller-supplied timestamp (a replicated one, for example) was
+    /// stored.
     received_any: bool,
     effects: VecDeque<StoreEffect>,
     scratch: Vec<u8>,
@@ -79,7 +82,8 @@ pub struct MemoryStore {
     cursor: Option<MatchCursor>,
     meter: ReadMeter,
     closed: bool,
-    /// The messages of a deleted store. Freeing millions takes long, so that is left to whoever drops the store.
+    /// The messages of a deleted store. Freeing millions takes long, so that is left to whoever
+    /// drops the store.
     discarded: Option<Box<(Slots, SubjectTree<SubjectState>)>>,
 }
 
@@ -273,7 +277,8 @@ impl MemoryStore {
         true
     }
 
-    /// Replaces the queued effects with a single usage report. For a store that was filled before it went into use.
+    /// Replaces the queued effects with a single usage report. For a store that was filled before
+    /// it went into use.
     pub fn report_anew(&mut self) {
         self.effects.clear();
         let bytes = i64::try_from(self.bytes).unwrap_or(i64::MAX);
@@ -599,7 +604,8 @@ impl Store for MemoryStore {
             subject: Bytes::copy_from_slice(Record(&removed.record).subject()),
             bytes: removed.bytes,
         });
-        // If a reader still holds the message, its bytes are not overwritten, only freed with the last reference.
+        // If a reader still holds the message, its bytes are not overwritten, only freed with the
+        // last reference.
         if let Some(bytes) = Arc::get_mut(&mut removed.record) {
             random.fill(bytes);
         }
@@ -896,8 +902,8 @@ impl MemoryStore {
     }
 }
 
-/// A header's TTL. An invalid TTL counts as none: the stream either rejected it on publish, or ignored it because
-/// TTLs were not allowed.
+/// A header's TTL. An invalid TTL counts as none: the stream either rejected it on publish, or
+/// ignored it because TTLs were not allowed.
 fn ttl_of(header: &[u8]) -> MessageTtl {
     MessageTtl::of_header(header).unwrap_or(MessageTtl::Unset)
 }

@@ -1,9 +1,9 @@
 //! The messages of a memory store, by sequence.
 //!
-//! Sequences are added in ascending order and removed in any order. They are held in chunks of 64: a bitmap marks
-//! those present, and a packed vector holds one [`Slot`] for each. The chunks form a ring ordered by chunk number,
-//! so the usual gapless stream is indexed directly, while a sparse stream pays only for its remaining messages.
-//! Gaps of any length cost nothing.
+//! Sequences are added in ascending order and removed in any order. They are held in chunks of 64:
+//! a bitmap marks those present, and a packed vector holds one [`Slot`] for each. The chunks form a
+//! ring ordered by chunk number, so the usual gapless stream is indexed directly, while a sparse
+//! stream pays only for its remaining messages. Gaps of any length cost nothing.
 //!
 //! Invariants: chunk numbers strictly ascend; each chunk has as many slots as bits; the first and
 //! last chunk are not empty; `holes` counts the empty ones between.
@@ -77,7 +77,8 @@ impl Slots {
         if number <= front.number {
             return 0;
         }
-        // Chunk numbers strictly ascend, so a chunk's index is at most its number minus the first chunk's.
+        // Chunk numbers strictly ascend, so a chunk's index is at most its number minus the first
+        // chunk's.
         let farthest = usize::try_from(number - front.number).unwrap_or(usize::MAX);
         if self.chunks.get(farthest).is_some_and(|chunk| chunk.number == number) {
             return farthest;

@@ -1,4 +1,5 @@
-//! Each subject's messages as a doubly linked list: its first and last message, and the links between them.
+//! Each subject's messages as a doubly linked list: its first and last message, and the links
+//! between them.
 
 use super::MemoryStore;
 use super::record::Record;
@@ -13,8 +14,9 @@ pub(super) struct SubjectState {
 }
 
 impl MemoryStore {
-    /// Appends `sequence` to a subject's list. Returns the previous sequence and the subject's new state, or `None`
-    /// if this is its first message. A message with an empty subject, or one that the tree rejects, stays unlinked.
+    /// Appends `sequence` to a subject's list. Returns the previous sequence and the subject's new
+    /// state, or `None` if this is its first message. A message with an empty subject, or one that
+    /// the tree rejects, stays unlinked.
     pub(super) fn link_last(
         &mut self,
         subject: &[u8],

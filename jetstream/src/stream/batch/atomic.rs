@@ -436,8 +436,8 @@ impl Stream {
         self.atomic.deadline = self.atomic.open.values().map(|batch| batch.deadline).min();
     }
 
-    /// Does a bounded part of the current commit. All messages are checked before any is stored. Returns the
-    /// outcome once the commit is done.
+    /// Does a bounded part of the current commit. All messages are checked before any is stored.
+    /// Returns the outcome once the commit is done.
     pub(in crate::stream) fn commit_step(&mut self, now: Timestamp) -> Option<Published> {
         let mut commit = self.atomic.committing.take()?;
         let mut left = PART_BYTES;
@@ -563,7 +563,8 @@ impl Stream {
         Ok(Phase::Checking { staged: Box::default(), proposals: Vec::new(), last })
     }
 
-    /// Checks one message of a batch. `None` if a subject's last message must be looked up first, or a block loaded.
+    /// Checks one message of a batch. `None` if a subject's last message must be looked up first,
+    /// or a block loaded.
     fn check_member(
         &mut self,
         id: &Bytes,
@@ -607,7 +608,8 @@ impl Stream {
         end: End,
         reply: &Bytes,
     ) -> Result<Phase, ApiError> {
-        // Check the account's limit once for the whole batch, so that the limit cannot cut it short.
+        // Check the account's limit once for the whole batch, so that the limit cannot cut it
+        // short.
         let (storage, replicas) = (self.config.storage, self.config.num_replicas);
         self.context.resources.account_allows(storage, replicas, staged.bytes())?;
         if let Some(last) = proposals.last_mut() {
@@ -634,13 +636,14 @@ impl Stream {
         }
     }
 
-    /// Stores the rest of an interrupted commit from its `stage`, and returns the number of messages stored. Call
-    /// at start if [`unfinished_batch`](Stream::unfinished_batch) returns a batch. On success all staging stores
-    /// can be deleted: their messages are durable or were never committed.
+    /// Stores the rest of an interrupted commit from its `stage`, and returns the number of
+    /// messages stored. Call at start if [`unfinished_batch`](Stream::unfinished_batch) returns a
+    /// batch. On success all staging stores can be deleted: their messages are durable or were
+    /// never committed.
     ///
     /// # Errors
-    /// The stage cannot be read or its messages cannot be stored. The stream then ends with a partial batch, and
-    /// the caller must keep the stage.
+    /// The stage cannot be read or its messages cannot be stored. The stream then ends with a
+    /// partial batch, and the caller must keep the stage.
     pub fn recover_batch(
         &mut self,
         stage: &mut dyn Store,
@@ -684,7 +687,8 @@ impl Stream {
         Ok(recovered)
     }
 
-    /// Redoes the changes that the checks make to a staged message: counter value and schedule rollup.
+    /// Redoes the changes that the checks make to a staged message: counter value and schedule
+    /// rollup.
     fn complete(&mut self, proposal: &mut Proposal, now: Timestamp) {
         let header = proposal.header.clone();
         let fields = PublishHeaders::parse(&header);
@@ -700,8 +704,8 @@ impl Stream {
         }
     }
 
-    /// The batch whose commit was interrupted, if any: the hash of its id, which names its stage, and the number of
-    /// messages already stored.
+    /// The batch whose commit was interrupted, if any: the hash of its id, which names its stage,
+    /// and the number of messages already stored.
     pub fn unfinished_batch(&mut self) -> Option<(String, u64)> {
         if !self.config.allow_atomic || self.config.num_replicas > 1 {
             return None;

@@ -251,7 +251,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Notes on a follower that a message of a batch is stored, so that the batch survives a change of leader.
+    /// Notes on a follower that a message of a batch is stored, so that the batch survives a change
+    /// of leader.
     pub(in crate::stream) fn follow_leaders_fast(
         &mut self,
         fast: &FastReply,
@@ -314,7 +315,8 @@ impl Stream {
         }
     }
 
-    /// Checks the batch sequence for gaps and handles a commit. Returns whether to store the message.
+    /// Checks the batch sequence for gaps and handles a commit. Returns whether to store the
+    /// message.
     fn follow_fast(&mut self, message: &Inbound, fast: &FastReply) -> bool {
         let Some(batch) = self.fast.open.get_mut(&fast.id) else { return false };
         if batch.committing {

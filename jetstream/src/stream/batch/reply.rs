@@ -41,8 +41,8 @@ pub(crate) struct FastReply {
 }
 
 impl FastReply {
-    /// Parses the reply subject: `None` if it is not that of a fast batch, `Some(None)` if it is but is malformed.
-    /// Uses the publisher's original reply if an import replaced it.
+    /// Parses the reply subject: `None` if it is not that of a fast batch, `Some(None)` if it is
+    /// but is malformed. Uses the publisher's original reply if an import replaced it.
     pub(crate) fn of(reply: &Bytes, header: &[u8]) -> Option<Option<FastReply>> {
         if reply.ends_with(SUFFIX) && reply.len() > SUFFIX.len() {
             return Some(Self::parse(reply));

@@ -29,8 +29,8 @@ pub const MAX_NAME_LEN: usize = 255;
 pub const MAX_DESCRIPTION_LEN: usize = 4 * 1024;
 /// Bytes of keys and values that metadata may have together.
 pub const MAX_METADATA_LEN: usize = 128 * 1024;
-/// Most subjects of a stream. The reference has no such limit, but takes minutes for more: it compares
-/// each with all others.
+/// Most subjects of a stream. The reference has no such limit, but takes minutes for more: it
+/// compares each with all others.
 pub const MAX_SUBJECTS: usize = 10_000;
 /// The maximum number of sources of a stream. Bounds the work of one turn.
 pub const MAX_SOURCES: usize = 1_000;
@@ -189,8 +189,8 @@ fn check_texts(config: &StreamConfig) -> Checked {
         .map_or(Ok(()), |text| Err(invalid(format_args!("{text}"))))
 }
 
-/// Checks the lengths of lists, which bound the cost of validation. `subjects` is the stream's current number of
-/// subjects.
+/// Checks the lengths of lists, which bound the cost of validation. `subjects` is the stream's
+/// current number of subjects.
 ///
 /// # Errors
 /// When one is too long.
@@ -401,7 +401,8 @@ fn check_subject(subject: &str, config: &StreamConfig) -> Checked {
     if config.no_ack { Ok(()) } else { check_reserved(subject) }
 }
 
-/// A stream that acknowledged messages on API subjects would send a second response to each request.
+/// A stream that acknowledged messages on API subjects would send a second response to each
+/// request.
 fn check_reserved(subject: &str) -> Checked {
     let within = |space: &str| is_subset_match(subject.as_bytes(), space.as_bytes());
     require(

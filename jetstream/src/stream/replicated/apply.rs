@@ -1,10 +1,11 @@
 //! Applying committed entries, snapshots and catch-up messages to a replica.
 //!
-//! Every call can be repeated: what was applied before is skipped. After a run of calls the driver calls
-//! [`Stream::end_applying`].
+//! Every call can be repeated: what was applied before is skipped. After a run of calls the driver
+//! calls [`Stream::end_applying`].
 //!
-//! All replicas must make the same changes in the same order, wherever their turns end. So the driver applies nothing
-//! more while a roll-up is deferred ([`Stream::has_rollup`]), and a batch waits for one between its messages.
+//! All replicas must make the same changes in the same order, wherever their turns end. So the
+//! driver applies nothing more while a roll-up is deferred ([`Stream::has_rollup`]), and a batch
+//! waits for one between its messages.
 
 use super::{BatchPlace, NotApplied, ReplicatedMessage, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
@@ -52,7 +53,7 @@ pub(super) enum Truncation {
     Wanted(StreamSequence),
     /// The driver has lent the store for it.
     Taken,
-    /// The entry truncates what is left itself, and so meets the error of a task that has failed.
+    /// The entry truncates what is left itself, and so meets the error of a job that has failed.
     Tried,
 }
 
@@ -78,8 +79,8 @@ impl Repairs {
         self.messages.is_empty() && self.gone.is_empty() && self.positions.is_none()
     }
 
-    /// Puts back the messages that are lost, which rewrites their blocks, and makes the positions durable. Returns how
-    /// many messages.
+    /// Puts back the messages that are lost, which rewrites their blocks, and makes the positions
+    /// durable. Returns how many messages.
     pub(crate) fn apply_to(&self, store: &mut dyn Store) -> StoreResult<u64> {
         if let Some(positions) = &self.positions {
             store.import_source_positions(positions.clone());
@@ -129,7 +130,8 @@ impl Stream {
         }
     }
 
-    /// Applies a committed message. With `responses` its publisher is answered and the message republished.
+    /// Applies a committed message. With `responses` its publisher is answered and the message
+    /// republished.
     ///
     /// # Errors
     /// See [`NotApplied`].
@@ -143,8 +145,8 @@ impl Stream {
         self.apply_message(committed, false, responses, now)
     }
 
-    /// Applies a committed message of an atomic batch: all of the batch is stored with its last message, a large one
-    /// in parts.
+    /// Applies a committed message of an atomic batch: all of the batch is stored with its last
+    /// message, a large one in parts.
     ///
     /// # Errors
     /// See [`NotApplied`].
@@ -162,7 +164,8 @@ impl Stream {
         let is_applied = self.is_applied(committed);
         let Some(replica) = &mut self.replica else { return Ok(()) };
         if replica.batch.is_none() && place.sequence > 1 && is_applied {
-            // Its parts have stored the batch, or the snapshot has all of it and the log only its end.
+            // Its parts have stored the batch, or the snapshot has all of it and the log only its
+            // end.
             return Ok(());
         }
         let new = || OpenBatch { id: place.id.clone(), messages: Vec::new(), storing: None };
@@ -179,8 +182,8 @@ impl Stream {
         self.store_batch_step(true, now)
     }
 
-    /// Stores a bounded part of a complete batch. The first part waits for no block before its first new message, so
-    /// that it meets the error which has stopped a later part.
+    /// Stores a bounded part of a complete batch. The first part waits for no block before its
+    /// first new message, so that it meets the error which has stopped a later part.
     fn store_batch_step(&mut self, mut is_first: bool, now: Timestamp) -> Result<(), NotApplied> {
         let batch = self.replica.as_mut().and_then(|replica| replica.batch.take());
         let Some(mut batch) = batch else { return Ok(()) };
@@ -241,7 +244,8 @@ impl Stream {
         }
     }
 
-    /// The sequence after which the driver should truncate the lent store. Otherwise the entry does that, slowly.
+    /// The sequence after which the driver should truncate the lent store. Otherwise the entry does
+    /// that, slowly.
     pub(crate) fn take_wanted_truncation(&mut self) -> Option<StreamSequence> {
         let truncation = &mut self.replica.as_mut()?.truncation;
         let Truncation::Wanted(last) = *truncation else { return None };
@@ -269,7 +273,8 @@ impl Stream {
         sequence.is_zero() || is_unstorable || is_flow_control(committed)
     }
 
-    /// Refuses the messages of an open batch: the log goes on with something else, as its leader was replaced.
+    /// Refuses the messages of an open batch: the log goes on with something else, as its leader
+    /// was replaced.
     pub fn abandon_batch(&mut self) {
         if let Some(batch) = self.replica.as_mut().and_then(|replica| replica.batch.take()) {
             self.advance_to(self.position(), batch.messages.len() as u64);
@@ -323,8 +328,8 @@ impl Stream {
         NotApplied::Failed(error)
     }
 
-    /// Whether replaying a message would change nothing. A message that removes others is always applied again:
-    /// the removal may not have reached the disk.
+    /// Whether replaying a message would change nothing. A message that removes others is always
+    /// applied again: the removal may not have reached the disk.
     fn has_stored(
         &mut self,
         committed: &ReplicatedMessage,
@@ -506,7 +511,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Prepares for a committed removal. False if the message comes later in the log, and must stay.
+    /// Prepares for a committed removal. False if the message comes later in the log, and must
+    /// stay.
     pub fn begin_removal(&mut self, sequence: StreamSequence) -> bool {
         self.abandon_batch();
         if let Some(leader) = self.leader_mut() {
@@ -555,12 +561,14 @@ impl Stream {
         self.store_failed(error);
     }
 
-    /// Lets acknowledgements and consumers see what was applied, and takes in messages that waited for it.
+    /// Lets acknowledgements and consumers see what was applied, and takes in messages that waited
+    /// for it.
     pub fn end_applying(&mut self, now: Timestamp) {
         self.settle(now);
     }
 
-    /// The state for a snapshot of the RAFT group; `with_sources` adds the positions of its sources.
+    /// The state for a snapshot of the RAFT group; `with_sources` adds the positions of its
+    /// sources.
     ///
     /// # Errors
     /// Those of the store.
@@ -575,12 +583,14 @@ impl Stream {
         Ok(ReplicatedState { sources, ..ReplicatedState::decode(&encoded)? }.encode())
     }
 
-    /// Takes over a snapshot: applies entries from its end on. The caller has removed the messages that the snapshot
-    /// does not have. Messages behind the store's last one must come from the leader ([`Stream::fill`]).
+    /// Takes over a snapshot: applies entries from its end on. The caller has removed the messages
+    /// that the snapshot does not have. Messages behind the store's last one must come from the
+    /// leader ([`Stream::fill`]).
     pub fn follow_snapshot(&mut self, state: &ReplicatedState, now: Timestamp) {
         if let Some(replica) = &mut self.replica {
             (replica.batch, replica.truncation) = (None, Truncation::No);
-            // A snapshot inside the log of a reference leader may be older than the entries before it.
+            // A snapshot inside the log of a reference leader may be older than the entries before
+            // it.
             if state.last >= replica.position {
                 (replica.position, replica.failed) = (state.last, state.failed);
             }
@@ -596,8 +606,8 @@ impl Stream {
         self.settle(now);
     }
 
-    /// Takes over the positions of sources from a snapshot, once the store has reached its end. Until then, each
-    /// message of the catch-up would set its source back.
+    /// Takes over the positions of sources from a snapshot, once the store has reached its end.
+    /// Until then, each message of the catch-up would set its source back.
     fn adopt_sources(&mut self) {
         let Some(replica) = &mut self.replica else { return };
         let reached = replica.sources.take_if(|(last, _)| *last <= self.last_sequence);

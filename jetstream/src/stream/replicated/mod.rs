@@ -1,12 +1,14 @@
 //! A stream with replicas on several servers.
 //!
-//! The leader checks a message and proposes it ([`propose`]). Every replica stores what the RAFT group has
-//! committed, in the same order and at the same sequences ([`apply`]). The leader takes every decision that
-//! depends on local state, and writes it into the entry: a follower never decides otherwise.
+//! The leader checks a message and proposes it ([`propose`]). Every replica stores what the RAFT
+//! group has committed, in the same order and at the same sequences ([`apply`]). The leader takes
+//! every decision that depends on local state, and writes it into the entry: a follower never
+//! decides otherwise.
 //!
 //! Invariants:
-//! - The store holds only committed messages. After a restart it may be ahead of the log entries applied so far
-//!   (the `position`); replay then compares entries with the store instead of storing them again.
+//! - The store holds only committed messages. After a restart it may be ahead of the log entries
+//!   applied so far (the `position`); replay then compares entries with the store instead of
+//!   storing them again.
 //! - What an entry does to the store does not depend on the replica's configuration, which the meta
 //!   group changes at a different point of the log on each server: see [`StoreRules`].
 //! - A leader answers nothing that depends on a proposal before that proposal is applied.
@@ -34,7 +36,8 @@ pub use retention_scan::Demand;
 /// A message as the log of a replicated stream carries it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReplicatedMessage {
-    /// In the log: the number of messages proposed before it, refused ones included. In a catch-up: its sequence.
+    /// In the log: the number of messages proposed before it, refused ones included. In a catch-up:
+    /// its sequence.
     pub after: u64,
     /// The time that every replica stores it with.
     pub timestamp: Timestamp,
@@ -72,10 +75,12 @@ impl ReplicatedMessage {
     }
 }
 
-/// What the leader has decided about a message. The reference ignores this, and decides on each replica.
+/// What the leader has decided about a message. The reference ignores this, and decides on each
+/// replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Verdict {
-    /// The leader is a reference server: each replica checks `Nats-Expected-Last-Msg-Id` and interest itself.
+    /// The leader is a reference server: each replica checks `Nats-Expected-Last-Msg-Id` and
+    /// interest itself.
     #[default]
     Open,
     /// The message has passed all checks.
@@ -133,11 +138,13 @@ pub enum NotApplied {
 /// The state of a replica, as the cluster layer sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReplicaStatus {
-    /// Replay has ended and the store is a prefix of the stream without holes, so consumers may read it.
+    /// Replay has ended and the store is a prefix of the stream without holes, so consumers may
+    /// read it.
     pub is_consistent: bool,
     /// The replica is up to date with its leader, so it answers direct gets.
     pub is_current: bool,
-    /// This server runs all consumers assigned to the stream, so it can tell which messages none of them needs.
+    /// This server runs all consumers assigned to the stream, so it can tell which messages none of
+    /// them needs.
     pub knows_consumers: bool,
     /// Too few replicas have disk space for a quorum, so the leader refuses messages.
     pub lacks_space: bool,
@@ -154,13 +161,15 @@ pub(super) struct Replica {
     batch: Option<OpenBatch>,
     truncation: Truncation,
     leader: Option<Box<Leader>>,
-    /// The end of a snapshot that the store has not reached yet, and the positions of the sources there.
+    /// The end of a snapshot that the store has not reached yet, and the positions of the sources
+    /// there.
     sources: Option<(StreamSequence, BTreeMap<Vec<u8>, SourcePosition>)>,
     replica_status: ReplicaStatus,
     limits: QueueLimits,
     /// The first and the last sequence of messages that consumers may not need any more.
     review: Option<(StreamSequence, StreamSequence)>,
-    /// The last message came from a reference server, which proposes no removals for lack of interest.
+    /// The last message came from a reference server, which proposes no removals for lack of
+    /// interest.
     follows_reference: bool,
     /// A limit of the configuration has changed, and this server has not proposed that.
     pub(super) has_new_limits: bool,
@@ -239,7 +248,8 @@ impl Stream {
         self.replica.as_ref().is_some_and(|replica| replica.position < self.last_sequence)
     }
 
-    /// Whether the store is exactly what the applied entries make of it, so that a snapshot can replace them.
+    /// Whether the store is exactly what the applied entries make of it, so that a snapshot can
+    /// replace them.
     pub fn matches_log(&self) -> bool {
         let matches =
             |replica: &Replica| replica.position == self.last_sequence && replica.batch.is_none();

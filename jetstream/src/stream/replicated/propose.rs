@@ -1,8 +1,9 @@
 //! The leader's side of a replicated stream: checks that count what is in flight.
 //!
-//! A check reads the store. A message whose check depends on a proposal in flight waits in a queue until that
-//! proposal is applied, and so do the messages behind it. Most messages depend on none. The reference refuses
-//! such messages (10158, 10164); here the publisher gets the reply that an unreplicated stream would give.
+//! A check reads the store. A message whose check depends on a proposal in flight waits in a queue
+//! until that proposal is applied, and so do the messages behind it. Most messages depend on none.
+//! The reference refuses such messages (10158, 10164); here the publisher gets the reply that an
+//! unreplicated stream would give.
 
 use super::{BatchPlace, Change, ReplicatedMessage, StoreRules, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
@@ -24,7 +25,8 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 use sublist::subject::subject_has_wildcard;
 
-/// Proposals in flight beyond which messages wait: enough for a full pipe, and little enough for a route's buffer.
+/// Proposals in flight beyond which messages wait: enough for a full pipe, and little enough for a
+/// route's buffer.
 const WINDOW_MESSAGES: usize = 32_768;
 const WINDOW_BYTES: u64 = 16 << 20;
 /// The most queued messages that one turn takes in.
@@ -73,8 +75,8 @@ pub(super) struct Leader {
     proposed_bytes: u64,
     in_flight: VecDeque<InFlight>,
     bytes_in_flight: u64,
-    /// The subjects of the first `indexed` proposals in flight. Few checks ask for them, so the others are added
-    /// only when one does.
+    /// The subjects of the first `indexed` proposals in flight. Few checks ask for them, so the
+    /// others are added only when one does.
     subjects: HashMap<Bytes, SubjectInFlight, ahash::RandomState>,
     indexed: usize,
     ids: HashSet<Bytes, ahash::RandomState>,
@@ -211,7 +213,8 @@ impl Stream {
         self.replica.as_mut()?.leader.as_deref_mut()
     }
 
-    /// The bytes of the messages among the changes that [`Stream::take_proposals`] has; `None` if it has none.
+    /// The bytes of the messages among the changes that [`Stream::take_proposals`] has; `None` if
+    /// it has none.
     pub fn proposed_bytes(&self) -> Option<u64> {
         let leader = self.leader().filter(|leader| !leader.proposals.is_empty())?;
         Some(leader.proposed_bytes)
@@ -222,7 +225,8 @@ impl Stream {
         self.leader().map_or(0, |leader| leader.queued_bytes)
     }
 
-    /// The changes to propose, in order. The driver must propose all of them in one call, or end the leadership.
+    /// The changes to propose, in order. The driver must propose all of them in one call, or end
+    /// the leadership.
     pub fn take_proposals(&mut self) -> Vec<Change> {
         let Some(leader) = self.leader_mut() else { return Vec::new() };
         leader.proposed_bytes = 0;
@@ -243,7 +247,8 @@ impl Stream {
         }
     }
 
-    /// Handles a message at the leader, or queues it. A follower drops it; one that has not read its log yet refuses it.
+    /// Handles a message at the leader, or queues it. A follower drops it; one that has not read
+    /// its log yet refuses it.
     pub(in crate::stream) fn admit(&mut self, queued: Queued, now: Timestamp) -> Published {
         let Some(leader) = self.leader() else {
             // It has waited while the stream was synced for its first log.
@@ -313,21 +318,23 @@ impl Stream {
         self.leader().is_some_and(|leader| leader.is_unblocked) && !self.has_rollup()
     }
 
-    /// Whether the check of a message must wait for a block. What it displaces is loaded when it is applied.
+    /// Whether the check of a message must wait for a block. What it displaces is loaded when it is
+    /// applied.
     fn check_must_load(&mut self, message: &Inbound) -> bool {
         let access = self.access_of(&message.subject, &message.header, &message.payload);
         self.must_load(access.filter(|it| matches!(it, Access::Publish { last_of: Some(_), .. })))
     }
 
-    /// Tells the publishers of queued messages that this server does not lead any more. Those messages were never
-    /// proposed, so publishing them again is safe.
+    /// Tells the publishers of queued messages that this server does not lead any more. Those
+    /// messages were never proposed, so publishing them again is safe.
     pub(super) fn turn_away(&mut self, leader: Leader) {
         for queued in leader.queue.into_iter().filter(|queued| queued.link.is_none()) {
             self.refuse(&queued.message.reply, ErrorKind::ClusterNotAvail.into());
         }
     }
 
-    /// Whether the window is full, or the outcome of a message's check depends on a proposal in flight.
+    /// Whether the window is full, or the outcome of a message's check depends on a proposal in
+    /// flight.
     fn must_wait(&mut self, queued: &Queued) -> bool {
         let Some(leader) = self.leader() else { return false };
         if leader.purges > 0 {
@@ -377,7 +384,8 @@ impl Stream {
             || self.leader_mut().is_some_and(|leader| leader.subject(subject).is_some())
     }
 
-    /// Whether the message and those in flight may reach the limits of a stream that discards new messages.
+    /// Whether the message and those in flight may reach the limits of a stream that discards new
+    /// messages.
     fn is_nearly_full(&self, leader: &Leader, queued: &Queued) -> bool {
         let state = self.store.fast_state();
         let messages = state.messages + leader.in_flight.len() as u64;
@@ -395,8 +403,8 @@ impl Stream {
         self.leader_mut()?.subject(subject)?.counter.as_deref().cloned()
     }
 
-    /// Stores a checked message, or proposes it if the stream is replicated. `subject` is the one before the
-    /// stream's transform.
+    /// Stores a checked message, or proposes it if the stream is replicated. `subject` is the one
+    /// before the stream's transform.
     pub(in crate::stream) fn store_or_propose(
         &mut self,
         proposal: Proposal,
@@ -435,7 +443,8 @@ impl Stream {
         Published::Staged
     }
 
-    /// Proposes all checked messages of an atomic batch, each with its subject before the stream's transform.
+    /// Proposes all checked messages of an atomic batch, each with its subject before the stream's
+    /// transform.
     pub(in crate::stream) fn propose_batch(
         &mut self,
         id: &Bytes,
@@ -444,7 +453,8 @@ impl Stream {
     ) -> Result<(), ApiError> {
         messages.iter().try_for_each(|(proposal, subject)| check_lengths(proposal, subject))?;
         self.check_sequences_left(messages.len() as u64)?;
-        // A purge was proposed between two parts of the check. It may use up the sequences of the first messages.
+        // A purge was proposed between two parts of the check. It may use up the sequences of the
+        // first messages.
         if self.leader().is_some_and(|leader| leader.purges > 0) {
             return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
         }
@@ -459,7 +469,8 @@ impl Stream {
         Ok(())
     }
 
-    /// The time stamp of the next message: never before the last one, whichever server's clock gave that.
+    /// The time stamp of the next message: never before the last one, whichever server's clock gave
+    /// that.
     fn next_timestamp(&mut self, now: Timestamp) -> Timestamp {
         let Some(leader) = self.leader_mut() else { return now };
         let ahead = leader.latest.saturating_since(now);

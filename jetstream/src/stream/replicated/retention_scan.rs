@@ -1,8 +1,9 @@
 //! Finding the messages of a replicated interest or work-queue stream that no consumer needs.
 //!
-//! The leader usually proposes a removal as soon as it applies an acknowledgement. It cannot when the message is
-//! not applied here yet or a consumer is not running here yet, and an earlier leader may have ended before it
-//! did. Such sequences are noted as one range, which a review works through in parts.
+//! The leader usually proposes a removal as soon as it applies an acknowledgement. It cannot when
+//! the message is not applied here yet or a consumer is not running here yet, and an earlier leader
+//! may have ended before it did. Such sequences are noted as one range, which a review works
+//! through in parts.
 
 use crate::config::RetentionPolicy;
 use crate::store::filter::SubjectFilter;
@@ -15,8 +16,8 @@ use std::time::Duration;
 
 /// Messages that one part of a review looks at.
 const MAX_SCANNED_PER_TURN: usize = 250;
-/// How long a follower of a reference server keeps a message that no consumer takes: the leader may know of a
-/// consumer that this server has not heard of yet.
+/// How long a follower of a reference server keeps a message that no consumer takes: the leader may
+/// know of a consumer that this server has not heard of yet.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// The consumers' interest in one message.

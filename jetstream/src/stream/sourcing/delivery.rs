@@ -1,5 +1,5 @@
-//! Parses deliveries from an origin's consumer: the ack reply subject, and the header that records a stored
-//! message's source.
+//! Parses deliveries from an origin's consumer: the ack reply subject, and the header that records
+//! a stored message's source.
 
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::source_positions::SourcePosition;
@@ -61,8 +61,8 @@ pub(in crate::stream) fn is_control(header: &[u8], payload: &[u8]) -> bool {
     payload.is_empty() && header.starts_with(b"NATS/1.0 100 ")
 }
 
-/// The value of `Nats-Stream-Source` for a message of the source with this index name. The identity of
-/// the origin is the last field, if it is known.
+/// The value of `Nats-Stream-Source` for a message of the source with this index name. The identity
+/// of the origin is the last field, if it is known.
 pub(super) fn source_header(
     index_name: &str,
     sequence: u64,
@@ -85,8 +85,8 @@ pub(super) enum StoredFrom {
     Origin(String),
 }
 
-/// Reads the value of `Nats-Stream-Source`, in its present form and two older ones: the source, and the
-/// place the message had in its origin.
+/// Reads the value of `Nats-Stream-Source`, in its present form and two older ones: the source, and
+/// the place the message had in its origin.
 pub(super) fn read_source_header(value: &[u8]) -> Option<(StoredFrom, SourcePosition)> {
     let at = |sequence, identity: &str| SourcePosition { sequence, identity: identity.to_owned() };
     if value.starts_with(b"$JS.ACK.") {

@@ -32,7 +32,8 @@ const MIN_INTERVAL: Duration = Duration::from_secs(2);
 /// How much longer it takes with each failure.
 const BACKOFF: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(120);
-/// Each attempt is delayed by this much, plus a random part of it, to spread the requests of many streams.
+/// Each attempt is delayed by this much, plus a random part of it, to spread the requests of many
+/// streams.
 pub(super) const JITTER: Duration = Duration::from_millis(100);
 
 /// What a link is doing.
@@ -62,8 +63,8 @@ pub(super) enum Phase {
     Receiving { deliveries: SubscriptionId },
 }
 
-/// The API level that a request requires of the origin's server. An older server refuses, and is asked again with a
-/// lower level.
+/// The API level that a request requires of the origin's server. An older server refuses, and is
+/// asked again with a lower level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Level {
     /// It supports stream identities, which reveal a recreated origin.

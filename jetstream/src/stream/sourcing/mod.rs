@@ -105,8 +105,8 @@ impl Stream {
         self.sourcing.links.clear();
     }
 
-    /// Asks the origins to delete the consumers created for this stream. If a request is lost, the consumer expires
-    /// through inactivity.
+    /// Asks the origins to delete the consumers created for this stream. If a request is lost, the
+    /// consumer expires through inactivity.
     pub(super) fn delete_sourcing_consumers(&mut self) {
         for (source, name) in self.own_consumers(&self.config) {
             self.send_now(Outbound::plain(request::delete_subject(&source, &name), ""));
@@ -197,8 +197,8 @@ impl Stream {
         }
     }
 
-    /// Subscribes to the deliver subject of a provided consumer that did not answer, to notice its return before
-    /// the next attempt.
+    /// Subscribes to the deliver subject of a provided consumer that did not answer, to notice its
+    /// return before the next attempt.
     fn probe(&mut self, number: usize) {
         let id = self.sourcing.subscription();
         let Some(link) = self.sourcing.link_mut(number) else { return };
@@ -241,7 +241,8 @@ impl Stream {
         }
     }
 
-    /// Handles a message on one of this stream's subscriptions. Messages on dropped subscriptions are ignored.
+    /// Handles a message on one of this stream's subscriptions. Messages on dropped subscriptions
+    /// are ignored.
     pub fn received(&mut self, id: SubscriptionId, message: Inbound, now: Timestamp) {
         if self.is_replicated() {
             self.admit(Queued { message, link: Some(id) }, now);
@@ -251,7 +252,8 @@ impl Stream {
         self.settle(now);
     }
 
-    /// Whether the message is a stream message from the origin, not an API response, heartbeat or flow control.
+    /// Whether the message is a stream message from the origin, not an API response, heartbeat or
+    /// flow control.
     pub(super) fn is_delivery(&self, id: SubscriptionId, message: &Inbound) -> bool {
         let link = self.sourcing.links.iter().find(|link| link.subscription() == Some(id));
         link.is_some_and(|link| matches!(link.phase, Phase::Receiving { .. }))

@@ -38,8 +38,8 @@ fn or_all(subject: &str) -> &str {
     if subject.is_empty() { ">" } else { subject }
 }
 
-/// The name that identifies a source within its stream: origin, filters and destinations. `Nats-Stream-Source` adds
-/// sequence and subject to it.
+/// The name that identifies a source within its stream: origin, filters and destinations.
+/// `Nats-Stream-Source` adds sequence and subject to it.
 pub fn index_name(source: &StreamSource) -> String {
     let mut name = origin_name(&source.name, source.external.as_ref());
     if let Some(consumer) = &source.consumer {

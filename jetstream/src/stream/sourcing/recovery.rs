@@ -26,8 +26,8 @@ fn stored_subjects(source: &StreamSource) -> Vec<Vec<u8>> {
 }
 
 impl Stream {
-    /// Resumes the `wanted` links after the newest stored message from their source. The store remembers most
-    /// positions; the rest are found by scanning backwards from the last message.
+    /// Resumes the `wanted` links after the newest stored message from their source. The store
+    /// remembers most positions; the rest are found by scanning backwards from the last message.
     pub(super) fn recover_positions(&mut self, mut wanted: Vec<usize>) {
         if wanted.is_empty() {
             return;
@@ -73,8 +73,8 @@ impl Stream {
         }
     }
 
-    /// Records the position of a sourced message that the store does not note by itself: an interest
-    /// stream drops it, or a replica applies it before it has learned of its first source.
+    /// Records the position of a sourced message that the store does not note by itself: an
+    /// interest stream drops it, or a replica applies it before it has learned of its first source.
     pub(in crate::stream) fn record_source_position(&mut self, header: &[u8]) {
         if self.config.mirror.is_none()
             && let Some((StoredFrom::Source(name), position)) =

@@ -173,7 +173,8 @@ pub(super) fn create_body(origin: &str, config: &ConsumerConfig) -> Bytes {
     gojson::to_vec(&request).unwrap_or_default().into()
 }
 
-/// A random suffix for the consumer's name, for old servers that cannot recreate a consumer under the same name.
+/// A random suffix for the consumer's name, for old servers that cannot recreate a consumer under
+/// the same name.
 pub(super) fn unique_suffix(random: &mut Random) -> String {
     (0..8).map(|_| digit(random.next() >> 7)).collect()
 }
@@ -189,8 +190,8 @@ pub(super) struct CreateResponse {
 }
 
 impl CreateResponse {
-    /// Decodes the reply of an origin, which may be any subscriber of an external API prefix. `None`
-    /// if it is no JSON, or has a deliver subject or a sequence that this server cannot use.
+    /// Decodes the reply of an origin, which may be any subscriber of an external API prefix.
+    /// `None` if it is no JSON, or has a deliver subject or a sequence that this server cannot use.
     pub(super) fn decode(json: &[u8]) -> Option<CreateResponse> {
         let response: CreateResponse = serde_json::from_slice(json).ok()?;
         let subject = response.config.as_ref().map_or(&b""[..], |it| it.deliver_subject.as_bytes());

@@ -59,8 +59,8 @@ impl Stream {
         let responses = self.sourcing.subscription();
         let Some(link) = self.sourcing.link_mut(number) else { return };
         let prefix = request::reply_prefix(&link.source, requested.as_deref(), &self.context);
-        // Each attempt has a subject of its own, so that a late reply to the one before is not taken
-        // for the reply to this one.
+        // Each attempt has a subject of its own, so that a late reply to the one before is not
+        // taken for the reply to this one.
         let reply = Bytes::from(self.random.inbox(&prefix));
         self.outbox.push(StreamEffect::Subscribe { id: responses, subject: reply.clone() });
         let wait = if requested.is_some() { REPLY_TIMEOUT } else { RESET_TIMEOUT };
@@ -70,7 +70,8 @@ impl Stream {
     }
 
     /// Sends the request for a consumer again. The reply subject stays, so that the reply of a slow
-    /// origin still counts. The deliver subject changes, because each request may create a consumer.
+    /// origin still counts. The deliver subject changes, because each request may create a
+    /// consumer.
     pub(super) fn repeat_request(&mut self, number: usize, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         link.asks(now);
@@ -217,8 +218,8 @@ impl Stream {
         }
     }
 
-    /// Handles a refused request: restarts from the beginning if the origin was recreated, lowers the API level for
-    /// an older server, and otherwise retries later.
+    /// Handles a refused request: restarts from the beginning if the origin was recreated, lowers
+    /// the API level for an older server, and otherwise retries later.
     fn refused(
         &mut self,
         number: usize,
@@ -320,8 +321,8 @@ impl Stream {
         };
     }
 
-    /// Advances a mirror to where its consumer starts, skipping the sequences that the origin no longer has
-    /// or that lie before the configured start.
+    /// Advances a mirror to where its consumer starts, skipping the sequences that the origin no
+    /// longer has or that lie before the configured start.
     fn start_mirror_at(
         &mut self,
         delivered: u64,

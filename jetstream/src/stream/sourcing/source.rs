@@ -26,16 +26,16 @@ impl Stream {
             if is_next {
                 link.delivered = delivery.consumer_sequence;
             } else if delivery.consumer_sequence <= delivered && link.source.consumer.is_some() {
-                // The consumer that was provided counts anew, and may be that of another stream. What it
-                // delivers must not be acknowledged unseen.
+                // The consumer that was provided counts anew, and may be that of another stream.
+                // What it delivers must not be acknowledged unseen.
                 link.next_sequence = origin_sequence.saturating_add(1);
                 self.retry(number, now);
             }
             return;
         }
         if !is_next {
-            // Deliveries got lost, or the consumer counts anew. To wait until it has reached the old count would
-            // pass over messages.
+            // Deliveries got lost, or the consumer counts anew. To wait until it has reached the
+            // old count would pass over messages.
             link.next_sequence = origin_sequence.saturating_add(1);
             return self.retry(number, now);
         }

@@ -979,8 +979,8 @@ impl<'a> Lexer<'a> {
         self.pop()
     }
 
-    /// A word that begins like a number and goes on differently is a string, as passwords are; one of
-    /// digits and dots alone is a number with a slip, and gets the error.
+    /// A word that begins like a number and goes on differently is a string, as passwords are; one
+    /// of digits and dots alone is a number with a slip, and gets the error.
     fn string_or_slip(&mut self, error: impl Display) -> Step {
         let rest = self.input.get(self.start..).unwrap_or_default();
         let ends = |b: &u8| ends_word(char::from(*b)) && *b != b'/' && *b != b'#';

@@ -83,7 +83,8 @@ fn default_auth_timeout(tls: bool, tls_timeout: Duration) -> Duration {
 }
 
 impl Options {
-    /// The interval of a link's pings and how many may be unanswered: its block's, else the server's.
+    /// The interval of a link's pings and how many may be unanswered: its block's, else the
+    /// server's.
     #[must_use]
     pub fn link_pings(&self, interval: Duration, max: i64) -> (Duration, i64) {
         let interval = if interval.is_zero() { self.ping_interval } else { interval };

@@ -68,11 +68,13 @@ pub struct JetStreamOptions {
     pub meta_compact_sync: bool,
     /// `max_concurrent_io`.
     pub max_concurrent_io: i64,
-    /// `shards`, from 1 to [`MAX_SHARDS`]; `None` is one for each processor. The reference does not have it.
+    /// `shards`, from 1 to [`MAX_SHARDS`]; `None` is one for each processor. The reference does not
+    /// have it.
     pub shards: Option<usize>,
 }
 
-/// The maximum number of shards of JetStream. Each has two threads or more, and every list of streams asks all of them.
+/// The maximum number of shards of JetStream. Each has two threads or more, and every list of
+/// streams asks all of them.
 pub const MAX_SHARDS: usize = 256;
 
 impl JetStreamOptions {

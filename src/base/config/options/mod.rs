@@ -2,9 +2,9 @@
 //!
 //! Options come to be in layers: an empty tree, the command line's flags, the file, the flags
 //! again, then [`Options::apply_defaults`] fills what nobody set and
-//! [`validate`](crate::base::config::validate) checks what belongs together. Until the defaults are applied,
-//! zero, empty and `None` mean "not configured". Afterwards the tree is complete, lives in an
-//! `Arc<Options>` and does not change; a reload builds a new one and compares.
+//! [`validate`](crate::base::config::validate) checks what belongs together. Until the defaults are
+//! applied, zero, empty and `None` mean "not configured". Afterwards the tree is complete, lives in
+//! an `Arc<Options>` and does not change; a reload builds a new one and compares.
 
 pub mod account;
 pub mod auth;
@@ -330,7 +330,8 @@ impl Options {
         self.cluster.port.is_set() || self.gateway.port.is_set()
     }
 
-    /// Whether the server dials a leafnode connection for the system account that lets RAFT's traffic in.
+    /// Whether the server dials a leafnode connection for the system account that lets RAFT's
+    /// traffic in.
     pub fn shares_system_account_with_hub(&self) -> bool {
         let system = if self.system_account.is_empty() { "$SYS" } else { &self.system_account };
         let denies_raft =
@@ -342,7 +343,8 @@ impl Options {
     }
 
     /// Whether the server is told to join the JetStream domain of its hub, if that is its own. A
-    /// cluster does so unless `extension_hint` forbids it, a single server only if that asks for it.
+    /// cluster does so unless `extension_hint` forbids it, a single server only if that asks for
+    /// it.
     pub fn may_extend_domain(&self) -> bool {
         let hint = self.jetstream.extension_hint.to_lowercase();
         let is_wanted =

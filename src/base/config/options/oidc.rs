@@ -69,7 +69,8 @@ pub struct OidcRule {
     pub rate_limit: RateLimit,
 }
 
-/// Whether keys may be fetched from there: whoever can change them on the way can log in as anybody.
+/// Whether keys may be fetched from there: whoever can change them on the way can log in as
+/// anybody.
 pub(crate) fn is_secure_url(text: &str) -> bool {
     Url::parse(text).is_ok_and(|url| {
         let host = url.hostname();

@@ -30,7 +30,8 @@ pub struct WebsocketOptions {
     pub pass_cookie: String,
     /// `token_cookie`.
     pub token_cookie: String,
-    /// `authorization_header`, which the reference does not have: a bearer token in the upgrade logs in.
+    /// `authorization_header`, which the reference does not have: a bearer token in the upgrade
+    /// logs in.
     pub authorization_header: bool,
     /// `authorization { user }`.
     pub username: String,

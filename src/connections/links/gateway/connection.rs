@@ -1,8 +1,8 @@
 //! One gateway connection on its reactor.
 //!
-//! On an outbound connection, the other cluster sends its interest, which is added to the accounts' sublists, and
-//! this server sends messages. On an inbound one, this server sends its cluster's interest ([`GatewayInterestEncoder`]) and
-//! receives messages.
+//! On an outbound connection, the other cluster sends its interest, which is added to the accounts'
+//! sublists, and this server sends messages. On an inbound one, this server sends its cluster's
+//! interest ([`GatewayInterestEncoder`]) and receives messages.
 
 use super::manager::{DialedGateway, Gateways, ReplyRoute};
 use crate::base::closed::ClosedState;
@@ -44,8 +44,8 @@ use std::sync::Arc;
 /// The most unknown accounts for which one peer is sent `A-`.
 const MAX_REFUSED: usize = 4096;
 
-/// A placeholder for all subscriptions that a cluster in optimistic mode may have. Gateways send no origin, so it
-/// cannot collide with a real subscription.
+/// A placeholder for all subscriptions that a cluster in optimistic mode may have. Gateways send no
+/// origin, so it cannot collide with a real subscription.
 const ANYTHING: Interest<'static> = Interest {
     origin: b"*",
     account: b"",
@@ -269,7 +269,8 @@ impl Gateway {
         self.notify_cluster();
     }
 
-    /// Assumes interest in all accounts that a cluster in optimistic mode has not switched to interest-only mode.
+    /// Assumes interest in all accounts that a cluster in optimistic mode has not switched to
+    /// interest-only mode.
     fn assume_interest(&mut self) {
         let (server, Some(link)) = (&self.link_state.server, &self.link_state.link) else { return };
         if link.filter.with_refusals(|_| ()).is_none() {
@@ -314,7 +315,8 @@ impl Gateway {
         }
     }
 
-    /// Handles `RS+` or `RS-`: a change of interest or, in optimistic mode, of the subjects that the peer refuses.
+    /// Handles `RS+` or `RS-`: a change of interest or, in optimistic mode, of the subjects that
+    /// the peer refuses.
     fn change_interest(&mut self, io: &mut Io<'_>, what: &Interest<'_>, ends: bool) {
         let Some(link) = self.link_state.link.as_ref().filter(|link| !link.shown.accepted) else {
             let text = "Received RS+ from gateway on inbound connection";

@@ -1,5 +1,5 @@
-//! All gateways of this server: the listening port, the thread that dials other clusters, and the routing of
-//! replies back to the requesting server.
+//! All gateways of this server: the listening port, the thread that dials other clusters, and the
+//! routing of replies back to the requesting server.
 
 use crate::base::advertise::join_host_port;
 use crate::base::config::options::Options;
@@ -268,7 +268,8 @@ impl Gateways {
         let others = state.engine.others().filter(|(_, urls)| !urls.is_empty());
         others
             .map(|(name, gateway_urls)| Info {
-                // A server without gateway support takes this id for a server that it need not connect to.
+                // A server without gateway support takes this id for a server that it need not
+                // connect to.
                 server_id: format!("GW{own}"),
                 gateway: name.clone(),
                 gateway_urls,

@@ -1,4 +1,5 @@
-//! All leafnode connections of this server: the listening port, and the thread that dials the configured remotes.
+//! All leafnode connections of this server: the listening port, and the thread that dials the
+//! configured remotes.
 
 use super::credentials::log_restrictions;
 use crate::base::advertise::join_host_port;
@@ -99,8 +100,8 @@ fn identity(options: &RemoteLeafOptions) -> (Vec<String>, &str, &str, &str) {
     (urls, &options.local_account, &options.credentials, options.nkey.expose())
 }
 
-/// Whether a connection survives a change of its remote's block. TLS changes affect only new handshakes, and the
-/// connection handles compression changes itself.
+/// Whether a connection survives a change of its remote's block. TLS changes affect only new
+/// handshakes, and the connection handles compression changes itself.
 fn keeps_connection(old: &RemoteLeafOptions, new: &RemoteLeafOptions) -> bool {
     let apart = |options: &RemoteLeafOptions| RemoteLeafOptions {
         tls: None,
@@ -172,7 +173,8 @@ fn endpoint(url: &Url) -> Endpoint {
 }
 
 impl Leafnodes {
-    /// Creates the leafnode state, or returns `None` if no leafnodes are configured. The port listens at `address`.
+    /// Creates the leafnode state, or returns `None` if no leafnodes are configured. The port
+    /// listens at `address`.
     ///
     /// # Errors
     /// TLS cannot be used as configured.
@@ -285,8 +287,8 @@ impl Leafnodes {
         self.remotes.read().iter().find(|remote| remote.place == place).cloned()
     }
 
-    /// Records the reactor and token of a remote's connection. Returns `false` if a reload has removed or changed
-    /// the remote.
+    /// Records the reactor and token of a remote's connection. Returns `false` if a reload has
+    /// removed or changed the remote.
     pub fn place(&self, remote: &Remote, reactor: usize, token: Token) -> bool {
         self.connections.lock().insert(remote.place, (reactor, token));
         let remotes = self.remotes.read();

@@ -1,9 +1,9 @@
 //! One route connection on its reactor, from the handshake to message delivery.
 //!
-//! The engine behind [`Cluster::with`] runs the handshake; this connection carries out its orders. Once the route
-//! is registered, the peer's subscriptions are added to the accounts' sublists ([`RemoteInterest`]), local interest
-//! is sent to the peer ([`InterestSender`]), and messages are delivered straight from the read buffer, with no lock per
-//! message.
+//! The engine behind [`Cluster::with`] runs the handshake; this connection carries out its orders.
+//! Once the route is registered, the peer's subscriptions are added to the accounts' sublists
+//! ([`RemoteInterest`]), local interest is sent to the peer ([`InterestSender`]), and messages are
+//! delivered straight from the read buffer, with no lock per message.
 //!
 //! A route is never held back for a slow client: it carries everybody's traffic.
 
@@ -400,8 +400,8 @@ impl LinkInput for Route {
                     &what,
                 ) {
                     if self.link_state.server.gateways().is_some() {
-                        // A remote cluster learns this whole cluster's interest from the one server it dials, so
-                        // that server needs the account.
+                        // A remote cluster learns this whole cluster's interest from the one server
+                        // it dials, so that server needs the account.
                         self.interest.fetch_account(self.link_state.server.core(), account);
                     }
                     let (account, subject) =
@@ -542,7 +542,8 @@ pub(crate) fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     (!shown.is_empty()).then_some((before, shown))
 }
 
-/// Returns reply, sizes and payload as one slice, if the input has them exactly as clients are sent them.
+/// Returns reply, sizes and payload as one slice, if the input has them exactly as clients are sent
+/// them.
 pub(crate) fn tail_of<'a>(input: &'a [u8], message: &link::Message<'_>) -> Option<&'a [u8]> {
     let start = message.payload_start;
     parser::line::tail(

@@ -1,7 +1,8 @@
 //! All routes of this server: the route engine behind a lock, and the thread that runs its timers.
 //!
-//! Connections call [`Cluster::with`] during the handshake and when they close, never for a message. The engine's
-//! orders for other connections are carried out by their reactors ([`Message::RunCommands`]).
+//! Connections call [`Cluster::with`] during the handshake and when they close, never for a
+//! message. The engine's orders for other connections are carried out by their reactors
+//! ([`Message::RunCommands`]).
 
 use crate::base::advertise::connect_urls;
 use crate::base::config::options::Options;
@@ -33,7 +34,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// The protocol level that this server announces to peers: it supports accounts and message tracing.
+/// The protocol level that this server announces to peers: it supports accounts and message
+/// tracing.
 pub(crate) const LINK_PROTOCOL: i64 = 3;
 
 /// The first protocol level with message tracing.
@@ -381,7 +383,8 @@ impl Cluster {
         self.engine.lock().routes.take_commands(id)
     }
 
-    /// Returns whether this server solicits the connection's peer, and whether that route is configured.
+    /// Returns whether this server solicits the connection's peer, and whether that route is
+    /// configured.
     pub fn is_solicited(&self, id: u64) -> (bool, bool) {
         self.engine.lock().routes.is_solicited(ConnectionId(id))
     }
@@ -468,7 +471,8 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
             let attempt = wanted.attempt;
             let text =
                 format_args!("Error trying to connect to route (attempt {attempt}): {error}");
-            // Every server is meant to be among its own routes. The name may get more addresses later.
+            // Every server is meant to be among its own routes. The name may get more addresses
+            // later.
             if error != ONLY_ITSELF && is_reported(&server.core().options(), attempt, wanted.again)
             {
                 server.core().log.errorf(text);

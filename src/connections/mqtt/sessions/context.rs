@@ -8,8 +8,8 @@ use std::collections::{HashMap, HashSet, VecDeque};
 /// The maximum number of requests in flight. JetStream drops requests that overflow its own queue.
 pub const MAX_REQUESTED: usize = 256;
 
-/// How long the marker of a removed retained message stays. Streams that source the retained messages must copy it
-/// first, or they keep the message for good.
+/// How long the marker of a removed retained message stays. Streams that source the retained
+/// messages must copy it first, or they keep the message for good.
 pub(super) const MARKER_MS: u64 = 1_000;
 /// The maximum number of markers that wait for their deletion. Beyond that, the oldest goes early.
 pub(super) const MAX_MARKERS: usize = 65_536;
@@ -60,7 +60,8 @@ pub(super) struct SessionContext {
     /// The deadline and id of each request in flight, in request order.
     deadlines: VecDeque<(u64, u64)>,
     /// No request is late before this time: the timeout starts again whenever JetStream answers the
-    /// oldest request. On a slow disk, [`MAX_REQUESTED`] new consumers take longer than one timeout.
+    /// oldest request. On a slow disk, [`MAX_REQUESTED`] new consumers take longer than one
+    /// timeout.
     patient_until: u64,
     /// Requests that wait for their turn.
     backlog: VecDeque<(u64, Request)>,
@@ -167,7 +168,8 @@ impl SessionContext {
         }
     }
 
-    /// Gives up the pending deletions: in a stream that is created again, their sequences belong to other messages.
+    /// Gives up the pending deletions: in a stream that is created again, their sequences belong to
+    /// other messages.
     pub(super) fn forget_markers(&mut self) {
         self.markers.clear();
         self.marked.clear();

@@ -1,7 +1,8 @@
 //! One job for a session, from its first JetStream request to the outcome sent to its connection.
 //!
-//! A [`Flow`] takes its next step whenever all its requests are answered. A job that changes the session loads the
-//! record first and stores it last, on the condition that the stored record is still the one it loaded.
+//! A [`Flow`] takes its next step whenever all its requests are answered. A job that changes the
+//! session loads the record first and stores it last, on the condition that the stored record is
+//! still the one it loaded.
 
 use super::budget::ConsumerBudget;
 use super::context::{Purpose, SessionContext};
@@ -44,7 +45,8 @@ enum Stage {
 struct Needed {
     /// The filter's number; `None` for the consumer of PUBREL packets.
     filter: Option<usize>,
-    /// Its key in the record; empty for shared subscriptions, whose consumers follow from group and filter.
+    /// Its key in the record; empty for shared subscriptions, whose consumers follow from group and
+    /// filter.
     sid: String,
     config: ConsumerConfig,
     is_new: bool,
@@ -145,7 +147,8 @@ impl Flow {
         }
     }
 
-    /// Wakes a flow that waits for its connection to take retained messages, to see whether it still should.
+    /// Wakes a flow that waits for its connection to take retained messages, to see whether it
+    /// still should.
     pub(super) fn interrupt_retained(&mut self) {
         self.is_ready |= self.stage == Stage::Retaining;
     }
@@ -297,7 +300,8 @@ impl Flow {
         step
     }
 
-    /// Takes the first step. Returns `None` if the job continues at once, with or without loading the record.
+    /// Takes the first step. Returns `None` if the job continues at once, with or without loading
+    /// the record.
     fn begin(
         &mut self,
         hash: IdHash,
@@ -715,7 +719,8 @@ impl Flow {
             .iter()
             .any(|job| matches!(job.work, Task::Connect(_) | Task::Yield { .. }));
         if session.connection != Some(connection) || is_taken_over {
-            // The connection has lost the session or is about to, so stop loading retained messages.
+            // The connection has lost the session or is about to, so stop loading retained
+            // messages.
             self.retaining = RetainedMessages::default();
             return if self.open == 0 { Step::Done } else { Step::Goes };
         }

@@ -1,6 +1,6 @@
-//! Migration from servers before 2.10, which kept one stream per session and all retained messages under one
-//! subject. It runs when the current streams are set up, before clients are served. An old
-//! stream without a session record is left alone.
+//! Migration from servers before 2.10, which kept one stream per session and all retained messages
+//! under one subject. It runs when the current streams are set up, before clients are served. An
+//! old stream without a session record is left alone.
 
 use super::context::Purpose;
 use super::streams::Streams;
@@ -57,7 +57,8 @@ pub(super) fn steps_for_retained(config: &Value) -> Vec<Step> {
     if let Some(last) = last.as_object_mut() {
         last.insert("max_msgs_per_subject".to_owned(), one_each);
     }
-    // Set the per-subject limit last: while all messages share one subject, it would keep only one of them.
+    // Set the per-subject limit last: while all messages share one subject, it would keep only one
+    // of them.
     vec![Step::Configure(first), Step::Next(0), Step::Configure(last)]
 }
 

@@ -1,16 +1,17 @@
 //! The sessions of one account on this server.
 //!
 //! An engine without sockets and threads. Its driver dispatches [`Command`]s of connections
-//! ([`Sessions::command`]), answers of JetStream ([`Sessions::replied`]) and the time ([`Sessions::tick`],
-//! at [`Sessions::next_deadline`]), and carries out the [`Effect`]s ([`Sessions::poll_effect`]) after each
-//! call.
+//! ([`Sessions::command`]), answers of JetStream ([`Sessions::replied`]) and the time
+//! ([`Sessions::tick`], at [`Sessions::next_deadline`]), and carries out the [`Effect`]s
+//! ([`Sessions::poll_effect`]) after each call.
 //!
-//! Session state is stored in JetStream; the engine only knows who is connected. An offline session therefore takes
-//! no memory, and every change begins by loading the record. Jobs for one client id run one at a time. At most
-//! [`MAX_REQUESTED`] requests are in flight and the rest are queued, so that thousands of devices can connect at once.
+//! Session state is stored in JetStream; the engine only knows who is connected. An offline session
+//! therefore takes no memory, and every change begins by loading the record. Jobs for one client id
+//! run one at a time. At most [`MAX_REQUESTED`] requests are in flight and the rest are queued, so
+//! that thousands of devices can connect at once.
 //!
-//! Invariants: a connection gets its session only after the previous connection has left; two jobs never work on
-//! one session at the same time.
+//! Invariants: a connection gets its session only after the previous connection has left; two jobs
+//! never work on one session at the same time.
 
 mod budget;
 mod context;
@@ -42,7 +43,8 @@ use streams::Streams;
 use sweep::Sweep;
 use timers::Timers;
 
-/// How long after a takeover a client id counts as flapping, and how long a flapping client waits for its rejection.
+/// How long after a takeover a client id counts as flapping, and how long a flapping client waits
+/// for its rejection.
 const JAIL_MS: u64 = 1_000;
 /// How long a new connection waits for the old one of the same client id to leave.
 const EVICTION_MS: u64 = 5_000;
@@ -89,9 +91,11 @@ pub struct Command {
 /// See [`Command`].
 #[derive(Clone, Debug)]
 pub enum Work {
-    /// An authenticated client requests its session. Answered by [`Outcome::Connected`] or a refusal.
+    /// An authenticated client requests its session. Answered by [`Outcome::Connected`] or a
+    /// refusal.
     Connect(Connect),
-    /// It subscribes. Answered by [`Outcome::Subscribed`], then [`Outcome::Retained`] if that was wanted.
+    /// It subscribes. Answered by [`Outcome::Subscribed`], then [`Outcome::Retained`] if that was
+    /// wanted.
     Subscribe(Subscribe),
     /// It unsubscribes from these filters. Answered by [`Outcome::Unsubscribed`].
     Unsubscribe(Vec<String>),
@@ -121,7 +125,8 @@ pub struct Connect {
 pub struct Subscribe {
     /// The requested filters.
     pub filters: Vec<RequestedFilter>,
-    /// Whether the record must be updated. It need not be if the session ends with its connection and has no consumers.
+    /// Whether the record must be updated. It need not be if the session ends with its connection
+    /// and has no consumers.
     pub recorded: bool,
     /// Unacknowledged messages that the client takes. Its new consumers deliver no more than that.
     pub receive_maximum: u16,
@@ -270,8 +275,8 @@ pub enum Effect {
     Ask(u64, Request),
     /// Send an outcome to a connection.
     Tell(u64, Outcome),
-    /// Close a connection because another one has taken its client id. The text is logged for the old connection if
-    /// the new one is on another server.
+    /// Close a connection because another one has taken its client id. The text is logged for the
+    /// old connection if the new one is on another server.
     Expel(u64, Option<String>),
     /// Log that a connection replaces another one.
     NotifyReplaced {
@@ -422,8 +427,8 @@ impl Sessions {
         due.into_iter().chain(self.context.next_deadline()).min()
     }
 
-    /// Prepares for a shutdown: refuses new connections, and publishes wills without their delay, since
-    /// they are only in memory.
+    /// Prepares for a shutdown: refuses new connections, and publishes wills without their delay,
+    /// since they are only in memory.
     pub fn stop(&mut self, now: u64) {
         self.is_stopping = true;
         self.sweeps.clear();
@@ -586,8 +591,8 @@ impl Sessions {
         }
     }
 
-    /// The sequence in a publish acknowledgement, unless it is from another domain: the streams on the
-    /// other side of a leafnode reply too, and count differently.
+    /// The sequence in a publish acknowledgement, unless it is from another domain: the streams on
+    /// the other side of a leafnode reply too, and count differently.
     fn stored_sequence(&self, json: &[u8]) -> Option<u64> {
         let response = ApiResponse::read(json).ok()?;
         let domain = self.context.settings.session_domain.trim_end_matches('.');
@@ -793,8 +798,8 @@ impl Session {
         self.flow.as_ref().is_some_and(|flow| connects(&flow.job)) || self.jobs.iter().any(connects)
     }
 
-    /// A new connection cancels the delayed will if it resumes the session. Otherwise the session has
-    /// ended, and the will is due.
+    /// A new connection cancels the delayed will if it resumes the session. Otherwise the session
+    /// has ended, and the will is due.
     fn settle_will(&mut self, resumes: bool, context: &mut SessionContext) {
         if let Some(will) = self.will.take().filter(|_| !resumes) {
             context.effect(Effect::Publish(will.messages));

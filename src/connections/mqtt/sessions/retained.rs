@@ -1,8 +1,8 @@
 //! Loading the retained messages for new subscriptions.
 //!
-//! Each subscription queries JetStream, which has the latest state across servers and restarts. A literal filter
-//! takes one request; a wildcard filter first lists the matching subjects. Messages go to the connection in
-//! batches, as fast as it accepts them.
+//! Each subscription queries JetStream, which has the latest state across servers and restarts. A
+//! literal filter takes one request; a wildcard filter first lists the matching subjects. Messages
+//! go to the connection in batches, as fast as it accepts them.
 
 use super::context::{Purpose, SessionContext};
 use super::{ApiResponse, Failure};
@@ -110,7 +110,8 @@ impl RetainedMessages {
         let subject = stored.subject.strip_prefix(RETAINED_PREFIX)?.to_owned();
         match Retained::decode(stored.header(), stored.payload()) {
             Ok(retained) if retained.payload.is_empty() => {
-                // A removal marker that was copied from another stream, or whose server stopped before deleting it.
+                // A removal marker that was copied from another stream, or whose server stopped
+                // before deleting it.
                 if retained.origin == context.settings.server {
                     context.delete_marker_later(stored.seq);
                 }

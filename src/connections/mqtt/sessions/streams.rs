@@ -1,4 +1,5 @@
-//! The streams that an account's sessions need. They are looked up for the first client, and created if missing.
+//! The streams that an account's sessions need. They are looked up for the first client, and
+//! created if missing.
 
 use super::context::Purpose;
 use super::migration::steps_for_retained;

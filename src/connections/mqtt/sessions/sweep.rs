@@ -1,5 +1,6 @@
-//! Background sweeps over an account's streams. They remove sessions that should have ended while the server was
-//! down, and retained messages whose publishers have lost the permission to publish them.
+//! Background sweeps over an account's streams. They remove sessions that should have ended while
+//! the server was down, and retained messages whose publishers have lost the permission to publish
+//! them.
 
 use super::context::Purpose;
 use super::{ApiResponse, Due, Effect, Failure, IdHash, Job, Sessions, Task};
@@ -52,8 +53,8 @@ impl Sessions {
         self.sweep();
     }
 
-    /// The permissions of users have changed: removes retained messages of this server whose publishers may
-    /// not publish them any more.
+    /// The permissions of users have changed: removes retained messages of this server whose
+    /// publishers may not publish them any more.
     pub fn review_retained(&mut self, validate: PublishCheck, now: u64) {
         self.context.now = now;
         if self.has_streams() {
@@ -124,7 +125,8 @@ impl Sessions {
         self.sweep();
     }
 
-    /// Takes up a session whose timer or connection was lost with its server: it ends, or will expire.
+    /// Takes up a session whose timer or connection was lost with its server: it ends, or will
+    /// expire.
     fn end_if_left(&mut self, message: &api::StoredMessage) {
         let Ok(record) = Record::decode(&message.payload()) else { return };
         let hash = IdHash::of(&record.id);

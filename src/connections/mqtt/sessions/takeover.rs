@@ -1,9 +1,10 @@
 //! What two servers tell each other when an MQTT 5 client with a will moves from one to the other.
 //!
-//! The old server has the will. It must cancel it, or publish it before the new connection publishes
-//! anything: a retained "offline" must not replace the new "online". So the new server sends a
-//! [`Takeover::Request`] and delays its CONNACK until [`Takeover::Done`]. If that does not come in time,
-//! it stores the session's record anyway, and the old server drops the will when it sees that.
+//! The old server has the will. It must cancel it, or publish it before the new connection
+//! publishes anything: a retained "offline" must not replace the new "online". So the new server
+//! sends a [`Takeover::Request`] and delays its CONNACK until [`Takeover::Done`]. If that does not
+//! come in time, it stores the session's record anyway, and the old server drops the will when it
+//! sees that.
 
 use super::IdHash;
 use serde::{Deserialize, Serialize};
@@ -27,7 +28,8 @@ impl Takeover {
     /// The token that marks these messages.
     pub const KIND: &str = "TO";
 
-    /// The subject for a server; `None` if that is no hash, since clients can forge records and requests.
+    /// The subject for a server; `None` if that is no hash, since clients can forge records and
+    /// requests.
     pub fn subject(server: &str, session: IdHash) -> Option<String> {
         let server = IdHash::parse(server.as_bytes())?;
         Some(format!("$MQTT.JSA.{server}.{}.{session}", Takeover::KIND))

@@ -414,7 +414,8 @@ fn retained_messages_come_in_parts_until_the_last() {
     assert!(world.log.iter().any(|line| line.contains("invalid retained message flags")));
 }
 
-/// A marker was deleted as soon as it was stored or read, sometimes before a sourcing stream had copied it.
+/// A marker was deleted as soon as it was stored or read, sometimes before a sourcing stream had
+/// copied it.
 #[test]
 fn removal_markers_stay_long_enough_to_be_copied() {
     let mut world = World::new();

@@ -1,4 +1,5 @@
-//! Families of samples as text: each has one buffer, into which its samples are written as they come.
+//! Families of samples as text: each has one buffer, into which its samples are written as they
+//! come.
 
 use super::help;
 use crate::base::histogram::Snapshot;
@@ -199,7 +200,8 @@ impl Families {
             self.by_name.iter().map(|(name, f)| 2 * name.len() + f.samples.len() + 160).sum();
         let mut out = String::with_capacity(length);
         for (name, family) in self.by_name {
-            // A counter's family name includes `_total` in the Prometheus format, but not in OpenMetrics.
+            // A counter's family name includes `_total` in the Prometheus format, but not in
+            // OpenMetrics.
             let ending = match (format, family.kind) {
                 (Format::Prometheus, "counter") => "_total",
                 _ => "",

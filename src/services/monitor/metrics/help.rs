@@ -1,6 +1,7 @@
 //! The help texts of the metric families.
 //!
-//! Each line of `help.txt` is a name with its default prefix, a space, and the text. A counter's name has no `_total`.
+//! Each line of `help.txt` is a name with its default prefix, a space, and the text. A counter's
+//! name has no `_total`.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;

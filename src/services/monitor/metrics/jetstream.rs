@@ -1,5 +1,5 @@
-//! The figures of JetStream, by the names and labels of the exporter: of the server, of accounts, of
-//! streams (at most [`MAX_STREAMS`]), and where that is asked for of consumers (at most
+//! The figures of JetStream, by the names and labels of the exporter: of the server, of accounts,
+//! of streams (at most [`MAX_STREAMS`]), and where that is asked for of consumers (at most
 //! [`MAX_CONSUMERS`]).
 
 use super::families::{Families, Labels, labelled};

@@ -1,5 +1,5 @@
-//! Metrics of a JetStream cluster, which the exporter does not have: the meta group, the state of each RAFT group,
-//! and the lag of each replica.
+//! Metrics of a JetStream cluster, which the exporter does not have: the meta group, the state of
+//! each RAFT group, and the lag of each replica.
 
 use super::families::{Families, labelled};
 use super::jetstream::{MAX_CONSUMERS, MAX_STREAMS, PREFIX};

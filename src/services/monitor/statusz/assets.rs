@@ -1,8 +1,8 @@
 //! The rows of streams and consumers.
 //!
-//! The assignments say what exists and where, so an asset has a row even if all of its servers are down. Its figures
-//! come only from the server that reports itself as its leader: a follower does not know a consumer's backlog, or how
-//! far the other replicas are.
+//! The assignments say what exists and where, so an asset has a row even if all of its servers are
+//! down. Its figures come only from the server that reports itself as its leader: a follower does
+//! not know a consumer's backlog, or how far the other replicas are.
 
 use super::State;
 use super::gather::Gathered;
@@ -18,11 +18,11 @@ use std::time::Duration;
 
 /// A consumer keeps up if it would deliver its pending messages within this many seconds.
 const KEEPS_UP_SECONDS: f64 = 3.0;
-/// A replica that is not current counts as behind when it lacks this many entries, or has been silent for this many
-/// nanoseconds. A busy follower always lacks a few.
+/// A replica that is not current counts as behind when it lacks this many entries, or has been
+/// silent for this many nanoseconds. A busy follower always lacks a few.
 const BEHIND: (u64, u64) = (100, 3_000_000_000);
-/// An asset that was created within this time need not have a leader yet. Clients create consumers all the time, and
-/// each would raise an alert.
+/// An asset that was created within this time need not have a leader yet. Clients create consumers
+/// all the time, and each would raise an alert.
 const NEW: Duration = Duration::from_secs(5);
 /// The most subjects of one row, and the most characters of each.
 const MAX_SUBJECTS: (usize, usize) = (10, 200);
@@ -222,7 +222,8 @@ impl<T> Evidence<'_, T> {
     /// `is_offline` tells the servers that cannot be reached.
     fn verdict(&self, is_offline: &dyn Fn(&str) -> bool) -> Verdict<'_, T> {
         let peers = self.peers();
-        // A server that has lost the asset, or has not joined its group yet, reports itself as the leader of its report.
+        // A server that has lost the asset, or has not joined its group yet, reports itself as the
+        // leader of its report.
         let members = || {
             self.reports.iter().filter(|report| {
                 let has_group = report.group.is_some_and(|group| !group.raft_group.is_empty());
@@ -258,7 +259,8 @@ impl<T> Evidence<'_, T> {
             named.peek().is_some() && named.all(|it| it.is_empty() || is_offline(it));
         let lacks_quorum = 2 * with_role(Role::Offline).count() >= peers.len();
         let state = if leader.is_some() && lacks_quorum {
-            // The leader takes several seconds to notice and step down, and commits nothing meanwhile.
+            // The leader takes several seconds to notice and step down, and commits nothing
+            // meanwhile.
             problems.insert(0, "no quorum".to_owned());
             State::Unavailable
         } else if leader.is_some() {
@@ -377,7 +379,8 @@ impl<'a> Assets<'a> {
         rows
     }
 
-    /// The rows of consumers: those without figures first, then those that are behind, the largest backlog first.
+    /// The rows of consumers: those without figures first, then those that are behind, the largest
+    /// backlog first.
     pub(super) fn consumer_rows(
         &self,
         servers: &[ServerRow],
@@ -402,7 +405,8 @@ impl<'a> Assets<'a> {
         rows
     }
 
-    /// `figures` gets the leader's report, and the previous figures if they came from the same server's clock.
+    /// `figures` gets the leader's report, and the previous figures if they came from the same
+    /// server's clock.
     fn rows<T, F>(
         &self,
         all: &BTreeMap<Key<'a>, Evidence<'a, T>>,
@@ -502,7 +506,8 @@ fn rate(before: (Clock, u64), after: (Clock, u64)) -> Option<f64> {
 mod tests {
     use super::*;
 
-    /// The verdict on an asset that is assigned to `peers`, given the leader that each reporting server names.
+    /// The verdict on an asset that is assigned to `peers`, given the leader that each reporting
+    /// server names.
     fn verdict(peers: &str, named: &[(&str, &str)], offline: &str) -> (State, Option<String>) {
         let group = |(_, leader): &(&str, &str)| Group {
             raft_group: "G".to_owned(),

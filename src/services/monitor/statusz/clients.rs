@@ -26,7 +26,8 @@ pub(super) struct Client {
     account: String,
     address: String,
     lang: String,
-    /// The mean of its shares of the messages and of the bytes of all clients. The shares of all add up to 1.
+    /// The mean of its shares of the messages and of the bytes of all clients. The shares of all
+    /// add up to 1.
     share: f64,
     /// Per second: messages and bytes from it, messages and bytes to it.
     rates: [f64; 4],
@@ -35,7 +36,8 @@ pub(super) struct Client {
 }
 
 impl Clients {
-    /// Samples all connections. The rates of one that `previous` lacks are those since it connected.
+    /// Samples all connections. The rates of one that `previous` lacks are those since it
+    /// connected.
     pub(super) fn sample(server: &ServerCore, previous: Option<&Clients>) -> Clients {
         let at = Instant::now();
         let passed = previous.map_or(Duration::MAX, |it| at.saturating_duration_since(it.at));

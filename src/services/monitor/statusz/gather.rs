@@ -1,8 +1,9 @@
-//! Asks the servers of the cluster for their monitoring documents, with the requests of the system account.
+//! Asks the servers of the cluster for their monitoring documents, with the requests of the system
+//! account.
 //!
-//! The servers are this one, those that it has routes to, and the members of its meta group. Each is asked by its id:
-//! a ping would also reach every leafnode that shares the system account. A first round fetches totals, and the second
-//! asks only for the details that fit the bounds below.
+//! The servers are this one, those that it has routes to, and the members of its meta group. Each
+//! is asked by its id: a ping would also reach every leafnode that shares the system account. A
+//! first round fetches totals, and the second asks only for the details that fit the bounds below.
 
 use super::assets::Settings;
 use super::reports::{Gatewayz, Healthz, Jsz, Leafz, Varz, extended_varz};
@@ -24,7 +25,8 @@ use std::time::{Duration, Instant};
 
 /// The most servers that are asked.
 const MAX_SERVERS: usize = 64;
-/// The most accounts, streams, consumers and leafnodes that one server is asked for. Each takes up to about 1 kB.
+/// The most accounts, streams, consumers and leafnodes that one server is asked for. Each takes up
+/// to about 1 kB.
 const MAX_ITEMS_OF_SERVER: usize = 25_000;
 /// The same for all servers together.
 const MAX_ITEMS: usize = 100_000;
@@ -110,7 +112,8 @@ impl Pending<'_> {
     }
 }
 
-/// Requests a document from another server; for this server, `own` makes it. `None` without a system account.
+/// Requests a document from another server; for this server, `own` makes it. `None` without a
+/// system account.
 fn ask<'a, T: Serialize>(
     server: &ServerServices,
     report: &Report,
@@ -185,7 +188,8 @@ fn gather_details(server: &ServerServices, reports: &mut [&mut Report]) -> usize
         let plan = Plan::new(report.totals.as_ref().unwrap_or(&none), leafnodes, &mut budget);
         let items = u32::try_from(plan.items).unwrap_or(u32::MAX);
         let deadline = Instant::now() + TIMEOUT + TIMEOUT_PER_ITEM * items;
-        // Configurations are left out: their size is up to the clients, and the assignments have them.
+        // Configurations are left out: their size is up to the clients, and the assignments have
+        // them.
         let details =
             json!({ "streams": true, "consumer": plan.consumers, "limit": MAX_ITEMS_OF_SERVER });
         let details = ("JSZ", &*details.to_string());
@@ -220,7 +224,8 @@ fn gather_details(server: &ServerServices, reports: &mut [&mut Report]) -> usize
     MAX_ITEMS - budget
 }
 
-/// This server's streams, read like those of the others. A single server has no assignments, and adds the settings.
+/// This server's streams, read like those of the others. A single server has no assignments, and
+/// adds the settings.
 fn own_details(server: &ServerServices, consumers: bool) -> Option<Jsz> {
     let config = running(server)?.settings().clustered.is_none();
     let requested =
@@ -251,7 +256,8 @@ mod tests {
 
     #[test]
     fn a_server_is_asked_only_for_what_fits() {
-        // Streams, consumers, leafnodes and the budget; then what is asked for, its items, and whether that is a part.
+        // Streams, consumers, leafnodes and the budget; then what is asked for, its items, and
+        // whether that is a part.
         for (counts, budget, expected) in [
             ([0, 0, 0], MAX_ITEMS, ([false, false, false], 0, false)),
             ([9, 10_000, 5], MAX_ITEMS, ([true, true, true], 10_015, false)),

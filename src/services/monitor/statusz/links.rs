@@ -1,4 +1,5 @@
-//! The rows of gateways and leafnodes: the connections of each server, and the configured ones that it lacks.
+//! The rows of gateways and leafnodes: the connections of each server, and the configured ones that
+//! it lacks.
 
 use super::State;
 use super::gather::Report;
@@ -15,7 +16,8 @@ pub(super) struct LinkRow {
     pub kind: &'static str,
     /// The server of this cluster that has the link.
     pub server: String,
-    /// The cluster or server at the other end, or the addresses of a leafnode remote that is not connected.
+    /// The cluster or server at the other end, or the addresses of a leafnode remote that is not
+    /// connected.
     pub name: String,
     /// Empty for a gateway.
     pub account: String,
@@ -63,7 +65,8 @@ pub(super) fn rows(reports: &BTreeMap<String, Report>) -> Vec<LinkRow> {
         for leaf in leafs.unwrap_or_default() {
             add("leafnode", &leaf.name, &leaf.account, State::Ok, Some(leaf));
         }
-        // The documents do not say which remote a connection is for: one is missing for sure if its account has none.
+        // The documents do not say which remote a connection is for: one is missing for sure if its
+        // account has none.
         for remote in &varz.leaf.remotes {
             let account = Some(&*remote.local_account).filter(|name| !name.is_empty());
             let account = account.unwrap_or(GLOBAL_ACCOUNT);

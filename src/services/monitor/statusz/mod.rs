@@ -1,13 +1,14 @@
 //! `/statusz`: the figures of the status page, for the whole cluster.
 //!
 //! * [`gather`] asks the servers for their monitoring documents, of which [`reports`] reads a part;
-//! * [`snapshot`] joins them into rows of [`servers`], [`assets`] (streams and consumers) and [`links`], and adds this
-//!   server's [`clients`];
+//! * [`snapshot`] joins them into rows of [`servers`], [`assets`] (streams and consumers) and
+//!   [`links`], and adds this server's [`clients`];
 //! * [`selection`] filters, sorts and cuts the rows for one request.
 //!
-//! The port has no login, so requests never decide how much work the cluster does: all of them are answered from one
-//! cached snapshot. One thread at a time gathers the next one, only while there are requests, and after a pause that
-//! grows with the size of the last one. A figure that no server has reported is `null`.
+//! The port has no login, so requests never decide how much work the cluster does: all of them are
+//! answered from one cached snapshot. One thread at a time gathers the next one, only while there
+//! are requests, and after a pause that grows with the size of the last one. A figure that no
+//! server has reported is `null`.
 
 mod assets;
 mod clients;
@@ -34,13 +35,16 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// The shortest pause between two gatherings.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
-/// The pause for each replica, account or leafnode that was gathered: 7.5 s for 10,000 consumers with three replicas.
+/// The pause for each replica, account or leafnode that was gathered: 7.5 s for 10,000 consumers
+/// with three replicas.
 const PAUSE_PER_ITEM: Duration = Duration::from_micros(250);
 /// A snapshot is dropped when no request has come for this long after its pause.
 const KEPT: Duration = Duration::from_secs(15);
-/// How long the request that starts a gathering waits for it, before it is answered from the previous snapshot.
+/// How long the request that starts a gathering waits for it, before it is answered from the
+/// previous snapshot.
 const SHORT_WAIT: Duration = Duration::from_millis(150);
-/// How long a request waits when there is no previous snapshot. It holds one of the few render threads meanwhile.
+/// How long a request waits when there is no previous snapshot. It holds one of the few render
+/// threads meanwhile.
 const FIRST_WAIT: Duration = Duration::from_secs(10);
 
 /// The cached snapshot.
@@ -103,7 +107,8 @@ impl Status {
         }
     }
 
-    /// The latest snapshot, or `None` if the first one is not ready in time. Starts a gathering if one is due.
+    /// The latest snapshot, or `None` if the first one is not ready in time. Starts a gathering if
+    /// one is due.
     fn snapshot(&self, server: &Arc<ServerServices>) -> Option<Arc<Snapshot>> {
         let mut cache = self.cache.lock();
         let begins = cache.begin(Instant::now());

@@ -1,5 +1,5 @@
-//! The parts of a server's monitoring documents that the status page reads. Go servers send the same documents,
-//! without [`Extension`].
+//! The parts of a server's monitoring documents that the status page reads. Go servers send the
+//! same documents, without [`Extension`].
 
 use super::assets::Settings;
 use super::certificate_days;
@@ -9,7 +9,8 @@ use crate::services::server::ServerServices;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The reply to `VARZ` with the option `status_page`: the usual document, and an extension under that name.
+/// The reply to `VARZ` with the option `status_page`: the usual document, and an extension under
+/// that name.
 pub(crate) fn extended_varz(server: &ServerServices) -> impl Serialize + use<> {
     #[derive(Serialize)]
     struct Extended {
@@ -54,8 +55,8 @@ impl TryFrom<String> for Clock {
 }
 
 impl Clock {
-    /// The time since `earlier`; `None` if that is Go's zero time. A document is stamped before it is filled, so a time in
-    /// it may be a little later: that counts as no time.
+    /// The time since `earlier`; `None` if that is Go's zero time. A document is stamped before it
+    /// is filled, so a time in it may be a little later: that counts as no time.
     pub(super) fn since(self, earlier: Clock) -> Option<std::time::Duration> {
         let passed = self.0.duration_since(earlier.0).try_into().unwrap_or_default();
         (earlier.0.as_second() > 0).then_some(passed)

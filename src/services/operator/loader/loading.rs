@@ -1,9 +1,9 @@
 //! Loads accounts, and the accounts that they import from, without blocking.
 //!
-//! A [`Load`] is one requested account. Each account that it needs has one [`LookUp`] at a time, shared between
-//! loads. Local resolvers answer at once, a URL resolver through
-//! [`Fetches`](crate::services::operator::resolver::fetches::Fetches), and other NATS servers by messages. When a
-//! load has all its claims, they are applied, exporters first.
+//! A [`Load`] is one requested account. Each account that it needs has one [`LookUp`] at a time,
+//! shared between loads. Local resolvers answer at once, a URL resolver through
+//! [`Fetches`](crate::services::operator::resolver::fetches::Fetches), and other NATS servers by
+//! messages. When a load has all its claims, they are applied, exporters first.
 
 use super::requests;
 use super::{AccountLoader, BOOTSTRAP_INTERVAL, Command, Done, SLOW_FETCH, unix_now};
@@ -82,7 +82,8 @@ pub(super) struct Loading {
     pub(super) bootstrapping: bool,
 }
 
-/// A new account whose stored streams JetStream is opening. Its logins wait, or they would find no streams.
+/// A new account whose stored streams JetStream is opening. Its logins wait, or they would find no
+/// streams.
 pub(super) struct Opening {
     load: u64,
     account: Arc<Account>,
@@ -202,7 +203,8 @@ impl AccountLoader {
         Ok(())
     }
 
-    /// Handles another server's response to a lookup. An empty one is ignored, since other servers may have the claims.
+    /// Handles another server's response to a lookup. An empty one is ignored, since other servers
+    /// may have the claims.
     pub(super) fn lookup_response(&mut self, message: &Received<'_>) {
         if message.body.is_empty() {
             return;
@@ -383,7 +385,8 @@ impl AccountLoader {
         self.loading.settling.insert(number, (then, result));
         let commands = self.commands.clone();
         let settled = move || {
-            // This fails only if the account loader has stopped, and then it has completed all loads.
+            // This fails only if the account loader has stopped, and then it has completed all
+            // loads.
             let _ = commands.send(Command::Settled(number));
         };
         if !handle.is_some_and(|handle| handle.set_accounts(stored, settled)) {
@@ -391,7 +394,8 @@ impl AccountLoader {
         }
     }
 
-    /// Makes the logins of a new account wait until its load is settled, and so JetStream answers its requests.
+    /// Makes the logins of a new account wait until its load is settled, and so JetStream answers
+    /// its requests.
     fn hold_logins(&mut self, name: &str, load: u64) {
         if self.server.jetstream().is_some() {
             let account = self.server.core().account_registry().get_or_make(name);

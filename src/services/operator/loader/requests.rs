@@ -110,8 +110,8 @@ impl AccountLoader {
         }
     }
 
-    /// Handles a claims update without a directory. Returns `None` if the response is sent later, once the claims
-    /// are in force.
+    /// Handles a claims update without a directory. Returns `None` if the response is sent later,
+    /// once the claims are in force.
     fn update_loaded(&mut self, account: &str, message: &Received<'_>) -> Option<Outcome> {
         let of = account.to_owned();
         let token = match updates::check(account, message.body) {
@@ -129,8 +129,8 @@ impl AccountLoader {
         }
     }
 
-    /// Handles a claims update with a directory. Returns `None` if the response is sent later, once the claims are
-    /// in force.
+    /// Handles a claims update with a directory. Returns `None` if the response is sent later, once
+    /// the claims are in force.
     fn update_stored(&mut self, account: Option<&str>, message: &Received<'_>) -> Option<Outcome> {
         let stored = self.store_update(account, message.body);
         let (of, updated) = match stored {
@@ -145,8 +145,8 @@ impl AccountLoader {
         self.apply_stored(&of, Some(replied)).err().map(|()| outcome)
     }
 
-    /// Stores claims. Returns their account and the response text, or as `Err` the final outcome if they must not
-    /// be applied.
+    /// Stores claims. Returns their account and the response text, or as `Err` the final outcome if
+    /// they must not be applied.
     fn store_update(
         &mut self,
         account: Option<&str>,
@@ -199,7 +199,8 @@ impl AccountLoader {
         }
     }
 
-    /// Applies newly stored claims if their account is loaded, then runs `then`. An error has already been logged.
+    /// Applies newly stored claims if their account is loaded, then runs `then`. An error has
+    /// already been logged.
     fn apply_stored(&mut self, account: &str, then: Option<OnLoaded>) -> Result<(), ()> {
         if !self.is_loaded(account) {
             return Ok(());
@@ -267,7 +268,8 @@ impl AccountLoader {
         }
     }
 
-    /// Sends one batch of the claims that other servers have requested, so that logins are served between batches.
+    /// Sends one batch of the claims that other servers have requested, so that logins are served
+    /// between batches.
     pub(super) fn pack(&mut self) {
         let Some(mut packing) = self.packing.pop_front() else { return };
         let Some(directory) = self.resolver.directory() else { return };

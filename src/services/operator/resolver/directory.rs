@@ -1,12 +1,12 @@
 //! Account claims in a directory: one file `<account>.jwt` for each.
 //!
-//! The directory is indexed when it is opened; files added later are indexed on first use. A file is written under
-//! a temporary name and renamed, so a crash leaves the old or the new version. An update or deletion is durable
-//! before it is acknowledged.
+//! The directory is indexed when it is opened; files added later are indexed on first use. A file
+//! is written under a temporary name and renamed, so a crash leaves the old or the new version. An
+//! update or deletion is durable before it is acknowledged.
 //!
-//! Claims are untrusted input. They are stored only under a valid account public key, since any other name could be
-//! a path, and only if a trusted operator issued them: other claims would replace good ones and lock the account's
-//! users out after the next start.
+//! Claims are untrusted input. They are stored only under a valid account public key, since any
+//! other name could be a path, and only if a trusted operator issued them: other claims would
+//! replace good ones and lock the account's users out after the next start.
 
 use crate::base::config::options::operator::{DeleteMode, DirectoryResolver};
 use crate::base::jwt::{Base, decode_account, decode_generic};
@@ -47,8 +47,8 @@ pub struct Directory {
     /// The trusted operator keys.
     trusted: BTreeSet<String>,
     limit: usize,
-    /// Whether it is a cache, which evicts the least recently used entry when full. With `ttl`, it also drops
-    /// entries unused for that many seconds.
+    /// Whether it is a cache, which evicts the least recently used entry when full. With `ttl`, it
+    /// also drops entries unused for that many seconds.
     evicts: bool,
     ttl: Option<i64>,
     delete: DeleteMode,
@@ -65,7 +65,8 @@ fn error_text(error: &io::Error) -> String {
 }
 
 impl Directory {
-    /// Opens the directory, creating it if necessary. It accepts only claims issued by the `trusted` keys.
+    /// Opens the directory, creating it if necessary. It accepts only claims issued by the
+    /// `trusted` keys.
     ///
     /// # Errors
     /// Returns a message for the operator.
@@ -129,14 +130,15 @@ impl Directory {
         String::from_utf8(content).ok()
     }
 
-    /// Decodes a JWT's base claims. Returns `None` for an untrusted issuer, so that the file counts as missing and
-    /// trusted claims can replace it.
+    /// Decodes a JWT's base claims. Returns `None` for an untrusted issuer, so that the file counts
+    /// as missing and trusted claims can replace it.
     fn trusted_base(&self, token: &str) -> Option<Base> {
         let base = decode_generic(token).ok()?.base;
         self.trusted.contains(&base.issuer).then_some(base)
     }
 
-    /// Rescans the directory and forgets files that are gone. Returns the accounts whose claims have changed.
+    /// Rescans the directory and forgets files that are gone. Returns the accounts whose claims
+    /// have changed.
     ///
     /// # Errors
     /// Returns a message for the operator.
@@ -193,7 +195,8 @@ impl Directory {
         true
     }
 
-    /// Stores claims unless the existing ones are the same or newer. Returns whether it stored them.
+    /// Stores claims unless the existing ones are the same or newer. Returns whether it stored
+    /// them.
     ///
     /// # Errors
     /// Returns a message for the sender.
@@ -217,7 +220,8 @@ impl Directory {
         self.put(account, token, &new, now)
     }
 
-    /// Stores explicitly pushed claims, however old they are. Returns whether they differ from the existing ones.
+    /// Stores explicitly pushed claims, however old they are. Returns whether they differ from the
+    /// existing ones.
     ///
     /// # Errors
     /// Returns a message for the sender.
@@ -252,8 +256,8 @@ impl Directory {
         Ok(true)
     }
 
-    /// Deletes the claims of accounts; missing ones count as deleted. Returns the deleted accounts, and the errors
-    /// for the others.
+    /// Deletes the claims of accounts; missing ones count as deleted. Returns the deleted accounts,
+    /// and the errors for the others.
     pub fn delete(&mut self, accounts: &[String]) -> (Vec<String>, Vec<String>) {
         if !self.allows_delete() {
             let refused = accounts.iter().map(|_| "store is not set up to for delete".to_owned());
@@ -299,8 +303,9 @@ impl Directory {
         claims.is_some_and(|claims| jetstream_limits(&claims).is_some())
     }
 
-    /// Removes expired entries and returns their accounts. A full directory keeps the file of an account with
-    /// JetStream: after a restart, only that tells its streams from those of an account that cannot be looked up.
+    /// Removes expired entries and returns their accounts. A full directory keeps the file of an
+    /// account with JetStream: after a restart, only that tells its streams from those of an
+    /// account that cannot be looked up.
     pub fn expire(&mut self, now: i64) -> Vec<String> {
         let over = self.entries.iter().filter(|(_, entry)| entry.until <= now);
         let over: Vec<String> = over.map(|(account, _)| account.clone()).collect();
@@ -346,8 +351,8 @@ impl Directory {
         self.read(account).map(|token| format!("{account}|{token}"))
     }
 
-    /// Merges a line `account|claims` from another server, unless the local claims are newer. Returns the account
-    /// if its claims changed.
+    /// Merges a line `account|claims` from another server, unless the local claims are newer.
+    /// Returns the account if its claims changed.
     ///
     /// # Errors
     /// The text for the log.

@@ -1,6 +1,7 @@
-//! Fetches claims from a URL resolver on threads that start on demand and end when idle, so that the loader never
-//! waits. A slow response delays only its own account. When fetches queue up, the newest is served first, so a
-//! flood of requests for unknown accounts delays others by at most one fetch.
+//! Fetches claims from a URL resolver on threads that start on demand and end when idle, so that
+//! the loader never waits. A slow response delays only its own account. When fetches queue up, the
+//! newest is served first, so a flood of requests for unknown accounts delays others by at most one
+//! fetch.
 
 use crate::base::thread_pool::{Order, ThreadPool};
 use std::io;
@@ -8,7 +9,8 @@ use std::sync::Arc;
 
 /// The most concurrent fetches; each takes a thread for at most 1.9 s.
 const MAX_THREADS: usize = 1024;
-/// The most queued fetches; beyond that the oldest one fails. Connections wait only a few seconds anyway.
+/// The most queued fetches; beyond that the oldest one fails. Connections wait only a few seconds
+/// anyway.
 const MAX_WAITING: usize = 4096;
 
 /// Receives an account's name and the result of its fetch.

@@ -73,8 +73,8 @@ mod tests {
     use std::io::{Read, Write};
     use std::net::TcpListener;
 
-    /// Answers requests, one after the other, and returns them. Connections stay open until the last
-    /// one is answered.
+    /// Answers requests, one after the other, and returns them. Connections stay open until the
+    /// last one is answered.
     fn reply_to_all<T>(texts: Vec<T>) -> (String, std::thread::JoinHandle<Vec<String>>)
     where
         T: AsRef<[u8]> + Send + 'static,

@@ -1,5 +1,5 @@
-//! The account resolvers. Only the loader uses them, and it may block on the disk. A URL resolver is
-//! queried through [`fetches`], and other NATS servers by the loader itself.
+//! The account resolvers. Only the loader uses them, and it may block on the disk. A URL resolver
+//! is queried through [`fetches`], and other NATS servers by the loader itself.
 
 pub(crate) mod directory;
 pub(crate) mod fetches;
@@ -51,7 +51,8 @@ pub(crate) fn warn_of_claims(tokens: &BTreeMap<String, String>, log: &Logger) {
 }
 
 impl Resolver {
-    /// Opens the configured resolver and stores the preloaded claims. `now` is in seconds since the epoch.
+    /// Opens the configured resolver and stores the preloaded claims. `now` is in seconds since the
+    /// epoch.
     ///
     /// # Errors
     /// Returns a message for the operator.
@@ -64,7 +65,8 @@ impl Resolver {
         Ok(Some(resolver))
     }
 
-    /// Creates the configured resolver, without preloading claims or checking that its server responds.
+    /// Creates the configured resolver, without preloading claims or checking that its server
+    /// responds.
     ///
     /// # Errors
     /// Returns a message for the operator.
@@ -123,7 +125,8 @@ impl Resolver {
         }
     }
 
-    /// Stores explicitly pushed claims, however old they are. Returns whether they differ from the existing ones.
+    /// Stores explicitly pushed claims, however old they are. Returns whether they differ from the
+    /// existing ones.
     ///
     /// # Errors
     /// Returns a message for the sender.
@@ -136,7 +139,8 @@ impl Resolver {
         }
     }
 
-    /// Stores claims; a directory accepts only newer ones. Returns whether they differ from the existing ones.
+    /// Stores claims; a directory accepts only newer ones. Returns whether they differ from the
+    /// existing ones.
     ///
     /// # Errors
     /// Returns a message for the sender.

@@ -80,8 +80,8 @@ impl World {
         !self.managed && running.any(|it| it.raft.members().peers.contains(&self.servers[at].id))
     }
 
-    /// Whether a new server must wait, because `_meta_` is still being founded by others, or another
-    /// new server has not joined it yet.
+    /// Whether a new server must wait, because `_meta_` is still being founded by others, or
+    /// another new server has not joined it yet.
     fn must_wait_to_join(&self, at: usize) -> bool {
         let (committed, members) = &self.members;
         let is_too_early = committed.0 == 0 && !members.peers.contains(&self.servers[at].id);

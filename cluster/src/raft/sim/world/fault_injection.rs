@@ -20,8 +20,9 @@ pub(super) enum DamagePattern {
     /// Like `WithLeader`, after this member has been cut off. The damaged one has lost its log's
     /// end, and gets some of it again from old messages.
     WithLateEntries(usize),
-    /// A group of two has gained a third member while its follower was cut off. The leader loses its
-    /// disk and the new member is cut off: the follower takes the leader's empty vote for everybody's.
+    /// A group of two has gained a third member while its follower was cut off. The leader loses
+    /// its disk and the new member is cut off: the follower takes the leader's empty vote for
+    /// everybody's.
     WithUnknownMember {
         leader: usize,
         newcomer: usize,

@@ -1,5 +1,5 @@
-//! Scenarios that random faults rarely produce. In each, a leader is cut off with entries that no other member has,
-//! and a successor is elected. Every fourth seed runs these and no other faults.
+//! Scenarios that random faults rarely produce. In each, a leader is cut off with entries that no
+//! other member has, and a successor is elected. Every fourth seed runs these and no other faults.
 
 use std::time::Duration;
 

@@ -7,8 +7,8 @@ use jetstream::disk::Disk;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Scales a stream under load, and cuts the power of its leader or of all servers after so many steps. Whether the
-/// change was still under way then.
+/// Scales a stream under load, and cuts the power of its leader or of all servers after so many
+/// steps. Whether the change was still under way then.
 fn scale_with_power_loss((from, to): (usize, usize), steps: u64, hits_all: bool) -> bool {
     let cluster = TestCluster::with(3, Settings::default(), steps << 8);
     let mut cluster = half_consumed(cluster, replicas(from), json!({}));
@@ -41,8 +41,8 @@ fn scale_with_power_loss((from, to): (usize, usize), steps: u64, hits_all: bool)
     is_under_way
 }
 
-/// A server that lost its power just as it became the only replica took its last log for an orphan, and deleted it
-/// while it was replayed. `SCALING_STRIDE=1` tries every step.
+/// A server that lost its power just as it became the only replica took its last log for an orphan,
+/// and deleted it while it was replayed. `SCALING_STRIDE=1` tries every step.
 #[test]
 fn a_power_loss_at_any_step_of_scaling_loses_nothing_that_was_acknowledged() {
     let stride =
@@ -70,7 +70,8 @@ fn an_unreplicated_stream_starts_when_it_has_all_its_consumers() {
     assert_eq!(cluster.consume("c69", 2), ["for the last", "again"]);
 }
 
-/// A source's consumer releases what it has acknowledged when it is opened. The other consumer was not there yet.
+/// A source's consumer releases what it has acknowledged when it is opened. The other consumer was
+/// not there yet.
 #[test]
 fn no_consumer_releases_messages_before_the_others_are_open() {
     let mut cluster =

@@ -1,8 +1,8 @@
 //! Applying the committed entries of a stream's group to this server's replica.
 //!
-//! An entry that cannot be applied yet stays first in line ([`Progress::unfinished`]): the store is leased to
-//! another thread, a purge is running, earlier messages are being fetched, the disk is full, or the turn is over.
-//! Such a replica is *stalled*, and is looked at again in every turn.
+//! An entry that cannot be applied yet stays first in line ([`Progress::unfinished`]): the store is
+//! leased to another thread, a purge is running, earlier messages are being fetched, the disk is
+//! full, or the turn is over. Such a replica is *stalled*, and is looked at again in every turn.
 //!
 //! Invariant: entries are applied in order, each after the one before it has ended.
 
@@ -29,7 +29,8 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-/// A new leader acknowledges messages of its predecessor up to this age: older ones have no publisher waiting.
+/// A new leader acknowledges messages of its predecessor up to this age: older ones have no
+/// publisher waiting.
 const REPLY_WITHIN: Duration = Duration::from_secs(10);
 
 /// A stream replica's progress in applying its log.
@@ -37,14 +38,16 @@ const REPLY_WITHIN: Duration = Duration::from_secs(10);
 pub(super) struct Progress {
     /// The group's log is open.
     pub is_open: bool,
-    /// The log's last entry when it was opened. Publishers of entries up to it are already answered, or have given up.
+    /// The log's last entry when it was opened. Publishers of entries up to it are already
+    /// answered, or have given up.
     pub replayed_through: Index,
     /// Replay has ended. Until then the store may be truncated, or hold messages removed long ago.
     pub is_replayed: bool,
-    /// The commit index of the peer from whose store messages were last fetched. Until that entry is
-    /// applied, a key may lack both its old value and its new one.
+    /// The commit index of the peer from whose store messages were last fetched. Until that entry
+    /// is applied, a key may lack both its old value and its new one.
     pub fetched_at: Index,
-    /// The last entry that was committed while this server led. It answers those even after it has stepped down.
+    /// The last entry that was committed while this server led. It answers those even after it has
+    /// stepped down.
     pub led_through: Index,
     /// A snapshot that the store must install before anything else.
     pub snapshot: Option<ReplicatedState>,
@@ -55,7 +58,8 @@ pub(super) struct Progress {
     /// The outcome of the job for `snapshot`, until the replica resumes.
     followed: Option<StoreResult<()>>,
     pub catch_up: Option<CatchUp>,
-    /// The end of the last catch-up. No log here has the messages up to it, so only a sync of the store keeps them.
+    /// The end of the last catch-up. No log here has the messages up to it, so only a sync of the
+    /// store keeps them.
     pub fetched: StreamSequence,
     /// Bytes of entries applied since the last snapshot.
     pub bytes: usize,
@@ -63,7 +67,8 @@ pub(super) struct Progress {
     pub is_frozen: bool,
     /// The failure ends when the store takes messages again.
     pub retries: bool,
-    /// When the replica was last seen up to date with a leader. For an idle one, up to a second in the future.
+    /// When the replica was last seen up to date with a leader. For an idle one, up to a second in
+    /// the future.
     pub current_at: Option<Time>,
     /// When `current_at` was last set after a replay, a catch-up or a repair.
     pub whole_since: Time,
@@ -100,7 +105,7 @@ enum Step {
     Stalled,
 }
 
-/// Whether a replica must wait for a task that loads blocks before it stores `message`.
+/// Whether a replica must wait for a job that loads blocks before it stores `message`.
 pub(super) fn awaits_blocks(
     stream: StreamId,
     message: &ReplicatedMessage,
@@ -155,7 +160,8 @@ impl StreamReplica {
         self.update_status(cx);
     }
 
-    /// Fails a replica after a store error. If the disk is only full, the replica resumes when space is free.
+    /// Fails a replica after a store error. If the disk is only full, the replica resumes when
+    /// space is free.
     pub(super) fn store_failed(&mut self, error: &StoreError, cx: &mut ClusterContext<'_>) {
         self.fail(error.to_string(), cx);
         self.progress.retries = error.is_passing();
@@ -211,7 +217,8 @@ impl StreamReplica {
         }
     }
 
-    /// Applies a record's entries to a replica, starting at `from`. Returns whether all were applied.
+    /// Applies a record's entries to a replica, starting at `from`. Returns whether all were
+    /// applied.
     pub(in crate::shard::replica) fn apply(
         &mut self,
         record: &Arc<Record>,
@@ -300,7 +307,8 @@ impl StreamReplica {
                     }
                 }
             }
-            // The purge may lend the store to another thread, so earlier entries must be finished first.
+            // The purge may lend the store to another thread, so earlier entries must be finished
+            // first.
             Ok(StreamOp::Purge(purge)) => return self.begin_purge(purge, cx),
             Ok(StreamOp::Marker(marker)) => return self.apply_marker(marker, cx),
             Err(error) => {
@@ -309,7 +317,8 @@ impl StreamReplica {
             }
         };
         match applied {
-            // The next message must find the stream as the roll-up leaves it, wherever this replica's turn ends.
+            // The next message must find the stream as the roll-up leaves it, wherever this
+            // replica's turn ends.
             Ok(()) if cx.engine.stream(self.stream).is_some_and(Stream::has_rollup) => Step::Began,
             Ok(()) => Step::Done,
             Err(why) => self.not_applied(why, cx),
@@ -405,7 +414,8 @@ impl StreamReplica {
         Step::Began
     }
 
-    /// Takes the result of a job on the store. A purge or deletion that has failed is applied again.
+    /// Takes the result of a job on the store. A purge or deletion that has failed is applied
+    /// again.
     pub(in crate::shard::replica) fn end_job(
         &mut self,
         event: ShardEvent,
@@ -475,8 +485,9 @@ mod tests {
     use serde_json::json;
     use std::time::Duration;
 
-    /// Commits entries whose operations are written as `m` (a message), `a2` (the second message of batch `a`) or `a2!`
-    /// (which commits the batch), separated by spaces. Each payload is that text, and then so many dots.
+    /// Commits entries whose operations are written as `m` (a message), `a2` (the second message of
+    /// batch `a`) or `a2!` (which commits the batch), separated by spaces. Each payload is that
+    /// text, and then so many dots.
     fn forge(cluster: &mut TestCluster, entries: &[&str], padding: usize) {
         let mut after = cluster.extent("S")[2];
         for entry in entries {

@@ -1,15 +1,18 @@
-//! Catch-up from store to store: a replica fetches from its leader the messages that are no longer in any log.
+//! Catch-up from store to store: a replica fetches from its leader the messages that are no longer
+//! in any log.
 //!
-//! The replica asks on the assignment's sync subject. The leader sends messages and gaps in order, and the replica
-//! acknowledges each message once stored, which bounds the bytes in flight. The replica applies no log entries
-//! meanwhile. Stored messages survive a restart, after which the replica asks for the rest.
+//! The replica asks on the assignment's sync subject. The leader sends messages and gaps in order,
+//! and the replica acknowledges each message once stored, which bounds the bytes in flight. The
+//! replica applies no log entries meanwhile. Stored messages survive a restart, after which the
+//! replica asks for the rest.
 //!
 //! The leader's side is [`crate::shard::replica::catchup_sender`].
 //!
 //! Invariants:
 //! * A replica has at most one open request, and takes messages only from that request's inbox.
-//! * The leader's positions in its sources are durable before the last entry is stored. A replica that restarts with
-//!   that entry does not ask again, and the messages that showed the positions may be in no store or log any more.
+//! * The leader's positions in its sources are durable before the last entry is stored. A replica
+//!   that restarts with that entry does not ask again, and the messages that showed the positions
+//!   may be in no store or log any more.
 
 use super::StreamReplica;
 use super::apply::{StoreJob, awaits_blocks};
@@ -46,24 +49,25 @@ const MAX_REQUESTED: usize = 32;
 /// JSON. The messages that showed them may be removed. They may be ahead of that entry, but cover
 /// only committed messages, which the replica applies before it leads.
 pub(crate) const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
-/// The header of that entry with the sender's commit index. Its store lacks the messages that entries
-/// up to there have replaced, so the replica must not be read before it has applied those.
+/// The header of that entry with the sender's commit index. Its store lacks the messages that
+/// entries up to there have replaced, so the replica must not be read before it has applied those.
 pub(crate) const COMMIT_INDEX: &str = "Nats-Commit-Index";
 
 /// The catch-up of a replica on this server.
 pub(crate) struct CatchUp {
     /// The subject on which the messages arrive; empty between two requests.
     inbox: String,
-    /// The last sequence that the replica needs. In a repair: 0 if replay restores the messages after its position.
+    /// The last sequence that the replica needs. In a repair: 0 if replay restores the messages
+    /// after its position.
     last: StreamSequence,
     /// Set if the replica fetches lost messages rather than those after its last one.
     repair: Option<Repair>,
     /// Messages received but not yet stored.
     messages: VecDeque<Incoming>,
     bytes: usize,
-    /// A task applies [`Repairs`], or the replica has not resumed since.
+    /// A job applies [`Repairs`], or the replica has not resumed since.
     has_task: bool,
-    /// The [`SOURCE_POSITIONS`] of the open request were given to a task.
+    /// The [`SOURCE_POSITIONS`] of the open request were given to a job.
     has_positions: bool,
     /// When to ask again.
     due: Time,
@@ -76,8 +80,8 @@ impl CatchUp {
         !self.messages.is_empty() || self.has_task
     }
 
-    /// The leader's positions in its sources, if the next message, which decodes to `op`, ends the catch-up of a stream
-    /// that has sources here or on the leader.
+    /// The leader's positions in its sources, if the next message, which decodes to `op`, ends the
+    /// catch-up of a stream that has sources here or on the leader.
     fn positions_to_save(&self, op: &StreamOp, replica: &Stream) -> Option<Repairs> {
         let end = match op {
             StreamOp::Message(committed) => committed.after,
@@ -157,8 +161,8 @@ impl StreamReplica {
         cx.out.log(Level::Info, &text);
     }
 
-    /// Asks the leader for what is still missing, with a new inbox: late messages of an earlier request would be
-    /// out of order.
+    /// Asks the leader for what is still missing, with a new inbox: late messages of an earlier
+    /// request would be out of order.
     pub(super) fn request_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
         self.close_inbox(cx);
         let Some(catch_up) = &mut self.progress.catch_up else { return };
@@ -185,7 +189,8 @@ impl StreamReplica {
             };
             (request.first_seq, request.last_seq) = (first.get(), last.get());
             request.min_applied = cx.groups.handed_over(self.id).0;
-            // A Go server answers only while it leads. Each request to a Go follower would wait for its timeout.
+            // A Go server answers only while it leads. Each request to a Go follower would wait for
+            // its timeout.
             let system = &cx.settings.system_account;
             let mut peers = raft.members().peers.clone();
             peers.retain(|peer| {
@@ -203,8 +208,8 @@ impl StreamReplica {
         } else if self.leader.is_none_or(|leader| leader == cx.own) {
             return;
         }
-        // A Go leader subscribes a moment after its election. One of version 2.14 that moves a single replica leads
-        // for only half a second at a time, so the next check must ask again.
+        // A Go leader subscribes a moment after its election. One of version 2.14 that moves a
+        // single replica leads for only half a second at a time, so the next check must ask again.
         let system = &cx.settings.system_account;
         let is_seen = catch_up.repair.is_some() || cx.out.has_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
@@ -365,7 +370,8 @@ impl StreamReplica {
         }
     }
 
-    /// Takes the outcome of the job that has put lost messages back, or saved the positions in sources.
+    /// Takes the outcome of the job that has put lost messages back, or saved the positions in
+    /// sources.
     pub(super) fn end_repair_job(
         &mut self,
         restored: StoreResult<u64>,

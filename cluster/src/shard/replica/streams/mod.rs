@@ -1,7 +1,8 @@
 //! Replicated streams.
 //!
-//! Each has a RAFT group, which orders its changes. The group's leader serves publishers; every replica applies the
-//! committed entries. Once entries are durable in the stream's own files, a snapshot replaces them in the log.
+//! Each has a RAFT group, which orders its changes. The group's leader serves publishers; every
+//! replica applies the committed entries. Once entries are durable in the stream's own files, a
+//! snapshot replaces them in the log.
 //!
 //! Invariant: a replica reaches no other one. It reports itself consistent only while it has
 //! replayed its log and lacks no message. How it applies entries is in [`apply`], and how it
@@ -30,8 +31,8 @@ use jetstream::stream::{Change, ReplicaStatus, Stream};
 use jetstream::types::StreamState;
 use std::collections::BTreeMap;
 
-/// How long a replica still counts as current: a busy follower is often an entry behind, and a change of leader
-/// takes a moment.
+/// How long a replica still counts as current: a busy follower is often an entry behind, and a
+/// change of leader takes a moment.
 const CURRENT_FOR: Time = Time::from_millis(750);
 
 /// This server's replica of a stream.
@@ -176,7 +177,8 @@ impl StreamReplica {
         self.progress.is_updated = true;
     }
 
-    /// Stops or resumes applying entries, around a sync of the store. Returns whether it was stopped.
+    /// Stops or resumes applying entries, around a sync of the store. Returns whether it was
+    /// stopped.
     pub(crate) fn set_frozen(&mut self, is_frozen: bool) -> bool {
         std::mem::replace(&mut self.progress.is_frozen, is_frozen)
     }
@@ -229,8 +231,9 @@ impl StreamReplica {
         }
     }
 
-    /// Starts serving publishers. If the store has messages that the log does not account for (the stream was
-    /// unreplicated, or restored), a snapshot in the log tells the followers to fetch them.
+    /// Starts serving publishers. If the store has messages that the log does not account for (the
+    /// stream was unreplicated, or restored), a snapshot in the log tells the followers to fetch
+    /// them.
     fn start_leading(&mut self, term: Term, cx: &mut ClusterContext<'_>) {
         let stream = self.stream;
         let with_sources = cx.engine.settings().snapshot_sources;
@@ -238,7 +241,8 @@ impl StreamReplica {
         if let Some(Ok(state)) = ahead.map(|replica| replica.committed_state(with_sources)) {
             let (entry, time) = (Entry { kind: EntryKind::Snapshot, data: state.into() }, cx.time);
             cx.groups.call(self.id, time, cx.out, |raft, effects| {
-                // If the leadership has ended already, followers notice the gap before the next message.
+                // If the leadership has ended already, followers notice the gap before the next
+                // message.
                 let _refused = raft.propose(term, [entry], time, effects);
             });
         }
@@ -347,7 +351,8 @@ impl StreamReplica {
         }
         let is_current = progress.current_at.is_some_and(|at| cx.time < at + CURRENT_FOR)
             && !cx.groups.is_isolated_leader(self.id, cx.time);
-        // After a power loss, the part of the store that replay has not compared yet may have holes.
+        // After a power loss, the part of the store that replay has not compared yet may have
+        // holes.
         let is_consistent =
             is_whole && (progress.current_at.is_some() || !stream.is_ahead_of_log());
         let knows_consumers = stream.removes_acknowledged() && cx.work.trusts_assignments && {
@@ -376,8 +381,8 @@ impl StreamReplica {
         })
     }
 
-    /// The stream's state, if the replica has applied the entry `applied` and synced the messages that
-    /// it has fetched. Other peers may leave on the strength of it.
+    /// The stream's state, if the replica has applied the entry `applied` and synced the messages
+    /// that it has fetched. Other peers may leave on the strength of it.
     pub(crate) fn complete_state(
         &self,
         applied: Index,

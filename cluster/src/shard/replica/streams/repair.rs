@@ -1,11 +1,13 @@
 //! Repair of a damaged replica from its peers.
 //!
-//! A repair is a catch-up for just the lost range. The replica applies no entries meanwhile, and a peer answers only
-//! when it has applied at least as many: so the peer has no message that this replica has deleted.
+//! A repair is a catch-up for just the lost range. The replica applies no entries meanwhile, and a
+//! peer answers only when it has applied at least as many: so the peer has no message that this
+//! replica has deleted.
 //!
-//! The replica asks its peers in turn: the leader on the sync subject, which a reference server understands too, and
-//! the others on `$JSC.REPAIR.<peer id>`. So replicas with damage in different places repair each other without a
-//! leader. The replica gives a message up only when every peer has reported it lost too.
+//! The replica asks its peers in turn: the leader on the sync subject, which a reference server
+//! understands too, and the others on `$JSC.REPAIR.<peer id>`. So replicas with damage in different
+//! places repair each other without a leader. The replica gives a message up only when every peer
+//! has reported it lost too.
 //!
 //! Invariant: a sequence counts as unrecoverable only after every other member has reported it
 //! lost.
@@ -25,7 +27,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) const PREFIX: &str = "$JSC.REPAIR.";
 /// Sequences that one request spans.
 const SPAN: u64 = 4_096;
-/// The first byte of a message by which a peer says that it has lost a sequence too; no log has this operation.
+/// The first byte of a message by which a peer says that it has lost a sequence too; no log has
+/// this operation.
 const ALSO_LOST: u8 = 0xff;
 
 /// Counters of repairs and the scrub since the server started.
@@ -81,8 +84,8 @@ pub(crate) fn also_lost(sequence: StreamSequence) -> Bytes {
     [&[ALSO_LOST][..], &sequence.get().to_le_bytes()].concat().into()
 }
 
-/// The range that a replica requests next. Replay restores lost messages after its position, unless the replica is
-/// already up to date.
+/// The range that a replica requests next. Replay restores lost messages after its position, unless
+/// the replica is already up to date.
 pub(crate) fn wanted(
     stream: &Stream,
     is_up_to_date: bool,

@@ -172,7 +172,8 @@ impl Clients {
         self.requests.push((request, cluster.now));
     }
 
-    /// One round: takes the replies, repeats what has none, and with `produces` begins something new.
+    /// One round: takes the replies, repeats what has none, and with `produces` begins something
+    /// new.
     pub(super) fn act(
         &mut self,
         cluster: &mut TestCluster,

@@ -1,6 +1,8 @@
-//! What goes wrong in a run. Each seed uses a random few of the faults: with all at once nothing would progress.
+//! What goes wrong in a run. Each seed uses a random few of the faults: with all at once nothing
+//! would progress.
 //!
-//! Only one server, the unlucky one, ever loses what it has synced: the promise holds while a majority keeps its disks.
+//! Only one server, the unlucky one, ever loses what it has synced: the promise holds while a
+//! majority keeps its disks.
 
 use super::{Coverage, recovery};
 use crate::shard::tests::test_cluster::{Profile, TestCluster};
@@ -283,7 +285,8 @@ impl Faults {
         }
     }
 
-    /// Now and then asks for other peers of a stream, whatever is under way. Needs the servers of [`profiles`].
+    /// Now and then asks for other peers of a stream, whatever is under way. Needs the servers of
+    /// [`profiles`].
     pub(super) fn move_streams(&mut self, cluster: &mut TestCluster, coverage: &mut Coverage) {
         let Some(leader) = cluster.meta_leader().filter(|_| self.random.below(20) == 0) else {
             return;

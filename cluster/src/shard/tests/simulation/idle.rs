@@ -1,8 +1,10 @@
-//! Groups that are idle most of the time, with strong reads, under the same faults. Some seeds acknowledge before they
-//! sync, where only one server ever stops. `IDLE_SEEDS=200..300` chooses the seeds.
+//! Groups that are idle most of the time, with strong reads, under the same faults. Some seeds
+//! acknowledge before they sync, where only one server ever stops. `IDLE_SEEDS=200..300` chooses
+//! the seeds.
 //!
-//! No read may miss a message that was acknowledged or read before it began. After healing, and with nothing to wake
-//! them, all groups must have a leader and equal replicas, and be quiescent. Then each consumer must deliver.
+//! No read may miss a message that was acknowledged or read before it began. After healing, and
+//! with nothing to wake them, all groups must have a leader and equal replicas, and be quiescent.
+//! Then each consumer must deliver.
 
 use super::faults::Faults;
 use super::{Coverage, HEALED_WITHIN, ROUND, ROUNDS, describe, settings};
@@ -17,7 +19,8 @@ const CONSUMERS: usize = 4;
 const READS: &str = "reads";
 const QUIESCENT: &str = "rounds in which all is quiescent";
 
-/// Clients that publish to one subject and read its last message. A read's reply subject has the sequence that it must reach.
+/// Clients that publish to one subject and read its last message. A read's reply subject has the
+/// sequence that it must reach.
 struct Register {
     inboxes: Vec<usize>,
     /// The highest sequence that any client has seen.

@@ -1,8 +1,10 @@
 //! Whole servers from one seed: real engines and stores on simulated disks, clients whose histories
-//! are checked, and a random few of the faults. First safety under faults, then progress after healing.
+//! are checked, and a random few of the faults. First safety under faults, then progress after
+//! healing.
 //!
-//! `SIMULATION_SEEDS=200..300` chooses the seeds, and `MOVING_SEEDS` those in which streams also change their peers.
-//! A failure prints its seed, the end of the servers' logs (all of them with `SIMULATION_LOG=1`), and their groups.
+//! `SIMULATION_SEEDS=200..300` chooses the seeds, and `MOVING_SEEDS` those in which streams also
+//! change their peers. A failure prints its seed, the end of the servers' logs (all of them with
+//! `SIMULATION_LOG=1`), and their groups.
 
 mod clients;
 mod faults;
@@ -48,7 +50,8 @@ const CHANGING: &str = "rounds with a change of peers";
 /// How often each rare event has happened.
 type Coverage = BTreeMap<&'static str, u64>;
 
-/// Small timers and thresholds, so that elections, snapshots and catch-ups happen within a simulated second.
+/// Small timers and thresholds, so that elections, snapshots and catch-ups happen within a
+/// simulated second.
 fn settings(random: &mut Random) -> Settings {
     let ms = Duration::from_millis;
     let raft = Parameters {
@@ -110,8 +113,8 @@ fn describe(cluster: &TestCluster) -> String {
     lines.join("\n")
 }
 
-/// A log that failed for a full disk came back without entries that it had confirmed through the journal. Another
-/// server lost its disk, and with it the only other copy.
+/// A log that failed for a full disk came back without entries that it had confirmed through the
+/// journal. Another server lost its disk, and with it the only other copy.
 #[test]
 fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {
     for seed in [1222, 1487] {

@@ -1,5 +1,5 @@
-//! What tests do to simulated servers that no client of the account can: forged entries in logs, limits by tier,
-//! lame duck mode, and a look at subscriptions.
+//! What tests do to simulated servers that no client of the account can: forged entries in logs,
+//! limits by tier, lame duck mode, and a look at subscriptions.
 
 use super::{ACCOUNT, SYSTEM, TestCluster, To};
 use crate::raft::types::{Entry, EntryKind, PeerId};
@@ -101,7 +101,8 @@ impl TestCluster {
         self.run_for(Duration::from_secs(1));
     }
 
-    /// Calls the RAFT engine of the leader of a stream (`S`), a consumer (`S.c`) or the meta group (empty).
+    /// Calls the RAFT engine of the leader of a stream (`S`), a consumer (`S.c`) or the meta group
+    /// (empty).
     pub(crate) fn with_leader(
         &mut self,
         asset: &str,
@@ -116,7 +117,8 @@ impl TestCluster {
         self.run_for(Duration::from_millis(10));
     }
 
-    /// Has a leader commit these operations as one entry, unchecked, as another implementation might.
+    /// Has a leader commit these operations as one entry, unchecked, as another implementation
+    /// might.
     pub(crate) fn forge(&mut self, asset: &str, kind: EntryKind, operations: Vec<Bytes>) {
         let entries: Vec<Entry> = operations.into_iter().map(|data| Entry { kind, data }).collect();
         self.with_leader(asset, |raft, time, effects| {

@@ -1,5 +1,5 @@
-//! Simulated servers that differ: several clusters, tags, limits, servers that join later, clients of the system
-//! account, and subjects that the network drops.
+//! Simulated servers that differ: several clusters, tags, limits, servers that join later, clients
+//! of the system account, and subjects that the network drops.
 
 use super::{ACCOUNT, META_SHARD, SYSTEM, Sent, TestCluster, To, name};
 use crate::meta::assignments::Assignments;
@@ -19,8 +19,8 @@ pub(crate) struct Profile {
     pub tags: Vec<String>,
     /// The shards that hold streams.
     pub shards: usize,
-    /// The server speaks none of the protocols that we have added, as a Go server. How such a server differs within
-    /// RAFT is simulated in `crate::sim::reference`.
+    /// The server speaks none of the protocols that we have added, as a Go server. How such a
+    /// server differs within RAFT is simulated in `crate::sim::reference`.
     pub is_like_go: bool,
     pub max_memory: i64,
     pub max_store: i64,
@@ -167,7 +167,8 @@ impl TestCluster {
         subjects
     }
 
-    /// Calls into the cluster layer of the shard that has a stream (`S`), a consumer (`S.c`) or the meta group (empty).
+    /// Calls into the cluster layer of the shard that has a stream (`S`), a consumer (`S.c`) or the
+    /// meta group (empty).
     pub(crate) fn inside<T>(
         &mut self,
         server: usize,
@@ -200,8 +201,8 @@ impl TestCluster {
         self.seconds(1);
     }
 
-    /// The same for a stream or (`None`) the meta group, so that a member that is behind needs the snapshot: the
-    /// files of a log keep their entries while those are few.
+    /// The same for a stream or (`None`) the meta group, so that a member that is behind needs the
+    /// snapshot: the files of a log keep their entries while those are few.
     pub(crate) fn discard_log(&mut self, stream: Option<&str>) {
         let filler = "x".repeat(60_000);
         for _ in 0..6 {

@@ -356,8 +356,8 @@ fn given_up_message_stays_in_an_interest_stream() {
     }
 }
 
-/// Those on subjects that nobody took yet were removed at the next start, as far as the consumers of
-/// others had come.
+/// Those on subjects that nobody took yet were removed at the next start, as far as the consumers
+/// of others had come.
 #[test]
 fn a_work_queue_keeps_what_waits_for_a_consumer_over_a_restart() {
     let mut server = TestServer::new();
@@ -497,8 +497,8 @@ fn messages_are_still_there_when_they_left_the_cache() {
     }
 }
 
-/// A stream that sourced one subject of a work queue emptied the others in the reference: it acknowledges all
-/// up to a message.
+/// A stream that sourced one subject of a work queue emptied the others in the reference: it
+/// acknowledges all up to a message.
 #[test]
 fn a_source_takes_only_its_subjects_off_a_work_queue() {
     both(|server, storage| {

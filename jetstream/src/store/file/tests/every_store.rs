@@ -1,5 +1,5 @@
-//! The behaviours every store has, tested on this one: in the clear, compressed, encrypted with both
-//! ciphers, and in blocks so small that most tests spread over several of them.
+//! The behaviours every store has, tested on this one: in the clear, compressed, encrypted with
+//! both ciphers, and in blocks so small that most tests spread over several of them.
 
 use std::path::Path;
 use std::sync::Arc;

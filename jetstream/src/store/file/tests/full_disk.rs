@@ -212,8 +212,8 @@ fn removal_from_a_full_disk_cut_short_costs_no_other_message() {
     );
 }
 
-/// The half of a message that a full disk or a killed server left was told as damage, and the whole block
-/// was written anew to get rid of it, for which a full disk has no room.
+/// The half of a message that a full disk or a killed server left was told as damage, and the whole
+/// block was written anew to get rid of it, for which a full disk has no room.
 #[test]
 fn part_of_a_record_at_the_end_is_cut_off_without_a_word() {
     for kept in [1, 25, 4_000] {
@@ -238,8 +238,8 @@ fn part_of_a_record_at_the_end_is_cut_off_without_a_word() {
     }
 }
 
-/// Nothing can be marked as erased in the file of a compressed block: a tombstone needs room, and a new
-/// file even more.
+/// Nothing can be marked as erased in the file of a compressed block: a tombstone needs room, and a
+/// new file even more.
 #[test]
 fn messages_of_compressed_blocks_can_be_removed_from_a_full_disk() {
     let mut rig = Rig::small(500, |config| config.compression = StoreCompression::S2);

@@ -19,8 +19,8 @@ const SEEDS: u64 = 120;
 const STEPS: usize = 90;
 
 /// Seeds that once failed.
-/// * 1974: tombstones of displaced messages and those of what displaced them were written in one go,
-///   and the power loss kept only the latter, so that a displaced message came back.
+/// * 1974: tombstones of displaced messages and those of what displaced them were written in one
+///   go, and the power loss kept only the latter, so that a displaced message came back.
 /// * 82011: a sequence given out again after a truncation was lost, which it may be.
 /// * 107083: less than a record at the start of the last block was believed to be nothing, and a
 ///   truncation lost what stood behind it.
@@ -30,8 +30,8 @@ const FOUND: [u64; 4] = [1974, 60138, 82011, 107083];
 
 /// Seeds that once failed with a sync under way.
 /// * 20003039: a sync that ended unlinked the files of a compaction, which was taken for durable.
-/// * 3003029: a crash left tombstones of messages that were lost, a truncation gave their sequences out
-///   again and overlooked them, and the next crash let them remove the new messages.
+/// * 3003029: a crash left tombstones of messages that were lost, a truncation gave their sequences
+///   out again and overlooked them, and the next crash let them remove the new messages.
 /// * 5068461: a skip with the sequence of an earlier message was lost, which it may be.
 const FOUND_BESIDE_SYNCS: [u64; 3] = [3003029, 5068461, 20003039];
 
@@ -340,7 +340,8 @@ fn step(
                     model.messages.remove(number);
                     history.states.push(model.clone());
                 }
-                // Also those that a limit had displaced: they are given out again, perhaps as skips.
+                // Also those that a limit had displaced: they are given out again, perhaps as
+                // skips.
                 history.removed.extend(pick + 1..=model.last);
                 model.last = pick;
                 history.states.push(model.clone());

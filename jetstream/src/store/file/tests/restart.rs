@@ -46,8 +46,8 @@ fn stopped_store_refuses_and_opens_with_what_it_had() {
     );
 }
 
-/// A server with a thousand streams took many seconds to stop: it waited for the disk three times for
-/// each, one after the other.
+/// A server with a thousand streams took many seconds to stop: it waited for the disk three times
+/// for each, one after the other.
 #[test]
 fn stopping_waits_for_the_disk_in_the_job_alone() {
     let mut rig = Rig::new();

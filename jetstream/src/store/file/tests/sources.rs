@@ -53,7 +53,8 @@ fn a_purge_keeps_the_positions() {
     );
 }
 
-/// Replay truncated a work queue's replica behind the stamp of the file, and the next start forgot all positions.
+/// Replay truncated a work queue's replica behind the stamp of the file, and the next start forgot
+/// all positions.
 #[test]
 fn a_truncation_keeps_the_positions() {
     crash_everywhere(

@@ -1,5 +1,6 @@
-//! Finds among the subjects of many exports or imports those that have to do with another one, without a
-//! comparison with each of them. Accounts may have thousands, and so may those that import from them.
+//! Finds among the subjects of many exports or imports those that have to do with another one,
+//! without a comparison with each of them. Accounts may have thousands, and so may those that
+//! import from them.
 
 use ::sublist::gsl::GenericSublist;
 use ::sublist::subject::is_subset_match;

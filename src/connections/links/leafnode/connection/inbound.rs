@@ -227,11 +227,13 @@ impl Leaf {
         self.link_state.close(io, denial.reason);
     }
 
-    /// After successful authentication, validates the rest of the CONNECT and binds the peer to the account.
+    /// After successful authentication, validates the rest of the CONNECT and binds the peer to the
+    /// account.
     pub(super) fn granted(&mut self, io: &mut Io<'_>, account: Arc<Account>, user: Option<&User>) {
         let permissions = user.and_then(|user| user.permissions.clone());
         let Some(connect) = self.connect.take() else {
-            // The peer was already logged in. If its account or permissions changed, it must reconnect.
+            // The peer was already logged in. If its account or permissions changed, it must
+            // reconnect.
             let rights =
                 |of: &Option<Arc<Permissions>>| of.as_ref().map(|p| p.configured().clone());
             let same = rights(&permissions) == rights(&self.permissions)

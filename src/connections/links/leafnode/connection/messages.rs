@@ -140,7 +140,8 @@ impl LinkInput for Leaf {
         };
         let server = &self.link_state.server;
         let from = Some(&in_use.link);
-        // A remembered route diverts whatever is published on the reply subject, so a spoke needs all rights to it.
+        // A remembered route diverts whatever is published on the reply subject, so a spoke needs
+        // all rights to it.
         let is_foreign = |subject: &[u8]| {
             !in_use.rules.taken.allow_message(subject) || !in_use.rules.out.allow_message(subject)
         };

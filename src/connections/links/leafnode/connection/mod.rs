@@ -1,9 +1,10 @@
 //! One leafnode connection on its reactor.
 //!
-//! The accepting side authenticates the peer like a client, trying the leafnode block's own credentials first, and
-//! binds it to an account. The dialing side is bound to an account by its configuration. After that both sides
-//! behave alike: they add the peer's subscriptions to the account ([`RemoteInterest`]), send it the local interest
-//! ([`LeafInterestEncoder`]), and handle its messages like a client's.
+//! The accepting side authenticates the peer like a client, trying the leafnode block's own
+//! credentials first, and binds it to an account. The dialing side is bound to an account by its
+//! configuration. After that both sides behave alike: they add the peer's subscriptions to the
+//! account ([`RemoteInterest`]), send it the local interest ([`LeafInterestEncoder`]), and handle
+//! its messages like a client's.
 
 mod inbound;
 mod messages;
@@ -126,7 +127,8 @@ struct Established {
 struct Bound {
     account: Arc<Account>,
     rules: rules::Rules,
-    /// The user's permissions, if they allow responses to subjects that it may not otherwise publish to.
+    /// The user's permissions, if they allow responses to subjects that it may not otherwise
+    /// publish to.
     responses: Option<Arc<Permissions>>,
     hub: bool,
     isolated: bool,
@@ -189,7 +191,8 @@ enum OverWebsocket {
     Plain,
 }
 
-/// Converts a user's permission to the allow and deny lists used in INFO and in the connection's rules.
+/// Converts a user's permission to the allow and deny lists used in INFO and in the connection's
+/// rules.
 fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Option<SubjectLists> {
     let permission = permission?;
     let mut lists = SubjectLists {
@@ -217,7 +220,8 @@ fn named_cluster(server: &ServerConnections) -> String {
     }
 }
 
-/// The cluster name that this server sends as a leafnode. A server without one uses its server name.
+/// The cluster name that this server sends as a leafnode. A server without one uses its server
+/// name.
 fn own_cluster(server: &ServerConnections) -> String {
     let options = server.core().options();
     if server.cluster().is_some() {
@@ -346,7 +350,8 @@ impl Leaf {
         }
     }
 
-    /// Returns the leafnode port's TLS configuration, its `handshake_first` flag and the fallback delay.
+    /// Returns the leafnode port's TLS configuration, its `handshake_first` flag and the fallback
+    /// delay.
     fn acceptor_tls(&self) -> Option<(Arc<LinkTls>, bool, Duration)> {
         let tls = self.leafnodes.tls().accepted.clone()?;
         let options = self.link_state.server.core().options();
@@ -437,8 +442,8 @@ impl Leaf {
 
     // ---- both sides ----
 
-    /// Servers of one domain that share the system account form one JetStream. On all other connections, JetStream
-    /// requests stay on their own side.
+    /// Servers of one domain that share the system account form one JetStream. On all other
+    /// connections, JetStream requests stay on their own side.
     fn join_or_separate_jetstream(
         &self,
         rules: &mut rules::Rules,
@@ -459,8 +464,8 @@ impl Leaf {
         if defaults.get(&account.name).is_some_and(String::is_empty) {
             return;
         }
-        // A single server that dials has its own JetStream unless it was told to extend; a meta group would not
-        // know it, and it would answer every request a second time.
+        // A single server that dials has its own JetStream unless it was told to extend; a meta
+        // group would not know it, and it would answer every request a second time.
         let can_share = if options.jetstream.enabled {
             options.is_clustered() || options.may_extend_domain()
         } else {
@@ -480,8 +485,8 @@ impl Leaf {
         let told = rules.told.clone();
         rules.separate_jetstream(is_system, own, domain);
         if self.dialed.is_none() && !is_system {
-            // As in the reference, the side that dials decides whether it uses this server's API: it does
-            // with an empty `default_js_domain`, which this side need not have.
+            // As in the reference, the side that dials decides whether it uses this server's API:
+            // it does with an empty `default_js_domain`, which this side need not have.
             rules.told = told;
         }
         if is_system && own != domain {
@@ -502,7 +507,8 @@ impl Leaf {
         let options = self.link_state.server.core().options();
         let own = &options.jetstream.domain;
         let is_separate = if own.is_empty() {
-            // Without any domain, only the side that dials knows whether it uses or extends the other's JetStream.
+            // Without any domain, only the side that dials knows whether it uses or extends the
+            // other's JetStream.
             (self.dialed.is_some() || !domain.is_empty())
                 && options.mqtt.js_domain.is_empty()
                 && !options.default_js_domain.contains_key(&account.name)
@@ -562,7 +568,8 @@ impl Leaf {
         self.shared.set_takes_headers(bound.headers);
         account.leafnodes.fetch_add(1, Ordering::Relaxed);
         if let Some(events) = server.core().events() {
-            // A peer authenticated by the leafnode block's own credentials is not a user and gets no connect event.
+            // A peer authenticated by the leafnode block's own credentials is not a user and gets
+            // no connect event.
             if self.dialed.is_some() || self.login.has_begun() {
                 events.connected(&self.shared, &account);
             }
@@ -579,7 +586,8 @@ impl Leaf {
         interest_sender.follow(&account);
         let mark = self.leafnodes.mark(server.core(), &account);
         let mappings = account.mappings();
-        // Hubs of the same cluster must know that this is a leafnode's interest to keep it isolated.
+        // Hubs of the same cluster must know that this is a leafnode's interest to keep it
+        // isolated.
         let origin = if link.cluster.is_empty() && hub {
             UNNAMED_ORIGIN.into()
         } else {
@@ -603,8 +611,8 @@ impl Leaf {
         true
     }
 
-    /// Applies the account's mappings and payload limit, and sends the peer the interest that is not a
-    /// subscription: service imports, mapping sources and the loop detection subject.
+    /// Applies the account's mappings and payload limit, and sends the peer the interest that is
+    /// not a subscription: service imports, mapping sources and the loop detection subject.
     fn apply_account(&mut self, io: &mut Io<'_>) {
         let Some(in_use) = &mut self.in_use else { return };
         let account = &in_use.account;

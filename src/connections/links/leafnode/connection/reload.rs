@@ -1,5 +1,5 @@
-//! Changes to an established leafnode connection: reloaded options, the cluster's hub URLs, and the permissions
-//! that a hub announces.
+//! Changes to an established leafnode connection: reloaded options, the cluster's hub URLs, and the
+//! permissions that a hub announces.
 
 use super::Leaf;
 use crate::base::closed::ClosedState;
@@ -59,7 +59,8 @@ impl Leaf {
         }
     }
 
-    /// Sends a new INFO to an accepted leafnode if this cluster's URLs or its payload limit have changed.
+    /// Sends a new INFO to an accepted leafnode if this cluster's URLs or its payload limit have
+    /// changed.
     pub fn peers_changed(&mut self, io: &mut Io<'_>) {
         if self.in_use.is_some() && self.dialed.is_none() {
             let info = self.own_info();

@@ -1,13 +1,13 @@
-//! The requests of a leafnode's user to JetStream, which are checked like a client's: the same login
-//! works on both ports (docs/extensions.md, "Read permissions").
+//! The requests of a leafnode's user to JetStream, which are checked like a client's: the same
+//! login works on both ports (docs/extensions.md, "Read permissions").
 
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::read_permissions::{Published, Refusal, check, confine_to_bucket};
 use crate::core::delivery::{Message, OwnedMessage};
 use cluster::links::gateways::replies::routed_reply;
 
-/// Checks a message after the account's mappings. Returns the payload to send in place of its own, if
-/// there is one.
+/// Checks a message after the account's mappings. Returns the payload to send in place of its own,
+/// if there is one.
 pub(super) fn check_request(
     permissions: &Permissions,
     checks_reads: bool,

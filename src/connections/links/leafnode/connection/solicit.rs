@@ -1,4 +1,5 @@
-//! The dialing side of a leafnode connection: it sends CONNECT, and its configuration binds it to an account.
+//! The dialing side of a leafnode connection: it sends CONNECT, and its configuration binds it to
+//! an account.
 
 use super::*;
 use crate::connections::links::leafnode::credentials::credentials;

@@ -150,7 +150,8 @@ fn a_full_directory_takes_more_when_something_has_ended() {
     assert_eq!(files(dir.path()), sorted(&[&one, &three]));
 }
 
-/// Without the file, `/healthz` of a cluster failed for the account's streams after the next restart.
+/// Without the file, `/healthz` of a cluster failed for the account's streams after the next
+/// restart.
 #[test]
 fn a_full_directory_keeps_the_file_of_an_expired_account_with_jetstream() {
     for is_cache in [false, true] {

@@ -203,8 +203,8 @@ fn files_that_others_changed_are_found_when_it_is_read_again() {
     assert!(directory.accounts(NOW).is_empty() && directory.hash() == [0; 32]);
 }
 
-/// `$SYS.REQ.CLAIMS.UPDATE` with a path as the subject of the claims wrote a file elsewhere, such as
-/// in the place of the operator's own.
+/// `$SYS.REQ.CLAIMS.UPDATE` with a path as the subject of the claims wrote a file elsewhere, such
+/// as in the place of the operator's own.
 #[test]
 fn names_that_are_no_accounts_never_become_paths() {
     let parent = tempfile::tempdir().unwrap();
