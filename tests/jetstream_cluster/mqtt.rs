@@ -177,8 +177,8 @@ fn leafnodes_that_extend_a_domain_keep_their_sessions_in_their_own_cluster() {
 }
 
 /// Three servers that have all served a device, and so know the streams.
-fn start_for_wills() -> Cluster {
-    let cluster = start(3, "js_api_timeout: 10s");
+fn start_for_wills(options: &str) -> Cluster {
+    let cluster = start(3, &format!("js_api_timeout: 10s\n {options}"));
     expect_retained(&cluster, &[]);
     cluster
 }
@@ -189,7 +189,9 @@ fn with_will(id: &str, delay: u32) -> Hello {
 
 #[test]
 fn a_delayed_will_is_cancelled_on_another_server_and_published_at_shutdown() {
-    let mut cluster = start_for_wills();
+    // The server that stops may lead the watcher's consumer. A delivery that it has proposed but
+    // not sent comes only after the ack wait.
+    let mut cluster = start_for_wills("ack_wait: 3s");
     let mut watcher = connect(&cluster, 2, &Hello::clean("watcher"));
     watcher.subscribe(&[("state/+", 1)]);
     drop(Device::connect(&cluster[0], &with_will("back", 3)));
@@ -205,7 +207,7 @@ fn a_delayed_will_is_cancelled_on_another_server_and_published_at_shutdown() {
 
 #[test]
 fn the_will_of_a_connection_precedes_the_messages_of_its_successor_on_another_server() {
-    let cluster = start_for_wills();
+    let cluster = start_for_wills("");
     let mut watcher = connect(&cluster, 2, &Hello::clean("watcher"));
     watcher.subscribe(&[("state/+", 1)]);
     // A clean start ends the session, which makes a delayed will due.
