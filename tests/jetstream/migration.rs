@@ -52,6 +52,19 @@ fn a_store_in_use_is_read_and_left_as_it_is() {
 }
 
 #[test]
+fn only_an_interval_above_zero_is_said_to_acknowledge_early() {
+    let store = tempfile::tempdir().expect("a directory");
+    let cluster = "server_name: a\ncluster { name: C, port: -1, routes: [\"nats://127.0.0.1:1\"] }";
+    for (interval, is_early) in [("\"2m\"", true), ("\"0s\"", false), ("always", false)] {
+        let (_, lines) =
+            checked(&config(store.path(), &format!("sync_interval: {interval}"), cluster));
+        expect(&lines, &[("way back", "js_tar_backups")]);
+        let said = line(&lines, "differs", "acknowledged before they are synced");
+        assert_eq!(said.is_some(), is_early, "{interval}: {lines:#?}");
+    }
+}
+
+#[test]
 fn streams_that_would_not_be_served_are_problems() {
     let store = tempfile::tempdir().expect("a directory");
     let write = |path: &str, text: &str| {

@@ -119,7 +119,7 @@ pub(crate) fn decode(operation: u8, body: Bytes) -> Result<ReplicatedMessage, Ma
     let subject = take_short(&mut rest).ok_or_else(bad)?;
     let reply = take_short(&mut rest).ok_or_else(bad)?;
     let header = take_short(&mut rest).ok_or_else(bad)?;
-    let length = if rest.len() < 4 { return Err(bad()) } else { rest.get_u32_le() };
+    let length = rest.try_get_u32_le().map_err(|_| bad())?;
     let length = usize::try_from(length).map_err(|_| bad())?;
     if rest.len() < length {
         return Err(bad());
@@ -164,9 +164,6 @@ fn take_number(rest: &mut Bytes) -> Option<u64> {
 }
 
 fn take_short(rest: &mut Bytes) -> Option<Bytes> {
-    if rest.len() < 2 {
-        return None;
-    }
-    let length = usize::from(rest.get_u16_le());
+    let length = usize::from(rest.try_get_u16_le().ok()?);
     (rest.len() >= length).then(|| rest.split_to(length))
 }

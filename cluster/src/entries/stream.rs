@@ -152,8 +152,8 @@ impl ClientRequest {
         object
     }
 
-    fn end(&self, object: &mut Object) -> Vec<u8> {
-        object.field("subject", &self.subject).field("reply", &self.reply).end()
+    fn finish<'a>(&self, object: &'a mut Object) -> &'a mut Object {
+        object.field("subject", &self.subject).field("reply", &self.reply)
     }
 }
 
@@ -276,13 +276,12 @@ impl StreamOp {
             StreamOp::Purge(Purge { requested, last, request }) => {
                 let mut object = requested.begin();
                 object.field("last_seq", last);
-                let json = requested.end(&mut object);
-                (PURGE, with_field(json, "request", request.as_ref()))
+                (PURGE, requested.finish(&mut object).unless_default("request", request).end())
             }
             StreamOp::Delete(Delete { requested, sequence, no_erase }) => {
                 let mut object = requested.begin();
                 object.field("seq", sequence).unless_default("no_erase", no_erase);
-                (DELETE, requested.end(&mut object))
+                (DELETE, requested.finish(&mut object).end())
             }
             StreamOp::Marker(marker) => {
                 // The reference uses `client` when it logs that there is no such message.
@@ -300,15 +299,4 @@ impl StreamOp {
         out.push(b'\n');
         Ok(())
     }
-}
-
-/// Adds a field to an object that is written already.
-fn with_field<T: Serialize>(mut object: Vec<u8>, name: &str, value: Option<&T>) -> Vec<u8> {
-    if let Some(value) = value {
-        object.pop();
-        object.extend_from_slice(format!(",\"{name}\":").as_bytes());
-        object.extend_from_slice(&crate::meta::json::json_of(value));
-        object.push(b'}');
-    }
-    object
 }

@@ -116,10 +116,7 @@ impl Group {
             preferred: optional_peer(&mut fields, "preferred")?,
             scale_up: fields.take("scale_up")?,
             excluded: peers_of(&mut fields, "excluded")?,
-            desired: match fields.raw("desired") {
-                Some(json) => Some(Box::new(Desired::decode(json)?)),
-                None => None,
-            },
+            desired: fields.raw("desired").map(Desired::decode).transpose()?.map(Box::new),
             unknown: fields.rest(),
         })
     }
@@ -198,10 +195,7 @@ impl Desired {
             scale_down: fields.take("scale_down")?,
             is_move: fields.take("move")?,
             removed: peers_of(&mut fields, "removed")?,
-            origin: match fields.raw("origin") {
-                Some(json) => Some(Origin::decode(json)?),
-                None => None,
-            },
+            origin: fields.raw("origin").map(Origin::decode).transpose()?,
             created: fields.take("created")?,
             unknown: fields.rest(),
         })

@@ -200,14 +200,6 @@ pub struct Effects {
 }
 
 impl Effects {
-    /// Whether there is nothing to do.
-    pub fn is_empty(&self) -> bool {
-        self.writes.is_empty()
-            && self.reads.is_empty()
-            && self.messages.is_empty()
-            && self.events.is_empty()
-    }
-
     pub(super) fn notice(&mut self, notice: Notice) {
         self.events.push(Event::Notice(notice));
     }

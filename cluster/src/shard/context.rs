@@ -17,6 +17,7 @@ use crate::meta::planner::Planner;
 use crate::meta::{Assignments, Malformed};
 use crate::raft::Time;
 use crate::raft::types::{Index, PeerId};
+use crate::raft::{Effects, Raft};
 use bytes::Bytes;
 use jetstream::api::error::ErrorKind;
 use jetstream::api::responses::{EmptyBody, Response};
@@ -245,6 +246,33 @@ impl ClusterContext<'_> {
     /// The directory of the RAFT logs.
     pub(crate) fn logs_dir(&self) -> PathBuf {
         self.settings.logs_dir(self.engine)
+    }
+
+    /// Sends a request in the system account. Returns whether anybody receives it.
+    pub(crate) fn send_request(&mut self, subject: &str, reply: &str, payload: &[u8]) -> bool {
+        let message = Outgoing::request(subject, reply, payload);
+        self.out.send(&self.settings.system_account, ClientId::API, message)
+    }
+
+    /// Calls the RAFT engine of a group with the present time, and carries out what follows.
+    /// `None` if the group is not open.
+    pub(crate) fn with_raft<T>(
+        &mut self,
+        id: GroupId,
+        call: impl FnOnce(&mut Raft, Time, &mut Effects) -> T,
+    ) -> Option<T> {
+        self.groups.call(id, self.time, self.out, |raft, effects| call(raft, self.time, effects))
+    }
+
+    /// Steps down as the leader of a group. Does nothing to a follower.
+    pub(crate) fn step_down(&mut self, id: GroupId, successor: Option<PeerId>) {
+        self.with_raft(id, |raft, now, effects| raft.step_down(successor, now, effects));
+    }
+
+    /// Replaces a group's log up to `index` by a snapshot.
+    pub(crate) fn install_snapshot(&mut self, id: GroupId, index: Index, state: Bytes) {
+        // A newer snapshot from the leader may have arrived meanwhile.
+        self.with_raft(id, |raft, _, effects| _ = raft.snapshot(index, state, effects));
     }
 
     /// Leaves a group, and removes its log.

@@ -234,6 +234,6 @@ pub fn is_for_cluster(subject: &str) -> bool {
 
 /// Subjects that only subscriptions of a single stream or consumer serve: a request for one that
 /// does not exist finds no responder.
-pub fn is_direct(subject: &[u8]) -> bool {
+pub fn is_served_by_asset(subject: &[u8]) -> bool {
     subject.starts_with(b"$JS.API.DIRECT.GET") || subject.starts_with(b"$JS.API.CONSUMER.MSG.NEXT.")
 }

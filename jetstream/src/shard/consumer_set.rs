@@ -95,6 +95,7 @@ impl ConsumerEntry {
 ///
 /// Invariant: all indexes have the same consumers, provided that [`ConsumerSet::reindex`] follows
 /// each change of a configuration.
+#[derive(Default)]
 pub struct ConsumerSet {
     /// Boxed: a consumer is large, and a growing map has room for twice as many as there are.
     by_id: ById<ConsumerId, Box<ConsumerEntry>>,
@@ -119,20 +120,6 @@ pub struct ConsumerSet {
 pub(crate) struct Counts(Vec<(ConsumerId, Counted)>, Vec<(ConsumerId, Index)>);
 
 impl ConsumerSet {
-    pub(crate) fn new() -> ConsumerSet {
-        ConsumerSet {
-            by_id: ById::default(),
-            by_name: BTreeMap::new(),
-            direct: BTreeSet::new(),
-            filters: FilterIndex::new(),
-            refiltered: BTreeSet::new(),
-            last_needed_by: ConsumerId::default(),
-            uncounted: BTreeSet::new(),
-            elected: VecDeque::new(),
-            remote: Vec::new(),
-        }
-    }
-
     pub(crate) fn insert(&mut self, entry: ConsumerEntry) {
         let (id, config) = (entry.id, entry.consumer.config());
         self.by_name.insert(entry.consumer.name().to_owned(), id);
@@ -407,7 +394,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_consumer_enters_and_leaves_all_indexes() {
-        let (mut set, first) = (ConsumerSet::new(), StreamSequence::new(1));
+        let (mut set, first) = (ConsumerSet::default(), StreamSequence::new(1));
         set.insert(entry(1, "b", false));
         set.insert(entry(2, "a", true));
         assert!(set.ids().map(ConsumerId::get).eq([2, 1]));
@@ -420,7 +407,7 @@ pub(super) mod tests {
 
     #[test]
     fn only_replicas_that_are_still_elected_get_their_start() {
-        let (mut set, ids) = (ConsumerSet::new(), [1, 2, 3].map(ConsumerId::new));
+        let (mut set, ids) = (ConsumerSet::default(), [1, 2, 3].map(ConsumerId::new));
         for (id, name) in ids.into_iter().zip(["a", "b", "c"]) {
             set.insert(entry(id.get(), name, false));
             set.push_elected(id);

@@ -94,6 +94,11 @@ impl<'a> Outgoing<'a> {
     pub fn plain(subject: &'a [u8], payload: &'a [u8]) -> Outgoing<'a> {
         Outgoing { to: subject, subject, payload, ..Outgoing::default() }
     }
+
+    /// A payload for one subject, with a reply subject.
+    pub fn request(subject: &'a str, reply: &'a str, payload: &'a [u8]) -> Outgoing<'a> {
+        Outgoing { reply: reply.as_bytes(), ..Outgoing::plain(subject.as_bytes(), payload) }
+    }
 }
 
 /// An incoming message. Its parts may be slices of a shared buffer.

@@ -274,7 +274,7 @@ impl Inbox {
 
     /// Ends the caller's turn unconditionally. Wakes another owner if work has arrived or `more` is
     /// set.
-    pub fn pass_on(&self, more: bool) {
+    pub fn end_turn(&self, more: bool) {
         let mut state = self.state.lock();
         state.attended = false;
         state.woken |= more;

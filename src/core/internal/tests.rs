@@ -318,10 +318,10 @@ fn owners_who_take_turns_miss_nothing() {
     // Or it is the next one's, as is what is left to do.
     mail.send(3).expect("is taken");
     assert!(inbox.wait_for_turn());
-    inbox.pass_on(false);
+    inbox.end_turn(false);
     assert!(inbox.wait_for_turn());
     inbox.take(&mut batches);
-    inbox.pass_on(true);
+    inbox.end_turn(true);
     assert!(inbox.wait_for_turn());
     inbox.take(&mut batches);
     assert!(inbox.leave());
@@ -389,7 +389,7 @@ fn who_sleeps_ends_when_the_last_turn_of_a_closed_inbox_is_passed_on() {
     };
     wait_for(&|| inbox.asleep() == 1);
     inbox.take(&mut VecDeque::new());
-    inbox.pass_on(false);
+    inbox.end_turn(false);
     wait_for(&|| sleeper.is_finished());
     assert!(!sleeper.join().expect("no panic"), "there is no turn any more");
 }

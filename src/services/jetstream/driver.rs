@@ -13,7 +13,7 @@ use crate::core::server::ServerCore;
 use ::sublist::Matches;
 use ahash::RandomState;
 use bytes::Bytes;
-use jetstream::api::subjects::is_direct;
+use jetstream::api::subjects::is_served_by_asset;
 use jetstream::config::StreamConfig;
 use jetstream::rate_limit::RateLimit;
 use jetstream::shard::{
@@ -248,7 +248,7 @@ impl<'a> Driver<'a> {
 /// Whether anybody would get a message. The API's `$JS.API.>` matches pull requests and direct gets
 /// too, but takes none of them.
 fn has_interest(account: &Account, subject: &[u8]) -> bool {
-    if !jetstream::api::subjects::is_direct(subject) {
+    if !jetstream::api::subjects::is_served_by_asset(subject) {
         // A request from another cluster can overtake the interest in its reply subject.
         return account.has_interest(subject)
             || (account.gateway_replies.any() && account.gateway_replies.get(subject).is_some());
@@ -304,7 +304,7 @@ impl Host for Driver<'_> {
             // A pull consumer asks this for every message that it delivers.
             Some(found) => {
                 // The API's own subscription matches a direct get, but does not answer it.
-                (!is_direct(subject) && self.publisher.knows_listener(found, subject))
+                (!is_served_by_asset(subject) && self.publisher.knows_listener(found, subject))
                     || has_interest(found, subject)
             }
             None => {
@@ -332,7 +332,7 @@ impl Host for Driver<'_> {
         // Requests that only a stream or consumer answers find no responder without it.
         let is_service = target == Target::Api;
         let is_system = subscriptions.system.as_ref().is_some_and(|c| c.account().name == account);
-        let refuses = (is_service && !is_system).then_some(is_direct as fn(&[u8]) -> bool);
+        let refuses = (is_service && !is_system).then_some(is_served_by_asset as fn(&[u8]) -> bool);
         let options = SubscribeOptions {
             refuses,
             stores: matches!(target, Target::Publish(_)),

@@ -371,7 +371,7 @@ impl WorkerPool {
             };
             more |= worker.can_run_job();
             drop(worker);
-            self.inbox.pass_on(more);
+            self.inbox.end_turn(more);
         }
         self.end();
     }
@@ -390,7 +390,7 @@ impl WorkerPool {
                 }
                 let more = more || worker.can_run_job();
                 drop(worker);
-                self.inbox.pass_on(more);
+                self.inbox.end_turn(more);
                 if job.computes() {
                     in_background(|| paced(|| job.run()));
                 } else {

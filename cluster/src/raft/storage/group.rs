@@ -303,14 +303,6 @@ impl GroupFiles {
         snapshot.map_or(Found::Nothing, |snapshot| Found::Snapshot(Arc::new(snapshot)))
     }
 
-    /// Removes the group's directory.
-    pub(super) fn delete(self: Box<Self>) -> StoreResult<()> {
-        let LogLocation { disk, dir, .. } = &*self.location;
-        remove_dir_if_exists(disk.as_ref(), dir)
-            .and_then(|_| dir.parent().map_or(Ok(()), |above| disk.sync_dir(above)))
-            .map_err(|error| disk_error("remove", dir, &error))
-    }
-
     /// The state of the store of the entries, unless it is closed.
     pub(super) fn state(&mut self) -> Option<jetstream::types::StreamState> {
         self.entries.state()

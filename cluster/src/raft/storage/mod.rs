@@ -261,15 +261,6 @@ impl GroupLog {
         events
     }
 
-    /// Removes the group's directory, waiting for the disk. Does nothing while a job is running or
-    /// after a failure; the caller must remove the directory then.
-    ///
-    /// # Errors
-    /// Files that cannot be removed.
-    pub fn delete(self) -> StoreResult<()> {
-        self.files.map_or(Ok(()), |files| files.delete())
-    }
-
     /// The store of the entries as of the last job, for monitoring.
     pub fn state(&self) -> &StreamState {
         &self.state

@@ -126,10 +126,9 @@ impl Admin {
         if cx.groups.raft(cx.meta.id()).is_some_and(|raft| raft.membership_change_in_progress()) {
             return Err(ErrorKind::ClusterServerMemberChangeInflight.into());
         }
-        let (peer, time) = (read_server(request, cx)?, cx.time);
-        let proposed = cx.groups.call(cx.meta.id(), time, cx.out, |raft, effects| {
-            raft.remove_peer(peer, time, effects)
-        });
+        let peer = read_server(request, cx)?;
+        let proposed =
+            cx.with_raft(cx.meta.id(), |raft, time, effects| raft.remove_peer(peer, time, effects));
         proposed.unwrap_or(Err(RaftError::Closed)).map_err(|e| ErrorKind::RaftGeneral.with(e))?;
         self.removal = Some((peer, PendingRequest::new(request)));
         Ok(())
@@ -290,9 +289,8 @@ fn rescue(request: &Request<'_>, cx: &mut ClusterContext<'_>) {
     let outcome = check_level(request).and_then(|()| {
         let RescueRequest { quorum_needed } =
             request.read_required(&shapes::META_RESCUE_REQUEST, cx)?;
-        let (quorum, time) = (usize::try_from(quorum_needed).unwrap_or(0), cx.time);
-        let rescued =
-            cx.groups.call(cx.meta.id(), time, cx.out, |raft, _| raft.rescue(quorum, time));
+        let quorum = usize::try_from(quorum_needed).unwrap_or(0);
+        let rescued = cx.with_raft(cx.meta.id(), |raft, time, _| raft.rescue(quorum, time));
         rescued.unwrap_or(Err(RaftError::Closed)).map_err(|e| ErrorKind::ClusterRescue.with(e))
     });
     if let Ok((before, after)) = outcome {

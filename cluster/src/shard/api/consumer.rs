@@ -49,11 +49,9 @@ impl<'a> ConsumerApi<'a> {
                 &request.message.header,
             )?;
         }
-        let (name, config) = match cx.engine.context(cx.now, cx.out).plan_consumer(
-            cx.meta.planned(),
-            account,
-            body,
-        )? {
+        let planned =
+            cx.engine.context(cx.now, cx.out).plan_consumer(cx.meta.planned(), account, body);
+        let (name, config) = match planned? {
             PlannedConsumer::There(name) => (name, None),
             PlannedConsumer::Wanted(name, config) => (name, Some(*config)),
         };

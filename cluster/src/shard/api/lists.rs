@@ -23,7 +23,7 @@ use jetstream::api::responses::{
 };
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::gojson;
-use jetstream::shard::{ClientId, Incoming, Level, Outgoing};
+use jetstream::shard::{Incoming, Level};
 use jetstream::types::StreamState;
 use jetstream::util::random::Random;
 use serde::Deserialize;
@@ -174,7 +174,7 @@ impl Lists {
             bytes: bytes.max(MIN_LIST_BYTES),
             account: request.account.clone(),
         };
-        let system = cx.settings.system_account.clone();
+
         for name in part {
             let asset = asset(name);
             if let Some(reason) = offline_reason(&asset, cx) {
@@ -194,11 +194,7 @@ impl Lists {
                     None => format!("$JSC.SI.{account}.{stream}"),
                     Some(name) => format!("$JSC.CI.{account}.{stream}.{name}"),
                 };
-                let message = Outgoing {
-                    reply: inbox.as_bytes(),
-                    ..Outgoing::plain(subject.as_bytes(), b"")
-                };
-                cx.out.send(&system, ClientId::API, message);
+                cx.send_request(&subject, &inbox, b"");
             }
             list.found.insert(name.clone(), known);
         }

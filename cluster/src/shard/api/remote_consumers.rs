@@ -70,12 +70,7 @@ impl RemoteConsumers {
         for consumer in missing.take(MAX_REQUESTS) {
             let subject =
                 format!("$JSC.CI.{}.{}.{}", consumer.account(), consumer.stream, consumer.name);
-            let request = Outgoing::plain(subject.as_bytes(), b"");
-            out.send(
-                system_account,
-                ClientId::API,
-                Outgoing { reply: self.inbox.as_bytes(), ..request },
-            );
+            out.send(system_account, ClientId::API, Outgoing::request(&subject, &self.inbox, b""));
             self.open_requests += 1;
         }
         let backup = |consumer: &&ConsumerAssignment| {

@@ -201,8 +201,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Lets the local engine answer.
-    pub(crate) fn pass_on(&self, cx: &mut ClusterContext<'_>) {
+    /// Hands the request to the engine of this shard, which replies.
+    pub(crate) fn serve_locally(&self, cx: &mut ClusterContext<'_>) {
         let (message, sender) = (self.message.clone(), RequestInfo(&self.info));
         cx.engine.received(Target::Api, &self.account, message, &sender, cx.now, cx.out);
     }

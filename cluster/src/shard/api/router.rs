@@ -79,7 +79,7 @@ fn is_from_system_user(message: &Incoming) -> bool {
 }
 
 /// The stream or consumer whose leader answers a call. For the creation of a consumer see
-/// [`is_direct`].
+/// [`creates_direct_consumer`].
 fn asset_of(call: &Call<'_>, account: &str) -> Option<Asset> {
     match *call {
         Call::Stream {
@@ -369,7 +369,11 @@ impl Router {
         let call = Call::parse(request.subject);
         let asset = match &call {
             None => consumer_to_reset(request),
-            Some(Call::ConsumerCreate { stream }) if !is_direct(stream, request, cx) => None,
+            Some(Call::ConsumerCreate { stream })
+                if !creates_direct_consumer(stream, request, cx) =>
+            {
+                None
+            }
             Some(call) => asset_of(call, account),
         };
         if let Some(asset) = asset {
@@ -446,7 +450,7 @@ impl Router {
             if consumer_to_reset(request)
                 .is_some_and(|consumer| assets.leads_asset(&consumer, cx.engine))
             {
-                request.pass_on(cx);
+                request.serve_locally(cx);
             }
             return;
         };
@@ -540,7 +544,7 @@ impl Router {
                 if let Some(entry) = cx.engine.entry_mut(id) {
                     entry.consumers_mut().set_remote(consumers);
                 }
-                request.pass_on(cx);
+                request.serve_locally(cx);
             }
             Err(_) if cx.time < until && self.waiting.len() < MAX_WAITING => {
                 let (awaited, request) =
@@ -629,7 +633,7 @@ impl Router {
             if matches!(call, Call::Stream { call: StreamCall::Info, .. }) {
                 // Operators need to see the peers of a stream that has lost its quorum.
                 show_asset(asset, Some(&request.client), assets, cx);
-                return request.pass_on(cx);
+                return request.serve_locally(cx);
             }
             return request.refuse(call, ErrorKind::ClusterNotAvail.into(), cx);
         }
@@ -664,7 +668,7 @@ impl Router {
             Call::Stream { call: StreamCall::Info, .. }
             | Call::Consumer { call: ConsumerCall::Info, .. } => {
                 show_asset(asset, Some(&request.client), assets, cx);
-                request.pass_on(cx);
+                request.serve_locally(cx);
             }
             Call::Stream { call: StreamCall::Snapshot, .. } => {
                 let has_old_peers = cx.meta_members().iter().any(|peer| cx.nodes.is_old(*peer));
@@ -676,7 +680,7 @@ impl Router {
                     let until = cx.time + REQUEST_WAIT;
                     self.back_up(asset.clone(), request, remote, until, assets, cx);
                 } else {
-                    request.pass_on(cx);
+                    request.serve_locally(cx);
                 }
             }
             Call::Stream { call: StreamCall::MessageGet, .. } => {
@@ -686,12 +690,12 @@ impl Router {
                         let read = Read::MessageGet(PendingRequest::new(request));
                         assets.replicas().read(stream, read, cx);
                     }
-                    None => request.pass_on(cx),
+                    None => request.serve_locally(cx),
                 }
             }
             _ => {
                 if !assets.replicas().change_stream(&asset.stream, call, request, cx) {
-                    request.pass_on(cx);
+                    request.serve_locally(cx);
                 }
             }
         }
@@ -728,7 +732,7 @@ fn account_info(
 /// Whether a request is for a consumer that exists only on the leader of its stream, as those of
 /// mirrors and sources do. On an interest stream or work queue they decide which messages stay, so
 /// they are assigned like any other.
-fn is_direct(stream: &str, request: &Request<'_>, cx: &ClusterContext<'_>) -> bool {
+fn creates_direct_consumer(stream: &str, request: &Request<'_>, cx: &ClusterContext<'_>) -> bool {
     #[derive(Default, Deserialize)]
     #[serde(default)]
     struct Body {

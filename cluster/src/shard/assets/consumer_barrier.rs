@@ -19,7 +19,7 @@ use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::replica::Replicas;
 use jetstream::config::RetentionPolicy;
-use jetstream::shard::{AssetId, ClientId, ConsumerId, Incoming, Outgoing, Shard};
+use jetstream::shard::{AssetId, ConsumerId, Incoming, Shard};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -160,12 +160,9 @@ fn query_stream_leader(
     let question = json!(BarrierRequest { account, stream, consumer, fingerprint }).to_string();
     let (subject, reply) =
         (format!("{PREFIX}{leader}.{ASK}"), format!("{PREFIX}{}.{}", cx.own, key.0));
-    let message = Outgoing {
-        reply: reply.as_bytes(),
-        ..Outgoing::plain(subject.as_bytes(), question.as_bytes())
-    };
-    let system = &cx.settings.system_account;
-    (!cx.nodes.is_old(leader) && cx.out.send(system, ClientId::API, message)).then_some(())
+
+    (!cx.nodes.is_old(leader) && cx.send_request(&subject, &reply, question.as_bytes()))
+        .then_some(())
 }
 
 /// A hash of what decides which messages an assigned consumer wants.

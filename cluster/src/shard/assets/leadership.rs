@@ -52,6 +52,7 @@ struct Balancing {
 }
 
 /// Why this server may not lead.
+#[derive(Default)]
 pub(crate) struct Leadership {
     is_lame_duck: bool,
     /// The groups that have yet to follow a change of whether this server may lead.
@@ -74,14 +75,9 @@ pub(crate) struct Leadership {
 impl Leadership {
     pub(crate) fn new(settings: &Settings) -> Leadership {
         Leadership {
-            is_lame_duck: false,
-            unchecked: BTreeSet::new(),
-            pending: VecDeque::new(),
             allowed_transfers: FIRST_TRANSFERS,
             is_meta_observer: settings.is_observer,
-            observed_accounts: BTreeSet::new(),
-            observed_from: BTreeMap::new(),
-            balancing: None,
+            ..Leadership::default()
         }
     }
 
@@ -176,7 +172,7 @@ impl Leadership {
     fn check(&mut self, id: GroupId, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let raft = cx.groups.raft(id);
         if !self.must_observe(id, assets, cx) {
-            cx.groups.set_observer(id, false, cx.time, cx.out);
+            cx.with_raft(id, |raft, now, _| raft.set_observer(false, now));
         } else if !raft.is_some_and(|raft| raft.state() == State::Leader && raft.is_quiescent()) {
             self.apply_observer_rules(id, assets, cx);
         } else if assets.replicas().has_clients(id, cx.time) {

@@ -61,6 +61,7 @@ enum Preparation {
 }
 
 /// The groups that may have to change their peers.
+#[derive(Default)]
 pub(crate) struct Migrations {
     groups: BTreeMap<GroupId, Migration>,
     due: BTreeSet<(Time, GroupId)>,
@@ -85,12 +86,7 @@ impl Migrations {
         let mut inbox = "$JSC.R.".to_owned();
         random.append_name(8, &mut inbox);
         inbox.push('.');
-        Migrations {
-            groups: BTreeMap::new(),
-            due: BTreeSet::new(),
-            unprepared: BTreeSet::new(),
-            inbox,
-        }
+        Migrations { inbox, ..Migrations::default() }
     }
 
     pub(crate) fn subjects(&self, own: PeerId) -> [String; 2] {
@@ -282,7 +278,6 @@ impl Migrations {
         replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> (&'static str, String) {
-        let time = cx.time;
         // RAFT refuses a change while another is under way; the next check tries again.
         match step {
             Step::Done => ("", String::new()),
@@ -292,13 +287,11 @@ impl Migrations {
                 ("snapshot", "installing snapshot".to_owned())
             }
             Step::Add(peer) => {
-                cx.groups
-                    .call(id, time, cx.out, |raft, effects| raft.add_peer(peer, time, effects));
+                cx.with_raft(id, |raft, time, effects| raft.add_peer(peer, time, effects));
                 ("membership", format!("adding peer {}", cx.nodes.name(peer)))
             }
             Step::Remove(peer) => {
-                cx.groups
-                    .call(id, time, cx.out, |raft, effects| raft.remove_peer(peer, time, effects));
+                cx.with_raft(id, |raft, time, effects| raft.remove_peer(peer, time, effects));
                 ("membership", format!("removing peer {}", cx.nodes.name(peer)))
             }
             Step::StepDown(to) => {
@@ -433,8 +426,11 @@ impl Migrations {
                 body = raftz.as_ref().unwrap_or(&check);
             }
             let reply = format!("{}{}.{peer}", self.inbox, id.get());
-            let request = Outgoing::plain(subject.as_bytes(), body.as_bytes());
-            cx.out.send(system, ClientId::API, Outgoing { reply: reply.as_bytes(), ..request });
+            cx.out.send(
+                system,
+                ClientId::API,
+                Outgoing::request(&subject, &reply, body.as_bytes()),
+            );
         }
     }
 }
@@ -485,9 +481,8 @@ fn evict(id: GroupId, asset: &Asset, removed: &[PeerId], cx: &mut ClusterContext
     if !members.contains(&cx.own) || !removed.iter().any(|peer| members.contains(peer)) {
         return false;
     }
-    let time = cx.time;
     if cx.shards.view().leader.is_some()
-        && let Some(Ok(evicted)) = cx.groups.call(id, time, cx.out, |raft, effects| {
+        && let Some(Ok(evicted)) = cx.with_raft(id, |raft, time, effects| {
             raft.record_dropped(removed);
             raft.evict(removed, time, effects).inspect(|_| raft.campaign(time))
         })

@@ -64,6 +64,7 @@ pub(crate) fn local_id(asset: &Asset, engine: &Shard) -> Option<AssetId> {
 }
 
 /// The replicated streams and consumers of one shard; see the module.
+#[derive(Default)]
 pub(crate) struct Assets {
     registry: Registry,
     replicas: Replicas,
@@ -74,13 +75,7 @@ pub(crate) struct Assets {
 
 impl Assets {
     pub(crate) fn new(random: &mut Random) -> Assets {
-        Assets {
-            registry: Registry::default(),
-            replicas: Replicas::default(),
-            migrations: Migrations::new(random),
-            replies: Replies::default(),
-            confirmations: Confirmations::default(),
-        }
+        Assets { migrations: Migrations::new(random), ..Assets::default() }
     }
 
     pub(crate) fn registry(&self) -> &Registry {
@@ -167,7 +162,7 @@ impl Assets {
             let text = format!("JetStream cluster {} has NO quorum, stalled", group.asset);
             cx.out.log(Level::Warn, &text);
             advisories::quorum_lost(id, self, cx);
-            cx.groups.call(id, cx.time, cx.out, |raft, _| raft.campaign_unapplied());
+            cx.with_raft(id, |raft, _, _| raft.campaign_unapplied());
         }
     }
 
@@ -244,9 +239,9 @@ impl Assets {
         match *event {
             GroupEvent::Opened(_) => {
                 if group.is_preferred {
-                    cx.groups.call(id, time, cx.out, |raft, _| raft.campaign_now(time));
+                    cx.with_raft(id, |raft, time, _| raft.campaign_now(time));
                 } else if group.prefers_other {
-                    cx.groups.call(id, time, cx.out, |raft, _| raft.postpone_campaign(time));
+                    cx.with_raft(id, |raft, time, _| raft.postpone_campaign(time));
                 }
                 self.registry.opened(id, time);
             }
@@ -319,7 +314,7 @@ impl Assets {
     /// Transfers leadership of a group, and stops campaigning in it.
     pub(crate) fn withdraw(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         self.transfer(id, None, cx);
-        cx.groups.set_observer(id, true, cx.time, cx.out);
+        cx.with_raft(id, |raft, now, _| raft.set_observer(true, now));
     }
 
     /// Leaves a bounded number of the groups of an account that is being removed. Returns whether
@@ -460,10 +455,9 @@ fn seed_consumer_log(id: GroupId, local: ConsumerId, term: Term, cx: &mut Cluste
         return;
     }
     if let Some(state) = cx.engine.consumer_mut(local).and_then(|it| it.encode_state(cx.now)) {
-        let (entry, time) = (Entry { kind: EntryKind::Snapshot, data: state }, cx.time);
+        let entry = Entry { kind: EntryKind::Snapshot, data: state };
         // If the leadership has ended already, the state is proposed with the next one.
-        cx.groups
-            .call(id, time, cx.out, |raft, effects| raft.propose(term, [entry], time, effects));
+        cx.with_raft(id, |raft, time, effects| raft.propose(term, [entry], time, effects));
     }
 }
 

@@ -148,6 +148,7 @@ fn open(options: LogOptions, now: Timestamp) -> StoreResult<Opened> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::types::{LogWrite, Position};
     use crate::shard::tests::fixtures::log_options;
 
     #[test]
@@ -158,5 +159,19 @@ mod tests {
         opening.run();
         let (_, recovered, snapshot) = opening.finish().1.expect("a new log");
         assert!(recovered.snapshot.index == Index(0) && snapshot.is_none());
+    }
+
+    #[test]
+    fn a_compacted_log_is_opened_with_its_snapshot() {
+        let options = log_options("g");
+        let (mut log, recovered, _) = open(options.clone(), Timestamp::ZERO).expect("a new log");
+        let (last, data) = (Position::new(2, 20), Bytes::from_static(b"state"));
+        let installed = Arc::new(Snapshot { last, peers: recovered.peers, data });
+        log.write(LogWrite::Install(installed.clone()));
+        let mut job = log.begin_last(Timestamp::ZERO).expect("a write");
+        job.run();
+        log.finish(job);
+        let (_, recovered, snapshot) = open(options, Timestamp::ZERO).expect("the same log");
+        assert_eq!((recovered.snapshot, snapshot), (last, Some(installed)));
     }
 }

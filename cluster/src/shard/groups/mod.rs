@@ -139,6 +139,7 @@ struct Unopened {
 }
 
 /// See the module.
+#[derive(Default)]
 pub(crate) struct Groups {
     /// The system account.
     account: Arc<str>,
@@ -178,24 +179,7 @@ fn has_extensions(references: &BTreeSet<PeerId>, config: &Config, members: &Peer
 impl Groups {
     /// `shard` must be random.
     pub(crate) fn new(account: &str, shard: u64) -> Groups {
-        Groups {
-            account: account.into(),
-            groups: BTreeMap::new(),
-            opening: BTreeMap::new(),
-            due: BTreeSet::new(),
-            logs_due: BTreeSet::new(),
-            failed: FailedLogs::default(),
-            reachable: BTreeMap::new(),
-            has_new_leader: false,
-            active: BTreeSet::new(),
-            work: WorkQueue::default(),
-            events: VecDeque::new(),
-            ready: BTreeSet::new(),
-            kept: None,
-            partners: Partners::new(shard),
-            leaderless: Vec::new(),
-            references: BTreeSet::new(),
-        }
+        Groups { account: account.into(), partners: Partners::new(shard), ..Groups::default() }
     }
 
     /// Has a group opened under an id that nobody else has. [`GroupEvent::Opened`] tells when that
@@ -616,30 +600,6 @@ impl Groups {
         Some(result)
     }
 
-    /// Steps down as the leader of a group. Does nothing to a follower.
-    pub(crate) fn step_down(
-        &mut self,
-        id: GroupId,
-        successor: Option<PeerId>,
-        now: Time,
-        out: &mut dyn Host,
-    ) {
-        self.call(id, now, out, |raft, effects| raft.step_down(successor, now, effects));
-    }
-
-    /// Replaces a group's log up to `index` by a snapshot.
-    pub(crate) fn install_snapshot(
-        &mut self,
-        id: GroupId,
-        index: Index,
-        state: Bytes,
-        now: Time,
-        out: &mut dyn Host,
-    ) {
-        // A newer snapshot from the leader may have arrived meanwhile.
-        self.call(id, now, out, |raft, effects| _ = raft.snapshot(index, state, effects));
-    }
-
     /// Tells a group which peers its assignment names.
     pub(crate) fn assign(&mut self, id: GroupId, peers: &[PeerId], now: Time, out: &mut dyn Host) {
         let assigned = self.groups.get_mut(&id).map(|group| &mut group.origin.0.assigned);
@@ -650,17 +610,6 @@ impl Groups {
                 raft.wake(now, effects);
             }
         });
-    }
-
-    /// Sets whether this server refrains from campaigning in a group.
-    pub(crate) fn set_observer(
-        &mut self,
-        id: GroupId,
-        observes: bool,
-        now: Time,
-        out: &mut dyn Host,
-    ) {
-        self.call(id, now, out, |raft, _| raft.set_observer(observes, now));
     }
 
     /// Proposes operations to a group that this server leads.

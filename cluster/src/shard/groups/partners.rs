@@ -48,6 +48,7 @@ struct Partner {
 }
 
 /// The partners of one shard; see the module.
+#[derive(Default)]
 pub(super) struct Partners {
     own: u64,
     partners: BTreeMap<u64, Partner>,
@@ -73,8 +74,7 @@ impl Partner {
 impl Partners {
     /// `own` must be new at each start of the shard.
     pub(super) fn new(own: u64) -> Partners {
-        let (check_due, heartbeat_due) = (Time::ZERO, Time::ZERO);
-        Partners { own, partners: BTreeMap::new(), check_due, heartbeat_due, suspects: Vec::new() }
+        Partners { own, ..Partners::default() }
     }
 
     pub(super) fn own(&self) -> u64 {

@@ -319,7 +319,7 @@ mod tests {
         servers.run_for(Duration::from_millis(10));
         servers.inside(leader, "S", |cluster, cx| {
             let id = *cluster.assets.replicas().groups().first().expect("the stream's group");
-            cx.groups.step_down(id, None, cx.time, cx.out);
+            cx.step_down(id, None);
         });
         servers.run_for(Duration::from_millis(10));
         assert_eq!(servers.take(entries).len(), 0);

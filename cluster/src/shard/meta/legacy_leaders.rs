@@ -144,8 +144,7 @@ fn query_legacy_peers(
     let old = group.peers.iter().filter(|peer| cx.nodes.is_old(**peer));
     for node in old.filter_map(|peer| cx.nodes.get(*peer)) {
         let subject = format!("$SYS.REQ.SERVER.{}.RAFTZ", node.server_id);
-        let request = Outgoing::plain(subject.as_bytes(), body.as_bytes());
-        let request = Outgoing { reply: reply.as_bytes(), ..request };
+        let request = Outgoing::request(&subject, &reply, body.as_bytes());
         cx.out.send(&cx.settings.system_account, ClientId::API, request);
     }
 }

@@ -142,7 +142,7 @@ impl Servers {
         if has_started {
             self.connected.remove(&peer);
             self.inquire_until = time + INQUIRE_FOR;
-            cx.groups.call(cx.meta.id(), time, cx.out, |raft, effects| {
+            cx.with_raft(cx.meta.id(), |raft, time, effects| {
                 raft.admit(peer);
                 raft.peer_came(time, effects);
             });
@@ -152,9 +152,7 @@ impl Servers {
 
     pub(crate) fn tick(&mut self, is_observer: bool, cx: &mut ClusterContext<'_>) {
         if cx.time < self.inquire_until {
-            let time = cx.time;
-            cx.groups
-                .call(cx.meta.id(), time, cx.out, |raft, effects| raft.peer_came(time, effects));
+            cx.with_raft(cx.meta.id(), |raft, time, effects| raft.peer_came(time, effects));
         }
         self.check_presence(cx);
         leave_out_servers_without_jetstream(cx);
@@ -234,8 +232,7 @@ fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
             "Adjusting JetStream expected peer set size to {with_jetstream} from original {expected}"
         );
         cx.out.log(Level::Info, &text);
-        let time = cx.time;
-        cx.groups.call(cx.meta.id(), time, cx.out, |raft, effects| {
+        cx.with_raft(cx.meta.id(), |raft, time, effects| {
             raft.expect_members(with_jetstream, time, effects);
         });
     }

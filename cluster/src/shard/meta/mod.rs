@@ -302,8 +302,7 @@ impl ClusterState {
         if !self.leadership.must_observe(cx.meta.id(), &self.assets, cx)
             && cx.meta.failure().is_none()
         {
-            let time = cx.time;
-            cx.groups.call(cx.meta.id(), time, cx.out, |raft, _| {
+            cx.with_raft(cx.meta.id(), |raft, time, _| {
                 raft.set_observer(false, time);
                 raft.campaign(time);
             });
@@ -316,7 +315,7 @@ impl ClusterState {
         }
         self.leadership.apply_observer_rules(cx.meta.id(), &mut self.assets, cx);
         let known: Vec<PeerId> = cx.nodes.iter().map(|(peer, _)| peer).collect();
-        cx.groups.call(cx.meta.id(), cx.time, cx.out, |raft, _| {
+        cx.with_raft(cx.meta.id(), |raft, _, _| {
             known.into_iter().for_each(|peer| raft.admit(peer));
         });
     }

@@ -91,7 +91,7 @@ impl MetaSnapshots {
 
     fn install(&mut self, index: Index, data: Vec<u8>, cx: &mut ClusterContext<'_>) {
         self.bytes = data.len();
-        cx.groups.install_snapshot(cx.meta.id(), index, data.into(), cx.time, cx.out);
+        cx.install_snapshot(cx.meta.id(), index, data.into());
     }
 }
 

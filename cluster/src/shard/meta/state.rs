@@ -27,6 +27,7 @@ const START_WITHOUT_LEADER: Time = Time::from_secs(5);
 const LEADERLESS_AFTER: Time = Time::from_secs(10);
 
 /// The meta group as this server sees it. A stream shard has only the assignments.
+#[derive(Default)]
 pub(crate) struct Meta {
     /// The id of its RAFT group; on a stream shard 0, which no group has.
     id: GroupId,
@@ -54,20 +55,7 @@ pub(crate) struct Meta {
 impl Meta {
     /// The state before the log of the group `id` is replayed.
     pub(crate) fn new(id: GroupId) -> Meta {
-        Meta {
-            id,
-            assignments: Assignments::recovering(),
-            proposed: None,
-            in_flight: VecDeque::new(),
-            is_proposed_stale: false,
-            leads: None,
-            leader: None,
-            opened: None,
-            recovered_at: None,
-            has_started_alone: false,
-            is_member: false,
-            failure: None,
-        }
+        Meta { id, assignments: Assignments::recovering(), ..Meta::default() }
     }
 
     pub(crate) fn id(&self) -> GroupId {

@@ -38,6 +38,7 @@ const IN_USE_FOR: Time = Time::from_secs(60);
 const QUIESCENT_OPERATIONS: usize = 64;
 
 /// This server's replica of a consumer.
+#[derive(Default)]
 pub(crate) struct ConsumerReplica {
     id: GroupId,
     /// The consumer's id in the engine.
@@ -84,17 +85,11 @@ impl ConsumerReplica {
             account: account.to_owned(),
             label: format!("'{account} > {stream} > {name}'"),
             group: assignment.group.name.clone(),
-            leads: None,
-            failure: None,
             elected_at: now,
-            delivers: false,
-            requests: Vec::new(),
             used_at: (!is_starting).then_some(now),
-            replays_until: Index(0),
+
             is_push: !assignment.consumer.config.deliver_subject.is_empty(),
-            operations: 0,
-            encoding: None,
-            decoding: None,
+            ..ConsumerReplica::default()
         }
     }
 
@@ -245,7 +240,7 @@ impl ConsumerReplica {
         let text = format!("JetStream consumer {} critical write error: {error}", self.label);
         cx.out.log(Level::Error, &text);
         self.failure.get_or_insert(error);
-        cx.groups.step_down(self.id, None, cx.time, cx.out);
+        cx.step_down(self.id, None);
     }
 
     /// Applies an entry to a consumer. False if a job finishes that.
@@ -340,14 +335,14 @@ impl ConsumerReplica {
             cx.engine.consumer_mut(consumer).and_then(|it| it.encode_state(cx.now))
         {
             self.operations = 0;
-            cx.groups.install_snapshot(id, index, state, cx.time, cx.out);
+            cx.install_snapshot(id, index, state);
         }
     }
 
     /// Installs the snapshot that a job has encoded.
     pub(crate) fn encoded(&mut self, state: Bytes, cx: &mut ClusterContext<'_>) {
         if let Some(index) = self.encoding.take() {
-            cx.groups.install_snapshot(self.id, index, state, cx.time, cx.out);
+            cx.install_snapshot(self.id, index, state);
         }
     }
 
@@ -364,7 +359,7 @@ impl ConsumerReplica {
             pull_requests::send(self.id, &self.group, &[], cx);
         }
         self.propose(cx);
-        cx.groups.step_down(self.id, successor, cx.time, cx.out);
+        cx.step_down(self.id, successor);
     }
 
     /// Tells the followers which pull requests wait, if this replica delivers.

@@ -356,7 +356,7 @@ impl Replicas {
     ) {
         match self.consumers.get(&id) {
             Some(replica) => replica.hand_over(successor, cx),
-            None => cx.groups.step_down(id, successor, cx.time, cx.out),
+            None => cx.step_down(id, successor),
         }
     }
 

@@ -158,8 +158,7 @@ impl Reads {
 
 /// `None` while the group's log is not open; no ticket if it has a Go member.
 fn begin(id: GroupId, cx: &mut ClusterContext<'_>) -> Option<Option<ReadTicket>> {
-    let now = cx.time;
-    cx.groups.call(id, now, cx.out, |raft, effects| raft.read(now, effects))
+    cx.with_raft(id, |raft, now, effects| raft.read(now, effects))
 }
 
 impl Replicas {
@@ -253,7 +252,7 @@ fn serve(stream: StreamId, read: Read, error: Option<&[u8]>, cx: &mut ClusterCon
         (Read::MessageGet(request), _) => request.resume(|request| {
             match Call::parse(request.subject).filter(|_| error.is_some()) {
                 Some(call) => request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx),
-                None => request.pass_on(cx),
+                None => request.serve_locally(cx),
             }
         }),
         (Read::Start(Some(consumer)), _) => cx.work.checks.check_now(consumer),

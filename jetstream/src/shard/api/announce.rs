@@ -6,7 +6,7 @@
 use super::info::InfoOptions;
 use super::request::ApiResult;
 use super::request::{CompletedRequest, Requester};
-use crate::api::responses::Response;
+use crate::api::responses::{Response, Success};
 use crate::api::subjects::{Call, StreamCall, is_cancel_move};
 use crate::consumer::ConsumerInfo;
 use crate::headers;
@@ -114,23 +114,31 @@ pub enum Announcement {
     Updated,
 }
 
-/// Replies to the deletion of a stream or consumer, once that is durable. The reply can be made in
-/// a later turn than the request.
-pub(crate) fn announce_removal(
+/// The reply to the deletion of a stream or consumer, which can be sent in a later turn than the
+/// request.
+pub(crate) struct RemovalReply {
     call: Call<'static>,
-    requested: Option<ReplyTo<'_>>,
-) -> impl FnOnce(ApiResult<Option<SyncTarget>>, &mut PendingReplies, &mut dyn Host) + Send + use<> {
-    let requested = requested.map(|to| (to.account.to_owned(), to.reply.to_owned()));
-    move |removed, replies, out| {
-        let Some((account, reply)) = requested else { return };
-        let error = removed.as_ref().err().cloned();
-        let body = crate::api::responses::Success { success: error.is_none() };
-        let json = Response { kind: call.response_type(), error, body }.to_json();
-        replies.hold(
-            removed.ok().flatten(),
-            ReplyTo::new(&account, &reply).respond(&call, json),
-            out,
-        );
+    /// The account and the reply subject, if this server replies.
+    to: Option<(String, String)>,
+}
+
+impl RemovalReply {
+    pub(crate) fn new(call: Call<'static>, to: Option<ReplyTo<'_>>) -> RemovalReply {
+        RemovalReply { call, to: to.map(|to| (to.account.to_owned(), to.reply.to_owned())) }
+    }
+
+    /// Sends an error at once, and a success when the removal is durable.
+    pub(crate) fn send(
+        self,
+        removed: ApiResult<Option<SyncTarget>>,
+        replies: &mut PendingReplies,
+        out: &mut dyn Host,
+    ) {
+        let Some((account, reply)) = self.to else { return };
+        let (error, body) = (removed.as_ref().err().cloned(), Success { success: removed.is_ok() });
+        let json = Response { kind: self.call.response_type(), error, body }.to_json();
+        let reply = ReplyTo::new(&account, &reply).respond(&self.call, json);
+        replies.hold(removed.ok().flatten(), reply, out);
     }
 }
 

@@ -65,7 +65,8 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                 // An update that changes the filters first counts the consumer's pending messages.
                 let count =
                     entry.consumers.get(id).and_then(|it| it.consumer.count_of_update(&config));
-                let (cost, action) = (entry.cost_on(count.is_some(), false), requested.action);
+                let cost =
+                    if count.is_some() { entry.cost_of_scan(Cost::Trivial) } else { Cost::Trivial };
                 let count = move |store: &mut dyn Store| count.map(|count| count.of(store));
                 return request.on_store(
                     entry,
@@ -73,7 +74,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                     count,
                     cx,
                     move |entry, request, counted, cx| {
-                        entry.update_consumer(id, config, action, counted, cx)?;
+                        entry.update_consumer(id, config, requested.action, counted, cx)?;
                         let info = entry.consumer_info(id, true, cx);
                         changed(request, info, SyncTarget::Consumer(id), identity)
                     },
@@ -88,7 +89,9 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             config.name.clone_from(&name);
         }
         let waits = has_files(entry.stream.config().storage, &config);
-        let cost = entry.cost_on(Consumer::searches_at_start(&config), waits);
+        let cost = if waits { Cost::Waits } else { Cost::Trivial };
+        let cost =
+            if Consumer::searches_at_start(&config) { entry.cost_of_scan(cost) } else { cost };
         let (new, disk) = ((name.as_str(), cx.now.to_date_time()), cx.files.disk().clone());
         let files = entry.consumer_files(new, config, cx);
         let builder = ConsumerBuilder::new(&entry.account, &entry.stream, new, cx);

@@ -12,7 +12,7 @@ use crate::api::command::{Admission, Command};
 use crate::api::error::ErrorKind;
 use crate::api::limits::MAX_REQUEST_BYTES;
 use crate::api::responses::Success;
-use crate::api::subjects::{Call, ConsumerCall, StreamCall, is_direct, is_for_cluster};
+use crate::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster, is_served_by_asset};
 use crate::consumer::subjects::reset_consumer;
 use crate::shard::api::request::{Parsed, PendingRequest, Request, Served};
 use crate::shard::assets::offline::OfflineStream;
@@ -213,7 +213,7 @@ fn execute_on(api: StreamApi<'_, '_>, command: Command) -> Served {
 /// What a subject asks for, in the system account or another one; `None` if it gets no reply.
 fn call_of(subject: &str, is_system: bool) -> Option<Call<'_>> {
     match Call::parse(subject) {
-        call if !is_system => call.filter(|_| !is_direct(subject.as_bytes())),
+        call if !is_system => call.filter(|_| !is_served_by_asset(subject.as_bytes())),
         Some(call @ (Call::AccountInfo | Call::AccountPurge { .. })) => Some(call),
         _ => (!is_for_cluster(subject)).then_some(Call::System),
     }

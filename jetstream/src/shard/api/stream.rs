@@ -78,7 +78,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
             }
             response(page, info)
         };
-        let cost = entry.cost_on(true, false);
+        let cost = entry.cost_of_scan(Cost::Trivial);
         request.on_store(entry, cost, add_details, cx, |_, _, response, _| Ok(Some(response)))
     }
 

@@ -7,7 +7,7 @@
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::subjects::{Call, StreamCall};
 use crate::config::{StorageType, StreamConfig, StreamMeta};
-use crate::shard::api::announce::{ReplyTo, announce_removal};
+use crate::shard::api::announce::{RemovalReply, ReplyTo};
 use crate::shard::assets::create::NewStream;
 use crate::shard::assets::staging::FileStaging;
 use crate::shard::recovery::opened::Opened;
@@ -105,9 +105,9 @@ impl Shard {
         out: &mut dyn Host,
     ) {
         let call = Call::Stream { stream: "", call: StreamCall::Delete };
-        let announce = announce_removal(call, requested);
+        let reply = RemovalReply::new(call, requested);
         let announce = move |shard: &mut Shard, deleted, _, out: &mut dyn Host| {
-            announce(deleted, &mut shard.replies, out);
+            reply.send(deleted, &mut shard.replies, out);
         };
         match id {
             Some(id) => self.delete_stream(id, announce, now, out),
@@ -134,7 +134,7 @@ impl Shard {
         });
         let call = crate::api::subjects::ConsumerCall::Delete;
         let call = Call::Consumer { stream: "", consumer: "", call };
-        announce_removal(call, requested)(Ok(awaited), &mut self.replies, out);
+        RemovalReply::new(call, requested).send(Ok(awaited), &mut self.replies, out);
     }
 
     /// Has a job open or create the files of an assigned stream. Returns whether that job still

@@ -219,16 +219,19 @@ impl Snapshot {
             self.start_sending(cx);
         } else {
             self.phase = Phase::Interest;
-            self.deadline = Some(cx.now.saturating_add(INTEREST_WAIT));
-            cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
+            self.wait(INTEREST_WAIT, cx);
         }
     }
 
     fn start_sending(&mut self, cx: &mut ShardContext<'_>) {
         self.phase = Phase::Sending;
-        self.deadline = Some(cx.now.saturating_add(ACK_WAIT));
-        cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
+        self.wait(ACK_WAIT, cx);
         self.queue(cx);
+    }
+
+    fn wait(&mut self, time: Duration, cx: &mut ShardContext<'_>) {
+        self.deadline = Some(cx.now.saturating_add(time));
+        cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
     }
 
     fn queue(&mut self, cx: &mut ShardContext<'_>) {
@@ -281,8 +284,7 @@ impl Snapshot {
         if is_last {
             return self.end(End::Complete, cx);
         }
-        self.deadline = Some(cx.now.saturating_add(ACK_WAIT));
-        cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
+        self.wait(ACK_WAIT, cx);
         self.queue(cx);
     }
 
@@ -318,10 +320,7 @@ impl Snapshot {
                 self.end(End::NoFlowResponse, cx);
             }
             // Slots are free, so the delay is this server's.
-            Phase::Sending => {
-                self.deadline = Some(cx.now.saturating_add(ACK_WAIT));
-                cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
-            }
+            Phase::Sending => self.wait(ACK_WAIT, cx),
         }
     }
 

@@ -97,7 +97,7 @@ impl StreamEntry {
             account: account.to_owned(),
             name,
             stream,
-            consumers: ConsumerSet::new(),
+            consumers: ConsumerSet::default(),
             queue: StoreQueue::new(id),
             readers: Readers::default(),
             notifications: Notifications::default(),

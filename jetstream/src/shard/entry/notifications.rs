@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn a_removal_reaches_each_consumer_that_is_left_once() {
-        let (mut set, mut notifications) = (ConsumerSet::new(), Notifications::default());
+        let (mut set, mut notifications) = (ConsumerSet::default(), Notifications::default());
         for (id, name) in [(1, "a"), (2, "b"), (3, "c")] {
             set.insert(entry(id, name, false));
         }

@@ -60,25 +60,19 @@ impl Maintenance {
 }
 
 impl StreamEntry {
-    /// The cost of work on a stream's store that `grows` with it, or `waits` for the disk.
-    pub(crate) fn cost_on(&self, grows: bool, waits: bool) -> Cost {
-        if grows && self.is_large() {
-            Cost::Grows
-        } else if waits {
-            Cost::Waits
-        } else {
-            Cost::Trivial
-        }
+    /// The cost of work that grows with a stream, and costs `if_small` on a small one.
+    pub(crate) fn cost_of_scan(&self, if_small: Cost) -> Cost {
+        if self.is_large() { Cost::Grows } else { if_small }
     }
 
     /// The cost of work that grows with a stream and is always a job.
     pub(crate) fn cost_by_size(&self) -> Cost {
-        self.cost_on(true, true)
+        self.cost_of_scan(Cost::Waits)
     }
 
     /// The cost of a change that grows with a stream, and syncs if that is in files.
     pub(crate) fn cost_of_change(&self) -> Cost {
-        self.cost_on(true, self.changes_slowly())
+        self.cost_of_scan(if self.changes_slowly() { Cost::Waits } else { Cost::Trivial })
     }
 
     /// The cost of an erasure. In files it waits for a checkpoint, which grows with the whole

@@ -48,7 +48,7 @@ fn run(seed: u64, steps: usize) {
             bench.world.sent.iter().filter(|(to, ..)| *to == inbox).map(|sent| &sent.3).collect();
         let is_request = message.subject.starts_with("$JS.API.")
             && is_valid_literal_subject(message.subject.as_bytes())
-            && !crate::api::subjects::is_direct(message.subject.as_bytes())
+            && !crate::api::subjects::is_served_by_asset(message.subject.as_bytes())
             && crate::api::subjects::Call::parse(&message.subject).is_some();
         if is_request {
             assert_eq!(responses.len(), 1, "{story}");

@@ -156,7 +156,7 @@ impl StreamReplica {
             self.failure = Some(error);
         }
         self.progress.retries = false;
-        cx.groups.step_down(self.id, None, cx.time, cx.out);
+        cx.step_down(self.id, None);
         self.update_status(cx);
     }
 

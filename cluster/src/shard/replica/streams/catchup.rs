@@ -54,6 +54,7 @@ pub(crate) const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
 pub(crate) const COMMIT_INDEX: &str = "Nats-Commit-Index";
 
 /// The catch-up of a replica on this server.
+#[derive(Default)]
 pub(crate) struct CatchUp {
     /// The subject on which the messages arrive; empty between two requests.
     inbox: String,
@@ -131,20 +132,11 @@ impl StreamReplica {
         repair: Option<Repair>,
         cx: &mut ClusterContext<'_>,
     ) {
-        let (inbox, messages, time) = (String::new(), VecDeque::new(), cx.time);
-        self.progress.catch_up = Some(CatchUp {
-            inbox,
-            last,
-            repair,
-            messages,
-            bytes: 0,
-            has_task: false,
-            has_positions: false,
-            due: time,
-            reported: time,
-        });
+        let (due, reported) = (cx.time, cx.time);
+        self.progress.catch_up =
+            Some(CatchUp { last, repair, due, reported, ..CatchUp::default() });
         if self.leads.is_some() {
-            cx.groups.step_down(self.id, None, cx.time, cx.out);
+            cx.step_down(self.id, None);
         }
         cx.work.stalled.insert(self.id);
         self.update_status(cx);
@@ -219,9 +211,7 @@ impl StreamReplica {
         cx.out.subscribe(system, self.id.client(), &catch_up.inbox, None, Target::Cluster);
         // Serializing a plain struct cannot fail.
         let json = serde_json::to_vec(&request).unwrap_or_default();
-        let reply = catch_up.inbox.as_bytes();
-        let message = Outgoing { reply, ..Outgoing::plain(subject.as_bytes(), &json) };
-        cx.out.send(system, self.id.client(), message);
+        cx.out.send(system, self.id.client(), Outgoing::request(&subject, &catch_up.inbox, &json));
     }
 
     /// Keeps a message of the catch-up until it can be stored, unless too many wait.

@@ -36,6 +36,7 @@ use std::collections::BTreeMap;
 const CURRENT_FOR: Time = Time::from_millis(750);
 
 /// This server's replica of a stream.
+#[derive(Default)]
 pub(crate) struct StreamReplica {
     id: GroupId,
     /// The stream's id in the engine.
@@ -67,11 +68,7 @@ impl StreamReplica {
             name: assignment.name().to_owned(),
             group: assignment.group.name.clone(),
             sync: assignment.sync.clone(),
-            leads: None,
-            leader: None,
-            progress: Progress::default(),
-            failure: None,
-            snapshot: PendingSnapshot::default(),
+            ..StreamReplica::default()
         }
     }
 
@@ -239,8 +236,8 @@ impl StreamReplica {
         let with_sources = cx.engine.settings().snapshot_sources;
         let ahead = cx.engine.replica(stream).filter(|replica| replica.is_ahead_of_log());
         if let Some(Ok(state)) = ahead.map(|replica| replica.committed_state(with_sources)) {
-            let (entry, time) = (Entry { kind: EntryKind::Snapshot, data: state.into() }, cx.time);
-            cx.groups.call(self.id, time, cx.out, |raft, effects| {
+            let entry = Entry { kind: EntryKind::Snapshot, data: state.into() };
+            cx.with_raft(self.id, |raft, time, effects| {
                 // If the leadership has ended already, followers notice the gap before the next
                 // message.
                 let _refused = raft.propose(term, [entry], time, effects);
@@ -271,7 +268,7 @@ impl StreamReplica {
         if (self.failure.is_some() || self.progress.catch_up.is_some())
             && let Some(successor) = checks::ready_successor(self.id, false, cx)
         {
-            cx.groups.step_down(self.id, Some(successor), cx.time, cx.out);
+            cx.step_down(self.id, Some(successor));
         }
         self.repair_if_damaged(cx);
         self.follow_limits(is_settling, cx);
@@ -405,7 +402,7 @@ impl StreamReplica {
         let ops = changes.into_iter().map(|change| StreamOp::of(change, &self.name));
         let Ok(entries) = encode_all(ops.chain(last)) else {
             // The stream counts them as in flight until it stops leading.
-            return cx.groups.step_down(self.id, None, cx.time, cx.out);
+            return cx.step_down(self.id, None);
         };
         // The routes count what goes through the stream's own account.
         if messages > 0 && cx.groups.traffic_account(self.id) == cx.settings.system_account {
@@ -448,7 +445,7 @@ impl StreamReplica {
     /// Installs the snapshot, if the sync of the store has succeeded.
     pub(crate) fn end_snapshot(&mut self, is_synced: bool, cx: &mut ClusterContext<'_>) {
         if let Some((index, state)) = self.snapshot.end(is_synced) {
-            cx.groups.install_snapshot(self.id, index, state, cx.time, cx.out);
+            cx.install_snapshot(self.id, index, state);
         }
     }
 }

@@ -110,10 +110,7 @@ impl TestCluster {
     ) {
         let server = self.leading(asset);
         let id = self.group_id(server, asset).expect("a group");
-        self.inside(server, asset, |_, cx| {
-            let time = cx.time;
-            cx.groups.call(id, time, cx.out, |raft, effects| call(raft, time, effects));
-        });
+        self.inside(server, asset, |_, cx| _ = cx.with_raft(id, call));
         self.run_for(Duration::from_millis(10));
     }
 
