@@ -34,8 +34,8 @@ struct Roster<S> {
 }
 
 /// Positions in a vector by hash.
-#[derive(Debug)]
-struct Positions {
+#[derive(Clone, Debug)]
+pub(crate) struct Positions {
     hasher: RandomState,
     table: HashTable<(u64, usize)>,
 }
@@ -303,7 +303,7 @@ impl<S: Subscriber> Roster<S> {
 }
 
 impl Positions {
-    fn over<K: AsRef<[u8]>>(keys: impl Iterator<Item = K>) -> Box<Self> {
+    pub(crate) fn over<K: AsRef<[u8]>>(keys: impl Iterator<Item = K>) -> Box<Self> {
         let mut index = Self { hasher: RandomState::new(), table: HashTable::new() };
         for (at, key) in keys.enumerate() {
             index.insert(key.as_ref(), at);
@@ -311,12 +311,12 @@ impl Positions {
         Box::new(index)
     }
 
-    fn find(&self, key: &[u8], is_it: impl Fn(usize) -> bool) -> Option<usize> {
+    pub(crate) fn find(&self, key: &[u8], is_it: impl Fn(usize) -> bool) -> Option<usize> {
         let hash = self.hasher.hash_one(key);
         self.table.find(hash, |&(h, at)| h == hash && is_it(at)).map(|&(_, at)| at)
     }
 
-    fn insert(&mut self, key: &[u8], at: usize) {
+    pub(crate) fn insert(&mut self, key: &[u8], at: usize) {
         let hash = self.hasher.hash_one(key);
         self.table.insert_unique(hash, (hash, at), |&(h, _)| h);
     }

@@ -23,7 +23,8 @@ use crate::literals::Literals;
 use crate::notify::{InterestListener, Watches};
 use crate::stats::SublistStats;
 use crate::subject::{
-    SubjectShape, match_literal, subject_has_wildcard, subjects_overlap, subscription_shape,
+    SubjectShape, has_empty_token, match_literal, subject_has_wildcard, subjects_overlap,
+    subscription_shape,
 };
 use crate::subscription::{Matches, Subscriber};
 use crate::trie::{Trie, TrieFull};
@@ -239,7 +240,7 @@ impl<S: Subscriber> Sublist<S> {
         }
         self.cache.count_miss(hash);
         // Keep invalid subjects out of the cache.
-        if !has_no_empty_token(subject) {
+        if has_empty_token(subject) {
             return Arc::clone(&self.empty);
         }
         let index = self.index.read();
@@ -607,10 +608,6 @@ impl<S: Subscriber> Index<S> {
             self.watches.changed(subscriber.subject(), subscriber.queue(), false);
         }
     }
-}
-
-fn has_no_empty_token(subject: &[u8]) -> bool {
-    crate::subject::tokens(subject).all(|token| !token.is_empty())
 }
 
 fn slot_identities<S: Subscriber>(matches: &Matches<S>) -> Vec<(Option<&[u8]>, usize)> {

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use ahash::RandomState;
-use hashbrown::HashTable;
 use smallvec::SmallVec;
+
+use crate::interest::Positions;
 
 /// The data of one subscription, to be shared as an [`Arc`].
 pub trait Subscription: Send + Sync + 'static {
@@ -99,15 +99,8 @@ pub struct Matches<S> {
     /// Emptied member lists, kept for the next use of this buffer.
     spare: Vec<Vec<S>>,
     /// An index of the groups by name, built once there are too many for a linear search.
-    by_name: Option<Box<GroupIndex>>,
+    by_name: Option<Box<Positions>>,
     extra_slots: usize,
-}
-
-#[derive(Clone, Debug)]
-struct GroupIndex {
-    hasher: RandomState,
-    /// Hash of the group's name and its position in `queues`.
-    positions: HashTable<(u64, usize)>,
 }
 
 /// The maximum number of slots that weights may add to one result, beyond one per member. Peers
@@ -237,7 +230,7 @@ impl<S: Subscriber> Matches<S> {
                     self.queues.push(QueueGroup { members });
                     let at = self.queues.len().saturating_sub(1);
                     if let Some(index) = &mut self.by_name {
-                        index.add(name, at);
+                        index.insert(name, at);
                     }
                     position = Some(at);
                     at
@@ -256,24 +249,8 @@ impl<S: Subscriber> Matches<S> {
             return self.queues.iter().position(|group| group.name() == name);
         }
         let queues = &self.queues;
-        let index = self.by_name.get_or_insert_with(|| {
-            let mut index = GroupIndex { hasher: RandomState::new(), positions: HashTable::new() };
-            for (at, group) in queues.iter().enumerate() {
-                index.add(group.name(), at);
-            }
-            Box::new(index)
-        });
-        let hash = index.hasher.hash_one(name);
-        index
-            .positions
-            .find(hash, |&(h, at)| h == hash && queues.get(at).is_some_and(|g| g.name() == name))
-            .map(|&(_, at)| at)
-    }
-}
-
-impl GroupIndex {
-    fn add(&mut self, name: &[u8], at: usize) {
-        let hash = self.hasher.hash_one(name);
-        self.positions.insert_unique(hash, (hash, at), |&(h, _)| h);
+        let names = queues.iter().map(QueueGroup::name);
+        let index = self.by_name.get_or_insert_with(|| Positions::over(names));
+        index.find(name, |at| queues.get(at).is_some_and(|group| group.name() == name))
     }
 }

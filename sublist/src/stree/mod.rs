@@ -177,24 +177,10 @@ impl<V> SubjectTree<V> {
         filter.is_empty() || self.walk_until(Pattern::new(filter), visit)
     }
 
-    /// As [`match_until`](Self::match_until), with mutable values.
-    pub fn match_until_mut(
-        &mut self,
-        filter: &[u8],
-        visit: impl FnMut(&[u8], &mut V) -> bool,
-    ) -> bool {
-        filter.is_empty() || self.walk_until_mut(Pattern::new(filter), visit)
-    }
-
     /// Calls `visit` for every subject in bytewise order. Stops and returns false as soon as
     /// `visit` returns false.
     pub fn iter_ordered(&self, visit: impl FnMut(&[u8], &V) -> bool) -> bool {
         self.walk_until(Everything, visit)
-    }
-
-    /// As [`iter_ordered`](Self::iter_ordered), with mutable values.
-    pub fn iter_ordered_mut(&mut self, visit: impl FnMut(&[u8], &mut V) -> bool) -> bool {
-        self.walk_until_mut(Everything, visit)
     }
 
     /// Calls `visit` for every subject, in unspecified order. Stops and returns false as soon as
@@ -269,20 +255,6 @@ impl<V> SubjectTree<V> {
         let mut walk = Walk::new(self.root, filter);
         while let Some(id) = walk.next(&self.arena, &self.leaves) {
             if !visit(walk.key(), self.leaves.value(id)) {
-                return false;
-            }
-        }
-        true
-    }
-
-    fn walk_until_mut<F: Filter>(
-        &mut self,
-        filter: F,
-        mut visit: impl FnMut(&[u8], &mut V) -> bool,
-    ) -> bool {
-        let mut walk = Walk::new(self.root, filter);
-        while let Some(id) = walk.next(&self.arena, &self.leaves) {
-            if !visit(walk.key(), self.leaves.value_mut(id)) {
                 return false;
             }
         }

@@ -352,19 +352,8 @@ fn iteration_is_in_bytewise_order_and_stops_when_told_to() {
 }
 
 #[test]
-fn values_can_be_changed_while_walking() {
+fn values_can_be_changed_without_their_subjects() {
     let mut tree = tree_of(SEVEN);
-    tree.match_until_mut(b"foo.bar.*", |_, value| {
-        *value += 100;
-        true
-    });
-    tree.iter_ordered_mut(|subject, value| {
-        *value += 1000;
-        subject != b"foo.bar.B"
-    });
-    let values =
-        |tree: &SubjectTree<usize>| SEVEN.map(|subject| *tree.find(subject.as_bytes()).unwrap());
-    assert_eq!(values(&tree), [1100, 1101, 102, 3, 4, 5, 1006]);
     tree.values_mut().for_each(|value| *value = 1);
     assert_eq!(tree.values().sum::<usize>(), 7);
 }

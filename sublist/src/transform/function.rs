@@ -294,7 +294,8 @@ fn inside(at: i32, token: &[u8]) -> Option<usize> {
     usize::try_from(at).ok().filter(|&at| at > 0 && at < token.len())
 }
 
-fn push_joined<'a>(out: &mut Vec<u8>, parts: impl IntoIterator<Item = &'a [u8]>) {
+/// Appends the parts as tokens.
+pub(super) fn push_joined<'a>(out: &mut Vec<u8>, parts: impl IntoIterator<Item = &'a [u8]>) {
     for (index, part) in parts.into_iter().enumerate() {
         if index > 0 {
             out.push(TOKEN_SEPARATOR);

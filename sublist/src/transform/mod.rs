@@ -227,12 +227,7 @@ impl SubjectTransform {
                 Step::Cut { position, cut } => cut.apply(token_at(*position), out),
                 Step::Rest => {
                     let rest = tokens.get(self.source_token_count - 1..).unwrap_or_default();
-                    for (index, token) in rest.iter().enumerate() {
-                        if index > 0 {
-                            out.push(TOKEN_SEPARATOR);
-                        }
-                        out.extend_from_slice(token);
-                    }
+                    function::push_joined(out, rest.iter().copied());
                 }
             }
         }
