@@ -75,7 +75,7 @@ fn run<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, limits: &Limits) -> Vec<E
                     assert!(worth_it);
                     let text = match &error {
                         ParseError::UnexpectedByte { state, .. } => format!("{state:?}"),
-                        _ => error.log_text(),
+                        _ => error.to_string(),
                     };
                     events.push(Event::Error(text, error.wire_error()));
                     return events;

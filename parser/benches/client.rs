@@ -7,7 +7,7 @@ use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use parser::client::{Limits, Op, Parser};
-use parser::encode::{Sizes, delivery_line};
+use parser::encode::msg_line;
 
 const LIMITS: Limits = Limits {
     max_control_line: 4096,
@@ -67,7 +67,6 @@ fn commands(c: &mut Criterion) {
 }
 
 fn delivery(c: &mut Criterion) {
-    let sizes = Sizes { header_len: 0, total_len: 16, header_digits: b"", total_digits: b"16" };
     let mut group = c.benchmark_group("encode");
     group.throughput(Throughput::Elements(COMMANDS as u64));
     group.bench_function("msg_line", |b| {
@@ -75,7 +74,7 @@ fn delivery(c: &mut Criterion) {
             || Vec::with_capacity(COMMANDS * 64),
             |out| {
                 for _ in 0..COMMANDS {
-                    delivery_line(out, black_box(b"foo.bar"), b"17", b"", &sizes, true);
+                    msg_line(out, black_box(b"foo.bar"), b"17", b"", b"16");
                 }
             },
             BatchSize::LargeInput,

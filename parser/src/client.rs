@@ -20,7 +20,7 @@ pub use crate::error::ParseError;
 
 use crate::error::snippet;
 use crate::line::{Args, Frame, Line, frame_payload, is_blank, parse_size, scan_line, word_end};
-use crate::state::{ClientVerb, State, Walk, common_client_verb, walk_client_verb};
+use crate::state::{ClientVerb, State, Walk, common_client_verb, step_client, walk};
 
 /// `max_payload` value that means unlimited.
 pub const UNLIMITED_PAYLOAD: i64 = -1;
@@ -289,7 +289,7 @@ impl Parser {
         }
         let walk = match common_client_verb(rest) {
             Some((verb, len)) => Walk::Verb(verb, len),
-            None => walk_client_verb(rest),
+            None => walk(rest, step_client),
         };
         match walk {
             Walk::Partial => Ok(Step::Wait),

@@ -58,43 +58,6 @@ pub fn decimal(out: &mut impl BufMut, value: u64) {
     out.put_slice(Decimal::new(value).as_bytes());
 }
 
-/// The sizes of a message, with the digits to echo.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sizes<'a> {
-    /// Length of the header block in bytes; 0 when there is none.
-    pub header_len: u32,
-    /// Length of headers and body in bytes.
-    pub total_len: u32,
-    /// Digits of the header length.
-    pub header_digits: &'a [u8],
-    /// Digits of the total length.
-    pub total_digits: &'a [u8],
-}
-
-/// Appends the line of a delivery, up to and including its `CR LF`: `HMSG` when
-/// the message has headers and the receiver takes them, otherwise `MSG`.
-///
-/// When headers have to be left out the size is written anew; the caller then
-/// sends the payload from `header_len` on. `reply` is empty when there is none.
-#[inline]
-pub fn delivery_line(
-    out: &mut impl BufMut,
-    subject: &[u8],
-    sid: &[u8],
-    reply: &[u8],
-    sizes: &Sizes<'_>,
-    receiver_takes_headers: bool,
-) {
-    if sizes.header_len == 0 {
-        msg_line(out, subject, sid, reply, sizes.total_digits);
-    } else if receiver_takes_headers {
-        hmsg_line(out, subject, sid, reply, sizes.header_digits, sizes.total_digits);
-    } else {
-        let body_len = sizes.total_len.saturating_sub(sizes.header_len);
-        msg_line(out, subject, sid, reply, Decimal::new(u64::from(body_len)).as_bytes());
-    }
-}
-
 /// Appends `MSG <subject> <sid> [<reply> ]<size>` and `CR LF`.
 #[inline]
 pub fn msg_line(out: &mut impl BufMut, subject: &[u8], sid: &[u8], reply: &[u8], size: &[u8]) {
@@ -121,14 +84,6 @@ pub fn hmsg_line(
     out.put_u8(b' ');
     out.put_slice(total_size);
     out.put_slice(b"\r\n");
-}
-
-/// Upper bound of the length of a delivery's line, for reserving room.
-#[inline]
-#[must_use]
-pub const fn max_line_len(subject: &[u8], sid: &[u8], reply: &[u8]) -> usize {
-    // Longest verb, its blank and four others, two sizes, line end.
-    4 + 5 + 2 * MAX_DECIMAL_DIGITS + 2 + subject.len() + sid.len() + reply.len()
 }
 
 #[inline]
@@ -190,38 +145,17 @@ mod tests {
 
     #[test]
     fn delivery_without_headers_echoes_the_digits() {
-        let sizes = Sizes { header_len: 0, total_len: 5, header_digits: b"", total_digits: b"005" };
-        let line = built(|out| delivery_line(out, b"foo", b"1", b"", &sizes, true));
-        assert_eq!(line, "MSG foo 1 005\r\n");
-        let line = built(|out| delivery_line(out, b"foo", b"a1", b"_INBOX.2", &sizes, false));
+        assert_eq!(built(|out| msg_line(out, b"foo", b"1", b"", b"005")), "MSG foo 1 005\r\n");
+        let line = built(|out| msg_line(out, b"foo", b"a1", b"_INBOX.2", b"005"));
         assert_eq!(line, "MSG foo a1 _INBOX.2 005\r\n");
     }
 
     #[test]
-    fn delivery_with_headers_depends_on_the_receiver() {
-        let sizes =
-            Sizes { header_len: 12, total_len: 17, header_digits: b"012", total_digits: b"0017" };
-        let line = built(|out| delivery_line(out, b"foo", b"1", b"bar", &sizes, true));
+    fn delivery_with_headers_echoes_both_sizes() {
+        let line = built(|out| hmsg_line(out, b"foo", b"1", b"bar", b"012", b"0017"));
         assert_eq!(line, "HMSG foo 1 bar 012 0017\r\n");
-        let line = built(|out| delivery_line(out, b"foo", b"1", b"bar", &sizes, false));
-        assert_eq!(line, "MSG foo 1 bar 5\r\n", "the remaining size is rendered anew");
-        let line = built(|out| delivery_line(out, b"foo", b"1", b"", &sizes, true));
+        let line = built(|out| hmsg_line(out, b"foo", b"1", b"", b"012", b"0017"));
         assert_eq!(line, "HMSG foo 1 012 0017\r\n");
-    }
-
-    #[test]
-    fn delivery_of_hpub_with_empty_header_is_a_msg() {
-        let sizes = Sizes { header_len: 0, total_len: 5, header_digits: b"0", total_digits: b"5" };
-        let line = built(|out| delivery_line(out, b"foo", b"1", b"", &sizes, true));
-        assert_eq!(line, "MSG foo 1 5\r\n");
-    }
-
-    #[test]
-    fn line_room_is_never_too_small() {
-        let (subject, sid, reply) = (b"some.subject", b"123", b"_INBOX.xyz");
-        let longest = [b'9'; MAX_DECIMAL_DIGITS];
-        let line = built(|out| hmsg_line(out, subject, sid, reply, &longest, &longest));
-        assert!(line.len() <= max_line_len(subject, sid, reply));
     }
 
     #[test]

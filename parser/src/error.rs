@@ -10,10 +10,12 @@ use crate::state::State;
 const SNIPPET_BYTES: usize = 32;
 
 /// Why the bytes of a client connection cannot be accepted. All are the peer's
-/// fault.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// fault. The text is the line for the log, at error level; that of [`ParseError::AuthRequired`] is
+/// the form without an identity.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// A byte that does not fit the grammar.
+    #[error("Client parser ERROR, state={}, i={index}: proto='{snippet}...'", state.number())]
     UnexpectedByte {
         /// Where in the grammar the parser was.
         state: State,
@@ -25,10 +27,13 @@ pub enum ParseError {
     /// A command other than CONNECT while authentication is pending. The parser
     /// did not move: when the connection may go on as the `no_auth_user`, call
     /// it again with `auth_pending` off.
+    #[error("authentication error")]
     AuthRequired,
     /// The argument of a control line is longer than the limit.
+    #[error("maximum control line exceeded")]
     MaxControlLine,
     /// The size announced by PUB or HPUB is above the limit.
+    #[error("maximum payload exceeded: {size} vs {limit}")]
     MaxPayload {
         /// The raw argument.
         arg: Box<[u8]>,
@@ -45,62 +50,38 @@ pub enum ParseError {
         payload_start: usize,
     },
     /// HPUB, but headers were not negotiated.
+    #[error("message headers not supported")]
     HeadersNotSupported {
         /// The raw argument.
         arg: Box<[u8]>,
     },
     /// PUB with a wrong number of arguments.
+    #[error("processPub Parse Error: {}", quote_bytes(.0))]
     PubArgs(Box<[u8]>),
     /// PUB with an invalid size.
+    #[error("processPub Bad or Missing Size: {}", quote_bytes(.0))]
     PubSize(Box<[u8]>),
     /// HPUB with a wrong number of arguments.
+    #[error("processHeaderPub Parse Error: {}", quote_bytes(.0))]
     HpubArgs(Box<[u8]>),
     /// HPUB with an invalid header size.
+    #[error("processHeaderPub Bad or Missing Header Size: {}", quote_bytes(.0))]
     HpubHeaderSize(Box<[u8]>),
     /// HPUB with an invalid total size.
+    #[error("processHeaderPub Bad or Missing Total Size: {}", quote_bytes(.0))]
     HpubTotalSize(Box<[u8]>),
     /// HPUB with a header size above the total size.
+    #[error("processHeaderPub Header Size larger then TotalSize: {}", quote_bytes(.0))]
     HpubHeaderOverTotal(Box<[u8]>),
     /// SUB with a wrong number of arguments.
+    #[error("processSub Parse Error: {}", quote_bytes(.0))]
     SubArgs(Box<[u8]>),
     /// UNSUB with a wrong number of arguments.
+    #[error("processUnsub Parse Error: {}", quote_bytes(.0))]
     UnsubArgs(Box<[u8]>),
 }
 
 impl ParseError {
-    /// The line for the log, at error level.
-    ///
-    /// For [`ParseError::AuthRequired`] this is the form without an identity.
-    #[must_use]
-    pub fn log_text(&self) -> String {
-        match self {
-            Self::UnexpectedByte { state, index, snippet } => format!(
-                "Client parser ERROR, state={}, i={index}: proto='{snippet}...'",
-                state.number()
-            ),
-            Self::AuthRequired => "authentication error".to_owned(),
-            Self::MaxControlLine => "maximum control line exceeded".to_owned(),
-            Self::MaxPayload { size, limit, .. } => {
-                format!("maximum payload exceeded: {size} vs {limit}")
-            }
-            Self::HeadersNotSupported { .. } => "message headers not supported".to_owned(),
-            Self::PubArgs(arg) => format!("processPub Parse Error: {}", quote_bytes(arg)),
-            Self::PubSize(arg) => format!("processPub Bad or Missing Size: {}", quote_bytes(arg)),
-            Self::HpubArgs(arg) => format!("processHeaderPub Parse Error: {}", quote_bytes(arg)),
-            Self::HpubHeaderSize(arg) => {
-                format!("processHeaderPub Bad or Missing Header Size: {}", quote_bytes(arg))
-            }
-            Self::HpubTotalSize(arg) => {
-                format!("processHeaderPub Bad or Missing Total Size: {}", quote_bytes(arg))
-            }
-            Self::HpubHeaderOverTotal(arg) => {
-                format!("processHeaderPub Header Size larger then TotalSize: {}", quote_bytes(arg))
-            }
-            Self::SubArgs(arg) => format!("processSub Parse Error: {}", quote_bytes(arg)),
-            Self::UnsubArgs(arg) => format!("processUnsub Parse Error: {}", quote_bytes(arg)),
-        }
-    }
-
     /// The text of the `-ERR` the peer gets, if it gets one before the close.
     #[must_use]
     pub const fn wire_error(&self) -> Option<&'static str> {
@@ -141,14 +122,6 @@ impl ParseError {
         }
     }
 }
-
-impl std::fmt::Display for ParseError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.log_text())
-    }
-}
-
-impl std::error::Error for ParseError {}
 
 /// The input shown in the log for a wrong byte at `start`: 32 bytes, quoted.
 ///

@@ -13,8 +13,6 @@ pub struct State(u8);
 impl State {
     /// Before the first byte of a command.
     pub const START: Self = Self(0);
-    /// In a payload.
-    pub const PAYLOAD: Self = Self(40);
     /// After a payload, where a CR belongs.
     pub const PAYLOAD_CR: Self = Self(41);
     /// After a payload's CR, where a LF belongs.
@@ -49,11 +47,11 @@ pub(crate) enum ClientVerb {
 
 /// Where walking the bytes of a verb ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Walk {
+pub(crate) enum Walk<V> {
     /// All bytes fit, but the verb is not complete.
     Partial,
     /// A verb and its length in bytes, including the blank after it if the verb requires one.
-    Verb(ClientVerb, usize),
+    Verb(V, usize),
     /// The byte at `index` fits nowhere from `state`.
     Unexpected { state: State, index: usize },
 }
@@ -85,11 +83,11 @@ pub(crate) fn common_client_verb(bytes: &[u8]) -> Option<(ClientVerb, usize)> {
     }
 }
 
-/// Walks a client's verb from the first byte of `bytes`.
-pub(crate) fn walk_client_verb(bytes: &[u8]) -> Walk {
+/// Walks a verb from the first byte of `bytes`; `step` is the grammar.
+pub(crate) fn walk<V>(bytes: &[u8], step: impl Fn(State, u8) -> Option<Step<V>>) -> Walk<V> {
     let mut state = State::START;
     for (index, byte) in bytes.iter().enumerate() {
-        match step_client(state, *byte) {
+        match step(state, *byte) {
             Some(Step::To(next)) => state = next,
             Some(Step::Done(verb)) => return Walk::Verb(verb, index + 1),
             None => return Walk::Unexpected { state, index },
@@ -98,13 +96,14 @@ pub(crate) fn walk_client_verb(bytes: &[u8]) -> Walk {
     Walk::Partial
 }
 
-enum Step {
+/// Where one byte of a verb leads.
+pub(crate) enum Step<V> {
     To(State),
-    Done(ClientVerb),
+    Done(V),
 }
 
 /// One byte of the client grammar's verbs; `None` where it does not fit.
-fn step_client(state: State, byte: u8) -> Option<Step> {
+pub(crate) fn step_client(state: State, byte: u8) -> Option<Step<ClientVerb>> {
     use ClientVerb::*;
     use Step::*;
     let to = |number| Some(To(State(number)));

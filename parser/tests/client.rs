@@ -78,7 +78,7 @@ fn describe(op: &Op<'_>) -> String {
 fn failure(error: &ParseError) -> Failure {
     let log = match error {
         ParseError::UnexpectedByte { state, .. } => format!("unexpected in {}", state.number()),
-        _ => error.log_text(),
+        _ => error.to_string(),
     };
     Failure { log, wire: error.wire_error() }
 }
@@ -633,7 +633,7 @@ fn error_index_and_snippet_are_those_of_the_current_read() {
     assert!(matches!(error, Ok(Some(Op::Pub(_)))));
     let error = parser.next(b"PUB a 0\r\n\r\nPIXabc", &mut pos, &LIMITS).expect_err("no verb");
     assert_eq!(
-        error.log_text(),
+        error.to_string(),
         r#"Client parser ERROR, state=34, i=11: proto='"Xab"...'"#,
         "two bytes of the buffer came with the read before"
     );

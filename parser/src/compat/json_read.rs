@@ -7,6 +7,7 @@
 //! Nothing here recurses: depth is bounded, and costs no stack.
 
 use crate::compat::quote::quote;
+use serde::Serialize;
 
 /// Levels of nesting; more is an error.
 const MAX_DEPTH: usize = 10_000;
@@ -57,11 +58,13 @@ pub enum Value {
 }
 
 /// Subjects that are allowed (all, if there are none) and that are denied.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SubjectLists {
     /// `allow`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<String>,
     /// `deny`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deny: Vec<String>,
 }
 
@@ -188,7 +191,7 @@ impl<'a> Reader<'a> {
     }
 
     fn blanks(&mut self) {
-        while matches!(self.byte(), b' ' | b'\t' | b'\r' | b'\n') {
+        while is_blank(self.byte()) {
             self.at += 1;
         }
     }
@@ -236,10 +239,7 @@ impl<'a> Reader<'a> {
             }
             (Kind::Text, "string") => return Some(Value::Text(self.text())),
             (Kind::Integer(name, min, max), "number") => {
-                let start = self.at;
-                self.skip();
-                let digits = self.json.get(start..self.at).unwrap_or_default();
-                let digits = String::from_utf8_lossy(digits).into_owned();
+                let digits = String::from_utf8_lossy(self.raw());
                 match digits.parse::<i64>() {
                     Ok(n) if (min..=max).contains(&n) => return Some(Value::Integer(n)),
                     _ => wrong.record(&format!("number {digits}"), place, name),
@@ -247,23 +247,17 @@ impl<'a> Reader<'a> {
             }
             (Kind::Texts, "array") => return Some(Value::Texts(self.texts(place, wrong))),
             (Kind::Permission, "object") => {
-                let mut inner: Option<JsonError> = None;
                 let mut lists = SubjectLists::default();
                 self.members(&mut |reader, key| {
                     let list = ["allow", "deny"].into_iter().find(|l| l.eq_ignore_ascii_case(key));
                     let Some(list) = list else { return reader.skip() };
                     let place = format!("SubjectPermission.{field}.{list}");
-                    let mut found = Wrong(inner.take());
-                    let taken = reader.value(Kind::Texts, &place, list, &mut found);
+                    let taken = reader.value(Kind::Texts, &place, list, wrong);
                     if let Some(Value::Texts(subjects)) = taken {
                         let allows = list == "allow";
                         *(if allows { &mut lists.allow } else { &mut lists.deny }) = subjects;
                     }
-                    inner = found.0;
                 });
-                if let Some(error) = inner {
-                    wrong.0.get_or_insert(error);
-                }
                 return Some(Value::Permission(lists));
             }
             (_, "null") => self.skip(),
@@ -278,28 +272,14 @@ impl<'a> Reader<'a> {
     /// An array whose elements must be strings.
     fn texts(&mut self, place: &str, wrong: &mut Wrong) -> Vec<String> {
         let mut texts = Vec::new();
-        self.at += 1;
-        loop {
-            self.blanks();
-            match self.byte() {
-                b']' => break,
-                b',' => self.at += 1,
-                _ => {
-                    let found = self.peek_type();
-                    if found == "string" {
-                        texts.push(self.text());
-                        continue;
-                    }
-                    if found == "null" {
-                        texts.push(String::new());
-                    } else {
-                        wrong.record(found, place, "string");
-                    }
-                    self.skip();
-                }
+        self.elements(&mut |reader| {
+            match reader.peek_type() {
+                "string" => return texts.push(reader.text()),
+                "null" => texts.push(String::new()),
+                found => wrong.record(found, place, "string"),
             }
-        }
-        self.at += 1;
+            reader.skip();
+        });
         texts
     }
 
@@ -487,26 +467,13 @@ pub fn check_next(json: &[u8], mut at: usize) -> Result<usize, JsonError> {
             }
             (Expect::Colon, _) => return Err(unexpected(json, at, "after object key")),
             (Expect::AfterValue, _) => {
-                let context = match (open.last(), next) {
-                    (Some(true), Some(b',')) => {
-                        expect = Expect::Key;
-                        None
-                    }
-                    (Some(false), Some(b',')) => {
-                        expect = Expect::Value;
-                        None
-                    }
-                    (Some(true), Some(b'}')) | (Some(false), Some(b']')) => {
-                        open.pop();
-                        None
-                    }
-                    (Some(true), _) => Some("after object key:value pair"),
-                    (Some(false), _) => Some("after array element"),
-                    // A complete value was returned above.
-                    (None, _) => None,
-                };
-                if let Some(context) = context {
-                    return Err(unexpected(json, at, context));
+                // There is an open level: a complete value was returned above.
+                match (open.last() == Some(&true), next) {
+                    (true, Some(b',')) => expect = Expect::Key,
+                    (false, Some(b',')) => expect = Expect::Value,
+                    (true, Some(b'}')) | (false, Some(b']')) => _ = open.pop(),
+                    (true, _) => return Err(unexpected(json, at, "after object key:value pair")),
+                    (false, _) => return Err(unexpected(json, at, "after array element")),
                 }
                 at += 1;
             }

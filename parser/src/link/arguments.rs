@@ -9,7 +9,7 @@
 //! ```
 
 use super::{LinkKind, Message, ParseError, Queues, Rules};
-use crate::line::{Args, is_separator, parse_size, word_end};
+use crate::line::{is_separator, parse_size, word_end};
 
 /// The form of a line, which its verb decides: the number of sizes and the leading fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,17 +20,6 @@ pub(super) enum Form {
     Headers,
     /// `LMSG` of a route: a leaf cluster, and two sizes.
     Origin,
-}
-
-/// The maximum number of words that an interest has: origin, account, subject, queue, weight.
-const INTEREST_WORDS: usize = 5;
-
-pub(super) fn split(arg: &[u8]) -> Args<'_, INTEREST_WORDS> {
-    Args::split_separators(arg)
-}
-
-pub(super) const fn is_separator_word(byte: u8) -> bool {
-    is_separator(byte)
 }
 
 /// Words in front of the names of queue groups: origin, account, subject, `+`, reply.

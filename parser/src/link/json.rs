@@ -3,163 +3,46 @@
 
 use crate::compat::json_read;
 use crate::compat::json_read::{INT, JsonError, Kind, SubjectLists, Value};
+use crate::compat::json_write;
+use serde::ser::{Serialize, SerializeMap, Serializer};
 
 /// The type of a field.
-trait Field: Sized {
+trait Field: Default + PartialEq {
     const KIND: Kind;
-    fn set(&mut self, value: Value);
+
+    /// `None` for a value of another kind.
+    fn of(value: Value) -> Option<Self>;
+
     /// Whether an optional field is left out.
-    fn is_empty(&self) -> bool;
-    fn write(&self, out: &mut Vec<u8>);
-}
-
-impl Field for bool {
-    const KIND: Kind = Kind::Bool;
-    fn set(&mut self, value: Value) {
-        if let Value::Bool(value) = value {
-            *self = value;
-        }
-    }
     fn is_empty(&self) -> bool {
-        !*self
-    }
-    fn write(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(if *self { b"true" } else { b"false" });
+        *self == Self::default()
     }
 }
 
-impl Field for String {
-    const KIND: Kind = Kind::Text;
-    fn set(&mut self, value: Value) {
-        if let Value::Text(value) = value {
-            *self = value;
-        }
-    }
-    fn is_empty(&self) -> bool {
-        String::is_empty(self)
-    }
-    fn write(&self, out: &mut Vec<u8>) {
-        write_text(self, out);
-    }
-}
-
-/// Whole numbers differ in their bounds and in the name that errors give them.
-macro_rules! number_field {
-    ($($number:ty: $kind:expr),*) => {$(
-        impl Field for $number {
+/// Gives each type its kind, and the variant of [`Value`] that it is converted from. The kind of a
+/// whole number has its bounds, and the name that errors give it.
+macro_rules! fields {
+    ($($type:ty: $kind:expr, $variant:ident;)*) => {$(
+        impl Field for $type {
             const KIND: Kind = $kind;
-            fn set(&mut self, value: Value) {
-                if let Value::Integer(value) = value {
-                    // The kind has checked the bounds.
-                    *self = value.try_into().unwrap_or_default();
-                }
-            }
-            fn is_empty(&self) -> bool {
-                *self == 0
-            }
-            fn write(&self, out: &mut Vec<u8>) {
-                out.extend_from_slice(self.to_string().as_bytes());
+
+            fn of(value: Value) -> Option<Self> {
+                let Value::$variant(value) = value else { return None };
+                value.try_into().ok()
             }
         }
     )*};
 }
 
-number_field!(
-    i64: INT,
-    i32: Kind::Integer("int32", i32::MIN as i64, i32::MAX as i64),
-    u64: Kind::Integer("uint64", 0, i64::MAX),
-    u8: Kind::Integer("uint8", 0, 255)
-);
-
-impl Field for Vec<String> {
-    const KIND: Kind = Kind::Texts;
-    fn set(&mut self, value: Value) {
-        if let Value::Texts(value) = value {
-            *self = value;
-        }
-    }
-    fn is_empty(&self) -> bool {
-        Vec::is_empty(self)
-    }
-    fn write(&self, out: &mut Vec<u8>) {
-        out.push(b'[');
-        for (at, text) in self.iter().enumerate() {
-            if at > 0 {
-                out.push(b',');
-            }
-            write_text(text, out);
-        }
-        out.push(b']');
-    }
-}
-
-impl Field for Option<SubjectLists> {
-    const KIND: Kind = Kind::Permission;
-    fn set(&mut self, value: Value) {
-        if let Value::Permission(value) = value {
-            *self = Some(value);
-        }
-    }
-    fn is_empty(&self) -> bool {
-        self.is_none()
-    }
-    fn write(&self, out: &mut Vec<u8>) {
-        let Some(lists) = self else { return out.extend_from_slice(b"null") };
-        let mut object = Object::begin(out);
-        object.field("allow", &lists.allow, true);
-        object.field("deny", &lists.deny, true);
-        object.end();
-    }
-}
-
-/// An object being written.
-struct Object<'a> {
-    out: &'a mut Vec<u8>,
-    first: bool,
-}
-
-impl<'a> Object<'a> {
-    fn begin(out: &'a mut Vec<u8>) -> Self {
-        out.push(b'{');
-        Self { out, first: true }
-    }
-
-    fn field(&mut self, name: &str, value: &impl Field, may_be_left_out: bool) {
-        if may_be_left_out && value.is_empty() {
-            return;
-        }
-        if !std::mem::take(&mut self.first) {
-            self.out.push(b',');
-        }
-        write_text(name, self.out);
-        self.out.push(b':');
-        value.write(self.out);
-    }
-
-    fn end(self) {
-        self.out.push(b'}');
-    }
-}
-
-/// Writes a string with the escapes of the reference.
-fn write_text(text: &str, out: &mut Vec<u8>) {
-    out.push(b'"');
-    for character in text.chars() {
-        match character {
-            '"' => out.extend_from_slice(b"\\\""),
-            '\\' => out.extend_from_slice(b"\\\\"),
-            '\n' => out.extend_from_slice(b"\\n"),
-            '\r' => out.extend_from_slice(b"\\r"),
-            '\t' => out.extend_from_slice(b"\\t"),
-            '\u{8}' => out.extend_from_slice(b"\\b"),
-            '\u{c}' => out.extend_from_slice(b"\\f"),
-            '\0'..='\u{1f}' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
-                out.extend_from_slice(format!("\\u{:04x}", u32::from(character)).as_bytes());
-            }
-            _ => out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
-        }
-    }
-    out.push(b'"');
+fields! {
+    bool: Kind::Bool, Bool;
+    String: Kind::Text, Text;
+    Vec<String>: Kind::Texts, Texts;
+    Option<SubjectLists>: Kind::Permission, Permission;
+    i64: INT, Integer;
+    i32: Kind::Integer("int32", i32::MIN as i64, i32::MAX as i64), Integer;
+    u64: Kind::Integer("uint64", 0, i64::MAX), Integer;
+    u8: Kind::Integer("uint8", 0, 255), Integer;
 }
 
 /// Declares a message once: the structure, how it is read, and how it is written, in the order of
@@ -196,7 +79,7 @@ macro_rules! json_message {
             fn set(&mut self, at: usize, value: Value) {
                 let (key, _) = Self::FIELDS.get(at).copied().unwrap_or(("", Kind::Bool));
                 match key {
-                    $($key => Field::set(&mut self.$field, value),)*
+                    $($key => self.$field = Field::of(value).unwrap_or_default(),)*
                     _ => {}
                 }
             }
@@ -204,11 +87,18 @@ macro_rules! json_message {
             /// The JSON.
             #[must_use]
             pub fn encode(&self) -> Vec<u8> {
-                let mut out = Vec::with_capacity(512);
-                let mut object = Object::begin(&mut out);
-                $(object.field($key, &self.$field, json_message!(@ $($optional)?));)*
-                object.end();
-                out
+                // Plain structures in memory always serialise.
+                json_write::to_vec(self).unwrap_or_default()
+            }
+        }
+
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                let mut object = serializer.serialize_map(None)?;
+                $(if !(json_message!(@ $($optional)?) && Field::is_empty(&self.$field)) {
+                    object.serialize_entry($key, &self.$field)?;
+                })*
+                object.end()
             }
         }
     };

@@ -23,10 +23,10 @@ pub use json::{Info, LeafConnect, PeerConnect};
 
 use crate::client::UNLIMITED_PAYLOAD;
 use crate::error::snippet;
-use crate::line::{Frame, Line, frame_payload, is_blank, scan_line};
-use crate::state::State;
-use arguments::{Form, is_separator_word, message, split};
-use verb::{Verb, Walk, common_verb, walk_verb};
+use crate::line::{Args, Frame, Line, frame_payload, is_blank, is_separator, scan_line};
+use crate::state::{State, Walk};
+use arguments::{Form, message};
+use verb::{Verb, common_verb, walk_verb};
 
 /// The kind of a connection, by this server's names for the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -193,7 +193,7 @@ impl<'a> Queues<'a> {
 
     /// The names.
     pub fn iter(self) -> impl Iterator<Item = &'a [u8]> {
-        self.0.split(|byte| is_separator_word(*byte)).filter(|name| !name.is_empty())
+        self.0.split(|byte| is_separator(*byte)).filter(|name| !name.is_empty())
     }
 }
 
@@ -393,7 +393,8 @@ fn interest<'a>(
         };
         ParseError::arguments(text, arg)
     };
-    let words = split(arg);
+    // At most: origin, account, subject, queue, weight.
+    let words = Args::<5>::split_separators(arg);
     let mut words = words.get().ok_or_else(refused)?.iter().copied();
     let mut next =
         |wanted: bool| if wanted { words.next().ok_or_else(refused) } else { Ok(&b""[..]) };

@@ -2,7 +2,7 @@
 
 use super::LinkKind;
 use super::arguments::Form;
-use crate::state::State;
+use crate::state::{State, Step, Walk, walk};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
@@ -21,14 +21,6 @@ pub(super) enum Verb {
     Ok,
 }
 
-/// Where walking the bytes of a verb ended; like the clients' `Walk`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Walk {
-    Partial,
-    Verb(Verb, usize),
-    Unexpected { state: State, index: usize },
-}
-
 /// Recognises the frequent verbs; `None` leaves it to the walk.
 #[inline]
 pub(super) fn common_verb(bytes: &[u8]) -> Option<(Verb, usize)> {
@@ -43,18 +35,11 @@ pub(super) fn common_verb(bytes: &[u8]) -> Option<(Verb, usize)> {
 }
 
 /// Walks a verb from the first byte of `bytes`.
-pub(super) fn walk_verb(bytes: &[u8], kind: LinkKind) -> Walk {
-    let mut state = State::START;
-    for (index, byte) in bytes.iter().enumerate() {
-        match step(state, *byte, kind) {
-            Some(Step::To(next)) => state = next,
-            Some(Step::Done(verb)) => {
-                return Walk::Verb(complete(verb, bytes, kind), index + 1);
-            }
-            None => return Walk::Unexpected { state, index },
-        }
+pub(super) fn walk_verb(bytes: &[u8], kind: LinkKind) -> Walk<Verb> {
+    match walk(bytes, |state, byte| step(state, byte, kind)) {
+        Walk::Verb(verb, len) => Walk::Verb(complete(verb, bytes, kind), len),
+        unfinished => unfinished,
     }
-    Walk::Partial
 }
 
 /// `RMSG` and `LMSG`, `RS` and `LS` share their states: the first letter tells them apart.
@@ -68,13 +53,8 @@ fn complete(verb: Verb, bytes: &[u8], kind: LinkKind) -> Verb {
     }
 }
 
-enum Step {
-    To(State),
-    Done(Verb),
-}
-
 /// One byte of the grammar of links; `None` where it does not fit.
-fn step(state: State, byte: u8, kind: LinkKind) -> Option<Step> {
+fn step(state: State, byte: u8, kind: LinkKind) -> Option<Step<Verb>> {
     use Step::{Done, To};
     let to = |number| Some(To(State::numbered(number)));
     let blank = matches!(byte, b' ' | b'\t');

@@ -30,13 +30,7 @@ impl<'a> Ack<'a> {
         }
         let mut fields = Fields::new(body);
         let packet_id = fields.packet_id()?;
-        let reason = if fields.is_empty() { 0 } else { fields.byte("reason code")? };
-        let properties = if fields.is_empty() {
-            Properties::NONE
-        } else {
-            Properties::read(&mut fields, Place::ACK)?
-        };
-        check_end(fields, version)?;
+        let (reason, properties) = reason_and_properties(fields.rest(), Place::ACK, version)?;
         Ok(Ack { packet_id, reason, properties })
     }
 

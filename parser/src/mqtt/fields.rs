@@ -1,6 +1,6 @@
 //! The fields that packets are made of.
 
-use super::error::{PacketError, Reason};
+use super::error::PacketError;
 use super::{PacketId, Version};
 use crate::compat::quote::quote_bytes;
 
@@ -125,10 +125,8 @@ pub(super) fn check_len(first: u8, body: &[u8], expected: usize) -> Result<(), P
 /// reference does.
 pub(super) fn check_end(fields: Fields<'_>, version: Version) -> Result<(), PacketError> {
     if version == Version::V5 && !fields.is_empty() {
-        return Err(PacketError::new(
-            Reason::MalformedPacket,
-            format!("{} bytes behind the last field", fields.rest().len()),
-        ));
+        let left = fields.rest().len();
+        return Err(PacketError::malformed(format!("{left} bytes behind the last field")));
     }
     Ok(())
 }
