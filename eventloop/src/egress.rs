@@ -177,6 +177,7 @@ struct Blocked {
     progress: bool,
 }
 
+#[derive(Default)]
 struct Queue {
     chunks: VecDeque<Chunk>,
     /// Bytes of the first chunk that were written already.
@@ -299,25 +300,7 @@ impl Egress {
             out_messages: AtomicI64::new(0),
             out_bytes: AtomicI64::new(0),
             last_delivery: AtomicU64::new(0),
-            queue: Mutex::new(Queue {
-                chunks: VecDeque::new(),
-                head: 0,
-                writing: false,
-                writable_hint: false,
-                blocked: None,
-                deadline_armed: false,
-                flush_recorded: false,
-                close_recorded: false,
-                closed: false,
-                waiters: Vec::new(),
-                socket,
-                broken: None,
-                kept: None,
-                written: 0,
-                fenced: None,
-                fences: 0,
-                direct_writes: None,
-            }),
+            queue: Mutex::new(Queue { socket, ..Queue::default() }),
         }
     }
 
@@ -539,9 +522,7 @@ impl Egress {
                 for c in staged.drain(..) {
                     if skip >= c.len() {
                         skip -= c.len();
-                        if let Chunk::Owned(v) = c {
-                            recycle(v);
-                        }
+                        c.recycle(recycle);
                     } else {
                         keep.push(c);
                         if keep.len() == 1 {
@@ -576,11 +557,7 @@ impl Egress {
     fn check_limit(&self, q: &mut Queue, pending: usize) -> HandOver {
         let max = self.max_pending.load(Ordering::Relaxed);
         if pending > max {
-            self.refuse(q);
-            if !q.close_recorded {
-                q.close_recorded = true;
-                self.owner.record(Note::Close(self.token));
-            }
+            self.give_up(q);
             return HandOver::SlowConsumer;
         }
         if pending > Self::gate_above(max) {
@@ -608,21 +585,13 @@ impl Egress {
                 WriteResult::Broken(error) => {
                     q.writing = false;
                     q.broken = Some(error);
-                    self.refuse(&mut q);
-                    if !q.close_recorded {
-                        q.close_recorded = true;
-                        self.owner.record(Note::Close(self.token));
-                    }
+                    self.give_up(&mut q);
                     return HandOver::Closed;
                 }
                 WriteResult::Full if !q.writable_hint => {
                     q.writing = false;
                     let pending = self.pending.load(Ordering::Relaxed);
-                    q.blocked = Some(Box::new(Blocked {
-                        deadline: now + self.write_deadline_ms.load(Ordering::Relaxed),
-                        batch_left: pending.min(DEADLINE_BATCH_BYTES),
-                        progress: false,
-                    }));
+                    q.blocked = Some(self.blocked(now, pending));
                     self.wake_waiters(&mut q, pending);
                     if !q.deadline_armed {
                         q.deadline_armed = true;
@@ -670,6 +639,13 @@ impl Egress {
             }
             self.wake_waiters(&mut q, pending);
         }
+    }
+
+    /// A batch of the `pending` bytes, whose write deadline runs from `now`.
+    fn blocked(&self, now: u64, pending: usize) -> Box<Blocked> {
+        let deadline = now + self.write_deadline_ms.load(Ordering::Relaxed);
+        let batch_left = pending.min(DEADLINE_BATCH_BYTES);
+        Box::new(Blocked { deadline, batch_left, progress: false })
     }
 
     fn wake_waiters(&self, q: &mut Queue, pending: usize) {
@@ -794,11 +770,7 @@ impl Egress {
     pub fn mark_blocked(&self, now: u64) {
         let mut q = self.queue.lock();
         if q.blocked.is_none() && !q.closed {
-            q.blocked = Some(Box::new(Blocked {
-                deadline: now + self.write_deadline_ms.load(Ordering::Relaxed),
-                batch_left: self.pending.load(Ordering::Relaxed).min(DEADLINE_BATCH_BYTES),
-                progress: false,
-            }));
+            q.blocked = Some(self.blocked(now, self.pending_bytes()));
         }
         if !q.deadline_armed {
             q.deadline_armed = true;
@@ -903,11 +875,7 @@ impl Egress {
     pub(crate) fn mark_broken(&self, error: io::Error) {
         let mut q = self.queue.lock();
         q.broken = Some(error);
-        self.refuse(&mut q);
-        if !q.close_recorded {
-            q.close_recorded = true;
-            self.owner.record(Note::Close(self.token));
-        }
+        self.give_up(&mut q);
     }
 
     /// Takes the error of a failed write, if any.
@@ -920,8 +888,14 @@ impl Egress {
         let mut q = self.queue.lock();
         self.refuse(&mut q);
         q.close_recorded = true;
-        if !q.writing {
-            self.drop_queue(&mut q);
+    }
+
+    /// Refuses further output, and has the owner take the connection down.
+    fn give_up(&self, q: &mut Queue) {
+        self.refuse(q);
+        if !q.close_recorded {
+            q.close_recorded = true;
+            self.owner.record(Note::Close(self.token));
         }
     }
 
@@ -972,11 +946,7 @@ fn queue(chunks: &mut VecDeque<Chunk>, staged: &mut Staged, recycle: &mut dyn Fn
 }
 
 fn recycle_all(staged: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {
-    for c in staged.drain(..) {
-        if let Chunk::Owned(v) = c {
-            recycle(v);
-        }
-    }
+    staged.drain(..).for_each(|chunk| chunk.recycle(recycle));
 }
 
 pub(crate) enum WriteResult {

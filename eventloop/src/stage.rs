@@ -62,6 +62,7 @@ impl Stage {
 }
 
 /// A thread's stages.
+#[derive(Default)]
 pub struct Stager {
     /// Position in `stages` plus one, by slot; zero means none.
     index: Vec<u32>,
@@ -90,20 +91,7 @@ pub struct Stager {
 impl Stager {
     /// A stager for a reactor's thread (`mailbox` is the reactor's), or for another one.
     pub fn new(mailbox: Option<Arc<Mailbox>>) -> Stager {
-        Stager {
-            index: Vec::new(),
-            stages: Vec::new(),
-            staged_bytes: 0,
-            batches: Vec::new(),
-            touched_intakes: SmallVec::new(),
-            meets_fence: false,
-            full_intakes: SmallVec::new(),
-            mailbox,
-            to_flush: Vec::new(),
-            to_flush_later: Vec::new(),
-            wall_nanos: 0,
-            pool: Pool::new(),
-        }
+        Stager { mailbox, ..Stager::default() }
     }
 
     /// Bytes staged since the last hand-over, as reported to [`Stager::account`].

@@ -14,7 +14,6 @@
 //!   what waits encrypted is bounded by [`ENCRYPT_BYTES`] and the queue's own limits apply;
 //! - `unsettled` counts the plaintext behind the encrypted bytes that are not written yet.
 
-use crate::Chunk;
 use crate::egress::{Egress, Staged};
 use crate::layer::{Flushed, Layers, TURN_BYTES};
 use mio::net::TcpStream;
@@ -662,11 +661,7 @@ impl Tls {
                     encrypt_with(&mut self.session, &mut self.incoming, piece, &mut self.outgoing);
             }
         }
-        for chunk in self.staged.drain(..done) {
-            if let Chunk::Owned(v) = chunk {
-                recycle(v);
-            }
-        }
+        self.staged.drain(..done).for_each(|chunk| chunk.recycle(recycle));
         good
     }
 }

@@ -2,7 +2,7 @@
 
 use super::service::{Service, Stall};
 use super::turn::HandOverLog;
-use super::{Core, KIND_HOLD};
+use super::{Core, Entry, KIND_HOLD};
 use crate::Token;
 use crate::egress::{Egress, HOLD_ABOVE_BYTES, HOLD_UNTIL_BYTES};
 use crate::sink::{SinkId, Waiter};
@@ -69,11 +69,7 @@ impl<S: Service> Core<S> {
         let full = self.stager.take_full_intakes();
         for (token, filled) in std::mem::take(&mut self.fillers) {
             let mailbox = &self.mailbox;
-            let Some(entry) =
-                self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)
-            else {
-                continue;
-            };
+            let Some(entry) = Entry::find(&mut self.conns, token) else { continue };
             let Some(conn) = &entry.conn else { continue };
             let is_shared = service.is_shared(conn);
             let waits = |sink: &&Arc<dyn crate::BatchSink>| {

@@ -2,7 +2,7 @@
 
 use super::service::{Cause, Service};
 use super::turn::Io;
-use super::{Core, KIND_DRAIN};
+use super::{Core, Entry, KIND_DRAIN};
 use crate::Token;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
 use std::net::Shutdown;
@@ -16,11 +16,7 @@ const DRAIN_LIMIT_TICKS: u64 = 10_000;
 impl<S: Service> Core<S> {
     pub(super) fn begin_close(&mut self, service: &mut S, token: Token, cause: Cause, flush: bool) {
         let now = self.now;
-        let Some(entry) =
-            self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)
-        else {
-            return;
-        };
+        let Some(entry) = Entry::find(&mut self.conns, token) else { return };
         let Some(conn) = entry.conn.take() else { return };
         entry.held = None;
         entry.carry = Vec::new();

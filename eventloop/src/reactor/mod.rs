@@ -118,6 +118,12 @@ struct Entry<C> {
 }
 
 impl<C> Entry<C> {
+    /// [`Core::entry`], for callers that go on to use other fields of the core.
+    #[inline]
+    fn find(conns: &mut Slab<Entry<C>>, token: Token) -> Option<&mut Entry<C>> {
+        conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)
+    }
+
     /// Whether a closing connection still has something to send.
     fn has_output(&self) -> bool {
         self.egress.pending_bytes() > 0 || self.layers.as_deref().is_some_and(Layers::awaits_writer)
@@ -267,7 +273,7 @@ impl<S: Service> Core<S> {
     }
 
     fn entry(&mut self, token: Token) -> Option<&mut Entry<S::Conn>> {
-        self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)
+        Entry::find(&mut self.conns, token)
     }
 
     fn arm(&mut self, token: Token, kind: u8, tick: u64) {
@@ -325,8 +331,7 @@ impl<S: Service> Core<S> {
         token: Token,
         f: impl FnOnce(&mut S, &mut S::Conn, &mut Io<'_>, Option<&rustls::CommonState>) -> R,
     ) -> Option<R> {
-        let entry =
-            self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)?;
+        let entry = Entry::find(&mut self.conns, token)?;
         let conn = entry.conn.as_mut()?;
         let mut io = Io::new(
             self.now,

@@ -1,8 +1,8 @@
 //! Reading a connection through TLS and its layers, and TLS handshakes.
 
-use super::Core;
 use super::service::{Cause, Service};
 use super::turn::{Input, InputSource};
+use super::{Core, Entry};
 use crate::Token;
 use crate::egress::WriteMode;
 use crate::layer::LayerError;
@@ -19,11 +19,7 @@ const LEFT_SHOWN_BYTES: usize = 16;
 impl<S: Service> Core<S> {
     /// Reads a connection once and gives the bytes to its state machine.
     pub(super) fn read(&mut self, service: &mut S, token: Token) {
-        let Some(entry) =
-            self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)
-        else {
-            return;
-        };
+        let Some(entry) = Entry::find(&mut self.conns, token) else { return };
         entry.in_ready = false;
         if entry.paused && entry.read_closed {
             return self.hung_up(service, token);
@@ -136,8 +132,7 @@ impl<S: Service> Core<S> {
         into: &mut [u8],
     ) -> Option<usize> {
         let mut socket = socket?;
-        let entry =
-            self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)?;
+        let entry = Entry::find(&mut self.conns, token)?;
         if entry.layers.is_some() {
             return self.read_layered(service, token, socket, into);
         }
@@ -174,8 +169,7 @@ impl<S: Service> Core<S> {
         mut socket: &TcpStream,
         into: &mut [u8],
     ) -> Option<usize> {
-        let entry =
-            self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)?;
+        let entry = Entry::find(&mut self.conns, token)?;
         let layers = entry.layers.as_mut()?;
         let below = if layers.has_unread() {
             // Read the socket only after the layers' buffered bytes are consumed.

@@ -1,7 +1,7 @@
 //! Writing the output that only the connection's own reactor may write, and write deadlines.
 
 use super::service::{Cause, DeadlineAction, Service};
-use super::{Core, KIND_WRITE_DEADLINE};
+use super::{Core, Entry, KIND_WRITE_DEADLINE};
 use crate::Token;
 use crate::egress::DeadlineCheck;
 use crate::layer::Flushed;
@@ -30,11 +30,7 @@ impl<S: Service> Core<S> {
 
     pub(super) fn flush(&mut self, token: Token) {
         let now = self.now;
-        let Some(entry) =
-            self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)
-        else {
-            return;
-        };
+        let Some(entry) = Entry::find(&mut self.conns, token) else { return };
         let Some(socket) = entry.socket.as_ref().filter(|_| !entry.tls_away) else { return };
         let (pool, buffers) = (&mut self.stager.pool, &mut self.tls_buffers);
         // These buffers mostly came from other threads, which will need buffers again.
