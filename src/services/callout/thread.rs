@@ -17,6 +17,7 @@ use crate::core::internal::{
 use crate::core::peers::ClientShared;
 use crate::core::server::Notice;
 use crate::core::server::ServerCore;
+use crate::services::reply_subject;
 use jiff::Timestamp;
 use nkeys::{KeyPair, XKey};
 use parking_lot::Mutex;
@@ -146,21 +147,18 @@ impl Thread {
 
     fn send(&mut self, ask: Box<CalloutRequest>) -> Result<(), (Box<CalloutRequest>, String)> {
         let server = self.server();
-        let account = match &ask.subjected.policy {
-            Policy::Configured(callout) => match server.account(&callout.account) {
-                Some(account) => account,
-                None => {
+        let (account, issuer) = match &ask.subjected.policy {
+            Policy::Configured(callout) => {
+                let Some(account) = server.account(&callout.account) else {
                     let name = quote(&callout.account);
-                    let error = "account missing";
-                    let text = format!("No valid account {name} for auth callout request: {error}");
+                    let text = format!(
+                        "No valid account {name} for auth callout request: account missing"
+                    );
                     return Err((ask, text));
-                }
-            },
-            Policy::Account(account, _) => account.clone(),
-        };
-        let issuer = match &ask.subjected.policy {
-            Policy::Configured(callout) => callout.issuer.clone(),
-            Policy::Account(account, _) => account.name.clone(),
+                };
+                (account, callout.issuer.clone())
+            }
+            Policy::Account(account, _) => (account.clone(), account.name.clone()),
         };
         let user_key = KeyPair::new_user().public_key();
         let timeout = Duration::from_millis(server.settings().auth_timeout_ms);
@@ -191,7 +189,7 @@ impl Thread {
         let Some(seat) = self.seat(&account) else {
             return Err((ask, "Error setting up reply subscription for auth request".to_owned()));
         };
-        let reply = self.reply_subject();
+        let reply = reply_subject(&server);
         let message = Outgoing {
             subject: SUBJECT.as_bytes(),
             reply: reply.as_bytes(),
@@ -218,12 +216,6 @@ impl Thread {
         let seat = CalloutClient { client: client.clone(), _interest: interest };
         self.seats.insert(account.id, seat);
         Some(client)
-    }
-
-    fn reply_subject(&self) -> String {
-        let server = self.context.server();
-        let hash = crate::base::identity::node_hash(&server.info().server_name);
-        format!("$SYS._INBOX.{hash}.{}", server.random_text(8))
     }
 
     // ---- responses ----
@@ -364,15 +356,8 @@ impl Thread {
 
     fn expire(&mut self) {
         let now = Instant::now();
-        let late: Vec<Vec<u8>> = self
-            .pending
-            .iter()
-            .filter(|(_, pending)| pending.deadline <= now)
-            .map(|(reply, _)| reply.clone())
-            .collect();
-        for reply in late {
-            let Some(pending) = self.pending.remove(&reply) else { continue };
-            let server = self.server();
+        let server = self.context.server();
+        for (_, pending) in self.pending.extract_if(|_, pending| pending.deadline <= now) {
             server.log.debugf(format_args!(
                 "Authorization callout response not received in time on account {}",
                 quote(&pending.account.name)

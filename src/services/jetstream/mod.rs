@@ -356,10 +356,8 @@ pub fn follow_accounts(server: &ServerServices) {
 
 /// Gives the meta group the thresholds of a reloaded configuration.
 pub fn follow_meta_compaction(server: &ServerServices, options: &JetStreamOptions) {
-    let (Some(handle), thresholds) = (server.jetstream(), settings::meta_compaction(options))
-    else {
-        return;
-    };
+    let Some(handle) = server.jetstream() else { return };
+    let thresholds = settings::meta_compaction(options);
     handle.ask(move |member, _, _| member.set_meta_compaction(thresholds));
 }
 

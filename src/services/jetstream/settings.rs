@@ -2,6 +2,7 @@
 
 use crate::base::config::options::Options;
 use crate::base::config::options::jetstream::{JetStreamOptions, MAX_SHARDS, StoreCipher};
+use crate::base::format::nanos;
 use crate::base::info::VERSION;
 use crate::base::process::limits;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
@@ -18,7 +19,6 @@ use jetstream::store::file::encryption::Cipher;
 use jetstream::stream::context::BatchLimits;
 use nix::unistd::{AccessFlags, access};
 use platform::DiskSpace;
-use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -27,16 +27,9 @@ const FALLBACK_MEMORY: i64 = 256 << 20;
 const FALLBACK_STORE: i64 = 1 << 40;
 
 /// Why JetStream did not start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct StartError(pub String);
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for StartError {}
 
 /// The settings of this server. The store directory is made, and checked.
 pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, StartError> {
@@ -81,8 +74,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         clustered: is_clustered(options).then(|| server.system_account_name().into()),
         max_payload: positive(i64::from(options.max_payload)),
         max_pending: server.settings().max_pending_bytes as u64,
-        max_duplicate_window: i64::try_from(o.limits.duplicate_window.as_nanos())
-            .unwrap_or(i64::MAX),
+        max_duplicate_window: nanos(o.limits.duplicate_window),
         max_ack_pending: o.limits.max_ack_pending,
         max_request_batch: o.limits.max_request_batch,
         default_max_consumers: o.limits.default_max_consumers,

@@ -12,8 +12,8 @@ use std::time::SystemTime;
 /// Messages and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct MessagesBytes {
-    msgs: i64,
-    bytes: i64,
+    pub msgs: i64,
+    pub bytes: i64,
 }
 
 /// Traffic in one direction, and how much of it was with other servers.
@@ -29,7 +29,7 @@ pub(crate) struct DataStats {
 /// An account's statistics.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct AccountStat {
-    pub(super) acc: String,
+    pub(crate) acc: String,
     pub(super) name: String,
     pub(super) conns: usize,
     pub(super) leafnodes: usize,
@@ -41,11 +41,6 @@ pub(crate) struct AccountStat {
 }
 
 impl AccountStat {
-    /// The account's name.
-    pub(crate) fn account(&self) -> &str {
-        &self.acc
-    }
-
     /// The statistics of that account now.
     pub(crate) fn of(account: &Account) -> AccountStat {
         let load = |n: &AtomicI64| n.load(Ordering::Relaxed);

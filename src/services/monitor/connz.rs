@@ -262,6 +262,25 @@ enum Connection {
     Closed(Arc<ClosedClient>),
 }
 
+/// What can be read of a connection without a lock.
+struct Figures {
+    kind: &'static str,
+    /// By which protocol the client speaks.
+    client_type: &'static str,
+    peer: SocketAddr,
+    start: SystemTime,
+    stop: Option<SystemTime>,
+    reason: &'static str,
+    last_activity: SystemTime,
+    rtt: Duration,
+    /// Messages and bytes that came from the client.
+    received: (i64, i64),
+    /// Messages and bytes that went to the client.
+    delivered: (i64, i64),
+    pending_bytes: usize,
+    stalls: i64,
+}
+
 impl Connection {
     fn cid(&self) -> u64 {
         match self {
@@ -270,85 +289,39 @@ impl Connection {
         }
     }
 
-    fn kind(&self) -> &'static str {
+    fn figures(&self) -> Figures {
         match self {
-            Connection::Open(c) => c.kind_name(),
-            Connection::Closed(c) => c.kind,
-        }
-    }
-
-    /// By which protocol the client speaks.
-    fn client_type(&self) -> &'static str {
-        match self {
-            Connection::Open(c) => c.client_type(),
-            Connection::Closed(c) => c.client_type,
-        }
-    }
-
-    fn peer(&self) -> SocketAddr {
-        match self {
-            Connection::Open(c) => c.peer(),
-            Connection::Closed(c) => c.peer,
-        }
-    }
-
-    fn start(&self) -> SystemTime {
-        match self {
-            Connection::Open(c) => c.start,
-            Connection::Closed(c) => c.start,
-        }
-    }
-
-    fn stop(&self) -> Option<SystemTime> {
-        match self {
-            Connection::Open(_) => None,
-            Connection::Closed(c) => Some(c.stop),
-        }
-    }
-
-    fn last_activity(&self) -> SystemTime {
-        match self {
-            Connection::Open(c) => c.last_activity(),
-            Connection::Closed(c) => c.last_activity,
-        }
-    }
-
-    fn rtt(&self) -> Duration {
-        match self {
-            Connection::Open(c) => c.rtt(),
-            Connection::Closed(c) => c.rtt,
-        }
-    }
-
-    /// Messages and bytes that came from the client.
-    fn received(&self) -> (i64, i64) {
-        match self {
-            Connection::Open(c) => {
-                (c.in_messages.load(Ordering::Relaxed), c.in_bytes.load(Ordering::Relaxed))
-            }
-            Connection::Closed(c) => c.received,
-        }
-    }
-
-    /// Messages and bytes that went to the client.
-    fn delivered(&self) -> (i64, i64) {
-        match self {
-            Connection::Open(c) => c.egress.delivered(),
-            Connection::Closed(c) => c.delivered,
-        }
-    }
-
-    fn pending_bytes(&self) -> usize {
-        match self {
-            Connection::Open(c) => c.egress.pending_bytes(),
-            Connection::Closed(c) => c.pending_bytes,
-        }
-    }
-
-    fn stalls(&self) -> i64 {
-        match self {
-            Connection::Open(c) => c.egress.stalls(),
-            Connection::Closed(c) => c.stalls,
+            Connection::Open(c) => Figures {
+                kind: c.kind_name(),
+                client_type: c.client_type(),
+                peer: c.peer(),
+                start: c.start,
+                stop: None,
+                reason: "",
+                last_activity: c.last_activity(),
+                rtt: c.rtt(),
+                received: (
+                    c.in_messages.load(Ordering::Relaxed),
+                    c.in_bytes.load(Ordering::Relaxed),
+                ),
+                delivered: c.egress.delivered(),
+                pending_bytes: c.egress.pending_bytes(),
+                stalls: c.egress.stalls(),
+            },
+            Connection::Closed(c) => Figures {
+                kind: c.kind,
+                client_type: c.client_type,
+                peer: c.peer,
+                start: c.start,
+                stop: Some(c.stop),
+                reason: c.reason.text(),
+                last_activity: c.last_activity,
+                rtt: c.rtt,
+                received: c.received,
+                delivered: c.delivered,
+                pending_bytes: c.pending_bytes,
+                stalls: c.stalls,
+            },
         }
     }
 
@@ -415,13 +388,6 @@ impl Connection {
             Connection::Closed(c) => c.proxy_key.as_deref(),
         }
     }
-
-    fn reason(&self) -> &'static str {
-        match self {
-            Connection::Open(_) => "",
-            Connection::Closed(c) => c.reason.text(),
-        }
-    }
 }
 
 /// What connections are compared by, smallest first.
@@ -432,21 +398,22 @@ impl Key {
     fn of(sort: Sort, c: &Connection, now: SystemTime) -> Key {
         let count = |n: usize| i128::try_from(n).unwrap_or(i128::MAX);
         let nanos = |d: Duration| i128::try_from(d.as_nanos()).unwrap_or(i128::MAX);
+        let figures = c.figures();
         let ascending = match sort {
             Sort::Cid => i128::from(c.cid()),
-            Sort::Uptime => nanos(since(c.start(), c.stop().unwrap_or(now))),
-            Sort::Reason => return Key(0, c.reason()),
+            Sort::Uptime => nanos(since(figures.start, figures.stop.unwrap_or(now))),
+            Sort::Reason => return Key(0, figures.reason),
             Sort::Subscriptions => -count(c.subscription_count()),
-            Sort::Pending => -count(c.pending_bytes()),
-            Sort::MessagesTo => -i128::from(c.delivered().0),
-            Sort::BytesTo => -i128::from(c.delivered().1),
-            Sort::MessagesFrom => -i128::from(c.received().0),
-            Sort::BytesFrom => -i128::from(c.received().1),
-            Sort::Last => -instant(c.last_activity()),
+            Sort::Pending => -count(figures.pending_bytes),
+            Sort::MessagesTo => -i128::from(figures.delivered.0),
+            Sort::BytesTo => -i128::from(figures.delivered.1),
+            Sort::MessagesFrom => -i128::from(figures.received.0),
+            Sort::BytesFrom => -i128::from(figures.received.1),
+            Sort::Last => -instant(figures.last_activity),
             // Longest idle first is least recently active first, also if that is in the future.
-            Sort::Idle => instant(c.last_activity()),
-            Sort::Stop => -c.stop().map_or(0, instant),
-            Sort::Rtt => -nanos(c.rtt()),
+            Sort::Idle => instant(figures.last_activity),
+            Sort::Stop => -figures.stop.map_or(0, instant),
+            Sort::Rtt => -nanos(figures.rtt),
         };
         Key(ascending, "")
     }
@@ -474,14 +441,8 @@ fn instant(at: SystemTime) -> i128 {
 /// The text of the 400 answer.
 pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, String> {
     let sort = Sort::parse(&options.sort)?;
-    if options.state != State::Closed {
-        match sort {
-            Sort::Stop => return Err("sort by stop only valid on closed connections".to_owned()),
-            Sort::Reason => {
-                return Err("sort by reason only valid on closed connections".to_owned());
-            }
-            _ => {}
-        }
+    if options.state != State::Closed && matches!(sort, Sort::Stop | Sort::Reason) {
+        return Err(format!("sort by {} only valid on closed connections", options.sort));
     }
     let filter = Some(options.filter_subject.as_str()).filter(|f| !f.is_empty() && *f != ">");
     if filter.is_some() && options.account.is_empty() {
@@ -601,34 +562,35 @@ fn describe(
 ) -> ConnInfo {
     let (tls_version, tls_cipher_suite, tls_first) = c.tls().unwrap_or_default();
     let details = c.with_details(Details::clone);
-    let end = c.stop().unwrap_or(now);
-    let last = c.last_activity();
-    let (in_msgs, in_bytes) = c.received();
-    let (out_msgs, out_bytes) = c.delivered();
-    let is_open = c.stop().is_none();
+    let figures = c.figures();
+    let end = figures.stop.unwrap_or(now);
+    let last = figures.last_activity;
+    let (in_msgs, in_bytes) = figures.received;
+    let (out_msgs, out_bytes) = figures.delivered;
+    let is_open = figures.stop.is_none();
     // A leafnode's subscriptions are counted by its link.
-    let told = if c.kind() == "Client" { None } else { server.core().links.get(c.cid()) };
+    let told = if figures.kind == "Client" { None } else { server.core().links.get(c.cid()) };
     let tag =
         |account: &str| server.core().account(account).map_or(String::new(), |a| a.name_tag());
     let mut info = ConnInfo {
         cid: c.cid(),
-        kind: c.kind(),
-        client_type: c.client_type(),
-        ip: c.peer().ip().to_canonical().to_string(),
-        port: c.peer().port(),
-        start: Time::local(c.start()),
+        kind: figures.kind,
+        client_type: figures.client_type,
+        ip: figures.peer.ip().to_canonical().to_string(),
+        port: figures.peer.port(),
+        start: Time::local(figures.start),
         last_activity: Time::local(last),
-        stop: c.stop().map(Time::local),
-        reason: c.reason(),
-        rtt: rtt_text(c.rtt()),
-        uptime: uptime(since(c.start(), end)),
+        stop: figures.stop.map(Time::local),
+        reason: figures.reason,
+        rtt: rtt_text(figures.rtt),
+        uptime: uptime(since(figures.start, end)),
         idle: uptime(since(last, end)),
-        pending_bytes: c.pending_bytes(),
+        pending_bytes: figures.pending_bytes,
         in_msgs,
         out_msgs,
         in_bytes,
         out_bytes,
-        stalls: c.stalls(),
+        stalls: figures.stalls,
         subscriptions: match told {
             Some(told) => told.shown.subscriptions.load(Ordering::Relaxed),
             None => c.subscription_count(),
@@ -638,11 +600,7 @@ fn describe(
         version: details.version.into(),
         tls_version,
         tls_cipher_suite,
-        tls_peer_certs: if options.auth {
-            c.certificates().iter().map(Into::into).collect()
-        } else {
-            Vec::new()
-        },
+        tls_peer_certs: Vec::new(),
         tls_first,
         authorized_user: String::new(),
         account: String::new(),
@@ -661,6 +619,7 @@ fn describe(
         }
     }
     if options.auth {
+        info.tls_peer_certs = c.certificates().iter().map(Into::into).collect();
         info.authorized_user = details.user;
         if details.account != GLOBAL_ACCOUNT {
             // If the account is gone or has expired, keep the user's name tag.

@@ -124,39 +124,29 @@ fn indented(document: &impl Serialize) -> Response {
 }
 
 fn jsz_options(query: &Query) -> Result<JszOptions, String> {
-    let accounts = parameters::bool(query, "accounts")?;
-    let streams = parameters::bool(query, "streams")?;
-    let consumers = parameters::bool(query, "consumers")?;
-    let direct_consumers = parameters::bool(query, "direct-consumers")?;
-    let config = parameters::bool(query, "config")?;
-    let offset = parameters::int(query, "offset")?;
-    let limit = parameters::int(query, "limit")?;
-    let account = query.get("acc").to_owned();
-    let leader_only = parameters::bool(query, "leader-only")?;
-    let raft = parameters::bool(query, "raft")?;
-    let stream_leader_only = parameters::bool(query, "stream-leader-only")?;
-    let requested = RequestedDetails {
-        account,
-        accounts,
-        streams,
-        consumers,
-        direct_consumers,
-        config,
-        raft,
-        stream_leader_only,
-        offset,
-        limit,
+    // The order decides which of several invalid parameters is reported.
+    let mut requested = RequestedDetails {
+        account: query.get("acc").to_owned(),
+        accounts: parameters::bool(query, "accounts")?,
+        streams: parameters::bool(query, "streams")?,
+        consumers: parameters::bool(query, "consumers")?,
+        direct_consumers: parameters::bool(query, "direct-consumers")?,
+        config: parameters::bool(query, "config")?,
+        offset: parameters::int(query, "offset")?,
+        limit: parameters::int(query, "limit")?,
+        ..RequestedDetails::default()
     };
+    let leader_only = parameters::bool(query, "leader-only")?;
+    requested.raft = parameters::bool(query, "raft")?;
+    requested.stream_leader_only = parameters::bool(query, "stream-leader-only")?;
     Ok(JszOptions { leader_only, wanted: requested.into() })
 }
 
 fn health(server: &ServerServices, query: &Query) -> Result<Response, String> {
+    let log = &server.core().log;
     let js_enabled = parameters::bool(query, "js-enabled")?;
     if js_enabled {
-        server
-            .core()
-            .log
-            .warnf(format_args!("Healthcheck: js-enabled deprecated, use js-enabled-only instead"));
+        log.warnf(format_args!("Healthcheck: js-enabled deprecated, use js-enabled-only instead"));
     }
     let options = HealthzOptions {
         js_enabled_only: parameters::bool(query, "js-enabled-only")? || js_enabled,
@@ -169,12 +159,9 @@ fn health(server: &ServerServices, query: &Query) -> Result<Response, String> {
     };
     let (status, document) = healthz(server, &options);
     if !document.error.is_empty() {
-        server.core().log.warnf(format_args!("Healthcheck failed: {}", quoted(&document.error)));
+        log.warnf(format_args!("Healthcheck failed: {}", quoted(&document.error)));
     } else if !document.errors.is_empty() {
-        server
-            .core()
-            .log
-            .warnf(format_args!("Healthcheck failed: {} errors", document.errors.len()));
+        log.warnf(format_args!("Healthcheck failed: {} errors", document.errors.len()));
     }
     Ok(Response::json(status, json_write::to_vec(&document).unwrap_or_default()))
 }

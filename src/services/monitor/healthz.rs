@@ -116,21 +116,15 @@ impl Healthz {
 
 /// Checks the server's health.
 pub fn healthz(server: &ServerServices, options: &HealthzOptions) -> (Status, Healthz) {
-    match check(server, options) {
-        Ok(()) => (
-            Status::Ok,
-            Healthz { status: "ok", status_code: None, error: String::new(), errors: Vec::new() },
-        ),
-        Err(Failure { code, status, errors }) => {
-            let document = if options.details {
-                Healthz { status: "error", status_code: None, error: String::new(), errors }
-            } else {
-                let error = errors.into_iter().next().map(|first| first.error).unwrap_or_default();
-                Healthz { status, status_code: None, error, errors: Vec::new() }
-            };
-            (code, document)
-        }
+    let ok = Healthz { status: "ok", status_code: None, error: String::new(), errors: Vec::new() };
+    let Err(Failure { code, status, errors }) = check(server, options) else {
+        return (Status::Ok, ok);
+    };
+    if options.details {
+        return (code, Healthz { status: "error", errors, ..ok });
     }
+    let error = errors.into_iter().next().map(|first| first.error).unwrap_or_default();
+    (code, Healthz { status, error, ..ok })
 }
 
 struct Failure {
@@ -149,12 +143,9 @@ fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
     let mut names = stored_accounts(handle);
     names.retain(|name| server.account(name).is_none());
     names.sort_unstable();
-    let error = |name: String| HealthError {
-        account: name.clone(),
-        ..HealthError::new(
-            ErrorType::Account,
-            format!("JetStream account '{name}' could not be resolved"),
-        )
+    let error = |account: String| {
+        let error = format!("JetStream account '{account}' could not be resolved");
+        HealthError { account, ..HealthError::new(ErrorType::Account, error) }
     };
     names.into_iter().map(error).collect()
 }
@@ -206,10 +197,8 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     if server.core().account(&options.account).is_some_and(|account| account.is_expired()) {
         let account = options.account.clone();
         let error = format!("JetStream account '{account}' is expired");
-        return Err(unavailable(vec![HealthError {
-            account,
-            ..HealthError::new(ErrorType::Account, error)
-        }]));
+        let error = HealthError { account, ..HealthError::new(ErrorType::Account, error) };
+        return Err(unavailable(vec![error]));
     }
     let (account, stream, consumer) =
         (options.account.clone(), options.stream.clone(), options.consumer.clone());

@@ -1,5 +1,6 @@
 //! What several documents show of JetStream.
 
+use crate::base::format::{is_default, nanos};
 use crate::core::server::ServerCore;
 use crate::services::jetstream::Handle;
 use crate::services::server::ServerServices;
@@ -17,23 +18,18 @@ pub(crate) struct Config {
     max_storage: i64,
     #[serde(skip_serializing_if = "String::is_empty")]
     store_dir: String,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     sync_interval: i64,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "is_default")]
     sync_always: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     domain: String,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "is_default")]
     compress_ok: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     unique_tag: String,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "is_default")]
     strict: bool,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
-fn is_zero(n: &i64) -> bool {
-    *n == 0
 }
 
 /// JetStream's API counters.
@@ -59,26 +55,22 @@ pub(crate) struct Stats {
 /// `limits {}`, as far as they are set.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(crate) struct Limits {
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_request_batch: i64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_ack_pending: i64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_ha_assets: i64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_duplicate_window: i64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_batch_inflight_per_stream: i64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_batch_inflight_total: i64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_batch_size: i64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_batch_timeout: i64,
-}
-
-fn nanos(d: std::time::Duration) -> i64 {
-    i64::try_from(d.as_nanos()).unwrap_or(i64::MAX)
 }
 
 /// How JetStream is configured.

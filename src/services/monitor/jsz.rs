@@ -80,7 +80,7 @@ pub struct Jsz {
     stats: Stats,
     server_id: String,
     now: Time,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "is_default")]
     disabled: bool,
     config: Config,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -22,24 +22,60 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-/// The import or export permissions of a route.
-#[derive(Clone, Debug, Serialize)]
-pub struct Permission {
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    allow: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    deny: Vec<String>,
+/// A permission as documents show it.
+pub(crate) fn subject_lists(permission: &SubjectPermission) -> SubjectLists {
+    let allow = permission.allow.clone().unwrap_or_default();
+    SubjectLists { allow, deny: permission.deny.clone() }
 }
 
-impl From<&SubjectPermission> for Permission {
-    fn from(p: &SubjectPermission) -> Permission {
-        Permission { allow: p.allow.clone().unwrap_or_default(), deny: p.deny.clone() }
+/// The peer's address on a route or gateway, and the times of the connection.
+#[derive(Clone, Debug, Serialize)]
+struct Socket {
+    ip: String,
+    port: u16,
+    start: Time,
+    last_activity: Time,
+    rtt: String,
+    uptime: String,
+    idle: String,
+}
+
+impl Socket {
+    fn of(link: &Link, now: SystemTime) -> Socket {
+        let shown = &link.shown;
+        Socket {
+            ip: shown.peer.ip().to_string(),
+            port: shown.peer.port(),
+            start: Time::utc(shown.start),
+            last_activity: Time::utc(shown.last_activity()),
+            rtt: round_trip(link),
+            uptime: uptime(since(shown.start, now)),
+            idle: uptime(since(shown.last_activity(), now)),
+        }
     }
 }
 
-impl From<SubjectLists> for Permission {
-    fn from(lists: SubjectLists) -> Permission {
-        Permission { allow: lists.allow, deny: lists.deny }
+/// The subscriptions of a link's peer, in the form that is asked for.
+#[derive(Clone, Debug, Default, Serialize)]
+struct Listed {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list_detail: Vec<SubDetail>,
+}
+
+impl Listed {
+    fn of(link: &Link, told: &[Arc<Subscription>], form: Subscriptions) -> Listed {
+        let detail = |s: &Arc<Subscription>| SubDetail::new(&ShownSubscription::of(s), link.id);
+        let mut listed = Listed::default();
+        match form {
+            Subscriptions::No => {}
+            Subscriptions::List => listed.subscriptions_list = subjects(told),
+            Subscriptions::Detail => {
+                listed.subscriptions_list_detail = told.iter().map(detail).collect()
+            }
+        }
+        listed
     }
 }
 
@@ -98,24 +134,17 @@ struct RouteInfo {
     remote_name: String,
     did_solicit: bool,
     is_configured: bool,
-    ip: String,
-    port: u16,
-    start: Time,
-    last_activity: Time,
-    rtt: String,
-    uptime: String,
-    idle: String,
+    #[serde(flatten)]
+    socket: Socket,
     #[serde(skip_serializing_if = "Option::is_none")]
-    import: Option<Permission>,
+    import: Option<SubjectLists>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    export: Option<Permission>,
+    export: Option<SubjectLists>,
     pending_size: usize,
     #[serde(flatten)]
     traffic: Traffic,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    subscriptions_list: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    subscriptions_list_detail: Vec<SubDetail>,
+    #[serde(flatten)]
+    listed: Listed,
     #[serde(skip_serializing_if = "String::is_empty")]
     account: String,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -129,9 +158,9 @@ pub struct Routez {
     server_name: String,
     now: Time,
     #[serde(skip_serializing_if = "Option::is_none")]
-    import: Option<Permission>,
+    import: Option<SubjectLists>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    export: Option<Permission>,
+    export: Option<SubjectLists>,
     num_routes: usize,
     routes: Vec<RouteInfo>,
 }
@@ -155,35 +184,21 @@ pub fn routez(server: &ServerServices, subscriptions: Subscriptions) -> Routez {
             .cluster()
             .map_or((false, false), |cluster| cluster.is_solicited(link.id));
         let its = told.get(&link.id).map_or(&[][..], |its| its);
-        let detail = |s: &Arc<Subscription>| SubDetail::new(&ShownSubscription::of(s), link.id);
         let peer =
             server.connections().cluster().and_then(|cluster| cluster.peer(&shown.server_id));
         let (import, export) = peer.map(|peer| (peer.import, peer.export)).unwrap_or_default();
         RouteInfo {
             rid: link.id,
-            import: import.map(Permission::from),
-            export: export.map(Permission::from),
+            import,
+            export,
             remote_id: shown.server_id.clone(),
             remote_name: shown.server_name.clone(),
             did_solicit,
             is_configured,
-            ip: shown.peer.ip().to_string(),
-            port: shown.peer.port(),
-            start: Time::utc(shown.start),
-            last_activity: Time::utc(shown.last_activity()),
-            rtt: round_trip(link),
-            uptime: uptime(since(shown.start, now)),
-            idle: uptime(since(shown.last_activity(), now)),
+            socket: Socket::of(link, now),
             pending_size: link.egress.pending_bytes(),
             traffic: Traffic::of(link),
-            subscriptions_list: match subscriptions {
-                Subscriptions::List => subjects(its),
-                _ => Vec::new(),
-            },
-            subscriptions_list_detail: match subscriptions {
-                Subscriptions::Detail => its.iter().map(detail).collect(),
-                _ => Vec::new(),
-            },
+            listed: Listed::of(link, its, subscriptions),
             account: shown.account.clone(),
             compression: shown.compression(),
         }
@@ -194,8 +209,8 @@ pub fn routez(server: &ServerServices, subscriptions: Subscriptions) -> Routez {
         server_id: info.server_id.clone(),
         server_name: info.server_name.clone(),
         now: Time::utc(now),
-        import: permissions.and_then(|p| p.import.as_ref()).map(Permission::from),
-        export: permissions.and_then(|p| p.export.as_ref()).map(Permission::from),
+        import: permissions.and_then(|p| p.import.as_ref()).map(subject_lists),
+        export: permissions.and_then(|p| p.export.as_ref()).map(subject_lists),
         num_routes: routes.len(),
         routes,
     }
@@ -206,13 +221,8 @@ pub fn routez(server: &ServerServices, subscriptions: Subscriptions) -> Routez {
 struct GatewayConnection {
     cid: u64,
     kind: &'static str,
-    ip: String,
-    port: u16,
-    start: Time,
-    last_activity: Time,
-    rtt: String,
-    uptime: String,
-    idle: String,
+    #[serde(flatten)]
+    socket: Socket,
     pending_bytes: usize,
     #[serde(flatten)]
     traffic: Traffic,
@@ -231,10 +241,8 @@ struct GatewayAccount {
     num_subs: usize,
     #[serde(skip_serializing_if = "is_default")]
     num_queue_subs: usize,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    subscriptions_list: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    subscriptions_list_detail: Vec<SubDetail>,
+    #[serde(flatten)]
+    listed: Listed,
 }
 
 /// What is asked for at `/gatewayz`.
@@ -251,17 +259,12 @@ pub struct GatewayzOptions {
 }
 
 impl GatewayzOptions {
-    /// Describes the accounts on a gateway connection; `told` holds its peer's subscriptions by
-    /// account.
-    fn accounts(
-        &self,
-        server: &ServerCore,
-        link: &Link,
-        told: &HashMap<String, Vec<Arc<Subscription>>>,
-    ) -> Vec<GatewayAccount> {
+    /// Describes the accounts on a gateway connection.
+    fn accounts(&self, server: &ServerCore, link: &Link) -> Vec<GatewayAccount> {
         if !self.accounts && self.account.is_empty() {
             return Vec::new();
         }
+        let told = if link.shown.accepted { HashMap::new() } else { told_on(server, link) };
         let wanted = |name: &String| self.account.is_empty() || *name == self.account;
         let mut names: Vec<String> =
             server.accounts().iter().map(|account| account.name.clone()).filter(wanted).collect();
@@ -269,8 +272,6 @@ impl GatewayzOptions {
         let show = |name: String| {
             let its = told.get(&name).map_or(&[][..], |its| its);
             let grouped = its.iter().filter(|s| s.queue().is_some()).count();
-            let detail = |s: &Arc<Subscription>| SubDetail::new(&ShownSubscription::of(s), link.id);
-            let list = |kind| self.subscriptions == kind;
             let refused =
                 link.filter.with_refusals(|all| all.refused_subjects(name.as_bytes())).flatten();
             GatewayAccount {
@@ -279,16 +280,7 @@ impl GatewayzOptions {
                 no_interest_count: refused.unwrap_or(0),
                 num_subs: its.len(),
                 num_queue_subs: grouped,
-                subscriptions_list: if list(Subscriptions::List) {
-                    subjects(its)
-                } else {
-                    Vec::new()
-                },
-                subscriptions_list_detail: if list(Subscriptions::Detail) {
-                    its.iter().map(detail).collect()
-                } else {
-                    Vec::new()
-                },
+                listed: Listed::of(link, its, self.subscriptions),
             }
         };
         names.into_iter().map(show).collect()
@@ -360,26 +352,12 @@ pub fn gatewayz(server: &ServerServices, options: &GatewayzOptions) -> Gatewayz 
             connection: GatewayConnection {
                 cid: link.id,
                 kind: "Gateway",
-                ip: shown.peer.ip().to_string(),
-                port: shown.peer.port(),
-                start: Time::utc(shown.start),
-                last_activity: Time::utc(shown.last_activity()),
-                rtt: round_trip(&link),
-                uptime: uptime(since(shown.start, now)),
-                idle: uptime(since(shown.last_activity(), now)),
+                socket: Socket::of(&link, now),
                 pending_bytes: link.egress.pending_bytes(),
                 traffic: Traffic::of(&link),
                 name: shown.server_id.clone(),
             },
-            accounts: {
-                let with_accounts = options.accounts || !options.account.is_empty();
-                let told = if with_accounts && !shown.accepted {
-                    told_on(server.core(), &link)
-                } else {
-                    HashMap::new()
-                };
-                options.accounts(server.core(), &link, &told)
-            },
+            accounts: options.accounts(server.core(), &link),
         };
         let cluster = shown.cluster.clone();
         if shown.accepted {

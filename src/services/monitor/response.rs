@@ -6,7 +6,6 @@
 //! the connection to a peer that speaks HTTP/1.0. Nothing is compressed: the reference ignores
 //! `Accept-Encoding` here.
 
-use std::io::Write;
 use std::time::SystemTime;
 
 use super::request::{Method, Request};
@@ -73,25 +72,24 @@ pub struct Response {
 }
 
 impl Response {
+    fn new(status: Status, headers: &[(&'static str, &str)], body: Vec<u8>) -> Self {
+        let headers = headers.iter().map(|&(name, value)| (name, value.to_owned())).collect();
+        Response { status, headers, sniffed_type: None, body }
+    }
+
     /// An endpoint's reply. Also for `/stacksz`, whose text is labelled JSON all the same.
     pub fn json(status: Status, body: Vec<u8>) -> Self {
-        let headers = vec![
-            ("Access-Control-Allow-Origin", "*".to_owned()),
-            ("Content-Type", JSON.to_owned()),
-        ];
-        Response { status, headers, sniffed_type: None, body }
+        Response::new(status, &[("Access-Control-Allow-Origin", "*"), ("Content-Type", JSON)], body)
     }
 
     /// The `/debug/vars` response, which has no CORS header.
     pub fn variables(body: Vec<u8>) -> Self {
-        let headers = vec![("Content-Type", "application/json; charset=utf-8".to_owned())];
-        Response { status: Status::Ok, headers, sniffed_type: None, body }
+        Response::new(Status::Ok, &[("Content-Type", "application/json; charset=utf-8")], body)
     }
 
     /// A metrics response of this content type.
     pub fn metrics(content_type: &str, body: Vec<u8>) -> Self {
-        let headers = vec![("Content-Type", content_type.to_owned())];
-        Response { status: Status::Ok, headers, sniffed_type: None, body }
+        Response::new(Status::Ok, &[("Content-Type", content_type)], body)
     }
 
     /// A file for download.
@@ -106,12 +104,7 @@ impl Response {
 
     /// The bare text of an error.
     pub fn error(status: Status, text: &str) -> Self {
-        Response {
-            status,
-            headers: Vec::new(),
-            sniffed_type: Some(TEXT),
-            body: text.as_bytes().to_vec(),
-        }
+        Response { sniffed_type: Some(TEXT), ..Response::new(status, &[], text.into()) }
     }
 
     /// A page.
@@ -121,12 +114,8 @@ impl Response {
 
     /// The reply for a path nothing is served at.
     pub fn not_found() -> Self {
-        let headers = vec![
-            ("Content-Type", TEXT.to_owned()),
-            ("X-Content-Type-Options", "nosniff".to_owned()),
-        ];
-        let body = b"404 page not found\n".to_vec();
-        Response { status: Status::NotFound, headers, sniffed_type: None, body }
+        let headers = [("Content-Type", TEXT), ("X-Content-Type-Options", "nosniff")];
+        Response::new(Status::NotFound, &headers, b"404 page not found\n".to_vec())
     }
 
     /// Sends the peer elsewhere; a short page goes with it for those who asked with GET.
@@ -144,7 +133,7 @@ impl Response {
 
     /// The reply to `OPTIONS *`.
     pub(super) fn options() -> Self {
-        Response { status: Status::Ok, headers: Vec::new(), sniffed_type: None, body: Vec::new() }
+        Response::new(Status::Ok, &[], Vec::new())
     }
 
     /// Appends the reply to a request; true when the connection is to be closed behind it.
@@ -192,11 +181,8 @@ impl Response {
 
 /// The reply to what is not a request this server understands; the connection ends with it.
 pub(super) fn rejection(status: &str, body: &str) -> Vec<u8> {
-    let mut out = Vec::with_capacity(160);
-    let written =
-        write!(out, "HTTP/1.1 {status}\r\nContent-Type: {TEXT}\r\nConnection: close\r\n\r\n{body}");
-    debug_assert!(written.is_ok(), "a vector accepts every write");
-    out
+    format!("HTTP/1.1 {status}\r\nContent-Type: {TEXT}\r\nConnection: close\r\n\r\n{body}")
+        .into_bytes()
 }
 
 fn line(out: &mut Vec<u8>, parts: &[&str]) {
@@ -212,18 +198,8 @@ fn http_date(now: SystemTime) -> String {
 }
 
 fn escape_html(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '&' => out.push_str("&amp;"),
-            '<' => out.push_str("&lt;"),
-            '>' => out.push_str("&gt;"),
-            '"' => out.push_str("&#34;"),
-            '\'' => out.push_str("&#39;"),
-            c => out.push(c),
-        }
-    }
-    out
+    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    text.replace('"', "&#34;").replace('\'', "&#39;")
 }
 
 #[cfg(test)]

@@ -296,7 +296,8 @@ document! {
         #[serde(skip_serializing_if = "str::is_empty")]
         write_timeout: &'static str = write_timeout(c.write_timeout),
         #[serde(skip_serializing_if = "Option::is_none")]
-        tls_cert_not_after: Option<Time> = certificate_ends(open.and_then(|open| open.tls()?.not_after())),
+        tls_cert_not_after: Option<Time> =
+            open.and_then(|open| open.tls()?.not_after()).map(Time::utc),
     }
 }
 
@@ -333,7 +334,8 @@ document! {
         #[serde(skip_serializing_if = "str::is_empty")]
         write_timeout: &'static str = write_timeout(o.cluster.write_timeout),
         #[serde(skip_serializing_if = "Option::is_none")]
-        tls_cert_not_after: Option<Time> = certificate_ends(open.and_then(|open| open.tls().own.as_ref()?.not_after())),
+        tls_cert_not_after: Option<Time> =
+            open.and_then(|open| open.tls().own.as_ref()?.not_after()).map(Time::utc),
     }
 }
 
@@ -374,8 +376,9 @@ document! {
         #[serde(skip_serializing_if = "str::is_empty")]
         write_timeout: &'static str = write_timeout(o.cluster.write_timeout),
         #[serde(skip_serializing_if = "Option::is_none")]
-        tls_cert_not_after: Option<Time> = certificate_ends(acceptor
-                .and_then(|_| server.connections().leafnodes()?.tls().accepted.as_ref()?.not_after())),
+        tls_cert_not_after: Option<Time> = acceptor
+            .and_then(|_| server.connections().leafnodes()?.tls().accepted.as_ref()?.not_after())
+            .map(Time::utc),
     }
 }
 
@@ -433,7 +436,7 @@ document! {
         tls_ocsp_peer_verify: bool = verifies_ocsp(m.tls.as_ref()),
         #[serde(skip_serializing_if = "Option::is_none")]
         tls_cert_not_after: Option<Time> =
-            certificate_ends(server.connections().mqtt().and_then(|hub| hub.tls()?.not_after)),
+            server.connections().mqtt().and_then(|hub| hub.tls()?.not_after).map(Time::utc),
     }
 }
 
@@ -505,11 +508,6 @@ impl RemoteGateway {
 fn listening(port: config::options::listen::Port, address: Option<SocketAddr>) -> i64 {
     let chosen = address.filter(|_| port.is_random());
     chosen.map_or(port.configured(), |address| address.port().into())
-}
-
-/// When the certificate of a port expires.
-fn certificate_ends(tls: Option<SystemTime>) -> Option<Time> {
-    tls.map(Time::utc)
 }
 
 fn hosts(urls: &[Url]) -> Vec<String> {

@@ -28,18 +28,20 @@ use parser::compat::quote::quote;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Decodes an account's claims and checks them, their time and their issuer. `now` is in seconds
-/// since the epoch.
+/// Decodes an account's claims and checks them, their subject, their time and their issuer. `now`
+/// is in seconds since the epoch.
 ///
 /// # Errors
 /// Returns why the claims are invalid.
 pub(crate) fn verify(
     operators: &Operators,
+    account: &str,
     token: &str,
     now: i64,
 ) -> Result<AccountClaims, String> {
     let claims = decode_account(token).map_err(|e| e.to_string())?;
-    if !operators.trusted.contains(&claims.base.issuer) || claims.validate(now).blocking(true) {
+    let is_trusted = operators.trusted.contains(&claims.base.issuer);
+    if !is_trusted || claims.base.subject != account || claims.validate(now).blocking(true) {
         return Err("account validation failed".to_owned());
     }
     Ok(claims)
@@ -49,9 +51,8 @@ pub(crate) fn verify(
 #[must_use]
 pub(crate) fn has_expired(operators: &Operators, account: &str, token: &str, now: i64) -> bool {
     decode_account(token).is_ok_and(|AccountClaims { base, .. }| {
-        base.subject == account
-            && (1..=now).contains(&base.expires)
-            && verify(operators, token, base.expires - 1).is_ok()
+        (1..=now).contains(&base.expires)
+            && verify(operators, account, token, base.expires - 1).is_ok()
     })
 }
 

@@ -6,7 +6,7 @@
 
 use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
 use super::resolver::fetches::Fetches;
-use super::resolver::{FetchError, Resolver, warn_of_claims};
+use super::resolver::{Resolver, warn_of_claims};
 use crate::base::jwt::AccountClaims;
 use crate::base::logging::Logger;
 use crate::core::account::resolve_imports::Unlinked;
@@ -128,17 +128,10 @@ pub(crate) fn prepare_system_account(
     single_operator: bool,
 ) -> Result<bool, String> {
     let Some(system) = applier.accounts.system() else { return Ok(false) };
-    let fetched = match resolver.fetch(&system.name, applier.now) {
-        Ok(token) => verify(applier.operators, &token, applier.now).and_then(|claims| {
-            if claims.base.subject == system.name {
-                Ok((claims, token))
-            } else {
-                Err("account validation failed".to_owned())
-            }
-        }),
-        Err(FetchError::NotHere) => Err("account missing".to_owned()),
-        Err(FetchError::Other(error)) => Err(error),
-    };
+    let token = resolver.fetch(&system.name, applier.now).map_err(|error| error.to_string());
+    let fetched = token.and_then(|token| {
+        Ok((verify(applier.operators, &system.name, &token, applier.now)?, token))
+    });
     match fetched {
         Ok((claims, token)) => {
             applier.apply(system, &claims, &token);
@@ -252,7 +245,9 @@ fn unix_now() -> i64 {
 
 impl AccountLoader {
     fn run(mut self, subscribed: &SyncSender<()>) {
-        self.watch_present_accounts();
+        for account in self.server.core().accounts() {
+            self.watch(&account);
+        }
         self.subscribe();
         // `start` waits until the subscriptions exist.
         let _ = subscribed.send(());
@@ -313,12 +308,6 @@ impl AccountLoader {
     }
 
     // ---- expiry ----
-
-    fn watch_present_accounts(&mut self) {
-        for account in self.server.core().accounts() {
-            self.watch(&account);
-        }
-    }
 
     /// Schedules the next expiry of the account or of one of its activations.
     fn watch(&mut self, account: &Account) {
@@ -519,21 +508,15 @@ impl AccountLoader {
             }
             return Ok(());
         }
-        let claims = verify(&self.operators, token, unix_now())?;
-        if claims.base.subject != account.name {
-            return Err("account validation failed".to_owned());
-        }
+        let claims = verify(&self.operators, &account.name, token, unix_now())?;
         self.load_claims(claims, token.to_owned(), then);
         Ok(())
     }
 
     fn update_from_resolver(&mut self, name: &str, then: Option<OnLoaded>) -> Result<(), String> {
         let Some(account) = self.server.core().account(name) else { return Ok(()) };
-        match self.resolver.fetch(name, unix_now()) {
-            Ok(token) => self.update(&account, &token, then),
-            Err(FetchError::NotHere) => Err("account missing".to_owned()),
-            Err(FetchError::Other(error)) => Err(error),
-        }
+        let token = self.resolver.fetch(name, unix_now()).map_err(|error| error.to_string())?;
+        self.update(&account, &token, then)
     }
 
     /// Disables a deleted account and disconnects its users.
@@ -572,15 +555,6 @@ impl AccountLoader {
         if let Some(handle) = self.server.jetstream() {
             handle.remove_account(account.name.clone());
         }
-    }
-
-    // ---- messages ----
-
-    /// Returns a new reply subject.
-    fn inbox_subject(&self) -> String {
-        let random = self.server.core().random_text(8);
-        let hash = crate::base::identity::node_hash(&self.server.core().info().server_name);
-        format!("$SYS._INBOX.{hash}.{random}")
     }
 }
 

@@ -10,40 +10,34 @@ use serde::Serialize;
 
 /// The reply to a request about claims.
 #[derive(Serialize)]
-pub(super) struct ClaimsResponse<'a> {
-    pub server: ServerInfo,
+struct ClaimsResponse<'a> {
+    server: ServerInfo,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub data: Option<Status<'a>>,
+    data: Option<Status<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub error: Option<Failure<'a>>,
+    error: Option<Failure<'a>>,
 }
 
 #[derive(Serialize)]
-pub(super) struct Status<'a> {
+struct Status<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
-    pub account: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
-    pub code: u16,
+    account: &'a str,
+    code: u16,
     #[serde(skip_serializing_if = "str::is_empty")]
-    pub message: &'a str,
+    message: &'a str,
 }
 
 #[derive(Serialize)]
-pub(super) struct Failure<'a> {
+struct Failure<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
-    pub account: &'a str,
-    pub code: u16,
+    account: &'a str,
+    code: u16,
     #[serde(skip_serializing_if = "str::is_empty")]
-    pub description: &'a str,
+    description: &'a str,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref)] // Serde asks so.
-fn is_zero(n: &u16) -> bool {
-    *n == 0
-}
-
-/// The outcome of an update: the account, the response text and the result.
-pub(crate) type Outcome = (String, &'static str, Result<(), String>);
+/// The outcome of a request: the account if it is about one, the response text and the result.
+pub(crate) type Outcome<Text = &'static str> = (String, Text, Result<(), String>);
 
 /// Where claims of an account are sent.
 pub(crate) const SUBJECTS: [&str; 2] =
@@ -89,7 +83,7 @@ pub(crate) fn refused(server: &ServerCore, account: &str, body: &[u8]) -> Outcom
 }
 
 /// Logs the outcome of an update.
-pub(crate) fn log(log: &Logger, (account, text, result): &Outcome) {
+pub(crate) fn log(log: &Logger, (account, text, result): &Outcome<&str>) {
     match result {
         Ok(()) if account.is_empty() => log.debugf(format_args!("{text}")),
         Ok(()) => log.debugf(format_args!("{text} - {account}")),
@@ -99,7 +93,7 @@ pub(crate) fn log(log: &Logger, (account, text, result): &Outcome) {
 }
 
 /// The reply as it is sent.
-pub(crate) fn encode(server: ServerInfo, (account, text, result): &Outcome) -> Vec<u8> {
+pub(crate) fn encode(server: ServerInfo, (account, text, result): &Outcome<&str>) -> Vec<u8> {
     let description = result.as_ref().err().map(|error| format!("{text} - {error}"));
     let error = description.as_deref();
     let error = error.map(|description| Failure { account, code: 500, description });

@@ -6,7 +6,7 @@ use crate::core::account::Account;
 use crate::core::events::ServerInfo;
 use crate::core::peers::{ClientInfo, ClientShared};
 use crate::core::server::ServerCore;
-use crate::services::monitor::accstatz::AccountStat;
+use crate::services::monitor::accstatz::{AccountStat, MessagesBytes};
 use serde::Serialize;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -48,21 +48,12 @@ pub(crate) fn server_subject(server_id: &str, what: &str) -> String {
     format!("$SYS.SERVER.{server_id}.{what}")
 }
 
-/// Messages and bytes of a connection.
-#[derive(Clone, Copy, Debug, Default, Serialize)]
-pub(crate) struct Data {
-    /// Messages.
-    pub msgs: i64,
-    /// Bytes.
-    pub bytes: i64,
-}
-
 /// A connection that has ended.
 #[derive(Clone, Debug)]
 pub(crate) struct Ended {
     pub(super) client: ClientInfo,
-    sent: Data,
-    received: Data,
+    sent: MessagesBytes,
+    received: MessagesBytes,
     reason: Cow<'static, str>,
     at: SystemTime,
 }
@@ -78,18 +69,16 @@ impl Ended {
         let (msgs, bytes) = client.egress.delivered();
         Ended {
             client: ClientInfo::of_member(client, account).ended(at, client.rtt()),
-            sent: Data {
+            sent: MessagesBytes {
                 msgs: client.in_messages.load(Ordering::Relaxed),
                 bytes: client.in_bytes.load(Ordering::Relaxed),
             },
-            received: Data { msgs, bytes },
+            received: MessagesBytes { msgs, bytes },
             reason: Cow::Borrowed(reason.text()),
             at,
         }
     }
-}
 
-impl Ended {
     /// Replaces the reason with a free text.
     #[must_use]
     pub(crate) fn because(self, reason: &str) -> Ended {
@@ -141,8 +130,8 @@ pub(crate) struct DisconnectEvent {
     #[serde(flatten)]
     typed: Typed,
     client: ClientInfo,
-    sent: Data,
-    received: Data,
+    sent: MessagesBytes,
+    received: MessagesBytes,
     reason: Cow<'static, str>,
 }
 

@@ -8,6 +8,7 @@ use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::events::Events;
 use crate::core::internal::Received;
 use crate::core::latency::PartialLatencies;
+use crate::services::reply_subject;
 use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -179,7 +180,7 @@ impl SystemThread<'_> {
         let reply = format!("$SYS._INBOX_.{}", self.server().core().info().server_id);
         let stamp = self.stamp();
         let body = serde_json::json!({ "server": stamp, "acc": account }).to_string();
-        self.ask(subject.as_bytes(), reply.as_bytes(), b"", body.as_bytes());
+        self.publish(subject.as_bytes(), reply.as_bytes(), b"", body.as_bytes());
     }
 
     /// Responds with the number of subscribers on all servers; `found` is the local count.
@@ -194,13 +195,13 @@ impl SystemThread<'_> {
         if left == 0 || self.others.counts.len() >= MAX_COUNTS {
             return self.send(reply, found.to_string().as_bytes());
         }
-        let inbox = self.new_inbox();
+        let inbox = reply_subject(self.server().core());
         let queue = data_encoding::BASE64.encode(queue.as_bytes());
         let question = SubscriberQuery { acc: &account.name, subject, queue: &queue };
         // Plain structures in memory always serialise.
         let body = json_write::to_vec(&question).unwrap_or_default();
         let deadline = Instant::now() + COUNT_TIME;
-        self.ask(b"$SYS.REQ.ACCOUNT.NSUBS", inbox.as_bytes(), b"", &body);
+        self.publish(b"$SYS.REQ.ACCOUNT.NSUBS", inbox.as_bytes(), b"", &body);
         self.others.counts.push(Count { inbox, reply: reply.to_vec(), found, left, deadline });
     }
 
@@ -238,10 +239,8 @@ impl SystemThread<'_> {
         }
         for id in self.others.check(now) {
             let subject = server_subject(&id, "STATSZ");
-            self.server()
-                .core()
-                .log
-                .debugf(format_args!("Nothing heard on {subject}: server is gone"));
+            let log = &self.server().core().log;
+            log.debugf(format_args!("Nothing heard on {subject}: server is gone"));
             self.forget_server(&id);
         }
     }

@@ -3,7 +3,6 @@
 use super::Profiled;
 use super::events::{ConnectionsEvent, server_subject};
 use super::requests::{self, Field, Options};
-use super::stats::StatszMessage;
 use super::subscribers;
 use super::thread::SystemThread;
 use super::tracing;
@@ -382,25 +381,35 @@ impl Request<'_> {
         })
     }
 
-    fn kick(&self, cid: u64) -> Outcome {
-        let kicked = self.server.core().client(cid).is_some_and(|client| {
-            self.server.core().close_client(&client, ClosedState::Kicked);
-            true
-        });
-        let leafnode = self.server.core().links.get(cid).filter(|link| link.kind == Kind::Leaf);
-        let leafnode = leafnode.is_some_and(|link| {
-            let close = Message::Notice(link.egress.token(), Notice::Close(ClosedState::Kicked));
-            self.server
-                .connections()
-                .reactors
-                .get(link.reactor)
-                .map(|reactor| reactor.send(close))
-                .is_some()
-        });
-        if kicked || leafnode {
-            return Outcome::Done;
+    /// Decodes a request that names a connection, and asks `then` if it is for this server.
+    fn about_client(&self, name: &str, then: fn(&Self, u64) -> Outcome) -> Outcome {
+        match Options::decode_bare(self.message.body, name, &requests::CID) {
+            Ok(o) => self.filtered(|_| then(self, u64::try_from(o.number("cid")).unwrap_or(0))),
+            Err(text) => {
+                let log = &self.server.core().log;
+                log.errorf(format_args!(
+                    "SYSTEM - Error unmarshalling kick client request: {text}"
+                ));
+                Outcome::Silent
+            }
         }
-        Outcome::Failed { text: "no such client or leafnode id".to_owned(), null: false }
+    }
+
+    fn kick(&self, cid: u64) -> Outcome {
+        let core = self.server.core();
+        if let Some(client) = core.client(cid) {
+            core.close_client(&client, ClosedState::Kicked);
+        } else if let Some(link) = core.links.get(cid).filter(|link| link.kind == Kind::Leaf)
+            && let Some(reactor) = self.server.connections().reactors.get(link.reactor)
+        {
+            reactor.send(Message::Notice(link.egress.token(), Notice::Close(ClosedState::Kicked)));
+        } else {
+            return Outcome::Failed {
+                text: "no such client or leafnode id".to_owned(),
+                null: false,
+            };
+        }
+        Outcome::Done
     }
 
     fn lame_duck(&self, cid: u64) -> Outcome {
@@ -500,44 +509,15 @@ impl Request<'_> {
                 Ok(()) => Outcome::Done,
                 Err(text) => Outcome::Failed { text, null: false },
             }),
-            Service::Kick | Service::Ldm => {
-                let (name, what) = if service == Service::Kick {
-                    ("KickClientReq", Request::kick as fn(&Self, u64) -> Outcome)
-                } else {
-                    ("LDMClientReq", Request::lame_duck as fn(&Self, u64) -> Outcome)
-                };
-                match Options::decode_bare(self.message.body, name, &requests::CID) {
-                    Err(text) => {
-                        server.core().log.errorf(format_args!(
-                            "SYSTEM - Error unmarshalling kick client request: {text}"
-                        ));
-                        Outcome::Silent
-                    }
-                    Ok(o) => {
-                        let cid = u64::try_from(o.number("cid")).unwrap_or(0);
-                        self.filtered(|_| what(self, cid))
-                    }
-                }
-            }
+            Service::Kick => self.about_client("KickClientReq", Self::kick),
+            Service::Ldm => self.about_client("LDMClientReq", Self::lame_duck),
             Service::UserInfo => match self.message.client {
                 Some(client) => data(&UserInfo::of(server.core(), client)),
                 // Only the server that the user is connected to responds.
                 None => Outcome::Silent,
             },
-            // These have no envelope.
-            Service::Idz
-            | Service::Statsz
-            | Service::Profilez
-            | Service::AccountConns
-            | Service::DebugSubscribers
-            | Service::Nsubs
-            | Service::ClaimsUpdate
-            | Service::Answer
-            | Service::ConnectionsElsewhere
-            | Service::StatsElsewhere
-            | Service::Goodbye
-            | Service::Latency
-            | Service::LeafnodeElsewhere => Outcome::Silent,
+            // The others have no envelope: `serve` handles them.
+            _ => Outcome::Silent,
         }
     }
 }
@@ -589,21 +569,16 @@ pub(super) fn serve(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
             let info = request.server.core().info();
             let (name, host) = (info.server_name.clone(), info.host.clone());
             let id = Idz { name, host, id: info.server_id.clone() };
-            speaker.send(message.reply, &json_write::to_vec(&id).unwrap_or_default());
+            speaker.event(message.reply, &id);
         }
         Service::DebugSubscribers => subscribers::serve_debug(speaker, message),
         Service::Profilez => serve_profile(speaker, &request),
-        _ => respond(speaker, message, request.outcome(service)),
+        _ => respond(speaker, message.reply, message.header, request.outcome(service)),
     }
 }
 
-/// Sends the reply to a request.
-fn respond(speaker: &mut SystemThread<'_>, message: &Received<'_>, outcome: Outcome) {
-    response_to(speaker, message.reply, message.header, outcome);
-}
-
-/// Sends the reply to a request of which only reply subject and header were kept.
-fn response_to(speaker: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outcome: Outcome) {
+/// Sends the reply to a request with that reply subject and header.
+fn respond(speaker: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outcome: Outcome) {
     let encoding = Encoding::of(header);
     let (data, error) = match &outcome {
         Outcome::Silent => return,
@@ -619,7 +594,7 @@ fn response_to(speaker: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outc
         return speaker.send(reply, &body);
     }
     let (header, body) = encoding.encode(body);
-    speaker.send_with(reply, &header, &body);
+    speaker.publish(reply, b"", &header, &body);
 }
 
 fn serve_statsz(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
@@ -669,7 +644,7 @@ fn serve_conns(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
     {
         let event =
             ConnectionsEvent::new(speaker.next_id(), speaker.stamp(), AccountStat::of(&account));
-        speaker.send(message.reply, &json_write::to_vec(&event).unwrap_or_default());
+        speaker.event(message.reply, &event);
     }
 }
 
@@ -727,18 +702,12 @@ fn serve_profile(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
             },
         }
     });
-    respond(speaker, request.message, outcome);
+    respond(speaker, request.message.reply, request.message.header, outcome);
 }
 
 /// Answers a request for a profile that was made meanwhile.
 pub(super) fn reply_with_profile(speaker: &mut SystemThread<'_>, done: &Profiled) {
-    response_to(speaker, &done.reply, &done.header, data(&Profile::of(&done.outcome)));
-}
-
-/// Builds the body of a `STATSZ` message.
-pub(super) fn stats_body(speaker: &mut SystemThread<'_>) -> Vec<u8> {
-    let stamp = speaker.stamp();
-    json_write::to_vec(&StatszMessage::of(speaker.server(), stamp)).unwrap_or_default()
+    respond(speaker, &done.reply, &done.header, data(&Profile::of(&done.outcome)));
 }
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! The server's own statistics, `STATSZ`, and when they are sent.
 
-use super::events::Data;
 use crate::base::format::{Time, is_default};
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
 use crate::core::events::ServerInfo;
 use crate::core::peers::Link;
 use crate::services::jetstream::settings::is_clustered;
+use crate::services::monitor::accstatz::MessagesBytes;
 use crate::services::monitor::jetstream::{JetStream, running};
 use crate::services::monitor::varz::{ByKind, totals};
 use crate::services::server::ServerServices;
@@ -39,10 +39,10 @@ struct Statsz {
     total_connections: u64,
     active_accounts: usize,
     subscriptions: u32,
-    sent: Data,
-    sent_to_clients: Data,
-    received: Data,
-    received_from_clients: Data,
+    sent: MessagesBytes,
+    sent_to_clients: MessagesBytes,
+    received: MessagesBytes,
+    received_from_clients: MessagesBytes,
     slow_consumers: u64,
     #[serde(skip_serializing_if = "is_default")]
     slow_consumer_stats: ByKind,
@@ -71,8 +71,8 @@ struct RouteStat {
     rid: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
     name: String,
-    sent: Data,
-    received: Data,
+    sent: MessagesBytes,
+    received: MessagesBytes,
     pending: usize,
 }
 
@@ -83,8 +83,8 @@ impl RouteStat {
         RouteStat {
             rid: link.id,
             name: link.shown.server_name.clone(),
-            sent: Data { msgs, bytes },
-            received: Data { msgs: received[0], bytes: received[1] },
+            sent: MessagesBytes { msgs, bytes },
+            received: MessagesBytes { msgs: received[0], bytes: received[1] },
             pending: link.egress.pending_bytes(),
         }
     }
@@ -95,8 +95,8 @@ impl RouteStat {
 struct GatewayStat {
     gwid: u64,
     name: String,
-    sent: Data,
-    received: Data,
+    sent: MessagesBytes,
+    received: MessagesBytes,
     inbound_connections: usize,
 }
 
@@ -111,7 +111,7 @@ impl GatewayStat {
                 gwid: outbound.id,
                 name,
                 sent: RouteStat::of(outbound).sent,
-                received: Data {
+                received: MessagesBytes {
                     msgs: inbound.iter().map(|stat| stat.received.msgs).sum(),
                     bytes: inbound.iter().map(|stat| stat.received.bytes).sum(),
                 },
@@ -130,8 +130,8 @@ impl StatszMessage {
         let (slow, stale) =
             (ByKind::of(&stats.slow_consumers), ByKind::of(&stats.stale_connections));
         let (all, clients) = totals(server);
-        let received = |t: [i64; 4]| Data { msgs: t[0], bytes: t[1] };
-        let sent = |t: [i64; 4]| Data { msgs: t[2], bytes: t[3] };
+        let received = |t: [i64; 4]| MessagesBytes { msgs: t[0], bytes: t[1] };
+        let sent = |t: [i64; 4]| MessagesBytes { msgs: t[2], bytes: t[3] };
         let accounts = server.core().accounts();
         let jetstream = running(server);
         // An account with streams has internal clients, like the system account, so it counts as

@@ -10,10 +10,9 @@ use super::heartbeat::Heartbeat;
 use super::outgoing::{self, OutgoingRequests};
 use super::remote_servers::RemoteServers;
 use super::services;
-use super::stats::Schedule;
+use super::stats::{Schedule, StatszMessage};
 use super::tracing;
 use super::{Command, Profiled, System};
-use crate::base::identity::node_hash;
 use crate::base::identity::nuid::Nuid;
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Origin};
@@ -22,6 +21,7 @@ use crate::core::internal::{Context, Interest, Outgoing, Received, Wake};
 use crate::core::latency::{PartialLatency, Report};
 use crate::services::monitor::accstatz::AccountStat;
 use crate::services::profile::CpuProfile;
+use crate::services::reply_subject;
 use crate::services::server::ServerServices;
 use parser::compat::json_write;
 use serde::Serialize;
@@ -66,14 +66,8 @@ impl SystemThread<'_> {
         self.system.clone()
     }
 
-    /// A new reply subject that this thread is subscribed to.
-    pub(super) fn new_inbox(&self) -> String {
-        let hash = node_hash(&self.server.core().info().server_name);
-        format!("$SYS._INBOX.{hash}.{}", self.server.core().random_text(8))
-    }
-
-    /// Publishes a request in the system account.
-    pub(super) fn ask(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
+    /// Publishes in the system account, with a reply subject and a header unless they are empty.
+    pub(super) fn publish(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
         tracing::sent(self.context.server(), subject, header, body);
         let message = Outgoing { subject, reply, header, body };
         self.context.publisher.publish(self.system.client(), &message);
@@ -81,14 +75,7 @@ impl SystemThread<'_> {
 
     /// Publishes in the system account.
     pub(super) fn send(&mut self, subject: &[u8], body: &[u8]) {
-        self.send_with(subject, b"", body);
-    }
-
-    /// Publishes in the system account, with a header.
-    pub(super) fn send_with(&mut self, subject: &[u8], header: &[u8], body: &[u8]) {
-        tracing::sent(self.context.server(), subject, header, body);
-        let message = Outgoing { subject, header, body, ..Outgoing::default() };
-        self.context.publisher.publish(self.system.client(), &message);
+        self.publish(subject, b"", b"", body);
     }
 
     /// Publishes in any account.
@@ -103,16 +90,17 @@ impl SystemThread<'_> {
         self.context.publisher.publish_in(account, origin, &message);
     }
 
-    fn event(&mut self, subject: &str, event: &impl Serialize) {
+    /// Publishes JSON in the system account.
+    pub(super) fn event(&mut self, subject: impl AsRef<[u8]>, event: &impl Serialize) {
         // Plain structures in memory always serialise.
         let body = json_write::to_vec(event).unwrap_or_default();
-        self.send(subject.as_bytes(), &body);
+        self.send(subject.as_ref(), &body);
     }
 
     /// Sends the statistics to that subject.
     pub(super) fn send_stats(&mut self, subject: &[u8]) {
-        let body = services::stats_body(self);
-        self.send(subject, &body);
+        let message = StatszMessage::of(self.server, self.stamp());
+        self.event(subject, &message);
     }
 
     /// Sends the statistics to all who listen, unless that was done just now.
@@ -127,7 +115,7 @@ impl SystemThread<'_> {
     }
 
     fn notify_connections(&mut self, stat: AccountStat) {
-        let name = stat.account().to_owned();
+        let name = stat.acc.clone();
         let (id, stamp) = (self.next_id(), self.stamp());
         let mut event = ConnectionsEvent::new(id, stamp, stat);
         for (at, subject) in connections_subjects(&name).iter().enumerate() {
@@ -194,23 +182,20 @@ impl SystemThread<'_> {
                 self.send_in(&account, &origin, subject, &body);
             }
             Command::Latency(report) => self.publish_latency(*report),
-            Command::HalfLatency(half) => {
-                let now = Instant::now();
-                match *half {
-                    PartialLatency::Ours(report, reply) => {
-                        if let Some(report) = self.others.halves.ours(report, reply, now) {
-                            self.publish_latency(report);
-                        }
-                    }
-                    PartialLatency::Theirs(told) => {
-                        let id = self.next_id();
-                        self.send(&told.subject(), &told.into_json(id));
+            Command::HalfLatency(half) => match *half {
+                PartialLatency::Ours(report, reply) => {
+                    if let Some(report) = self.others.halves.ours(report, reply, Instant::now()) {
+                        self.publish_latency(report);
                     }
                 }
-            }
+                PartialLatency::Theirs(told) => {
+                    let id = self.next_id();
+                    self.send(&told.subject(), &told.into_json(id));
+                }
+            },
             Command::LeafnodeConnected(account) => {
                 let event = LeafnodeEvent { server: self.stamp(), acc: &account };
-                self.event(&leafnode_subject(&account), &event);
+                self.event(leafnode_subject(&account), &event);
             }
             Command::AccountUsed(account) => self.request_connections(&account),
             Command::Connections(stat) => {
@@ -229,9 +214,9 @@ impl SystemThread<'_> {
             Command::Statsz => self.broadcast_stats(),
             Command::Profiled(done) => services::reply_with_profile(self, &done),
             Command::Request(request) => {
-                let inbox = self.new_inbox();
+                let inbox = reply_subject(self.server.core());
                 let (subject, body) = (request.subject.as_bytes(), request.body.as_bytes());
-                self.ask(subject, inbox.as_bytes(), outgoing::HEADER, body);
+                self.publish(subject, inbox.as_bytes(), outgoing::HEADER, body);
                 self.requests.add(inbox, *request, Instant::now());
             }
             Command::LameDuck => {

@@ -1,26 +1,13 @@
 //! The response to `$SYS.REQ.USER.INFO`.
 
-use crate::base::config::options::auth::{Permissions, SubjectPermission};
+use crate::base::config::options::auth::Permissions;
+use crate::base::format::{is_default, nanos};
 use crate::core::peers::ClientShared;
 use crate::core::server::ServerCore;
+use crate::services::monitor::links::subject_lists;
+use parser::compat::json_read::SubjectLists;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
-
-#[derive(Serialize)]
-struct Lists {
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    allow: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    deny: Vec<String>,
-}
-
-impl Lists {
-    fn of(permission: Option<&SubjectPermission>) -> Lists {
-        let allow = permission.and_then(|p| p.allow.clone()).unwrap_or_default();
-        let deny = permission.map(|p| p.deny.clone()).unwrap_or_default();
-        Lists { allow, deny }
-    }
-}
 
 #[derive(Serialize)]
 struct Responses {
@@ -31,14 +18,10 @@ struct Responses {
 
 #[derive(Serialize)]
 struct Shown {
-    publish: Lists,
-    subscribe: Lists,
+    publish: SubjectLists,
+    subscribe: SubjectLists,
     #[serde(skip_serializing_if = "Option::is_none")]
     responses: Option<Responses>,
-}
-
-fn nanos(time: Duration) -> i64 {
-    i64::try_from(time.as_nanos()).unwrap_or(i64::MAX)
 }
 
 impl Shown {
@@ -48,8 +31,8 @@ impl Shown {
             ttl: responses.expires.map_or(-1, nanos),
         });
         Shown {
-            publish: Lists::of(permissions.publish.as_ref()),
-            subscribe: Lists::of(permissions.subscribe.as_ref()),
+            publish: permissions.publish.as_ref().map(subject_lists).unwrap_or_default(),
+            subscribe: permissions.subscribe.as_ref().map(subject_lists).unwrap_or_default(),
             responses,
         }
     }
@@ -67,13 +50,8 @@ pub(super) struct UserInfo {
     #[serde(skip_serializing_if = "Option::is_none")]
     permissions: Option<Shown>,
     /// Nanoseconds, in whole seconds.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     expires: i64,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref)] // Serde asks so.
-fn is_zero(n: &i64) -> bool {
-    *n == 0
 }
 
 impl UserInfo {

@@ -12,9 +12,11 @@ use crate::base::nkey::{self, KeyType};
 use crate::core::account::Account;
 use crate::core::auth::jwt_user::SAME_CLAIMS;
 use crate::core::internal::{Interest, Outgoing, Received};
+use crate::services::jetstream::facts;
 use crate::services::operator::claims::{exporters, has_expired, verify};
 use crate::services::operator::resolver::FetchError;
 use crate::services::operator::updates::Outcome;
+use crate::services::reply_subject;
 use jetstream::shard::AccountSpec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -34,6 +36,7 @@ pub(super) enum OnLoaded {
 }
 
 /// The loading of one account and its exporters.
+#[derive(Default)]
 struct Load {
     name: String,
     /// For pushed claims, the number of the update; only the latest one is applied.
@@ -113,14 +116,7 @@ impl AccountLoader {
             return load.then.push(then);
         }
         let number = self.loading.next_number();
-        let load = Load {
-            name: name.to_owned(),
-            update: None,
-            fetched: Vec::new(),
-            wanted: BTreeSet::new(),
-            failed: BTreeSet::new(),
-            then: vec![then],
-        };
+        let load = Load { name: name.to_owned(), then: vec![then], ..Load::default() };
         self.loading.loads.insert(number, load);
         self.want(number, name);
         self.report_loads();
@@ -136,14 +132,8 @@ impl AccountLoader {
         let number = self.loading.next_number();
         let name = claims.base.subject.clone();
         self.loading.updates.insert(name.clone(), number);
-        let load = Load {
-            name,
-            update: Some(number),
-            fetched: Vec::new(),
-            wanted: BTreeSet::new(),
-            failed: BTreeSet::new(),
-            then: then.into_iter().collect(),
-        };
+        let then = then.into_iter().collect();
+        let load = Load { name, update: Some(number), then, ..Load::default() };
         self.loading.loads.insert(number, load);
         self.give(number, claims, token);
         self.finish_if_complete(number);
@@ -186,7 +176,7 @@ impl AccountLoader {
         let Some(system) = self.system.clone() else {
             return Err("eventing shut down".to_owned());
         };
-        let reply = self.inbox_subject().into_bytes();
+        let reply = reply_subject(self.server.core()).into_bytes();
         let subject = format!("$SYS.REQ.ACCOUNT.{name}.CLAIMS.LOOKUP");
         let interest =
             system.subscribe(&reply, None, requests::LOOKUP_REPLY).map_err(|e| e.to_string())?;
@@ -288,11 +278,7 @@ impl AccountLoader {
             {
                 return Err(SAME_CLAIMS.to_owned());
             }
-            let claims = verify(&self.operators, &token, unix_now())?;
-            if claims.base.subject != name {
-                return Err("account validation failed".to_owned());
-            }
-            Ok((claims, token))
+            Ok((verify(&self.operators, name, &token, unix_now())?, token))
         });
         self.loading.found.push_back((name.to_owned(), verified));
     }
@@ -413,12 +399,7 @@ impl AccountLoader {
             return None;
         }
         let limits = account.trust()?.jetstream.clone();
-        Some(crate::services::jetstream::facts(
-            &account,
-            &self.server.core().options(),
-            limits,
-            false,
-        ))
+        Some(facts(&account, &self.server.core().options(), limits, false))
     }
 
     /// Completes a load by reporting its result to everything that waits for it.

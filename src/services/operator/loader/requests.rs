@@ -6,9 +6,8 @@ use crate::base::jwt::{AccountClaims, decode_account, decode_generic};
 use crate::base::nkey::{self, KeyType};
 use crate::core::events::ServerInfo;
 use crate::core::internal::{Outgoing, Received};
-use crate::services::operator::updates::{
-    self, ClaimsResponse, FAILED, Failure, Outcome, SUBJECTS, Status,
-};
+use crate::services::operator::updates::{self, FAILED, Outcome, SUBJECTS};
+use crate::services::reply_subject;
 use parser::compat::json_write;
 use parser::compat::quote::quote;
 use serde::Serialize;
@@ -38,6 +37,7 @@ pub(super) struct Packing {
 impl AccountLoader {
     pub(super) fn subscribe(&mut self) {
         let Some(system) = self.system.clone() else { return };
+        let log = &self.server.core().log;
         let mut wanted: Vec<(String, Option<&str>, u64)> =
             SUBJECTS.map(|subject| (subject.to_owned(), None, UPDATE_OF_ACCOUNT)).into();
         let directory = match &self.resolver {
@@ -46,10 +46,8 @@ impl AccountLoader {
             Resolver::Cache(directory) => Some(("some", directory)),
         };
         if let Some((what, directory)) = directory {
-            self.server.core().log.noticef(format_args!(
-                "Managing {what} jwt in exclusive directory {}",
-                directory.path().display()
-            ));
+            let path = directory.path().display();
+            log.noticef(format_args!("Managing {what} jwt in exclusive directory {path}"));
             wanted.push(("$SYS.REQ.CLAIMS.UPDATE".to_owned(), None, UPDATE));
             wanted.push(("$SYS.REQ.CLAIMS.LIST".to_owned(), None, LIST));
             wanted.push(("$SYS.REQ.CLAIMS.DELETE".to_owned(), None, DELETE));
@@ -57,17 +55,13 @@ impl AccountLoader {
         if matches!(self.resolver, Resolver::Full(_)) {
             wanted.push(("$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP".to_owned(), None, LOOKUP));
             wanted.push(("$SYS.REQ.CLAIMS.PACK".to_owned(), Some("responder"), PACK));
-            self.pack_inbox = self.inbox_subject();
+            self.pack_inbox = reply_subject(self.server.core());
             wanted.push((self.pack_inbox.clone(), None, PACK_REPLY));
         }
         for (subject, queue, tag) in wanted {
             match system.subscribe(subject.as_bytes(), queue.map(str::as_bytes), tag) {
                 Ok(interest) => self.subscriptions.push(interest),
-                Err(e) => self
-                    .server
-                    .core()
-                    .log
-                    .errorf(format_args!("error setting up update handling: {e}")),
+                Err(e) => log.errorf(format_args!("error setting up update handling: {e}")),
             }
         }
     }
@@ -89,18 +83,12 @@ impl AccountLoader {
     /// Handles a claims update for the account that the subject names.
     fn update_of_account(&mut self, message: &Received<'_>) {
         let Some(account) = updates::named(message.subject) else { return };
-        let account = account.as_str();
-        match &self.resolver {
-            Resolver::Memory(_) | Resolver::Url(_) => {
-                if let Some(outcome) = self.update_loaded(account, message) {
-                    self.respond(message.reply, outcome);
-                }
-            }
-            Resolver::Full(_) | Resolver::Cache(_) => {
-                if let Some(outcome) = self.update_stored(Some(account), message) {
-                    self.respond(message.reply, outcome);
-                }
-            }
+        let outcome = match &self.resolver {
+            Resolver::Memory(_) | Resolver::Url(_) => self.update_loaded(&account, message),
+            Resolver::Full(_) | Resolver::Cache(_) => self.update_stored(Some(&account), message),
+        };
+        if let Some(outcome) = outcome {
+            self.respond(message.reply, outcome);
         }
     }
 
@@ -213,7 +201,7 @@ impl AccountLoader {
         })
     }
 
-    pub(super) fn respond(&mut self, reply: &[u8], outcome: Outcome) {
+    pub(super) fn respond(&mut self, reply: &[u8], outcome: Outcome<&str>) {
         updates::log(&self.server.core().log, &outcome);
         if !reply.is_empty() {
             let body = updates::encode(self.server_part(), &outcome);
@@ -224,12 +212,6 @@ impl AccountLoader {
     fn server_part(&mut self) -> ServerInfo {
         self.sequence += 1;
         ServerInfo::stamp(self.server.core(), self.sequence)
-    }
-
-    fn send_json(&mut self, subject: &[u8], value: &impl Serialize) {
-        // Serialising a plain structure into memory cannot fail.
-        let json = json_write::to_vec(value).unwrap_or_default();
-        self.send(subject, b"", &json);
     }
 
     fn send(&mut self, subject: &[u8], reply: &[u8], body: &[u8]) {
@@ -331,7 +313,9 @@ impl AccountLoader {
             .log
             .debugf(format_args!("list request responded with {} account ids", data.len()));
         let server = self.server_part();
-        self.send_json(message.reply, &List { data, server });
+        // Serialising a plain structure into memory cannot fail.
+        let json = json_write::to_vec(&List { data, server }).unwrap_or_default();
+        self.send(message.reply, b"", &json);
     }
 
     fn delete_request(&mut self, message: &Received<'_>) {
@@ -341,7 +325,7 @@ impl AccountLoader {
             Ok(accounts) => accounts,
             Err(error) => {
                 let text = format!("delete accounts request by {by} failed");
-                return self.response_text(message.reply, &text, Err(error));
+                return self.respond(message.reply, (String::new(), &text, Err(error)));
             }
         };
         let Some(directory) = self.resolver.directory() else { return };
@@ -351,32 +335,11 @@ impl AccountLoader {
         }
         let deleted = deleted.len();
         if errors.is_empty() {
-            return self.response_text(
-                message.reply,
-                &format!("deleted {deleted} accounts"),
-                Ok(()),
-            );
+            let text = format!("deleted {deleted} accounts");
+            return self.respond(message.reply, (String::new(), &text, Ok(())));
         }
         let text = format!("deleted {deleted} accounts, failed for {}", errors.len());
-        self.response_text(message.reply, &text, Err(errors.join("\n")));
-    }
-
-    fn response_text(&mut self, reply: &[u8], text: &str, result: Result<(), String>) {
-        let log = self.server.core().log.clone();
-        let failed = result.as_ref().err().map(|error| format!("{text} - {error}"));
-        match &failed {
-            None => log.debugf(format_args!("{text}")),
-            Some(line) => log.errorf(format_args!("{line}")),
-        }
-        if reply.is_empty() {
-            return;
-        }
-        let server = self.server_part();
-        let (data, error) = match &failed {
-            None => (Some(Status { account: "", code: 200, message: text }), None),
-            Some(line) => (None, Some(Failure { account: "", code: 500, description: line })),
-        };
-        self.send_json(reply, &ClaimsResponse { server, data, error });
+        self.respond(message.reply, (String::new(), &text, Err(errors.join("\n"))));
     }
 
     /// Validates a delete request. Returns its subject and the accounts to delete.

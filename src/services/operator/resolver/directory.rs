@@ -11,6 +11,7 @@
 use crate::base::config::options::operator::{DeleteMode, DirectoryResolver};
 use crate::base::jwt::{Base, decode_account, decode_generic};
 use crate::base::nkey::{self, KeyType};
+use crate::base::process::errno::error_text;
 use crate::services::operator::claims::jetstream_limits;
 use jetstream::disk::{Durability, RealDisk, SharedDisk};
 use parser::compat::quote::quote;
@@ -58,10 +59,6 @@ pub struct Directory {
     pub fetch_timeout: Duration,
     entries: BTreeMap<String, Entry>,
     uses: u64,
-}
-
-fn error_text(error: &io::Error) -> String {
-    crate::base::process::errno::error_text(error)
 }
 
 impl Directory {
@@ -207,10 +204,7 @@ impl Directory {
         }
         let existing = self.read(account);
         if let Some(old) = existing.and_then(|token| self.trusted_base(&token)) {
-            if old.id == new.id {
-                return Ok(false);
-            }
-            if old.issued_at > new.issued_at {
+            if old.id == new.id || old.issued_at > new.issued_at {
                 return Ok(false);
             }
             if old.subject != new.subject {

@@ -27,11 +27,13 @@ pub enum Resolver {
 }
 
 /// Why there are no claims.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
     /// They are not here; other servers may have them.
+    #[error("account missing")]
     NotHere,
     /// The reason.
+    #[error("{0}")]
     Other(String),
 }
 
