@@ -516,8 +516,20 @@ impl Request<'_> {
                 // Only the server that the user is connected to responds.
                 None => Outcome::Silent,
             },
-            // The others have no envelope: `serve` handles them.
-            _ => Outcome::Silent,
+            // These have no envelope.
+            Service::Idz
+            | Service::Statsz
+            | Service::Profilez
+            | Service::AccountConns
+            | Service::DebugSubscribers
+            | Service::Nsubs
+            | Service::ClaimsUpdate
+            | Service::Answer
+            | Service::ConnectionsElsewhere
+            | Service::StatsElsewhere
+            | Service::Goodbye
+            | Service::Latency
+            | Service::LeafnodeElsewhere => Outcome::Silent,
         }
     }
 }
