@@ -11,6 +11,8 @@ use super::hints;
 use super::lang::{Kind, Table, Value};
 use super::options::compression::{CompressionMode, CompressionOptions};
 use super::options::listen::{Port, WriteTimeout};
+use super::options::tls::TlsOptions;
+use super::options::tls::parse::TlsUse;
 use super::report::{Diagnostic, Report};
 use super::text::{self, SignedDuration, quote};
 use super::url::{Url, split_host_port};
@@ -71,6 +73,11 @@ pub(super) fn array(value: &Value) -> Result<&[Value], Diagnostic> {
 /// A table.
 pub(super) fn table(value: &Value) -> Result<&Table, Diagnostic> {
     value.as_table().ok_or_else(|| Diagnostic::wrong_type(value, "map[string]interface {}"))
+}
+
+/// A table, for a block that words in its own way what it `expected`.
+pub(super) fn table_or<'v>(value: &'v Value, expected: &str) -> Result<&'v Table, Diagnostic> {
+    value.as_table().ok_or_else(|| Diagnostic::got_type(value, expected))
 }
 
 /// A duration in its textual form only.
@@ -134,20 +141,22 @@ impl Loader<'_> {
         self.report.errors.push(Diagnostic::at(value, text));
     }
 
+    pub(super) fn refuse(&mut self, error: Diagnostic) {
+        self.report.errors.push(error);
+    }
+
     pub(super) fn warning(&mut self, value: &Value, text: impl Into<String>) {
         self.report.warnings.push(Diagnostic::at(value, text));
     }
 
     /// Warns about the use of a field.
     pub(super) fn questionable(&mut self, field: &str, value: &Value, reason: &str) {
-        self.report.warnings.push(Diagnostic::questionable_field(field, value, reason));
+        self.warning(value, format!("invalid use of field {}: {reason}", quote(field)));
     }
 
     /// Reports a key nobody knows, unless it defines a variable that is in use.
     pub(super) fn unknown(&mut self, key: &str, value: &Value) {
-        if !value.used_as_variable {
-            self.report.errors.push(Diagnostic::unknown_field(key, value));
-        }
+        self.unknown_as(key, value, format!("unknown field {}", quote(key)));
     }
 
     /// The same for blocks that word it in their own way.
@@ -160,13 +169,7 @@ impl Loader<'_> {
 
     /// The value, or `None` after reporting the error.
     pub(super) fn ok<T>(&mut self, result: Result<T, Diagnostic>) -> Option<T> {
-        match result {
-            Ok(value) => Some(value),
-            Err(error) => {
-                self.report.errors.push(error);
-                None
-            }
-        }
+        result.map_err(|error| self.refuse(error)).ok()
     }
 
     /// The value, or `None` after reporting the error at `value`.
@@ -178,6 +181,20 @@ impl Loader<'_> {
     pub(super) fn listen(&mut self, value: &Value, host: &mut String, port: &mut Port) {
         if let Some((new_host, new_port)) = self.ok_at(value, listen_address(value)) {
             (*host, *port) = (new_host, new_port);
+        }
+    }
+
+    /// Sets the TLS options of a listener or link, and the limit for its handshake.
+    pub(super) fn tls(
+        &mut self,
+        value: &Value,
+        purpose: TlsUse,
+        tls: &mut Option<TlsOptions>,
+        timeout: &mut Duration,
+    ) {
+        if let Some(loaded) = self.ok(TlsOptions::load(self, value, purpose)) {
+            *timeout = loaded.timeout;
+            *tls = Some(loaded);
         }
     }
 
@@ -219,24 +236,44 @@ impl Loader<'_> {
             return Some(vec![text.into()]);
         }
         let Some(items) = value.as_array() else {
-            let found = value.type_name();
-            self.error(value, format!("error parsing {field}: unsupported type {found}"));
+            self.refuse(Diagnostic::unsupported(value, field));
             return None;
         };
         let mut texts = Vec::with_capacity(items.len());
         for item in items {
             match item.as_text() {
                 Some(text) => texts.push(text.into()),
-                None => self.error(
-                    item,
-                    format!(
-                        "error parsing {field}: unsupported type in array {}",
-                        item.type_name()
-                    ),
-                ),
+                None => {
+                    let text = format!("error parsing {field}: unsupported type in array");
+                    self.error(item, format!("{text} {}", item.type_name()));
+                }
             }
         }
         Some(texts)
+    }
+
+    /// The same for fields that stop at the first element that is no text or comes from an
+    /// environment variable. Returns the texts before it.
+    pub(super) fn leading_strings(&mut self, field: &str, value: &Value) -> Vec<String> {
+        let Some(items) = value.as_array() else {
+            return self.string_array(field, value).unwrap_or_default();
+        };
+        let mut texts = Vec::new();
+        for item in items {
+            // Elements from environment variables are printed by their own type, others by that of
+            // their wrapper.
+            let found = match (item.as_text(), &item.position) {
+                (Some(text), Some(_)) => {
+                    texts.push(text.into());
+                    continue;
+                }
+                (None, Some(_)) => "*conf.token where string is expected",
+                (_, None) => item.type_name(),
+            };
+            self.error(value, format!("error parsing {field}: unsupported type {found}"));
+            break;
+        }
+        texts
     }
 
     /// A list of URLs without duplicates. `None` if any was refused.
@@ -290,11 +327,8 @@ impl Loader<'_> {
                 }
             }
             _ => {
-                let (key, found) = (quote(key), value.type_name());
-                return Err(Diagnostic::at(
-                    value,
-                    format!("field {key} should be a boolean or a structure, got {found}"),
-                ));
+                let expected = format!("field {} should be a boolean or a structure", quote(key));
+                return Err(Diagnostic::got_type(value, &expected));
             }
         }
         Ok(())

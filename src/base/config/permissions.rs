@@ -1,7 +1,22 @@
 //! Subjects in lists of permissions: what users, routes and leafnodes may publish and subscribe to.
 
+use super::options::auth::SubjectPermission;
 use super::text::quote;
 use ::sublist::subject::is_valid_subject;
+
+/// Checks both lists of one `side` of permissions, such as `publish`.
+///
+/// # Errors
+/// The reason, naming side, list and entry.
+pub(super) fn check_side(
+    side: &str,
+    permission: &Option<SubjectPermission>,
+    queues: bool,
+) -> Result<(), String> {
+    let Some(SubjectPermission { allow, deny }) = permission else { return Ok(()) };
+    check(allow.iter().flatten(), queues).map_err(|error| format!("{side} allow: {error}"))?;
+    check(deny, queues).map_err(|error| format!("{side} deny: {error}"))
+}
 
 /// Checks a list of permission subjects. With `queues`, an entry may be `"subject queue"`.
 ///

@@ -7,7 +7,6 @@
 
 use super::hints;
 use super::lang::{LanguageError, Position, Table, Value};
-use super::text::quote;
 use std::collections::HashMap;
 use std::fmt;
 
@@ -47,17 +46,23 @@ impl Diagnostic {
         Diagnostic { hint, ..self }
     }
 
-    /// About a key nobody knows.
+    /// About a value that is not what was `expected`, naming its type.
     #[must_use]
-    pub fn unknown_field(key: &str, value: &Value) -> Diagnostic {
-        let hint = hints::unknown_field(key);
-        Diagnostic::at(value, format!("unknown field {}", quote(key))).with_hint(hint)
+    pub fn got_type(value: &Value, expected: &str) -> Diagnostic {
+        Diagnostic::at(value, format!("{expected}, got {}", value.type_name()))
     }
 
-    /// About a field whose use is legal but suspicious.
+    /// The same, showing the value.
     #[must_use]
-    pub fn questionable_field(field: &str, value: &Value, reason: &str) -> Diagnostic {
-        Diagnostic::at(value, format!("invalid use of field {}: {reason}", quote(field)))
+    pub fn got_value(value: &Value, expected: &str) -> Diagnostic {
+        Diagnostic::at(value, format!("{expected}, got {value}"))
+    }
+
+    /// About a value whose type `field` does not support.
+    #[must_use]
+    pub fn unsupported(value: &Value, field: &str) -> Diagnostic {
+        let found = value.type_name();
+        Diagnostic::at(value, format!("error parsing {field}: unsupported type {found}"))
     }
 
     /// A value of a type that its key cannot take.
@@ -178,30 +183,12 @@ impl Places {
 }
 
 /// Why a configuration file cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// It cannot be read, or is not in the configuration language.
-    Language(LanguageError),
+    #[error("{}{}", .0, .0.hint().map(|hint| format!("\n  {hint}")).unwrap_or_default())]
+    Language(#[from] LanguageError),
     /// It says something that makes no sense. There is at least one error.
+    #[error("{0}")]
     Content(Report),
-}
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ConfigError::Language(error) => match error.hint() {
-                Some(hint) => write!(f, "{error}\n  {hint}"),
-                None => error.fmt(f),
-            },
-            ConfigError::Content(report) => report.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for ConfigError {}
-
-impl From<LanguageError> for ConfigError {
-    fn from(error: LanguageError) -> ConfigError {
-        ConfigError::Language(error)
-    }
 }

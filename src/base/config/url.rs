@@ -6,6 +6,7 @@
 
 use super::secret::Secret;
 use super::text::quote;
+use crate::base::advertise::join_host_port;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -143,7 +144,7 @@ impl Url {
     /// Appends a port when there is none.
     pub fn set_default_port(&mut self, port: u16) {
         if self.port().is_empty() {
-            self.host = join_host_port(self.hostname(), &port.to_string());
+            self.host = join_host_port(self.hostname(), port);
         }
     }
 
@@ -252,13 +253,8 @@ pub(crate) fn split_host_port(text: &str) -> Result<(&str, &str), String> {
     Ok((host, port))
 }
 
-/// `host:port`, with brackets around a host that has colons.
-#[must_use]
-pub(crate) fn join_host_port(host: &str, port: &str) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
-
-fn split_scheme(text: &str) -> Result<(&str, &str), String> {
+/// Splits `scheme:rest`; without a scheme the whole text is the rest.
+pub(crate) fn split_scheme(text: &str) -> Result<(&str, &str), String> {
     for (i, c) in text.char_indices() {
         match c {
             'a'..='z' | 'A'..='Z' => {}
@@ -364,14 +360,10 @@ fn must_escape(byte: u8, part: Part) -> bool {
 }
 
 fn escape_into(out: &mut String, text: &str, part: Part) {
-    const HEX: &[u8; 16] = b"0123456789ABCDEF";
     for &byte in text.as_bytes() {
         // Bytes of the host that are not ASCII are escaped like any other.
         if must_escape(byte, part) {
-            out.push('%');
-            for nibble in [byte >> 4, byte & 15] {
-                out.extend(HEX.get(usize::from(nibble)).map(|&h| char::from(h)));
-            }
+            out.push_str(&format!("%{byte:02X}"));
         } else {
             out.push(char::from(byte));
         }

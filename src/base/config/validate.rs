@@ -6,11 +6,12 @@
 use super::claims::ClaimsDecoder;
 use super::options::Options;
 use super::options::account::{AccountOptions, DEFAULT_SYSTEM_ACCOUNT, GLOBAL_ACCOUNT};
-use super::options::auth::{Permissions, SubjectPermission};
+use super::options::auth::Permissions;
 use super::options::compression::{CompressionMode, CompressionOptions};
 use super::options::leafnode;
 use super::options::operator::AccountResolver;
 use super::permissions;
+use super::secret::Secret;
 use super::text::{SignedDuration, duration, quote, quote_list};
 use super::url::Url;
 use crate::base::info::VERSION;
@@ -72,13 +73,9 @@ pub fn validate(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(),
 
 /// The same, but tells the first failure of each check.
 pub fn findings(options: &mut Options, claims: &dyn ClaimsDecoder) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for (about, check) in CHECKS {
-        if let Err(text) = check(options, claims) {
-            findings.push(Finding { about, text });
-        }
-    }
-    findings
+    let failed =
+        |(about, check): (_, Check)| Some(Finding::new(about, check(options, claims).err()?));
+    CHECKS.into_iter().filter_map(failed).collect()
 }
 
 fn lame_duck(options: &Options) -> Result<(), String> {
@@ -343,16 +340,8 @@ fn users(options: &Options) -> Result<(), String> {
 
 fn permissions(permissions: Option<&Permissions>) -> Result<(), String> {
     let Some(permissions) = permissions else { return Ok(()) };
-    for (side, permission, queues) in
-        [("publish", &permissions.publish, false), ("subscribe", &permissions.subscribe, true)]
-    {
-        let Some(SubjectPermission { allow, deny }) = permission else { continue };
-        for (list, subjects) in [("allow", allow.as_deref().unwrap_or_default()), ("deny", deny)] {
-            permissions::check(subjects, queues)
-                .map_err(|error| format!("{side} {list}: {error}"))?;
-        }
-    }
-    Ok(())
+    permissions::check_side("publish", &permissions.publish, false)?;
+    permissions::check_side("subscribe", &permissions.subscribe, true)
 }
 
 fn no_auth_user(options: &Options, name: &str) -> Result<(), String> {
@@ -374,6 +363,16 @@ fn no_auth_user(options: &Options, name: &str) -> Result<(), String> {
         "no_auth_user: \"{name}\" not present as user or nkey in authorization block or account \
          configuration"
     ))
+}
+
+/// The single user or token of a listener's `block` excludes lists of users.
+fn single_login(options: &Options, block: &str, user: &str, token: &Secret) -> Result<(), String> {
+    let has_users = !options.users.is_empty() || !options.nkeys.is_empty();
+    if !has_users || (user.is_empty() && token.is_empty()) {
+        return Ok(());
+    }
+    let what = if user.is_empty() { "token" } else { "username" };
+    Err(format!("{block} authentication {what} not compatible with presence of users/nkeys"))
 }
 
 fn proxies(options: &Options) -> Result<(), String> {
@@ -454,21 +453,12 @@ fn mqtt(options: &Options) -> Result<(), String> {
     if !mqtt.port.is_set() {
         return Ok(());
     }
-    let clustered = options.cluster.port.is_set() || options.gateway.port.is_set();
+    let clustered = options.is_clustered();
     if options.server_name.is_empty() && clustered {
         return fail("mqtt requires server name to be explicitly set");
     }
     no_auth_user(options, &mqtt.no_auth_user)?;
-    if !options.users.is_empty() || !options.nkeys.is_empty() {
-        if !mqtt.username.is_empty() {
-            return fail(
-                "mqtt authentication username not compatible with presence of users/nkeys",
-            );
-        }
-        if !mqtt.token.is_empty() {
-            return fail("mqtt authentication token not compatible with presence of users/nkeys");
-        }
-    }
+    single_login(options, "mqtt", &mqtt.username, &mqtt.token)?;
     if mqtt.ack_wait.is_negative() {
         return fail("ack wait must be a positive value");
     }
@@ -604,18 +594,7 @@ fn websocket(options: &Options) -> Result<(), String> {
         }
     }
     no_auth_user(options, &websocket.no_auth_user)?;
-    if !options.users.is_empty() || !options.nkeys.is_empty() {
-        if !websocket.username.is_empty() {
-            return fail(
-                "websocket authentication username not compatible with presence of users/nkeys",
-            );
-        }
-        if !websocket.token.is_empty() {
-            return fail(
-                "websocket authentication token not compatible with presence of users/nkeys",
-            );
-        }
-    }
+    single_login(options, "websocket", &websocket.username, &websocket.token)?;
     if !websocket.jwt_cookie.is_empty()
         && options.operators.is_empty()
         && options.trusted_keys.is_empty()

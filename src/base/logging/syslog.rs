@@ -18,6 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 use jiff::tz::TimeZone;
 
 use super::line::Level;
+use crate::base::config;
 use crate::base::process::errno::error_text;
 use parser::compat::quote::quoted;
 
@@ -94,27 +95,13 @@ impl RemoteAddress {
 
 /// Splits `scheme:rest`; without a scheme the whole text is the rest.
 fn split_scheme(url: &str) -> Result<(String, &str), String> {
-    for (at, c) in url.char_indices() {
-        match c {
-            'a'..='z' | 'A'..='Z' => {}
-            '0'..='9' | '+' | '-' | '.' if at > 0 => {}
-            ':' if at == 0 => {
-                return Err(format!("parse {}: missing protocol scheme", quoted(url)));
-            }
-            ':' => {
-                let (scheme, rest) = url.split_at(at);
-                return Ok((scheme.to_ascii_lowercase(), rest.get(1..).unwrap_or_default()));
-            }
-            _ => break,
-        }
-    }
+    let failed = |reason: &str| format!("parse {}: {reason}", quoted(url));
+    let (scheme, rest) = config::url::split_scheme(url).map_err(|reason| failed(&reason))?;
     // Without a scheme the text is a path, whose first segment may hold no colon.
-    let first_segment = url.split('/').next().unwrap_or_default();
-    if first_segment.contains(':') {
-        let reason = "first path segment in URL cannot contain colon";
-        return Err(format!("parse {}: {reason}", quoted(url)));
+    if scheme.is_empty() && url.split('/').next().is_some_and(|segment| segment.contains(':')) {
+        return Err(failed("first path segment in URL cannot contain colon"));
     }
-    Ok((String::new(), url))
+    Ok((scheme.to_ascii_lowercase(), rest))
 }
 
 /// The name a process goes by in syslog: the last part of its own path.
@@ -339,10 +326,7 @@ fn resolve(network: &str, host_port: &str) -> Result<Vec<SocketAddr>, String> {
     let Some((host, _)) = host_port.rsplit_once(':').filter(|_| !host_port.ends_with(']')) else {
         return Err(format!("dial {network}: address {host_port}: missing port in address"));
     };
-    let addresses = match host_port.to_socket_addrs() {
-        Ok(addresses) => addresses.collect::<Vec<_>>(),
-        Err(_) => Vec::new(),
-    };
+    let addresses = host_port.to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
     if addresses.is_empty() {
         return Err(format!("dial {network}: lookup {host}: no such host"));
     }

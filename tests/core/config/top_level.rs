@@ -2,7 +2,6 @@
 
 use crate::config::helpers::{Machine, check_problems, load, problems};
 use nats_server::base::config::Options;
-use nats_server::base::config::options::Switch;
 use nats_server::base::config::options::listen::{Port, WriteTimeout};
 use std::time::Duration;
 
@@ -120,7 +119,9 @@ fn every_top_level_option_is_read() {
     assert_eq!((o.store_dir.as_str(), o.default_js_domain["A"].as_str()), ("/s", "D"));
     assert_eq!(o.server_tags, ["x", "y"]);
     assert_eq!((o.server_metadata["k"].as_str(), o.feature_flags["f"]), ("v", true));
-    assert!(!o.explicit_in_file[&Switch::Trace]);
+    let mut traced = Options { trace: true, ..Options::default() };
+    traced.load_text(&Machine::new(), "trace: false").unwrap();
+    assert!(!traced.trace);
 }
 
 #[test]

@@ -79,7 +79,6 @@ fn load(text: &str) -> Result<Options, Vec<String>> {
     }
     options.apply_defaults();
     // They tell which keys were written, not what those mean.
-    options.explicit_in_file.clear();
     options.without_effect.clear();
     options.authorization_defined = false;
     Ok(options)

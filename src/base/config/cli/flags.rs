@@ -100,13 +100,11 @@ fn meant(name: &str) -> String {
     }
 }
 
-enum Assignment {
-    Text(fn(&mut Flags, String), String),
-    Number(fn(&mut Flags, i64), i64),
-    Switch(fn(&mut Flags, bool), bool),
-}
+/// A flag with its value.
+type Assignment = Box<dyn Fn(&mut Flags)>;
 
 /// A command line that was parsed.
+#[derive(Default)]
 pub(super) struct Parsed {
     assignments: Vec<Assignment>,
     /// The names of the flags that were given, in lexical order.
@@ -121,8 +119,7 @@ impl Parsed {
     /// # Errors
     /// The text of the error; the usage is printed after it.
     pub(super) fn parse(arguments: &[String]) -> Result<Parsed, String> {
-        let mut parsed =
-            Parsed { assignments: Vec::new(), names: BTreeSet::new(), rest: Vec::new() };
+        let mut parsed = Parsed::default();
         let mut arguments = arguments.iter();
         while let Some(argument) = arguments.next() {
             let Some(flag) = argument.strip_prefix('-').filter(|flag| !flag.is_empty()) else {
@@ -147,22 +144,25 @@ impl Parsed {
                 let value = value.clone().or_else(|| arguments.next().cloned());
                 value.ok_or_else(|| format!("flag needs an argument: -{name}"))
             };
-            let assignment = match setter {
+            let assignment: Assignment = match setter {
                 Setter::Switch(set) => {
                     let on = parse_switch(value.as_deref().unwrap_or("true")).ok_or_else(|| {
                         let value = quote(value.as_deref().unwrap_or_default());
                         format!("invalid boolean value {value} for -{name}: parse error")
                     })?;
-                    Assignment::Switch(set, on)
+                    Box::new(move |flags| set(flags, on))
                 }
                 Setter::Number(set) => {
                     let value = with_value()?;
                     let number = parse_number(&value).map_err(|error| {
                         format!("invalid value {} for flag -{name}: {error}", quote(&value))
                     })?;
-                    Assignment::Number(set, number)
+                    Box::new(move |flags| set(flags, number))
                 }
-                Setter::Text(set) => Assignment::Text(set, with_value()?),
+                Setter::Text(set) => {
+                    let text = with_value()?;
+                    Box::new(move |flags| set(flags, text.clone()))
+                }
             };
             parsed.assignments.push(assignment);
             parsed.names.insert(name.to_owned());
@@ -173,13 +173,7 @@ impl Parsed {
 
     /// Sets everything that was given, leaving the rest as it is.
     pub(super) fn apply(&self, flags: &mut Flags) {
-        for assignment in &self.assignments {
-            match assignment {
-                Assignment::Text(set, text) => set(flags, text.clone()),
-                Assignment::Number(set, number) => set(flags, *number),
-                Assignment::Switch(set, on) => set(flags, *on),
-            }
-        }
+        self.assignments.iter().for_each(|assign| assign(flags));
     }
 }
 

@@ -4,9 +4,9 @@
 //! JSON form is sorted by key and escapes `<`, `>` and `&`, as the reference's encoder does.
 
 use super::value::{Kind, Table, Value};
+use data_encoding::HEXLOWER;
 use parser::compat::json_write;
 use sha2::{Digest, Sha256};
-use std::fmt::Write;
 
 /// `sha256:` and the hex digest.
 #[must_use]
@@ -14,12 +14,7 @@ pub fn of(table: &Table) -> String {
     let mut hasher = Sha256::new();
     hash_table(&mut hasher, table);
     hasher.update(b"\n");
-    let mut out = String::from("sha256:");
-    for byte in hasher.finalize() {
-        // Writing to a String cannot fail.
-        let _ = write!(out, "{byte:02x}");
-    }
-    out
+    format!("sha256:{}", HEXLOWER.encode(&hasher.finalize()))
 }
 
 fn hash_table(hasher: &mut Sha256, table: &Table) {
@@ -59,29 +54,15 @@ fn hash_value(hasher: &mut Sha256, value: &Value) {
     }
 }
 
+/// Each byte that is not UTF-8 counts as an escaped replacement character.
 fn hash_string(hasher: &mut Sha256, bytes: &[u8]) {
-    let mut out = String::with_capacity(bytes.len().saturating_add(2));
-    out.push('"');
+    hasher.update(b"\"");
     for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '"' => out.push_str("\\\""),
-                '\\' => out.push_str("\\\\"),
-                '\x08' => out.push_str("\\b"),
-                '\x0c' => out.push_str("\\f"),
-                '\n' => out.push_str("\\n"),
-                '\r' => out.push_str("\\r"),
-                '\t' => out.push_str("\\t"),
-                '\0'..' ' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
-                    let _ = write!(out, "\\u{:04x}", u32::from(c));
-                }
-                _ => out.push(c),
-            }
+        let quoted = json_write::to_vec(chunk.valid()).unwrap_or_default();
+        if let [b'"', escaped @ .., b'"'] = quoted.as_slice() {
+            hasher.update(escaped);
         }
-        for _ in chunk.invalid() {
-            out.push_str("\\ufffd");
-        }
+        hasher.update("\\ufffd".repeat(chunk.invalid().len()));
     }
-    out.push('"');
-    hasher.update(out);
+    hasher.update(b"\"");
 }

@@ -540,8 +540,7 @@ impl<'a> Lexer<'a> {
             let c = self.next();
             if is_newline(c) || is_blank(c) || matches!(c, END | ';' | '}') {
                 self.back();
-                self.emit(ItemKind::Include);
-                return self.pop();
+                return self.emit_unquoted(ItemKind::Include);
             }
             if c == '\'' {
                 return self.emit_before_quote(ItemKind::Include);
@@ -802,12 +801,11 @@ impl<'a> Lexer<'a> {
             '"' => b'"',
             '\\' => b'\\',
             _ => {
-                let reason = format!(
+                return Err(self.error(format!(
                     "Invalid escape character '{}'. Only the following escape characters are \
                      allowed: \\xXX, \\t, \\n, \\r, \\\", \\\\.",
                     shown(c)
-                );
-                return Err(self.error(reason));
+                )));
             }
         })
     }
@@ -816,8 +814,7 @@ impl<'a> Lexer<'a> {
         let wanted = "Expected two hexadecimal digits after '\\x', but";
         for _ in 0..2 {
             if is_newline(self.next()) {
-                let reason = format!("{wanted} hit end of line");
-                return Err(self.error(reason));
+                return Err(self.error(format!("{wanted} hit end of line")));
             }
         }
         // The two bytes before the reading position, whatever was read as characters.
@@ -826,10 +823,7 @@ impl<'a> Lexer<'a> {
         let (high, low) = (value(digits.first()), value(digits.get(1)));
         match high.zip(low).and_then(|(high, low)| u8::try_from(high << 4 | low).ok()) {
             Some(byte) => Ok(byte),
-            None => {
-                let reason = format!("{wanted} got '{}'", String::from_utf8_lossy(digits));
-                Err(self.error(reason))
-            }
+            None => Err(self.error(format!("{wanted} got '{}'", String::from_utf8_lossy(digits)))),
         }
     }
 
@@ -883,8 +877,7 @@ impl<'a> Lexer<'a> {
                 _ if is_digit(c) => {}
                 _ if ends_number(c) => {
                     self.back();
-                    self.emit(ItemKind::Integer);
-                    return self.pop();
+                    return self.emit_unquoted(ItemKind::Integer);
                 }
                 _ => return Ok(State::BareString),
             }
@@ -898,10 +891,7 @@ impl<'a> Lexer<'a> {
                 continue;
             }
             self.back();
-            return match ends_number(c) {
-                true => self.emit_unquoted(ItemKind::Integer),
-                false => Ok(State::BareString),
-            };
+            return self.emit_if_ended(ends_number(c), ItemKind::Integer);
         }
     }
 
@@ -923,10 +913,7 @@ impl<'a> Lexer<'a> {
                 c if is_digit(c) => {}
                 c => {
                     self.back();
-                    return match ends_word(c) {
-                        true => self.emit_unquoted(ItemKind::Integer),
-                        false => Ok(State::BareString),
-                    };
+                    return self.emit_if_ended(ends_word(c), ItemKind::Integer);
                 }
             }
         }
@@ -950,10 +937,7 @@ impl<'a> Lexer<'a> {
                 _ if is_digit(c) => {}
                 _ => {
                     self.back();
-                    return match ends_word(c) {
-                        true => self.emit_unquoted(kind),
-                        false => Ok(State::BareString),
-                    };
+                    return self.emit_if_ended(ends_word(c), kind);
                 }
             }
         }
@@ -968,10 +952,13 @@ impl<'a> Lexer<'a> {
                 return Ok(State::BareString);
             }
         }
-        match ends_word(self.peek()) {
-            true => self.emit_unquoted(ItemKind::Datetime),
-            false => Ok(State::BareString),
-        }
+        let next = self.peek();
+        self.emit_if_ended(ends_word(next), ItemKind::Datetime)
+    }
+
+    /// Emits a number or a time if it has ended here; otherwise the word goes on as a string.
+    fn emit_if_ended(&mut self, ended: bool, kind: ItemKind) -> Step {
+        if ended { self.emit_unquoted(kind) } else { Ok(State::BareString) }
     }
 
     fn emit_unquoted(&mut self, kind: ItemKind) -> Step {

@@ -158,11 +158,12 @@ impl<'e> Session<'e> {
     }
 
     fn item(&mut self, source: &mut Source<'_>, item: Item) -> Result<(), String> {
+        let text = String::from_utf8_lossy(&item.text);
         match item.kind {
             ItemKind::End => {}
             ItemKind::Key => {
                 let position = source.position(&item);
-                source.keys.push((lossy(item.text), position));
+                source.keys.push((text.into_owned(), position));
             }
             ItemKind::TableStart => source.open(Frame::Table(Table::default()), &item)?,
             ItemKind::ArrayStart => source.open(Frame::Array(Array::default()), &item)?,
@@ -177,19 +178,14 @@ impl<'e> Session<'e> {
                     .any(|word| item.text.eq_ignore_ascii_case(word));
                 source.add_scalar(&item, Some(Kind::Bool(on)))?;
             }
-            ItemKind::Integer => {
-                source.add_scalar(&item, integer(&lossy(item.text.clone())).map(Kind::Integer))?;
-            }
-            ItemKind::Float => {
-                source.add_scalar(&item, float(&lossy(item.text.clone())).map(Kind::Float))?;
-            }
+            ItemKind::Integer => source.add_scalar(&item, integer(&text).map(Kind::Integer))?,
+            ItemKind::Float => source.add_scalar(&item, float(&text).map(Kind::Float))?,
             ItemKind::Datetime => {
-                let time = Datetime::parse(&lossy(item.text.clone()));
-                source.add_scalar(&item, time.map(Kind::Datetime))?;
+                source.add_scalar(&item, Datetime::parse(&text).map(Kind::Datetime))?;
             }
             ItemKind::Variable => self.variable(source, &item)?,
             ItemKind::Include => {
-                self.include(source, &lossy(item.text))?;
+                self.include(source, &text)?;
                 source.check_extent(item.line)?;
             }
         }
@@ -197,7 +193,7 @@ impl<'e> Session<'e> {
     }
 
     fn variable(&mut self, source: &mut Source<'_>, item: &Item) -> Result<(), String> {
-        let name = lossy(item.text.clone());
+        let name = String::from_utf8_lossy(&item.text);
         // A password hash does not need quotes.
         if ["2a$", "2b$", "2x$", "2y$"].iter().any(|kind| name.starts_with(kind)) {
             return source.add(item, Kind::String(format!("${name}").as_bytes().into()), None);
@@ -434,11 +430,6 @@ fn says_it_all(value: &Value, text: &[u8]) -> bool {
 
 fn too_deep(line: usize) -> String {
     format!("Parse error on line {line}: 'Arrays and maps are nested too deeply.'")
-}
-
-fn lossy(text: Vec<u8>) -> String {
-    String::from_utf8(text)
-        .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }
 
 /// A whole number with an optional size suffix.

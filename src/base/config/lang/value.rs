@@ -2,6 +2,7 @@
 
 use crate::base::config::text;
 use indexmap::IndexMap;
+use jiff::civil::DateTime;
 use std::borrow::Cow;
 use std::fmt::{self, Write};
 use std::sync::Arc;
@@ -59,56 +60,23 @@ pub enum Kind {
 
 /// A UTC time with the precision of a second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Datetime {
-    /// Year, 0 to 9999.
-    pub year: u16,
-    /// Month, 1 to 12.
-    pub month: u8,
-    /// Day of the month, from 1.
-    pub day: u8,
-    /// Hour, 0 to 23.
-    pub hour: u8,
-    /// Minute, 0 to 59.
-    pub minute: u8,
-    /// Second, 0 to 59.
-    pub second: u8,
-}
+pub struct Datetime(DateTime);
 
 impl Datetime {
     /// Parses `YYYY-MM-DDTHH:MM:SSZ`; `None` if that is no time.
     #[must_use]
     pub fn parse(text: &str) -> Option<Datetime> {
-        let part = |from: usize, to: usize| text.get(from..to)?.parse::<u8>().ok();
-        let time = Datetime {
-            year: text.get(0..4)?.parse().ok()?,
-            month: part(5, 7)?,
-            day: part(8, 10)?,
-            hour: part(11, 13)?,
-            minute: part(14, 16)?,
-            second: part(17, 19)?,
-        };
-        let leap = time.year.is_multiple_of(4)
-            && (!time.year.is_multiple_of(100) || time.year.is_multiple_of(400));
-        let days = match time.month {
-            2 if leap => 29,
-            2 => 28,
-            4 | 6 | 9 | 11 => 30,
-            1..=12 => 31,
-            _ => return None,
-        };
-        let valid = (1..=days).contains(&time.day)
-            && time.hour < 24
-            && time.minute < 60
-            && time.second < 60;
-        valid.then_some(time)
+        let year = text.get(0..4)?.parse().ok()?;
+        let part = |from: usize| text.get(from..from + 2)?.parse().ok();
+        let time = DateTime::new(year, part(5)?, part(8)?, part(11)?, part(14)?, part(17)?, 0);
+        time.ok().map(Datetime)
     }
 }
 
 impl fmt::Display for Datetime {
     /// RFC 3339.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Datetime { year, month, day, hour, minute, second } = self;
-        write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+        write!(f, "{}Z", self.0)
     }
 }
 
@@ -216,7 +184,15 @@ impl Value {
     /// The name of the value's type in error texts.
     #[must_use]
     pub fn type_name(&self) -> &'static str {
-        self.kind.type_name()
+        match self.kind {
+            Kind::String(_) => "string",
+            Kind::Bool(_) => "bool",
+            Kind::Integer(_) => "int64",
+            Kind::Float(_) => "float64",
+            Kind::Datetime(_) => "time.Time",
+            Kind::Array(_) => "[]interface {}",
+            Kind::Table(_) => "map[string]interface {}",
+        }
     }
 
     /// The text of a string, bytes that are not UTF-8 replaced.
@@ -278,22 +254,6 @@ impl Value {
     }
 }
 
-impl Kind {
-    /// The name of the type in error texts.
-    #[must_use]
-    pub fn type_name(&self) -> &'static str {
-        match self {
-            Kind::String(_) => "string",
-            Kind::Bool(_) => "bool",
-            Kind::Integer(_) => "int64",
-            Kind::Float(_) => "float64",
-            Kind::Datetime(_) => "time.Time",
-            Kind::Array(_) => "[]interface {}",
-            Kind::Table(_) => "map[string]interface {}",
-        }
-    }
-}
-
 /// The maximum number of bytes of nested values that are printed into an error text.
 const PRINTED_LIMIT: u64 = 4096;
 
@@ -305,11 +265,7 @@ impl fmt::Display for Value {
             Kind::Bool(on) => on.fmt(f),
             Kind::Integer(number) => number.fmt(f),
             Kind::Float(number) => f.write_str(&text::float(*number)),
-            Kind::Datetime(time) => {
-                let text = time.to_string();
-                let (day, clock) = text.split_once('T').unwrap_or((&text, ""));
-                write!(f, "{day} {} +0000 UTC", clock.trim_end_matches('Z'))
-            }
+            Kind::Datetime(Datetime(at)) => write!(f, "{} {} +0000 UTC", at.date(), at.time()),
             Kind::Array(_) if self.extent().bytes > PRINTED_LIMIT => f.write_str("[...]"),
             Kind::Table(_) if self.extent().bytes > PRINTED_LIMIT => f.write_str("map[...]"),
             Kind::Array(array) => {

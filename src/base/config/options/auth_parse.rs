@@ -7,7 +7,7 @@ use super::auth::{
 };
 use super::oidc::OidcOptions;
 use crate::base::config::lang::{Kind, Value};
-use crate::base::config::load::{Loader, array, boolean, free_text, integer, string, table};
+use crate::base::config::load::{Loader, boolean, free_text, integer, string, table};
 use crate::base::config::permissions;
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
@@ -130,8 +130,7 @@ impl Loader<'_> {
 
     pub(super) fn users(&mut self, value: &Value) -> Result<UserList, Diagnostic> {
         let Some(items) = value.as_array() else {
-            let text = format!("Expected users field to be an array, got {value}");
-            return Err(Diagnostic::at(value, text));
+            return Err(Diagnostic::got_value(value, "Expected users field to be an array"));
         };
         let mut list = UserList::default();
         for item in items {
@@ -208,15 +207,15 @@ impl Loader<'_> {
 
     fn auth_callout(&mut self, block: &Value) -> Result<AuthCallout, Diagnostic> {
         let Some(fields) = block.as_table() else {
-            let text = format!("Expected authorization callout to be a map/struct, got {block}");
-            return Err(Diagnostic::at(block, text));
+            let expected = "Expected authorization callout to be a map/struct";
+            return Err(Diagnostic::got_value(block, expected));
         };
         let mut callout = AuthCallout::default();
         let mut last = block;
-        // The printed type is that of the wrapper around the value.
-        let not_array = |value: &Value, field: &str| {
-            let text = format!("Expected {field} to be an array, got *conf.token");
-            Diagnostic::at(value, text)
+        let names = |value: &Value, field: &str| -> Result<Vec<String>, Diagnostic> {
+            // The printed type is that of the wrapper around the value.
+            let text = format!("Expected {field} field to be an array, got *conf.token");
+            value.as_array().ok_or(Diagnostic::at(value, text))?.iter().map(free_text).collect()
         };
         for (key, value) in fields.iter() {
             last = value;
@@ -224,40 +223,23 @@ impl Loader<'_> {
                 "issuer" => {
                     callout.issuer = string(value)?;
                     if !nkey::is_public(KeyType::Account, &callout.issuer) {
-                        let issuer = quote(&callout.issuer);
-                        return Err(Diagnostic::at(
-                            value,
-                            format!(
-                                "Expected callout user to be a valid public account nkey, got \
-                                 {issuer}"
-                            ),
-                        ));
+                        let expected = "Expected callout user to be a valid public account nkey";
+                        let text = format!("{expected}, got {}", value.quoted());
+                        return Err(Diagnostic::at(value, text));
                     }
                 }
                 "account" | "acc" => callout.account = free_text(value)?,
-                "auth_users" | "users" => {
-                    let items = value.as_array();
-                    let items = items.ok_or_else(|| not_array(value, "auth_users field"))?;
-                    for item in items {
-                        callout.auth_users.push(free_text(item)?);
-                    }
-                }
+                "auth_users" | "users" => callout.auth_users.extend(names(value, "auth_users")?),
                 "xkey" | "key" => {
                     callout.xkey = string(value)?;
                     if !nkey::is_public(KeyType::Curve, &callout.xkey) {
-                        let xkey = quote(&callout.xkey);
-                        return Err(Diagnostic::at(
-                            value,
-                            format!("Expected callout xkey to be a valid public xkey, got {xkey}"),
-                        ));
+                        let expected = "Expected callout xkey to be a valid public xkey";
+                        let text = format!("{expected}, got {}", value.quoted());
+                        return Err(Diagnostic::at(value, text));
                     }
                 }
                 "allowed_accounts" => {
-                    let items = value.as_array();
-                    let items = items.ok_or_else(|| not_array(value, "allowed accounts field"))?;
-                    for item in items {
-                        callout.allowed_accounts.push(free_text(item)?);
-                    }
+                    callout.allowed_accounts.extend(names(value, "allowed accounts")?)
                 }
                 _ => {
                     let quoted = quote(key);
@@ -288,8 +270,7 @@ impl Loader<'_> {
 
     fn permissions_of(&mut self, block: &Value) -> Result<Permissions, Diagnostic> {
         let Some(fields) = block.as_table() else {
-            let text = format!("Expected permissions to be a map/struct, got {block}");
-            return Err(Diagnostic::at(block, text));
+            return Err(Diagnostic::got_value(block, "Expected permissions to be a map/struct"));
         };
         let mut permissions = Permissions::default();
         for (key, value) in fields.iter() {
@@ -414,25 +395,14 @@ fn non_empty(subjects: Vec<String>) -> Option<Vec<String>> {
 fn permission_subjects(value: &Value, queues: bool) -> Result<Vec<String>, Diagnostic> {
     let subjects = match &value.kind {
         Kind::String(_) => vec![string(value)?],
-        Kind::Array(_) => {
-            let mut subjects = Vec::new();
-            for item in array(value)? {
-                subjects.push(string(item).map_err(|_| {
-                    let text = "Subject in permissions array cannot be cast to string";
-                    Diagnostic::at(item, text)
-                })?);
-            }
-            subjects
+        Kind::Array(items) => {
+            let text = "Subject in permissions array cannot be cast to string";
+            let subject = |item| string(item).map_err(|_| Diagnostic::at(item, text));
+            items.items().iter().map(subject).collect::<Result<_, _>>()?
         }
         _ => {
-            let found = value.type_name();
-            return Err(Diagnostic::at(
-                value,
-                format!(
-                    "Expected subject permissions to be a subject, or array of subjects, got \
-                     {found}"
-                ),
-            ));
+            let expected = "Expected subject permissions to be a subject, or array of subjects";
+            return Err(Diagnostic::got_type(value, expected));
         }
     };
     permissions::check(&subjects, queues).map_err(|error| Diagnostic::at(value, error))?;

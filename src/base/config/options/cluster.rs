@@ -1,13 +1,16 @@
 //! `cluster {}`.
 
 use super::auth::{Permissions, SubjectPermission};
+use super::auth_parse::Authorization;
 use super::compression::{CompressionMode, CompressionOptions};
 use super::listen::{Port, WriteTimeout};
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
-use super::{Options, Switch, defaults};
+use super::{Options, defaults};
 use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, array, boolean, free_text, integer, port, string};
+use crate::base::config::load::{
+    Loader, array, boolean, free_text, integer, port, string, table_or,
+};
 use crate::base::config::permissions;
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
@@ -90,33 +93,56 @@ impl Loader<'_> {
         Ok(interval)
     }
 
-    pub(super) fn cluster(&mut self, options: &mut Options, block: &Value) {
-        let result = self.cluster_block(options, block);
-        self.ok(result);
+    /// Sets the `name` of a `block`, unless a cluster cannot be called so.
+    pub(super) fn cluster_name(
+        &mut self,
+        block: &str,
+        value: &Value,
+        name: &mut String,
+    ) -> Result<(), Diagnostic> {
+        let written = free_text(value)?;
+        if written.contains(' ') {
+            self.error(value, format!("{block} name cannot contain spaces"));
+        } else if let Err(text) = ::cluster::links::leafnodes::check_not_reserved(&written) {
+            self.error(value, text);
+        } else {
+            *name = written;
+        }
+        Ok(())
     }
 
-    fn cluster_block(&mut self, options: &mut Options, block: &Value) -> Result<(), Diagnostic> {
-        let Some(fields) = block.as_table() else {
-            let found = block.type_name();
-            let text = format!("Expected map to define cluster, got {found}");
-            return Err(Diagnostic::at(block, text));
+    /// The `authorization` of a `block` that takes one user only; `None` after reporting more.
+    pub(super) fn link_authorization(
+        &mut self,
+        block: &str,
+        value: &Value,
+    ) -> Result<Option<Authorization>, Diagnostic> {
+        let auth = self.authorization(value)?;
+        let refused = if auth.users.is_some() {
+            "allow multiple users"
+        } else if !auth.token.is_empty() {
+            "support tokens"
+        } else if auth.callout.is_some() {
+            "support callouts"
+        } else {
+            return Ok(Some(auth));
         };
+        self.error(value, format!("{block} authorization does not {refused}"));
+        Ok(None)
+    }
+
+    pub(super) fn cluster(
+        &mut self,
+        options: &mut Options,
+        block: &Value,
+    ) -> Result<(), Diagnostic> {
+        let fields = table_or(block, "Expected map to define cluster")?;
         // Permissions of the block win over those of its authorization, wherever they stand.
         let mut authorization_permissions = None;
         for (key, value) in fields.iter() {
             let cluster = &mut options.cluster;
             match key.to_lowercase().as_str() {
-                "name" => {
-                    let name = free_text(value)?;
-                    if name.contains(' ') {
-                        self.error(value, "cluster name cannot contain spaces");
-                    } else if let Err(text) = ::cluster::links::leafnodes::check_not_reserved(&name)
-                    {
-                        self.error(value, text);
-                    } else {
-                        cluster.name = name;
-                    }
-                }
+                "name" => self.cluster_name("cluster", value, &mut cluster.name)?,
                 "listen" => self.listen(value, &mut cluster.host, &mut cluster.port),
                 "port" => cluster.port = port(value)?,
                 "host" | "net" => cluster.host = string(value)?,
@@ -129,24 +155,15 @@ impl Loader<'_> {
                         options.routes = routes;
                     }
                 }
-                "tls" => {
-                    let tls = TlsOptions::load(self, value, TlsUse::Peers);
-                    if let Some(tls) = self.ok(tls) {
-                        cluster.tls_timeout = tls.timeout;
-                        cluster.tls = Some(tls);
-                    }
-                }
+                "tls" => self.tls(value, TlsUse::Peers, &mut cluster.tls, &mut cluster.tls_timeout),
                 "cluster_advertise" | "advertise" => cluster.advertise = string(value)?,
-                "no_advertise" => {
-                    let on = boolean(value)?;
-                    options.set_switch(Switch::ClusterNoAdvertise, on);
-                }
+                "no_advertise" => cluster.no_advertise = boolean(value)?,
                 "connect_retries" => cluster.connect_retries = integer(value)?,
                 "connect_backoff" => cluster.connect_backoff = boolean(value)?,
                 "permissions" => {
                     if value.as_table().is_none() {
                         let text = format!("Expected permissions to be a map/struct, got {value}");
-                        self.report.errors.push(Diagnostic::general(text));
+                        self.refuse(Diagnostic::general(text));
                         continue;
                     }
                     let Some(permissions) = self.permissions(value) else { continue };
@@ -194,20 +211,7 @@ impl Loader<'_> {
         key: &str,
         value: &Value,
     ) -> Result<Option<RoutePermissions>, Diagnostic> {
-        let auth = self.authorization(value)?;
-        let refused = if auth.users.is_some() {
-            Some("Cluster authorization does not allow multiple users")
-        } else if !auth.token.is_empty() {
-            Some("Cluster authorization does not support tokens")
-        } else if auth.callout.is_some() {
-            Some("Cluster authorization does not support callouts")
-        } else {
-            None
-        };
-        if let Some(text) = refused {
-            self.error(value, text);
-            return Ok(None);
-        }
+        let Some(auth) = self.link_authorization("Cluster", value)? else { return Ok(None) };
         cluster.username = auth.username;
         cluster.password = auth.password;
         cluster.auth_timeout = auth.timeout;
@@ -236,14 +240,7 @@ impl RoutePermissions {
     /// # Errors
     /// The reason, naming list and subject.
     pub(in crate::base::config) fn check(&self) -> Result<(), String> {
-        for (side, permission) in [("import", &self.import), ("export", &self.export)] {
-            let Some(SubjectPermission { allow, deny }) = permission else { continue };
-            let lists = [("allow", allow.as_deref().unwrap_or_default()), ("deny", deny)];
-            for (list, subjects) in lists {
-                permissions::check(subjects, false)
-                    .map_err(|error| format!("cluster {side} {list}: {error}"))?;
-            }
-        }
-        Ok(())
+        permissions::check_side("cluster import", &self.import, false)?;
+        permissions::check_side("cluster export", &self.export, false)
     }
 }

@@ -4,7 +4,9 @@ use super::listen::{Port, WriteTimeout};
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, array, boolean, free_text, integer, port, string, url};
+use crate::base::config::load::{
+    Loader, array, boolean, free_text, integer, port, string, table_or, url,
+};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
 use crate::base::config::url::Url;
@@ -63,58 +65,26 @@ pub struct RemoteGatewayOptions {
 }
 
 impl Loader<'_> {
-    pub(super) fn gateway(&mut self, gateway: &mut GatewayOptions, block: &Value) {
-        let result = self.gateway_block(gateway, block);
-        self.ok(result);
-    }
-
-    fn gateway_block(
+    pub(super) fn gateway(
         &mut self,
         gateway: &mut GatewayOptions,
         block: &Value,
     ) -> Result<(), Diagnostic> {
-        let Some(fields) = block.as_table() else {
-            let found = block.type_name();
-            let text = format!("Expected gateway to be a map, got {found}");
-            return Err(Diagnostic::at(block, text));
-        };
+        let fields = table_or(block, "Expected gateway to be a map")?;
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
-                "name" => {
-                    let name = free_text(value)?;
-                    if name.contains(' ') {
-                        self.error(value, "gateway name cannot contain spaces");
-                    } else if let Err(text) = ::cluster::links::leafnodes::check_not_reserved(&name)
-                    {
-                        self.error(value, text);
-                    } else {
-                        gateway.name = name;
-                    }
-                }
+                "name" => self.cluster_name("gateway", value, &mut gateway.name)?,
                 "listen" => self.listen(value, &mut gateway.host, &mut gateway.port),
                 "port" => gateway.port = port(value)?,
                 "host" | "net" => gateway.host = string(value)?,
                 "authorization" => {
-                    let auth = self.authorization(value)?;
-                    if auth.users.is_some() {
-                        self.error(value, "Gateway authorization does not allow multiple users");
-                    } else if !auth.token.is_empty() {
-                        self.error(value, "Gateway authorization does not support tokens");
-                    } else if auth.callout.is_some() {
-                        self.error(value, "Gateway authorization does not support callouts");
-                    } else {
+                    if let Some(auth) = self.link_authorization("Gateway", value)? {
                         gateway.username = auth.username;
                         gateway.password = auth.password;
                         gateway.auth_timeout = auth.timeout;
                     }
                 }
-                "tls" => {
-                    let tls = TlsOptions::load(self, value, TlsUse::Peers);
-                    if let Some(tls) = self.ok(tls) {
-                        gateway.tls_timeout = tls.timeout;
-                        gateway.tls = Some(tls);
-                    }
-                }
+                "tls" => self.tls(value, TlsUse::Peers, &mut gateway.tls, &mut gateway.tls_timeout),
                 "advertise" => gateway.advertise = string(value)?,
                 "connect_retries" => gateway.connect_retries = integer(value)?,
                 "connect_backoff" => gateway.connect_backoff = boolean(value)?,
@@ -156,11 +126,7 @@ impl Loader<'_> {
                 match key.to_lowercase().as_str() {
                     "name" => remote.name = free_text(value)?,
                     "tls" => {
-                        let tls = TlsOptions::load(self, value, TlsUse::Peers);
-                        if let Some(tls) = self.ok(tls) {
-                            remote.tls_timeout = tls.timeout;
-                            remote.tls = Some(tls);
-                        }
+                        self.tls(value, TlsUse::Peers, &mut remote.tls, &mut remote.tls_timeout)
                     }
                     "url" => {
                         let parsed = url("gateway", &string(value)?);

@@ -46,11 +46,9 @@ impl Loader<'_> {
                     for origin in self.string_array("allowed_origins", value).unwrap_or_default() {
                         let host = origin.split_once("://").map_or("", |(_, host)| host);
                         if host.is_empty() || host.contains(['/', '*']) {
-                            let origin = quote(&origin);
-                            self.error(
-                                value,
-                                format!("origin {origin} is not scheme://host[:port]"),
-                            );
+                            let text =
+                                format!("origin {} is not scheme://host[:port]", quote(&origin));
+                            self.error(value, text);
                         }
                         gateway.allowed_origins.push(origin.to_lowercase());
                     }

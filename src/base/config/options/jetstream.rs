@@ -3,7 +3,7 @@
 use super::{Options, defaults};
 use crate::base::config::lang::{Kind, Table, Value};
 use crate::base::config::load::{
-    Loader, boolean, duration_text, free_text, integer, storage_size, string,
+    Loader, boolean, duration_text, free_text, integer, storage_size, string, table_or,
 };
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
@@ -151,30 +151,35 @@ pub struct TpmOptions {
     pub pcr: i64,
 }
 
+/// What `jetstream` of the server or an account may be.
+pub(super) const EXPECTED_JETSTREAM: &str = "Expected map, bool or string to define JetStream";
+
 /// Bounds of `max_concurrent_io`.
 const CONCURRENT_IO: std::ops::RangeInclusive<i64> = 4..=8192;
 
 impl Loader<'_> {
-    pub(super) fn jetstream(&mut self, options: &mut Options, value: &Value) {
-        let result = match &value.kind {
-            Kind::Bool(on) => {
-                options.jetstream.enabled = *on;
-                Ok(())
+    pub(super) fn jetstream(
+        &mut self,
+        options: &mut Options,
+        value: &Value,
+    ) -> Result<(), Diagnostic> {
+        options.jetstream.enabled = match &value.kind {
+            Kind::Bool(on) => *on,
+            Kind::String(_) => enabled_word(value)?,
+            Kind::Table(fields) => {
+                self.jetstream_block(options, fields).map_err(|e| e.wrong_type_of_block(value))?
             }
-            Kind::String(_) => enabled_word(value).map(|on| options.jetstream.enabled = on),
-            Kind::Table(fields) => self
-                .jetstream_block(options, fields)
-                .map_err(|error| error.wrong_type_of_block(value)),
-            _ => {
-                let found = value.type_name();
-                let text = format!("Expected map, bool or string to define JetStream, got {found}");
-                Err(Diagnostic::at(value, text))
-            }
+            _ => return Err(Diagnostic::got_type(value, EXPECTED_JETSTREAM)),
         };
-        self.ok(result);
+        Ok(())
     }
 
-    fn jetstream_block(&mut self, options: &mut Options, fields: &Table) -> Result<(), Diagnostic> {
+    /// Returns whether the block enables JetStream.
+    fn jetstream_block(
+        &mut self,
+        options: &mut Options,
+        fields: &Table,
+    ) -> Result<bool, Diagnostic> {
         let mut enabled = true;
         for (key, value) in fields.iter() {
             let jetstream = &mut options.jetstream;
@@ -264,8 +269,7 @@ impl Loader<'_> {
                 _ => self.unknown(key, value),
             }
         }
-        options.jetstream.enabled = enabled;
-        Ok(())
+        Ok(enabled)
     }
 
     fn jetstream_limits(
@@ -273,12 +277,8 @@ impl Loader<'_> {
         limits: &mut JetStreamLimits,
         block: &Value,
     ) -> Result<(), Diagnostic> {
-        let not_map = |value: &Value, what: &str| {
-            let found = value.type_name();
-            Diagnostic::at(value, format!("Expected a map to define {what}, got {found}"))
-        };
         *limits = JetStreamLimits::default();
-        let fields = block.as_table().ok_or_else(|| not_map(block, "JetStreamLimits"))?;
+        let fields = table_or(block, "Expected a map to define JetStreamLimits")?;
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
                 "max_ack_pending" => limits.max_ack_pending = integer(value)?,
@@ -287,7 +287,7 @@ impl Loader<'_> {
                 "max_request_batch" => limits.max_request_batch = integer(value)?,
                 "duplicate_window" => limits.duplicate_window = self.bare_duration(value)?,
                 "batch" => {
-                    let fields = value.as_table().ok_or_else(|| not_map(value, "batch limits"))?;
+                    let fields = table_or(value, "Expected a map to define batch limits")?;
                     for (key, value) in fields.iter() {
                         match key.to_lowercase().as_str() {
                             "max_inflight_per_stream" => {
@@ -319,11 +319,7 @@ impl Loader<'_> {
         jetstream: &mut JetStreamOptions,
         block: &Value,
     ) -> Result<(), Diagnostic> {
-        let Some(fields) = block.as_table() else {
-            let found = block.type_name();
-            let text = format!("Expected a map to define JetStreamLimits, got {found}");
-            return Err(Diagnostic::at(block, text));
-        };
+        let fields = table_or(block, "Expected a map to define JetStreamLimits")?;
         let tpm = &mut jetstream.tpm;
         *tpm = TpmOptions::default();
         for (key, value) in fields.iter() {

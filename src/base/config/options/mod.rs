@@ -252,9 +252,6 @@ pub struct Options {
 
     /// The keys of the file that this server does not act on.
     pub without_effect: Vec<NoEffect>,
-    /// Switches the file sets explicitly; they win over the snapshot of the command line when
-    /// the file is reloaded.
-    pub explicit_in_file: BTreeMap<Switch, bool>,
 }
 
 /// How lines of the log are written.
@@ -267,31 +264,6 @@ pub enum LogFormat {
     Json,
 }
 
-/// Boolean options that are tracked as explicitly set, by the file or by the command line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Switch {
-    /// `debug`.
-    Debug,
-    /// `trace`.
-    Trace,
-    /// `trace_verbose`.
-    TraceVerbose,
-    /// `trace_headers`.
-    TraceHeaders,
-    /// `logtime`.
-    Logtime,
-    /// `logtime_utc`.
-    LogtimeUtc,
-    /// `syslog`.
-    Syslog,
-    /// `cluster { no_advertise }`.
-    ClusterNoAdvertise,
-    /// `leafnodes { no_advertise }`.
-    LeafNodeNoAdvertise,
-    /// `jetstream`.
-    JetStream,
-}
-
 impl Options {
     /// Options with every default applied, as a server without configuration has them.
     #[must_use]
@@ -301,30 +273,6 @@ impl Options {
         options
     }
 
-    /// Sets the switch, and notes that the file did.
-    pub(super) fn set_switch(&mut self, switch: Switch, on: bool) {
-        *self.switch_mut(switch) = on;
-        self.explicit_in_file.insert(switch, on);
-    }
-
-    /// The option a switch stands for.
-    pub fn switch_mut(&mut self, switch: Switch) -> &mut bool {
-        match switch {
-            Switch::Debug => &mut self.debug,
-            Switch::Trace => &mut self.trace,
-            Switch::TraceVerbose => &mut self.trace_verbose,
-            Switch::TraceHeaders => &mut self.trace_headers,
-            Switch::Logtime => &mut self.logtime,
-            Switch::LogtimeUtc => &mut self.logtime_utc,
-            Switch::Syslog => &mut self.syslog,
-            Switch::ClusterNoAdvertise => &mut self.cluster.no_advertise,
-            Switch::LeafNodeNoAdvertise => &mut self.leafnode.no_advertise,
-            Switch::JetStream => &mut self.jetstream.enabled,
-        }
-    }
-}
-
-impl Options {
     /// Whether the server has routes or gateways.
     pub fn is_clustered(&self) -> bool {
         self.cluster.port.is_set() || self.gateway.port.is_set()

@@ -4,7 +4,7 @@ use super::listen::Port;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, boolean, free_text, integer, port, string};
+use crate::base::config::load::{Loader, boolean, free_text, integer, port, string, table_or};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
 use crate::base::config::text::SignedDuration;
@@ -52,28 +52,14 @@ pub struct MqttOptions {
 }
 
 impl Loader<'_> {
-    pub(super) fn mqtt(&mut self, mqtt: &mut MqttOptions, block: &Value) {
-        let result = self.mqtt_block(mqtt, block);
-        self.ok(result);
-    }
-
-    fn mqtt_block(&mut self, mqtt: &mut MqttOptions, block: &Value) -> Result<(), Diagnostic> {
-        let Some(fields) = block.as_table() else {
-            let text = format!("Expected mqtt to be a map, got {}", block.type_name());
-            return Err(Diagnostic::at(block, text));
-        };
+    pub(super) fn mqtt(&mut self, mqtt: &mut MqttOptions, block: &Value) -> Result<(), Diagnostic> {
+        let fields = table_or(block, "Expected mqtt to be a map")?;
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
                 "listen" => self.listen(value, &mut mqtt.host, &mut mqtt.port),
                 "port" => mqtt.port = port(value)?,
                 "host" | "net" => mqtt.host = string(value)?,
-                "tls" => {
-                    let tls = TlsOptions::load(self, value, TlsUse::Plain);
-                    if let Some(tls) = self.ok(tls) {
-                        mqtt.tls_timeout = tls.timeout;
-                        mqtt.tls = Some(tls);
-                    }
-                }
+                "tls" => self.tls(value, TlsUse::Plain, &mut mqtt.tls, &mut mqtt.tls_timeout),
                 "authorization" | "authentication" => {
                     let auth = self.simple_authorization(value);
                     mqtt.username = auth.username;

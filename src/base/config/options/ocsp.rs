@@ -96,11 +96,7 @@ impl Loader<'_> {
                     }
                 }
             }
-            _ => {
-                let found = block.type_name();
-                let text = format!("error parsing ocsp config: unsupported type {found}");
-                return Err(Diagnostic::at(block, text));
-            }
+            _ => return Err(Diagnostic::unsupported(block, "ocsp config")),
         }
         *ocsp = Some(options);
         Ok(())
@@ -113,11 +109,7 @@ impl OcspCacheOptions {
         let fields = match &value.kind {
             Kind::Bool(local) => return Ok(OcspCacheOptions { local: *local, ..options }),
             Kind::Table(fields) => fields,
-            _ => {
-                let found = value.type_name();
-                let text = format!("error parsing tags: unsupported type {found}");
-                return Err(Diagnostic::at(value, text));
-            }
+            _ => return Err(Diagnostic::unsupported(value, "tags")),
         };
         for (key, value) in fields.iter() {
             let unknown = || {

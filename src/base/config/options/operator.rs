@@ -85,27 +85,8 @@ const JWT_PREFIX: &str = "eyJ";
 impl Loader<'_> {
     /// `operator`: files or JWTs.
     pub(super) fn operators(&mut self, options: &mut Options, value: &Value) {
-        let mut sources = Vec::new();
-        match &value.kind {
-            Kind::String(_) => sources.extend(value.as_text()),
-            Kind::Array(items) => {
-                for item in items.items() {
-                    match (item.as_text(), &item.position) {
-                        (Some(source), Some(_)) => sources.push(source),
-                        _ => {
-                            self.error(value, unsupported("operators", item));
-                            break;
-                        }
-                    }
-                }
-            }
-            _ => {
-                let found = value.type_name();
-                self.error(value, format!("error parsing operators: unsupported type {found}"));
-            }
-        }
         options.operators.clear();
-        for source in sources {
+        for source in self.leading_strings("operators", value) {
             let operator = self.operator(&source);
             let operator = operator.map_err(|error| format!("error parsing operator JWT: {error}"));
             options.operators.extend(self.ok_at(value, operator));
@@ -136,31 +117,10 @@ impl Loader<'_> {
 
     /// `trusted_keys`.
     pub(super) fn trusted_keys(&mut self, options: &mut Options, value: &Value) {
-        let mut last = value;
-        match &value.kind {
-            Kind::String(_) => {
-                options.trusted_keys = value.as_text().map(Into::into).into_iter().collect();
-            }
-            Kind::Array(items) => {
-                options.trusted_keys.clear();
-                for item in items.items() {
-                    last = item;
-                    match item.as_text() {
-                        Some(key) => options.trusted_keys.push(key.into()),
-                        None => {
-                            let found = item.type_name();
-                            let text =
-                                format!("error parsing trusted: unsupported type in array {found}");
-                            self.error(item, text);
-                        }
-                    }
-                }
-            }
-            _ => {
-                let found = value.type_name();
-                self.error(value, format!("error parsing trusted: unsupported type {found}"));
-            }
+        if let Some(keys) = self.string_array("trusted", value) {
+            options.trusted_keys = keys;
         }
+        let last = value.as_array().and_then(|items| items.last()).unwrap_or(value);
         for key in &options.trusted_keys {
             if !nkey::is_public(KeyType::Operator, key) {
                 let key = quote(key);
@@ -177,10 +137,9 @@ impl Loader<'_> {
         value: &Value,
     ) -> Result<(), Diagnostic> {
         options.account_resolver = match &value.kind {
-            Kind::String(_) => match resolver_from_text(&string(value)?) {
-                Ok(resolver) => resolver,
-                Err(error) => return Err(Diagnostic::at(value, error)),
-            },
+            Kind::String(_) => {
+                resolver_from_text(&string(value)?).map_err(|error| Diagnostic::at(value, error))?
+            }
             Kind::Table(fields) => self.directory_resolver(value, fields)?,
             _ => {
                 let found = value.type_name();
@@ -330,16 +289,6 @@ impl Loader<'_> {
 
 /// JWTs kept by a caching resolver whose limit is not configured.
 const CACHE_LIMIT: i64 = 1000;
-
-/// The error for an element that is no text. Elements from environment variables are printed by
-/// their own type, others by that of their wrapper.
-pub(super) fn unsupported(field: &str, item: &Value) -> String {
-    if item.position.is_some() {
-        format!("error parsing {field}: unsupported type *conf.token where string is expected")
-    } else {
-        format!("error parsing {field}: unsupported type {}", item.type_name())
-    }
-}
 
 fn url_with_slash(mut url: String) -> String {
     if !url.ends_with('/') {

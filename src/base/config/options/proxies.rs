@@ -1,7 +1,7 @@
 //! `proxies {}`.
 
 use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, string};
+use crate::base::config::load::{Loader, string, table_or};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::quote;
 use crate::base::nkey;
@@ -15,28 +15,23 @@ pub struct ProxiesOptions {
 
 impl Loader<'_> {
     pub(super) fn proxies(&mut self, block: &Value) -> Result<ProxiesOptions, Diagnostic> {
-        let expected = |value: &Value, what: &str| {
-            let found = value.type_name();
-            Diagnostic::at(value, format!("expected {what}, got {found}"))
-        };
         let mut proxies = ProxiesOptions::default();
-        let fields = block.as_table();
-        let fields = fields.ok_or_else(|| expected(block, "proxies to be a map/struct"))?;
+        let fields = table_or(block, "expected proxies to be a map/struct")?;
         for (key, value) in fields.iter() {
             if !key.eq_ignore_ascii_case("trusted") {
                 self.unknown(key, value);
                 continue;
             }
             let Some(items) = value.as_array() else {
-                let error = expected(value, "proxies' trusted field to be an array");
-                self.report.errors.push(error);
+                let expected = "expected proxies' trusted field to be an array";
+                self.refuse(Diagnostic::got_type(value, expected));
                 continue;
             };
             proxies.trusted.clear();
             for item in items {
                 let Some(fields) = item.as_table() else {
-                    let error = expected(item, "proxies' trusted entry to be a map/struct");
-                    self.report.errors.push(error);
+                    let expected = "expected proxies' trusted entry to be a map/struct";
+                    self.refuse(Diagnostic::got_type(item, expected));
                     continue;
                 };
                 let mut trusted = String::new();

@@ -2,14 +2,14 @@
 
 use super::account::parse::user_names;
 use super::account::{AccountOptions, GLOBAL_ACCOUNT};
-use super::auth_parse::{Authorization, UserList};
+use super::auth_parse::UserList;
 use super::ocsp::OcspCacheOptions;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
-use super::{LogFormat, Options, Switch};
+use super::{LogFormat, Options};
 use crate::base::config::claims::{ClaimsDecoder, UnverifiedClaims};
 use crate::base::config::environment::Environment;
-use crate::base::config::lang::{self, Kind, Table, Value};
+use crate::base::config::lang::{self, Table, Value};
 use crate::base::config::load::{
     Loader, boolean, duration_text, free_text, integer, integer32, port, string,
 };
@@ -134,18 +134,18 @@ impl Loader<'_> {
                 options.server_name = name;
             }
             "host" | "net" => options.host = string(value)?,
-            "debug" => options.set_switch(Switch::Debug, boolean(value)?),
-            "trace" => options.set_switch(Switch::Trace, boolean(value)?),
+            "debug" => options.debug = boolean(value)?,
+            "trace" => options.trace = boolean(value)?,
             "trace_verbose" => {
-                options.set_switch(Switch::TraceVerbose, boolean(value)?);
-                options.set_switch(Switch::Trace, boolean(value)?);
+                options.trace_verbose = boolean(value)?;
+                options.trace = boolean(value)?;
             }
             "trace_headers" => {
-                options.set_switch(Switch::TraceHeaders, boolean(value)?);
-                options.set_switch(Switch::Trace, boolean(value)?);
+                options.trace_headers = boolean(value)?;
+                options.trace = boolean(value)?;
             }
-            "logtime" => options.set_switch(Switch::Logtime, boolean(value)?),
-            "logtime_utc" => options.set_switch(Switch::LogtimeUtc, boolean(value)?),
+            "logtime" => options.logtime = boolean(value)?,
+            "logtime_utc" => options.logtime_utc = boolean(value)?,
             "log_format" => {
                 options.log_format = match string(value)?.to_lowercase().as_str() {
                     "text" => LogFormat::Text,
@@ -155,8 +155,9 @@ impl Loader<'_> {
             }
             "mappings" | "maps" => {
                 let mut account = AccountOptions::new(GLOBAL_ACCOUNT);
-                self.account_mappings(&mut account, value);
+                let result = self.account_mappings(&mut account, value);
                 options.accounts.push(account);
+                result?;
             }
             "disable_sublist_cache" | "no_sublist_cache" => {
                 options.no_sublist_cache = boolean(value)?;
@@ -168,11 +169,11 @@ impl Loader<'_> {
             "http_port" | "monitor_port" => options.http_port = port(value)?,
             "https_port" => options.https_port = port(value)?,
             "http_base_path" => options.http_base_path = string(value)?,
-            "cluster" => self.cluster(options, value),
-            "gateway" => self.gateway(&mut options.gateway, value),
-            "leaf" | "leafnodes" => self.leafnodes(options, value),
-            "websocket" | "ws" => self.websocket(&mut options.websocket, value),
-            "mqtt" => self.mqtt(&mut options.mqtt, value),
+            "cluster" => self.cluster(options, value)?,
+            "gateway" => self.gateway(&mut options.gateway, value)?,
+            "leaf" | "leafnodes" => self.leafnodes(&mut options.leafnode, value)?,
+            "websocket" | "ws" => self.websocket(&mut options.websocket, value)?,
+            "mqtt" => self.mqtt(&mut options.mqtt, value)?,
             "http_gateway" => options.http_gateway = self.http_gateway(value)?,
             "read_permissions" => options.read_permissions = boolean(value)?,
             "rate_limit" => options.rate_limit = self.rate_limit(value)?,
@@ -183,11 +184,11 @@ impl Loader<'_> {
                 }
                 options.store_dir = string(value)?;
             }
-            "jetstream" => self.jetstream(options, value),
+            "jetstream" => self.jetstream(options, value)?,
             "logfile" | "log_file" => options.log_file = string(value)?,
             "logfile_size_limit" | "log_size_limit" => options.log_size_limit = integer(value)?,
             "logfile_max_num" | "log_max_num" => options.log_max_files = integer(value)?,
-            "syslog" => options.set_switch(Switch::Syslog, boolean(value)?),
+            "syslog" => options.syslog = boolean(value)?,
             "remote_syslog" => options.remote_syslog = string(value)?,
             "pidfile" | "pid_file" => options.pid_file = string(value)?,
             "unix_socket" => options.unix_socket = string(value)?,
@@ -217,11 +218,7 @@ impl Loader<'_> {
             }
             "ping_interval" => options.ping_interval = self.duration("ping_interval", value)?,
             "ping_max" => options.ping_max = integer(value)?,
-            "tls" => {
-                let tls = TlsOptions::load(self, value, TlsUse::Plain)?;
-                options.tls_timeout = tls.timeout;
-                options.tls = Some(tls);
-            }
+            "tls" => self.tls(value, TlsUse::Plain, &mut options.tls, &mut options.tls_timeout),
             "ocsp" => self.ocsp(&mut options.ocsp, value)?,
             "ocsp_cache" => options.ocsp_cache = Some(OcspCacheOptions::parse(value)?),
             "allow_non_tls" => options.allow_non_tls = boolean(value)?,
@@ -265,7 +262,7 @@ impl Loader<'_> {
             "trusted" | "trusted_keys" => self.trusted_keys(options, value),
             "connect_error_reports" => options.connect_error_reports = integer(value)?,
             "reconnect_error_reports" => options.reconnect_error_reports = integer(value)?,
-            "server_tags" => self.server_tags(options, value)?,
+            "server_tags" => self.server_tags(options, value),
             "server_metadata" => server_metadata(options, value)?,
             "feature_flags" => feature_flags(options, value)?,
             "default_js_domain" => {
@@ -296,32 +293,22 @@ impl Loader<'_> {
         block: &Value,
     ) -> Result<(), Diagnostic> {
         let fail = |text: String| Err(Diagnostic::at(block, text));
-        let Authorization {
-            username,
-            password,
-            token,
-            timeout,
-            users,
-            callout,
-            proxy_required,
-            oidc,
-            default_permissions,
-        } = self.authorization(block)?;
-        let has_password = !username.is_empty() || !password.is_empty();
+        let auth = self.authorization(block)?;
+        let has_password = !auth.username.is_empty() || !auth.password.is_empty();
         options.authorization_defined = true;
-        options.username = username;
-        options.password = password;
-        options.authorization = token;
-        options.auth_timeout = timeout;
-        options.auth_callout = callout;
-        options.oidc = oidc;
-        options.default_permissions = default_permissions;
-        options.proxy_required = proxy_required;
+        options.username = auth.username;
+        options.password = auth.password;
+        options.authorization = auth.token;
+        options.auth_timeout = auth.timeout;
+        options.auth_callout = auth.callout;
+        options.oidc = auth.oidc;
+        options.default_permissions = auth.default_permissions;
+        options.proxy_required = auth.proxy_required;
         if has_password && !options.authorization.is_empty() {
             return fail("Cannot have a user/pass and token".to_owned());
         }
         let mut names = user_names(options);
-        if users.is_some() || !names.is_empty() {
+        if auth.users.is_some() || !names.is_empty() {
             if !options.username.is_empty() {
                 let text = "Can not have a single user/pass and a users array";
                 return fail(text.to_owned());
@@ -330,7 +317,7 @@ impl Loader<'_> {
                 return fail("Can not have a token and a users array".to_owned());
             }
         }
-        let UserList { users, nkeys } = users.unwrap_or_default();
+        let UserList { users, nkeys } = auth.users.unwrap_or_default();
         if let Some(user) = users.iter().find(|user| !names.insert(user.username.clone())) {
             return fail(format!("Duplicate user {} detected", quote(&user.username)));
         }
@@ -342,43 +329,18 @@ impl Loader<'_> {
         Ok(())
     }
 
-    fn server_tags(&mut self, options: &mut Options, value: &Value) -> Result<(), Diagnostic> {
-        let mut tags = Vec::new();
-        let mut result = Ok(());
-        match &value.kind {
-            Kind::String(_) => tags.extend(value.as_text()),
-            Kind::Array(items) => {
-                for item in items.items() {
-                    match (item.as_text(), &item.position) {
-                        (Some(tag), Some(_)) => tags.push(tag),
-                        _ => {
-                            let text = super::operator::unsupported("tags", item);
-                            result = Err(Diagnostic::at(value, text));
-                            break;
-                        }
-                    }
-                }
-            }
-            _ => {
-                let text = format!("error parsing tags: unsupported type {}", value.type_name());
-                result = Err(Diagnostic::at(value, text));
-            }
-        }
-        for tag in tags {
+    fn server_tags(&mut self, options: &mut Options, value: &Value) {
+        for tag in self.leading_strings("tags", value) {
             let tag = tag.trim().to_lowercase();
             if !tag.is_empty() && !options.server_tags.contains(&tag) {
                 options.server_tags.push(tag);
             }
         }
-        result
     }
 }
 
 fn server_metadata(options: &mut Options, value: &Value) -> Result<(), Diagnostic> {
-    let Some(fields) = value.as_table() else {
-        let text = format!("error parsing metadata: unsupported type {}", value.type_name());
-        return Err(Diagnostic::at(value, text));
-    };
+    let fields = value.as_table().ok_or_else(|| Diagnostic::unsupported(value, "metadata"))?;
     for (name, value) in fields.iter() {
         options.server_metadata.insert(name.to_owned(), free_text(value)?);
     }
@@ -386,15 +348,11 @@ fn server_metadata(options: &mut Options, value: &Value) -> Result<(), Diagnosti
 }
 
 fn feature_flags(options: &mut Options, value: &Value) -> Result<(), Diagnostic> {
-    let Some(flags) = value.as_table() else {
-        let text = format!("error parsing feature flags: unsupported type {}", value.type_name());
-        return Err(Diagnostic::at(value, text));
-    };
+    let flags = value.as_table().ok_or_else(|| Diagnostic::unsupported(value, "feature flags"))?;
     for (name, value) in flags.iter() {
         let on = boolean(value).map_err(|_| {
-            let (name, found) = (quote(name), value.type_name());
-            let text = format!("error parsing feature flag {name}: expected bool, got {found}");
-            Diagnostic::at(value, text)
+            let expected = format!("error parsing feature flag {}: expected bool", quote(name));
+            Diagnostic::got_type(value, &expected)
         })?;
         options.feature_flags.insert(name.to_owned(), on);
     }

@@ -4,7 +4,9 @@ use super::listen::Port;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use crate::base::config::lang::{Kind, Value};
-use crate::base::config::load::{Loader, boolean, duration_text, free_text, port, string};
+use crate::base::config::load::{
+    Loader, boolean, duration_text, free_text, port, string, table_or,
+};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
 use crate::base::config::text::SignedDuration;
@@ -60,21 +62,12 @@ pub struct WebsocketOptions {
 }
 
 impl Loader<'_> {
-    pub(super) fn websocket(&mut self, websocket: &mut WebsocketOptions, block: &Value) {
-        let result = self.websocket_block(websocket, block);
-        self.ok(result);
-    }
-
-    fn websocket_block(
+    pub(super) fn websocket(
         &mut self,
         websocket: &mut WebsocketOptions,
         block: &Value,
     ) -> Result<(), Diagnostic> {
-        let Some(fields) = block.as_table() else {
-            let found = block.type_name();
-            let text = format!("Expected websocket to be a map, got {found}");
-            return Err(Diagnostic::at(block, text));
-        };
+        let fields = table_or(block, "Expected websocket to be a map")?;
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
                 "listen" => self.listen(value, &mut websocket.host, &mut websocket.port),
@@ -83,8 +76,7 @@ impl Loader<'_> {
                 "advertise" => websocket.advertise = string(value)?,
                 "no_tls" => websocket.no_tls = boolean(value)?,
                 "tls" => {
-                    let tls = TlsOptions::load(self, value, TlsUse::Plain);
-                    if let Some(tls) = self.ok(tls) {
+                    if let Some(tls) = self.ok(TlsOptions::load(self, value, TlsUse::Plain)) {
                         websocket.tls = Some(tls);
                     }
                 }
@@ -98,15 +90,12 @@ impl Loader<'_> {
                     // Unlike elsewhere, a bare number gets no warning here.
                     let timeout = match &value.kind {
                         Kind::Integer(number) => Ok(SignedDuration::from_secs(*number)),
-                        Kind::String(_) => duration_text(value)?,
-                        _ => {
-                            let found = value.type_name();
-                            Err(format!(
-                                "error parsing handshake timeout: unsupported type {found}"
-                            ))
+                        Kind::String(_) => {
+                            duration_text(value)?.map_err(|e| Diagnostic::at(value, e))
                         }
+                        _ => Err(Diagnostic::unsupported(value, "handshake timeout")),
                     };
-                    if let Some(timeout) = self.ok_at(value, timeout) {
+                    if let Some(timeout) = self.ok(timeout) {
                         websocket.handshake_timeout = timeout.clamp_to_zero();
                     }
                 }
@@ -136,20 +125,14 @@ impl Loader<'_> {
 
     fn websocket_headers(&mut self, websocket: &mut WebsocketOptions, value: &Value) {
         let Some(headers) = value.as_table() else {
-            let found = value.type_name();
-            self.error(value, format!("error parsing headers: unsupported type {found}"));
-            return;
+            return self.refuse(Diagnostic::unsupported(value, "headers"));
         };
         websocket.headers.clear();
         for (name, value) in headers.iter() {
             match string(value) {
-                Ok(text) => {
-                    websocket.headers.insert(name.to_owned(), text);
-                }
+                Ok(text) => _ = websocket.headers.insert(name.to_owned(), text),
                 Err(_) => {
-                    let found = value.type_name();
-                    let text = format!("error parsing header key {name}: unsupported type {found}");
-                    self.error(value, text);
+                    self.refuse(Diagnostic::unsupported(value, &format!("header key {name}")))
                 }
             }
         }

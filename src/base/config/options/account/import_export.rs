@@ -8,7 +8,7 @@ use super::{
     StreamImport,
 };
 use crate::base::config::lang::{Kind, Table, Value};
-use crate::base::config::load::{Loader, array, boolean, free_text, integer, string};
+use crate::base::config::load::{Loader, array, boolean, free_text, integer, string, table_or};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::{self, quote};
 
@@ -30,9 +30,7 @@ const DEFAULT_SAMPLING: u8 = 100;
 impl Loader<'_> {
     pub(super) fn account_exports(&mut self, account: &mut AccountOptions, value: &Value) {
         let Some(items) = value.as_array() else {
-            let found = value.type_name();
-            self.error(value, format!("Exports should be an array, got {found}"));
-            return;
+            return self.refuse(Diagnostic::got_type(value, "Exports should be an array"));
         };
         for item in items {
             let result = self.export(account, item);
@@ -41,11 +39,7 @@ impl Loader<'_> {
     }
 
     fn export(&mut self, account: &mut AccountOptions, item: &Value) -> Result<(), Diagnostic> {
-        let Some(fields) = item.as_table() else {
-            let found = item.type_name();
-            let text = format!("Export Items should be a map with type entry, got {found}");
-            return Err(Diagnostic::at(item, text));
-        };
+        let fields = table_or(item, "Export Items should be a map with type entry")?;
         let mut shared = None;
         let mut accounts: Option<Vec<String>> = None;
         let mut position = 0;
@@ -62,8 +56,7 @@ impl Loader<'_> {
                         self.error(value, "Duplicate response type definition");
                         continue;
                     }
-                    let kind = response_type(value);
-                    let kind = self.ok(kind).unwrap_or_default();
+                    let kind = self.ok(response_type(value)).unwrap_or_default();
                     response = Some(Directive { value: kind, at: value });
                 }
                 "threshold" | "response_threshold" | "response_max_time" | "response_time" => {
@@ -71,9 +64,8 @@ impl Loader<'_> {
                         self.error(value, "Duplicate response threshold detected");
                         continue;
                     }
-                    let time = response_threshold(value);
-                    let time = self.ok(time);
-                    threshold = Some(Directive { value: time, at: value });
+                    threshold =
+                        Some(Directive { value: self.ok(response_threshold(value)), at: value });
                 }
                 "accounts" => {
                     for name in array(value)? {
@@ -81,9 +73,7 @@ impl Loader<'_> {
                     }
                 }
                 "latency" => {
-                    let parsed = service_latency(value);
-                    let parsed = self.ok(parsed);
-                    latency = Some(Directive { value: parsed, at: value });
+                    latency = Some(Directive { value: self.ok(service_latency(value)), at: value });
                 }
                 "account_token_position" => {
                     position = u64::try_from(integer(value)?).unwrap_or(u64::MAX);
@@ -138,8 +128,8 @@ impl Loader<'_> {
                 Ok(subject) if stream => *shared = Some(Shared::Stream(subject)),
                 Ok(subject) => *shared = Some(Shared::Service(subject)),
                 Err(_) => {
-                    let found = value.type_name();
-                    self.error(value, format!("Expected {kind} name to be string, got {found}"));
+                    let expected = format!("Expected {kind} name to be string");
+                    self.refuse(Diagnostic::got_type(value, &expected));
                 }
             },
         }
@@ -147,14 +137,11 @@ impl Loader<'_> {
 
     pub(super) fn account_imports(&mut self, account: &mut AccountOptions, value: &Value) {
         let Some(items) = value.as_array() else {
-            let found = value.type_name();
-            self.error(value, format!("Imports should be an array, got {found}"));
-            return;
+            return self.refuse(Diagnostic::got_type(value, "Imports should be an array"));
         };
         for item in items {
             let import = self.import(item);
-            let Some(import) = self.ok(import) else { continue };
-            match import {
+            match self.ok(import).flatten() {
                 None => {}
                 Some(Import::Stream(stream)) => account.stream_imports.push(stream),
                 Some(Import::Service(service)) => {
@@ -180,11 +167,7 @@ impl Loader<'_> {
     }
 
     fn import(&mut self, item: &Value) -> Result<Option<Import>, Diagnostic> {
-        let Some(fields) = item.as_table() else {
-            let found = item.type_name();
-            let text = format!("Import Items should be a map with type entry, got {found}");
-            return Err(Diagnostic::at(item, text));
-        };
+        let fields = table_or(item, "Import Items should be a map with type entry")?;
         let mut source: Option<(bool, String, String)> = None;
         let (mut prefix, mut share) = (String::new(), false);
         let mut to: Option<Directive<String>> = None;
@@ -201,9 +184,8 @@ impl Loader<'_> {
                     }
                     let Some(entry) = value.as_table() else {
                         let kind = if stream { "Stream" } else { "Service" };
-                        let found = value.type_name();
-                        let text = format!("{kind} entry should be an account map, got {found}");
-                        self.error(value, text);
+                        let expected = format!("{kind} entry should be an account map");
+                        self.refuse(Diagnostic::got_type(value, &expected));
                         continue;
                     };
                     let parsed = self.import_source(entry);
@@ -269,9 +251,7 @@ enum Import {
 
 fn response_type(value: &Value) -> Result<ResponseType, Diagnostic> {
     let Ok(name) = string(value) else {
-        let found = value.type_name();
-        let text = format!("Expected response type to be string, got {found}");
-        return Err(Diagnostic::at(value, text));
+        return Err(Diagnostic::got_type(value, "Expected response type to be string"));
     };
     match name.to_lowercase().as_str() {
         "single" | "singleton" => Ok(ResponseType::Singleton),
@@ -300,9 +280,8 @@ fn service_latency(block: &Value) -> Result<ServiceLatency, Diagnostic> {
         }
         Kind::Table(fields) => fields,
         _ => {
-            let found = block.type_name();
-            let text = format!("Expected latency entry to be a map/struct or string, got {found}");
-            return Err(Diagnostic::at(block, text));
+            let expected = "Expected latency entry to be a map/struct or string";
+            return Err(Diagnostic::got_type(block, expected));
         }
     };
     let sampling = match fields.get("sampling") {
@@ -333,9 +312,8 @@ fn latency_sampling(value: &Value) -> Result<u8, Diagnostic> {
             })?
         }
         _ => {
-            let found = value.type_name();
-            let text = format!("Expected latency sample to be a string or map/struct, got {found}");
-            return Err(Diagnostic::at(value, text));
+            let expected = "Expected latency sample to be a string or map/struct";
+            return Err(Diagnostic::got_type(value, expected));
         }
     };
     match u8::try_from(number) {

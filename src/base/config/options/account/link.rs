@@ -124,35 +124,27 @@ pub(super) fn check(options: &Options, first: usize) -> Vec<String> {
     }
     for (index, account) in own() {
         for import in &account.stream_imports {
-            let subject = quote(&import.subject);
-            match linker.stream_import(index, import) {
-                Ok(()) => {}
-                Err(None) => {
-                    let name = quote(&import.account);
-                    errors.push(format!("{name} account not defined for stream import"));
-                }
-                Err(Some(error)) => {
-                    errors.push(format!("Error adding stream import {subject}: {error}"));
-                }
+            if let Err(reason) = linker.stream_import(index, import) {
+                errors.push(import_error("stream", &import.account, &import.subject, reason));
             }
         }
     }
     for (index, account) in own() {
         for import in &account.service_imports {
-            let subject = quote(&import.subject);
-            match linker.service_import(index, import) {
-                Ok(()) => {}
-                Err(None) => {
-                    let name = quote(&import.account);
-                    errors.push(format!("{name} account not defined for service import"));
-                }
-                Err(Some(error)) => {
-                    errors.push(format!("Error adding service import {subject}: {error}"));
-                }
+            if let Err(reason) = linker.service_import(index, import) {
+                errors.push(import_error("service", &import.account, &import.subject, reason));
             }
         }
     }
     errors
+}
+
+/// The text for an import that failed for a `reason`, or without one because there is no `account`.
+fn import_error(kind: &str, account: &str, subject: &str, reason: Option<String>) -> String {
+    match reason {
+        None => format!("{} account not defined for {kind} import", quote(account)),
+        Some(reason) => format!("Error adding {kind} import {}: {reason}", quote(subject)),
+    }
 }
 
 /// The token an account name is expected at must be a wildcard.
@@ -230,54 +222,43 @@ impl Linker<'_> {
         self.accounts.get(account).map_or("", |account| account.name.as_str())
     }
 
-    fn may_import(
+    /// Whether the export that has the subject admits the importer. `terms` gives the accounts and
+    /// the token position of the export at a place of `exports`.
+    fn may_import<'e>(
         &self,
         importer: usize,
         subject: &str,
-        exact: bool,
-        accounts: Option<&[String]>,
-        position: u64,
+        exports: &SubjectIndex,
+        terms: impl Fn(usize) -> Option<(&'e Option<Vec<String>>, u64)>,
     ) -> bool {
+        let exact = exports.exact(subject.as_bytes());
+        let place = exact.or_else(|| exports.covering(subject.as_bytes()));
+        let Some((accounts, position)) = place.and_then(terms) else { return false };
         let name = self.name(importer);
-        let known = accounts.map(|names| {
-            names.iter().filter(|name| self.by_name.contains_key(name.as_str())).collect::<Vec<_>>()
-        });
         if position > 0 {
             // An exact match names no account in that place.
             let index = usize::try_from(position - 1).unwrap_or(usize::MAX);
-            return !exact && subject.split('.').nth(index) == Some(name);
+            return exact.is_none() && subject.split('.').nth(index) == Some(name);
         }
-        known.is_none_or(|names| names.is_empty() || names.iter().any(|known| *known == name))
+        let is_known = |name: &&String| self.by_name.contains_key(name.as_str());
+        let known: Vec<_> = accounts.iter().flatten().filter(is_known).collect();
+        known.is_empty() || known.iter().any(|known| *known == name)
     }
 
     fn may_import_stream(&self, importer: usize, exporter: usize, subject: &str) -> bool {
-        let Some(account) = self.accounts.get(exporter) else { return false };
-        if !is_valid_subject(subject.as_bytes()) {
-            return false;
-        }
-        let Some(index) = self.exports.get(exporter).map(|exports| &exports.streams) else {
-            return false;
-        };
-        let exact = index.exact(subject.as_bytes());
-        let place = exact.or_else(|| index.covering(subject.as_bytes()));
-        place.and_then(|place| account.stream_exports.get(place)).is_some_and(|export| {
-            let names = export.accounts.as_deref();
-            let position = export.account_token_position;
-            self.may_import(importer, subject, exact.is_some(), names, position)
-        })
+        let Some(exports) = self.exports.get(exporter) else { return false };
+        is_valid_subject(subject.as_bytes())
+            && self.may_import(importer, subject, &exports.streams, |place| {
+                let export = self.accounts.get(exporter)?.stream_exports.get(place)?;
+                Some((&export.accounts, export.account_token_position))
+            })
     }
 
     fn may_import_service(&self, importer: usize, exporter: usize, subject: &str) -> bool {
-        let Some(account) = self.accounts.get(exporter) else { return false };
-        let Some(index) = self.exports.get(exporter).map(|exports| &exports.services) else {
-            return false;
-        };
-        let exact = index.exact(subject.as_bytes());
-        let place = exact.or_else(|| index.covering(subject.as_bytes()));
-        place.and_then(|place| account.service_exports.get(place)).is_some_and(|export| {
-            let names = export.accounts.as_deref();
-            let position = export.account_token_position;
-            self.may_import(importer, subject, exact.is_some(), names, position)
+        let Some(exports) = self.exports.get(exporter) else { return false };
+        self.may_import(importer, subject, &exports.services, |place| {
+            let export = self.accounts.get(exporter)?.service_exports.get(place)?;
+            Some((&export.accounts, export.account_token_position))
         })
     }
 
@@ -295,7 +276,7 @@ impl Linker<'_> {
         let to = if import.prefix.is_empty() {
             if import.to.is_empty() { from.to_owned() } else { import.to.clone() }
         } else {
-            if subject_has_wildcard(import.prefix.as_bytes()) || import.prefix.is_empty() {
+            if subject_has_wildcard(import.prefix.as_bytes()) {
                 let text = "stream import prefix can not contain wildcard tokens";
                 return Err(Some(text.to_owned()));
             }

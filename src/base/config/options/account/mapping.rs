@@ -13,15 +13,6 @@ impl Loader<'_> {
         &mut self,
         account: &mut AccountOptions,
         block: &Value,
-    ) {
-        let result = self.account_mappings_block(account, block);
-        self.ok(result);
-    }
-
-    fn account_mappings_block(
-        &mut self,
-        account: &mut AccountOptions,
-        block: &Value,
     ) -> Result<(), Diagnostic> {
         for (source, value) in table(block)?.iter() {
             if !is_valid_subject(source.as_bytes()) {

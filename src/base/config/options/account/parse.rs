@@ -5,7 +5,7 @@ use crate::base::config::lang::{Kind, Table, Value};
 use crate::base::config::load::{Loader, free_text, integer, integer32, string};
 use crate::base::config::options::Options;
 use crate::base::config::options::auth_parse::UserList;
-use crate::base::config::options::jetstream::enabled_word;
+use crate::base::config::options::jetstream::{EXPECTED_JETSTREAM, enabled_word};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::{self, quote};
 use crate::base::nkey::{self, KeyType};
@@ -153,7 +153,10 @@ impl Loader<'_> {
                 "default_permissions" => {
                     account.default_permissions = self.permissions(value).map(Arc::new);
                 }
-                "mappings" | "maps" => self.account_mappings(account, value),
+                "mappings" | "maps" => {
+                    let result = self.account_mappings(account, value);
+                    self.ok(result);
+                }
                 "rate_limit" => account.rate_limit = self.rate_limit(value)?,
                 "limits" => {
                     let result = self.account_limits(&mut account.limits, value);
@@ -175,8 +178,7 @@ impl Loader<'_> {
         block: &Value,
     ) -> Result<(), Diagnostic> {
         let Some(fields) = block.as_table() else {
-            let text = format!("Expected account limits to be a map/struct, got {block}");
-            return Err(Diagnostic::at(block, text));
+            return Err(Diagnostic::got_value(block, "Expected account limits to be a map/struct"));
         };
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
@@ -210,11 +212,7 @@ impl Loader<'_> {
                 return Ok(());
             }
             Kind::Table(fields) => fields,
-            _ => {
-                let found = block.type_name();
-                let text = format!("Expected map, bool or string to define JetStream, got {found}");
-                return Err(Diagnostic::general(text));
-            }
+            _ => return Err(Diagnostic::got_type(block, EXPECTED_JETSTREAM).without_position()),
         };
         let mut limits = JetStreamAccountLimits::default();
         for (key, value) in fields.iter() {
@@ -269,27 +267,21 @@ impl Loader<'_> {
                         "sampling" => account.trace_sampling = trace_sampling(key, value)?,
                         _ if value.used_as_variable => {}
                         _ => {
-                            let (key, block_key) = (quote(key), quote(block_key));
-                            return Err(Diagnostic::at(
-                                value,
-                                format!(
-                                    "Unknown field {key} parsing account message trace map/struct \
-                                     {block_key}"
-                                ),
-                            ));
+                            let (key, block) = (quote(key), quote(block_key));
+                            let text = format!(
+                                "Unknown field {key} parsing account message trace \
+                                 map/struct {block}"
+                            );
+                            return Err(Diagnostic::at(value, text));
                         }
                     }
                 }
             }
             _ => {
-                let (key, found) = (quote(block_key), block.type_name());
-                return Err(Diagnostic::at(
-                    block,
-                    format!(
-                        "Expected account message trace {key} to be a string or a map/struct, got \
-                         {found}"
-                    ),
-                ));
+                let key = quote(block_key);
+                let expected =
+                    format!("Expected account message trace {key} to be a string or a map/struct");
+                return Err(Diagnostic::got_type(block, &expected));
             }
         }
         if account.trace_destination.is_empty() {
@@ -307,9 +299,8 @@ impl Loader<'_> {
 
 fn trace_destination(key: &str, value: &Value) -> Result<String, Diagnostic> {
     let Ok(destination) = string(value) else {
-        let (key, found) = (quote(key), value.type_name());
-        let text = format!("Field {key} should be a string, got {found}");
-        return Err(Diagnostic::at(value, text));
+        let expected = format!("Field {} should be a string", quote(key));
+        return Err(Diagnostic::got_type(value, &expected));
     };
     if !is_valid_publish_subject(destination.as_bytes()) {
         let text = format!("Trace destination {} is not valid", quote(&destination));
@@ -331,14 +322,9 @@ fn trace_sampling(key: &str, value: &Value) -> Result<u8, Diagnostic> {
             })?
         }
         _ => {
-            let (key, found) = (quote(key), value.type_name());
-            return Err(Diagnostic::at(
-                value,
-                format!(
-                    "Trace destination sampling field {key} should be an integer or a percentage, \
-                     got {found}"
-                ),
-            ));
+            let field = format!("Trace destination sampling field {}", quote(key));
+            let expected = format!("{field} should be an integer or a percentage");
+            return Err(Diagnostic::got_type(value, &expected));
         }
     };
     match u8::try_from(number) {

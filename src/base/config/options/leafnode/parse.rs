@@ -2,11 +2,11 @@
 
 use super::{LeafNodeOptions, LeafUser};
 use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, boolean, free_text, integer, port, string, table};
+use crate::base::config::load::{
+    Loader, boolean, free_text, integer, port, string, table, table_or,
+};
 use crate::base::config::options::compression::CompressionMode;
-use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::options::tls::parse::TlsUse;
-use crate::base::config::options::{Options, Switch};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::quote;
 use crate::base::nkey::{self, KeyType};
@@ -16,21 +16,11 @@ use std::collections::HashSet;
 impl Loader<'_> {
     pub(in crate::base::config::options) fn leafnodes(
         &mut self,
-        options: &mut Options,
+        leafnode: &mut LeafNodeOptions,
         block: &Value,
-    ) {
-        let result = self.leafnodes_block(options, block);
-        self.ok(result);
-    }
-
-    fn leafnodes_block(&mut self, options: &mut Options, block: &Value) -> Result<(), Diagnostic> {
-        let Some(fields) = block.as_table() else {
-            let found = block.type_name();
-            let text = format!("Expected map to define a leafnode, got {found}");
-            return Err(Diagnostic::at(block, text));
-        };
+    ) -> Result<(), Diagnostic> {
+        let fields = table_or(block, "Expected map to define a leafnode")?;
         for (key, value) in fields.iter() {
-            let leafnode = &mut options.leafnode;
             match key.to_lowercase().as_str() {
                 "listen" => self.listen(value, &mut leafnode.host, &mut leafnode.port),
                 "port" => leafnode.port = port(value)?,
@@ -40,7 +30,8 @@ impl Loader<'_> {
                     self.ok_at(value, leafnode.check_authorization());
                 }
                 "remotes" => {
-                    if let Some(remotes) = self.leafnode_remotes(value) {
+                    let remotes = self.leafnode_remotes(value);
+                    if let Some(remotes) = self.ok(remotes) {
                         leafnode.remotes = remotes;
                     }
                 }
@@ -49,17 +40,10 @@ impl Loader<'_> {
                 }
                 "dial_timeout" => leafnode.dial_timeout = self.duration("dial_timeout", value)?,
                 "tls" => {
-                    let tls = TlsOptions::load(self, value, TlsUse::Plain);
-                    if let Some(tls) = self.ok(tls) {
-                        leafnode.tls_timeout = tls.timeout;
-                        leafnode.tls = Some(tls);
-                    }
+                    self.tls(value, TlsUse::Plain, &mut leafnode.tls, &mut leafnode.tls_timeout)
                 }
                 "leafnode_advertise" | "advertise" => leafnode.advertise = string(value)?,
-                "no_advertise" => {
-                    let on = boolean(value)?;
-                    options.set_switch(Switch::LeafNodeNoAdvertise, on);
-                }
+                "no_advertise" => leafnode.no_advertise = boolean(value)?,
                 "min_version" | "minimum_version" => {
                     let version = string(value)?;
                     if self.ok_at(value, check_min_version(&version)).is_some() {
@@ -67,12 +51,8 @@ impl Loader<'_> {
                     }
                 }
                 "compression" => {
-                    let result = self.compression(
-                        &mut leafnode.compression,
-                        CompressionMode::S2Auto,
-                        key,
-                        value,
-                    );
+                    let compression = &mut leafnode.compression;
+                    let result = self.compression(compression, CompressionMode::S2Auto, key, value);
                     self.ok(result);
                 }
                 "isolate_leafnode_interest" | "isolate" => {
@@ -125,8 +105,7 @@ impl Loader<'_> {
 
     fn leafnode_users(&mut self, value: &Value) -> Result<Vec<LeafUser>, Diagnostic> {
         let Some(items) = value.as_array() else {
-            let text = format!("Expected users field to be an array, got {value}");
-            return Err(Diagnostic::at(value, text));
+            return Err(Diagnostic::got_value(value, "Expected users field to be an array"));
         };
         let mut users = Vec::with_capacity(items.len());
         for item in items {

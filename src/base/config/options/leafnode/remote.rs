@@ -17,19 +17,12 @@ use crate::base::nkey::{self, KeyType};
 use std::collections::HashSet;
 
 impl Loader<'_> {
-    pub(super) fn leafnode_remotes(&mut self, value: &Value) -> Option<Vec<RemoteLeafOptions>> {
-        let remotes = self.leafnode_remote_list(value);
-        self.ok(remotes)
-    }
-
-    fn leafnode_remote_list(
+    pub(super) fn leafnode_remotes(
         &mut self,
         value: &Value,
     ) -> Result<Vec<RemoteLeafOptions>, Diagnostic> {
         let Some(items) = value.as_array() else {
-            let found = value.type_name();
-            let text = format!("Expected remotes field to be an array, got {found}");
-            return Err(Diagnostic::at(value, text));
+            return Err(Diagnostic::got_type(value, "Expected remotes field to be an array"));
         };
         let mut names = HashSet::new();
         let mut remotes = Vec::with_capacity(items.len());
@@ -91,8 +84,7 @@ impl Loader<'_> {
                     }
                 }
                 "tls" => {
-                    let tls = TlsOptions::load(self, value, TlsUse::Plain);
-                    if let Some(tls) = self.ok(tls) {
+                    if let Some(tls) = self.ok(TlsOptions::load(self, value, TlsUse::Plain)) {
                         remote.tls_timeout = if tls.timeout.is_zero() {
                             defaults::LEAFNODE_TLS_TIMEOUT
                         } else {
@@ -127,12 +119,8 @@ impl Loader<'_> {
                 }
                 "request_isolation" => remote.request_isolation = boolean(value)?,
                 "compression" => {
-                    let result = self.compression(
-                        &mut remote.compression,
-                        CompressionMode::S2Auto,
-                        key,
-                        value,
-                    );
+                    let compression = &mut remote.compression;
+                    let result = self.compression(compression, CompressionMode::S2Auto, key, value);
                     self.ok(result);
                 }
                 "first_info_timeout" => remote.first_info_timeout = self.duration(key, value)?,
@@ -143,8 +131,7 @@ impl Loader<'_> {
                         proxy = Some(value);
                         last = self.remote_proxy(&mut remote.proxy, value)?;
                     } else {
-                        let found = value.type_name();
-                        self.error(value, format!("Expected proxy to be a map, got {found}"));
+                        self.refuse(Diagnostic::got_type(value, "Expected proxy to be a map"));
                     }
                 }
                 "ignore_discovered_servers" => {

@@ -3,10 +3,11 @@
 use super::{CertificatePair, CipherSuite, Curve, OcspPeerOptions, TlsOptions, TlsVersion, files};
 use crate::base::config::hints;
 use crate::base::config::lang::{Kind, Table, Value};
-use crate::base::config::load::{Loader, array, integer, seconds, string, table};
+use crate::base::config::load::{Loader, array, boolean, integer, seconds, string, table};
 use crate::base::config::options::defaults;
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::{self, quote};
+use std::fmt::Display;
 
 /// What a TLS block configures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +54,7 @@ impl TlsOptions {
                     }
                     _ => {
                         let text = "expected 'verify' to be a boolean or 'optional'";
-                        return fail(value, format!("error parsing tls config, {text}"));
+                        return Err(invalid(value, text));
                     }
                 },
                 "verify_and_map" => {
@@ -83,19 +84,13 @@ impl TlsOptions {
                     })?;
                 }
                 "timeout" => {
-                    let timeout = seconds(value).map_err(|error| {
-                        Diagnostic::at(
-                            value,
-                            format!("error parsing tls config, 'timeout' {error}"),
-                        )
-                    })?;
+                    let timeout =
+                        seconds(value).map_err(|e| invalid(value, format!("'timeout' {e}")))?;
                     options.timeout = text::seconds(timeout);
                 }
                 "connection_rate_limit" => {
-                    options.connection_rate_limit = integer(value).map_err(|_| {
-                        let text = "error parsing tls config, 'connection_rate_limit' wrong type";
-                        Diagnostic::at(value, text)
-                    })?;
+                    options.connection_rate_limit = integer(value)
+                        .map_err(|_| invalid(value, "'connection_rate_limit' wrong type"))?;
                 }
                 "pinned_certs" => pinned_certs(&mut options, value)?,
                 "cert_store" => return fail(value, certificate_store(value)),
@@ -154,33 +149,24 @@ impl TlsOptions {
                 }
                 "min_version" => options.min_version = min_version(value)?,
                 _ => {
-                    let text = format!("error parsing tls config, unknown field {}", quote(key));
-                    let hint = hints::unknown_field(key);
-                    return Err(Diagnostic::at(value, text).with_hint(hint));
+                    let error = invalid(value, format!("unknown field {}", quote(key)));
+                    return Err(error.with_hint(hints::unknown_field(key)));
                 }
             }
         }
         if options.verify_optional && options.verify {
-            let text = "error parsing tls config, cannot combine 'verify: optional' with options \
-                        requiring client certificates";
-            return fail(block, text.to_owned());
+            let text =
+                "cannot combine 'verify: optional' with options requiring client certificates";
+            return Err(invalid(block, text));
         }
         if !options.certificates.is_empty() && !options.cert_file.is_empty() {
-            let text = "error parsing tls config, cannot combine 'cert_file' option with 'certs' \
-                        option";
-            return fail(block, text.to_owned());
+            return Err(invalid(block, "cannot combine 'cert_file' option with 'certs' option"));
         }
         let insecure: Vec<&str> =
             options.cipher_suites.iter().filter(|s| s.insecure).map(|s| s.name).collect();
         if !insecure.is_empty() && !options.allow_insecure_cipher_suites {
-            let names = insecure.join(", ");
-            return fail(
-                block,
-                format!(
-                    "insecure cipher suites configured without 'allow_insecure_cipher_suites' \
-                     option set: {names}"
-                ),
-            );
+            let text = "insecure cipher suites configured without 'allow_insecure_cipher_suites'";
+            return fail(block, format!("{text} option set: {}", insecure.join(", ")));
         }
         if options.cipher_suites.is_empty() {
             options.cipher_suites = CipherSuite::defaults();
@@ -192,20 +178,17 @@ impl TlsOptions {
     }
 }
 
+/// An error of the block, in its usual wording.
+fn invalid(value: &Value, reason: impl Display) -> Diagnostic {
+    Diagnostic::at(value, format!("error parsing tls config, {reason}"))
+}
+
 fn file_name(key: &str, value: &Value) -> Result<String, Diagnostic> {
-    string(value).map_err(|_| {
-        Diagnostic::at(value, format!("error parsing tls config, expected '{key}' to be filename"))
-    })
+    string(value).map_err(|_| invalid(value, format!("expected '{key}' to be filename")))
 }
 
 fn switch(key: &str, value: &Value) -> Result<bool, Diagnostic> {
-    match value.kind {
-        Kind::Bool(on) => Ok(on),
-        _ => Err(Diagnostic::at(
-            value,
-            format!("error parsing tls config, expected '{key}' to be a boolean"),
-        )),
-    }
+    boolean(value).map_err(|_| invalid(value, format!("expected '{key}' to be a boolean")))
 }
 
 /// A list of names that must not be empty.
@@ -216,8 +199,7 @@ fn list<T>(
 ) -> Result<Vec<T>, Diagnostic> {
     let items = array(value)?;
     if items.is_empty() {
-        let text = format!("error parsing tls config, '{key}' cannot be empty");
-        return Err(Diagnostic::at(value, text));
+        return Err(invalid(value, format!("'{key}' cannot be empty")));
     }
     let parse = |item: &Value| parse(&string(item)?).map_err(|error| Diagnostic::at(item, error));
     items.iter().map(parse).collect()
@@ -226,21 +208,14 @@ fn list<T>(
 fn pinned_certs(options: &mut TlsOptions, value: &Value) -> Result<(), Diagnostic> {
     const FORM: &str = "hex-encoded sha256 of DER encoded SubjectPublicKeyInfo";
     let Some(items) = value.as_array() else {
-        return Err(Diagnostic::at(
-            value,
-            format!("error parsing tls config, expected 'pinned_certs' to be a list of {FORM}"),
-        ));
+        return Err(invalid(value, format!("expected 'pinned_certs' to be a list of {FORM}")));
     };
     options.pinned_certs.clear();
     for item in items {
         let key = string(item)?.to_lowercase();
         if key.len() != 64 || !key.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(Diagnostic::at(
-                item,
-                format!(
-                    "error parsing tls config, 'pinned_certs' key {key} does not look like {FORM}"
-                ),
-            ));
+            let reason = format!("'pinned_certs' key {key} does not look like {FORM}");
+            return Err(invalid(item, reason));
         }
         options.pinned_certs.insert(key);
     }
@@ -342,10 +317,7 @@ fn min_version(value: &Value) -> Result<TlsVersion, Diagnostic> {
 fn ocsp_peer(fields: &Table) -> Result<OcspPeerOptions, Diagnostic> {
     let mut options = OcspPeerOptions::default();
     for (key, value) in fields.iter() {
-        let switch = || match value.kind {
-            Kind::Bool(on) => Ok(on),
-            _ => Err(unknown_peer_field(key, value)),
-        };
+        let switch = || boolean(value).map_err(|_| unknown_peer_field(key, value));
         let seconds = || {
             seconds(value).map_err(|error| {
                 let error =
