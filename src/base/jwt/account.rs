@@ -1,13 +1,15 @@
 //! The claims of accounts.
 
-use super::check::{self, Issues, quoted};
+use super::check::{self, Issues};
 use super::import_export::{Export, Import, validate_exports, validate_imports};
 use super::json::Object;
 use super::token::Token;
 use super::user::{Permissions, UNLIMITED, UserPermissions};
-use super::{Base, DecodeError, Generic, Kind, Nats, Seen, encode_as, is_zero};
+use super::{Base, DecodeError, Kind, Nats, encode_as, tags};
+use crate::base::format::is_default;
 use crate::base::nkey::{self, KeyType};
 use nkeys::KeyPair;
+use parser::compat::quote::quote;
 use serde::ser::SerializeSeq;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
@@ -17,25 +19,25 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct JetStreamLimits {
     /// Bytes in memory.
-    #[serde(rename = "mem_storage", skip_serializing_if = "is_zero")]
+    #[serde(rename = "mem_storage", skip_serializing_if = "is_default")]
     pub memory_storage: i64,
     /// Bytes on disk.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub disk_storage: i64,
     /// Streams.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub streams: i64,
     /// Consumers.
-    #[serde(rename = "consumer", skip_serializing_if = "is_zero")]
+    #[serde(rename = "consumer", skip_serializing_if = "is_default")]
     pub consumers: i64,
     /// Messages without acknowledgement.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub max_ack_pending: i64,
     /// Bytes of one stream in memory; 0 or less for no limit.
-    #[serde(rename = "mem_max_stream_bytes", skip_serializing_if = "is_zero")]
+    #[serde(rename = "mem_max_stream_bytes", skip_serializing_if = "is_default")]
     pub memory_max_stream_bytes: i64,
     /// Bytes of one stream on disk; 0 or less for no limit.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub disk_max_stream_bytes: i64,
     /// Streams must be limited in size.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -67,19 +69,19 @@ impl JetStreamLimits {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Limits {
     /// Subscriptions of a connection.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub subs: i64,
     /// Bytes. Carried along, never enforced.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub data: i64,
     /// Bytes of a message.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub payload: i64,
     /// Imports.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub imports: i64,
     /// Exports.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub exports: i64,
     /// Exports may have wildcards.
     #[serde(rename = "wildcards", skip_serializing_if = "std::ops::Not::not")]
@@ -88,10 +90,10 @@ pub struct Limits {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub disallow_bearer: bool,
     /// Connections of clients.
-    #[serde(rename = "conn", skip_serializing_if = "is_zero")]
+    #[serde(rename = "conn", skip_serializing_if = "is_default")]
     pub connections: i64,
     /// Connections of leafnodes.
-    #[serde(rename = "leaf", skip_serializing_if = "is_zero")]
+    #[serde(rename = "leaf", skip_serializing_if = "is_default")]
     pub leafnodes: i64,
     /// JetStream without tiers.
     #[serde(flatten)]
@@ -118,7 +120,7 @@ impl Limits {
         }
     }
 
-    fn read(object: &Object<'_>, seen: Seen) -> Result<Limits, DecodeError> {
+    fn read(object: &Object<'_>, version: i64) -> Result<Limits, DecodeError> {
         let mut limits = Limits {
             subs: object.integer("subs")?,
             data: object.integer("data")?,
@@ -131,7 +133,7 @@ impl Limits {
             leafnodes: object.integer("leaf")?,
             ..Limits::default()
         };
-        if seen.version > 1 {
+        if version > 1 {
             for (tier, value) in object.object("tiered_limits")?.members().into_iter().flatten() {
                 let value = Object::of(value, "JetStreamLimits")?;
                 limits.tiers.insert(tier.clone(), JetStreamLimits::read(&value)?);
@@ -146,7 +148,8 @@ impl Limits {
 }
 
 /// What is signed with a key of its own.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename = "user_scope")]
 pub struct Scope {
     /// The key.
     pub key: String,
@@ -156,27 +159,6 @@ pub struct Scope {
     pub template: UserPermissions,
     /// For people.
     pub description: String,
-}
-
-impl Serialize for Scope {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        #[derive(Serialize)]
-        struct Written<'a> {
-            kind: &'static str,
-            key: &'a str,
-            role: &'a str,
-            template: &'a UserPermissions,
-            description: &'a str,
-        }
-        Written {
-            kind: "user_scope",
-            key: &self.key,
-            role: &self.role,
-            template: &self.template,
-            description: &self.description,
-        }
-        .serialize(serializer)
-    }
 }
 
 /// Signing keys, with what is particular to each.
@@ -223,7 +205,7 @@ pub struct WeightedMapping {
     /// Where to.
     pub subject: String,
     /// Percentage; 0 is 100.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub weight: i64,
     /// In that cluster only.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -259,7 +241,7 @@ pub struct Trace {
     #[serde(rename = "dest", skip_serializing_if = "String::is_empty")]
     pub destination: String,
     /// Percentage; 0 is 100.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub sampling: i64,
 }
 
@@ -323,13 +305,13 @@ impl AccountClaims {
         }
     }
 
-    pub(super) fn read(claims: &Object<'_>, seen: Seen) -> Result<AccountClaims, DecodeError> {
+    pub(super) fn read(claims: &Object<'_>, version: i64) -> Result<AccountClaims, DecodeError> {
         let nats = claims.object("nats")?;
         let mut account = Account {
-            limits: Limits::read(&nats.object("limits")?, seen)?,
+            limits: Limits::read(&nats.object("limits")?, version)?,
             signing_keys: read_signing_keys(&nats)?,
             revocations: nats.numbers("revocations")?,
-            tags: Generic::read(claims, &nats, seen)?.tags,
+            tags: tags(claims, &nats, version)?,
             ..Account::default()
         };
         for item in nats.array("imports")?.unwrap_or_default() {
@@ -338,7 +320,7 @@ impl AccountClaims {
         for item in nats.array("exports")?.unwrap_or_default() {
             account.exports.push(Export::read(item)?);
         }
-        if seen.version > 1 {
+        if version > 1 {
             let authorization = nats.object("authorization")?;
             account.default_permissions = Permissions::read(&nats.object("default_permissions")?)?;
             account.mappings = mappings(&nats)?;
@@ -347,14 +329,9 @@ impl AccountClaims {
                 allowed_accounts: authorization.texts("allowed_accounts")?.unwrap_or_default(),
                 xkey: authorization.text("xkey")?,
             };
-            account.trace = match nats.value("trace") {
-                None => None,
-                Some(_) => {
-                    let trace = nats.object("trace")?;
-                    let (destination, sampling) = (trace.text("dest")?, trace.integer("sampling")?);
-                    Some(Trace { destination, sampling })
-                }
-            };
+            account.trace = nats.optional("trace", |trace| {
+                Ok(Trace { destination: trace.text("dest")?, sampling: trace.integer("sampling")? })
+            })?;
             account.cluster_traffic = nats.text("cluster_traffic")?;
             account.description = nats.text("description")?;
             account.info_url = nats.text("info_url")?;
@@ -447,14 +424,14 @@ impl Account {
                     issues.error(format!("{} is not an account public key", scope.key));
                 }
                 None if !nkey::is_public(KeyType::Account, key) => {
-                    issues.error(format!("{} is not a valid account signing key", quoted(key)));
+                    issues.error(format!("{} is not a valid account signing key", quote(key)));
                 }
                 _ => {}
             }
         }
         check::info(&self.description, &self.info_url, issues);
         if !matches!(self.cluster_traffic.as_str(), "" | "system" | "owner") {
-            let option = quoted(&self.cluster_traffic);
+            let option = quote(&self.cluster_traffic);
             issues.error(format!("unknown cluster traffic option: {option}"));
         }
     }
@@ -462,7 +439,7 @@ impl Account {
     fn validate_mappings(&self, issues: &mut Issues) {
         for (source, destinations) in &self.mappings {
             check::subject(source, issues);
-            let name = quoted(source);
+            let name = quote(source);
             let mut by_cluster: BTreeMap<&str, i64> = BTreeMap::new();
             for destination in destinations {
                 check::subject(&destination.subject, issues);
@@ -477,7 +454,7 @@ impl Account {
                     issues.error(format!(
                         "Mapping {name} in cluster {} exceeds 100% among all of it's weighted to \
                          mappings",
-                        quoted(cluster)
+                        quote(cluster)
                     ));
                 }
             }
@@ -499,7 +476,7 @@ impl Account {
         if check::has_wildcards(&trace.destination) {
             issues.error(format!(
                 "the account Trace.Destination subject {} is not a valid publish subject",
-                quoted(&trace.destination)
+                quote(&trace.destination)
             ));
         }
         if !(0..=100).contains(&trace.sampling) {
@@ -545,7 +522,7 @@ impl ExternalAuthorization {
         }
         for user in &self.auth_users {
             if !nkey::is_public(KeyType::User, user) {
-                let user = quoted(user);
+                let user = quote(user);
                 issues.error(format!("AuthUser {user} is not a valid user public key"));
             }
         }
@@ -555,12 +532,12 @@ impl ExternalAuthorization {
                     issues.error("AllowedAccounts can only be a list of accounts or \"*\"");
                 }
             } else if !nkey::is_public(KeyType::Account, account) {
-                let account = quoted(account);
+                let account = quote(account);
                 issues.error(format!("Account {account} is not a valid account public key"));
             }
         }
         if !self.xkey.is_empty() && !nkey::is_public(KeyType::Curve, &self.xkey) {
-            issues.error(format!("XKey {} is not a valid public xkey", quoted(&self.xkey)));
+            issues.error(format!("XKey {} is not a valid public xkey", quote(&self.xkey)));
         }
     }
 }

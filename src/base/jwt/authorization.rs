@@ -2,7 +2,8 @@
 
 use super::check::Issues;
 use super::json::Object;
-use super::{Base, DecodeError, Kind, Seen, encode_as};
+use super::{Base, DecodeError, Kind, encode_as};
+use crate::base::format::is_default;
 use crate::base::nkey::{self, KeyType};
 use nkeys::KeyPair;
 use serde::Serialize;
@@ -37,7 +38,7 @@ pub struct ClientInformation {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub host: String,
     /// Its id.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub id: u64,
     /// As whom it presents itself.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -63,10 +64,6 @@ pub struct ClientInformation {
     /// What it signed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub nonce: String,
-}
-
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 /// What it said in CONNECT.
@@ -141,7 +138,7 @@ pub struct AuthorizationRequest {
 
 impl AuthorizationRequest {
     /// Only what an authorization service needs to answer is read.
-    pub(super) fn read(claims: &Object<'_>, _: Seen) -> Result<AuthorizationRequest, DecodeError> {
+    pub(super) fn read(claims: &Object<'_>) -> Result<AuthorizationRequest, DecodeError> {
         let nats = claims.object("nats")?;
         let server = nats.object("server_id")?;
         let connect = nats.object("connect_opts")?;
@@ -213,7 +210,7 @@ pub struct AuthorizationResponse {
 }
 
 impl AuthorizationResponse {
-    pub(super) fn read(claims: &Object<'_>, _: Seen) -> Result<AuthorizationResponse, DecodeError> {
+    pub(super) fn read(claims: &Object<'_>) -> Result<AuthorizationResponse, DecodeError> {
         let nats = claims.object("nats")?;
         // Nobody reads the tags, but they have to be some.
         nats.texts("tags")?;

@@ -69,23 +69,19 @@ impl Issues {
     }
 }
 
-pub(super) fn quoted(text: &str) -> String {
-    quote(text)
-}
-
 /// Checks a subject.
 pub(super) fn subject(text: &str, issues: &mut Issues) {
     if text.is_empty() {
         return issues.error("subject cannot be empty");
     }
     if text.contains(' ') {
-        issues.error(format!("subject {} cannot have spaces", quoted(text)));
+        issues.error(format!("subject {} cannot have spaces", quote(text)));
     }
     if text.starts_with('.') || text.ends_with('.') {
-        issues.error(format!("subject {} cannot start or end with a `.`", quoted(text)));
+        issues.error(format!("subject {} cannot start or end with a `.`", quote(text)));
     }
     if text.contains("..") {
-        issues.error(format!("subject {} cannot contain consecutive `.`", quoted(text)));
+        issues.error(format!("subject {} cannot contain consecutive `.`", quote(text)));
     }
 }
 

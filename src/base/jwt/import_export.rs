@@ -1,18 +1,21 @@
 //! Exports and imports in account claims, and activations: the permission to import what is not
 //! for everybody.
 
-use super::check::{self, Issues, quoted};
+use super::check::{self, Issues};
 use super::json::Object;
 use super::overlaps::overlaps;
-use super::{Base, DecodeError, Generic, Kind, Seen, encode, is_zero};
+use super::{Base, DecodeError, Kind, encode_as, tags};
+use crate::base::format::is_default;
 use crate::base::nkey::{self, KeyType};
 use nkeys::KeyPair;
+use parser::compat::quote::quote;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What an export, import or activation is about.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Share {
     /// It does not say.
     #[default]
@@ -31,7 +34,7 @@ impl Share {
             Some(Value::String(text)) if text == "service" => Ok(Share::Service),
             Some(other) => {
                 let text = other.as_str().unwrap_or_default();
-                Err(DecodeError::other(format!("unknown export type {}", quoted(text))))
+                Err(DecodeError::other(format!("unknown export type {}", quote(text))))
             }
         }
     }
@@ -44,17 +47,6 @@ impl Share {
             Share::Stream => "stream",
             Share::Service => "service",
         }
-    }
-
-    #[expect(clippy::trivially_copy_pass_by_ref)] // Serde asks so.
-    fn is_unknown(&self) -> bool {
-        *self == Share::Unknown
-    }
-}
-
-impl Serialize for Share {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.name())
     }
 }
 
@@ -89,7 +81,7 @@ pub struct Export {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subject: String,
     /// What it is.
-    #[serde(rename = "type", skip_serializing_if = "Share::is_unknown")]
+    #[serde(rename = "type", skip_serializing_if = "is_default")]
     pub share: Share,
     /// An activation is needed.
     #[serde(rename = "token_req", skip_serializing_if = "std::ops::Not::not")]
@@ -101,13 +93,13 @@ pub struct Export {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub response_type: String,
     /// Nanoseconds.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub response_threshold: i64,
     /// Measurements.
     #[serde(rename = "service_latency", skip_serializing_if = "Option::is_none")]
     pub latency: Option<Latency>,
     /// Token of the subject that must be the importing account, counted from 1.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub account_token_position: i64,
     /// For tools.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -126,18 +118,14 @@ pub struct Export {
 impl Export {
     pub(super) fn read(value: &Value) -> Result<Export, DecodeError> {
         let object = Object::of(value, "Export")?;
-        let latency = match object.value("service_latency") {
-            None => None,
-            Some(_) => {
-                let latency = object.object("service_latency")?;
-                let by_headers = latency
-                    .value("sampling")
-                    .and_then(Value::as_str)
-                    .is_some_and(|text| text.eq_ignore_ascii_case("headers"));
-                let sampling = if by_headers { 0 } else { latency.integer("sampling")? };
-                Some(Latency { sampling, results: latency.text("results")? })
-            }
-        };
+        let latency = object.optional("service_latency", |latency| {
+            let by_headers = latency
+                .value("sampling")
+                .and_then(Value::as_str)
+                .is_some_and(|text| text.eq_ignore_ascii_case("headers"));
+            let sampling = if by_headers { 0 } else { latency.integer("sampling")? };
+            Ok(Latency { sampling, results: latency.text("results")? })
+        })?;
         let position = object.integer("account_token_position")?;
         if position < 0 {
             return Err(DecodeError::other(format!(
@@ -168,7 +156,7 @@ impl Export {
             return issues.error("null export is not allowed");
         }
         let service = self.share == Share::Service;
-        let response = quoted(&self.response_type);
+        let response = quote(&self.response_type);
         match self.share {
             Share::Unknown => issues.error("invalid export type: \"unknown\""),
             Share::Service => {
@@ -250,7 +238,7 @@ pub(super) fn validate_exports(exports: &[Export], issues: &mut Issues) {
             }
         }
         for (outer, inner) in reported {
-            let (kind, outer, inner) = (kind.name(), quoted(outer), quoted(inner));
+            let (kind, outer, inner) = (kind.name(), quote(outer), quote(inner));
             issues.error(format!("{kind} export subject {outer} already exports {inner}"));
         }
     }
@@ -281,7 +269,7 @@ pub struct Import {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub local_subject: String,
     /// What it is.
-    #[serde(rename = "type", skip_serializing_if = "Share::is_unknown")]
+    #[serde(rename = "type", skip_serializing_if = "is_default")]
     pub share: Share,
     /// The service is told who asks.
     #[serde(rename = "share", skip_serializing_if = "std::ops::Not::not")]
@@ -313,7 +301,7 @@ impl Import {
         if self.is_null {
             return issues.error("null import is not allowed");
         }
-        let (service, subject) = (self.share == Share::Service, quoted(&self.subject));
+        let (service, subject) = (self.share == Share::Service, quote(&self.subject));
         if self.share == Share::Unknown {
             issues.error("invalid import type: \"unknown\"");
         }
@@ -364,7 +352,7 @@ impl Import {
         if !check::is_contained_in(imported, &activation.subject) {
             issues.error(format!(
                 "activation token import subject {} doesn't match import {subject}",
-                quoted(&activation.subject)
+                quote(&activation.subject)
             ));
         }
     }
@@ -394,7 +382,7 @@ fn validate_renaming(here: &str, there: &str, issues: &mut Issues) {
         issues.error("subject cannot be empty");
     }
     if here.contains(' ') {
-        issues.error(format!("subject {} cannot have spaces", quoted(here)));
+        issues.error(format!("subject {} cannot have spaces", quote(here)));
     }
     let open = |subject: &str| subject == ">" || subject.ends_with(".>");
     if open(here) != open(there) {
@@ -408,7 +396,7 @@ fn validate_renaming(here: &str, there: &str, issues: &mut Issues) {
         }
         if let Some(Ok(index)) = token.strip_prefix('$').map(str::parse::<i64>) {
             if usize::try_from(index).is_ok_and(|index| index > wildcards) {
-                let (here, there) = (quoted(here), quoted(there));
+                let (here, there) = (quote(here), quote(there));
                 issues.error(format!(
                     "Reference ${index} in {here} reference * in {there} that do not exist"
                 ));
@@ -430,16 +418,16 @@ pub(super) fn validate_imports(imports: &[Import], importer: &str, issues: &mut 
         for other in &others {
             issues.error(format!(
                 "overlapping subject namespace for {} and {} in same account {}",
-                quoted(&here),
-                quoted(other),
-                quoted(&import.account)
+                quote(&here),
+                quote(other),
+                quote(&import.account)
             ));
         }
         if others.contains(&here) {
             issues.error(format!(
                 "overlapping subject namespace for {} in account {}",
-                quoted(&here),
-                quoted(&import.account)
+                quote(&here),
+                quote(&import.account)
             ));
         }
         import.validate(importer, issues);
@@ -457,7 +445,7 @@ fn overlapping_imports(imports: &[Import], issues: &mut Issues) -> BTreeMap<usiz
     for (account, services) in by_account {
         let subjects: Vec<&str> = services.iter().map(|(_, here)| here.as_str()).collect();
         let Ok(pairs) = overlaps(&subjects) else {
-            let account = quoted(account);
+            let account = quote(account);
             issues.error(format!("subjects imported from {account} overlap in too many ways"));
             continue;
         };
@@ -474,42 +462,35 @@ fn overlapping_imports(imports: &[Import], issues: &mut Issues) -> BTreeMap<usiz
 }
 
 /// The permission to import something.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ActivationClaims {
     /// What all tokens have; its subject is the importing account.
+    #[serde(skip)]
     pub base: Base,
     /// What may be imported.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub subject: String,
     /// And what that is.
+    #[serde(rename = "kind", skip_serializing_if = "is_default")]
     pub share: Share,
     /// The exporting account, where one of its signing keys issued the token.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub issuer_account: String,
     /// Tags.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
 }
 
-#[derive(Serialize)]
-struct ActivationNats<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
-    subject: &'a str,
-    #[serde(rename = "kind", skip_serializing_if = "Share::is_unknown")]
-    share: Share,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    issuer_account: &'a str,
-    #[serde(flatten)]
-    generic: Generic,
-}
-
 impl ActivationClaims {
-    pub(super) fn read(claims: &Object<'_>, seen: Seen) -> Result<ActivationClaims, DecodeError> {
+    pub(super) fn read(claims: &Object<'_>, version: i64) -> Result<ActivationClaims, DecodeError> {
         let nats = claims.object("nats")?;
-        let first = seen.version == 1;
+        let first = version == 1;
         Ok(ActivationClaims {
             base: Base::read(claims)?,
             subject: nats.text("subject")?,
             share: Share::read(&nats, if first { "type" } else { "kind" })?,
             issuer_account: if first { claims } else { &nats }.text("issuer_account")?,
-            tags: Generic::read(claims, &nats, seen)?.tags,
+            tags: tags(claims, &nats, version)?,
         })
     }
 
@@ -542,14 +523,6 @@ impl ActivationClaims {
         if !nkey::is_public(KeyType::Account, &self.base.subject) {
             return Err("expected subject to be an account".to_owned());
         }
-        let mut generic = Generic::new(Kind::Activation.name());
-        generic.tags.clone_from(&self.tags);
-        let nats = ActivationNats {
-            subject: &self.subject,
-            share: self.share,
-            issuer_account: &self.issuer_account,
-            generic,
-        };
-        encode(&self.base, &nats, key, now)
+        encode_as(&self.base, self, Kind::Activation, key, now)
     }
 }

@@ -12,6 +12,12 @@ pub(super) struct Object<'a> {
     name: &'a str,
 }
 
+/// Parses JSON in which bytes that are not UTF-8 count as replacement characters.
+pub(super) fn parse(json: &[u8]) -> Result<Value, DecodeError> {
+    serde_json::from_str(&String::from_utf8_lossy(json))
+        .map_err(|e| DecodeError::other(e.to_string()))
+}
+
 fn type_name(value: &Value) -> String {
     match value {
         Value::Null => "null".to_owned(),
@@ -90,10 +96,16 @@ impl<'a> Object<'a> {
 
     /// The member of that name as an object; one without members if it is missing.
     pub(super) fn object(&self, field: &'a str) -> Result<Object<'a>, DecodeError> {
-        match self.value(field) {
-            None => Ok(Object { map: None, name: field }),
-            Some(value) => Object::of(value, field),
-        }
+        Object::of(self.value(field).unwrap_or(&Value::Null), field)
+    }
+
+    /// What `read` makes of the member of that name, which is an object, if it is there.
+    pub(super) fn optional<T>(
+        &self,
+        field: &'a str,
+        read: impl FnOnce(Object<'a>) -> Result<T, DecodeError>,
+    ) -> Result<Option<T>, DecodeError> {
+        self.value(field).map(|value| read(Object::of(value, field)?)).transpose()
     }
 
     /// An array; `None` if it is missing.

@@ -28,6 +28,7 @@ pub use token::{DecodeError, MAX_TOKEN_BYTES, encode};
 pub use user::{UserClaims, UserPermissions};
 pub use verified::VerifiedClaims;
 
+use crate::base::format::is_default;
 use crate::base::nkey::{self, KeyType};
 use json::Object;
 use serde::{Serialize, Serializer};
@@ -39,13 +40,13 @@ pub struct Base {
     #[serde(rename = "aud", skip_serializing_if = "String::is_empty")]
     pub audience: String,
     /// When it ends.
-    #[serde(rename = "exp", skip_serializing_if = "is_zero")]
+    #[serde(rename = "exp", skip_serializing_if = "is_default")]
     pub expires: i64,
     /// Its id, a hash of these claims.
     #[serde(rename = "jti", skip_serializing_if = "String::is_empty")]
     pub id: String,
     /// When it was issued.
-    #[serde(rename = "iat", skip_serializing_if = "is_zero")]
+    #[serde(rename = "iat", skip_serializing_if = "is_default")]
     pub issued_at: i64,
     /// Public key of who issued it.
     #[serde(rename = "iss", skip_serializing_if = "String::is_empty")]
@@ -54,15 +55,11 @@ pub struct Base {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// When it begins.
-    #[serde(rename = "nbf", skip_serializing_if = "is_zero")]
+    #[serde(rename = "nbf", skip_serializing_if = "is_default")]
     pub not_before: i64,
     /// Public key of whom it is about.
     #[serde(rename = "sub", skip_serializing_if = "String::is_empty")]
     pub subject: String,
-}
-
-fn is_zero(number: &i64) -> bool {
-    *number == 0
 }
 
 impl Base {
@@ -90,43 +87,13 @@ impl Base {
     }
 }
 
-/// The fields that end the particular claims of every token.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Generic {
-    /// Tags, in lower case.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub tags: Vec<String>,
-    /// What kind of token it is.
-    #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
-    pub kind: &'static str,
-    /// Version of the format.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub version: i64,
-}
-
-impl Generic {
-    /// Those of a token of that kind that is to be signed.
-    #[must_use]
-    pub fn new(kind: &'static str) -> Generic {
-        Generic { tags: Vec::new(), kind, version: VERSION }
-    }
-
-    fn read(claims: &Object<'_>, nats: &Object<'_>, seen: Seen) -> Result<Generic, DecodeError> {
-        let tags = if seen.version == 1 { claims.texts("tags")? } else { nats.texts("tags")? };
-        let kind = seen.kind.map_or("", Kind::name);
-        Ok(Generic { tags: tags.unwrap_or_default(), kind, version: seen.version })
-    }
+/// The tags of a token, which the first version has beside the particular claims.
+fn tags(claims: &Object<'_>, nats: &Object<'_>, version: i64) -> Result<Vec<String>, DecodeError> {
+    Ok(if version == 1 { claims } else { nats }.texts("tags")?.unwrap_or_default())
 }
 
 /// The version of the format that is written.
 const VERSION: i64 = 2;
-
-/// What kind of token it is, and in which version.
-#[derive(Clone, Copy)]
-struct Seen {
-    version: i64,
-    kind: Option<Kind>,
-}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -208,12 +175,12 @@ struct OperatorNats<'a> {
     assert_server_version: &'a str,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     strict_signing_key_usage: bool,
-    #[serde(flatten)]
-    generic: Generic,
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    tags: &'a [String],
 }
 
 impl OperatorClaims {
-    fn read(claims: &Object<'_>, seen: Seen) -> Result<OperatorClaims, DecodeError> {
+    fn read(claims: &Object<'_>, version: i64) -> Result<OperatorClaims, DecodeError> {
         let nats = claims.object("nats")?;
         Ok(OperatorClaims {
             base: Base::read(claims)?,
@@ -223,7 +190,7 @@ impl OperatorClaims {
             system_account: nats.text("system_account")?,
             assert_server_version: nats.text("assert_server_version")?,
             strict_signing_key_usage: nats.boolean("strict_signing_key_usage")?,
-            tags: Generic::read(claims, &nats, seen)?.tags,
+            tags: tags(claims, &nats, version)?,
         })
     }
 
@@ -232,12 +199,10 @@ impl OperatorClaims {
     /// # Errors
     /// See [`encode`].
     pub fn encode(&self, key: &nkeys::KeyPair, now: i64) -> Result<String, String> {
-        encode(&self.base, &self.nats(), key, now)
+        encode_as(&self.base, &self.nats(), Kind::Operator, key, now)
     }
 
     fn nats(&self) -> OperatorNats<'_> {
-        let mut generic = Generic::new(Kind::Operator.name());
-        generic.tags.clone_from(&self.tags);
         OperatorNats {
             signing_keys: &self.signing_keys,
             account_server_url: &self.account_server_url,
@@ -245,7 +210,7 @@ impl OperatorClaims {
             system_account: &self.system_account,
             assert_server_version: &self.assert_server_version,
             strict_signing_key_usage: self.strict_signing_key_usage,
-            generic,
+            tags: &self.tags,
         }
     }
 }
@@ -266,19 +231,21 @@ fn encode_as<T: Serialize>(
 struct Nats<'a, T> {
     #[serde(flatten)]
     own: &'a T,
-    #[serde(flatten)]
-    generic: Generic,
+    r#type: &'static str,
+    version: i64,
 }
 
 impl<T> Nats<'_, T> {
     fn new(own: &T, kind: Kind) -> Nats<'_, T> {
-        Nats { own, generic: Generic::new(kind.name()) }
+        Nats { own, r#type: kind.name(), version: VERSION }
     }
 }
 
 impl Serialize for OperatorClaims {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        token::Token { base: &self.base, nats: &self.nats() }.serialize(serializer)
+        let own = self.nats();
+        token::Token { base: &self.base, nats: &Nats::new(&own, Kind::Operator) }
+            .serialize(serializer)
     }
 }
 
@@ -332,8 +299,7 @@ impl Claims {
 /// The reason, worded as tools show it.
 pub fn decode(token: &str) -> Result<Claims, DecodeError> {
     let parts = token::split(token)?;
-    let json = serde_json::from_str::<serde_json::Value>(&String::from_utf8_lossy(&parts.payload))
-        .map_err(|e| DecodeError::other(e.to_string()))?;
+    let json = json::parse(&parts.payload)?;
     let claims = Object::of(&json, "identifier")?;
     let nats = claims.object("nats")?;
     let outer = claims.text("type")?;
@@ -343,7 +309,6 @@ pub fn decode(token: &str) -> Result<Claims, DecodeError> {
         return Err(DecodeError::other("JWT was generated by a newer version "));
     }
     let known = Kind::ALL.into_iter().find(|k| k.name() == kind);
-    let seen = Seen { version, kind: known };
     let decoded = match known {
         None if kind == "cluster" => {
             return Err(DecodeError::other("ClusterClaims are not supported"));
@@ -361,17 +326,17 @@ pub fn decode(token: &str) -> Result<Claims, DecodeError> {
                 "library supports version {VERSION} or less - received {version}"
             )));
         }
-        Some(Kind::Operator) => Claims::Operator(Box::new(OperatorClaims::read(&claims, seen)?)),
-        Some(Kind::Account) => Claims::Account(Box::new(AccountClaims::read(&claims, seen)?)),
-        Some(Kind::User) => Claims::User(Box::new(UserClaims::read(&claims, seen)?)),
+        Some(Kind::Operator) => Claims::Operator(Box::new(OperatorClaims::read(&claims, version)?)),
+        Some(Kind::Account) => Claims::Account(Box::new(AccountClaims::read(&claims, version)?)),
+        Some(Kind::User) => Claims::User(Box::new(UserClaims::read(&claims, version)?)),
         Some(Kind::Activation) => {
-            Claims::Activation(Box::new(ActivationClaims::read(&claims, seen)?))
+            Claims::Activation(Box::new(ActivationClaims::read(&claims, version)?))
         }
         Some(Kind::AuthorizationRequest) => {
-            Claims::AuthorizationRequest(Box::new(AuthorizationRequest::read(&claims, seen)?))
+            Claims::AuthorizationRequest(Box::new(AuthorizationRequest::read(&claims)?))
         }
         Some(Kind::AuthorizationResponse) => {
-            Claims::AuthorizationResponse(Box::new(AuthorizationResponse::read(&claims, seen)?))
+            Claims::AuthorizationResponse(Box::new(AuthorizationResponse::read(&claims)?))
         }
     };
     // What has no version of its own is signed as the first one was.
@@ -442,8 +407,7 @@ decode_as!(
 /// It is no token.
 pub fn decode_generic(token: &str) -> Result<GenericClaims, DecodeError> {
     let parts = token::split(token)?;
-    let json = serde_json::from_str::<serde_json::Value>(&String::from_utf8_lossy(&parts.payload))
-        .map_err(|e| DecodeError::other(e.to_string()))?;
+    let json = json::parse(&parts.payload)?;
     let claims = Object::of(&json, "GenericClaims")?;
     let base = Base::read(&claims)?;
     let nats = claims.object("nats")?;

@@ -6,6 +6,7 @@ use crate::base::nkey;
 use data_encoding::{BASE32_NOPAD, BASE64URL_NOPAD, Encoding};
 use nkeys::KeyPair;
 use parser::compat::json_write;
+use parser::compat::quote::quote;
 use serde::Serialize;
 use sha2::{Digest, Sha512_256};
 use std::sync::LazyLock;
@@ -77,18 +78,16 @@ pub(super) fn split(token: &str) -> Result<Parts<'_>, DecodeError> {
 }
 
 fn check_header(json: &[u8]) -> Result<i64, DecodeError> {
-    let json = serde_json::from_str::<serde_json::Value>(&String::from_utf8_lossy(json))
-        .map_err(|e| DecodeError(e.to_string()))?;
+    let json = super::json::parse(json)?;
     let header = Object::of(&json, "Header")?;
     let (kind, algorithm) = (header.text("typ")?, header.text("alg")?);
-    let quoted = |text: &str| parser::compat::quote::quote(text);
     if !kind.eq_ignore_ascii_case("jwt") {
-        return Err(DecodeError(format!("not supported type {}", quoted(&kind))));
+        return Err(DecodeError(format!("not supported type {}", quote(&kind))));
     }
     match algorithm.to_ascii_lowercase().as_str() {
         "ed25519" => Ok(1),
         "ed25519-nkey" => Ok(2),
-        _ => Err(DecodeError(format!("unexpected {} algorithm", quoted(&algorithm)))),
+        _ => Err(DecodeError(format!("unexpected {} algorithm", quote(&algorithm)))),
     }
 }
 

@@ -1,10 +1,12 @@
 //! The claims of users, and what they may do.
 
-use super::check::{self, Issues, quoted};
+use super::check::{self, Issues};
 use super::json::Object;
-use super::{Base, DecodeError, Generic, Kind, Seen, encode, is_zero};
+use super::{Base, DecodeError, Kind, encode_as, tags};
+use crate::base::format::is_default;
 use crate::base::nkey::{self, KeyType};
 use nkeys::KeyPair;
+use parser::compat::quote::quote;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -16,14 +18,14 @@ pub const UNLIMITED: i64 = -1;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SubjectLists {
     /// Allowed.
-    #[serde(skip_serializing_if = "no_texts")]
+    #[serde(skip_serializing_if = "has_none")]
     pub allow: Option<Vec<String>>,
     /// Denied.
-    #[serde(skip_serializing_if = "no_texts")]
+    #[serde(skip_serializing_if = "has_none")]
     pub deny: Option<Vec<String>>,
 }
 
-fn no_texts(list: &Option<Vec<String>>) -> bool {
+fn has_none<T>(list: &Option<Vec<T>>) -> bool {
     list.as_ref().is_none_or(Vec::is_empty)
 }
 
@@ -35,7 +37,7 @@ impl SubjectLists {
     /// Whether nothing is restricted.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        no_texts(&self.allow) && no_texts(&self.deny)
+        has_none(&self.allow) && has_none(&self.deny)
     }
 
     fn validate(&self, with_queues: bool, issues: &mut Issues) {
@@ -86,13 +88,9 @@ pub struct Permissions {
 
 impl Permissions {
     pub(super) fn read(object: &Object<'_>) -> Result<Permissions, DecodeError> {
-        let responses = match object.value("resp") {
-            None => None,
-            Some(_) => {
-                let responses = object.object("resp")?;
-                Some(Responses { max: responses.integer("max")?, ttl: responses.integer("ttl")? })
-            }
-        };
+        let responses = object.optional("resp", |responses| {
+            Ok(Responses { max: responses.integer("max")?, ttl: responses.integer("ttl")? })
+        })?;
         Ok(Permissions {
             publish: SubjectLists::read(&object.object("pub")?)?,
             subscribe: SubjectLists::read(&object.object("sub")?)?,
@@ -130,22 +128,22 @@ pub struct UserPermissions {
     #[serde(flatten)]
     pub permissions: Permissions,
     /// Networks to connect from, in CIDR notation.
-    #[serde(rename = "src", skip_serializing_if = "no_texts")]
+    #[serde(rename = "src", skip_serializing_if = "has_none")]
     pub sources: Option<Vec<String>>,
     /// Times to be connected at.
-    #[serde(skip_serializing_if = "no_times")]
+    #[serde(skip_serializing_if = "has_none")]
     pub times: Option<Vec<TimeRange>>,
     /// The time zone of these, of the IANA's names; empty for the server's.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub times_location: String,
     /// Subscriptions; -1 is no limit, 0 is none.
-    #[serde(rename = "subs", skip_serializing_if = "is_zero")]
+    #[serde(rename = "subs", skip_serializing_if = "is_default")]
     pub max_subscriptions: i64,
     /// Bytes. Carried along, never enforced.
-    #[serde(rename = "data", skip_serializing_if = "is_zero")]
+    #[serde(rename = "data", skip_serializing_if = "is_default")]
     pub max_data: i64,
     /// Bytes of a message; -1 is no limit.
-    #[serde(rename = "payload", skip_serializing_if = "is_zero")]
+    #[serde(rename = "payload", skip_serializing_if = "is_default")]
     pub max_payload: i64,
     /// The token is enough; nothing has to be signed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -154,12 +152,8 @@ pub struct UserPermissions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub proxy_required: bool,
     /// Kinds of connections; all if empty.
-    #[serde(skip_serializing_if = "no_texts")]
+    #[serde(skip_serializing_if = "has_none")]
     pub allowed_connection_types: Option<Vec<String>>,
-}
-
-fn no_times(times: &Option<Vec<TimeRange>>) -> bool {
-    times.as_ref().is_none_or(Vec::is_empty)
 }
 
 impl UserPermissions {
@@ -201,7 +195,7 @@ impl UserPermissions {
         self.permissions.validate(issues);
         for text in self.sources.iter().flatten() {
             if super::times::Network::parse(text).is_none() {
-                issues.error(format!("invalid cidr {} in user src limits", quoted(text)));
+                issues.error(format!("invalid cidr {} in user src limits", quote(text)));
             }
         }
         for range in self.times.iter().flatten() {
@@ -212,7 +206,7 @@ impl UserPermissions {
                         if name == "start" { "a" } else { "an" }
                     ));
                 } else if super::times::parse_time(text).is_none() {
-                    issues.error(format!("{name} in time range is invalid {}", quoted(text)));
+                    issues.error(format!("{name} in time range is invalid {}", quote(text)));
                 }
             }
         }
@@ -237,26 +231,20 @@ fn sources(object: &Object<'_>) -> Result<Option<Vec<String>>, DecodeError> {
 }
 
 /// The claims of a user.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct UserClaims {
     /// What all tokens have.
+    #[serde(skip)]
     pub base: Base,
     /// What it may do.
+    #[serde(flatten)]
     pub user: UserPermissions,
     /// The account, where one of its signing keys issued the token.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub issuer_account: String,
     /// Tags.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
-}
-
-#[derive(Serialize)]
-struct UserNats<'a> {
-    #[serde(flatten)]
-    user: &'a UserPermissions,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    issuer_account: &'a str,
-    #[serde(flatten)]
-    generic: Generic,
 }
 
 impl UserClaims {
@@ -270,9 +258,9 @@ impl UserClaims {
         }
     }
 
-    pub(super) fn read(claims: &Object<'_>, seen: Seen) -> Result<UserClaims, DecodeError> {
+    pub(super) fn read(claims: &Object<'_>, version: i64) -> Result<UserClaims, DecodeError> {
         let nats = claims.object("nats")?;
-        let first = seen.version == 1;
+        let first = version == 1;
         let mut user = UserPermissions::read(&nats, if first { UNLIMITED } else { 0 })?;
         if first {
             user.proxy_required = false;
@@ -282,7 +270,7 @@ impl UserClaims {
             base: Base::read(claims)?,
             user,
             issuer_account: if first { claims } else { &nats }.text("issuer_account")?,
-            tags: Generic::read(claims, &nats, seen)?.tags,
+            tags: tags(claims, &nats, version)?,
         })
     }
 
@@ -320,9 +308,6 @@ impl UserClaims {
         if !nkey::is_public(KeyType::User, &self.base.subject) {
             return Err("expected subject to be user public key".to_owned());
         }
-        let mut generic = Generic::new(Kind::User.name());
-        generic.tags.clone_from(&self.tags);
-        let nats = UserNats { user: &self.user, issuer_account: &self.issuer_account, generic };
-        encode(&self.base, &nats, key, now)
+        encode_as(&self.base, self, Kind::User, key, now)
     }
 }
