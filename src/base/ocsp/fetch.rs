@@ -4,10 +4,9 @@ use super::responder_limiter::ResponderLimiter;
 use crate::base::config::url::Url;
 use crate::base::http::client;
 use crate::base::http::client::{Request, Response};
-use crate::base::tls::certificates;
+use crate::base::tls;
 use data_encoding::BASE64;
 use eventloop::rustls::ClientConfig;
-use eventloop::rustls::crypto::aws_lc_rs;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -41,7 +40,7 @@ impl Fetcher {
         for responder in responders {
             trying(responder);
             let url = format!("{}/{encoded}", responder.trim_end_matches('/'));
-            match self.limiter.ask(responder, timeout, || self.get(&url, timeout)) {
+            match self.limiter.ask(responder, timeout, || self.ask(&get(&url, timeout))) {
                 Ok(response) if response.status == 200 => return Ok(response.body),
                 Ok(response) => {
                     last = format!("bad OCSP responder http status: [{}]", response.status)
@@ -71,34 +70,26 @@ impl Fetcher {
             return Err("no available ocsp servers".to_owned());
         }
         let encoded = BASE64.encode(request);
+        let ask = |request: Request<'_>, length: usize| {
+            let begun = Instant::now();
+            let Response { status, body, .. } = self.ask(&request)?;
+            let method = request.method;
+            replied(method, status, request.url, begun.elapsed());
+            if status > 299 {
+                return Err(format!(
+                    "non-ok http status on {method} request (reqlen={length}): {status}"
+                ));
+            }
+            Ok(body)
+        };
         let mut last = String::new();
         for responder in responders {
             let base = responder.strip_suffix('/').unwrap_or(responder);
-            let requested = |method: &str,
-                             url: &str,
-                             length: usize,
-                             response: Result<Response, String>,
-                             begun: Instant| {
-                let response = response?;
-                replied(method, response.status, url, begun.elapsed());
-                if response.status > 299 {
-                    let status = response.status;
-                    return Err(format!(
-                        "non-ok http status on {method} request (reqlen={length}): {status}"
-                    ));
-                }
-                Ok(response.body)
-            };
-            let begun = Instant::now();
-            let posted = self.post(base, request, timeout);
-            let posted = match requested("POST", base, request.len(), posted, begun) {
+            let posted = match ask(post(base, request, timeout), request.len()) {
                 Ok(body) => return Ok(body),
                 Err(e) => e,
             };
-            let url = format!("{base}/{encoded}");
-            let begun = Instant::now();
-            let got = self.get(&url, timeout);
-            match requested("GET", &url, encoded.len(), got, begun) {
+            match ask(get(&format!("{base}/{encoded}"), timeout), encoded.len()) {
                 Ok(body) => return Ok(body),
                 Err(e) => last = format!("{posted}\n{e}"),
             }
@@ -106,45 +97,23 @@ impl Fetcher {
         Err(format!("exhausted ocsp servers: {last}"))
     }
 
-    fn get(&self, url: &str, timeout: Duration) -> Result<Response, String> {
-        self.ask(
-            "Get",
-            &Request {
-                method: "GET",
-                url,
-                headers: "",
-                body: b"",
-                timeout,
-                max_response_bytes: MAX_RESPONSE_BYTES,
-            },
-        )
-    }
-
-    fn post(&self, url: &str, body: &[u8], timeout: Duration) -> Result<Response, String> {
-        let headers = "Content-Type: application/ocsp-request\r\n\
-                       Accept: application/ocsp-response\r\n";
-        let max_response_bytes = MAX_RESPONSE_BYTES;
-        self.ask(
-            "Post",
-            &Request { method: "POST", url, headers, body, timeout, max_response_bytes },
-        )
-    }
-
-    fn ask(&self, verb: &str, request: &Request<'_>) -> Result<Response, String> {
-        client::send(request, self.tls())
+    fn ask(&self, request: &Request<'_>) -> Result<Response, String> {
+        let tls = self.tls.get_or_init(|| tls::client::config(None).ok());
+        let verb = if request.method == "POST" { "Post" } else { "Get" };
+        client::send(request, tls.as_ref())
             .map_err(|e| format!("{verb} {}: {e}", parser::compat::quote::quote(request.url)))
     }
+}
 
-    fn tls(&self) -> Option<&Arc<ClientConfig>> {
-        let made = || {
-            let roots = certificates::system_authorities().ok()?;
-            let provider = Arc::new(aws_lc_rs::default_provider());
-            let builder = ClientConfig::builder_with_provider(provider);
-            let builder = builder.with_safe_default_protocol_versions().ok()?;
-            Some(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
-        };
-        self.tls.get_or_init(made).as_ref()
-    }
+fn get(url: &str, timeout: Duration) -> Request<'_> {
+    let max_response_bytes = MAX_RESPONSE_BYTES;
+    Request { method: "GET", url, headers: "", body: b"", timeout, max_response_bytes }
+}
+
+fn post<'a>(url: &'a str, body: &'a [u8], timeout: Duration) -> Request<'a> {
+    let headers = "Content-Type: application/ocsp-request\r\n\
+                   Accept: application/ocsp-response\r\n";
+    Request { method: "POST", headers, body, ..get(url, timeout) }
 }
 
 /// The addresses of a certificate's responders that can be asked over the web.

@@ -22,8 +22,8 @@ pub fn request(certificate: &Certificate, issuer: &Certificate) -> Vec<u8> {
     (0..5).fold(id, |inner, _| element(SEQUENCE, &inner))
 }
 
-/// An element with that tag.
-fn element(tag: u8, content: &[u8]) -> Vec<u8> {
+/// An element with that tag, in DER.
+pub(crate) fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     let mut out = vec![tag];
     match u8::try_from(content.len()) {
         Ok(short @ 0..=0x7f) => out.push(short),

@@ -69,41 +69,32 @@ pub(crate) fn short_rsa_key(certificate: &X509Certificate<'_>) -> Option<String>
         .then(|| format!("RSA key of {bits} bits is too short: it needs {MIN_RSA_BITS} at least"))
 }
 
-/// The authorities of a CA file. Certificates that cannot be authorities are left out.
-///
-/// # Errors
-/// When there is none: `failed to parse root ca certificate`.
-pub(crate) fn authorities(pem: &[u8]) -> Result<RootCertStore, String> {
-    let mut roots = RootCertStore::empty();
-    let (added, _ignored) = roots.add_parsable_certificates(chain(pem));
-    if added == 0 {
-        return Err("failed to parse root ca certificate".to_owned());
-    }
-    Ok(roots)
+/// The certificates of a CA file, or else those that the system trusts.
+fn ca_or_system(ca: Option<&[u8]>) -> Vec<CertificateDer<'static>> {
+    ca.map_or_else(|| rustls_native_certs::load_native_certs().certs, chain)
 }
 
-/// The authorities that the system trusts.
+/// The authorities of a CA file, or else the system's. Certificates that cannot be authorities are
+/// left out.
 ///
 /// # Errors
-/// When none can be found: with them a certificate could never be verified.
-pub(crate) fn system_authorities() -> Result<RootCertStore, String> {
-    let found = rustls_native_certs::load_native_certs();
+/// When there is none: a certificate could never be verified then.
+pub(crate) fn roots(ca: Option<&[u8]>) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
-    let (added, _ignored) = roots.add_parsable_certificates(found.certs);
-    if added == 0 {
-        return Err("no 'ca_file' is configured and the system has no root certificates".to_owned());
+    let (added, _ignored) = roots.add_parsable_certificates(ca_or_system(ca));
+    match (added, ca) {
+        (1.., _) => Ok(roots),
+        (0, Some(_)) => Err("failed to parse root ca certificate".to_owned()),
+        (0, None) => {
+            Err("no 'ca_file' is configured and the system has no root certificates".to_owned())
+        }
     }
-    Ok(roots)
 }
 
 /// The certificates that are trusted: those of a CA file, or else the system's.
 #[must_use]
 pub(crate) fn trusted(ca: Option<&[u8]>) -> Vec<Certificate> {
-    let found = match ca {
-        Some(pem) => chain(pem),
-        None => rustls_native_certs::load_native_certs().certs,
-    };
-    found.iter().filter_map(|der| Certificate::parse(der)).collect()
+    ca_or_system(ca).iter().filter_map(|der| Certificate::parse(der)).collect()
 }
 
 #[cfg(test)]
@@ -167,12 +158,12 @@ mod tests {
     #[test]
     fn authorities_need_at_least_one_certificate() {
         let (chain, key) = made(&PKCS_ECDSA_P256_SHA256);
-        assert_eq!(authorities(chain.as_bytes()).unwrap().len(), 1);
+        assert_eq!(roots(Some(chain.as_bytes())).unwrap().len(), 1);
         for bad in
             [key.as_str(), "", "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n"]
         {
             assert_eq!(
-                authorities(bad.as_bytes()).map(|_| ()).unwrap_err(),
+                roots(Some(bad.as_bytes())).map(|_| ()).unwrap_err(),
                 "failed to parse root ca certificate"
             );
         }

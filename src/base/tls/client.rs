@@ -23,14 +23,10 @@ pub(crate) fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, 
     let builder = builder.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;
     let builder = if options.is_some_and(|o| o.insecure) {
         // The operator asks for it.
-        let anybody = Arc::new(AnyServer::new(provider));
+        let anybody = Arc::new(AnyServer(provider));
         builder.dangerous().with_custom_certificate_verifier(anybody)
     } else {
-        let roots = match options.and_then(|o| o.ca.as_deref()) {
-            Some(pem) => certificates::authorities(pem)?,
-            None => certificates::system_authorities()?,
-        };
-        builder.with_root_certificates(roots)
+        builder.with_root_certificates(certificates::roots(options.and_then(|o| o.ca.as_deref()))?)
     };
     // The other side may want to know who connects.
     let own = options.and_then(|o| o.certificates.first());

@@ -6,6 +6,8 @@
 //! * the standard attributes regrouped in a fixed order ([`regrouped`]);
 //! * the same with every other attribute behind it, as monitoring shows it ([`shown`]).
 
+use crate::base::ocsp::request::element;
+use data_encoding::HEXLOWER;
 use std::fmt::Write;
 use x509_parser::der_parser::asn1_rs::{Any, Tag};
 use x509_parser::x509::{AttributeTypeAndValue, X509Name};
@@ -280,21 +282,7 @@ fn push_encoded(out: &mut String, value: &Any<'_>) {
         Some(text) => (0x0c, text.as_bytes()),
         None => (value.tag().0, value.data),
     };
-    let mut der = vec![u8::try_from(tag).unwrap_or(0)];
-    match u8::try_from(content.len()) {
-        Ok(short @ 0..=0x7f) => der.push(short),
-        _ => {
-            let bytes = content.len().to_be_bytes();
-            let zeros = bytes.iter().take_while(|b| **b == 0).count();
-            let digits = bytes.get(zeros..).unwrap_or_default();
-            der.push(0x80 | u8::try_from(digits.len()).unwrap_or(0));
-            der.extend_from_slice(digits);
-        }
-    }
-    der.extend_from_slice(content);
-    for byte in der {
-        let _ = write!(out, "{byte:02x}");
-    }
+    HEXLOWER.encode_append(&element(u8::try_from(tag).unwrap_or(0), content), out);
 }
 
 fn is_printable(byte: u8) -> bool {

@@ -141,10 +141,7 @@ impl ServerTls {
             let mut tickets: Arc<dyn ProducesTickets> =
                 aws_lc_rs::Ticketer::new().map_err(failed)?;
             let builder = if verify {
-                let roots = match &options.ca {
-                    Some(ca) => certificates::authorities(ca)?,
-                    None => certificates::system_authorities()?,
-                };
+                let roots = certificates::roots(options.ca.as_deref())?;
                 let mut verifier =
                     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
                 if options.ca.is_none() {
@@ -173,12 +170,13 @@ impl ServerTls {
             let mut config = builder.with_cert_resolver(certificates.clone());
             // Sessions are resumed with tickets alone, so that nothing is kept per client.
             config.session_storage = Arc::new(NoServerSessionStorage {});
-            config.ticketer = tickets;
-            config.send_tls13_tickets = 1;
             if verify && verified.is_some() {
-                // Whoever resumes a session presents no certificate that could be asked about.
-                config.ticketer = no_tickets();
+                // Whoever resumes a session presents no certificate that could be asked about. The
+                // library's own ticketer neither makes nor takes tickets.
                 config.send_tls13_tickets = 0;
+            } else {
+                config.ticketer = tickets;
+                config.send_tls13_tickets = 1;
             }
             config.ignore_client_order = true;
             Ok(Arc::new(config))
@@ -230,30 +228,6 @@ fn session(config: &Arc<ServerConfig>, may_wait: bool) -> Result<Session, String
 /// The rules for clients' certificates whose status is asked for, if it is.
 fn verified_status(options: &TlsOptions) -> Option<&OcspPeerOptions> {
     options.ocsp_peer.as_ref().filter(|peer| peer.verify)
-}
-
-/// No session can be resumed.
-fn no_tickets() -> Arc<dyn ProducesTickets> {
-    #[derive(Debug)]
-    struct NoTickets;
-    impl ProducesTickets for NoTickets {
-        fn enabled(&self) -> bool {
-            false
-        }
-
-        fn lifetime(&self) -> u32 {
-            0
-        }
-
-        fn encrypt(&self, _plain: &[u8]) -> Option<Vec<u8>> {
-            None
-        }
-
-        fn decrypt(&self, _cipher: &[u8]) -> Option<Vec<u8>> {
-            None
-        }
-    }
-    Arc::new(NoTickets)
 }
 
 /// The certificates of a block.

@@ -51,8 +51,7 @@ impl ServerVerifier {
             return None;
         }
         let ca = options.and_then(|o| o.ca.as_deref());
-        let roots =
-            ca.map_or_else(certificates::system_authorities, certificates::authorities).ok()?;
+        let roots = certificates::roots(ca).ok()?;
         let provider = Arc::new(aws_lc_rs::default_provider());
         Some(ServerVerifier {
             chains: WebPkiServerVerifier::builder_with_provider(roots.into(), provider)

@@ -11,15 +11,7 @@ use std::sync::Arc;
 /// Takes any certificate. The server still has to show that it has the certificate's key, since
 /// what is agreed on with it must be between the two.
 #[derive(Debug)]
-pub(crate) struct AnyServer(Arc<CryptoProvider>);
-
-impl AnyServer {
-    /// With the algorithms of that provider.
-    #[must_use]
-    pub(crate) fn new(provider: Arc<CryptoProvider>) -> AnyServer {
-        AnyServer(provider)
-    }
-}
+pub(crate) struct AnyServer(pub Arc<CryptoProvider>);
 
 impl ServerCertVerifier for AnyServer {
     fn verify_server_cert(
