@@ -32,14 +32,7 @@ impl Time {
     fn text(&self, zone: &TimeZone) -> String {
         let at = Timestamp::try_from(self.at).unwrap_or(Timestamp::UNIX_EPOCH);
         let offset = zone.to_offset(at);
-        let shown = offset.to_datetime(at);
-        let mut out = shown.strftime("%Y-%m-%dT%H:%M:%S").to_string();
-        let nanos = shown.subsec_nanosecond();
-        if nanos != 0 {
-            let digits = format!("{nanos:09}");
-            out.push('.');
-            out.push_str(digits.trim_end_matches('0'));
-        }
+        let mut out = offset.to_datetime(at).strftime("%Y-%m-%dT%H:%M:%S%.f").to_string();
         let minutes = offset.seconds() / 60;
         if minutes == 0 {
             out.push('Z');

@@ -1,5 +1,6 @@
 //! The INFO line: what the server tells a connection of itself.
 
+use super::format::is_default;
 use parser::compat::json_read::JsonError;
 use serde::Serialize;
 
@@ -22,14 +23,6 @@ pub fn own_version() -> String {
         "" => OWN_VERSION.to_owned(),
         commit => format!("{OWN_VERSION} ({commit})"),
     }
-}
-
-fn is_false(b: &bool) -> bool {
-    !*b
-}
-
-fn is_zero(n: &u64) -> bool {
-    *n == 0
 }
 
 /// The INFO of a client connection, fields in the order in which they are sent.
@@ -55,24 +48,24 @@ pub struct Info {
     /// Whether headers are supported.
     pub headers: bool,
     /// Whether a CONNECT must carry credentials.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     pub auth_required: bool,
     /// Whether the connection must be upgraded to TLS.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     pub tls_required: bool,
     /// Whether client certificates are verified.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     pub tls_verify: bool,
     /// Whether the connection may be upgraded to TLS.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     pub tls_available: bool,
     /// Largest payload in bytes for this connection, -1 for no limit.
     pub max_payload: i32,
     /// Whether JetStream is enabled.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     pub jetstream: bool,
     /// The connection's id.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub client_id: u64,
     /// The peer's address.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -90,16 +83,16 @@ pub struct Info {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub connect_urls: Vec<String>,
     /// Lame duck mode.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     pub ldm: bool,
     /// Set in the INFO that answers the first PING after CONNECT.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     pub connect_info: bool,
     /// The connection's account, with `connect_info`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub remote_account: String,
     /// Whether that is the system account.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     pub acc_is_sys: bool,
     /// See [`API_LEVEL`].
     pub api_lvl: u32,

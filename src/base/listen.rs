@@ -35,9 +35,7 @@ impl ListenError {
         let port = self.port.to_bind().map_or(self.port.configured(), i64::from);
         join_host_port(&self.host, port)
     }
-}
 
-impl ListenError {
     /// What to do about it; `option` says how another port is chosen.
     pub fn hint(&self, option: &str) -> Option<String> {
         let Reason::System(_, error) = &self.reason else { return None };

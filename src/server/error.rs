@@ -12,30 +12,15 @@ pub enum StartError {
     /// A listener could not be opened; the text is what the reference prints.
     #[error("Error listening on port: {}, {}", .0.address(), quote(&.0.to_string()))]
     Listen(ListenError),
-    /// The accounts are inconsistent; the text is what the reference prints.
-    #[error("{0}")]
-    Accounts(String),
     /// The monitoring port cannot be served.
     #[error("{0}")]
     Monitor(MonitorError),
     /// `client_advertise` is not a valid address.
     #[error("Error setting server INFO with ClientAdvertise value of {0}, err={1}")]
     Advertise(String, HostPortError),
-    /// TLS is configured in a way that cannot work.
+    /// Accounts, TLS or another port cannot work; the text is what the reference prints.
     #[error("{0}")]
-    Tls(String),
-    /// The WebSocket port cannot be served; the text is what the reference prints.
-    #[error("{0}")]
-    WebSocket(String),
-    /// The port for routes cannot be opened; the text is what the reference prints.
-    #[error("{0}")]
-    Routes(String),
-    /// The MQTT port cannot be served; the text is what the reference prints.
-    #[error("{0}")]
-    Mqtt(String),
-    /// The port of the HTTP gateway could not be opened.
-    #[error("{0}")]
-    HttpGateway(String),
+    Other(String),
     /// The Unix socket at that path could not be opened.
     #[error("Unable to listen on Unix socket {0}: {1}")]
     UnixSocket(String, io::Error),

@@ -12,7 +12,6 @@ mod stop;
 
 pub use error::StartError;
 pub use launch::Launch;
-pub use replace::Replacement;
 
 use crate::base::config::options::Options;
 use crate::base::logging::Logger;
@@ -43,14 +42,14 @@ impl Server {
     /// When the system gives no randomness for the server's keys, the configured system account
     /// does not exist, or certificates are unusable.
     pub fn new(options: Arc<Options>, log: Arc<Logger>) -> Result<Arc<Server>, StartError> {
-        let core = ServerCore::new(options.clone(), log.clone()).map_err(StartError::Accounts)?;
-        let connections = ServerConnections::new(core.clone()).map_err(StartError::Tls)?;
+        let core = ServerCore::new(options.clone(), log.clone()).map_err(StartError::Other)?;
+        let connections = ServerConnections::new(core.clone()).map_err(StartError::Other)?;
         let authenticator = core.authenticator();
         let mut resolver = None;
         let mut bootstraps = false;
         if let Some(operators) = authenticator.operators() {
             let now = jiff::Timestamp::now().as_second();
-            resolver = Resolver::open(&options, now).map_err(StartError::Accounts)?;
+            resolver = Resolver::open(&options, now).map_err(StartError::Other)?;
             if let Some(resolver) = &mut resolver {
                 let applier = Applier {
                     accounts: core.account_registry(),
@@ -61,7 +60,7 @@ impl Server {
                 };
                 let single = options.operators.len() == 1;
                 bootstraps = loader::prepare_system_account(&applier, resolver, single)
-                    .map_err(StartError::Accounts)?;
+                    .map_err(StartError::Other)?;
             }
         }
         Ok(Arc::new(Server {

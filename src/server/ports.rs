@@ -6,7 +6,7 @@ use crate::base::config::options::Options;
 use crate::base::listen::{self, listen};
 use crate::base::process::banner;
 use crate::connections::links::tls::LinkTls;
-use crate::connections::links::{Cluster, Gateways, Leafnodes};
+use crate::connections::links::{Cluster, Gateways, Leafnodes, route};
 use eventloop::{LocalListener, TcpListener};
 use std::io;
 use std::sync::Arc;
@@ -19,16 +19,13 @@ impl Server {
     ) -> Result<Option<TcpListener>, StartError> {
         let Some(port) = self.connections().websocket() else { return Ok(None) };
         let (listener, address) = listen(&port.host, options.websocket.port).map_err(|e| {
-            StartError::WebSocket(format!("Unable to listen for websocket connections: {e}"))
+            StartError::Other(format!("Unable to listen for websocket connections: {e}"))
         })?;
         let tls = port.tls().is_some();
         let on = listen::host_port(&port.host, address.port());
-        for (level, line) in banner::websocket_listener(tls, &on) {
-            self.core().log.at_level(level, format_args!("{line}"));
-        }
-        port.listens(address).map_err(|e| {
-            StartError::WebSocket(format!("Unable to get websocket connect URLs: {e}"))
-        })?;
+        self.core().log.lines(banner::websocket_listener(tls, &on));
+        port.listens(address)
+            .map_err(|e| StartError::Other(format!("Unable to get websocket connect URLs: {e}")))?;
         Ok(Some(TcpListener::from_std(listener)))
     }
 
@@ -55,12 +52,11 @@ impl Server {
         let Some(hub) = self.connections().mqtt() else { return Ok(None) };
         hub.start(self.core())?;
         let host = &options.mqtt.host;
-        let (listener, address) = listen(host, options.mqtt.port)
-            .map_err(|e| StartError::Mqtt(format!("Unable to listen for MQTT connections: {e}")))?;
+        let (listener, address) = listen(host, options.mqtt.port).map_err(|e| {
+            StartError::Other(format!("Unable to listen for MQTT connections: {e}"))
+        })?;
         let tls = hub.tls().is_some();
-        let on = listen::host_port(host, address.port());
-        let (level, line) = banner::listening(banner::Listener::Mqtt { tls }, &on);
-        self.core().log.at_level(level, format_args!("{line}"));
+        self.announce_port(banner::Listener::Mqtt { tls }, host, address.port());
         hub.listens(address);
         Ok(Some(TcpListener::from_std(listener)))
     }
@@ -75,9 +71,8 @@ impl Server {
             return Ok(None);
         }
         let host = gateway.host_or(&options.host);
-        let (listener, address) = listen(host, gateway.port).map_err(|e| {
-            StartError::HttpGateway(format!("Unable to listen for HTTP clients: {e}"))
-        })?;
+        let (listener, address) = listen(host, gateway.port)
+            .map_err(|e| StartError::Other(format!("Unable to listen for HTTP clients: {e}")))?;
         let scheme = if gateway.tls.is_some() { "https" } else { "http" };
         let on = listen::host_port(host, address.port());
         self.core().log.noticef(format_args!("Listening for HTTP clients on {scheme}://{on}"));
@@ -94,7 +89,7 @@ impl Server {
             return Ok(None);
         }
         let (listener, address) = listen(&cluster.host, cluster.port).map_err(|e| {
-            StartError::Routes(format!("Error listening on router port: {} - {e}", cluster.port))
+            StartError::Other(format!("Error listening on router port: {} - {e}", cluster.port))
         })?;
         if options.cluster.name.is_empty() {
             let name = self.core().random_text(22);
@@ -104,20 +99,16 @@ impl Server {
             .tls
             .as_ref()
             .map(|tls| LinkTls::new(self.connections(), "Router", tls, options, &options.routes));
-        let tls = tls.transpose().map_err(StartError::Tls)?.map(Arc::new);
+        let tls = tls.transpose().map_err(StartError::Other)?.map(Arc::new);
         let text = &cluster.advertise;
         if !text.is_empty()
             && let Err(e) = crate::base::advertise::parse_host_port(text, address.port())
         {
             let text =
                 format!("Error setting route INFO with Cluster.Advertise value of {text}, err={e}");
-            return Err(StartError::Routes(text));
+            return Err(StartError::Other(text));
         }
-        let settings = crate::connections::links::route::manager::settings(
-            self.connections(),
-            options,
-            address,
-        );
+        let settings = route::manager::settings(self.connections(), options, address);
         let seed = self.core().random_below(u64::MAX);
         let _ =
             self.connections().cluster.set(Arc::new(Cluster::new(settings, tls, address, seed)));
@@ -127,16 +118,14 @@ impl Server {
     /// Connects to the other servers of the cluster, if there is one.
     pub(super) fn start_cluster(self: &Arc<Server>) -> io::Result<()> {
         let Some(cluster) = self.connections().cluster.get().cloned() else { return Ok(()) };
-        self.core().log.noticef(format_args!("Cluster name is {}", self.core().info().cluster));
-        if self.core().options().cluster.name.is_empty() {
-            self.core().log.warnf(format_args!(
-                "Cluster name was dynamically generated, consider setting one"
-            ));
+        let (log, options) = (&self.core().log, self.core().options());
+        log.noticef(format_args!("Cluster name is {}", self.core().info().cluster));
+        if options.cluster.name.is_empty() {
+            log.warnf(format_args!("Cluster name was dynamically generated, consider setting one"));
         }
-        let on = listen::host_port(&self.core().options().cluster.host, cluster.address().port());
-        let (level, line) = banner::listening(banner::Listener::Route, &on);
-        self.core().log.at_level(level, format_args!("{line}"));
-        let tls = self.core().options().cluster.tls.clone();
+        let port = cluster.address().port();
+        self.announce_port(banner::Listener::Route, &options.cluster.host, port);
+        let tls = options.cluster.tls.as_ref();
         self.warn_of_insecure_links("routes", tls.is_some_and(|tls| tls.insecure));
         let server = self.clone();
         self.core().lifetime.spawn("cluster", move || cluster.keep_time(server.connections()))
@@ -153,10 +142,10 @@ impl Server {
         }
         let (listener, address) = listen(&configured.host, configured.port).map_err(|e| {
             let port = configured.port;
-            StartError::Routes(format!("Error listening on gateway port: {port} - {e}"))
+            StartError::Other(format!("Error listening on gateway port: {port} - {e}"))
         })?;
         let gateways =
-            Gateways::new(self.connections(), options, address).map_err(StartError::Tls)?;
+            Gateways::new(self.connections(), options, address).map_err(StartError::Other)?;
         let _ = self.connections().gateways.set(Arc::new(gateways));
         Ok(Some(TcpListener::from_std(listener)))
     }
@@ -164,13 +153,11 @@ impl Server {
     /// Connects to the other clusters.
     pub(super) fn start_gateways(self: &Arc<Server>) -> io::Result<()> {
         let Some(gateways) = self.connections().gateways.get().cloned() else { return Ok(()) };
+        let configured = &self.core().options().gateway;
         let (name, url) = (&gateways.name, gateways.url());
         self.core().log.noticef(format_args!("Gateway name is {name}"));
-        let on = listen::host_port(&self.core().options().gateway.host, gateways.address.port());
-        let (level, line) = banner::listening(banner::Listener::Gateway, &on);
-        self.core().log.at_level(level, format_args!("{line}"));
+        self.announce_port(banner::Listener::Gateway, &configured.host, gateways.address.port());
         self.core().log.noticef(format_args!("Address for gateway \"{name}\" is {url}"));
-        let configured = self.core().options().gateway.clone();
         let remotes = configured.remotes.iter().map(|remote| remote.tls.as_ref());
         let insecure = remotes.chain([configured.tls.as_ref()]).flatten().any(|tls| tls.insecure);
         self.warn_of_insecure_links("gateways", insecure);
@@ -187,11 +174,11 @@ impl Server {
         let opened = configured.port.is_set().then(|| listen(&configured.host, configured.port));
         let opened = opened.transpose().map_err(|e| {
             let port = configured.port;
-            StartError::Routes(format!("Error listening on leafnode port: {port} - {e}"))
+            StartError::Other(format!("Error listening on leafnode port: {port} - {e}"))
         })?;
         let address = opened.as_ref().map(|(_, address)| *address);
         if let Some(leafnodes) =
-            Leafnodes::new(self.connections(), options, address).map_err(StartError::Tls)?
+            Leafnodes::new(self.connections(), options, address).map_err(StartError::Other)?
         {
             let _ = self.connections().leafnodes.set(Arc::new(leafnodes));
         }
@@ -201,13 +188,11 @@ impl Server {
     /// Connects to the servers that this one is a leafnode of.
     pub(super) fn start_leafnodes(self: &Arc<Server>) -> io::Result<()> {
         let Some(leafnodes) = self.connections().leafnodes.get().cloned() else { return Ok(()) };
-        if let Some(acceptor) = &leafnodes.acceptor {
-            let on =
-                listen::host_port(&self.core().options().leafnode.host, acceptor.address.port());
-            let (level, line) = banner::listening(banner::Listener::Leafnode, &on);
-            self.core().log.at_level(level, format_args!("{line}"));
-        }
         let options = self.core().options();
+        if let Some(acceptor) = &leafnodes.acceptor {
+            let (host, port) = (&options.leafnode.host, acceptor.address.port());
+            self.announce_port(banner::Listener::Leafnode, host, port);
+        }
         let remotes = options.leafnode.remotes.iter().filter_map(|remote| remote.tls.as_ref());
         let mut remotes = remotes.chain(&options.leafnode.tls);
         self.warn_of_insecure_links("leafnodes", remotes.any(|tls| tls.insecure));
@@ -225,6 +210,11 @@ impl Server {
             self.start_leafnodes().map_err(|e| e.to_string())?;
         }
         Ok(())
+    }
+
+    /// Logs that a port is open.
+    pub(super) fn announce_port(&self, listener: banner::Listener, host: &str, port: u16) {
+        self.core().log.lines([banner::listening(listener, &listen::host_port(host, port))]);
     }
 
     /// Warns that certificate verification is disabled for this kind of link.

@@ -7,20 +7,12 @@ use crate::core::auth::Authenticator;
 use parking_lot::MutexGuard;
 use std::sync::Arc;
 
-/// The new options, and the TLS configurations and authenticator built from them.
-pub struct Replacement {
-    /// The options, with their defaults applied and validated.
-    pub options: Arc<Options>,
-    /// The client port's TLS configuration for new handshakes.
-    pub tls: Option<Arc<ServerTls>>,
-    /// The WebSocket port's TLS configuration.
-    pub websocket_tls: Option<Arc<ServerTls>>,
-    /// The MQTT port's TLS configuration.
-    pub mqtt_tls: Option<Arc<ServerTls>>,
-    /// The HTTP gateway's TLS configuration.
-    pub http_tls: Option<Arc<ServerTls>>,
-    /// Who may connect.
-    pub authenticator: Arc<Authenticator>,
+/// The TLS configurations for new handshakes on the ports for clients.
+pub(super) struct PortsTls {
+    pub client: Option<Arc<ServerTls>>,
+    pub websocket: Option<Arc<ServerTls>>,
+    pub mqtt: Option<Arc<ServerTls>>,
+    pub http: Option<Arc<ServerTls>>,
 }
 
 impl Server {
@@ -30,16 +22,16 @@ impl Server {
     }
 
     /// Replaces the options and everything built from them, for new connections.
-    pub fn replace(&self, new: Replacement) {
-        self.core().replace_options(new.options.clone(), new.authenticator);
-        self.connections().replace_tls(new.tls);
-        *self.connections().http_tls.write() = new.http_tls;
+    pub(super) fn replace(&self, options: Arc<Options>, tls: PortsTls, logins: Arc<Authenticator>) {
+        self.core().replace_options(options.clone(), logins);
+        self.connections().replace_tls(tls.client);
+        *self.connections().http_tls.write() = tls.http;
         self.core().authenticator().oidc().start(&self.core().log);
         if let Some(port) = self.connections().websocket() {
-            port.reconfigure(&new.options, new.websocket_tls);
+            port.reconfigure(&options, tls.websocket);
         }
         if let Some(hub) = self.connections().mqtt() {
-            hub.reconfigure(&new.options, new.mqtt_tls);
+            hub.reconfigure(&options, tls.mqtt);
         }
     }
 }

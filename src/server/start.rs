@@ -4,7 +4,7 @@ use super::reload::certificates::CertificateFiles;
 use super::reload::reload;
 use super::{Server, StartError};
 use crate::base::config::options::Options;
-use crate::base::listen::{self, listen};
+use crate::base::listen::listen;
 use crate::base::process::{banner, limits};
 use crate::base::tls::ServerTls;
 use crate::connections::server::Listener;
@@ -79,9 +79,7 @@ impl Server {
         if options.jetstream.enabled
             && accounts.any(|account| account.name == system && account.jetstream.is_some())
         {
-            return Err(StartError::Accounts(
-                crate::services::jetstream::NOT_FOR_SYSTEM.to_owned(),
-            ));
+            return Err(StartError::Other(crate::services::jetstream::NOT_FOR_SYSTEM.to_owned()));
         }
         self.services().run_jetstream().map_err(|e| StartError::JetStream(e.0))
     }
@@ -158,7 +156,6 @@ impl Server {
         self.core()
             .listens(address)
             .map_err(|e| StartError::Advertise(options.client_advertise.clone(), e))?;
-        let on = listen::host_port(&options.host, address.port());
         let tls = self.connections().tls();
         let facts = banner::ClientListenerFacts {
             proxy_protocol: options.proxy_protocol,
@@ -168,10 +165,8 @@ impl Server {
                 .as_ref()
                 .is_some_and(|tls| tls.handshake_first && tls.fallback.is_zero()),
         };
-        let announced = banner::listening(banner::Listener::Client, &on);
-        for (level, line) in std::iter::once(announced).chain(banner::client_listener(facts)) {
-            self.core().log.at_level(level, format_args!("{line}"));
-        }
+        self.announce_port(banner::Listener::Client, &options.host, address.port());
+        self.core().log.lines(banner::client_listener(facts));
         Ok(TcpListener::from_std(listener))
     }
 

@@ -204,7 +204,7 @@ pub(super) fn introduce(server: &ServerCore, options: &Options, log: &Logger) {
     let flags: Vec<(String, bool)> =
         options.feature_flags.iter().map(|(name, on)| (name.clone(), *on)).collect();
     let node = options.jetstream.enabled.then(|| node_hash(&info.server_name));
-    let lines = banner::head(&banner::HeadFacts {
+    log.lines(banner::head(&banner::HeadFacts {
         git: info.git_commit,
         build: info.go,
         cluster: Some(options.cluster.name.as_str()).filter(|name| !name.is_empty()),
@@ -212,14 +212,7 @@ pub(super) fn introduce(server: &ServerCore, options: &Options, log: &Logger) {
         node: node.as_deref(),
         id: &info.server_id,
         feature_flags: &flags,
-    });
-    say(log, lines);
-}
-
-fn say(log: &Logger, lines: Vec<banner::Line>) {
-    for (level, line) in lines {
-        log.at_level(level, format_args!("{line}"));
-    }
+    }));
 }
 
 /// Logs the notices and warnings about the configuration.
@@ -237,7 +230,7 @@ pub(super) fn announce(server: &ServerServices, options: &Options, log: &Logger)
             expires_at: claims.base.expires,
         })
         .collect();
-    let lines = banner::configuration(&banner::ConfigurationFacts {
+    log.lines(banner::configuration(&banner::ConfigurationFacts {
         plaintext_passwords: has_plaintext_password(options),
         profile_port: server.profiling_address().map(|address| address.port()),
         without_effect: &options.without_effect,
@@ -246,8 +239,7 @@ pub(super) fn announce(server: &ServerServices, options: &Options, log: &Logger)
         has_system_account: server.core().system_account().is_some(),
         max_payload: i64::from(options.max_payload),
         has_default_js_domain: !options.default_js_domain.is_empty(),
-    });
-    say(log, lines);
+    }));
     for error in server.core().authenticator().errors() {
         log.errorf(format_args!("{error}"));
     }

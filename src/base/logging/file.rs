@@ -74,11 +74,7 @@ impl RotatingFile {
         max_files: u64,
         opener: Opener,
     ) -> Result<Self, PathError> {
-        let (file, size) = opener(path).map_err(|error| PathError {
-            operation: "open",
-            path: path.into(),
-            error,
-        })?;
+        let (file, size) = opener(path).map_err(PathError::of("open", path))?;
         Ok(RotatingFile {
             path: path.to_path_buf(),
             opener,

@@ -146,8 +146,10 @@ impl ConnectionLabel {
 
     /// The line logged for a rate-limited statement; takes the key made by
     /// [`ConnectionLabel::limited_key`].
-    pub fn limited_line<'a>(&'a self, key: &'a str) -> impl Display + 'a {
-        LimitedLine { label: self, key }
+    pub fn limited_line(&self, key: &str) -> String {
+        let label = Some(&*self.text).filter(|text| !text.is_empty());
+        let user = self.user.as_deref().filter(|user| !user.is_empty());
+        [label, Some(key), user].into_iter().flatten().collect::<Vec<_>>().join(" - ")
     }
 
     /// The same as fields.
@@ -170,24 +172,6 @@ impl ConnectionLabel {
 impl Display for ConnectionLabel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
-    }
-}
-
-struct LimitedLine<'a> {
-    label: &'a ConnectionLabel,
-    key: &'a str,
-}
-
-impl Display for LimitedLine<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if !self.label.text.is_empty() {
-            write!(f, "{} - ", self.label.text)?;
-        }
-        f.write_str(self.key)?;
-        match self.label.user.as_deref() {
-            Some(user) if !user.is_empty() => write!(f, " - {user}"),
-            _ => Ok(()),
-        }
     }
 }
 
@@ -280,7 +264,7 @@ mod tests {
         let key = label.limited_key("maximum subscriptions");
         assert_eq!(key, "maximum subscriptions - Account:A");
         assert_eq!(
-            label.limited_line(&key).to_string(),
+            label.limited_line(&key),
             "127.0.0.1:51000 - cid:5 - maximum subscriptions - Account:A - user:joe"
         );
     }

@@ -217,17 +217,7 @@ impl LineFormat {
 
     /// The suffix of a rotated file: local time, dots between all parts, nine digits at the end.
     pub(super) fn backup_suffix(&self, now: SystemTime) -> String {
-        let at = self.stamps.civil(now, Zone::Local);
-        format!(
-            "{:04}.{:02}.{:02}.{:02}.{:02}.{:02}.{:09}",
-            at.year(),
-            at.month(),
-            at.day(),
-            at.hour(),
-            at.minute(),
-            at.second(),
-            at.subsec_nanosecond()
-        )
+        self.stamps.civil(now, Zone::Local).strftime("%Y.%m.%d.%H.%M.%S.%9f").to_string()
     }
 }
 
@@ -255,16 +245,7 @@ impl Stamps {
         if self.cached != key {
             let at = self.civil(now, zone);
             self.text.clear();
-            let rendered = write!(
-                self.text,
-                "{:04}/{:02}/{:02} {:02}:{:02}:{:02}.",
-                at.year(),
-                at.month(),
-                at.day(),
-                at.hour(),
-                at.minute(),
-                at.second()
-            );
+            let rendered = write!(self.text, "{}", at.strftime("%Y/%m/%d %H:%M:%S."));
             debug_assert!(rendered.is_ok(), "a vector accepts every write");
             self.cached = key;
         }

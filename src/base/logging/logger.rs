@@ -79,6 +79,7 @@ enum Sink {
     Syslog(Syslog),
 }
 
+#[derive(Default)]
 struct Destination {
     sink: Option<Sink>,
     options: LogOptions,
@@ -92,6 +93,7 @@ pub struct OpenedLog {
 }
 
 /// The server's log.
+#[derive(Default)]
 pub struct Logger {
     debug: AtomicBool,
     trace: AtomicBool,
@@ -101,12 +103,6 @@ pub struct Logger {
     destination: Mutex<Destination>,
     /// Replaces every configured destination.
     custom: Option<LogSink>,
-}
-
-impl Default for Logger {
-    fn default() -> Self {
-        Self::new()
-    }
 }
 
 /// Largest message buffer a thread keeps between lines.
@@ -125,19 +121,7 @@ impl fmt::Debug for Logger {
 impl Logger {
     /// A logger without destination: it drops everything until it is configured.
     pub fn new() -> Self {
-        Logger {
-            debug: AtomicBool::new(false),
-            trace: AtomicBool::new(false),
-            trace_verbose: AtomicBool::new(false),
-            shutting_down: AtomicBool::new(false),
-            limiter: StatementLimiter::new(),
-            custom: None,
-            destination: Mutex::new(Destination {
-                sink: None,
-                options: LogOptions::default(),
-                line: Vec::new(),
-            }),
-        }
+        Self::default()
     }
 
     /// A logger that passes all messages to `sink`; options only set its switches.
@@ -347,12 +331,13 @@ impl Logger {
     /// Logs at a level chosen at run time, honouring the switches. A fatal level logs the line
     /// without ending anything.
     pub fn at_level(&self, level: Level, message: fmt::Arguments<'_>) {
-        match level {
-            Level::Debug => self.debugf(message),
-            Level::Trace => self.tracef(message),
-            Level::Notice | Level::Warn | Level::Error | Level::Fatal => {
-                self.write(level, message);
-            }
+        self.about(level, &About::default(), message);
+    }
+
+    /// Logs prepared lines, each at its level.
+    pub fn lines(&self, lines: impl IntoIterator<Item = (Level, String)>) {
+        for (level, line) in lines {
+            self.at_level(level, format_args!("{line}"));
         }
     }
 

@@ -58,13 +58,8 @@ impl StatementLimiter {
 
     /// Forgets the statements logged at least [`TICK`] ago.
     pub fn tick(&self, now: Instant) {
-        self.tick_older_than(now, TICK);
-    }
-
-    /// Forgets the statements logged at least `age` ago.
-    pub fn tick_older_than(&self, now: Instant, age: Duration) {
         let mut seen = self.seen.lock();
-        seen.retain(|_, logged| now.saturating_duration_since(*logged) < age);
+        seen.retain(|_, logged| now.saturating_duration_since(*logged) < TICK);
     }
 }
 

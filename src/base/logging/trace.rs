@@ -43,13 +43,7 @@ impl Display for Operation<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} [{}", self.direction.arrow(), self.verb)?;
         if let Some(arguments) = self.arguments {
-            f.write_str(" ")?;
-            for chunk in arguments.utf8_chunks() {
-                f.write_str(chunk.valid())?;
-                if !chunk.invalid().is_empty() {
-                    f.write_str("\u{fffd}")?;
-                }
-            }
+            write!(f, " {}", String::from_utf8_lossy(arguments))?;
         }
         f.write_str("]")
     }

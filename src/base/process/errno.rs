@@ -6,7 +6,7 @@
 use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// An operation on a path that failed; shows as `<operation> <path>: <reason>`.
 #[derive(Debug, thiserror::Error)]
@@ -19,6 +19,13 @@ pub struct PathError {
     /// Why it failed.
     #[source]
     pub error: io::Error,
+}
+
+impl PathError {
+    /// For `map_err`: what an error of this operation on this path becomes.
+    pub(crate) fn of(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PathError {
+        move |error| PathError { operation, path: path.into(), error }
+    }
 }
 
 /// The text of an I/O error in the reference's words.

@@ -7,29 +7,22 @@ pub fn hostname() -> Option<String> {
     nix::unistd::gethostname().ok()?.into_string().ok()
 }
 
-/// An address of an interface.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct InterfaceAddress {
-    index: u32,
-    ip: IpAddr,
-}
-
 /// Every address of every interface, loopback and link-local included, by interface index.
 ///
 /// A process that may not ask (a sandbox without netlink) gets an empty list.
 pub fn interface_addresses() -> Vec<IpAddr> {
     let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Vec::new() };
-    let mut addresses: Vec<InterfaceAddress> = interfaces
+    let mut addresses: Vec<(u32, IpAddr)> = interfaces
         .filter_map(|interface| {
             let address = interface.address?;
             let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
             let ip = v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))?;
             let index = nix::net::if_::if_nametoindex(interface.interface_name.as_str());
-            Some(InterfaceAddress { index: index.unwrap_or(u32::MAX), ip })
+            Some((index.unwrap_or(u32::MAX), ip))
         })
         .collect();
-    addresses.sort_by_key(|address| address.index);
-    addresses.into_iter().map(|address| address.ip).collect()
+    addresses.sort_by_key(|(index, _)| *index);
+    addresses.into_iter().map(|(_, ip)| ip).collect()
 }
 
 /// Whether an address can be told to clients elsewhere: not unspecified, loopback, link-local,

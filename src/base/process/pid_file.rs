@@ -19,11 +19,10 @@ const PID_FILE_MODE: u32 = 0o600;
 /// When the file cannot be opened or written; at start the server then logs the fatal line
 /// `Could not write pidfile: <error>`.
 pub(crate) fn write(path: &Path, pid: u32) -> Result<(), PathError> {
-    let failed = |operation| move |error| PathError { operation, path: path.into(), error };
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(PID_FILE_MODE);
-    let mut file = options.open(path).map_err(failed("open"))?;
-    file.write_all(pid.to_string().as_bytes()).map_err(failed("write"))
+    let mut file = options.open(path).map_err(PathError::of("open", path))?;
+    file.write_all(pid.to_string().as_bytes()).map_err(PathError::of("write", path))
 }
 
 #[cfg(test)]

@@ -2,9 +2,9 @@
 //! its ports. It is written once all the listeners it names are up and removed on shutdown.
 
 use parser::compat::json_write;
-use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use serde::Serialize;
 
@@ -53,9 +53,9 @@ pub(crate) fn path(directory: &Path, argv0: &str, pid: u32) -> PathBuf {
 /// # Errors
 /// When it cannot be written; logged as `Error writing ports file (<path>): <error>`.
 pub(crate) fn write(path: &Path, ports: &Ports) -> Result<(), PathError> {
-    let failed = |operation| move |error| PathError { operation, path: path.into(), error };
-    let json = json_write::to_vec(ports).map_err(|error| failed("write")(error.into()))?;
-    fs::write(path, json).map_err(failed("open"))
+    let json =
+        json_write::to_vec(ports).map_err(io::Error::from).map_err(PathError::of("write", path))?;
+    fs::write(path, json).map_err(PathError::of("open", path))
 }
 
 /// Removes the file.
@@ -63,11 +63,7 @@ pub(crate) fn write(path: &Path, ports: &Ports) -> Result<(), PathError> {
 /// # Errors
 /// When it cannot be removed; logged as `Error cleaning up ports file <path>: <error>`.
 pub(crate) fn remove(path: &Path) -> Result<(), PathError> {
-    fs::remove_file(path).map_err(|error| PathError {
-        operation: "remove",
-        path: path.into(),
-        error,
-    })
+    fs::remove_file(path).map_err(PathError::of("remove", path))
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! Reloads certificates as soon as their files change. Unlike with the reference, renewing them
 //! needs no configuration reload.
 
-use super::{LinksTls, made_http_tls, made_mqtt_tls, made_websocket_tls, make_tls, restart_ocsp};
+use super::{LinksTls, make_tls, restart_ocsp};
 use crate::base::config::environment::ProcessEnvironment;
 use crate::base::config::options::Options;
 use crate::base::config::options::tls::TlsOptions;
-use crate::server::{Replacement, Server};
+use crate::server::Server;
+use crate::server::replace::PortsTls;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
@@ -87,20 +88,11 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
         true => server.connections().tls(),
         false => make_tls(server.connections(), new.tls.as_ref(), &new)?,
     };
-    let websocket_tls = made_websocket_tls(server, &old, &new)?;
-    let mqtt_tls = made_mqtt_tls(server, &old, &new)?;
-    let http_tls = made_http_tls(server, &old, &new)?;
+    let tls = PortsTls::new(server.connections(), tls, &old, &new)?;
     let links_changed = link_blocks(&old).ne(link_blocks(&new));
     let links_tls = links_changed.then(|| LinksTls::new(server.connections(), &new)).transpose()?;
     let before = server.connections().all_tls();
-    server.replace(Replacement {
-        options: Arc::new(new),
-        tls,
-        websocket_tls,
-        mqtt_tls,
-        http_tls,
-        authenticator: server.core().authenticator(),
-    });
+    server.replace(Arc::new(new), tls, server.core().authenticator());
     if let Some(tls) = links_tls {
         tls.apply(server.connections(), &server.core().options());
     }

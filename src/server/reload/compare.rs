@@ -16,7 +16,7 @@ use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::text::duration;
 use crate::base::config::url::Url;
 use std::collections::BTreeMap;
-use std::fmt::{self, Display};
+use std::fmt::Display;
 use std::time::Duration;
 
 /// Facts about the running server that its options do not show.
@@ -42,35 +42,22 @@ fn fixed_duration(field: &str, old: Duration, new: Duration) -> Result<(), Strin
     if old == new { Ok(()) } else { Err(refused(field, duration(old), duration(new))) }
 }
 
-/// A list as the reference prints one.
-struct List<'a, T>(&'a [T]);
-
-impl<T: Display> Display for List<'_, T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("[")?;
-        for (at, item) in self.0.iter().enumerate() {
-            if at > 0 {
-                f.write_str(" ")?;
-            }
-            item.fmt(f)?;
-        }
-        f.write_str("]")
-    }
+/// A map as the reference prints one.
+fn map_text(map: &BTreeMap<String, impl Display>) -> String {
+    let entries: Vec<String> = map.iter().map(|(key, value)| format!("{key}:{value}")).collect();
+    format!("map[{}]", entries.join(" "))
 }
 
-/// A map as the reference prints one.
-struct Map<'a, T>(&'a BTreeMap<String, T>);
+/// The changes found so far.
+struct Changes(Vec<Change>);
 
-impl<T: Display> Display for Map<'_, T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("map[")?;
-        for (at, (key, value)) in self.0.iter().enumerate() {
-            if at > 0 {
-                f.write_str(" ")?;
-            }
-            write!(f, "{key}:{value}")?;
-        }
-        f.write_str("]")
+impl Changes {
+    fn push(&mut self, change: Change) {
+        self.0.push(change);
+    }
+
+    fn push_if(&mut self, differs: bool, change: Change) {
+        self.0.extend(differs.then_some(change));
     }
 }
 
@@ -117,7 +104,7 @@ fn handshake(tls: &TlsOptions) -> TlsOptions {
 /// # Errors
 /// Returns a message for the operator that names the first unsupported change.
 pub fn compare(old: &Options, new: &Options, running: Running) -> Result<Vec<Change>, String> {
-    let mut changes = Vec::new();
+    let mut changes = Changes(Vec::new());
     listening(old, new, running, &mut changes)?;
     authentication(old, new, &mut changes)?;
     limits(old, new, &mut changes)?;
@@ -127,24 +114,21 @@ pub fn compare(old: &Options, new: &Options, running: Running) -> Result<Vec<Cha
     tls(old, new, &mut changes)?;
     rest(old, new, &mut changes)?;
     extensions(old, new, &mut changes)?;
-    Ok(changes)
+    Ok(changes.0)
 }
 
 /// Options that the reference does not have.
-fn extensions(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), String> {
+fn extensions(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     let (was, is) = (&old.http_gateway, &new.http_gateway);
     fixed_fields!("HTTPGateway", was, is, "Host" host, "Port" port,);
     // Connections that are being accepted have decided already whether they wait for a handshake.
     fixed("HTTPGatewayTLS", &was.tls.is_some(), &is.tls.is_some())?;
     fixed("UnixSocket", &old.unix_socket, &new.unix_socket)?;
     fixed_fields!("Websocket", old.websocket, new.websocket, "AuthorizationHeader" authorization_header,);
-    let all = [
-        (old.read_permissions != new.read_permissions, Change::ReadPermissions),
-        (old.rate_limit != new.rate_limit, Change::RateLimit),
-        (old.oidc != new.oidc, Change::Oidc),
-        (was != is, Change::HttpGateway),
-    ];
-    changes.extend(all.into_iter().filter_map(|(differs, change)| differs.then_some(change)));
+    changes.push_if(old.read_permissions != new.read_permissions, Change::ReadPermissions);
+    changes.push_if(old.rate_limit != new.rate_limit, Change::RateLimit);
+    changes.push_if(old.oidc != new.oidc, Change::Oidc);
+    changes.push_if(was != is, Change::HttpGateway);
     Ok(())
 }
 
@@ -152,7 +136,7 @@ fn listening(
     old: &Options,
     new: &Options,
     running: Running,
-    changes: &mut Vec<Change>,
+    changes: &mut Changes,
 ) -> Result<(), String> {
     fixed("ServerName", &old.server_name, &new.server_name)?;
     fixed("Host", &old.host, &new.host)?;
@@ -168,34 +152,23 @@ fn listening(
         }
         changes.push(Change::ClientAdvertise);
     }
-    let mut switch = |old: bool, new: bool, change: Change| {
-        if old != new {
-            changes.push(change);
-        }
-    };
-    switch(old.trace, new.trace, Change::Trace);
-    switch(old.debug, new.debug, Change::Debug);
-    switch(old.trace_verbose, new.trace_verbose, Change::TraceVerbose);
-    switch(old.trace_headers, new.trace_headers, Change::TraceHeaders);
+    changes.push_if(old.trace != new.trace, Change::Trace);
+    changes.push_if(old.debug != new.debug, Change::Debug);
+    changes.push_if(old.trace_verbose != new.trace_verbose, Change::TraceVerbose);
+    changes.push_if(old.trace_headers != new.trace_headers, Change::TraceHeaders);
     fixed("NoSublistCache", &old.no_sublist_cache, &new.no_sublist_cache)?;
     fixed("NoHeaderSupport", &old.no_header_support, &new.no_header_support)?;
-    switch(old.logtime, new.logtime, Change::Logtime);
-    switch(old.logtime_utc, new.logtime_utc, Change::LogtimeUtc);
-    if old.log_format != new.log_format {
-        changes.push(Change::LogFormat);
-    }
-    if old.max_connections != new.max_connections {
-        changes.push(Change::MaxConnections);
-    }
+    changes.push_if(old.logtime != new.logtime, Change::Logtime);
+    changes.push_if(old.logtime_utc != new.logtime_utc, Change::LogtimeUtc);
+    changes.push_if(old.log_format != new.log_format, Change::LogFormat);
+    changes.push_if(old.max_connections != new.max_connections, Change::MaxConnections);
     fixed("MaxSubs", &old.max_subscriptions, &new.max_subscriptions)?;
     fixed("MaxSubTokens", &old.max_sub_tokens, &new.max_sub_tokens)
 }
 
-fn authentication(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), String> {
+fn authentication(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     let by_nkey = |o: &Options| sorted(&o.nkeys, |user| user.nkey.clone());
-    if by_nkey(old) != by_nkey(new) {
-        changes.push(Change::Nkeys);
-    }
+    changes.push_if(by_nkey(old) != by_nkey(new), Change::Nkeys);
     // Users and accounts are not compared: every reload rechecks all connections.
     changes.push(Change::Users);
     changes.push(Change::Accounts);
@@ -206,56 +179,34 @@ fn authentication(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Re
             return Err(refused("NoAuthUser", &old.no_auth_user, &new.no_auth_user));
         }
     }
-    if old.default_sentinel != new.default_sentinel {
-        changes.push(Change::DefaultSentinel);
-    }
+    changes.push_if(old.default_sentinel != new.default_sentinel, Change::DefaultSentinel);
     let (was, is) = (system_account(old), new.system_account.as_str());
     if was != is && !(was == DEFAULT_SYSTEM_ACCOUNT && is.is_empty()) {
         return Err(refused("SystemAccount", was, is));
     }
     fixed("NoSystemAccount", &old.no_system_account, &new.no_system_account)?;
-    if old.username != new.username {
-        changes.push(Change::Username);
-    }
-    if old.password != new.password {
-        changes.push(Change::Password);
-    }
+    changes.push_if(old.username != new.username, Change::Username);
+    changes.push_if(old.password != new.password, Change::Password);
     fixed("ProxyRequired", &old.proxy_required, &new.proxy_required)?;
     fixed("ProxyProtocol", &old.proxy_protocol, &new.proxy_protocol)?;
-    if old.authorization != new.authorization {
-        changes.push(Change::Token);
-    }
+    changes.push_if(old.authorization != new.authorization, Change::Token);
     if old.auth_callout != new.auth_callout {
-        let shown = |is: bool| if is { "{configured}" } else { "<nil>" };
-        return Err(refused(
-            "AuthCallout",
-            shown(old.auth_callout.is_some()),
-            shown(new.auth_callout.is_some()),
-        ));
+        let shown = |o: &Options| if o.auth_callout.is_some() { "{configured}" } else { "<nil>" };
+        return Err(refused("AuthCallout", shown(old), shown(new)));
     }
     Ok(())
 }
 
-fn limits(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), String> {
-    if old.ping_interval != new.ping_interval {
-        changes.push(Change::PingInterval);
-    }
-    if old.ping_max != new.ping_max {
-        changes.push(Change::PingMax);
-    }
+fn limits(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
+    changes.push_if(old.ping_interval != new.ping_interval, Change::PingInterval);
+    changes.push_if(old.ping_max != new.ping_max, Change::PingMax);
     fixed("HTTPHost", &old.http_host, &new.http_host)?;
     fixed("HTTPPort", &old.http_port, &new.http_port)?;
     fixed("HTTPBasePath", &old.http_base_path, &new.http_base_path)?;
     fixed("HTTPSPort", &old.https_port, &new.https_port)?;
-    if old.auth_timeout != new.auth_timeout {
-        changes.push(Change::AuthTimeout);
-    }
-    if old.max_control_line != new.max_control_line {
-        changes.push(Change::MaxControlLine);
-    }
-    if old.max_payload != new.max_payload {
-        changes.push(Change::MaxPayload);
-    }
+    changes.push_if(old.auth_timeout != new.auth_timeout, Change::AuthTimeout);
+    changes.push_if(old.max_control_line != new.max_control_line, Change::MaxControlLine);
+    changes.push_if(old.max_payload != new.max_payload, Change::MaxPayload);
     fixed("MaxPending", &old.max_pending, &new.max_pending)?;
     if old.no_fast_producer_stall != new.no_fast_producer_stall {
         changes.push(Change::NoFastProducerStall);
@@ -263,20 +214,12 @@ fn limits(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(),
     Ok(())
 }
 
-fn links(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), String> {
+fn links(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     let (was, is) = (&old.cluster, &new.cluster);
     if was != is {
-        if was.host != is.host {
-            let (was, is) = (&was.host, &is.host);
-            return Err(format!(
-                "config reload not supported for cluster host: old={was}, new={is}"
-            ));
-        }
-        if was.port != is.port && !is.port.is_random() {
-            let (was, is) = (was.port, is.port);
-            return Err(format!(
-                "config reload not supported for cluster port: old={was}, new={is}"
-            ));
+        fixed("cluster host", &was.host, &is.host)?;
+        if !is.port.is_random() {
+            fixed("cluster port", &was.port, &is.port)?;
         }
         if !is.advertise.is_empty() {
             let text = &is.advertise;
@@ -356,7 +299,7 @@ fn jetstream(
     old: &Options,
     new: &Options,
     running: Running,
-    changes: &mut Vec<Change>,
+    changes: &mut Changes,
 ) -> Result<(), String> {
     let (was, is) = (&old.jetstream, &new.jetstream);
     if was.enabled != is.enabled || (is.enabled && !running.jetstream) {
@@ -446,7 +389,7 @@ fn jetstream(
     fixed_duration("SyncInterval", was.sync_interval, is.sync_interval)?;
     fixed("SyncAlways", &was.sync_always, &is.sync_always)?;
     if old.default_js_domain != new.default_js_domain {
-        let (was, is) = (Map(&old.default_js_domain), Map(&new.default_js_domain));
+        let (was, is) = (map_text(&old.default_js_domain), map_text(&new.default_js_domain));
         return Err(refused("JsAccDefaultDomain", was, is));
     }
     let (was, is) = (&old.websocket, &new.websocket);
@@ -465,36 +408,27 @@ fn jetstream(
         "TLSTimeout" tls_timeout, "JSAPITimeout" js_api_timeout,
         "RejectQoS2Pub" reject_qos2_publish, "DowngradeQoS2Sub" downgrade_qos2_subscribe,
     );
-    if was != is {
-        changes.push(Change::Mqtt);
-    }
+    changes.push_if(was != is, Change::Mqtt);
     Ok(())
 }
 
-fn process(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), String> {
+fn process(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     fixed("ProfPort", &old.prof_port, &new.prof_port)?;
-    let mut differs = |differs: bool, change: Change| {
-        if differs {
-            changes.push(change);
-        }
-    };
-    differs(old.prof_block_rate != new.prof_block_rate, Change::ProfBlockRate);
-    differs(old.pid_file != new.pid_file, Change::PidFile);
-    differs(old.ports_file_dir != new.ports_file_dir, Change::PortsFileDir);
-    differs(old.log_file != new.log_file, Change::LogFile);
+    changes.push_if(old.prof_block_rate != new.prof_block_rate, Change::ProfBlockRate);
+    changes.push_if(old.pid_file != new.pid_file, Change::PidFile);
+    changes.push_if(old.ports_file_dir != new.ports_file_dir, Change::PortsFileDir);
+    changes.push_if(old.log_file != new.log_file, Change::LogFile);
     fixed("LogSizeLimit", &old.log_size_limit, &new.log_size_limit)?;
     fixed("LogMaxFiles", &old.log_max_files, &new.log_max_files)?;
-    differs(old.syslog != new.syslog, Change::Syslog);
-    differs(old.remote_syslog != new.remote_syslog, Change::RemoteSyslog);
+    changes.push_if(old.syslog != new.syslog, Change::Syslog);
+    changes.push_if(old.remote_syslog != new.remote_syslog, Change::RemoteSyslog);
     let by_text = |o: &Options| sorted(&o.routes, Url::to_string);
-    differs(by_text(old) != by_text(new), Change::Routes);
+    changes.push_if(by_text(old) != by_text(new), Change::Routes);
     Ok(())
 }
 
-fn tls(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), String> {
-    if old.tls_timeout != new.tls_timeout {
-        changes.push(Change::TlsTimeout);
-    }
+fn tls(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
+    changes.push_if(old.tls_timeout != new.tls_timeout, Change::TlsTimeout);
     let none = TlsOptions::default();
     let was = old.tls.as_ref().unwrap_or(&none);
     let is = new.tls.as_ref().unwrap_or(&none);
@@ -502,23 +436,17 @@ fn tls(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), St
     if old.tls.as_ref().map(handshake) != new.tls.as_ref().map(handshake) {
         changes.push(Change::Tls);
     }
-    if was.pinned_certs != is.pinned_certs {
-        changes.push(Change::TlsPinnedCerts);
-    }
+    changes.push_if(was.pinned_certs != is.pinned_certs, Change::TlsPinnedCerts);
     fixed("TLSRateLimit", &was.connection_rate_limit, &is.connection_rate_limit)?;
-    if was.handshake_first != is.handshake_first {
-        changes.push(Change::TlsHandshakeFirst);
-    }
+    changes.push_if(was.handshake_first != is.handshake_first, Change::TlsHandshakeFirst);
     if was.handshake_first_fallback != is.handshake_first_fallback {
         changes.push(Change::TlsHandshakeFirstFallback);
     }
     fixed("AllowNonTLS", &old.allow_non_tls, &new.allow_non_tls)
 }
 
-fn rest(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), String> {
-    if old.write_deadline != new.write_deadline {
-        changes.push(Change::WriteDeadline);
-    }
+fn rest(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
+    changes.push_if(old.write_deadline != new.write_deadline, Change::WriteDeadline);
     if old.write_timeout != new.write_timeout {
         // The default has no name here.
         let name = |text: String| if text == "default" { String::new() } else { text };
@@ -528,13 +456,12 @@ fn rest(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), S
     fixed("MaxClosedClients", &old.max_closed_clients, &new.max_closed_clients)?;
     fixed_duration("LameDuckDuration", old.lame_duck_duration, new.lame_duck_duration)?;
     fixed_duration("LameDuckGracePeriod", old.lame_duck_grace_period, new.lame_duck_grace_period)?;
-    if old.max_traced_msg_len != new.max_traced_msg_len {
-        changes.push(Change::MaxTracedMsgLen);
-    }
+    changes.push_if(old.max_traced_msg_len != new.max_traced_msg_len, Change::MaxTracedMsgLen);
     // In operator mode the trusted keys derive from the operators, so report the operators instead.
     let by_operators = !old.operators.is_empty() && !old.trusted_keys.is_empty();
     if !by_operators && old.trusted_keys != new.trusted_keys {
-        return Err(refused("TrustedKeys", List(&old.trusted_keys), List(&new.trusted_keys)));
+        let keys = |o: &Options| format!("[{}]", o.trusted_keys.join(" "));
+        return Err(refused("TrustedKeys", keys(old), keys(new)));
     }
     if old.operators != new.operators {
         let names = |o: &Options| format!("[{} operators]", o.operators.len());
@@ -544,30 +471,24 @@ fn rest(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), S
         let text = "config reload does not support moving to or from an account resolver";
         return Err(text.to_owned());
     }
-    if old.account_resolver != new.account_resolver {
-        changes.push(Change::Accounts);
-    }
-    if old.account_resolver_tls != new.account_resolver_tls {
-        changes.push(Change::Accounts);
-    }
+    changes.push_if(old.account_resolver != new.account_resolver, Change::Accounts);
+    changes.push_if(old.account_resolver_tls != new.account_resolver_tls, Change::Accounts);
     if old.connect_error_reports != new.connect_error_reports {
         changes.push(Change::ConnectErrorReports);
     }
     if old.reconnect_error_reports != new.reconnect_error_reports {
         changes.push(Change::ReconnectErrorReports);
     }
-    if old.server_tags != new.server_tags {
-        changes.push(Change::Tags);
-    }
-    if old.server_metadata != new.server_metadata {
-        changes.push(Change::Metadata);
-    }
+    changes.push_if(old.server_tags != new.server_tags, Change::Tags);
+    changes.push_if(old.server_metadata != new.server_metadata, Change::Metadata);
     if old.feature_flags != new.feature_flags {
-        return Err(refused("FeatureFlags", Map(&old.feature_flags), Map(&new.feature_flags)));
+        return Err(refused(
+            "FeatureFlags",
+            map_text(&old.feature_flags),
+            map_text(&new.feature_flags),
+        ));
     }
-    if old.ocsp != new.ocsp {
-        changes.push(Change::Ocsp);
-    }
+    changes.push_if(old.ocsp != new.ocsp, Change::Ocsp);
     let trusted = |o: &Options| o.proxies.as_ref().map_or_else(Vec::new, |p| p.trusted.clone());
     let (was, is) = (trusted(old), trusted(new));
     let removed: Vec<String> = was.iter().filter(|key| !is.contains(key)).cloned().collect();
@@ -575,9 +496,7 @@ fn rest(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), S
     if !removed.is_empty() || !added.is_empty() {
         changes.push(Change::Proxies { removed, added });
     }
-    if old.ocsp_cache != new.ocsp_cache {
-        changes.push(Change::OcspCache);
-    }
+    changes.push_if(old.ocsp_cache != new.ocsp_cache, Change::OcspCache);
     Ok(())
 }
 

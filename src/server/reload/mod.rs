@@ -34,8 +34,9 @@ use crate::connections::server::Reloaded;
 use crate::connections::server::ServerConnections;
 use crate::core::auth::Authenticator;
 use crate::core::server::ServerCore;
+use crate::server::Server;
+use crate::server::replace::PortsTls;
 use crate::server::startup::log_options;
-use crate::server::{Replacement, Server};
 use crate::services::operator::resolver::Resolver;
 use ::jetstream::config::StorageType;
 use change::Change;
@@ -80,9 +81,7 @@ pub(super) fn reload_from(
         None
     };
     let tls = made_tls(server, &old, &new, &changes)?;
-    let websocket_tls = made_websocket_tls(server, &old, &new)?;
-    let mqtt_tls = made_mqtt_tls(server, &old, &new)?;
-    let http_tls = made_http_tls(server, &old, &new)?;
+    let tls = PortsTls::new(server.connections(), tls, &old, &new)?;
     let links_tls = LinksTls::new(server.connections(), &new)?;
     let resolver = if old.account_resolver != new.account_resolver
         || old.account_resolver_tls != new.account_resolver_tls
@@ -103,14 +102,7 @@ pub(super) fn reload_from(
     };
     // From here on nothing fails.
     let before = server.connections().all_tls();
-    server.replace(Replacement {
-        options: new.clone(),
-        tls,
-        websocket_tls,
-        mqtt_tls,
-        http_tls,
-        authenticator: Arc::new(authenticator),
-    });
+    server.replace(new.clone(), tls, Arc::new(authenticator));
     for change in &changes {
         apply(server, change, &old, &new);
     }
@@ -284,43 +276,33 @@ fn made_tls(
     make_tls(server.connections(), new.tls.as_ref(), new)
 }
 
-/// Like `made_tls`, for the WebSocket port.
-fn made_websocket_tls(
-    server: &Server,
-    old: &Options,
-    new: &Options,
-) -> Result<Option<Arc<ServerTls>>, String> {
-    let Some(port) = server.connections().websocket() else { return Ok(None) };
-    if old.websocket.tls == new.websocket.tls && !is_stapled(port.tls(), old, new) {
-        return Ok(port.tls());
+impl PortsTls {
+    /// Like `made_tls`, which has made that of the `client` port, for the other ports.
+    fn new(
+        server: &ServerConnections,
+        client: Option<Arc<ServerTls>>,
+        old: &Options,
+        new: &Options,
+    ) -> Result<PortsTls, String> {
+        let made =
+            |present: Option<Arc<ServerTls>>, was: &Option<TlsOptions>, is: &Option<TlsOptions>| {
+                if was == is && !is_stapled(present.clone(), old, new) {
+                    return Ok(present);
+                }
+                make_tls(server, is.as_ref(), new)
+            };
+        let websocket = match server.websocket() {
+            Some(port) => made(port.tls(), &old.websocket.tls, &new.websocket.tls)?,
+            None => None,
+        };
+        let mqtt = match server.mqtt() {
+            Some(hub) => made(hub.tls(), &old.mqtt.tls, &new.mqtt.tls)?,
+            None => None,
+        };
+        let http = server.tls_for(ConnectionType::Http);
+        let http = made(http, &old.http_gateway.tls, &new.http_gateway.tls)?;
+        Ok(PortsTls { client, websocket, mqtt, http })
     }
-    make_tls(server.connections(), new.websocket.tls.as_ref(), new)
-}
-
-/// Like `made_tls`, for the MQTT port.
-fn made_mqtt_tls(
-    server: &Server,
-    old: &Options,
-    new: &Options,
-) -> Result<Option<Arc<ServerTls>>, String> {
-    let Some(hub) = server.connections().mqtt() else { return Ok(None) };
-    if old.mqtt.tls == new.mqtt.tls && !is_stapled(hub.tls(), old, new) {
-        return Ok(hub.tls());
-    }
-    make_tls(server.connections(), new.mqtt.tls.as_ref(), new)
-}
-
-/// Like `made_tls`, for the HTTP gateway.
-fn made_http_tls(
-    server: &Server,
-    old: &Options,
-    new: &Options,
-) -> Result<Option<Arc<ServerTls>>, String> {
-    let tls = server.connections().tls_for(ConnectionType::Http);
-    if old.http_gateway.tls == new.http_gateway.tls && !is_stapled(tls.clone(), old, new) {
-        return Ok(tls);
-    }
-    make_tls(server.connections(), new.http_gateway.tls.as_ref(), new)
 }
 
 /// Whether OCSP stapling is or was in use.

@@ -108,13 +108,8 @@ fn addresses(options: &Options) -> Vec<Finding> {
         }
         // Bind a random port to check that the host is local; the server to be replaced may hold
         // the configured port.
-        let possible = match port.to_bind() {
-            Some(_) => listen(host, Port::RANDOM).err(),
-            None => listen(host, port).err(),
-        };
-        if let Some(error) = possible {
-            let error = StartError::Listen(error);
-            found.push(Finding::new(about, error));
+        if let Err(error) = listen(host, port.to_bind().map_or(port, |_| Port::RANDOM)) {
+            found.push(Finding::new(about, StartError::Listen(error)));
         }
         let taken = listeners.iter().take(n).find(|(_, _, other, same)| {
             *same == port && (*other == host || is_any(other) || is_any(host))

@@ -131,10 +131,6 @@ pub fn recover(startup: Startup) -> Exit {
     Exit { stdout: lines.into_iter().map(|line| line + "\n").collect(), ..exit }
 }
 
-fn is_clustered(options: &Options) -> bool {
-    options.cluster.port.is_set() || options.gateway.port.is_set()
-}
-
 fn configuration(options: &Options, notes: &mut Notes) {
     if has_plaintext_password(options) {
         let text = "passwords stand in the configuration as plain text; use bcrypt hashes or nkeys";
@@ -215,12 +211,12 @@ fn jetstream(options: &Options, notes: &mut Notes) {
         let text = "a publish is acknowledged after it is synced, so a client that sends one at a time waits \
                     for the disk; `sync_interval: \"2m\"` acknowledges before, as a Go server does";
         notes.add(Kind::Differs, SYNC_KEYS, text);
-    } else if is_clustered(options) && settings::commit(o).interval().is_some() {
+    } else if options.is_clustered() && settings::commit(o).interval().is_some() {
         let text = "replicated messages are acknowledged before they are synced, as by a Go server; a \
                     replica that is killed with unsynced ones votes in full only when it has caught up";
         notes.add(Kind::Differs, SYNC_KEYS, text);
     }
-    if is_clustered(options) && !o.sync_always {
+    if options.is_clustered() && !o.sync_always {
         let text = "Go servers confirm replicated messages before they sync them; restart them with \
                     `sync_interval: always` if a power loss must lose nothing while the cluster is mixed";
         notes.add(Kind::Unwise, SYNC_KEYS, text);
@@ -268,7 +264,7 @@ fn assets(survey: &Survey, options: &Options, notes: &mut Notes) {
         let name = &stream.asset.name;
         match &stream.asset.config {
             Config::Encrypted => encrypted += 1,
-            Config::Plain(fields) if fields.num_replicas > 1 && !is_clustered(options) => {
+            Config::Plain(fields) if fields.num_replicas > 1 && !options.is_clustered() => {
                 let text = format!("a single Go server does not open {name} with several replicas");
                 notes.add(Kind::WayBack, "", &text);
             }

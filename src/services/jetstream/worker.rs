@@ -322,9 +322,7 @@ fn announce(server: &ServerServices, settings: &Settings) {
         api_level: API_LEVEL,
         sync_interval: settings.guarantees.commit.interval(),
     };
-    for (level, line) in banner::jetstream(&facts) {
-        server.core().log.at_level(level, format_args!("{line}"));
-    }
+    server.core().log.lines(banner::jetstream(&facts));
 }
 
 impl WorkerPool {
