@@ -200,14 +200,7 @@ impl Definition {
                 if self.service_exports.iter().any(covered) {
                     continue;
                 }
-                self.service_exports.push(Arc::new(ServiceExport {
-                    subject: subject.to_owned(),
-                    response_type,
-                    response_threshold: DEFAULT_RESPONSE_THRESHOLD,
-                    latency: None,
-                    allow_trace: false,
-                    terms: ExportAuth { token_position, ..ExportAuth::default() },
-                }));
+                self.service_exports.push(system_export(subject, response_type, token_position));
             }
             if is_token {
                 self.service_imports.push(Wanted::automatic(own_info));
@@ -243,25 +236,14 @@ impl Definition {
     pub(super) fn add_jetstream_api(&mut self, account: &str, system: &str) {
         const API: &str = "$JS.API.>";
         if account == system && !self.service_exports.iter().any(|export| export.subject == API) {
-            self.service_exports.push(Arc::new(ServiceExport {
-                subject: API.to_owned(),
-                response_type: ResponseType::Singleton,
-                response_threshold: DEFAULT_RESPONSE_THRESHOLD,
-                latency: None,
-                allow_trace: false,
-                terms: ExportAuth::default(),
-            }));
+            self.service_exports.push(system_export(API, ResponseType::Singleton, 0));
         }
         let uses_other_api =
             |w: &Wanted<ServiceImport>| is_subset_match(b"$JS.API.INFO", w.import.to.as_bytes());
         if account != system && !self.service_imports.iter().any(uses_other_api) {
             let (account, subject, to) = (system.to_owned(), API.to_owned(), API.to_owned());
-            self.service_imports.push(Wanted::automatic(ServiceImport {
-                account,
-                subject,
-                to,
-                share: true,
-            }));
+            let import = ServiceImport { account, subject, to, share: true };
+            self.service_imports.push(Wanted::automatic(import));
         }
     }
 
@@ -295,6 +277,18 @@ impl Definition {
         let streams = self.stream_imports.iter().map(|w| w.import.account.as_str());
         streams.chain(self.service_imports.iter().map(|w| w.import.account.as_str()))
     }
+}
+
+/// A service that the server exports from the system account.
+fn system_export(subject: &str, response_type: ResponseType, position: u64) -> Arc<ServiceExport> {
+    Arc::new(ServiceExport {
+        subject: subject.to_owned(),
+        response_type,
+        response_threshold: DEFAULT_RESPONSE_THRESHOLD,
+        latency: None,
+        allow_trace: false,
+        terms: ExportAuth { token_position: position, ..ExportAuth::default() },
+    })
 }
 
 fn reuse<T: PartialEq>(exports: &mut [Arc<T>], before: &[Arc<T>], of: fn(&T) -> &str) {

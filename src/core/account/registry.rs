@@ -101,12 +101,10 @@ impl Accounts {
                 Some(account)
             }
             None if o.no_system_account || with_operators => None,
-            None => Some(
-                by_name
-                    .entry(SYSTEM_ACCOUNT.to_owned())
-                    .or_insert_with(|| empty(SYSTEM_ACCOUNT))
-                    .clone(),
-            ),
+            None => {
+                let entry = by_name.entry(SYSTEM_ACCOUNT.to_owned());
+                Some(entry.or_insert_with(|| empty(SYSTEM_ACCOUNT)).clone())
+            }
         };
         let accounts = Accounts {
             by_name: RwLock::new(by_name),
@@ -314,10 +312,6 @@ impl Accounts {
         let _changing = self.changing.lock();
         let system = self.system.as_ref().map_or_else(String::new, |system| system.name.clone());
         self.domain.set(system, to_system, to_others);
-        self.renew_mappings();
-    }
-
-    fn renew_mappings(&self) {
         for account in self.all() {
             account.set_mappings(account.mappings().map(|mappings| Mappings::clone(&mappings)));
         }
@@ -404,9 +398,9 @@ mod tests {
         });
         let response = Response::new(&b, &a, b"inbox", &export, std::time::Instant::now());
         a.responses(1).expect(response, 1).unwrap();
-        assert_eq!(b.awaited_replies(), 1);
+        assert_eq!(b.reply_index.len(), 1);
         accounts.configure(&options(&["B"])).unwrap();
-        assert_eq!(b.awaited_replies(), 0);
+        assert_eq!(b.reply_index.len(), 0);
         assert!(a.existing_responses().unwrap().is_empty());
     }
 

@@ -100,11 +100,6 @@ fn literal_prefix(subject: &[u8]) -> &[u8] {
 }
 
 impl Account {
-    /// The number of responses that its connections await from services of other accounts.
-    pub fn awaited_replies(&self) -> usize {
-        self.reply_index.len()
-    }
-
     /// After a subscription to `subject` has ended, drops the awaited responses that have no
     /// interest left.
     #[inline]

@@ -165,36 +165,25 @@ pub(super) fn link(
     let known: HashMap<(u32, &[u8]), &Arc<StreamImport>> = of_before.collect();
     let mut made: Made<StreamImport> = Made::new();
     for import in &definition.stream_imports {
-        let Some(exporter) = find(&import.import.account) else {
-            linked.unlinked.push(missing(
-                account,
-                ShareKind::Stream,
-                &import.import.account,
-                &import.import.subject,
-            ));
+        let wanted = &import.import;
+        let failed =
+            |why| unlinked(account, ShareKind::Stream, &wanted.account, &wanted.subject, why);
+        let Some(exporter) = find(&wanted.account) else {
+            linked.unlinked.push(failed(None));
             continue;
         };
-        let there = import.import.subject.as_bytes();
+        let there = wanted.subject.as_bytes();
         let known = known.get(&(exporter.id, there)).copied();
         match stream(account, &exporter, import, known, &made, activations, paths) {
             Ok(import) => {
                 let leads_by = import.to.clone();
                 made.push(import, &exporter, there, &leads_by);
             }
-            Err(reason) => linked.unlinked.push(Unlinked {
-                importer: account.name.clone(),
-                exporter: exporter.name.clone(),
-                kind: ShareKind::Stream,
-                subject: import.import.subject.clone(),
-                reason,
-                missing: false,
-            }),
+            Err(reason) => linked.unlinked.push(failed(Some(reason))),
         }
     }
     let streams = made.imports;
-    let same = |a: &Arc<StreamImport>, b: &Arc<StreamImport>| Arc::ptr_eq(a, b);
-    linked.streams_changed =
-        before.len() != streams.len() || !before.iter().zip(&streams).all(|(a, b)| same(a, b));
+    linked.streams_changed = !before.iter().map(Arc::as_ptr).eq(streams.iter().map(Arc::as_ptr));
     if linked.streams_changed {
         account.set_stream_imports(streams);
     }
@@ -204,14 +193,21 @@ pub(super) fn link(
     linked
 }
 
-fn missing(account: &Account, kind: ShareKind, exporter: &str, subject: &str) -> Unlinked {
+/// Describes an import that failed for that reason; without one, the exporting account is missing.
+fn unlinked(
+    account: &Account,
+    kind: ShareKind,
+    exporter: &str,
+    subject: &str,
+    reason: Option<String>,
+) -> Unlinked {
     Unlinked {
         importer: account.name.clone(),
         exporter: exporter.to_owned(),
         kind,
         subject: subject.to_owned(),
-        reason: "account missing".to_owned(),
-        missing: true,
+        missing: reason.is_none(),
+        reason: reason.unwrap_or_else(|| "account missing".to_owned()),
     }
 }
 
@@ -327,9 +323,10 @@ fn link_services(
     let mut services: Made<Subscription> = Made::new();
     for import in &definition.service_imports {
         let wanted = &import.import;
+        let failed =
+            |why| unlinked(account, ShareKind::Service, &wanted.account, &wanted.subject, why);
         let Some(exporter) = find(&wanted.account) else {
-            let missing = missing(account, ShareKind::Service, &wanted.account, &wanted.subject);
-            linked.unlinked.push(missing);
+            linked.unlinked.push(failed(None));
             continue;
         };
         let export = service(account, &exporter, import, &services, activations, paths);
@@ -362,14 +359,7 @@ fn link_services(
                     services.push(subscription, &exporter, &import.from, &import.to);
                 }
             }
-            Err(reason) => linked.unlinked.push(Unlinked {
-                importer: account.name.clone(),
-                exporter: exporter.name.clone(),
-                kind: ShareKind::Service,
-                subject: wanted.subject.clone(),
-                reason,
-                missing: false,
-            }),
+            Err(reason) => linked.unlinked.push(failed(Some(reason))),
         }
     }
     account.set_service_imports(services.imports);

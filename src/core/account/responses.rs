@@ -313,19 +313,19 @@ mod tests {
             table.expect(response, random).expect("room")
         };
         let (one, two, three) = (expect(b"a", 1), expect(b"a", 2), expect(b"b", 3));
-        assert_eq!(requestor.awaited_replies(), 3);
+        assert_eq!(requestor.reply_index.len(), 3);
         assert!(table.take(&one).is_some());
-        assert_eq!(requestor.awaited_replies(), 2);
+        assert_eq!(requestor.reply_index.len(), 2);
         assert!(table.forget(&two).is_some() && table.forget(&two).is_none());
-        assert_eq!(requestor.awaited_replies(), 1);
+        assert_eq!(requestor.reply_index.len(), 1);
         // Of two requests under one subject the later one counts.
         assert_eq!(expect(b"c", 3), three);
-        assert_eq!((requestor.awaited_replies(), table.len()), (1, 1));
+        assert_eq!((requestor.reply_index.len(), table.len()), (1, 1));
         assert_eq!(table.expire(now + Duration::from_secs(10)), None);
-        assert_eq!(requestor.awaited_replies(), 0);
+        assert_eq!(requestor.reply_index.len(), 0);
         expect(b"d", 4);
         table.clear();
-        assert_eq!((requestor.awaited_replies(), table.len()), (0, 0));
+        assert_eq!((requestor.reply_index.len(), table.len()), (0, 0));
     }
 
     /// An account that asked without end took the service away from all others.
@@ -343,7 +343,7 @@ mod tests {
         assert_eq!((0..1000).filter(|_| expect(&greedy)).count(), 50);
         assert_eq!((0..1000).filter(|_| expect(&other)).count(), 25);
         assert!(!expect(&greedy) && expect(&account()));
-        assert_eq!((greedy.awaited_replies(), table.len()), (50, 76));
+        assert_eq!((greedy.reply_index.len(), table.len()), (50, 76));
     }
 
     #[test]

@@ -1,11 +1,9 @@
 //! Logins that a program which embeds the server decides; see docs/embedding.md.
 
 use super::{Attempt, Configured, ConnectOptions, Decision, Denial, Permissions, User};
-use crate::base::config::options::auth::{ConnectionType, ConnectionTypes};
-use crate::base::config::secret::Secret;
+use crate::base::config::options::auth::ConnectionType;
 use crate::base::tls::peer::Peer;
 use crate::core::account::GLOBAL_ACCOUNT;
-use jetstream::rate_limit::RateLimit;
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -68,15 +66,6 @@ fn user_of(grant: &Grant, attempt: &Attempt<'_>) -> Result<User, String> {
         compiled => compiled.map(|(permissions, _)| Arc::new(permissions)),
     };
     let ConnectOptions { nkey, user, .. } = &*attempt.options;
-    Ok(User {
-        name: if nkey.is_empty() { user } else { nkey }.clone(),
-        password: Secret::default(),
-        account,
-        permissions,
-        connection_types: ConnectionTypes::default(),
-        proxy_required: false,
-        rate_limit: RateLimit::default(),
-        is_oidc: false,
-        token: None,
-    })
+    let name = if nkey.is_empty() { user } else { nkey };
+    Ok(User { permissions, ..User::new(name.clone(), account) })
 }

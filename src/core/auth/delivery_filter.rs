@@ -143,11 +143,6 @@ impl DeliveryFilter {
             !exhausted && !expired
         });
     }
-
-    /// Reply subjects that are tracked.
-    pub fn tracked_replies(&self) -> usize {
-        self.replies.len()
-    }
 }
 
 #[cfg(test)]
@@ -219,7 +214,7 @@ mod tests {
         let mut s = delivery_filter(responses(1, Some(120)), &["_INBOX.>"], &[]);
         s.delivered(b"_INBOX.a", now);
         s.delivered(b"other", now);
-        assert_eq!(s.tracked_replies(), 1);
+        assert_eq!(s.replies.len(), 1);
     }
 
     #[test]
@@ -227,7 +222,7 @@ mod tests {
         let now = Instant::now();
         let mut s = delivery_filter(None, &[], &[]);
         s.delivered(b"inbox", now);
-        assert_eq!(s.tracked_replies(), 0);
+        assert_eq!(s.replies.len(), 0);
         assert!(!s.takes_reply(b"inbox", now));
     }
 
@@ -242,15 +237,15 @@ mod tests {
             assert!(s.takes_reply(format!("inbox.{n}").as_bytes(), start));
         }
         s.delivered(b"later", start + Duration::from_secs(2));
-        assert_eq!(s.tracked_replies(), 51);
+        assert_eq!(s.replies.len(), 51);
         s.delivered(b"last", start + Duration::from_secs(11));
-        assert_eq!(s.tracked_replies(), 2);
+        assert_eq!(s.replies.len(), 2);
         for n in 0..3 * PRUNE_DELIVERIES {
             let at = start + Duration::from_secs(11);
             let subject = format!("many.{n}");
             s.delivered(subject.as_bytes(), at);
             assert!(s.takes_reply(subject.as_bytes(), at));
-            assert!(s.tracked_replies() <= PRUNE_DELIVERIES as usize + 4);
+            assert!(s.replies.len() <= PRUNE_DELIVERIES as usize + 4);
         }
     }
 

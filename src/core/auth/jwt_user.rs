@@ -66,21 +66,6 @@ pub(crate) fn decide(
     operators: &Operators,
     attempt: &mut Attempt<'_>,
     trusted_proxy: bool,
-) -> Decision {
-    match validate(operators, attempt, trusted_proxy) {
-        Ok(decision) => decision,
-        Err(denial) => Decision::Denied(denial),
-    }
-}
-
-fn denied(text: impl Into<String>) -> Denial {
-    Denial::because(text)
-}
-
-fn validate(
-    operators: &Operators,
-    attempt: &mut Attempt<'_>,
-    trusted_proxy: bool,
 ) -> Result<Decision, Denial> {
     let now = attempt.now.as_second();
     let sent = decode_user(&attempt.options.jwt);
@@ -163,6 +148,10 @@ fn validate(
     }
     let user = user_of(claims, account, &trust, scope, now, range);
     Ok(Decision::Granted(Some(Arc::new(user))))
+}
+
+fn denied(text: impl Into<String>) -> Denial {
+    Denial::because(text)
 }
 
 /// Checks that one of the account's keys signed the user, and applies that key's scope to the
@@ -256,14 +245,8 @@ pub(crate) fn user_of(
         max_payload: clamp(claims.user.max_payload),
         valid_for,
     };
-    User::by_token(
-        claims.base.subject,
-        account,
-        permissions,
-        connection_types,
-        proxy_required,
-        token,
-    )
+    let user = User::new(claims.base.subject, account);
+    User { permissions, connection_types, proxy_required, token: Some(Box::new(token)), ..user }
 }
 
 /// Limits are kept in 32 bits.

@@ -376,7 +376,7 @@ impl Login {
     }
 
     /// The user that the connection claims to be.
-    fn presents_as(&self, user: Option<&Arc<User>>) -> String {
+    pub fn presents_as(&self, user: Option<&Arc<User>>) -> String {
         let o = &self.options;
         if !o.nkey.is_empty() {
             o.nkey.clone()

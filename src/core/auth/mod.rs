@@ -71,25 +71,18 @@ pub struct User {
 }
 
 impl User {
-    /// Creates a user that is defined by a token.
-    pub(crate) fn by_token(
-        name: String,
-        account: Arc<Account>,
-        permissions: Option<Arc<Permissions>>,
-        connection_types: ConnectionTypes,
-        proxy_required: bool,
-        token: JwtUser,
-    ) -> User {
+    /// Creates a user without a password or any restriction.
+    fn new(name: String, account: Arc<Account>) -> User {
         User {
             name,
             password: Secret::default(),
             account,
-            permissions,
-            connection_types,
-            proxy_required,
+            permissions: None,
+            connection_types: ConnectionTypes::default(),
+            proxy_required: false,
             rate_limit: RateLimit::default(),
             is_oidc: false,
-            token: Some(Box::new(token)),
+            token: None,
         }
     }
 }
@@ -312,33 +305,24 @@ impl Authenticator {
         let mut compiled = Compiled::default();
         let mut users = HashMap::new();
         for user in &o.users {
-            let permissions = compiled.permissions(user.permissions.as_ref());
             let entry = Arc::new(User {
-                name: user.username.clone(),
                 password: user.password.clone(),
-                account: account(user.account.as_deref()),
-                permissions,
+                permissions: compiled.permissions(user.permissions.as_ref()),
                 connection_types: user.allowed_connection_types,
                 proxy_required: user.proxy_required,
                 rate_limit: user.rate_limit,
-                is_oidc: false,
-                token: None,
+                ..User::new(user.username.clone(), account(user.account.as_deref()))
             });
             users.insert(user.username.clone(), entry);
         }
         let mut nkeys = HashMap::new();
         for user in &o.nkeys {
-            let permissions = compiled.permissions(user.permissions.as_ref());
             let entry = Arc::new(User {
-                name: user.nkey.clone(),
-                password: Secret::default(),
-                account: account(user.account.as_deref()),
-                permissions,
+                permissions: compiled.permissions(user.permissions.as_ref()),
                 connection_types: user.allowed_connection_types,
                 proxy_required: user.proxy_required,
                 rate_limit: user.rate_limit,
-                is_oidc: false,
-                token: None,
+                ..User::new(user.nkey.clone(), account(user.account.as_deref()))
             });
             nkeys.insert(user.nkey.clone(), entry);
         }
@@ -347,16 +331,9 @@ impl Authenticator {
         let no_auth_user = internal_user.unwrap_or(&o.no_auth_user).to_owned();
         if let Some(name) = internal_user {
             let entry = User {
-                name: name.to_owned(),
                 // The last seven characters of the name, so that it can be used like others.
                 password: name.get(INTERNAL_USER_PASSWORD_START..).unwrap_or_default().into(),
-                account: account(None),
-                permissions: None,
-                connection_types: ConnectionTypes::default(),
-                proxy_required: false,
-                rate_limit: RateLimit::default(),
-                is_oidc: false,
-                token: None,
+                ..User::new(name.to_owned(), account(None))
             };
             users.insert(name.to_owned(), Arc::new(entry));
         }
@@ -538,7 +515,8 @@ impl Authenticator {
             return Decision::Granted(None);
         }
         if let Some(operators) = &self.operators {
-            return jwt_user::decide(operators, attempt, trusted_proxy);
+            return jwt_user::decide(operators, attempt, trusted_proxy)
+                .unwrap_or_else(Decision::Denied);
         }
         if let Some(decision) = self.oidc.decide(attempt, self.proxy_required && !trusted_proxy) {
             return decision;

@@ -10,9 +10,7 @@ use super::permissions::Permissions;
 use super::{Attempt, Decision, Denial, User};
 use crate::base::config::options::Options;
 use crate::base::config::options::account::{DEFAULT_SYSTEM_ACCOUNT, GLOBAL_ACCOUNT};
-use crate::base::config::options::auth::{
-    ConnectionType, ConnectionTypes, Permissions as Configured,
-};
+use crate::base::config::options::auth::{ConnectionType, Permissions as Configured};
 use crate::base::config::options::oidc::{OidcOptions, OidcRule};
 use crate::base::config::text::quote;
 use crate::base::logging::Logger;
@@ -205,9 +203,9 @@ impl Providers {
             max_payload: -1,
             valid_for: Some(claims.valid_for),
         };
-        let (permissions, types) = (permissions.map(Arc::new), ConnectionTypes::default());
-        let user = User::by_token(name, account, permissions, types, false, token);
-        Ok(User { rate_limit: rule.rate_limit, is_oidc: true, ..user })
+        let (permissions, token) = (permissions.map(Arc::new), Some(Box::new(token)));
+        let user = User::new(name, account);
+        Ok(User { permissions, rate_limit: rule.rate_limit, is_oidc: true, token, ..user })
     }
 }
 

@@ -43,13 +43,6 @@ impl ::sublist::Subscription for Entry {
 /// A list of entries, indexed for matching.
 struct Entries(Sublist<Arc<Entry>>);
 
-/// Which kinds of entry in a list match a subject.
-struct Found {
-    plain: bool,
-    /// A matching entry has the requested queue group.
-    queue: bool,
-}
-
 impl Entries {
     fn new() -> Entries {
         Entries(Sublist::without_cache())
@@ -76,13 +69,13 @@ impl Entries {
         groups.peek().is_some() && (plain || groups.any(|group| group.members().iter().any(covers)))
     }
 
-    fn find(&self, subject: &[u8], queue: &[u8]) -> Found {
+    /// Whether a plain entry matches, or one with that queue group (empty for none).
+    fn deny(&self, subject: &[u8], queue: &[u8]) -> bool {
         let mut matches = Matches::new();
         self.0.match_into(subject, &mut matches);
-        Found {
-            plain: !matches.plain().is_empty(),
-            queue: matches.queues().iter().any(|group| queue_matches(queue, group.name())),
-        }
+        let mut groups = matches.queues().iter();
+        !matches.plain().is_empty()
+            || (!queue.is_empty() && groups.any(|group| queue_matches(queue, group.name())))
     }
 }
 
@@ -273,10 +266,7 @@ impl Permissions {
     /// Whether the list of denied subjects matches a subject and queue group (empty for none):
     /// asked of subscriptions, and of messages on their way to one.
     pub fn denies(&self, subject: &[u8], queue: &[u8]) -> bool {
-        self.subscribe_deny.as_ref().is_some_and(|deny| {
-            let found = deny.find(subject, queue);
-            found.plain || (!queue.is_empty() && found.queue)
-        })
+        self.subscribe_deny.as_ref().is_some_and(|deny| deny.deny(subject, queue))
     }
 
     /// Whether a subscription that was accepted can still match denied messages.

@@ -29,14 +29,9 @@ impl OwnedMessage {
     /// The message under that subject.
     pub fn message<'a>(&'a self, subject: &'a [u8], reply: &'a [u8]) -> Message<'a> {
         Message {
-            subject,
-            route: None,
             reply,
-            far_reply: None,
             header_len: self.header_len,
-            digits: None,
-            payload_crlf: &self.payload_crlf,
-            tail: None,
+            ..Message::plain(subject, &self.payload_crlf)
         }
     }
 

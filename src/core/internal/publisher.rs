@@ -148,16 +148,9 @@ impl Publisher {
             tail.extend_from_slice(b"\r\n");
             (Some(&tail[..]), tail.get(payload_start..).unwrap_or_default())
         };
-        let message = Message {
-            subject,
-            route,
-            reply,
-            far_reply: None,
-            header_len: header.len(),
-            digits: None,
-            payload_crlf,
-            tail,
-        };
+        let header_len = header.len();
+        let message =
+            Message { route, reply, header_len, tail, ..Message::plain(subject, payload_crlf) };
         let mut shared = given.cloned();
         let mut share =
             || shared.get_or_insert_with(|| Bytes::copy_from_slice(payload_crlf)).clone();
@@ -181,11 +174,6 @@ impl Publisher {
         let name = &account.name;
         let text = format!("Message in account {name:?} not sent: a subject contains white space");
         self.server.log.limited(Level::Warn, Instant::now(), format_args!("{text}"));
-    }
-
-    /// Whether any subscription matches that subject.
-    pub fn has_interest(&self, account: &Account, subject: &[u8]) -> bool {
-        account.sublist().has_interest(subject)
     }
 
     /// See [`Fanout::knows_listener`].

@@ -207,9 +207,9 @@ fn an_unsubscribed_client_is_no_responder() {
     let before = server.global_account().sublist().count();
     let interest = to.subscribe(b"orders.new", None, 1).expect("subscribes");
     let mut publisher = Publisher::new(server.clone());
-    assert!(publisher.has_interest(server.global_account(), b"orders.new"));
+    assert!(server.global_account().sublist().has_interest(b"orders.new"));
     interest.end();
-    assert!(!publisher.has_interest(server.global_account(), b"orders.new"));
+    assert!(!server.global_account().sublist().has_interest(b"orders.new"));
     assert!(!publisher.publish(&client(&server, Kind::System), &outgoing("orders.new", "x")));
     assert_eq!(server.global_account().sublist().count(), before);
 }

@@ -12,8 +12,7 @@ use crate::core::auth::delivery_filter::DeliveryFilter;
 use crate::core::auth::permissions::Permissions;
 use crate::core::delivery::Message;
 use crate::core::peers::token::UserToken;
-use crate::core::server::Notice;
-use crate::core::server::ServerCore;
+use crate::core::server::{Notice, ServerCore};
 use crate::core::subscription::{Destination, Subscription};
 use eventloop::{Egress, Token};
 use hashbrown::HashTable;
@@ -313,11 +312,6 @@ impl ClientShared {
         }
     }
 
-    /// Whether headers were negotiated.
-    pub fn takes_headers(&self) -> bool {
-        self.traits().takes_headers()
-    }
-
     /// Records whether headers were negotiated.
     pub fn set_takes_headers(&self, on: bool) {
         self.set_trait(TAKES_HEADERS, on);
@@ -362,10 +356,7 @@ impl ClientShared {
 
     /// What its user may do; `None` is everything.
     pub fn permissions(&self) -> Option<Arc<Permissions>> {
-        self.delivery_filter
-            .lock()
-            .as_ref()
-            .map(|delivery_filter| delivery_filter.permissions().clone())
+        Some(self.delivery_filter.lock().as_ref()?.permissions().clone())
     }
 
     /// From now on, messages on denied subjects are held back.
@@ -396,10 +387,8 @@ impl ClientShared {
     /// Whether the subject is one of a reply that may be published to; uses the grant.
     #[cold]
     pub fn takes_reply(&self, subject: &[u8]) -> bool {
-        let mut delivery_filter = self.delivery_filter.lock();
-        delivery_filter
-            .as_mut()
-            .is_some_and(|delivery_filter| delivery_filter.takes_reply(subject, Instant::now()))
+        let mut filter = self.delivery_filter.lock();
+        filter.as_mut().is_some_and(|filter| filter.takes_reply(subject, Instant::now()))
     }
 
     /// Records activity of the client at that time, in nanoseconds since the epoch.
@@ -694,7 +683,7 @@ impl ClientShared {
     /// Traces a delivery to this client.
     #[cold]
     pub fn trace_delivery(&self, sub: &Subscription, message: &Message<'_>) {
-        let with_headers = message.header_len > 0 && self.takes_headers();
+        let with_headers = message.header_len > 0 && self.traits().takes_headers();
         let skip = if with_headers { 0 } else { message.header_len };
         let body = &message.payload_crlf[skip..message.payload_crlf.len() - 2];
         let mut line = Vec::new();
@@ -707,11 +696,7 @@ impl ClientShared {
         message.write_sizes(&mut line, with_headers);
         let verb = if with_headers { "HMSG" } else { "MSG" };
         self.trace_op(Direction::Outbound, verb, Some(&line));
-        self.trace_payload(
-            Direction::Outbound,
-            body,
-            if with_headers { message.header_len } else { 0 },
-        );
+        self.trace_payload(Direction::Outbound, body, message.header_len - skip);
     }
 
     /// Traces that a subscription is gone.

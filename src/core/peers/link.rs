@@ -199,7 +199,7 @@ impl Link {
         if !prefixes.iter().any(|prefix| message.routed_by().starts_with(prefix.as_bytes())) {
             return false;
         }
-        let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
+        let header = message.header();
         let domain =
             String::from_utf8_lossy(headers::get(header, mqtt::DOMAIN).unwrap_or_default());
         !self.filter.sends(&[], mqtt_records(&domain).as_bytes(), None)
