@@ -55,6 +55,13 @@ impl Reactors {
         self.senders.get()?.get(index)
     }
 
+    /// Sends a message to one reactor, if the reactors run.
+    pub(crate) fn send_to(&self, index: usize, message: Message) {
+        if let Some(reactor) = self.get(index) {
+            reactor.send(message);
+        }
+    }
+
     /// Sends a message to every reactor.
     pub(crate) fn notify_all(&self, message: impl Fn() -> Message) {
         for sender in self.senders.get().into_iter().flatten() {
@@ -79,8 +86,6 @@ impl Reactors {
 
 impl Notices for Reactors {
     fn send(&self, reactor: usize, token: Token, notice: Notice) {
-        if let Some(reactor) = self.get(reactor) {
-            reactor.send(Message::Notice(token, notice));
-        }
+        self.send_to(reactor, Message::Notice(token, notice));
     }
 }

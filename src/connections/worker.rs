@@ -12,6 +12,7 @@ use crate::connections::links::leafnode::connection::{Leaf, Upgraded};
 use crate::connections::links::leafnode::manager::DialedLeaf;
 use crate::connections::links::route::connection::Route;
 use crate::connections::links::route::manager::Dialed;
+use crate::connections::links::state::LinkState;
 use crate::connections::mqtt::{self, ReactorContext};
 use crate::connections::server::{Listener, Reloaded, ServerConnections};
 use crate::connections::websocket::frames::Frames;
@@ -20,8 +21,7 @@ use crate::connections::websocket::upgrade::{Protocol, Upgrade};
 use crate::core::account::TrafficBatch;
 use crate::core::delivery::Fanout;
 use crate::core::peers::ClientShared;
-use crate::core::server::Notice;
-use crate::core::server::ServerCore;
+use crate::core::server::{Notice, ServerCore, millis};
 use eventloop::{
     Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId, Recovery,
     Service, Stall, Taken, TcpStream, Token,
@@ -39,14 +39,8 @@ const SLOW_INPUT: Duration = Duration::from_secs(2);
 
 /// What other threads send to a reactor.
 pub enum Message {
-    /// Take over a socket that this listener accepted.
-    Adopt(Listener, TcpStream, SocketAddr),
-    /// Take over a route that was dialed.
-    AdoptRoute(Box<Dialed>, TcpStream, SocketAddr),
-    /// Take over a connection to a server that this one is a leafnode of.
-    AdoptLeaf(Box<DialedLeaf>, TcpStream, SocketAddr),
-    /// Take over a connection to another cluster.
-    AdoptGateway(Box<DialedGateway>, TcpStream, SocketAddr),
+    /// Take over a socket that was accepted or dialed.
+    Adopt(Origin, TcpStream, SocketAddr),
     /// The cluster has orders for a route.
     RunCommands(Token),
     /// A link has interest changes to send.
@@ -118,14 +112,44 @@ impl Connection {
             | Connection::Gateway(_) => None,
         }
     }
+
+    /// Returns the connection's `LinkState`, if it leads to another server.
+    fn link(&mut self) -> Option<&mut LinkState> {
+        match self {
+            Connection::Route(route) => Some(&mut route.link_state),
+            Connection::Leaf(leaf) => Some(&mut leaf.link_state),
+            Connection::Gateway(gateway) => Some(&mut gateway.link_state),
+            Connection::Client(_)
+            | Connection::Mqtt(_)
+            | Connection::Http(_)
+            | Connection::Opening(_) => None,
+        }
+    }
+
+    /// Handles a notice from another thread.
+    fn notice(&mut self, io: &mut Io<'_>, notice: Notice) {
+        match (self, notice) {
+            (Connection::Route(route), Notice::PasswordChecked(matches)) => {
+                route.password_checked(io, matches)
+            }
+            (Connection::Gateway(gateway), Notice::PasswordChecked(matches)) => {
+                gateway.password_checked(io, matches)
+            }
+            (Connection::Leaf(leaf), notice) => leaf.notice(io, notice),
+            (client, notice) => client.with_client(io, |c, io| c.notice(io, notice)),
+        }
+    }
 }
 
 /// Where a new connection comes from. A link was either dialed by this server or (`None`) accepted.
-pub(super) enum Origin {
+pub enum Origin {
     /// One of the listeners for clients has accepted it.
     Client(Listener),
+    /// A server of the same cluster.
     Route(Option<Box<Dialed>>),
+    /// A leafnode, or the server that this one is a leafnode of.
     Leaf(Option<Box<DialedLeaf>>),
+    /// A server of another cluster.
     Gateway(Option<Box<DialedGateway>>),
 }
 
@@ -188,8 +212,7 @@ fn accept_client(
 fn link_limits(server: &ServerCore, own: Duration) -> Limits {
     const MAX_PENDING_BYTES: usize = 256 * 1024 * 1024;
     let deadline = if own.is_zero() { server.options().write_deadline } else { own };
-    let write_deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX / 4);
-    Limits { max_pending_bytes: MAX_PENDING_BYTES, write_deadline_ms }
+    Limits { max_pending_bytes: MAX_PENDING_BYTES, write_deadline_ms: millis(deadline) }
 }
 
 /// A reactor's part of the server.
@@ -198,7 +221,6 @@ pub struct Worker {
     index: usize,
     fanout: Fanout,
     traffic: TrafficBatch,
-    holds_producers: bool,
     /// The buffer for an MQTT client's message during delivery.
     message: Vec<u8>,
 }
@@ -216,7 +238,6 @@ impl Worker {
             index,
             fanout: Fanout::new(seed, drop_when_gated),
             traffic: TrafficBatch::default(),
-            holds_producers: !drop_when_gated,
             message: Vec::new(),
         }
     }
@@ -250,8 +271,8 @@ impl Worker {
     /// The output limits of a new connection, and what creates its state machine. `None` if the
     /// server takes no such connection any more.
     pub(super) fn prepare(&self, origin: Origin, peer: SocketAddr) -> Option<(Limits, Make)> {
-        let (server, index, options) =
-            (self.server.clone(), self.index, self.server.core().options());
+        let (server, index) = (self.server.clone(), self.index);
+        let options = server.core().options();
         if server.core().is_shutting_down() {
             return None;
         }
@@ -260,27 +281,24 @@ impl Worker {
             Origin::Route(dialed) => {
                 let cluster = server.cluster()?.clone();
                 let make = move |io: &mut Io<'_>| {
-                    Connection::Route(Box::new(Route::new(
-                        server, cluster, index, peer, dialed, io,
-                    )))
+                    let route = Route::new(server, cluster, index, peer, dialed, io);
+                    Connection::Route(Box::new(route))
                 };
                 (link_limits(options.cluster.write_deadline), Box::new(make))
             }
             Origin::Leaf(dialed) => {
                 let leafnodes = server.leafnodes()?.clone();
                 let make = move |io: &mut Io<'_>| {
-                    Connection::Leaf(Box::new(Leaf::new(
-                        server, leafnodes, index, peer, dialed, None, io,
-                    )))
+                    let leaf = Leaf::new(server, leafnodes, index, peer, dialed, None, io);
+                    Connection::Leaf(Box::new(leaf))
                 };
                 (link_limits(options.leafnode.write_deadline), Box::new(make))
             }
             Origin::Gateway(dialed) => {
                 let gateways = server.gateways()?.clone();
                 let make = move |io: &mut Io<'_>| {
-                    Connection::Gateway(Box::new(Gateway::new(
-                        server, gateways, index, peer, dialed, io,
-                    )))
+                    let gateway = Gateway::new(server, gateways, index, peer, dialed, io);
+                    Connection::Gateway(Box::new(gateway))
                 };
                 (link_limits(options.gateway.write_deadline), Box::new(make))
             }
@@ -290,28 +308,10 @@ impl Worker {
                     max_pending_bytes: settings.max_pending_bytes,
                     write_deadline_ms: settings.write_deadline_ms,
                 };
-                (
-                    limits,
-                    Box::new(move |io: &mut Io<'_>| {
-                        accept_client(server, listener, index, peer, io)
-                    }),
-                )
+                let make = move |io: &mut Io<'_>| accept_client(server, listener, index, peer, io);
+                (limits, Box::new(make))
             }
         })
-    }
-
-    /// Runs `act` on that route, if it is still there.
-    fn with_route(
-        &mut self,
-        core: &mut Core<Worker>,
-        token: Token,
-        act: impl FnOnce(&mut Route, &mut Io<'_>),
-    ) {
-        core.with(self, token, |_, conn, io| {
-            if let Connection::Route(route) = conn {
-                act(route, io);
-            }
-        });
     }
 
     /// Stops accepting clients.
@@ -321,16 +321,6 @@ impl Worker {
                 core.unlisten(listener.id());
             }
         }
-    }
-
-    /// Runs `act` on that client, if it is still there.
-    fn with_client(
-        &mut self,
-        core: &mut Core<Worker>,
-        token: Token,
-        act: impl FnOnce(&mut Client, &mut Io<'_>),
-    ) {
-        core.with(self, token, |_, conn, io| conn.with_client(io, act));
     }
 
     /// Creates the client or leafnode connection for an accepted WebSocket upgrade.
@@ -394,13 +384,13 @@ impl Service for Worker {
         stream: TcpStream,
         peer: SocketAddr,
     ) {
-        let Some(listener) = Listener::of(listener) else { return };
+        let Some(origin) = Listener::of(listener).map(Origin::of) else { return };
         let index = self.server.reactors.choose();
         if index == self.index {
-            return self.message(core, Message::Adopt(listener, stream, peer));
+            return self.adopt(core, origin, stream, peer);
         }
         match self.server.reactors.get(index) {
-            Some(reactor) => reactor.send(Message::Adopt(listener, stream, peer)),
+            Some(reactor) => reactor.send(Message::Adopt(origin, stream, peer)),
             None => self.server.reactors.release(index),
         }
     }
@@ -461,9 +451,7 @@ impl Service for Worker {
     fn handshake(&mut self, token: Token, handshake: Handshake) {
         let (server, index) = (self.server.clone(), self.index);
         let stepped = self.server.ocsp.step_handshake(handshake, move |handshake, refusal| {
-            if let Some(reactor) = server.reactors.get(index) {
-                reactor.send(Message::HandshakeStepped(token, handshake, refusal));
-            }
+            server.reactors.send_to(index, Message::HandshakeStepped(token, handshake, refusal));
         });
         if let Err(e) = stepped {
             self.server.core().log.errorf(format_args!("No thread for handshakes: {e}"));
@@ -524,21 +512,10 @@ impl Service for Worker {
         chunks: usize,
         progress: bool,
     ) -> DeadlineAction {
-        match conn {
-            Connection::Client(c) => c.write_deadline(bytes, chunks, progress),
-            Connection::Mqtt(connection) => {
-                connection.client().write_deadline(bytes, chunks, progress)
-            }
-            Connection::Http(connection) => {
-                connection.client().write_deadline(bytes, chunks, progress)
-            }
-            Connection::Opening(_) => DeadlineAction::Close,
-            Connection::Route(route) => route.link_state.write_deadline(bytes, chunks, progress),
-            Connection::Leaf(leaf) => leaf.link_state.write_deadline(bytes, chunks, progress),
-            Connection::Gateway(gateway) => {
-                gateway.link_state.write_deadline(bytes, chunks, progress)
-            }
+        if let Some(link) = conn.link() {
+            return link.write_deadline(bytes, chunks, progress);
         }
+        conn.client().map_or(DeadlineAction::Close, |c| c.write_deadline(bytes, chunks, progress))
     }
 
     fn stalled(&mut self, conn: &mut Connection, _destination: &Arc<Egress>) {
@@ -554,20 +531,16 @@ impl Service for Worker {
     }
 
     fn recovered(&mut self, conn: &mut Connection, recovery: Recovery) {
-        match conn {
-            Connection::Client(c) => c.recovered(recovery),
-            Connection::Mqtt(connection) => connection.client().recovered(recovery),
-            Connection::Http(connection) => connection.client().recovered(recovery),
-            Connection::Opening(_) => {}
-            Connection::Route(route) => route.link_state.recovered(recovery),
-            Connection::Leaf(leaf) => leaf.link_state.recovered(recovery),
-            Connection::Gateway(gateway) => gateway.link_state.recovered(recovery),
+        if let Some(link) = conn.link() {
+            link.recovered(recovery);
+        } else if let Some(c) = conn.client() {
+            c.recovered(recovery);
         }
     }
 
     fn holds_producer(&self, conn: &Connection) -> bool {
         // Connections to other servers carry everybody's traffic.
-        self.holds_producers
+        !self.fanout.drop_when_gated
             && !matches!(conn, Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_))
     }
 
@@ -591,21 +564,12 @@ impl Service for Worker {
 
     fn message(&mut self, core: &mut Core<Worker>, message: Message) {
         match message {
-            Message::Adopt(listener, stream, peer) => {
-                self.adopt(core, Origin::of(listener), stream, peer)
-            }
-            Message::AdoptGateway(dialed, stream, peer) => {
-                self.adopt(core, Origin::Gateway(Some(dialed)), stream, peer)
-            }
-            Message::AdoptLeaf(dialed, stream, peer) => {
-                self.adopt(core, Origin::Leaf(Some(dialed)), stream, peer)
-            }
-            Message::AdoptRoute(dialed, stream, peer) => {
-                self.adopt(core, Origin::Route(Some(dialed)), stream, peer)
-            }
-            Message::RunCommands(token) => {
-                self.with_route(core, token, |route, io| route.run_commands(io));
-            }
+            Message::Adopt(origin, stream, peer) => self.adopt(core, origin, stream, peer),
+            Message::RunCommands(token) => core.with(self, token, |_, conn, io| {
+                if let Connection::Route(route) = conn {
+                    route.run_commands(io);
+                }
+            }),
             Message::SendInterest(token) => {
                 core.with(self, token, |_, conn, io| match conn {
                     Connection::Route(route) => route.notify(io),
@@ -644,19 +608,8 @@ impl Service for Worker {
                     | Connection::Opening(_) => {}
                 });
             }
-            Message::Notice(token, Notice::Close(reason)) => {
-                core.with(self, token, |_, conn, io| match conn {
-                    Connection::Leaf(leaf) => leaf.link_state.close(io, reason),
-                    client => client.with_client(io, |c, io| c.close(io, reason)),
-                });
-            }
-            Message::Notice(token, Notice::PasswordChecked(matches)) => {
-                core.with(self, token, |_, conn, io| match conn {
-                    Connection::Route(route) => route.password_checked(io, matches),
-                    Connection::Leaf(leaf) => leaf.password_checked(io, matches),
-                    Connection::Gateway(gateway) => gateway.password_checked(io, matches),
-                    client => client.with_client(io, |c, io| c.password_checked(io, matches)),
-                });
+            Message::Notice(token, notice) => {
+                core.with(self, token, |_, conn, io| conn.notice(io, notice));
             }
             Message::HandshakeStepped(token, handshake, refusal) => {
                 verifier::set_refusal(refusal);
@@ -669,13 +622,8 @@ impl Service for Worker {
                     }
                 });
             }
-            Message::Notice(token, Notice::Refuse) => {
-                self.with_client(core, token, |c, io| c.refuse_over_limit(io));
-            }
             Message::Reloaded(reloaded, done) => {
-                let drop_when_gated = self.server.core().settings().drop_when_gated;
-                self.fanout.drop_when_gated = drop_when_gated;
-                self.holds_producers = !drop_when_gated;
+                self.fanout.drop_when_gated = self.server.core().settings().drop_when_gated;
                 core.for_each(self, |_, conn, io| match conn {
                     Connection::Client(c) => c.reloaded(io, &reloaded),
                     Connection::Mqtt(connection) => connection.reloaded(io, &reloaded),
@@ -688,30 +636,6 @@ impl Service for Worker {
                     Connection::Opening(_) => {}
                 });
                 drop(done);
-            }
-            Message::Notice(token, Notice::AccountFetched(fetched)) => {
-                core.with(self, token, |_, conn, io| match conn {
-                    Connection::Leaf(leaf) => leaf.account_fetched(io, fetched),
-                    client => client.with_client(io, |c, io| c.account_fetched(io, fetched)),
-                });
-            }
-            Message::Notice(token, Notice::CalloutReplied(outcome)) => {
-                core.with(self, token, |_, conn, io| match conn {
-                    Connection::Leaf(leaf) => leaf.callout_replied(io, *outcome),
-                    client => client.with_client(io, |c, io| c.callout_replied(io, *outcome)),
-                });
-            }
-            Message::Notice(token, Notice::Expel(reason, text)) => {
-                core.with(self, token, |_, conn, io| match conn {
-                    Connection::Leaf(leaf) => leaf.expel(io, reason, text),
-                    client => client.with_client(io, |c, io| c.expel(io, reason, text)),
-                });
-            }
-            Message::Notice(token, Notice::AccountChanged) => {
-                core.with(self, token, |_, conn, io| match conn {
-                    Connection::Leaf(leaf) => leaf.account_changed(io),
-                    client => client.with_client(io, |c, io| c.account_changed(io)),
-                });
             }
             Message::Mqtt(token, event) => core.with(self, token, |worker, conn, io| {
                 if let Connection::Mqtt(connection) = conn {
@@ -731,19 +655,14 @@ impl Service for Worker {
                 for listener in Listener::ALL {
                     core.unlisten(listener.id());
                 }
-                core.for_each(self, |_, conn, io| match conn {
-                    Connection::Opening(_) => io.close(false),
-                    Connection::Route(route) => {
-                        route.link_state.close(io, ClosedState::ServerShutdown)
-                    }
-                    Connection::Leaf(leaf) => {
-                        leaf.link_state.close(io, ClosedState::ServerShutdown)
-                    }
-                    Connection::Gateway(gateway) => {
-                        gateway.link_state.close(io, ClosedState::ServerShutdown)
-                    }
-                    client => {
-                        client.with_client(io, |c, io| c.close(io, ClosedState::ServerShutdown));
+                let reason = ClosedState::ServerShutdown;
+                core.for_each(self, |_, conn, io| {
+                    if let Some(link) = conn.link() {
+                        link.close(io, reason);
+                    } else if let Connection::Opening(_) = conn {
+                        io.close(false);
+                    } else {
+                        conn.with_client(io, |c, io| c.close(io, reason));
                     }
                 });
                 core.stop_when_drained();

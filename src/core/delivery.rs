@@ -107,7 +107,14 @@ impl Origin<'_> {
         Source { side, cluster: self.cluster, any_route: self.redirected }
     }
 
+    /// The origin of a message from another server, which has chosen these queue groups.
+    #[inline]
+    pub fn link<'a>(kind: Kind, id: u64, queues: &'a [&'a [u8]]) -> Origin<'a> {
+        Origin { kind, queues, ..Origin::client(id, true) }
+    }
+
     /// The origin of a client's message.
+    #[inline]
     pub fn client(id: u64, echo: bool) -> Origin<'static> {
         Origin {
             kind: Kind::Client,
@@ -207,6 +214,7 @@ impl<'a> Message<'a> {
     }
 
     /// A message without headers and reply subject. `payload_crlf` is its body with the line end.
+    #[inline]
     pub fn plain(subject: &'a [u8], payload_crlf: &'a [u8]) -> Message<'a> {
         Message {
             subject,

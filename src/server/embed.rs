@@ -18,7 +18,7 @@ use crate::base::config::validate::validate;
 use crate::base::jwt::VerifiedClaims;
 use crate::base::logging::{LogSink, Logger};
 use crate::connections::server::Listener;
-use crate::connections::worker::Message;
+use crate::connections::worker::{Message, Origin};
 use crate::core::auth::Authenticator;
 use crate::core::auth::custom::CustomAuthenticator;
 use crate::services::monitor::healthz::{HealthzOptions, healthz};
@@ -188,7 +188,11 @@ impl EmbeddedServer {
         let (own, other) = eventloop::local_pair()?;
         let reactors = &self.0.connections().reactors;
         let reactor = reactors.get(reactors.choose()).ok_or(io::ErrorKind::ConnectionRefused)?;
-        reactor.send(Message::Adopt(Listener::InProcess, own, eventloop::LOCAL_PEER));
+        reactor.send(Message::Adopt(
+            Origin::Client(Listener::InProcess),
+            own,
+            eventloop::LOCAL_PEER,
+        ));
         Ok(other)
     }
 

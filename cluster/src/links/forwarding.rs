@@ -149,17 +149,6 @@ pub enum Served<M> {
     Nobody,
 }
 
-impl<M> Served<M> {
-    /// Maps the remote member.
-    pub fn map<T>(self, f: impl FnOnce(M) -> T) -> Served<T> {
-        match self {
-            Served::Here => Served::Here,
-            Served::There(member) => Served::There(f(member)),
-            Served::Nobody => Served::Nobody,
-        }
-    }
-}
-
 /// Picks the receiver in a queue group, visiting each member once from `start`. `deliver` delivers
 /// to a local member and returns whether it succeeded. With a random `start` and `seed`, members of
 /// equal rank get equal shares.
@@ -258,6 +247,17 @@ mod tests {
     const GATEWAY: Side = Side::Gateway;
     const HUB: Side = Side::Leaf { id: 1, hub: true };
     const SPOKE: Side = Side::Leaf { id: 2, hub: false };
+
+    impl<M> Served<M> {
+        /// Maps the remote member.
+        fn map<T>(self, f: impl FnOnce(M) -> T) -> Served<T> {
+            match self {
+                Served::Here => Served::Here,
+                Served::There(member) => Served::There(f(member)),
+                Served::Nobody => Served::Nobody,
+            }
+        }
+    }
 
     fn source(side: Side, cluster: &'static str) -> Source<'static> {
         Source { side, cluster: cluster.as_bytes(), any_route: false }

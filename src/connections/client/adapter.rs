@@ -3,7 +3,7 @@
 
 use super::Client;
 use crate::base::closed::ClosedState;
-use crate::core::account::{Account, Mappings, TrafficBatch};
+use crate::core::account::{Account, TrafficBatch};
 use crate::core::auth::ConnectOptions;
 use crate::core::auth::login::LoginTrigger;
 use crate::core::delivery::Fanout;
@@ -29,11 +29,6 @@ impl Client {
     /// The client's account.
     pub(crate) fn account(&self) -> &Arc<Account> {
         &self.account
-    }
-
-    /// The account's subject mappings.
-    pub(crate) fn current_mappings(&self) -> Option<Arc<Mappings>> {
-        self.account.mappings()
     }
 
     /// The largest message that it may publish, headers included; negative for any.
@@ -117,18 +112,11 @@ impl Client {
             let text = format!("Subscription Violation - Subject {quoted}, SID {shown}");
             return Err((true, text));
         }
-        let settings = self.shared.server.settings();
-        let tokens = 1 + memchr::memchr_iter(b'.', subject).count();
-        if is_own
-            && settings.max_subscription_tokens > 0
-            && tokens > settings.max_subscription_tokens
-        {
+        if is_own && self.has_too_many_tokens(subject) {
             let violation = "Subscription Violation Too Many Tokens";
             return Err((true, format!("{violation} - Subject {quoted}, SID {shown}")));
         }
-        if self.max_subscriptions >= 0
-            && self.shared.subscription_count() as i64 >= self.max_subscriptions
-        {
+        if self.is_at_subscription_limit() {
             return Err((false, "maximum subscriptions exceeded".to_owned()));
         }
         let sub = Arc::new(Subscription::new(subject, queue, sid, to));
@@ -147,6 +135,7 @@ impl Client {
     }
 
     /// Counts the messages of one read and the deliveries that they caused.
+    #[inline]
     pub(crate) fn count_traffic(
         &mut self,
         fanout: &mut Fanout,

@@ -8,6 +8,7 @@ use crate::core::account::trust::Trust;
 use crate::core::auth::callout;
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::{Denial, User};
+use crate::core::server::millis;
 use eventloop::Io;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -43,10 +44,9 @@ impl Client {
                 t.expires = valid_for.and_then(|time| SystemTime::now().checked_add(time));
             });
         });
-        self.expires_at = valid_for.map(|time| {
-            let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 4);
-            io.arm(TIMER_EXPIRY, millis);
-            io.now.saturating_add(millis)
+        self.expires_at = valid_for.map(millis).map(|after_ms| {
+            io.arm(TIMER_EXPIRY, after_ms);
+            io.now.saturating_add(after_ms)
         });
     }
 
@@ -55,15 +55,18 @@ impl Client {
         match self.expires_at {
             // A later login has extended the expiry since the timer was armed.
             Some(at) if io.now < at => io.arm(TIMER_EXPIRY, at - io.now),
-            Some(_) => self.auth_expired(io, "User Authentication Expired"),
+            Some(_) => {
+                self.dismiss(io, ClosedState::AuthenticationExpired, "User Authentication Expired")
+            }
             None => {}
         }
     }
 
-    fn auth_expired(&mut self, io: &mut Io<'_>, text: &'static str) {
+    /// Like [`Client::expel`] for a login that has run out, which is logged at debug level only.
+    pub(super) fn dismiss(&mut self, io: &mut Io<'_>, reason: ClosedState, text: &str) {
         self.send_error(io, text);
         self.shared.debug(format_args!("{text}"));
-        self.close(io, ClosedState::AuthenticationExpired);
+        self.close(io, reason);
     }
 
     /// Rechecks the login and reapplies limits, permissions and imports after the account changed.
@@ -72,7 +75,8 @@ impl Client {
             return;
         }
         if self.account.is_expired() {
-            return self.auth_expired(io, "Account Authentication Expired");
+            let reason = ClosedState::AuthenticationExpired;
+            return self.dismiss(io, reason, "Account Authentication Expired");
         }
         self.apply_limits();
         let by_token = self.login.user().is_some_and(|user| user.account.id == self.account.id);
@@ -84,11 +88,7 @@ impl Client {
             match validate(&user, &trust) {
                 Verdict::Stays => self.renew_default_permissions(io, &user, &trust),
                 Verdict::Violation => return self.auth_violation(io, &Denial::plain()),
-                Verdict::Told(reason, text) => {
-                    self.send_error(io, text);
-                    self.shared.debug(format_args!("{text}"));
-                    return self.close(io, reason);
-                }
+                Verdict::Told(reason, text) => return self.dismiss(io, reason, text),
                 Verdict::Closed(reason) => return self.close(io, reason),
             }
         }

@@ -6,11 +6,9 @@ use crate::base::closed::ClosedState;
 use crate::base::logging::ConnectIdentity;
 use crate::base::logging::label::user_label;
 use crate::core::account::{Account, AccountLimits};
-use crate::core::auth::callout::Outcome;
-use crate::core::auth::jwt_user::Fetched;
 use crate::core::auth::login::{Login, LoginTrigger, Step};
 use crate::core::auth::{Denial, User};
-use crate::core::server::TOO_MANY_CONNECTIONS;
+use crate::core::server::{Notice, TOO_MANY_CONNECTIONS};
 use eventloop::Io;
 use parser::encode;
 use std::sync::Arc;
@@ -84,25 +82,18 @@ impl Client {
         }
     }
 
-    /// Resumes the login with the fetched account, or the error of the fetch.
-    pub fn account_fetched(&mut self, io: &mut Io<'_>, fetched: Fetched) {
-        if let Some(step) = self.login.account_fetched(&self.shared, fetched) {
-            io.resume();
-            self.resume(io, step);
-        }
-    }
-
-    /// Resumes the login with the result of the password check.
-    pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
-        if let Some(step) = self.login.password_checked(&self.shared, matches) {
-            io.resume();
-            self.resume(io, step);
-        }
-    }
-
-    /// Resumes the login after the auth callout responded or timed out.
-    pub fn callout_replied(&mut self, io: &mut Io<'_>, outcome: Outcome) {
-        if let Some(step) = self.login.callout_replied(&self.shared, outcome) {
+    /// Handles a notice from another thread. A result that the login waits for resumes it.
+    pub fn notice(&mut self, io: &mut Io<'_>, notice: Notice) {
+        let step = match notice {
+            Notice::Close(reason) => return self.close(io, reason),
+            Notice::Expel(reason, text) => return self.expel(io, reason, text),
+            Notice::Refuse => return self.refuse_over_limit(io),
+            Notice::AccountChanged => return self.account_changed(io),
+            Notice::PasswordChecked(matches) => self.login.password_checked(&self.shared, matches),
+            Notice::AccountFetched(fetched) => self.login.account_fetched(&self.shared, fetched),
+            Notice::CalloutReplied(outcome) => self.login.callout_replied(&self.shared, *outcome),
+        };
+        if let Some(step) = step {
             io.resume();
             self.resume(io, step);
         }
@@ -257,17 +248,7 @@ impl Client {
             d.version.clone_from(&o.version);
             d.protocol = o.protocol;
             d.update_token(|token| token.shown.jwt = o.shown_jwt().to_owned());
-            d.user = if !o.nkey.is_empty() {
-                o.nkey.clone()
-            } else if !o.user.is_empty() {
-                o.user.clone()
-            } else if !o.jwt.is_empty() {
-                self.login.token_user().to_owned()
-            } else if !o.auth_token.is_empty() {
-                "[REDACTED]".to_owned()
-            } else {
-                String::new()
-            };
+            d.user = self.login.presents_as(self.login.user());
             d.account.clone_from(&self.account.name);
         });
     }

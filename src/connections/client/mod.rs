@@ -12,6 +12,7 @@ mod throttle;
 mod traced;
 
 pub(crate) use adapter::LoginState;
+pub(crate) use pre_connect::{PROXY_TIMEOUT_MS, ticks};
 
 use crate::base::closed::ClosedState;
 use crate::base::info::validate_client_info;
@@ -213,18 +214,14 @@ impl Client {
     /// Announces lame duck mode, if the client accepts asynchronous INFO.
     pub fn lame_duck(&self, io: &mut Io<'_>) {
         if self.takes_async_info() {
-            let server = self.server.clone();
-            server.write_info(io.reply(), &self.shared, &mut |info| {
-                info.ldm = true;
-            });
+            self.server.write_info(io.reply(), &self.shared, &mut |info| info.ldm = true);
         }
     }
 
     /// Sends the server's changed INFO, if the client accepts asynchronous INFO.
     pub fn info_changed(&self, io: &mut Io<'_>) {
         if self.takes_async_info() {
-            let server = self.server.clone();
-            server.write_info(io.reply(), &self.shared, &mut |_| {});
+            self.server.write_info(io.reply(), &self.shared, &mut |_| {});
         }
     }
 
@@ -329,7 +326,7 @@ impl Client {
                         break;
                     }
                 }
-                Ok(Some(op)) => self.operation(fanout, &mut own, io, op, trace),
+                Ok(Some(op)) => self.operation(&mut own, io, op, trace),
                 Ok(None) => break,
                 Err(error) => {
                     if let ParseError::MaxPayload { is_hpub: true, .. } = &error {
@@ -342,32 +339,15 @@ impl Client {
                 break;
             }
         }
-        if own.in_messages > 0 {
-            self.shared.in_messages.fetch_add(own.in_messages, Ordering::Relaxed);
-            self.shared.in_bytes.fetch_add(own.in_bytes, Ordering::Relaxed);
-            batch.in_messages += own.in_messages;
-            batch.in_bytes += own.in_bytes;
-        }
-        let (out, elsewhere) = fanout.take_traffic();
-        own.add(&out);
-        batch.add(&out);
-        batch.add(&elsewhere);
-        self.account.traffic.add(&own);
+        self.count_traffic(fanout, &own, batch, io.stager.wall_nanos);
         // PING and PONG are no activity: they come from idle clients too.
-        if std::mem::take(&mut self.active) || own.in_messages > 0 {
+        if std::mem::take(&mut self.active) {
             self.shared.touch(io.stager.wall_nanos);
         }
         Taken { used: pos, wanted: self.parser.wanted(), more, secure: false }
     }
 
-    fn operation(
-        &mut self,
-        fanout: &mut Fanout,
-        own: &mut TrafficBatch,
-        io: &mut Io<'_>,
-        op: Op<'_>,
-        trace: bool,
-    ) {
+    fn operation(&mut self, own: &mut TrafficBatch, io: &mut Io<'_>, op: Op<'_>, trace: bool) {
         let inbound = |verb: &str, arg: Option<&[u8]>| {
             if trace {
                 self.shared.trace_op(Direction::Inbound, verb, arg);
@@ -435,7 +415,6 @@ impl Client {
                 if self.login.options.verbose {
                     self.send_ok(io);
                 }
-                let _ = fanout;
             }
         }
     }
@@ -505,9 +484,7 @@ impl Client {
         let settings = server.settings();
         match kind {
             TIMER_AUTH if self.limits.auth_pending && !self.login.waits() => {
-                self.send_error(io, "Authentication Timeout");
-                self.shared.debug(format_args!("Authentication Timeout"));
-                self.close(io, ClosedState::AuthenticationTimeout);
+                self.dismiss(io, ClosedState::AuthenticationTimeout, "Authentication Timeout");
             }
             TIMER_OPENING => self.opening_timer(&settings, io),
             TIMER_PING => self.ping_timer(io, &settings),
@@ -554,44 +531,38 @@ impl Client {
     // ---- SUB and UNSUB ----
 
     fn subscribe(&mut self, io: &mut Io<'_>, subject: &[u8], queue: Option<&[u8]>, sid: &[u8]) {
-        let settings = self.shared.server.settings();
         if !self.may_subscribe(subject, queue) {
             return self.subscribe_violation(io, subject, queue, sid);
         }
-        if settings.max_subscription_tokens > 0 {
-            let tokens = 1 + memchr::memchr_iter(b'.', subject).count();
-            if tokens > settings.max_subscription_tokens {
-                let s = quote_bytes(subject);
-                self.send_error(
-                    io,
-                    &format!("Permissions Violation for Subscription to {s}, too many tokens"),
-                );
-                self.shared.error(format_args!(
-                    "Subscription Violation Too Many Tokens - Subject {s}, SID {}",
-                    String::from_utf8_lossy(sid)
-                ));
-                return;
-            }
+        if self.has_too_many_tokens(subject) {
+            let (s, sid) = (quote_bytes(subject), String::from_utf8_lossy(sid));
+            let text = format!("Permissions Violation for Subscription to {s}, too many tokens");
+            self.send_error(io, &text);
+            let violation = "Subscription Violation Too Many Tokens";
+            return self.shared.error(format_args!("{violation} - Subject {s}, SID {sid}"));
         }
-        if self.max_subscriptions >= 0
-            && self.shared.subscription_count() as i64 >= self.max_subscriptions
-        {
+        if self.is_at_subscription_limit() {
             return self.too_many_subscriptions(io);
         }
         if self.shared.subscription(sid).is_none() {
-            let sub = Arc::new(Subscription::new(
-                subject,
-                queue,
-                sid,
-                Destination::Client(self.shared.clone()),
-            ));
-            if !self.insert(&sub) {
+            let to = Destination::Client(self.shared.clone());
+            if !self.insert(&Arc::new(Subscription::new(subject, queue, sid, to))) {
                 return self.send_error(io, "Invalid Subject");
             }
         }
         if self.login.options.verbose {
             self.send_ok(io);
         }
+    }
+
+    fn has_too_many_tokens(&self, subject: &[u8]) -> bool {
+        let max = self.shared.server.settings().max_subscription_tokens;
+        max > 0 && memchr::memchr_iter(b'.', subject).count() >= max
+    }
+
+    fn is_at_subscription_limit(&self) -> bool {
+        usize::try_from(self.max_subscriptions)
+            .is_ok_and(|max| self.shared.subscription_count() >= max)
     }
 
     /// Adds a subscription to the account. Returns `false` if its subject is invalid.
@@ -657,25 +628,13 @@ impl Client {
     #[cold]
     fn subscribe_violation(&self, io: &mut Io<'_>, raw: &[u8], queue: Option<&[u8]>, sid: &[u8]) {
         let (subject, sid) = (quote_bytes(raw), String::from_utf8_lossy(sid));
-        let error = format!("Permissions Violation for Subscription to {subject}");
-        match queue.map(quote_bytes) {
-            None => {
-                self.send_error(io, &error);
-                self.shared.error_about(
-                    raw,
-                    format_args!("Subscription Violation - Subject {subject}, SID {sid}"),
-                );
-            }
-            Some(queue) => {
-                self.send_error(io, &format!("{error} using queue {queue}"));
-                self.shared.error_about(
-                    raw,
-                    format_args!(
-                        "Subscription Violation - Subject {subject}, Queue: {queue}, SID {sid}"
-                    ),
-                );
-            }
-        }
+        let (using, of_queue) = match queue.map(quote_bytes) {
+            Some(queue) => (format!(" using queue {queue}"), format!(", Queue: {queue}")),
+            None => Default::default(),
+        };
+        self.send_error(io, &format!("Permissions Violation for Subscription to {subject}{using}"));
+        let line = format_args!("Subscription Violation - Subject {subject}{of_queue}, SID {sid}");
+        self.shared.error_about(raw, line);
     }
 
     fn too_many_subscriptions(&self, io: &mut Io<'_>) {

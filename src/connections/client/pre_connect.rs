@@ -14,7 +14,7 @@ use crate::base::config::options::auth::ConnectionType;
 use crate::base::process::errno::connection_error;
 use crate::base::tls::failure::Failure;
 use crate::base::tls::{ServerTls, TlsState};
-use crate::core::server::Settings;
+use crate::core::server::{Settings, millis};
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, Io};
 use parser::proxy;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Timeout for a PROXY protocol header to begin, and again for it to end.
-const PROXY_TIMEOUT_MS: u64 = 5_000;
+pub(crate) const PROXY_TIMEOUT_MS: u64 = 5_000;
 /// How long an in-process client has to begin TLS first, before it gets INFO in the clear.
 const IN_PROCESS_FALLBACK: Duration = Duration::from_millis(50);
 /// The first byte of a TLS handshake.
@@ -57,9 +57,9 @@ pub(super) struct PreConnect {
     tls_first: bool,
 }
 
-fn ticks(time: Duration) -> u64 {
+pub(crate) fn ticks(time: Duration) -> u64 {
     // At least one: a stage without time would never see its bytes.
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 4).max(1)
+    millis(time).max(1)
 }
 
 impl Client {

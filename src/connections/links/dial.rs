@@ -2,7 +2,11 @@
 
 use crate::base::advertise::parse_host_port;
 use crate::base::config::options::Options;
+use crate::base::config::url::Url;
 use crate::base::process::host::interface_addresses;
+use crate::connections::server::ServerConnections;
+use crate::connections::worker::{Message, Origin};
+use cluster::links::Endpoint;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
@@ -58,11 +62,34 @@ fn connect_to_any(
     Err(failure)
 }
 
-/// Whether a failed attempt is logged as an error rather than at debug level. `again` marks a
-/// reconnect.
+/// Whether an attempt is worth more than a line at debug level. `again` marks a reconnect.
 pub(crate) fn is_reported(options: &Options, attempt: u32, again: bool) -> bool {
     let every = if again { options.reconnect_error_reports } else { options.connect_error_reports };
     attempt == 1 || attempt.is_multiple_of(u32::try_from(every).unwrap_or(1).max(1))
+}
+
+/// The address and the credentials in a configured URL.
+pub(crate) fn endpoint(url: &Url) -> Endpoint {
+    let user = url.user.as_ref().map(|user| {
+        let password = user.password.as_ref().map_or("", |password| password.expose());
+        (user.name.clone(), password.to_owned())
+    });
+    Endpoint { address: url.host.clone(), user }
+}
+
+/// Hands a dialed connection to the reactor with the fewest connections.
+pub(crate) fn hand_over(
+    server: &ServerConnections,
+    origin: Origin,
+    (stream, peer): (TcpStream, SocketAddr),
+) {
+    let index = server.reactors.choose();
+    match server.reactors.get(index) {
+        Some(reactor) if !server.core().is_shutting_down() => {
+            reactor.send(Message::Adopt(origin, eventloop::TcpStream::from_std(stream), peer));
+        }
+        _ => server.reactors.release(index),
+    }
 }
 
 /// Returns the host and port to announce for a listener: `advertise` if set, else the configured

@@ -4,7 +4,8 @@
 use super::remote::RemoteInterest;
 use super::state::{AccountTraffic, LinkState};
 use crate::core::account::TrafficBatch;
-use crate::core::delivery::Fanout;
+use crate::core::delivery::{self, Fanout};
+use cluster::links::gateways::replies::routed_reply;
 use eventloop::{Input, Io, Taken};
 use parser::link::{Message, Op};
 
@@ -79,4 +80,80 @@ pub(super) fn read(
     state.count(&received, interest.count());
     traffic.settle(fanout, state);
     (Taken { used: pos, wanted: state.parser.wanted(), more, secure: false }, received)
+}
+
+/// Prepares a message that lies in `input` for delivery. `split_reply` returns the reply subject
+/// that subscribers see, and the one for other servers if that differs.
+#[inline(always)]
+pub(super) fn for_delivery<'a>(
+    input: &'a [u8],
+    message: &Message<'a>,
+    has_queues: bool,
+    split_reply: impl FnOnce(&'a [u8]) -> (&'a [u8], Option<&'a [u8]>),
+) -> delivery::Message<'a> {
+    let (subject, route, reply) = match shown_subject(message.reply) {
+        None => (message.subject, None, message.reply),
+        // A JetStream delivery is routed by its deliver subject but shows the original subject.
+        Some((reply, subject)) => (subject, Some(message.subject), reply),
+    };
+    let (reply, far_reply) = split_reply(reply);
+    let plain = !has_queues && route.is_none() && far_reply.is_none();
+    delivery::Message {
+        subject,
+        route,
+        reply,
+        far_reply,
+        header_len: message.header_len as usize,
+        digits: Some(message.into()),
+        payload_crlf: message.payload_crlf,
+        tail: if plain { tail_of(input, message) } else { None },
+    }
+}
+
+/// Splits a `$JS.ACK.…@subject` reply into the reply proper and the subject shown to subscribers.
+fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
+    // Behind a gateway, the reply of a consumer that is new has the way back in front.
+    let ack = routed_reply(reply).map_or(reply, |far| far.subject);
+    if !ack.starts_with(b"$JS.ACK.") {
+        return None;
+    }
+    let at = memchr::memchr_iter(b'@', ack).find(|at| {
+        ack.get(..*at).is_some_and(|before| memchr::memchr_iter(b'.', before).count() >= 8)
+    })?;
+    let at = reply.len() - ack.len() + at;
+    let (before, shown) = (reply.get(..at)?, reply.get(at + 1..)?);
+    (!shown.is_empty()).then_some((before, shown))
+}
+
+/// Returns reply, sizes and payload as one slice, if the input has them exactly as clients are sent
+/// them.
+fn tail_of<'a>(input: &'a [u8], message: &Message<'_>) -> Option<&'a [u8]> {
+    let start = message.payload_start;
+    parser::line::tail(
+        input,
+        message.reply,
+        if message.header_len > 0 { message.header_digits } else { &[] },
+        message.size_digits,
+        start..start + message.payload_crlf.len(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_reply_of_a_consumer_carries_a_subject_to_show() {
+        let ack = "$JS.ACK.S.C.1.2.3.4.5";
+        let shown = |reply: &str| {
+            shown_subject(reply.as_bytes()).map(|(reply, subject)| (reply.len(), subject.to_vec()))
+        };
+        assert_eq!(shown(&format!("{ack}@a@b")), Some((ack.len(), b"a@b".to_vec())));
+        assert_eq!(shown("$JS.ACK.S@x.C.1.2.3.4.5@foo"), Some((ack.len() + 2, b"foo".to_vec())));
+        let far = format!("_GR_.aaaaaa.bbbbbb.{ack}");
+        assert_eq!(shown(&format!("{far}@foo")), Some((far.len(), b"foo".to_vec())));
+        for plain in [ack, "$JS.ACK.S@x.C.1.2.3.4.5", "inbox.a.b.c.d.e.f.g.h@foo", ""] {
+            assert_eq!(shown(plain), None, "{plain}");
+        }
+    }
 }

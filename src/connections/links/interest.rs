@@ -78,9 +78,7 @@ impl ChangedAccounts {
     }
 
     fn resend(&self) {
-        if let Some(reactor) = self.server.reactors.get(self.reactor) {
-            reactor.send(Message::SendInterest(self.egress.token()));
-        }
+        self.server.reactors.send_to(self.reactor, Message::SendInterest(self.egress.token()));
     }
 }
 

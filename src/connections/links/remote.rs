@@ -38,6 +38,7 @@ struct Known {
 type AccountAt = u32;
 
 /// The subscriptions that one peer has sent, by account.
+#[derive(Default)]
 pub(crate) struct RemoteInterest {
     hasher: RandomState,
     accounts: Vec<Known>,
@@ -51,21 +52,6 @@ pub(crate) struct RemoteInterest {
     waiting_for: AccountAt,
     /// The account that was named last; the next line is likely to name it too.
     last: AccountAt,
-}
-
-impl Default for RemoteInterest {
-    fn default() -> RemoteInterest {
-        RemoteInterest {
-            hasher: RandomState::new(),
-            accounts: Vec::new(),
-            by_name: HashMap::new(),
-            table: HashTable::new(),
-            ignores_origins: false,
-            waiting: Vec::new(),
-            waiting_for: 0,
-            last: 0,
-        }
-    }
 }
 
 /// A subscription with its account and its hash. Storing the hash lets the table grow without
@@ -124,11 +110,8 @@ impl RemoteInterest {
         // Peers subscribe in accounts that exist somewhere; there are as many as the cluster has.
         let next = self.accounts.len() as AccountAt;
         *self.by_name.entry(name.into()).or_insert_with(|| {
-            self.accounts.push(Known {
-                name: name.into(),
-                account: server.account(name),
-                fetched: None,
-            });
+            let account = server.account(name);
+            self.accounts.push(Known { name: name.into(), account, fetched: None });
             next
         })
     }
@@ -143,6 +126,11 @@ impl RemoteInterest {
                 self.at(server, name)
             }
         };
+        self.account_at(at)
+    }
+
+    #[inline]
+    fn account_at(&self, at: AccountAt) -> Option<&Arc<Account>> {
         self.accounts.get(at as usize)?.account.as_ref()
     }
 
@@ -206,9 +194,7 @@ impl RemoteInterest {
                 if let Destination::Link(remote) = &known.to {
                     remote.set_weight(what.weight);
                 }
-                if let Some(account) =
-                    self.accounts.get(at as usize).and_then(|k| k.account.as_ref())
-                {
+                if let Some(account) = self.account_at(at) {
                     account.weight_changed(&known);
                 }
             }
@@ -223,7 +209,7 @@ impl RemoteInterest {
             self.waiting_for = at;
         }
         self.waiting.push(subscription);
-        self.accounts.get(at as usize).is_some_and(|known| known.account.is_some())
+        self.account_at(at).is_some()
     }
 
     /// Removes a subscription of the peer. An unknown subscription is ignored.
@@ -238,9 +224,7 @@ impl RemoteInterest {
         let ((_, subscription, _), _) = found.remove();
         self.flush();
         subscription.close();
-        if let Some(account) =
-            self.accounts.get(at as usize).and_then(|known| known.account.as_ref())
-        {
+        if let Some(account) = self.account_at(at) {
             account.unsubscribe(&subscription);
             if is_leafnode(&subscription) {
                 account.remove_shadows(&[subscription]);
@@ -254,8 +238,7 @@ impl RemoteInterest {
         if self.waiting.is_empty() {
             return;
         }
-        let known = self.accounts.get(self.waiting_for as usize);
-        if let Some(account) = known.and_then(|known| known.account.as_ref()) {
+        if let Some(account) = self.account_at(self.waiting_for) {
             // An invalid subject is ignored; the peer keeps its connection.
             let _refused = account.subscribe_many(&self.waiting);
             if self.waiting.first().is_some_and(is_leafnode) {
@@ -272,12 +255,7 @@ impl RemoteInterest {
         let mut changed = HashMap::new();
         for (at, known) in self.accounts.iter_mut().enumerate() {
             let now = server.account(&known.name);
-            let same = match (&now, &known.account) {
-                (Some(now), Some(before)) => Arc::ptr_eq(now, before),
-                (None, None) => true,
-                _ => false,
-            };
-            if !same {
+            if now.as_ref().map(Arc::as_ptr) != known.account.as_ref().map(Arc::as_ptr) {
                 let before = std::mem::replace(&mut known.account, now.clone());
                 changed.insert(at as AccountAt, (before, now, Vec::new(), Vec::new()));
             }
@@ -353,9 +331,7 @@ impl RemoteInterest {
         gone.iter().for_each(|subscription| {
             subscription.close();
         });
-        if let Some(account) =
-            self.accounts.get(at as usize).and_then(|known| known.account.as_ref())
-        {
+        if let Some(account) = self.account_at(at) {
             account.unsubscribe_many(gone);
             if gone.first().is_some_and(is_leafnode) {
                 // In parts, because subscribers of the account wait for the same lock.

@@ -15,6 +15,7 @@ use crate::core::delivery::{Fanout, Kind};
 use crate::core::peers::filter::Filter;
 use crate::core::peers::link::{Link, Shown};
 use crate::core::peers::{LinkLimits, LinkLog, compression};
+use crate::core::server::millis;
 use cluster::links::Reason;
 use cluster::links::compression::{AutoLevel, Mode};
 use cluster::links::heartbeat::{Beat, Heartbeat};
@@ -27,8 +28,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// A ping may be due.
 pub(crate) const TIMER_PING: u8 = 1;
@@ -156,11 +156,6 @@ pub(crate) fn closed_state(reason: Reason) -> ClosedState {
         Reason::ClusterNamesIdentical => ClosedState::ClusterNamesIdentical,
         Reason::MinimumVersionRequired => ClosedState::MinimumVersionRequired,
     }
-}
-
-/// Converts a duration to the milliseconds that timers take.
-pub(crate) fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 4)
 }
 
 impl LinkState {
@@ -351,7 +346,7 @@ impl LinkState {
     /// Handles an expired timer that all kinds of link have.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
-            TIMER_HANDSHAKE => self.handshake_overdue(io, self.rules.connect_pending),
+            TIMER_HANDSHAKE if self.link.is_none() => self.handshake_overdue(io),
             TIMER_TLS if self.secured.is_none() => self.tls_failed(io, &Failure::timeout().text),
             TIMER_PING if self.link.is_some() => self.beat(io),
             _ => {}
@@ -368,16 +363,12 @@ impl LinkState {
         self.start_pings(io);
     }
 
-    /// Closes a connection whose handshake timed out. `awaits_connect` means that the peer's
-    /// CONNECT is missing.
-    pub fn handshake_overdue(&mut self, io: &mut Io<'_>, awaits_connect: bool) {
-        if self.link.is_some() {
-            return;
-        }
+    /// Closes a connection whose handshake timed out.
+    fn handshake_overdue(&mut self, io: &mut Io<'_>) {
         if self.tls.is_some() && self.secured.is_none() {
             return self.tls_failed(io, &Failure::timeout().text);
         }
-        let (text, reason) = if awaits_connect {
+        let (text, reason) = if self.rules.connect_pending {
             ("Authentication Timeout", ClosedState::AuthenticationTimeout)
         } else {
             ("Stale Connection", ClosedState::StaleConnection)
@@ -480,13 +471,8 @@ impl LinkState {
         };
         let (server, reactor, token) = (self.server.clone(), self.reactor, io.egress().token());
         let notify = move |notice| server.core().notify(reactor, token, notice);
-        self.server.core().hash_pool.check_peer(
-            self.peer.ip(),
-            self.id,
-            io.egress().clone(),
-            hashed,
-            notify,
-        );
+        let (address, egress) = (self.peer.ip(), io.egress().clone());
+        self.server.core().hash_pool.check_peer(address, self.id, egress, hashed, notify);
         io.pause();
         None
     }

@@ -13,10 +13,10 @@ use eventloop::rustls::{ClientConfig, CommonState};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// The TLS configuration of one kind of link, for accepting, dialing or both.
+#[derive(Default)]
 pub struct LinkTls {
     /// For connections that are accepted.
     server: Option<Arc<ServerTls>>,
@@ -50,7 +50,12 @@ pub(crate) fn certificate_decides(
             known.iter().filter_map(|url| Some(split_host_port(&url.host).ok()?.0)).collect();
         return Some(peer.dns_names.iter().any(|name| hosts.iter().any(|host| covers(name, host))));
     }
-    let names_user = |candidate: Candidate<'_>| match candidate {
+    Some(!user.is_empty() && peer.candidates().any(|candidate| names_user(candidate, user)))
+}
+
+/// Whether a name in a certificate is that of the user.
+pub(crate) fn names_user(candidate: Candidate<'_>, user: &str) -> bool {
+    match candidate {
         Candidate::Email(name)
         | Candidate::Dns(name)
         | Candidate::Uri(name)
@@ -58,8 +63,7 @@ pub(crate) fn certificate_decides(
         Candidate::Name(name) => {
             DistinguishedName::parse(user).is_some_and(|user| user.equals_in_any_order(name))
         }
-    };
-    Some(!user.is_empty() && peer.candidates().any(names_user))
+    }
 }
 
 /// Whether a DNS name of a certificate matches a host. Only its first label may be `*`.
@@ -153,16 +157,8 @@ impl LinkTls {
         for warning in &made.warnings {
             server.core().log.warnf(format_args!("{warning}"));
         }
-        let pinned = tls.pinned_certs.clone();
-        Ok(LinkTls {
-            server: Some(Arc::new(made)),
-            client: None,
-            verifier: None,
-            name: None,
-            pinned,
-            timeout: tls.timeout,
-            verifies_status: false,
-        })
+        let (server, pinned) = (Some(Arc::new(made)), tls.pinned_certs.clone());
+        Ok(LinkTls { server, pinned, timeout: tls.timeout, ..LinkTls::default() })
     }
 
     /// Builds the configuration for dialing `urls`. With `needs_staple`, which names the kind of

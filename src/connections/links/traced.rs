@@ -35,7 +35,7 @@ impl LinkState {
         share: Share<'_>,
     ) {
         let server = self.server.core();
-        let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
+        let header = message.header();
         let link = self.link.as_ref().filter(|_| server.events().is_some());
         let Some(link) = link else {
             fanout.deliver(io.stager, account, origin, message, share);

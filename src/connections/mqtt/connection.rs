@@ -15,9 +15,9 @@ use super::subscribe::Subscribing;
 use super::trace;
 use crate::base::closed::ClosedState;
 use crate::base::jwt::decode_user;
+use crate::base::logging::trace::Direction;
 use crate::connections::client::{Client, LoginState};
-use crate::connections::server::Reloaded;
-use crate::connections::server::ServerConnections;
+use crate::connections::server::{Reloaded, ServerConnections};
 use crate::core::account::TrafficBatch;
 use crate::core::auth::ConnectOptions;
 use crate::core::delivery::Fanout;
@@ -371,15 +371,18 @@ impl Connection {
         };
         match packet {
             Packet::Publish(publish) => self.publish(tools, own, io, &publish),
-            Packet::PubAck(ack) => self.publish_acked(tools, io, &ack),
+            Packet::PubAck(ack) => {
+                self.delivery_ended(tools, io, packet_type::PUBACK, ack.packet_id)
+            }
             Packet::PubRec(ack) => self.publish_received(tools, io, &ack),
             Packet::PubRel(ack) => self.publish_released(tools, io, &ack),
-            Packet::PubComp(ack) => self.publish_completed(tools, io, &ack),
+            Packet::PubComp(ack) => {
+                self.delivery_ended(tools, io, packet_type::PUBCOMP, ack.packet_id)
+            }
             Packet::Subscribe(subscribe) => self.subscribe(io, &subscribe),
             Packet::Unsubscribe(unsubscribe) => self.unsubscribe(io, &unsubscribe),
             Packet::PingReq => {
                 if self.trace {
-                    use crate::base::logging::trace::Direction;
                     self.shared().trace_op(Direction::Inbound, "PINGREQ", None);
                     self.shared().trace_op(Direction::Outbound, "PINGRESP", None);
                 }
@@ -592,7 +595,6 @@ impl Connection {
 
     fn disconnect(&mut self, io: &mut Io<'_>, disconnect: &Disconnect<'_>) {
         if self.trace {
-            use crate::base::logging::trace::Direction;
             self.shared().trace_op(Direction::Inbound, "DISCONNECT", None);
         }
         let expiry = disconnect.properties.iter().find_map(|property| match property {

@@ -61,7 +61,8 @@ impl MessageProperties<'_> {
     }
 }
 
-fn put(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
+/// Appends one header line.
+pub(super) fn put(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     for part in [name, b":", value, b"\r\n"] {
         out.extend_from_slice(part);
     }

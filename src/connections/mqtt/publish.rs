@@ -127,7 +127,7 @@ impl Lazy<Target> {
 impl Target {
     /// Looks up the account's mappings, which may have changed.
     fn look_at(&mut self, client: &Client) {
-        let mappings = client.current_mappings();
+        let mappings = client.account().mappings();
         if mappings.is_some() || self.mappings.is_some() {
             // Weighted mappings choose at random, so the cached subject cannot be reused.
             self.topic.clear();
@@ -235,6 +235,16 @@ pub(super) fn send(
     emit(tools, io, account, &Origin::client(0, true), subject, reply, header.len())
 }
 
+/// The name of an acknowledgement packet, for traces.
+pub(super) fn ack_name(packet: u8) -> &'static str {
+    match packet {
+        packet_type::PUBACK => "PUBACK",
+        packet_type::PUBREC => "PUBREC",
+        packet_type::PUBREL => "PUBREL",
+        _ => "PUBCOMP",
+    }
+}
+
 /// Publishes what is in `tools.message`.
 fn emit(
     tools: &mut ReactorContext<'_>,
@@ -275,15 +285,9 @@ impl Connection {
 
     fn acknowledge(&self, io: &mut Io<'_>, packet: u8, id: PacketId, reason: u8) {
         if self.trace {
-            let name = match packet {
-                packet_type::PUBACK => "PUBACK",
-                packet_type::PUBREC => "PUBREC",
-                packet_type::PUBREL => "PUBREL",
-                _ => "PUBCOMP",
-            };
-            trace::sent(self.shared(), name, id.get());
+            trace::sent(self.shared(), ack_name(packet), id.get());
         }
-        let is_v5 = self.peer.as_ref().is_some_and(|peer| peer.version == Version::V5);
+        let is_v5 = self.version() == Version::V5;
         encode::ack(io.reply(), packet, id, if is_v5 { reason } else { 0 }, &[]);
     }
 
@@ -464,6 +468,21 @@ impl Connection {
         true
     }
 
+    /// Sends a request to JetStream; the connection fails if nobody receives it.
+    fn request(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        subject: &[u8],
+        reply: &[u8],
+        header: &[u8],
+        body: &[u8],
+    ) {
+        if !send(tools, io, self.client.account(), subject, reply, header, body) {
+            self.cannot_store(io, "no responders available for request");
+        }
+    }
+
     fn cannot_store(&mut self, io: &mut Io<'_>, error: &str) {
         let text = format!("unable to store a message: {error}");
         self.fail(io, ClosedState::ProtocolViolation, Reason::ServerUnavailable, &text);
@@ -562,11 +581,7 @@ impl Connection {
         self.staged.is_used = true;
         let subject = self.staging_subject(id);
         let reply = self.reply(io, STAGED, id.get());
-        let account = self.client.account().clone();
-        let taken = send(tools, io, &account, subject.as_bytes(), &reply, &header, packet.payload);
-        if !taken {
-            self.cannot_store(io, "no responders available for request");
-        }
+        self.request(tools, io, subject.as_bytes(), &reply, &header, packet.payload);
     }
 
     /// Sends a JetStream API request; the response arrives at [`Connection::replied`].
@@ -582,9 +597,8 @@ impl Connection {
         let api = self.peer.as_ref().map_or("", |peer| &peer.names.api);
         let subject = format!("{api}{}", request.subject);
         let mut mapped = Vec::new();
-        let account = self.client.account().clone();
         let bits = tools.fanout.random_bits();
-        let subject = match account.mappings() {
+        let subject = match self.client.account().mappings() {
             Some(mappings)
                 if mappings.map_into(subject.as_bytes(), || bits, &mut mapped)
                     != Mapped::Unchanged =>
@@ -593,9 +607,7 @@ impl Connection {
             }
             _ => subject.as_bytes(),
         };
-        if !send(tools, io, &account, subject, &reply, b"", &request.body) {
-            self.cannot_store(io, "no responders available for request");
-        }
+        self.request(tools, io, subject, &reply, b"", &request.body);
     }
 
     /// Handles a PUBREL: loads the staged message in order to deliver it.
@@ -736,8 +748,7 @@ impl Connection {
     /// Acknowledges a delivery to JetStream.
     fn acked(&mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>, ack: &[u8]) {
         if !ack.is_empty() {
-            let account = self.client.account().clone();
-            send(tools, io, &account, ack, b"", b"", b"");
+            send(tools, io, self.client.account(), ack, b"", b"", b"");
         }
     }
 
@@ -751,35 +762,27 @@ impl Connection {
         self.release_live(io);
     }
 
-    /// Uses the room that an acknowledgement has made in the window. `ack` is the ack subject of
-    /// its delivery.
-    fn window_opened(
+    /// Handles a PUBACK or a PUBCOMP, which frees the packet id and makes room in the window.
+    pub(super) fn delivery_ended(
         &mut self,
         tools: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
-        ack: Option<Box<[u8]>>,
-    ) {
-        self.catch_up(io);
-        let Some(session) = &self.session else { return };
-        let expired = session.deliveries().take_expired();
-        for ack in ack.into_iter().chain(expired) {
-            self.acked(tools, io, &ack);
-        }
-    }
-
-    /// Handles a PUBACK.
-    pub(super) fn publish_acked(
-        &mut self,
-        tools: &mut ReactorContext<'_>,
-        io: &mut Io<'_>,
-        ack: &Ack<'_>,
+        packet: u8,
+        id: PacketId,
     ) {
         if self.trace {
-            trace::received(self.shared(), "PUBACK", ack.packet_id);
+            trace::received(self.shared(), ack_name(packet), id);
         }
         let Some(session) = &self.session else { return };
-        let to = session.deliveries().acked(ack.packet_id);
-        self.window_opened(tools, io, to);
+        let ack = match packet {
+            packet_type::PUBCOMP => session.deliveries().completed(id),
+            _ => session.deliveries().acked(id),
+        };
+        self.catch_up(io);
+        let expired = self.session.as_ref().map(|session| session.deliveries().take_expired());
+        for ack in ack.into_iter().chain(expired.unwrap_or_default()) {
+            self.acked(tools, io, &ack);
+        }
     }
 
     /// Handles a PUBREC: the client has received or refused a QoS 2 message.
@@ -791,7 +794,7 @@ impl Connection {
     ) {
         let id = ack.packet_id;
         if ack.is_refusal() {
-            return self.publish_acked(tools, io, ack);
+            return self.delivery_ended(tools, io, packet_type::PUBACK, id);
         }
         if self.trace {
             trace::received(self.shared(), "PUBREC", id);
@@ -809,27 +812,9 @@ impl Connection {
         }
         self.staged.received.push((id.get(), to));
         let reply = self.reply(io, RELEASING, id.get());
-        let account = self.client.account().clone();
         let subject = session.hash.release_subject();
         let header = message::release_header(id.get(), self.domain());
-        if !send(tools, io, &account, subject.as_bytes(), &reply, &header, b"") {
-            self.cannot_store(io, "no responders available for request");
-        }
-    }
-
-    /// Handles a PUBCOMP, which frees the packet id.
-    pub(super) fn publish_completed(
-        &mut self,
-        tools: &mut ReactorContext<'_>,
-        io: &mut Io<'_>,
-        ack: &Ack<'_>,
-    ) {
-        if self.trace {
-            trace::received(self.shared(), "PUBCOMP", ack.packet_id);
-        }
-        let Some(session) = &self.session else { return };
-        let to = session.deliveries().completed(ack.packet_id);
-        self.window_opened(tools, io, to);
+        self.request(tools, io, subject.as_bytes(), &reply, &header, b"");
     }
 
     // ---- the will ----

@@ -597,8 +597,7 @@ fn respond(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) 
         encode::ack(out, packet, id, 0, &[]);
         stager.account(4);
         if session.client.server.log.trace_enabled() {
-            let name = if packet == packet_type::PUBACK { "PUBACK" } else { "PUBREC" };
-            super::trace::sent(&session.client, name, id.get());
+            super::trace::sent(&session.client, super::publish::ack_name(packet), id.get());
         }
     }
     let is_done = matches!(*what, STORED | STORED_TWICE | RETAINED | STAGED);
@@ -607,8 +606,6 @@ fn respond(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) 
     }
     // The next step runs on the connection's reactor.
     let client = &session.client;
-    if let Some(reactor) = session.reactors.get(client.reactor) {
-        let event = Event::Answer { what: *what, id, response: payload.into() };
-        reactor.send(worker::Message::Mqtt(client.token(), Box::new(event)));
-    }
+    let event = Box::new(Event::Answer { what: *what, id, response: payload.into() });
+    session.reactors.send_to(client.reactor, worker::Message::Mqtt(client.token(), event));
 }

@@ -157,7 +157,7 @@ impl Frames {
             Event::Data { len, last, .. } => {
                 let size = (self.message.len() + len) as u64;
                 if size > self.framing.max_message_bytes {
-                    return Err(Fault::TooLong);
+                    return Err(Fault::Message(InflateError::TooLong));
                 }
                 self.message.extend_from_slice(bytes.get(at..at + len).unwrap_or_default());
                 if !last {
@@ -186,8 +186,10 @@ impl Frames {
     fn fail(&mut self, fault: Fault, filled: usize) -> Result<Decoded, String> {
         let (code, text) = match fault {
             Fault::Frame(violation) => (close_code::PROTOCOL_ERROR, violation.to_string()),
-            Fault::TooLong => (close_code::TOO_BIG, "maximum payload exceeded".to_owned()),
-            Fault::Corrupt(at) => {
+            Fault::Message(InflateError::TooLong) => {
+                (close_code::TOO_BIG, "maximum payload exceeded".to_owned())
+            }
+            Fault::Message(InflateError::Corrupt(at)) => {
                 let text = format!("flate: corrupt input before offset {at}");
                 (close_code::INVALID_DATA, text)
             }
@@ -213,7 +215,7 @@ impl Frames {
             if let Some(inflating) = &mut backlog.inflating {
                 match inflating.read(room, &mut budget) {
                     Ok(n) => filled += n,
-                    Err(error) => return self.fail(error.into(), filled),
+                    Err(error) => return self.fail(Fault::Message(error), filled),
                 }
                 if inflating.is_ended() {
                     backlog.inflating = None;
@@ -230,7 +232,7 @@ impl Frames {
                 let step = match next {
                     Ok(None) => continue,
                     Ok(Some(event)) => self.step(event, &backlog.input, at),
-                    Err(violation) => Err(violation.into()),
+                    Err(violation) => Err(Fault::Frame(violation)),
                 };
                 match step {
                     Ok(Step::Payload(len)) => backlog.payload = at..at + len,
@@ -271,23 +273,7 @@ impl Frames {
 /// Why a connection cannot go on.
 enum Fault {
     Frame(Violation),
-    TooLong,
-    Corrupt(u64),
-}
-
-impl From<Violation> for Fault {
-    fn from(violation: Violation) -> Fault {
-        Fault::Frame(violation)
-    }
-}
-
-impl From<InflateError> for Fault {
-    fn from(error: InflateError) -> Fault {
-        match error {
-            InflateError::TooLong => Fault::TooLong,
-            InflateError::Corrupt(at) => Fault::Corrupt(at),
-        }
-    }
+    Message(InflateError),
 }
 
 impl Layer for Frames {
@@ -309,7 +295,7 @@ impl Layer for Frames {
                     continue;
                 }
                 Ok(Some(event)) => event,
-                Err(violation) => return self.fail(violation.into(), filled),
+                Err(violation) => return self.fail(Fault::Frame(violation), filled),
             };
             match self.step(event, received, filled) {
                 Ok(Step::Payload(len)) => filled += len,

@@ -8,7 +8,7 @@ use crate::base::process::errno::connection_error;
 use crate::base::tls::TlsState;
 use crate::base::tls::failure::Failure;
 use crate::base::tls::plain_http::{NOT_HTTPS, is_plain_http};
-use crate::connections::client::TIMER_PING;
+use crate::connections::client::{PROXY_TIMEOUT_MS, TIMER_PING, ticks};
 use crate::connections::server::ServerConnections;
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, Io, Taken};
@@ -17,10 +17,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-/// Timeout for a PROXY protocol header, as on the client port.
-const PROXY_TIMEOUT_MS: u64 = 5_000;
 /// Size limit for the head of a request: one read block. Cookies can make heads long.
 const MAX_HEAD_BYTES: usize = 60 * 1024;
 
@@ -50,10 +47,6 @@ pub struct PreConnect {
     stage: Stage,
     /// Tick at which the stage ends.
     deadline: u64,
-}
-
-fn ticks(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 4).max(1)
 }
 
 fn taken(used: usize) -> Taken {
@@ -190,12 +183,10 @@ impl PreConnect {
                 self.stage = Stage::Handshake;
                 Taken { secure: true, ..taken(0) }
             }
-            Some(Err(error)) => {
-                self.handshake_failed(&error);
-                io.close(false);
-                taken(0)
-            }
-            None => {
+            failed => {
+                if let Some(Err(error)) = failed {
+                    self.handshake_failed(&error);
+                }
                 io.close(false);
                 taken(0)
             }

@@ -16,7 +16,7 @@ mod stats;
 pub(crate) use clients::TOO_MANY_CONNECTIONS;
 pub(crate) use lifetime::Lifetime;
 pub(crate) use notice::{Notice, Notices};
-pub(crate) use settings::Settings;
+pub(crate) use settings::{Settings, millis};
 pub(crate) use stats::{KindCounters, Stats};
 
 use crate::base::advertise::{HostPortError, parse_host_port};

@@ -58,7 +58,8 @@ pub struct Settings {
     pub read_permissions: bool,
 }
 
-fn millis(d: Duration) -> u64 {
+/// Converts a duration to the milliseconds that timers take.
+pub(crate) fn millis(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX / 4)
 }
 

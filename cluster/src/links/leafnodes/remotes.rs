@@ -62,22 +62,12 @@ impl Remotes {
     /// For these places. `reconnect` is the time between two attempts.
     #[must_use]
     pub fn new(places: Vec<Place>, reconnect: Duration, seed: u64) -> Remotes {
-        let mut random = Random::new(seed);
-        let mut remotes = Vec::with_capacity(places.len());
-        for place in places {
-            let mut urls = place.urls.clone();
-            if !place.keeps_order {
-                shuffle(&mut urls, &mut random);
-            }
-            remotes.push(Remote {
-                place,
-                urls,
-                state: State::Waits(Time::ZERO),
-                failures: 0,
-                was_connected: false,
-            });
+        let random = Random::new(seed);
+        let mut remotes = Remotes { remotes: Vec::new(), reconnect, random, stopped: false };
+        for (number, place) in places.into_iter().enumerate() {
+            remotes.set(number, place, Time::ZERO);
         }
-        Remotes { remotes, reconnect, random, stopped: false }
+        remotes
     }
 
     /// Adds or replaces the remote at index `number`. An existing connection stays; the caller

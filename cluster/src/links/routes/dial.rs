@@ -62,6 +62,18 @@ pub(super) struct Reach {
     accounts: BTreeMap<String, Attempt>,
 }
 
+impl Reach {
+    fn new(endpoint: Endpoint, explicit: bool, gossip_mode: u8) -> Reach {
+        Reach {
+            endpoint,
+            explicit,
+            gossip_mode,
+            pool: Attempt::default(),
+            accounts: BTreeMap::new(),
+        }
+    }
+}
+
 /// The state of dialing one goal.
 #[derive(Debug, Default)]
 struct Attempt {
@@ -176,13 +188,7 @@ impl Routes {
         if remote.reach.as_ref().is_none_or(|reach| target.explicit && !reach.explicit) {
             let endpoint =
                 Endpoint { address: address.to_owned(), user: target.endpoint.user.clone() };
-            remote.reach = Some(Reach {
-                endpoint,
-                explicit: target.explicit,
-                gossip_mode: target.gossip_mode,
-                pool: Attempt::default(),
-                accounts: BTreeMap::new(),
-            });
+            remote.reach = Some(Reach::new(endpoint, target.explicit, target.gossip_mode));
         }
     }
 
@@ -274,13 +280,7 @@ impl Routes {
         let Some(remote) = self.remotes.get_mut(server_id) else { return };
         let user = self.settings.user.clone().filter(|_| remote.info.auth_required);
         let endpoint = Endpoint { address: super::gossip::address(&remote.info).to_owned(), user };
-        remote.reach.get_or_insert_with(|| Reach {
-            endpoint,
-            explicit: false,
-            gossip_mode: 0,
-            pool: Attempt::default(),
-            accounts: BTreeMap::new(),
-        });
+        remote.reach.get_or_insert_with(|| Reach::new(endpoint, false, 0));
     }
 
     /// Takes over another list of servers to connect to. Connections to those that are not in it

@@ -201,34 +201,28 @@ impl Routes {
             self.log(id, Level::Error, text);
             return self.command(id, Command::Close(Reason::DuplicateServerName));
         }
-        if let Some(negotiated) = self.negotiate(id, &info, now) {
-            if negotiated {
-                self.register(id, info, now);
-            }
-            return;
+        if self.negotiate(id, &info, now) {
+            self.register(id, info, now);
         }
-        self.register(id, info, now);
     }
 
-    /// Negotiates compression. Returns `None` if that is already done, else whether the handshake
-    /// continues now rather than with another INFO.
-    fn negotiate(&mut self, id: ConnectionId, info: &Info, now: Time) -> Option<bool> {
-        let connection = self.connections.get_mut(&id)?;
-        if connection.compression.is_some() {
-            return None;
-        }
+    /// Negotiates compression, unless that is done. Returns whether the handshake continues now
+    /// rather than with another INFO.
+    fn negotiate(&mut self, id: ConnectionId, info: &Info, now: Time) -> bool {
+        let connection = self.connections.get_mut(&id).filter(|c| c.compression.is_none());
+        let Some(connection) = connection else { return true };
         let mode = match self.settings.compression.negotiate(&info.compression) {
             Ok(mode) => mode,
             Err(text) => {
                 self.fail(id, text, Reason::ProtocolViolation);
-                return Some(false);
+                return false;
             }
         };
         let round_trip = now.saturating_sub(connection.opened);
         let mode = resolve(mode, round_trip, &self.settings.thresholds);
         connection.compression = Some(mode);
         if !mode.compresses() {
-            return Some(true);
+            return true;
         }
         let dialed = connection.dial.clone();
         let account = dialed.as_ref().and_then(|dial| dial.account().cloned());
@@ -241,6 +235,6 @@ impl Routes {
             self.command(id, Command::Compress(mode));
             self.command(id, Command::Send(line));
         }
-        Some(false)
+        false
     }
 }

@@ -331,7 +331,8 @@ impl Routes {
 
     /// Sends these lines to each of the other servers, once.
     pub fn notify_all(&mut self, lines: &[u8]) {
-        for id in self.one_connection_each() {
+        let firsts = self.remotes.values().filter_map(|remote| remote.pool.values().next());
+        for id in firsts.copied().collect::<Vec<_>>() {
             self.command(id, Command::Send(lines.to_vec()));
         }
     }
@@ -339,21 +340,12 @@ impl Routes {
     /// Announces lame duck mode to the other servers.
     pub fn lame_duck(&mut self) {
         let info = Info { ldm: true, ..self.settings.info.clone() };
-        let line = spaced_info_line(&info);
-        for id in self.one_connection_each() {
-            self.command(id, Command::Send(line.clone()));
-        }
+        self.notify_all(&spaced_info_line(&info));
     }
 
     /// The names and ids of the servers that there are connections to.
     pub fn peers(&self) -> impl Iterator<Item = &Peer> {
         self.remotes.values().filter(|remote| !remote.pool.is_empty()).map(|remote| &remote.info)
-    }
-
-    /// Connections that are in use.
-    #[must_use]
-    pub fn connection_count(&self) -> usize {
-        self.remotes.values().map(|remote| remote.pool.len() + remote.accounts.len()).sum()
     }
 
     /// Whether this server dials the connection's peer, and whether that peer is configured.
@@ -365,11 +357,6 @@ impl Routes {
         };
         let reach = remote.and_then(|remote| remote.reach.as_ref());
         (reach.is_some(), reach.is_some_and(|reach| reach.explicit))
-    }
-
-    /// The first connection of each pool.
-    fn one_connection_each(&self) -> Vec<ConnectionId> {
-        self.remotes.values().filter_map(|remote| remote.pool.values().next().copied()).collect()
     }
 
     fn command(&mut self, id: ConnectionId, command: Command) {

@@ -197,16 +197,10 @@ impl Routes {
         });
         let joins = !matches!(place, Place::Account(_)) && remote.pool.is_empty();
         match &place {
-            Place::Everything => {
-                remote.pool.insert(0, id);
-            }
-            Place::Pool(at) => {
-                remote.pool.insert(*at, id);
-            }
-            Place::Account(account) => {
-                remote.accounts.insert(account.clone(), id);
-            }
-        }
+            Place::Everything => remote.pool.insert(0, id),
+            Place::Pool(at) => remote.pool.insert(*at, id),
+            Place::Account(account) => remote.accounts.insert(account.clone(), id),
+        };
         if matches!(place, Place::Pool(_)) {
             // A reload on either side may have changed it, while pinned accounts stayed connected.
             remote.pool_size = pool_size;

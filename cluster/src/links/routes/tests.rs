@@ -169,7 +169,8 @@ fn a_connection_that_the_peer_has_given_up_is_replaced() {
     routes.info(again, info, NOW);
     assert_eq!(closed_for(&routes.take_commands(id)).map(|c| c.1), Some(Reason::DuplicateRoute));
     assert_eq!(closed_for(&routes.take_commands(again)), None);
-    assert_eq!(routes.connection_count(), 1);
+    let in_use = routes.remotes.values().map(|remote| remote.pool.len() + remote.accounts.len());
+    assert_eq!(in_use.sum::<usize>(), 1);
 }
 
 #[test]

@@ -13,7 +13,6 @@ use crate::base::logging::Level;
 use crate::connections::links::input::{self, LinkInput};
 use crate::connections::links::interest::{InterestSender, subscribed};
 use crate::connections::links::remote::RemoteInterest;
-use crate::connections::links::route::connection::{shown_subject, tail_of};
 use crate::connections::links::route::manager::TRACES_SINCE;
 use crate::connections::links::state::{
     AccountTraffic, LinkState, TIMER_SEND_INTEREST, closed_state,
@@ -22,7 +21,7 @@ use crate::connections::links::tls::certificate_decides;
 use crate::connections::links::traced::may_be_traced;
 use crate::connections::server::ServerConnections;
 use crate::core::auth::login::Login;
-use crate::core::delivery::{Fanout, Kind, Message, Origin};
+use crate::core::delivery::{Fanout, Kind, Origin};
 use crate::core::peers::filter;
 use crate::core::peers::link::{Link, Shown};
 use cluster::links::Reason;
@@ -91,15 +90,11 @@ impl Gateway {
         let (interval, max) =
             options.link_pings(options.gateway.ping_interval, options.gateway.ping_max);
         let pings = (interval.min(GATEWAY_MAX_PING_INTERVAL), max);
+        let is_accepted = dialed.is_none();
+        let link_state = LinkState::new(server, reactor, peer, Kind::Gateway, pings, is_accepted);
+        link_state.limit_handshake(io, is_accepted.then_some(options.gateway.auth_timeout));
         let mut gateway = Gateway {
-            link_state: LinkState::new(
-                server,
-                reactor,
-                peer,
-                Kind::Gateway,
-                pings,
-                dialed.is_none(),
-            ),
+            link_state,
             gateways,
             dialed,
             connecting: None,
@@ -111,9 +106,6 @@ impl Gateway {
             advertised_urls: Vec::new(),
             refused: HashSet::new(),
         };
-        gateway
-            .link_state
-            .limit_handshake(io, gateway.dialed.is_none().then_some(options.gateway.auth_timeout));
         let (tls, name) = match &gateway.dialed {
             Some(dialed) => (dialed.tls.clone(), Some(dialed.dial.endpoint.address.clone())),
             None => (gateway.gateways.tls().own.clone(), None),
@@ -355,11 +347,8 @@ impl Gateway {
         let known: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
         let (tls, secured) = (configured.tls.as_ref(), self.link_state.secured.as_ref());
         let by_certificate = certificate_decides(tls, secured, user, &known);
-        let check = self.login.begin_simple(
-            (&connect.user, &connect.pass),
-            (user, password),
-            by_certificate,
-        );
+        let presented = (&*connect.user, &*connect.pass);
+        let check = self.login.begin_simple(presented, (user, password), by_certificate);
         let matches = self.link_state.finish_check(io, check);
         self.connecting = Some(Box::new(connect));
         if let Some(matches) = matches {
@@ -396,7 +385,8 @@ impl Gateway {
             return;
         }
         let (server, name) = (self.link_state.server.clone(), self.name.clone());
-        let link = self.new_link(io, &Info { gateway: name.clone(), ..info.clone() });
+        let there = Info { gateway: name.clone(), ..info.clone() };
+        let link = self.new_link(io, &there);
         self.link_state.register(io, &link);
         let id = &info.server_id;
         let text = format_args!("Inbound gateway connection from \"{name}\" ({id}) registered");
@@ -406,7 +396,6 @@ impl Gateway {
         self.follow_accounts(io);
         self.peers_changed(io);
         // Connect back to that cluster, and send it the other known gateways.
-        let there = Info { gateway: name.clone(), ..info.clone() };
         if self.gateways.told_of(&there, false) {
             self.notify_cluster();
         }
@@ -449,13 +438,8 @@ impl Gateway {
     pub fn notify(&mut self, io: &mut Io<'_>) {
         let Some((encoder, interest_sender)) = &mut self.told else { return };
         interest_sender.notify(io, |out, account, change, _| {
-            encoder.notify(
-                out,
-                &account.name,
-                &subscribed(change.like),
-                change.counts,
-                change.known,
-            )
+            let what = subscribed(change.like);
+            encoder.notify(out, &account.name, &what, change.counts, change.known)
         });
     }
 
@@ -504,10 +488,8 @@ impl LinkInput for Gateway {
                 let refused = matches!(op, Op::NoAccountInterest(_));
                 if let Some(link) = &self.link_state.link {
                     link.filter.with_refusals(|all| {
-                        all.set_account(
-                            account,
-                            refused && !self.interest.has_queue_group(account),
-                        );
+                        let refused = refused && !self.interest.has_queue_group(account);
+                        all.set_account(account, refused);
                     });
                 }
             }
@@ -539,49 +521,25 @@ impl LinkInput for Gateway {
         input: &mut Input<'_>,
         message: &link::Message<'_>,
     ) {
-        let server = &self.link_state.server;
+        let (state, server) = (&self.link_state, &self.link_state.server);
         let Some(account) = self.interest.account(server.core(), message.account) else {
             if self.told.is_some()
                 && self.refused.len() < MAX_REFUSED
                 && self.refused.insert(message.account.into())
             {
-                self.link_state.send(io, &[b"A- ", message.account, b"\r\n"].concat());
+                state.send(io, &[b"A- ", message.account, b"\r\n"].concat());
             }
             return;
         };
-        self.traffic.add(fanout, &self.link_state, account, message.payload.len());
+        self.traffic.add(fanout, state, account, message.payload.len());
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let (start, len) = (message.payload_start, message.payload_crlf.len());
-        let (subject, route, reply) = match shown_subject(message.reply) {
-            None => (message.subject, None, message.reply),
-            Some((reply, subject)) => (subject, Some(message.subject), reply),
-        };
-        let (reply, far_reply) =
-            account.take_gateway_reply(|hash| server.gateway_to(hash), reply, None);
-        let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
-        let mut origin = Origin {
-            kind: Kind::Gateway,
-            id: self.link_state.id,
-            echo: true,
-            spoke: false,
-            cluster: b"",
-            queues: &queues,
-            redirected: false,
-            mapped: false,
-            identified: false,
-            client: None,
-        };
-        let mut message = Message {
-            subject,
-            route,
-            reply,
-            far_reply,
-            header_len: message.header_len as usize,
-            digits: Some(message.into()),
-            payload_crlf: message.payload_crlf,
-            tail: if plain { tail_of(input.bytes(), message) } else { None },
-        };
-        let mut share = || input.slice(start, len);
+        let mut origin = Origin::link(Kind::Gateway, state.id, &queues);
+        let mut message =
+            input::for_delivery(input.bytes(), message, !queues.is_empty(), |reply| {
+                account.take_gateway_reply(|hash| server.gateway_to(hash), reply, None)
+            });
+        let share = &mut || input.slice(start, len);
         if message.routed_by().starts_with(b"_GR_.") {
             match self.gateways.leads(server.core(), message.routed_by()) {
                 ReplyRoute::Here(subject) => {
@@ -589,33 +547,17 @@ impl LinkInput for Gateway {
                     origin.redirected = true;
                 }
                 ReplyRoute::There(link) => {
-                    fanout.forward_to(
-                        io.stager,
-                        account,
-                        &origin,
-                        &message,
-                        (&link, &[]),
-                        &mut share,
-                    );
+                    fanout.forward_to(io.stager, account, &origin, &message, (&link, &[]), share);
                     return;
                 }
                 ReplyRoute::Nowhere => return,
             }
         }
         if may_be_traced(&message) {
-            let (account, original) = (account.clone(), message.subject);
-            self.link_state.deliver_traced(
-                fanout,
-                io,
-                &account,
-                &origin,
-                &message,
-                original,
-                |_| true,
-                &mut share,
-            );
+            let subject = message.subject;
+            state.deliver_traced(fanout, io, account, &origin, &message, subject, |_| true, share);
         } else {
-            fanout.deliver(io.stager, account, &origin, &message, &mut share);
+            fanout.deliver(io.stager, account, &origin, &message, share);
         }
     }
 }

@@ -6,19 +6,19 @@ use crate::base::config::options::Options;
 use crate::base::config::url::Url;
 use crate::base::identity::name_hash;
 use crate::base::info::VERSION;
-use crate::connections::links::dial::{DIAL_TIMEOUT, dial};
-use crate::connections::links::dial::{advertised, is_reported};
+use crate::base::logging::Level;
+use crate::connections::links::dial::{
+    DIAL_TIMEOUT, advertised, dial, endpoint, hand_over, is_reported,
+};
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::ServerConnections;
-use crate::connections::worker::Message;
+use crate::connections::worker::Origin;
 use crate::core::delivery::Kind;
 use crate::core::peers::link::Link;
 use crate::core::server::ServerCore;
-use cluster::links::Endpoint;
 use cluster::links::gateways::interest::ANNOUNCES_GATEWAY;
 use cluster::links::gateways::replies::{self, HASH_LENGTH};
 use cluster::links::gateways::{Dial, Gateways as Engine, Settings};
-use eventloop::TcpStream;
 use parking_lot::{Condvar, Mutex, RwLock};
 use parser::link::Info;
 use std::collections::HashMap;
@@ -80,12 +80,8 @@ impl GatewayTls {
         let mut of = HashMap::new();
         for remote in &configured.remotes {
             if let Some(tls) = &remote.tls {
-                let tls = LinkTls::connecting(
-                    server,
-                    Some(tls),
-                    &remote.urls,
-                    own.as_ref().is_some_and(LinkTls::staples).then_some("Gateway"),
-                )?;
+                let needs_staple = own.as_ref().is_some_and(LinkTls::staples).then_some("Gateway");
+                let tls = LinkTls::connecting(server, Some(tls), &remote.urls, needs_staple)?;
                 of.insert(remote.name.clone(), Arc::new(tls));
             }
         }
@@ -106,14 +102,6 @@ pub enum ReplyRoute<'a> {
     There(Arc<Link>),
     /// No known server of this cluster.
     Nowhere,
-}
-
-fn endpoint(url: &Url) -> Endpoint {
-    let user = url.user.as_ref().map(|user| {
-        let password = user.password.as_ref().map_or("", |password| password.expose());
-        (user.name.clone(), password.to_owned())
-    });
-    Endpoint { address: url.host.clone(), user }
 }
 
 impl Gateways {
@@ -339,31 +327,17 @@ impl Gateways {
         let attempt = due.attempt;
         let what = format!("{kind} gateway \"{name}\" ({at}) at {at} (attempt {attempt})");
         let reported = is_reported(&server.core().options(), attempt, due.again);
-        if reported {
-            server.core().log.noticef(format_args!("Connecting to {what}"));
-        } else {
-            server.core().log.debugf(format_args!("Connecting to {what}"));
-        }
+        let log = |level, text: std::fmt::Arguments<'_>| {
+            server.core().log.at_level(if reported { level } else { Level::Debug }, text);
+        };
+        log(Level::Notice, format_args!("Connecting to {what}"));
         match dial(at, server.core().random_below(u64::MAX), DIAL_TIMEOUT, |_| false) {
-            Ok((stream, address)) => {
-                let tls = self.tls().to(name);
-                let index = server.reactors.choose();
-                match server.reactors.get(index) {
-                    Some(reactor) if !server.core().is_shutting_down() => {
-                        let dialed = Box::new(DialedGateway { dial: due, tls });
-                        let stream = TcpStream::from_std(stream);
-                        reactor.send(Message::AdoptGateway(dialed, stream, address));
-                    }
-                    _ => server.reactors.release(index),
-                }
+            Ok(socket) => {
+                let dialed = DialedGateway { tls: self.tls().to(name), dial: due };
+                hand_over(server, Origin::Gateway(Some(Box::new(dialed))), socket);
             }
             Err(error) => {
-                let text = format_args!("Error connecting to {what}: {error}");
-                if reported {
-                    server.core().log.errorf(text);
-                } else {
-                    server.core().log.debugf(text);
-                }
+                log(Level::Error, format_args!("Error connecting to {what}: {error}"));
                 self.with(|engine, now| engine.failed(name, now));
             }
         }

@@ -7,19 +7,20 @@ use crate::base::closed::ClosedState;
 use crate::base::config::options::Options;
 use crate::base::config::options::leafnode::RemoteLeafOptions;
 use crate::base::config::url::Url;
-use crate::connections::links::dial::{DIAL_TIMEOUT, dial};
-use crate::connections::links::dial::{advertised, is_reported};
+use crate::base::logging::Level;
+use crate::connections::links::dial::{
+    DIAL_TIMEOUT, advertised, dial, endpoint, hand_over, is_reported,
+};
 use crate::connections::links::proxy::dial_through;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::{HubEvent, ServerConnections};
-use crate::connections::worker::Message;
+use crate::connections::worker::Origin;
 use crate::core::account::Account;
-use crate::core::server::Notice;
-use crate::core::server::ServerCore;
+use crate::core::server::{Notice, ServerCore};
 use cluster::links::Endpoint;
 use cluster::links::leafnodes::LOOP_MARK;
 use cluster::links::leafnodes::remotes::{Dial, Place, Remotes};
-use eventloop::{TcpStream, Token};
+use eventloop::Token;
 use parking_lot::{Condvar, Mutex, RwLock};
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -140,8 +141,6 @@ pub struct DialedLeaf {
     pub remote: Arc<Remote>,
     /// The server that was dialed.
     pub endpoint: Endpoint,
-    /// TLS, if it is configured.
-    pub tls: Option<Arc<LinkTls>>,
 }
 
 struct Engine {
@@ -162,14 +161,6 @@ pub struct Leafnodes {
     pub acceptor: Option<Acceptor>,
     /// This server's loop detection subject for each account.
     marks: Mutex<HashMap<u32, Arc<[u8]>>>,
-}
-
-fn endpoint(url: &Url) -> Endpoint {
-    let user = url.user.as_ref().map(|user| {
-        let password = user.password.as_ref().map_or("", |password| password.expose());
-        (user.name.clone(), password.to_owned())
-    });
-    Endpoint { address: url.host.clone(), user }
 }
 
 impl Leafnodes {
@@ -233,8 +224,7 @@ impl Leafnodes {
             engine.remotes.set_reconnect(reconnect_interval(options));
             let mut next = 1 + remotes.iter().map(|remote| remote.place).max().unwrap_or(0);
             next = next.max(engine.remotes.places());
-            let before = std::mem::take(&mut *remotes);
-            let mut left: Vec<Arc<Remote>> = before;
+            let mut left = std::mem::take(&mut *remotes);
             for (options, tls) in options.leafnode.remotes.iter().zip(&tls.remotes) {
                 let is_it = |old: &Arc<Remote>| identity(&old.options) == identity(options);
                 let known = left.iter().position(is_it).map(|at| left.swap_remove(at));
@@ -276,9 +266,7 @@ impl Leafnodes {
         closes: impl Fn(usize) -> bool,
     ) {
         for (_, (reactor, token)) in self.connections.lock().iter().filter(|(at, _)| closes(**at)) {
-            if let Some(reactor) = server.reactors.get(*reactor) {
-                reactor.send(Message::Notice(*token, Notice::Close(reason)));
-            }
+            server.core().notify(*reactor, *token, Notice::Close(reason));
         }
     }
 
@@ -291,9 +279,7 @@ impl Leafnodes {
     /// removed or changed the remote.
     pub fn place(&self, remote: &Remote, reactor: usize, token: Token) -> bool {
         self.connections.lock().insert(remote.place, (reactor, token));
-        let remotes = self.remotes.read();
-        let now = remotes.iter().find(|now| now.place == remote.place);
-        now.is_some_and(|now| keeps_connection(&now.options, &remote.options))
+        self.remote(remote.place).is_some_and(|now| keeps_connection(&now.options, &remote.options))
     }
 
     /// Forgets the reactor and token of a closed connection.
@@ -377,18 +363,13 @@ impl Leafnodes {
     fn dial(&self, server: &Arc<ServerConnections>, due: Dial) {
         let Some(remote) = self.remote(due.place) else { return };
         if remote.options.jetstream_cluster_migrate {
-            let (account, delay) = (
-                remote.options.local_account.clone(),
-                remote.options.jetstream_cluster_migrate_delay,
-            );
-            server.hub_event(HubEvent::Down(account, delay));
+            let delay = remote.options.jetstream_cluster_migrate_delay;
+            server.hub_event(HubEvent::Down(remote.options.local_account.clone(), delay));
         }
         let (name, options) = (&due.endpoint.address, server.core().options());
         let timeout = dial_timeout(&options, &remote.options);
-        server
-            .core()
-            .log
-            .debugf(format_args!("Trying to connect as leafnode to remote server on \"{name}\""));
+        let log = &server.core().log;
+        log.debugf(format_args!("Trying to connect as leafnode to remote server on \"{name}\""));
         let (proxy, random) = (&remote.options.proxy, server.core().random_below(u64::MAX));
         let dialed = if proxy.url.is_empty() {
             dial(name, random, timeout, |_| false)
@@ -396,17 +377,9 @@ impl Leafnodes {
             dial_through(proxy, name, random, timeout)
         };
         match dialed {
-            Ok((stream, address)) => {
-                let (endpoint, tls) = (due.endpoint, remote.tls.clone());
-                let dialed = DialedLeaf { remote, endpoint, tls };
-                let index = server.reactors.choose();
-                match server.reactors.get(index) {
-                    Some(reactor) if !server.core().is_shutting_down() => {
-                        let stream = TcpStream::from_std(stream);
-                        reactor.send(Message::AdoptLeaf(Box::new(dialed), stream, address));
-                    }
-                    _ => server.reactors.release(index),
-                }
+            Ok(socket) => {
+                let dialed = DialedLeaf { remote, endpoint: due.endpoint };
+                hand_over(server, Origin::Leaf(Some(Box::new(dialed))), socket);
             }
             Err(error) => {
                 let attempt = due.attempt;
@@ -414,11 +387,8 @@ impl Leafnodes {
                     "Error trying to connect as leafnode to remote server \"{name}\" (attempt \
                      {attempt}): {error}"
                 );
-                if is_reported(&options, attempt, due.again) {
-                    server.core().log.errorf(text);
-                } else {
-                    server.core().log.debugf(text);
-                }
+                let reported = is_reported(&options, attempt, due.again);
+                log.at_level(if reported { Level::Error } else { Level::Debug }, text);
                 self.with(|remotes, now| remotes.failed(due.place, now));
             }
         }

@@ -24,14 +24,14 @@ use crate::connections::links::traced::may_be_traced;
 use crate::connections::server::ServerConnections;
 use crate::core::account::Account;
 use crate::core::auth::login::Login;
-use crate::core::delivery::{Fanout, Kind, Message, Origin};
+use crate::core::delivery::{Fanout, Kind, Origin};
 use crate::core::peers::filter;
 use crate::core::peers::link::{Link, Shown};
 use cluster::links::compression::Mode;
-use cluster::links::gateways::replies::{HASH_LENGTH, routed_reply};
+use cluster::links::gateways::replies::HASH_LENGTH;
 use cluster::links::interest::RouteInterestEncoder;
 use cluster::links::permissions::Permissions;
-use cluster::links::routes::{Command, Place, Registration};
+use cluster::links::routes::{Command, Place, Registration, Routes};
 use cluster::links::{ConnectionId, Level as Importance};
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, Input, Io, Taken};
@@ -39,6 +39,7 @@ use parser::link::{self, Info, Op, PeerConnect};
 use smallvec::SmallVec;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The state of a registered route.
 struct Established {
@@ -78,15 +79,13 @@ impl Route {
         let (interval, max) =
             options.link_pings(options.cluster.ping_interval, options.cluster.ping_max);
         let pings = (interval.min(ROUTE_MAX_PING_INTERVAL), max);
+        let is_accepted = dialed.is_none();
+        let mut link_state =
+            LinkState::new(server, reactor, peer, Kind::Router, pings, is_accepted);
+        link_state.limit_handshake(io, is_accepted.then_some(options.cluster.auth_timeout));
+        link_state.host = dialed.as_ref().map(|dialed| dialed.name.clone());
         let mut route = Route {
-            link_state: LinkState::new(
-                server,
-                reactor,
-                peer,
-                Kind::Router,
-                pings,
-                dialed.is_none(),
-            ),
+            link_state,
             cluster,
             dialed,
             interest: RemoteInterest::default(),
@@ -95,10 +94,6 @@ impl Route {
             connecting: None,
             login: Login::new(String::new()),
         };
-        route
-            .link_state
-            .limit_handshake(io, route.dialed.is_none().then_some(options.cluster.auth_timeout));
-        route.link_state.host = route.dialed.as_ref().map(|dialed| dialed.name.clone());
         match route.cluster.tls() {
             None => route.open(io),
             Some(tls) => {
@@ -125,19 +120,13 @@ impl Route {
         let (id, link_state) = (self.id(), &self.link_state);
         self.cluster.place(id, link_state.reactor, io.egress().token());
         let peer = link_state.peer.to_string();
+        let (cluster, server) = (&self.cluster, &link_state.server);
         match self.dialed.take() {
             Some(dialed) => {
-                let dial = dialed.dial.clone();
-                let call = |routes: &mut cluster::links::routes::Routes, now| {
-                    routes.dialed(id, dial, &peer, now);
-                };
-                self.cluster.with(&link_state.server, call);
+                cluster.with(server, |routes, now| routes.dialed(id, dialed.dial, &peer, now));
                 link_state.log(Level::Debug, format_args!("Route connect msg sent"));
             }
-            None => {
-                self.cluster
-                    .with(&link_state.server, |routes, now| routes.accepted(id, &peer, now));
-            }
+            None => cluster.with(server, |routes, now| routes.accepted(id, &peer, now)),
         }
         link_state.log_created(format_args!("Route connection created"));
         self.run_commands(io);
@@ -153,11 +142,8 @@ impl Route {
                     let options = self.link_state.server.core().options();
                     let configured = &options.cluster.compression;
                     let follows = mode(configured, Mode::Accept) == Mode::Auto;
-                    self.link_state.compress(
-                        io,
-                        committed,
-                        follows.then(|| thresholds(configured)),
-                    );
+                    let thresholds = follows.then(|| thresholds(configured));
+                    self.link_state.compress(io, committed, thresholds);
                 }
                 Command::Register(registration) => self.register(io, *registration),
                 Command::Resend => {
@@ -251,11 +237,8 @@ impl Route {
         self.link_state.check_pins(io, self.cluster.tls());
         let options = self.link_state.server.core().options();
         if !self.login.holds_with((&options.cluster.username, &options.cluster.password)) {
-            self.link_state.refuse(
-                io,
-                "Authorization Violation",
-                ClosedState::AuthenticationViolation,
-            );
+            let reason = ClosedState::AuthenticationViolation;
+            self.link_state.refuse(io, "Authorization Violation", reason);
         }
     }
 
@@ -313,10 +296,13 @@ impl Route {
         input::read(self, fanout, io, input).0
     }
 
-    fn pong(&mut self, io: &mut Io<'_>) {
-        self.link_state.pong();
-        let id = self.id();
-        self.cluster.with(&self.link_state.server, |routes, now| routes.pong(id, now));
+    /// Reports an event of this connection to the engine, and carries out the resulting orders.
+    fn call_engine(
+        &mut self,
+        io: &mut Io<'_>,
+        call: impl FnOnce(&mut Routes, ConnectionId, Duration),
+    ) {
+        self.cluster.with(&self.link_state.server, |routes, now| call(routes, self.id(), now));
         self.run_commands(io);
     }
 
@@ -326,11 +312,8 @@ impl Route {
         let (user, password) = (&cluster.username, &cluster.password);
         let (tls, secured) = (cluster.tls.as_ref(), self.link_state.secured.as_ref());
         let by_certificate = certificate_decides(tls, secured, user, &options.routes);
-        let check = self.login.begin_simple(
-            (&connect.user, &connect.pass),
-            (user, password),
-            by_certificate,
-        );
+        let presented = (&*connect.user, &*connect.pass);
+        let check = self.login.begin_simple(presented, (user, password), by_certificate);
         let matches = self.link_state.finish_check(io, check);
         self.connecting = Some(Box::new(connect));
         if let Some(matches) = matches {
@@ -344,11 +327,7 @@ impl Route {
         self.login.end_simple();
         io.resume();
         self.link_state.rules.connect_pending = false;
-        let id = self.id();
-        self.cluster.with(&self.link_state.server, |routes, now| {
-            routes.connect(id, &connect, matches, now)
-        });
-        self.run_commands(io);
+        self.call_engine(io, |routes, id, now| routes.connect(id, &connect, matches, now));
     }
 
     /// Cleans up after the connection has closed.
@@ -393,16 +372,12 @@ impl LinkInput for Route {
                 if !in_use.permissions.exports(what.subject) {
                     return;
                 }
-                if !self.interest.subscribe(
-                    self.link_state.server.core(),
-                    &in_use.link,
-                    account,
-                    &what,
-                ) {
-                    if self.link_state.server.gateways().is_some() {
+                let server = &self.link_state.server;
+                if !self.interest.subscribe(server.core(), &in_use.link, account, &what) {
+                    if server.gateways().is_some() {
                         // A remote cluster learns this whole cluster's interest from the one server
                         // it dials, so that server needs the account.
-                        self.interest.fetch_account(self.link_state.server.core(), account);
+                        self.interest.fetch_account(server.core(), account);
                     }
                     let (account, subject) =
                         (String::from_utf8_lossy(account), String::from_utf8_lossy(what.subject));
@@ -414,7 +389,10 @@ impl LinkInput for Route {
                     );
                 }
             }
-            Op::Pong => self.pong(io),
+            Op::Pong => {
+                self.link_state.pong();
+                self.call_engine(io, Routes::pong);
+            }
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
                 self.link_state.log(Level::Error, format_args!("Route Error {text}"));
@@ -425,12 +403,7 @@ impl LinkInput for Route {
                 Err(e) => self.link_state.bad_json(io, &e),
             },
             Op::Info(json) => match Info::decode(json) {
-                Ok(info) => {
-                    let id = self.id();
-                    self.cluster
-                        .with(&self.link_state.server, |routes, now| routes.info(id, info, now));
-                    self.run_commands(io);
-                }
+                Ok(info) => self.call_engine(io, |routes, id, now| routes.info(id, info, now)),
                 Err(e) => self.link_state.bad_json(io, &e),
             },
             // `A+` and `A-` apply only to gateways.
@@ -456,121 +429,32 @@ impl LinkInput for Route {
             Place::Account(account) => account.as_bytes(),
             _ => message.account,
         };
-        let Some(account) = self.interest.account(self.link_state.server.core(), account) else {
-            return;
-        };
-        self.traffic.add(fanout, &self.link_state, account, message.payload.len());
+        let (state, server) = (&self.link_state, &self.link_state.server);
+        let Some(account) = self.interest.account(server.core(), account) else { return };
+        self.traffic.add(fanout, state, account, message.payload.len());
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
-        let mut origin = Origin {
-            kind: Kind::Router,
-            id: self.link_state.id,
-            echo: true,
-            spoke: false,
-            cluster: message.origin,
-            queues: &queues,
-            redirected: false,
-            mapped: false,
-            identified: false,
-            client: None,
-        };
+        let mut origin =
+            Origin { cluster: message.origin, ..Origin::link(Kind::Router, state.id, &queues) };
         let (start, len) = (message.payload_start, message.payload_crlf.len());
-        let (subject, route, reply) = match shown_subject(message.reply) {
-            None => (message.subject, None, message.reply),
-            // A JetStream delivery is routed by its deliver subject but shows the original subject.
-            Some((reply, subject)) => (subject, Some(message.subject), reply),
-        };
-        let (reply, far_reply) =
-            account.take_gateway_reply(|hash| self.link_state.server.gateway_to(hash), reply, None);
-        let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
-        let tail = if plain { tail_of(input.bytes(), message) } else { None };
-        let mut message = Message {
-            subject,
-            route,
-            reply,
-            far_reply,
-            header_len: message.header_len as usize,
-            digits: Some(message.into()),
-            payload_crlf: message.payload_crlf,
-            tail,
-        };
-        let mut share = || input.slice(start, len);
+        let mut message =
+            input::for_delivery(input.bytes(), message, !queues.is_empty(), |reply| {
+                account.take_gateway_reply(|hash| server.gateway_to(hash), reply, None)
+            });
+        let share = &mut || input.slice(start, len);
         if message.routed_by().starts_with(b"_GR_.") {
             // The reply to a request that a client of this server has sent to another cluster.
-            let server = &self.link_state.server;
-            let Some(ReplyRoute::Here(subject)) = server
-                .gateways()
-                .map(|gateways| gateways.leads(server.core(), message.routed_by()))
-            else {
-                return;
-            };
+            let leads = server.gateways().map(|own| own.leads(server.core(), message.routed_by()));
+            let Some(ReplyRoute::Here(subject)) = leads else { return };
             message = message.routed_to(subject);
             origin.redirected = true;
         }
         if may_be_traced(&message) {
-            let account = account.clone();
-            let original = message.subject;
+            let subject = message.subject;
             // The route's import permissions apply to the trace destination.
-            let may_publish = |to: &[u8]| in_use.permissions.imports(to);
-            self.link_state.deliver_traced(
-                fanout,
-                io,
-                &account,
-                &origin,
-                &message,
-                original,
-                may_publish,
-                &mut share,
-            );
+            let allows = |to: &[u8]| in_use.permissions.imports(to);
+            state.deliver_traced(fanout, io, account, &origin, &message, subject, allows, share);
         } else {
-            fanout.deliver(io.stager, account, &origin, &message, &mut share);
-        }
-    }
-}
-
-/// Splits a `$JS.ACK.…@subject` reply into the reply proper and the subject shown to subscribers.
-pub(crate) fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
-    // Behind a gateway, the reply of a consumer that is new has the way back in front.
-    let ack = routed_reply(reply).map_or(reply, |far| far.subject);
-    if !ack.starts_with(b"$JS.ACK.") {
-        return None;
-    }
-    let at = memchr::memchr_iter(b'@', ack).find(|at| {
-        ack.get(..*at).is_some_and(|before| memchr::memchr_iter(b'.', before).count() >= 8)
-    })?;
-    let at = reply.len() - ack.len() + at;
-    let (before, shown) = (reply.get(..at)?, reply.get(at + 1..)?);
-    (!shown.is_empty()).then_some((before, shown))
-}
-
-/// Returns reply, sizes and payload as one slice, if the input has them exactly as clients are sent
-/// them.
-pub(crate) fn tail_of<'a>(input: &'a [u8], message: &link::Message<'_>) -> Option<&'a [u8]> {
-    let start = message.payload_start;
-    parser::line::tail(
-        input,
-        message.reply,
-        if message.header_len > 0 { message.header_digits } else { &[] },
-        message.size_digits,
-        start..start + message.payload_crlf.len(),
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_reply_of_a_consumer_carries_a_subject_to_show() {
-        let ack = "$JS.ACK.S.C.1.2.3.4.5";
-        let shown = |reply: &str| {
-            shown_subject(reply.as_bytes()).map(|(reply, subject)| (reply.len(), subject.to_vec()))
-        };
-        assert_eq!(shown(&format!("{ack}@a@b")), Some((ack.len(), b"a@b".to_vec())));
-        assert_eq!(shown("$JS.ACK.S@x.C.1.2.3.4.5@foo"), Some((ack.len() + 2, b"foo".to_vec())));
-        let far = format!("_GR_.aaaaaa.bbbbbb.{ack}");
-        assert_eq!(shown(&format!("{far}@foo")), Some((far.len(), b"foo".to_vec())));
-        for plain in [ack, "$JS.ACK.S@x.C.1.2.3.4.5", "inbox.a.b.c.d.e.f.g.h@foo", ""] {
-            assert_eq!(shown(plain), None, "{plain}");
+            fanout.deliver(io.stager, account, &origin, &message, share);
         }
     }
 }

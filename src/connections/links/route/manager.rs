@@ -8,30 +8,28 @@ use crate::base::advertise::connect_urls;
 use crate::base::config::options::Options;
 use crate::base::config::options::auth::SubjectPermission;
 use crate::base::config::options::compression::{CompressionMode, CompressionOptions};
-use crate::base::config::url::Url;
 use crate::base::info::{RUNTIME, VERSION};
+use crate::base::logging::Level;
 use crate::base::process::host::interface_addresses;
-use crate::connections::links::dial::is_reported;
-use crate::connections::links::dial::{DIAL_TIMEOUT, ONLY_ITSELF, dial};
+use crate::connections::links::dial::{
+    DIAL_TIMEOUT, ONLY_ITSELF, dial, endpoint, hand_over, is_reported,
+};
 use crate::connections::links::gateway::manager::Gateways;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::ServerConnections;
-use crate::connections::worker::Message;
+use crate::connections::worker::{Message, Origin};
 use crate::core::server::ServerCore;
 use cluster::links::compression::{DEFAULT_THRESHOLDS, Mode};
 use cluster::links::gateways::interest::ANNOUNCES_GATEWAY;
 use cluster::links::routes::{Command, Dial, Effect, Peer, Routes, Settings};
 use cluster::links::{ConnectionId, Endpoint};
-use eventloop::{TcpStream, Token};
+use eventloop::Token;
 use parking_lot::{Condvar, Mutex, RwLock};
 use parser::compat::json_read::SubjectLists;
 use parser::link::Info;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
-use std::io;
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// The protocol level that this server announces to peers: it supports accounts and message
@@ -57,8 +55,6 @@ pub struct Cluster {
     started: Instant,
     /// Where this server listens for routes.
     address: SocketAddr,
-    /// The number of registered routes.
-    connected: AtomicUsize,
     /// The client URLs of the other servers: for the client port, and for WebSocket.
     peer_urls: Mutex<[BTreeSet<String>; 2]>,
     settings: RwLock<Arc<Settings>>,
@@ -95,15 +91,8 @@ pub(crate) fn thresholds(options: &CompressionOptions) -> Vec<Duration> {
     if configured.is_empty() { DEFAULT_THRESHOLDS.to_vec() } else { configured }
 }
 
-fn endpoint(url: &Url) -> Endpoint {
-    let user = url.user.as_ref().map(|user| {
-        let password = user.password.as_ref().map_or("", |password| password.expose());
-        (user.name.clone(), password.to_owned())
-    });
-    Endpoint { address: url.host.clone(), user }
-}
-
-fn lists(permission: Option<&SubjectPermission>) -> Option<SubjectLists> {
+/// Converts a permission to the allow and deny lists of an INFO.
+pub(crate) fn lists(permission: Option<&SubjectPermission>) -> Option<SubjectLists> {
     permission.map(|permission| SubjectLists {
         allow: permission.allow.clone().unwrap_or_default(),
         deny: permission.deny.clone(),
@@ -223,7 +212,6 @@ impl Cluster {
             changed: Condvar::new(),
             started: Instant::now(),
             address,
-            connected: AtomicUsize::new(0),
             peer_urls: Mutex::default(),
             settings: RwLock::new(Arc::new(settings)),
             tls: RwLock::new(tls),
@@ -246,7 +234,6 @@ impl Cluster {
             let mut engine = self.engine.lock();
             let result = call(&mut engine.routes, now);
             let effects = engine.routes.take_effects();
-            self.connected.store(engine.routes.connection_count(), Ordering::Relaxed);
             let deadline = engine.routes.deadline();
             if deadline.is_some_and(|at| engine.wakes_at.is_none_or(|wakes| at < wakes)) {
                 self.changed.notify_one();
@@ -259,9 +246,7 @@ impl Cluster {
             (result, effects, woken)
         };
         for (reactor, token) in woken {
-            if let Some(reactor) = server.reactors.get(reactor) {
-                reactor.send(Message::RunCommands(token));
-            }
+            server.reactors.send_to(reactor, Message::RunCommands(token));
         }
         for effect in effects {
             match effect {
@@ -438,7 +423,7 @@ impl Cluster {
 fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpoint) {
     let (own, again) = (server.clone(), dialed.clone());
     let thread = std::thread::Builder::new().name("dial".to_owned());
-    let started: io::Result<_> = thread.spawn(move || dial_route(&own, dialed, &endpoint));
+    let started = thread.spawn(move || dial_route(&own, dialed, &endpoint));
     if let Err(e) = started
         && let Some(cluster) = server.cluster()
     {
@@ -456,16 +441,9 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
     let is_own =
         |address: &SocketAddr| address.port() == port && own.contains(&address.ip().to_canonical());
     match dial(name, server.core().random_below(u64::MAX), DIAL_TIMEOUT, is_own) {
-        Ok((stream, address)) => {
-            let dialed = Box::new(Dialed { dial: wanted, name: name.clone() });
-            let index = server.reactors.choose();
-            match server.reactors.get(index) {
-                Some(reactor) if !server.core().is_shutting_down() => {
-                    let stream = TcpStream::from_std(stream);
-                    reactor.send(Message::AdoptRoute(dialed, stream, address));
-                }
-                _ => server.reactors.release(index),
-            }
+        Ok(socket) => {
+            let dialed = Dialed { dial: wanted, name: name.clone() };
+            hand_over(server, Origin::Route(Some(Box::new(dialed))), socket);
         }
         Err(error) => {
             let attempt = wanted.attempt;
@@ -473,12 +451,9 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
                 format_args!("Error trying to connect to route (attempt {attempt}): {error}");
             // Every server is meant to be among its own routes. The name may get more addresses
             // later.
-            if error != ONLY_ITSELF && is_reported(&server.core().options(), attempt, wanted.again)
-            {
-                server.core().log.errorf(text);
-            } else {
-                server.core().log.debugf(text);
-            }
+            let reported = error != ONLY_ITSELF
+                && is_reported(&server.core().options(), attempt, wanted.again);
+            server.core().log.at_level(if reported { Level::Error } else { Level::Debug }, text);
             cluster.with(server, |routes, now| routes.dial_failed(&wanted, now));
         }
     }

@@ -1,7 +1,7 @@
 //! The accepting side of a leafnode connection, which authenticates the peer.
 
 use super::*;
-use crate::base::tls::dn::DistinguishedName;
+use crate::connections::links::tls::names_user;
 use crate::core::server::Notice;
 use cluster::links::leafnodes::handshake::check_cluster_name;
 
@@ -103,18 +103,8 @@ impl Leaf {
             let by_certificate = own.tls.as_ref().is_some_and(|tls| tls.verify_and_map);
             let user = if by_certificate {
                 let peer = self.shared.tls().and_then(|tls| tls.peer.as_ref());
-                let names = peer.into_iter().flat_map(|peer| peer.candidates());
-                let named = |candidate: Candidate<'_>| match candidate {
-                    Candidate::Email(name)
-                    | Candidate::Dns(name)
-                    | Candidate::Uri(name)
-                    | Candidate::Subject(name) => own.users.iter().find(|u| u.username == name),
-                    Candidate::Name(name) => own.users.iter().find(|user| {
-                        DistinguishedName::parse(&user.username)
-                            .is_some_and(|own| own.equals_in_any_order(name))
-                    }),
-                };
-                names.filter_map(named).next()
+                let mut names = peer.into_iter().flat_map(|peer| peer.candidates());
+                names.find_map(|name| own.users.iter().find(|u| names_user(name, &u.username)))
             } else {
                 own.users.iter().find(|user| user.username == o.user)
             };
@@ -155,29 +145,24 @@ impl Leaf {
         }
     }
 
-    /// Resumes the login with the result of the password check.
-    pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
-        if let Some(account) = self.checking.take() {
-            io.resume();
-            return if matches { self.granted(io, account, None) } else { self.denied(io) };
-        }
-        if let Some(step) = self.login.password_checked(&self.shared, matches) {
-            io.resume();
-            self.resume(io, step);
-        }
-    }
-
-    /// Resumes the login with the fetched account, or the error of the fetch.
-    pub fn account_fetched(&mut self, io: &mut Io<'_>, fetched: Fetched) {
-        if let Some(step) = self.login.account_fetched(&self.shared, fetched) {
-            io.resume();
-            self.resume(io, step);
-        }
-    }
-
-    /// Resumes the login after the auth callout responded or timed out.
-    pub fn callout_replied(&mut self, io: &mut Io<'_>, outcome: Outcome) {
-        if let Some(step) = self.login.callout_replied(&self.shared, outcome) {
+    /// Handles a notice from another thread. A result that the login waits for resumes it.
+    pub fn notice(&mut self, io: &mut Io<'_>, notice: Notice) {
+        let step = match notice {
+            Notice::Close(reason) => return self.link_state.close(io, reason),
+            Notice::Expel(reason, text) => return self.link_state.refuse(io, text, reason),
+            Notice::Refuse => None,
+            Notice::AccountChanged => return self.account_changed(io),
+            Notice::PasswordChecked(matches) => {
+                if let Some(account) = self.checking.take() {
+                    io.resume();
+                    return if matches { self.granted(io, account, None) } else { self.denied(io) };
+                }
+                self.login.password_checked(&self.shared, matches)
+            }
+            Notice::AccountFetched(fetched) => self.login.account_fetched(&self.shared, fetched),
+            Notice::CalloutReplied(outcome) => self.login.callout_replied(&self.shared, *outcome),
+        };
+        if let Some(step) = step {
             io.resume();
             self.resume(io, step);
         }
@@ -300,9 +285,8 @@ impl Leaf {
             account,
         };
         self.link_state.rules.connect_pending = false;
-        if self.bind(io, bound, &connect.domain) {
-            self.replace_others();
-        }
+        self.bind(io, bound, &connect.domain);
+        self.replace_others();
     }
 
     /// Closes older connections of the same leafnode after it has reconnected.
@@ -321,13 +305,8 @@ impl Leaf {
                 let text = "Duplicate Remote LeafNode Connection";
                 self.link_state
                     .log(Level::Warn, format_args!("Replacing connection from same server"));
-                if let Some(reactor) = server.reactors.get(other.reactor) {
-                    let reason = ClosedState::DuplicateRemoteLeafnodeConnection;
-                    reactor.send(worker::Message::Notice(
-                        other.egress.token(),
-                        Notice::Expel(reason, text),
-                    ));
-                }
+                let notice = Notice::Expel(ClosedState::DuplicateRemoteLeafnodeConnection, text);
+                server.core().notify(other.reactor, other.egress.token(), notice);
             }
         }
     }

@@ -9,11 +9,8 @@ use parser::compat::quote::quote_bytes;
 impl Leaf {
     pub(super) fn subscribe(&mut self, io: &mut Io<'_>, what: &Interest<'_>) {
         let Some(in_use) = &self.in_use else {
-            return self.link_state.refuse(
-                io,
-                "Authorization Violation",
-                ClosedState::ProtocolViolation,
-            );
+            let text = "Authorization Violation";
+            return self.link_state.refuse(io, text, ClosedState::ProtocolViolation);
         };
         if *what.subject == *in_use.mark {
             // Our own loop detection subject came back: messages would circulate forever.
@@ -24,19 +21,7 @@ impl Leaf {
         let allowed = subject_has_wildcard(what.subject)
             || in_use.rules.out.allow_interest(what.subject, what.queue);
         if !allowed {
-            if in_use.link.hub && !rules::is_mqtt(what.subject) {
-                let subject = String::from_utf8_lossy(what.subject).into_owned();
-                self.link_state.log(
-                    Level::Error,
-                    format_args!(
-                        "Subscription Violation on \"{subject}\" - Check other side configuration"
-                    ),
-                );
-                let text = format!("Permissions Violation for Subscription to \"{subject}\"");
-                self.delay = Some(Delay::PERMISSIONS);
-                self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
-            }
-            return;
+            return self.violation(io, "Subscription", what.subject);
         }
         let max = in_use.max_subscriptions;
         let cluster = &in_use.origin;
@@ -49,6 +34,21 @@ impl Leaf {
         let what = Interest { origin: &in_use.origin, ..*what };
         let account = in_use.account.name.as_bytes();
         self.interest.subscribe(self.link_state.server.core(), &in_use.link, account, &what);
+    }
+
+    /// Handles a subscription or message that the peer has no permission for: a hub closes the
+    /// connection, a spoke ignores it.
+    #[cold]
+    fn violation(&mut self, io: &mut Io<'_>, what: &str, subject: &[u8]) {
+        if self.in_use.as_ref().is_some_and(|in_use| in_use.link.hub) && !rules::is_mqtt(subject) {
+            let subject = String::from_utf8_lossy(subject);
+            let line =
+                format_args!("{what} Violation on \"{subject}\" - Check other side configuration");
+            self.link_state.log(Level::Error, line);
+            let text = format!("Permissions Violation for {what} to \"{subject}\"");
+            self.delay = Some(Delay::PERMISSIONS);
+            self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
+        }
     }
 }
 
@@ -119,36 +119,25 @@ impl LinkInput for Leaf {
         if !is_routed_reply && !in_use.rules.taken.allow_message(message.subject) {
             let responses = in_use.link.responses.as_ref();
             if !responses.is_some_and(|a| a.lock().takes_reply(message.subject, Instant::now())) {
-                if in_use.link.hub && !rules::is_mqtt(message.subject) {
-                    let subject = String::from_utf8_lossy(message.subject).into_owned();
-                    self.link_state.log(
-                        Level::Error,
-                        format_args!(
-                            "Publish Violation on \"{subject}\" - Check other side configuration"
-                        ),
-                    );
-                    let text = format!("Permissions Violation for Publish to \"{subject}\"");
-                    self.delay = Some(Delay::PERMISSIONS);
-                    self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
-                }
-                return;
+                return self.violation(io, "Publish", message.subject);
             }
         }
-        let (subject, route, reply) = match shown_subject(message.reply) {
-            None => (message.subject, None, message.reply),
-            Some((reply, subject)) => (subject, Some(message.subject), reply),
-        };
-        let server = &self.link_state.server;
-        let from = Some(&in_use.link);
+        let (state, server) = (&self.link_state, &self.link_state.server);
+        let (account, from) = (&in_use.account, Some(&in_use.link));
+        let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
+        let (start, len) = (message.payload_start, message.payload_crlf.len());
         // A remembered route diverts whatever is published on the reply subject, so a spoke needs
         // all rights to it.
         let is_foreign = |subject: &[u8]| {
             !in_use.rules.taken.allow_message(subject) || !in_use.rules.out.allow_message(subject)
         };
-        let (reply, far_reply) = match routed_reply(reply) {
-            Some(way) if !is_trusted && is_foreign(way.subject) => (way.subject, None),
-            _ => in_use.account.take_gateway_reply(|hash| server.gateway_to(hash), reply, from),
-        };
+        let received = input::for_delivery(input.bytes(), message, !queues.is_empty(), |reply| {
+            match routed_reply(reply) {
+                Some(way) if !is_trusted && is_foreign(way.subject) => (way.subject, None),
+                _ => account.take_gateway_reply(|hash| server.gateway_to(hash), reply, from),
+            }
+        });
+        let Message { subject, route, reply, far_reply, .. } = received;
         let mut mapped = Vec::new();
         let change = match &in_use.mappings {
             Some(mappings) if route.is_none() => {
@@ -157,32 +146,16 @@ impl LinkInput for Leaf {
             _ => Mapped::Unchanged,
         };
         let is_mapped = !matches!(change, Mapped::Unchanged);
-        self.traffic.add(fanout, &self.link_state, &in_use.account, message.payload.len());
-        let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
+        self.traffic.add(fanout, state, account, message.payload.len());
         let mut origin = Origin {
-            kind: Kind::Leaf,
-            id: self.link_state.id,
-            echo: true,
             spoke: !in_use.link.hub,
             cluster: &in_use.link.cluster,
-            queues: &queues,
-            redirected: false,
             mapped: is_mapped,
-            identified: false,
             client: Some(&self.shared),
+            ..Origin::link(Kind::Leaf, state.id, &queues)
         };
-        let (start, len) = (message.payload_start, message.payload_crlf.len());
-        let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
-        let mut message = Message {
-            subject: if is_mapped { &mapped } else { subject },
-            route,
-            reply,
-            far_reply,
-            header_len: message.header_len as usize,
-            digits: Some(message.into()),
-            payload_crlf: message.payload_crlf,
-            tail: if plain { tail_of(input.bytes(), message) } else { None },
-        };
+        let mut message =
+            Message { subject: if is_mapped { &mapped } else { subject }, ..received };
         let check = |of: &Permissions| requests::check_request(of, in_use.checks_reads, &message);
         let confined = match self.permissions.as_deref().map_or(Ok(None), check) {
             Ok(confined) => confined,
@@ -196,15 +169,16 @@ impl LinkInput for Leaf {
                 let owned = OwnedMessage::new(header.as_bytes(), body.as_bytes());
                 let error = owned.message(far_reply.unwrap_or(reply), b"");
                 let mut share = || owned.payload();
-                in_use.link.send(io.stager, &in_use.account, &origin, &error, &[], &mut share);
+                in_use.link.send(io.stager, account, &origin, &error, &[], &mut share);
                 return;
             }
         };
         if let Some(confined) = &confined {
             message = Message { far_reply, ..confined.instead_of(&message) };
         }
-        let mut share =
-            || confined.as_ref().map_or_else(|| input.slice(start, len), OwnedMessage::payload);
+        let share = &mut || {
+            confined.as_ref().map_or_else(|| input.slice(start, len), OwnedMessage::payload)
+        };
         if let Some(gateways) = server.gateways()
             && let Some(way) = routed_reply(message.routed_by())
         {
@@ -215,50 +189,24 @@ impl LinkInput for Leaf {
                     origin.redirected = true;
                 }
                 ReplyRoute::There(link) => {
-                    fanout.forward_to(
-                        io.stager,
-                        &in_use.account,
-                        &origin,
-                        &message,
-                        (&link, &[]),
-                        &mut share,
-                    );
+                    fanout.forward_to(io.stager, account, &origin, &message, (&link, &[]), share);
                     return;
                 }
                 ReplyRoute::Nowhere => {
-                    if let Some(link) = gateways.to_cluster(way.cluster) {
-                        fanout.forward_to(
-                            io.stager,
-                            &in_use.account,
-                            &origin,
-                            &message,
-                            (&link, &[]),
-                            &mut share,
-                        );
-                    }
+                    let Some(link) = gateways.to_cluster(way.cluster) else { return };
+                    fanout.forward_to(io.stager, account, &origin, &message, (&link, &[]), share);
                     return;
                 }
             }
         }
         if route.is_some() && !in_use.rules.taken.allow_message(subject) {
-            let account = &in_use.account;
-            fanout
-                .deliver_with_forbidden_subject(io.stager, account, &origin, &message, &mut share);
+            fanout.deliver_with_forbidden_subject(io.stager, account, &origin, &message, share);
         } else if may_be_traced(&message) {
             // The peer's publish permissions apply to the trace destination.
-            let may_publish = |to: &[u8]| in_use.rules.taken.allow_message(to);
-            self.link_state.deliver_traced(
-                fanout,
-                io,
-                &in_use.account,
-                &origin,
-                &message,
-                subject,
-                may_publish,
-                &mut share,
-            );
+            let allows = |to: &[u8]| in_use.rules.taken.allow_message(to);
+            state.deliver_traced(fanout, io, account, &origin, &message, subject, allows, share);
         } else {
-            fanout.deliver(io.stager, &in_use.account, &origin, &message, &mut share);
+            fanout.deliver(io.stager, account, &origin, &message, share);
         }
     }
 }

@@ -20,30 +20,23 @@ use crate::base::config::secret::Secret;
 use crate::base::info::{API_LEVEL, GIT_COMMIT, RUNTIME, VERSION};
 use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
 use crate::base::tls::TlsState;
-use crate::base::tls::peer::Candidate;
 use crate::connections::client::changes::{Verdict, validate};
 use crate::connections::client::login::limits_of;
 use crate::connections::links::input::{self, LinkInput};
 use crate::connections::links::interest::{InterestSender, subscribed};
 use crate::connections::links::remote::RemoteInterest;
-use crate::connections::links::route::connection::{shown_subject, tail_of};
 use crate::connections::links::route::manager::{TRACES_SINCE, mode, thresholds};
-use crate::connections::links::state::HANDSHAKE;
 use crate::connections::links::state::{
-    AccountTraffic, LinkState, TIMER_HANDSHAKE, TIMER_SEND_INTEREST, closed_state, login_time,
-    millis,
+    AccountTraffic, HANDSHAKE, LinkState, TIMER_HANDSHAKE, TIMER_SEND_INTEREST, closed_state,
+    login_time,
 };
 use crate::connections::links::tls::LinkTls;
 use crate::connections::links::traced::may_be_traced;
-use crate::connections::server::HubEvent;
-use crate::connections::server::ServerConnections;
+use crate::connections::server::{HubEvent, ServerConnections};
 use crate::connections::websocket::close_code;
 use crate::connections::websocket::dial::{Dialing, Request};
 use crate::connections::websocket::frames::Framing;
-use crate::connections::worker;
 use crate::core::account::{Account, Mapped, Mappings};
-use crate::core::auth::callout::Outcome;
-use crate::core::auth::jwt_user::Fetched;
 use crate::core::auth::login::{Login, LoginTrigger, Step};
 use crate::core::auth::password::{self, Check};
 use crate::core::auth::permissions::Permissions;
@@ -52,7 +45,7 @@ use crate::core::delivery::{Fanout, Kind, Message, Origin};
 use crate::core::peers::ClientShared;
 use crate::core::peers::filter;
 use crate::core::peers::link::{Link, Shown};
-use crate::core::server::ServerCore;
+use crate::core::server::{ServerCore, millis};
 use ::sublist::Subscription as _;
 use ::sublist::subject::subject_has_wildcard;
 use cluster::links::compression::Mode;
@@ -194,12 +187,8 @@ enum OverWebsocket {
 /// Converts a user's permission to the allow and deny lists used in INFO and in the connection's
 /// rules.
 fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Option<SubjectLists> {
-    let permission = permission?;
-    let mut lists = SubjectLists {
-        allow: permission.allow.clone().unwrap_or_default(),
-        deny: permission.deny.clone(),
-    };
-    if none_is_nothing && permission.allow.as_ref().is_some_and(Vec::is_empty) {
+    let mut lists = crate::connections::links::route::manager::lists(permission)?;
+    if none_is_nothing && permission?.allow.as_ref().is_some_and(Vec::is_empty) {
         lists.deny.push(">".to_owned());
     }
     Some(lists)
@@ -332,7 +321,8 @@ impl Leaf {
                 let options = &dialed.remote.options;
                 let websocket = dialed.remote.websocket();
                 let first = options.tls.as_ref().is_some_and(|tls| tls.handshake_first);
-                if let Some(tls) = dialed.tls.clone().filter(|_| first || websocket.is_some()) {
+                let tls = dialed.remote.tls.clone();
+                if let Some(tls) = tls.filter(|_| first || websocket.is_some()) {
                     let name = dialed.endpoint.address.clone();
                     return self.link_state.start_tls(io, tls, Some(&name));
                 }
@@ -527,7 +517,7 @@ impl Leaf {
     }
 
     /// Binds the connection to an account and registers it.
-    fn bind(&mut self, io: &mut Io<'_>, bound: Bound, domain: &str) -> bool {
+    fn bind(&mut self, io: &mut Io<'_>, bound: Bound, domain: &str) {
         let server = self.link_state.server.clone();
         let Bound { account, mut rules, hub, .. } = bound;
         self.join_or_separate_jetstream(&mut rules, &account, domain);
@@ -608,7 +598,6 @@ impl Leaf {
         self.in_use = Some(Box::new(in_use));
         self.stage = Stage::Established;
         self.apply_account(io);
-        true
     }
 
     /// Applies the account's mappings and payload limit, and sends the peer the interest that is
@@ -682,11 +671,6 @@ impl Leaf {
             };
             encoder.notify(out, &what, change.counts, own, change.known)
         });
-    }
-
-    /// Sends the peer an error, then closes the connection.
-    pub fn expel(&mut self, io: &mut Io<'_>, reason: ClosedState, text: &str) {
-        self.link_state.refuse(io, text, reason);
     }
 
     /// Handles an expired timer.

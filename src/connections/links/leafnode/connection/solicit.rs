@@ -2,6 +2,7 @@
 //! an account.
 
 use super::*;
+use crate::connections::links::dial;
 use crate::connections::links::leafnode::credentials::credentials;
 
 impl Leaf {
@@ -42,25 +43,17 @@ impl Leaf {
                 if let Err(refusal) = validate_info(&info) {
                     return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
                 }
-                let tls = match (&dialed.tls, info.tls_required && !is_websocket) {
-                    (Some(tls), _) => Some(tls.clone()),
-                    (None, true) => match LinkTls::connecting(
-                        &self.link_state.server,
-                        None,
-                        &dialed.remote.options.urls,
-                        None,
-                    ) {
-                        Ok(tls) => Some(Arc::new(tls)),
+                let mut tls = dialed.remote.tls.clone();
+                if tls.is_none() && info.tls_required && !is_websocket {
+                    let urls = &dialed.remote.options.urls;
+                    match LinkTls::connecting(&self.link_state.server, None, urls, None) {
+                        Ok(default) => tls = Some(Arc::new(default)),
                         Err(error) => {
-                            return self.link_state.refuse(
-                                io,
-                                &error,
-                                ClosedState::TlsHandshakeError,
-                            );
+                            let reason = ClosedState::TlsHandshakeError;
+                            return self.link_state.refuse(io, &error, reason);
                         }
-                    },
-                    (None, false) => None,
-                };
+                    }
+                }
                 match tls.filter(|_| self.link_state.secured.is_none() && !is_websocket) {
                     Some(tls) => {
                         let name = dialed.endpoint.address.clone();
@@ -153,18 +146,12 @@ impl Leaf {
 
     /// Adds the credentials.
     pub(super) fn sign(&self, connect: &mut LeafConnect, nonce: &str) -> Result<(), String> {
-        let Some(DialedLeaf { remote, endpoint, .. }) = self.dialed.as_deref() else {
+        let Some(DialedLeaf { remote, endpoint }) = self.dialed.as_deref() else {
             return Ok(());
         };
         let options = &remote.options;
-        let user = endpoint.user.clone();
-        let of_others = || options.urls.iter().find_map(|url| url.user.as_ref());
-        let user = user.or_else(|| {
-            let user = of_others()?;
-            let password = user.password.as_ref().map_or("", Secret::expose);
-            Some((user.name.clone(), password.to_owned()))
-        });
-        if let Some((name, password)) = user {
+        let of_others = || options.urls.iter().find_map(|url| dial::endpoint(url).user);
+        if let Some((name, password)) = endpoint.user.clone().or_else(of_others) {
             if password.is_empty() {
                 connect.auth_token.clone_from(&name);
             }
@@ -235,10 +222,9 @@ impl Leaf {
             details.name = first.server_name.as_str().into();
             details.version = first.version.as_str().into();
         });
-        if self.bind(io, bound, &domain) {
-            self.leafnodes.with(|remotes, _| remotes.connected(place));
-            self.limit_payloads(welcome);
-        }
+        self.bind(io, bound, &domain);
+        self.leafnodes.with(|remotes, _| remotes.connected(place));
+        self.limit_payloads(welcome);
     }
 
     /// Keeps messages off the link for whose size the dialed server would close it.
