@@ -61,7 +61,6 @@ impl Server {
         let on = listen::host_port(host, address.port());
         let (level, line) = banner::listening(banner::Listener::Mqtt { tls }, &on);
         self.core().log.at_level(level, format_args!("{line}"));
-        hub.listens(address);
         Ok(Some(TcpListener::from_std(listener)))
     }
 

@@ -8,8 +8,8 @@ use data_encoding::BASE64;
 use jetstream::config::{ConsumerConfig, StreamConfig};
 use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use std::collections::BTreeMap;
-use std::fmt;
 
 /// The JetStream error codes that MQTT handles.
 pub(crate) mod code {
@@ -65,12 +65,7 @@ pub(crate) fn stream_info(stream: &str) -> Request {
 
 /// Lists a stream's subjects that match a filter, starting at `offset`.
 pub(crate) fn stream_subjects(stream: &str, filter: &str, offset: u64) -> Request {
-    #[derive(Serialize)]
-    struct Body<'a> {
-        offset: u64,
-        subjects_filter: &'a str,
-    }
-    let body = json(&Body { offset, subjects_filter: filter });
+    let body = json(&json!({"offset": offset, "subjects_filter": filter}));
     request("SL", format!("STREAM.INFO.{stream}"), body)
 }
 
@@ -91,11 +86,7 @@ pub(crate) fn delete_stream(stream: &str) -> Request {
 
 /// Lists stream names, starting at `offset`.
 pub(crate) fn stream_names(offset: u64) -> Request {
-    #[derive(Serialize)]
-    struct Body {
-        offset: u64,
-    }
-    request("SN", "STREAM.NAMES".to_owned(), json(&Body { offset }))
+    request("SN", "STREAM.NAMES".to_owned(), json(&json!({"offset": offset})))
 }
 
 /// Stores a message whose subject begins with `$`.
@@ -105,11 +96,7 @@ pub(crate) fn store(subject: String, body: Vec<u8>) -> Request {
 
 /// Removes the messages of a subject.
 pub(crate) fn purge(stream: &str, filter: &str) -> Request {
-    #[derive(Serialize)]
-    struct Body<'a> {
-        filter: &'a str,
-    }
-    request("SU", format!("STREAM.PURGE.{stream}"), json(&Body { filter }))
+    request("SU", format!("STREAM.PURGE.{stream}"), json(&json!({"filter": filter})))
 }
 
 /// Creates a durable consumer, or updates the existing one.
@@ -130,12 +117,7 @@ pub(crate) fn delete_consumer(stream: &str, name: &str) -> Request {
 
 /// Loads the last message of a subject.
 pub(crate) fn load_last(stream: &str, subject: &str) -> Request {
-    #[derive(Serialize)]
-    struct Body<'a> {
-        last_by_subj: &'a str,
-    }
-    let body = json(&Body { last_by_subj: subject });
-    request("ML", format!("STREAM.MSG.GET.{stream}"), body)
+    request("ML", format!("STREAM.MSG.GET.{stream}"), json(&json!({"last_by_subj": subject})))
 }
 
 /// Loads the first message of a subject from that sequence on.
@@ -192,8 +174,9 @@ fn session_subject(session: IdHash, domain: &str) -> String {
 }
 
 /// An error returned by the JetStream API.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, thiserror::Error)]
 #[serde(default)]
+#[error("{description} ({err_code})")]
 pub(crate) struct ApiError {
     /// The JetStream error code.
     pub err_code: u16,
@@ -201,18 +184,14 @@ pub(crate) struct ApiError {
     pub description: String,
 }
 
-impl fmt::Display for ApiError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.description, self.err_code)
-    }
-}
-
 /// Why a request failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failure {
     /// JetStream returned an error.
+    #[error(transparent)]
     Refused(ApiError),
     /// There was no response, or an invalid one.
+    #[error("{0}")]
     Other(String),
 }
 
@@ -220,15 +199,6 @@ impl Failure {
     /// Whether this is the JetStream error with that code.
     pub(crate) fn is(&self, code: u16) -> bool {
         matches!(self, Failure::Refused(error) if error.err_code == code)
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Failure::Refused(error) => error.fmt(f),
-            Failure::Other(text) => f.write_str(text),
-        }
     }
 }
 

@@ -6,7 +6,7 @@ pub use crate::core::peers::mqtt::MESSAGES_PREFIX;
 use crate::base::identity::name_hash;
 use crate::core::peers::mqtt::{RELEASE_PREFIX, STAGED_PREFIX};
 use parser::compat::json_write;
-use serde::Serialize;
+use serde_json::json;
 use sha2::{Digest, Sha256};
 use std::fmt;
 
@@ -110,12 +110,8 @@ pub fn begins_with_wildcard(filter: &str) -> bool {
 
 /// Builds the `Nats-Request-Info` header that names the requesting account, as the reference does.
 pub fn request_info(account: &str) -> Vec<u8> {
-    #[derive(Serialize)]
-    struct Info<'a> {
-        acc: &'a str,
-    }
     // Serialising a plain structure into memory cannot fail.
-    let json = json_write::to_vec(&Info { acc: account }).unwrap_or_default();
+    let json = json_write::to_vec(&json!({"acc": account})).unwrap_or_default();
     [b"NATS/1.0\r\nNats-Request-Info: ", &json[..], b"\r\n\r\n\r\n"].concat()
 }
 

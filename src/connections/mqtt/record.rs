@@ -4,6 +4,7 @@
 //! such a server drops; it does not serve MQTT 5 clients.
 
 use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, level_above};
+use crate::base::format::is_default;
 use jetstream::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use parser::compat::json_write;
 use parser::line::has_no_separator;
@@ -21,10 +22,6 @@ const SHARED_CONSUMER_PREFIX: &str = "share_";
 pub fn is_shared_ack(ack: &[u8]) -> bool {
     ack.split(|byte| *byte == b'.')
         .any(|token| token.starts_with(SHARED_CONSUMER_PREFIX.as_bytes()))
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 /// Deserializes `null` as the default value.

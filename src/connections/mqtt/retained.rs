@@ -12,7 +12,7 @@
 //!
 //! Older servers stored JSON without any header.
 
-use super::message::{MessageProperties, put_extra};
+use super::message::{MessageProperties, put, put_extra};
 use data_encoding::BASE64;
 use parser::headers::{self, VERSION_LINE};
 use parser::mqtt::QoS;
@@ -57,9 +57,7 @@ impl NewRetained<'_> {
         ] {
             // A user name may have line ends.
             if !value.is_empty() && memchr::memchr2(b'\r', b'\n', value).is_none() {
-                for part in [name, b":", value, b"\r\n"] {
-                    out.extend_from_slice(part);
-                }
+                put(out, name, value);
             }
         }
         if !removes {

@@ -34,11 +34,9 @@ use crate::core::subscription::{Destination, Subscription};
 use parking_lot::{Mutex, RwLock};
 use parser::mqtt::QoS;
 use parser::mqtt::topic::from_subject;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, mpsc};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Defaults of the reference.
@@ -88,11 +86,9 @@ pub struct MqttService {
     pub reject_qos2_publish: bool,
     /// Subscriptions with QoS 2 get QoS 1.
     pub downgrade_qos2_subscribe: bool,
-    max_ack_pending: AtomicU16,
-    address: OnceLock<SocketAddr>,
     tls: RwLock<Option<Arc<ServerTls>>>,
     mail: CommandQueue<Task>,
-    /// The consumer settings, read by the `mqtt` thread.
+    /// The settings for new consumers.
     consumers: Mutex<ConsumerSettings>,
     names: Mutex<HashMap<u32, Arc<Names>>>,
     queues: Mutex<HashMap<u32, AccountQueues>>,
@@ -128,7 +124,6 @@ impl MqttService {
             return None;
         }
         let timeout = u64::try_from(m.js_api_timeout.as_nanos() / 1_000_000).unwrap_or(0);
-        let consumers = consumers(o);
         Some(Arc::new(MqttService {
             reactors,
             server_hash: node_hash(name),
@@ -137,11 +132,9 @@ impl MqttService {
             api_timeout_ms: if timeout == 0 { API_TIMEOUT.as_millis() as u64 } else { timeout },
             reject_qos2_publish: m.reject_qos2_publish,
             downgrade_qos2_subscribe: m.downgrade_qos2_subscribe,
-            max_ack_pending: AtomicU16::new(consumers.max_ack_pending),
-            address: OnceLock::new(),
             tls: RwLock::new(tls),
             mail: CommandQueue::new(Inbox::new()),
-            consumers: Mutex::new(consumers),
+            consumers: Mutex::new(consumers(o)),
             names: Mutex::default(),
             queues: Mutex::default(),
             requests: AtomicU64::new(0),
@@ -156,12 +149,6 @@ impl MqttService {
         Ok(())
     }
 
-    /// Records the address that the port listens on.
-    pub(crate) fn listens(&self, address: SocketAddr) {
-        // The port is opened only once, so this cannot fail.
-        let _ = self.address.set(address);
-    }
-
     /// The TLS configuration for new handshakes, if the port uses TLS.
     pub fn tls(&self) -> Option<Arc<ServerTls>> {
         self.tls.read().clone()
@@ -172,7 +159,6 @@ impl MqttService {
         *self.tls.write() = tls;
         let consumers = consumers(o);
         *self.consumers.lock() = consumers;
-        self.max_ack_pending.store(consumers.max_ack_pending, Ordering::Relaxed);
         // This fails only if the thread has stopped, and then it creates no more consumers.
         let _ = self.mail.send(Task::Consumers(consumers));
     }
@@ -194,7 +180,7 @@ impl MqttService {
 
     /// The limit of unacknowledged messages per session.
     pub fn max_ack_pending(&self) -> u16 {
-        self.max_ack_pending.load(Ordering::Relaxed)
+        self.consumers.lock().max_ack_pending
     }
 
     /// Queues a connection's order for the thread. Returns `false` if the thread has stopped.
@@ -501,10 +487,8 @@ impl Driver {
                 }
                 Effect::Tell(connection, outcome) => {
                     let Some(client) = server.client(connection) else { continue };
-                    if let Some(reactor) = self.hub.reactors.get(client.reactor) {
-                        let event = Box::new(Event::Outcome(outcome));
-                        reactor.send(Message::Mqtt(client.token(), event));
-                    }
+                    let event = Box::new(Event::Outcome(outcome));
+                    self.hub.reactors.send_to(client.reactor, Message::Mqtt(client.token(), event));
                 }
                 Effect::Expel(connection, text) => {
                     let Some(client) = server.client(connection) else { continue };

@@ -55,6 +55,7 @@ struct Needed {
 
 /// The state of one running job.
 pub(super) struct Flow {
+    hash: IdHash,
     pub job: Job,
     stage: Stage,
     /// Unanswered requests.
@@ -93,8 +94,9 @@ fn resumes(connect: &Connect, record: &Record, now: u64) -> bool {
 }
 
 impl Flow {
-    pub(super) fn new(job: Job) -> Flow {
+    pub(super) fn new(hash: IdHash, job: Job) -> Flow {
         Flow {
+            hash,
             job,
             stage: Stage::Begin,
             open: 0,
@@ -153,15 +155,9 @@ impl Flow {
         self.is_ready |= self.stage == Stage::Retaining;
     }
 
-    fn ask(
-        &mut self,
-        hash: IdHash,
-        context: &mut SessionContext,
-        purpose: Purpose,
-        request: api::Request,
-    ) {
+    fn ask(&mut self, context: &mut SessionContext, purpose: Purpose, request: api::Request) {
         self.open += usize::from(purpose != Purpose::Nothing);
-        context.ask(Some(hash), purpose, request);
+        context.ask(Some(self.hash), purpose, request);
     }
 
     /// Handles the response to a request, or its failure.
@@ -245,52 +241,34 @@ impl Flow {
     }
 
     /// Resumes the job, all of whose requests are answered.
-    pub(super) fn step(
-        &mut self,
-        hash: IdHash,
-        session: &mut Session,
-        context: &mut SessionContext,
-    ) -> Step {
+    pub(super) fn step(&mut self, session: &mut Session, context: &mut SessionContext) -> Step {
         let connection = self.job.connection;
         if let Task::Left(leave) = &mut self.job.work {
             return Step::Left(connection, std::mem::take(leave));
         }
         if self.stage == Stage::Begin
-            && let Some(step) = self.begin(hash, session, context)
+            && let Some(step) = self.begin(session, context)
         {
             return step;
         }
         let step = if self.stage == Stage::Load {
             let domain = context.settings.session_domain.clone();
             self.stage = Stage::Loaded;
-            self.ask(hash, context, Purpose::Load, api::load_session(hash, &domain));
+            self.ask(context, Purpose::Load, api::load_session(self.hash, &domain));
             Step::Goes
         } else {
             match &self.job.work {
-                Task::Connect(connect) => {
-                    let connect = connect.clone();
-                    self.connect(&connect, hash, session, context)
-                }
+                Task::Connect(connect) => self.connect(&connect.clone(), session, context),
                 // There is a step for each retained message, too many to copy the filters for.
                 Task::Subscribe(_) if self.stage == Stage::Retaining => {
-                    self.retain(hash, session, context)
+                    self.retain(session, context)
                 }
-                Task::Subscribe(subscribe) => {
-                    let subscribe = subscribe.clone();
-                    self.subscribe(&subscribe, hash, session, context)
-                }
-                Task::Unsubscribe(filters) => {
-                    let filters = filters.clone();
-                    self.unsubscribe(&filters, hash, session, context)
-                }
-                Task::End { .. } | Task::Expire => self.end(hash, session, context),
-                Task::Rest { expiry } => {
-                    let expiry = *expiry;
-                    self.rest(expiry, hash, session, context)
-                }
+                Task::Subscribe(subscribe) => self.subscribe(&subscribe.clone(), session, context),
+                Task::Unsubscribe(filters) => self.unsubscribe(&filters.clone(), session, context),
+                Task::End { .. } | Task::Expire => self.end(session, context),
+                Task::Rest { expiry } => self.rest(*expiry, session, context),
                 Task::Yield { server, resumes } => {
-                    let (server, resumes) = (server.clone(), *resumes);
-                    self.yield_to(server, resumes, hash, session, context)
+                    self.yield_to(server.clone(), *resumes, session, context)
                 }
                 Task::Left(_) => Step::Done,
             }
@@ -302,12 +280,7 @@ impl Flow {
 
     /// Takes the first step. Returns `None` if the job continues at once, with or without loading
     /// the record.
-    fn begin(
-        &mut self,
-        hash: IdHash,
-        session: &mut Session,
-        context: &mut SessionContext,
-    ) -> Option<Step> {
+    fn begin(&mut self, session: &mut Session, context: &mut SessionContext) -> Option<Step> {
         let connection = self.job.connection;
         self.stage = Stage::Load;
         match &self.job.work {
@@ -330,7 +303,7 @@ impl Flow {
             }
             Task::End { has_consumers: false, has_staged: false } if session.sequence > 0 => {
                 let request = api::delete_message(SESSIONS, session.sequence);
-                self.ask(hash, context, Purpose::Nothing, request);
+                self.ask(context, Purpose::Nothing, request);
                 return Some(Step::Done);
             }
             _ => {}
@@ -343,7 +316,6 @@ impl Flow {
     fn connect(
         &mut self,
         connect: &Connect,
-        hash: IdHash,
         session: &mut Session,
         context: &mut SessionContext,
     ) -> Step {
@@ -378,16 +350,16 @@ impl Flow {
                     let server = context.settings.server.clone();
                     let resumes = resumes(connect, record, context.now);
                     let request = Takeover::Request { server, resumes };
-                    context.effect(Effect::Takeover(record.origin.clone(), hash, request));
+                    context.effect(Effect::Takeover(record.origin.clone(), self.hash, request));
                     self.stage = Stage::TakingOver;
                     return Step::TakesOver;
                 }
-                self.prepare(connect, hash, context);
+                self.prepare(connect, context);
                 self.stage = Stage::Prepared;
                 Step::Goes
             }
             Stage::Prepared => {
-                self.save(hash, context);
+                self.save(context);
                 Step::Goes
             }
             _ => {
@@ -402,7 +374,7 @@ impl Flow {
     }
 
     /// Resumes the existing session, or starts a new one.
-    fn prepare(&mut self, connect: &Connect, hash: IdHash, context: &mut SessionContext) {
+    fn prepare(&mut self, connect: &Connect, context: &mut SessionContext) {
         let mut record = match self.record.take() {
             Some(record) if resumes(connect, &record, context.now) => {
                 self.present = true;
@@ -411,12 +383,12 @@ impl Flow {
                     record.cons.values().chain(&shared).filter(|c| c.inactive_threshold > 0)
                 {
                     // The consumer may have expired while the client was offline.
-                    self.need(hash, context, None, String::new(), consumer.clone(), MESSAGES);
+                    self.need(context, None, String::new(), consumer.clone(), MESSAGES);
                 }
                 record
             }
             Some(old) => {
-                self.clear(&old, hash, context);
+                self.clear(&old, context);
                 Record::default()
             }
             None => Record::default(),
@@ -431,26 +403,26 @@ impl Flow {
     }
 
     /// Removes everything of a session but its record.
-    fn clear(&mut self, record: &Record, hash: IdHash, context: &mut SessionContext) {
+    fn clear(&mut self, record: &Record, context: &mut SessionContext) {
         for consumer in record.cons.values() {
             let request = api::delete_consumer(MESSAGES, &consumer.durable_name);
-            self.ask(hash, context, Purpose::Remove, request);
+            self.ask(context, Purpose::Remove, request);
         }
         if let Some(consumer) = &record.pubrel {
             let request = api::delete_consumer(RELEASES, &consumer.durable_name);
-            self.ask(hash, context, Purpose::Remove, request);
+            self.ask(context, Purpose::Remove, request);
         }
         // A packet id of the new session must not find the message of an old one.
         let staged = format!("{}*", staging_prefix(&record.id));
-        self.ask(hash, context, Purpose::Remove, api::purge(STAGED, &staged));
+        self.ask(context, Purpose::Remove, api::purge(STAGED, &staged));
     }
 
-    fn save(&mut self, hash: IdHash, context: &mut SessionContext) {
+    fn save(&mut self, context: &mut SessionContext) {
         let record = self.record.as_ref().map(Record::encode).unwrap_or_default();
         let domain = context.settings.session_domain.clone();
         self.stage = Stage::Saved;
-        let request = api::save_session(hash, &domain, self.sequence, record);
-        self.ask(hash, context, Purpose::Save, request);
+        let request = api::save_session(self.hash, &domain, self.sequence, record);
+        self.ask(context, Purpose::Save, request);
     }
 
     fn restored(&self, settings: ConsumerSettings) -> Vec<Restored> {
@@ -485,7 +457,6 @@ impl Flow {
     /// Requests the creation of a consumer; an existing one is reused.
     fn need(
         &mut self,
-        hash: IdHash,
         context: &mut SessionContext,
         filter: Option<usize>,
         sid: String,
@@ -495,13 +466,12 @@ impl Flow {
         let request = api::create_consumer(stream, &config);
         let at = self.needed.len();
         self.needed.push(Needed { filter, sid, config, is_new: true, refused: None });
-        self.ask(hash, context, Purpose::Create(at), request);
+        self.ask(context, Purpose::Create(at), request);
     }
 
     fn subscribe(
         &mut self,
         subscribe: &Subscribe,
-        hash: IdHash,
         session: &mut Session,
         context: &mut SessionContext,
     ) -> Step {
@@ -516,13 +486,13 @@ impl Flow {
         }
         match self.stage {
             Stage::Loaded => {
-                self.create_consumers(subscribe, hash, context);
+                self.create_consumers(subscribe, context);
                 self.stage = Stage::Prepared;
                 Step::Goes
             }
             Stage::Prepared => {
-                if self.record_subscriptions(&subscribe.filters, hash, context) {
-                    self.save(hash, context);
+                if self.record_subscriptions(&subscribe.filters, context) {
+                    self.save(context);
                 } else {
                     self.stage = Stage::Saved;
                 }
@@ -545,18 +515,13 @@ impl Flow {
                     return Step::Done;
                 }
                 self.stage = Stage::Retaining;
-                self.retain(hash, session, context)
+                self.retain(session, context)
             }
-            _ => self.retain(hash, session, context),
+            _ => self.retain(session, context),
         }
     }
 
-    fn create_consumers(
-        &mut self,
-        subscribe: &Subscribe,
-        hash: IdHash,
-        context: &mut SessionContext,
-    ) {
+    fn create_consumers(&mut self, subscribe: &Subscribe, context: &mut SessionContext) {
         let Some(mut record) = self.record.take() else { return };
         let filters = &subscribe.filters;
         self.granted = vec![Granted::default(); filters.len()];
@@ -592,7 +557,7 @@ impl Flow {
                         continue;
                     }
                     for config in configs {
-                        self.need(hash, context, Some(at), String::new(), config, MESSAGES);
+                        self.need(context, Some(at), String::new(), config, MESSAGES);
                     }
                 }
                 continue;
@@ -601,7 +566,7 @@ impl Flow {
                 for (sid, _) in parts(&wanted.filter) {
                     if let Some(old) = record.cons.remove(&sid) {
                         let request = api::delete_consumer(MESSAGES, &old.durable_name);
-                        self.ask(hash, context, Purpose::Nothing, request);
+                        self.ask(context, Purpose::Nothing, request);
                     }
                 }
                 continue;
@@ -610,8 +575,8 @@ impl Flow {
             if wanted.qos == 2 && record.pubrel.is_none() && !awaits_release {
                 match budget.admit(settings.max_ack_pending) {
                     Ok(_) => {
-                        let config = settings.releases(hash);
-                        self.need(hash, context, None, String::new(), config, RELEASES);
+                        let config = settings.releases(self.hash);
+                        self.need(context, None, String::new(), config, RELEASES);
                     }
                     Err(text) => {
                         refuse(self, text);
@@ -635,8 +600,8 @@ impl Flow {
                         }
                     };
                     let names = [context.name(), context.name()];
-                    let config = own.messages(hash, names, &subject);
-                    self.need(hash, context, Some(at), sid, config, MESSAGES);
+                    let config = own.messages(self.hash, names, &subject);
+                    self.need(context, Some(at), sid, config, MESSAGES);
                 }
             }
         }
@@ -647,7 +612,6 @@ impl Flow {
     fn record_subscriptions(
         &mut self,
         filters: &[RequestedFilter],
-        hash: IdHash,
         context: &mut SessionContext,
     ) -> bool {
         let Some(mut record) = self.record.take() else { return false };
@@ -683,7 +647,7 @@ impl Flow {
             } else if is_new && refused.is_none() && !sid.is_empty() {
                 // The filter's other consumer was refused.
                 let request = api::delete_consumer(MESSAGES, &config.durable_name);
-                self.ask(hash, context, Purpose::Nothing, request);
+                self.ask(context, Purpose::Nothing, request);
             }
         }
         for (wanted, granted) in filters.iter().zip(&self.granted) {
@@ -707,12 +671,7 @@ impl Flow {
         changed
     }
 
-    fn retain(
-        &mut self,
-        hash: IdHash,
-        session: &mut Session,
-        context: &mut SessionContext,
-    ) -> Step {
+    fn retain(&mut self, session: &mut Session, context: &mut SessionContext) -> Step {
         let connection = self.job.connection;
         let is_taken_over = session
             .jobs
@@ -725,7 +684,7 @@ impl Flow {
             return if self.open == 0 { Step::Done } else { Step::Goes };
         }
         while let Some((purpose, request)) = self.retaining.next_request(self.open) {
-            self.ask(hash, context, purpose, request);
+            self.ask(context, purpose, request);
         }
         match self.retaining.take_batch(self.open) {
             Some((messages, done)) => {
@@ -741,7 +700,6 @@ impl Flow {
     fn unsubscribe(
         &mut self,
         filters: &[String],
-        hash: IdHash,
         session: &mut Session,
         context: &mut SessionContext,
     ) -> Step {
@@ -761,13 +719,13 @@ impl Flow {
                 for (sid, _) in parts(filter) {
                     if let Some(consumer) = record.cons.remove(&sid) {
                         let request = api::delete_consumer(MESSAGES, &consumer.durable_name);
-                        self.ask(hash, context, Purpose::Nothing, request);
+                        self.ask(context, Purpose::Nothing, request);
                     }
                 }
             }
             self.record = Some(record);
             if self.found.contains(&true) {
-                self.save(hash, context);
+                self.save(context);
                 return Step::Goes;
             }
         }
@@ -784,7 +742,6 @@ impl Flow {
         &mut self,
         server: String,
         resumes: bool,
-        hash: IdHash,
         session: &mut Session,
         context: &mut SessionContext,
     ) -> Step {
@@ -798,37 +755,31 @@ impl Flow {
             Stage::Prepared => {
                 session.settle_will(resumes, context);
                 for stream in [MESSAGES, RETAINED] {
-                    self.ask(hash, context, Purpose::Barrier, api::stream_info(stream));
+                    self.ask(context, Purpose::Barrier, api::stream_info(stream));
                 }
                 self.stage = Stage::Saved;
                 return Step::Goes;
             }
             _ => {}
         }
-        context.effect(Effect::Takeover(server, hash, Takeover::Done));
+        context.effect(Effect::Takeover(server, self.hash, Takeover::Done));
         Step::Done
     }
 
-    fn end(&mut self, hash: IdHash, session: &mut Session, context: &mut SessionContext) -> Step {
+    fn end(&mut self, session: &mut Session, context: &mut SessionContext) -> Step {
         session.sequence = 0;
         let has_ended = matches!(self.job.work, Task::End { .. }) && !self.has_moved(context);
         let Some(record) = self.record.take() else { return Step::Done };
         if !has_ended && !record.mqtt5.is_expired(context.now) {
             return Step::Done;
         }
-        self.clear(&record, hash, context);
+        self.clear(&record, context);
         let request = api::delete_message(SESSIONS, self.sequence);
-        self.ask(hash, context, Purpose::Remove, request);
+        self.ask(context, Purpose::Remove, request);
         Step::Goes
     }
 
-    fn rest(
-        &mut self,
-        expiry: u32,
-        hash: IdHash,
-        session: &mut Session,
-        context: &mut SessionContext,
-    ) -> Step {
+    fn rest(&mut self, expiry: u32, session: &mut Session, context: &mut SessionContext) -> Step {
         if self.has_moved(context) {
             session.supersede(context);
             return Step::Done;
@@ -841,7 +792,7 @@ impl Flow {
                 *has_will = session.will.is_some();
                 *lasts = Some(expiry);
                 *expires_at = Some(i64::try_from(at).unwrap_or(i64::MAX));
-                self.save(hash, context);
+                self.save(context);
                 Step::Goes
             }
             (Stage::Loaded, None) => Step::Done,

@@ -411,11 +411,6 @@ impl Sessions {
         self.context.settings.replicas_configured = is_configured;
     }
 
-    /// The settings in force.
-    pub fn settings(&self) -> &Settings {
-        &self.context.settings
-    }
-
     /// Takes the next effect.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         self.context.effects.pop_front()
@@ -706,7 +701,7 @@ impl Sessions {
             let mut flow = match session.flow.take() {
                 Some(flow) => flow,
                 None => match session.jobs.pop_front() {
-                    Some(job) => Box::new(Flow::new(job)),
+                    Some(job) => Box::new(Flow::new(hash, job)),
                     None => {
                         if session.connection.is_none() && session.will.is_none() {
                             self.sessions.remove(&hash);
@@ -723,7 +718,7 @@ impl Sessions {
                 session.flow = Some(flow);
                 return;
             }
-            match flow.step(hash, session, &mut self.context) {
+            match flow.step(session, &mut self.context) {
                 Step::Goes => session.flow = Some(flow),
                 Step::Done if session.connection.is_some() => {
                     self.due.cancel(Due::Will(hash));
