@@ -57,7 +57,6 @@ impl Server {
         })?;
         let tls = hub.tls().is_some();
         self.announce_port(banner::Listener::Mqtt { tls }, host, address.port());
-        hub.listens(address);
         Ok(Some(TcpListener::from_std(listener)))
     }
 
