@@ -75,7 +75,10 @@ fuzz_target!(|bytes: &[u8]| {
         assert_eq!((message.subject(), message.payload()), (&b"a"[..], &b"payload"[..]));
     }
     let _ = store.load_last(&SubjectFilter::new("a"));
-    let _ = store.subjects_state(&SubjectFilter::All).expect("open");
+    for (subject, _) in store.subjects_totals(b">").expect("open") {
+        let filter = SubjectFilter::Literal(subject);
+        let _ = store.filtered_state(StreamSequence::ZERO, &filter).expect("open");
+    }
     let _ = store.state();
     let _ = store.stop(now);
 });

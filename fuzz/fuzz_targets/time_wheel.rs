@@ -9,7 +9,8 @@ use libfuzzer_sys::fuzz_target;
 fuzz_target!(|bytes: &[u8]| {
     let Ok((mut wheel, high)) = TimeWheel::decode(bytes) else { return };
     assert_eq!(TimeWheel::decode(&wheel.encode(high)), Ok((wheel.clone(), high)));
-    let expired = wheel.take_expired(Timestamp::from_nanos(i64::MAX));
+    let expired: Vec<_> = wheel.expired(Timestamp::from_nanos(i64::MAX)).collect();
     assert!(expired.is_sorted_by_key(|(sequence, expiry)| (*expiry, *sequence)));
+    assert!(expired.into_iter().all(|(sequence, expiry)| wheel.remove(sequence, expiry)));
     assert!(wheel.is_empty());
 });

@@ -78,7 +78,8 @@ fn time_wheel(criterion: &mut Criterion) {
             filled,
             |wheel| {
                 (0..MEMBERS).for_each(|sequence| {
-                    black_box(wheel.update(sequence, at(sequence), at(sequence + 1)));
+                    black_box(wheel.remove(sequence, at(sequence)));
+                    wheel.insert(sequence, at(sequence + 1));
                 });
             },
             BatchSize::PerIteration,
@@ -87,7 +88,12 @@ fn time_wheel(criterion: &mut Criterion) {
     group.bench_function("expire", |bencher| {
         bencher.iter_batched_ref(
             filled,
-            |wheel| wheel.take_expired(Timestamp::from_seconds(86_400)),
+            |wheel| {
+                let expired: Vec<_> = wheel.expired(Timestamp::from_seconds(86_400)).collect();
+                for (sequence, expiry) in expired {
+                    black_box(wheel.remove(sequence, expiry));
+                }
+            },
             BatchSize::PerIteration,
         );
     });

@@ -30,7 +30,7 @@ fn stream(config: StreamConfig) -> Stream {
 fn publish_all(mut stream: Stream, messages: &[Inbound]) -> Stream {
     for group in messages.chunks(GROUP) {
         for message in group {
-            black_box(stream.publish(message.clone(), NOW));
+            black_box(stream.start_publish(message.clone(), NOW));
         }
         stream.sync().expect("in memory");
         while let Some(effect) = stream.poll_effect() {

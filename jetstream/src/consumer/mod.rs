@@ -397,11 +397,6 @@ impl Consumer {
         self.created
     }
 
-    /// The messages it delivers.
-    pub fn filter(&self) -> &SubjectFilter {
-        &self.filter
-    }
-
     /// The consumer's store, for snapshots of its stream.
     pub fn store(&self) -> &ConsumerStore {
         &self.store

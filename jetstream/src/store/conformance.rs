@@ -11,7 +11,7 @@ use crate::store::filter::SubjectFilter;
 use crate::store::{
     DiscardNewCheck, Lookup, NewMessage, PurgeRequest, RandomSource, Store, StoreEffect, Stored,
 };
-use crate::types::{MessageTtl, StreamSequence, StreamState};
+use crate::types::{MessageTtl, SimpleState, StreamSequence, StreamState};
 use crate::util::time::Timestamp;
 use std::time::Duration;
 
@@ -47,6 +47,18 @@ pub(crate) fn config() -> StreamConfig {
         num_replicas: 1,
         ..StreamConfig::default()
     }
+}
+
+/// The state of every subject that matches `filter`, in the order of their bytes.
+pub(crate) fn subjects_state(store: &mut dyn Store, filter: &str) -> Vec<(Box<[u8]>, SimpleState)> {
+    let totals = store.subjects_totals(filter.as_bytes()).expect("open");
+    let state_of = |(subject, messages): (Box<[u8]>, u64)| {
+        let filter = SubjectFilter::Literal(subject.clone());
+        let state = store.filtered_state(StreamSequence::ZERO, &filter).expect("open");
+        assert_eq!(state.messages, messages);
+        (subject, state)
+    };
+    totals.into_iter().map(state_of).collect()
 }
 
 impl Bench {
@@ -130,7 +142,7 @@ impl Bench {
     }
 
     fn ends_of(&mut self, subject: &str) -> (u64, u64, u64) {
-        let states = self.store.subjects_state(&SubjectFilter::new(subject)).expect("open");
+        let states = subjects_state(&mut *self.store, subject);
         let [(found, state)] = states.as_slice() else { panic!("{subject}: {states:?}") };
         assert_eq!(**found, *subject.as_bytes());
         (state.first.get(), state.last.get(), state.messages)
@@ -770,7 +782,10 @@ pub(crate) fn last_sequences_of_filters(make: Maker<'_>) {
     ] {
         assert_eq!(bench.last_sequences(filters, max), expected, "{filters:?} up to {max}");
     }
-    let all = bench.store.all_last_sequences().expect("open");
+    let all = bench
+        .store
+        .multi_last_sequences(&[SubjectFilter::All], StreamSequence::ZERO, 0)
+        .expect("open");
     assert_eq!(all, [97, 98, 99, 196, 197, 198].map(sequence));
     bench.remove([97, 94, 2]);
     assert_eq!(bench.last_sequences(&["foo.foo"], 0), [91]);
@@ -934,7 +949,7 @@ pub(crate) fn message_ttl_removes_only_while_allowed(make: Maker<'_>) {
     bench.run(Duration::from_secs(3600));
     assert_eq!(bench.ends(), (12, 12, 1));
     // Files have their maintenance besides.
-    if bench.store.storage_type() == StorageType::Memory {
+    if bench.store.config().storage == StorageType::Memory {
         assert_eq!(bench.store.next_deadline(), None);
     }
 }
@@ -1063,7 +1078,7 @@ pub(crate) fn deletes_of_a_replica_are_followed(make: Maker<'_>) {
     let blocks = [
         DeleteBlock::Range { first: 1, count: 10 },
         DeleteBlock::Set([5, 20, 22].into_iter().collect()),
-        DeleteBlock::List(vec![20, 30]),
+        DeleteBlock::Set([20, 30].into_iter().collect()),
         DeleteBlock::Range { first: 95, count: u64::MAX },
         DeleteBlock::Set([101].into_iter().collect()),
     ];

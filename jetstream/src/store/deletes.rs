@@ -33,8 +33,6 @@ pub enum DeleteBlock {
         /// How many.
         count: u64,
     },
-    /// Sequences as the older JSON form lists them, ascending.
-    List(Vec<u64>),
 }
 
 impl DeleteBlock {
@@ -45,10 +43,6 @@ impl DeleteBlock {
             DeleteBlock::Range { first, count } => {
                 (*first, first.saturating_add(count.saturating_sub(1)), *count)
             }
-            DeleteBlock::List(list) => match (list.first(), list.last()) {
-                (Some(first), Some(last)) => (*first, *last, list.len() as u64),
-                _ => (0, 0, 0),
-            },
         }
     }
 
@@ -57,7 +51,6 @@ impl DeleteBlock {
         match self {
             DeleteBlock::Set(set) => Box::new(set.iter()),
             DeleteBlock::Range { first, count } => Box::new(*first..first.saturating_add(*count)),
-            DeleteBlock::List(list) => Box::new(list.iter().copied()),
         }
     }
 
@@ -69,9 +62,6 @@ impl DeleteBlock {
                 out.push(RUN_MAGIC);
                 put_uvarint(out, *first);
                 put_uvarint(out, *count);
-            }
-            DeleteBlock::List(list) => {
-                list.iter().copied().collect::<SequenceSet>().encode_into(out);
             }
         }
     }
@@ -253,10 +243,10 @@ mod tests {
     fn runs_and_lists_tell_their_ends_and_members() {
         for (block, state) in [
             (DeleteBlock::Range { first: 2, count: 1 }, (2, 2, 1)),
-            (DeleteBlock::List(vec![2]), (2, 2, 1)),
-            (DeleteBlock::List(vec![2, 5]), (2, 5, 2)),
+            (DeleteBlock::Set([2].into_iter().collect()), (2, 2, 1)),
+            (DeleteBlock::Set([2, 5].into_iter().collect()), (2, 5, 2)),
             (DeleteBlock::Range { first: 2, count: 4 }, (2, 5, 4)),
-            (DeleteBlock::List(Vec::new()), (0, 0, 0)),
+            (DeleteBlock::Set([].into_iter().collect()), (0, 0, 0)),
             (DeleteBlock::Set(SequenceSet::new()), (0, 0, 0)),
         ] {
             assert_eq!(block.state(), state);

@@ -33,9 +33,6 @@ pub enum StoreError {
     /// The record would exceed what a record can hold.
     #[error("message too large")]
     MessageTooLarge,
-    /// The configuration names another storage type.
-    #[error("wrong storage type")]
-    WrongStorageType,
     /// An acknowledgement for a consumer that takes none.
     #[error("ack policy is none")]
     NoAckPolicy,
@@ -60,33 +57,18 @@ pub enum StoreError {
     /// Not a binary stream state at all.
     #[error("bad stream state encoding")]
     BadStreamStateEncoding,
-    /// A replica starts elsewhere than its leader.
-    #[error("first sequence mismatch")]
-    FirstSequenceMismatch,
     /// A state file (`index.db`, `o.dat`) cannot be understood.
     #[error("corrupt state file")]
     CorruptState,
-    /// A state file is older than the blocks.
-    #[error("prior state file")]
-    PriorState,
     /// A state file has this unknown version.
     #[error("unsupported version: {0}")]
     UnsupportedVersion(u8),
-    /// Unwritten data is still held.
-    #[error("pending data still present")]
-    PendingDataStillPresent,
-    /// Encrypted data, but no key is configured.
-    #[error("encryption not enabled")]
-    EncryptionNotEnabled,
     /// A key file has a wrong length.
     #[error("encryption bad key size")]
     EncryptionBadKeySize,
     /// No known key opens the data.
     #[error("unable to recover keys")]
     UnableToRecoverKeys,
-    /// A cipher this server does not know.
-    #[error("unknown cipher")]
-    UnknownCipher,
     /// An encrypted store, but no key is configured.
     #[error("encrypted store encountered with no main key")]
     NoMainKey,
@@ -96,12 +78,6 @@ pub enum StoreError {
     /// A message block is larger than memory can address.
     #[error("message block size exceeded int capacity")]
     BlockSizeExceeded,
-    /// The file of a message block is gone or empty.
-    #[error("message block data missing")]
-    BlockDataMissing,
-    /// The state is too large to be written when that is optional.
-    #[error("store state too big for optional write")]
-    StateTooBig,
     /// The directory cannot be read.
     #[error("storage directory not readable")]
     DirectoryNotReadable,
@@ -114,9 +90,6 @@ pub enum StoreError {
         /// What is wrong with the record.
         reason: String,
     },
-    /// A configuration is needed.
-    #[error("config required")]
-    ConfigRequired,
     /// The memory store was given a configuration for files.
     #[error("memStore requires memory storage type in config")]
     MemoryStorageRequired,

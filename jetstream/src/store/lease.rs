@@ -6,7 +6,7 @@
 //! the stream then is safe, but a caller that must not block should leave it alone.
 
 use crate::backup::Frozen;
-use crate::config::{StorageType, StreamConfig};
+use crate::config::StreamConfig;
 use crate::disk::DiskJob;
 use crate::store::deletes::DeleteBlock;
 use crate::store::error::{StoreError, StoreResult};
@@ -72,7 +72,6 @@ pub(crate) fn lend(place: &mut Box<dyn Store>) -> Arc<StoreLease> {
     let lease = Arc::new(StoreLease::default());
     let stand_in = LeasedStore {
         config: place.config().clone(),
-        storage: place.storage_type(),
         state: place.fast_state(),
         durable: place.durable_sequence(),
         lost: place.lost(),
@@ -94,7 +93,6 @@ pub(crate) fn take_back(place: &mut Box<dyn Store>, lease: &StoreLease) {
 /// What a stream has in place of its store.
 struct LeasedStore {
     config: StreamConfig,
-    storage: StorageType,
     state: StreamState,
     durable: StreamSequence,
     lost: Option<(StreamSequence, StreamSequence)>,
@@ -115,10 +113,6 @@ macro_rules! wait_for_the_store {
 impl Store for LeasedStore {
     fn config(&self) -> &StreamConfig {
         &self.config
-    }
-
-    fn storage_type(&self) -> StorageType {
-        self.storage
     }
 
     fn is_leased(&self) -> bool {
@@ -257,12 +251,7 @@ impl Store for LeasedStore {
             start: StreamSequence,
             filter: &SubjectFilter
         ) -> StoreResult<SimpleState>;
-        fn subjects_state(
-            &mut self,
-            filter: &SubjectFilter
-        ) -> StoreResult<Vec<(Box<[u8]>, SimpleState)>>;
         fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>>;
-        fn all_last_sequences(&mut self) -> StoreResult<Vec<StreamSequence>>;
         fn multi_last_sequences(
             &mut self,
             filters: &[SubjectFilter],
@@ -303,6 +292,7 @@ impl Store for LeasedStore {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::StorageType;
     use crate::store::memory::MemoryStore;
     use std::sync::mpsc::channel;
 

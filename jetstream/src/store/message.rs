@@ -64,28 +64,6 @@ impl StoredMessage {
         })
     }
 
-    /// A message of its own buffer, copied from its parts.
-    pub fn from_parts(
-        subject: &[u8],
-        header: &[u8],
-        payload: &[u8],
-        sequence: StreamSequence,
-        timestamp: Timestamp,
-    ) -> Option<Self> {
-        let mut buffer = Vec::with_capacity(subject.len() + header.len() + payload.len());
-        buffer.extend_from_slice(subject);
-        buffer.extend_from_slice(header);
-        buffer.extend_from_slice(payload);
-        let layout = MessageLayout {
-            subject_start: 0,
-            subject_len: u16::try_from(subject.len()).ok()?,
-            header_start: u32::try_from(subject.len()).ok()?,
-            header_len: u32::try_from(header.len()).ok()?,
-            payload_start: u32::try_from(subject.len().checked_add(header.len())?).ok()?,
-        };
-        Self::new(Bytes::from(buffer), layout, sequence, timestamp)
-    }
-
     fn part(&self, start: u32, len: usize) -> std::ops::Range<usize> {
         let start = start as usize;
         start..start + len
@@ -164,6 +142,30 @@ impl fmt::Debug for StoredMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl StoredMessage {
+        /// A message of its own buffer, copied from its parts.
+        pub(crate) fn from_parts(
+            subject: &[u8],
+            header: &[u8],
+            payload: &[u8],
+            sequence: StreamSequence,
+            timestamp: Timestamp,
+        ) -> Option<Self> {
+            let mut buffer = Vec::with_capacity(subject.len() + header.len() + payload.len());
+            buffer.extend_from_slice(subject);
+            buffer.extend_from_slice(header);
+            buffer.extend_from_slice(payload);
+            let layout = MessageLayout {
+                subject_start: 0,
+                subject_len: u16::try_from(subject.len()).ok()?,
+                header_start: u32::try_from(subject.len()).ok()?,
+                header_len: u32::try_from(header.len()).ok()?,
+                payload_start: u32::try_from(subject.len().checked_add(header.len())?).ok()?,
+            };
+            Self::new(Bytes::from(buffer), layout, sequence, timestamp)
+        }
+    }
 
     #[test]
     fn parts_read_back() {

@@ -29,7 +29,7 @@ pub mod timewheel;
 pub(crate) mod ttl;
 
 use crate::backup::Frozen;
-use crate::config::{StorageType, StreamConfig};
+use crate::config::StreamConfig;
 use crate::disk::DiskJob;
 use crate::store::deletes::DeleteBlock;
 use crate::store::error::StoreResult;
@@ -293,9 +293,6 @@ pub trait Store: Send {
     /// The configuration in force.
     fn config(&self) -> &StreamConfig;
 
-    /// Where messages are held.
-    fn storage_type(&self) -> StorageType;
-
     /// Appends a message with the next sequence and the time `now`, enforcing the limits of a
     /// stream that discards new messages.
     fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored>;
@@ -457,18 +454,9 @@ pub trait Store: Send {
         filter: &SubjectFilter,
     ) -> StoreResult<SimpleState>;
 
-    /// The state of every matching subject, in the order of their bytes.
-    fn subjects_state(
-        &mut self,
-        filter: &SubjectFilter,
-    ) -> StoreResult<Vec<(Box<[u8]>, SimpleState)>>;
-
     /// The number of messages of every matching subject, in the order of their bytes. The filter
     /// is a text because an empty one means everything in files and nothing in memory.
     fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>>;
-
-    /// The last sequence of every subject, ascending.
-    fn all_last_sequences(&mut self) -> StoreResult<Vec<StreamSequence>>;
 
     /// The last sequences, at or below `max_sequence` (0 for any), of all subjects that match any
     /// of `filters`, ascending and each once. More than `max_allowed` (if not 0) is

@@ -74,15 +74,6 @@ impl TimeWheel {
         self.entries.remove(&(expiry.nanos(), sequence))
     }
 
-    /// Moves an entry; false, changing nothing, when there is none.
-    pub fn update(&mut self, sequence: u64, old: Timestamp, new: Timestamp) -> bool {
-        let found = self.remove(sequence, old);
-        if found {
-            self.insert(sequence, new);
-        }
-        found
-    }
-
     /// How many entries there are.
     pub fn len(&self) -> usize {
         self.entries.len()
@@ -108,21 +99,6 @@ impl TimeWheel {
         self.entries
             .range(..=(now.nanos(), u64::MAX))
             .map(|(expiry, sequence)| (*sequence, Timestamp::from_nanos(*expiry)))
-    }
-
-    /// Takes out the entries that have expired by `now`, earliest first.
-    pub fn take_expired(&mut self, now: Timestamp) -> Vec<(u64, Timestamp)> {
-        let Some(after) = now.nanos().checked_add(1) else {
-            return std::mem::take(&mut self.entries)
-                .into_iter()
-                .map(|(expiry, sequence)| (sequence, Timestamp::from_nanos(expiry)))
-                .collect();
-        };
-        let later = self.entries.split_off(&(after, 0));
-        std::mem::replace(&mut self.entries, later)
-            .into_iter()
-            .map(|(expiry, sequence)| (sequence, Timestamp::from_nanos(expiry)))
-            .collect()
     }
 
     /// The contents of `thw.db`; the wheel covers the sequences below `high_sequence`.
@@ -155,6 +131,24 @@ impl TimeWheel {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    impl TimeWheel {
+        /// Moves an entry, if it is there.
+        fn update(&mut self, sequence: u64, old: Timestamp, new: Timestamp) -> bool {
+            let found = self.remove(sequence, old);
+            if found {
+                self.insert(sequence, new);
+            }
+            found
+        }
+
+        /// Removes what has expired, as the stores do.
+        fn take_expired(&mut self, now: Timestamp) -> Vec<(u64, Timestamp)> {
+            let expired: Vec<_> = self.expired(now).collect();
+            assert!(expired.iter().all(|(sequence, expiry)| self.remove(*sequence, *expiry)));
+            expired
+        }
+    }
 
     fn at(seconds: i64) -> Timestamp {
         Timestamp::from_seconds(seconds)

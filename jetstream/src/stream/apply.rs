@@ -45,13 +45,6 @@ pub(super) enum Member<'a> {
 impl Stream {
     /// Stores a message that [`check`](Stream::check) let through, answers its publisher, and
     /// carries out what its header asks for.
-    pub fn apply(&mut self, proposal: &Proposal, place: Place, now: Timestamp) -> Published {
-        let fields = PublishHeaders::parse(&proposal.header);
-        let published = self.apply_as(proposal, place, Self::atomic_member(&fields), now);
-        self.settle(now);
-        published
-    }
-
     pub(super) fn apply_as(
         &mut self,
         proposal: &Proposal,

@@ -103,13 +103,6 @@ impl Published {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SubscriptionId(pub(super) u64);
 
-impl SubscriptionId {
-    /// The number, unique within the stream.
-    pub fn get(self) -> u64 {
-        self.0
-    }
-}
-
 /// Something a stream asks of its driver.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]

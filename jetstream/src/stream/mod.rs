@@ -4,8 +4,8 @@
 //! own. Its driver
 //! 1. creates it over a store with [`Stream::new`], then calls [`Stream::start`], and
 //!    [`Stream::recover_batch`] if [`Stream::unfinished_batch`] returns a batch;
-//! 2. passes published messages to [`Stream::publish`], deliveries for its mirror and sources to
-//!    [`Stream::received`], and API requests to the corresponding methods;
+//! 2. passes published messages to [`Stream::start_publish`], deliveries for its mirror and sources
+//!    to [`Stream::received`], and API requests to the corresponding methods;
 //! 3. calls [`Stream::tick`] once [`Stream::next_deadline`] has passed;
 //! 4. syncs the store periodically and passes the result to [`Stream::committed`], which releases
 //!    the acknowledgements and other output held for those messages. A driver that does not wait
@@ -13,7 +13,7 @@
 //! 5. drains [`Stream::poll_effect`] after each of these, and calls [`Stream::next_step`] while
 //!    [`Stream::has_more`].
 //!
-//! Publishing is split into [`Stream::check`] and [`Stream::apply`], so that a replicated stream
+//! Checking a message ([`Stream::check`]) is separate from storing it, so that a replicated stream
 //! can commit a checked message through RAFT before applying it.
 //!
 //! A stream does not own its consumers: it reports stored and removed messages, and the driver
@@ -224,19 +224,9 @@ impl Stream {
         self.recent_ids = ids;
     }
 
-    /// Handles a message published on one of the stream's subjects, waiting for the disk if
-    /// necessary.
-    pub fn publish(&mut self, message: Inbound, now: Timestamp) -> Published {
-        let mut published = self.start_publish(message, now);
-        while self.awaited().is_some() || self.has_more() {
-            published = self.next_step(now).unwrap_or(published);
-        }
-        published
-    }
-
-    /// Like `publish`, but never waits for the disk or other slow work. If
-    /// [`awaited`](Stream::awaited) then returns a job, the driver must run it and call
-    /// [`next_step`](Stream::next_step) before any other method.
+    /// Handles a message published on one of the stream's subjects, without waiting for the disk or
+    /// other slow work. If [`awaited`](Stream::awaited) then returns a job, the driver must run it
+    /// and call [`next_step`](Stream::next_step) before any other method.
     pub fn start_publish(&mut self, mut message: Inbound, now: Timestamp) -> Published {
         if let Some(header) = headers::without_status(&message.header) {
             message.header = header.into();

@@ -7,7 +7,7 @@ use crate::config::StorageType;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::filter::SubjectFilter;
-use crate::store::{PurgeRequest, RandomSource, Store};
+use crate::store::{PurgeRequest, Store};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 
@@ -55,25 +55,6 @@ impl PurgedStore {
 }
 
 impl Stream {
-    /// Deletes one message for a client. With `erase`, its bytes are overwritten with random data.
-    ///
-    /// # Errors
-    /// `10109` when sealed, `10057` when deleting is denied or fails, `10043` when there is no
-    /// such message.
-    pub fn delete_message(
-        &mut self,
-        sequence: StreamSequence,
-        erase: Option<&mut dyn RandomSource>,
-        now: Timestamp,
-    ) -> Result<(), ApiError> {
-        self.check_delete()?;
-        let removed = match erase {
-            Some(random) => self.store.erase(sequence, random),
-            None => self.store.remove(sequence),
-        };
-        self.end_delete(sequence, removed, now)
-    }
-
     /// Whether clients may delete messages.
     ///
     /// # Errors
@@ -105,27 +86,6 @@ impl Stream {
             Err(StoreError::Closed) => Err(ErrorKind::StreamMsgDeleteFailed.with("stream closed")),
             Err(error) => Err(ErrorKind::StreamMsgDeleteFailed.with(error)),
         }
-    }
-
-    /// Removes one message; false when there was none.
-    ///
-    /// # Errors
-    /// Any store error.
-    pub fn remove(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<bool> {
-        let removed = self.store.remove(sequence);
-        self.settle(now);
-        removed
-    }
-
-    /// Purges for a client; returns how many messages that removed.
-    ///
-    /// # Errors
-    /// `10003` for a sequence and a number to keep at once, `10109` when sealed, `10110` when
-    /// purging is denied, `10051` when it fails.
-    pub fn purge(&mut self, request: PurgeRequest, now: Timestamp) -> Result<u64, ApiError> {
-        self.check_purge(&request)?;
-        let purged = PurgedStore::of(&mut *self.store, &request);
-        self.end_purge(request, purged, now)
     }
 
     /// Whether clients may purge.

@@ -4,7 +4,6 @@ use super::Stream;
 use super::advisory::Action;
 use super::republish::Republish;
 use crate::config::StreamConfig;
-use crate::store::error::StoreResult;
 use crate::store::limits::Limits;
 use crate::util::time::Timestamp;
 use sublist::transform::SubjectTransform;
@@ -17,20 +16,10 @@ pub(super) fn transform_of(config: &StreamConfig) -> Option<SubjectTransform> {
 }
 
 impl Stream {
-    /// Applies a configuration returned by [`check_update`](super::config::check_update), enforces
-    /// it, and publishes the advisory. The driver must update the subscriptions, the account's
-    /// reservation and the consumers, and remove what none of them needs if retention changes to
-    /// interest.
-    ///
-    /// # Errors
-    /// Store errors from enforcing the new limits. The configuration takes effect regardless.
-    pub fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()> {
-        let updated = self.store.update_config(config.clone(), now);
-        self.adopt_config(config, now);
-        updated
-    }
-
-    /// As [`update_config`](Stream::update_config), when the store has the configuration already.
+    /// Applies a configuration returned by [`check_update`](super::config::check_update), which the
+    /// store has already, and publishes the advisory. The driver must update the subscriptions, the
+    /// account's reservation and the consumers, and remove what none of them needs if retention
+    /// changes to interest.
     pub fn adopt_config(&mut self, config: StreamConfig, now: Timestamp) {
         self.guarantees = self.context.guarantees.of_stream(&config);
         let old = std::mem::replace(&mut self.config, config);

@@ -325,6 +325,6 @@ fn open_store(location: &LogLocation, metadata: Metadata, now: Timestamp) -> Sto
     options.cache_bytes = CACHE;
     options.keeps_damage_as_gap = true;
     options.encryption = super::encryption(location.keys.as_ref(), &location.group);
-    let store = FileStore::open(options, config, now).map_err(|error| error.0)?;
+    let store = FileStore::open(options, config, now)?;
     Ok(Stored::File(Box::new(store)))
 }

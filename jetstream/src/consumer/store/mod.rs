@@ -4,7 +4,7 @@
 //! [`files`] the consumer's directory. [`ConsumerStore`] ties them together for its driver, the
 //! consumer: it has no clock and no thread.
 //!
-//! With files, changes are written by [`ConsumerStore::tick`], which is due at
+//! With files, changes are written by [`ConsumerStore::start_write`], which is due at
 //! [`ConsumerStore::next_deadline`]: at once after the first change, then no sooner than a tenth
 //! of a second after the last write. An explicitly set position ([`ConsumerStore::set_starting`],
 //! [`ConsumerStore::reset`], [`ConsumerStore::force_update`]), a new configuration and a new
@@ -129,15 +129,6 @@ impl ConsumerStore {
         self.was_set
             || self.state.has_delivered()
             || self.files.as_ref().is_some_and(ConsumerFiles::has_state)
-    }
-
-    /// The encoded state, for snapshots and replicas.
-    ///
-    /// # Errors
-    /// [`StoreError::Closed`].
-    pub fn encoded_state(&self, now: Timestamp) -> StoreResult<Vec<u8>> {
-        self.check_open()?;
-        Ok(codec::encode(&self.state, now))
     }
 
     /// Sets where the consumer starts, which is to be written at once.
@@ -271,8 +262,8 @@ impl ConsumerStore {
         change(&mut self.config);
     }
 
-    /// When [`ConsumerStore::tick`] has something to write, if it has. While a write is under way,
-    /// there is none.
+    /// When [`ConsumerStore::start_write`] has something to write, if it has. While a write is
+    /// under way, there is none.
     pub fn next_deadline(&self) -> Option<Timestamp> {
         (self.has_changes() && !self.closed && self.under_way.is_none()).then_some(self.write_from)
     }
@@ -329,7 +320,7 @@ impl ConsumerStore {
         }
     }
 
-    /// The asynchronous form of [`ConsumerStore::tick`]. Run the job on any thread, then call
+    /// Starts to write the state if that is due. Run the job on any thread, then call
     /// [`ConsumerStore::end_write`].
     pub fn start_write(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
         if self.next_deadline().is_none_or(|deadline| deadline > now) {
@@ -354,15 +345,6 @@ impl ConsumerStore {
         // The failed job may have included the configuration.
         files.change_meta(&self.config)?;
         Err(files.state_error(&failure.error()))
-    }
-
-    /// Writes the state if it is due.
-    ///
-    /// # Errors
-    /// The write failed; the state remains dirty.
-    pub fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
-        self.check_open()?;
-        if self.start_write(now).is_some() { self.end_write() } else { Ok(()) }
     }
 
     /// The state is to be written at once.

@@ -10,6 +10,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+impl ConsumerStore {
+    /// Writes the state if it is due.
+    fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
+        self.check_open()?;
+        if self.start_write(now).is_some() { self.end_write() } else { Ok(()) }
+    }
+}
+
 const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
 const DIR: &str = "/streams/TEST/obs/dlc";
 

@@ -20,6 +20,7 @@ use super::advisory::{Advisory, Event};
 use super::config::{ConsumerLimits, defaults, validate};
 use super::*;
 use crate::config::{AckPolicy, StorageType};
+use crate::consumer::store::codec;
 use crate::store::memory::MemoryStore;
 use crate::store::{NewMessage, StoreEffect};
 use crate::types::MessageTtl;
@@ -193,8 +194,8 @@ impl Fixture {
 
     /// The same consumer after a restart, from the encoded form of its state.
     pub(super) fn restarted(self) -> Fixture {
-        let encoded = self.consumer.store().encoded_state(self.now).expect("a state");
-        let state = crate::consumer::store::codec::decode(&encoded).expect("a valid state");
+        let encoded = codec::encode(self.consumer.store().state().expect("a state"), self.now);
+        let state = codec::decode(&encoded).expect("a valid state");
         let mut new = new_consumer(self.consumer.config().clone());
         new.store.force_update(state, self.now).expect("a consistent state");
         Fixture::with_at(self.store, NewConsumer { recovering: true, ..new }, self.now)

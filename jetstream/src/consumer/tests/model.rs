@@ -264,7 +264,7 @@ impl Model {
                 let purged: BTreeSet<u64> = self
                     .fixture
                     .store
-                    .subjects_state(&SubjectFilter::new(subject))
+                    .subjects_totals(subject.as_bytes())
                     .map(|_| self.sequences_of(subject))
                     .expect("readable");
                 self.gone(|gone| purged.contains(&gone));

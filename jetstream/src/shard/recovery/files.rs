@@ -150,7 +150,7 @@ impl Files {
         let mut options = self.options(account, dir, created);
         // The account's directory, and `streams` in it.
         options.unsynced_parents = if are_parents_durable { 0 } else { 2 };
-        Ok(Box::new(FileStore::open(options, config.clone(), now).map_err(|error| error.0)?))
+        Ok(Box::new(FileStore::open(options, config.clone(), now)?))
     }
 
     /// Opens the store of a stream in that directory.
@@ -163,7 +163,6 @@ impl Files {
         now: Timestamp,
     ) -> StoreResult<FileStore> {
         FileStore::open(self.options(account, dir, created), config.clone(), now)
-            .map_err(|error| error.0)
     }
 
     fn options(&self, account: &str, dir: PathBuf, created: DateTime) -> FileStoreOptions {

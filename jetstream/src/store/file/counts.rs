@@ -148,26 +148,6 @@ impl FileStore {
         Ok(count)
     }
 
-    /// The state of every subject that matches.
-    pub(super) fn states_of_subjects(
-        &mut self,
-        filter: &SubjectFilter,
-    ) -> StoreResult<Vec<(Box<[u8]>, SimpleState)>> {
-        self.open_check()?;
-        let mut states = Vec::new();
-        for (subject, info) in self.matching_subjects(filter) {
-            let first = self.first_of_subject(&subject, 0)?.unwrap_or_default();
-            let last = self.last_of_subject(&subject)?.unwrap_or_default();
-            let state = SimpleState {
-                messages: info.total,
-                first: StreamSequence::new(first),
-                last: StreamSequence::new(last),
-            };
-            states.push((subject, state));
-        }
-        Ok(states)
-    }
-
     /// The last sequence of every subject that matches, at or below `max`.
     pub(super) fn last_sequences(
         &mut self,

@@ -93,7 +93,6 @@ use crate::util::time::{DateTime, Timestamp};
 
 pub use self::files::disk_error;
 pub use self::meta::block_size_for;
-pub use self::recovery::OpenError;
 
 /// The largest block size that is accepted, in bytes.
 pub const MAX_BLOCK_SIZE: u64 = 8 << 20;

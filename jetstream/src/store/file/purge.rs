@@ -15,6 +15,7 @@ use super::sync::Names;
 use super::{FileStore, Totals};
 use crate::config::StoreCompression;
 use crate::disk::{DiskJob, OpenMode, remove_dir_if_exists, remove_file_if_exists};
+use crate::store::deletes::DeleteBlock;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::{PurgeRequest, StoreEffect};
@@ -633,17 +634,14 @@ impl FileStore {
     }
 
     /// Removes the messages of a replica's delete blocks.
-    pub(super) fn remove_deleted(
-        &mut self,
-        blocks: &[crate::store::deletes::DeleteBlock],
-    ) -> StoreResult<()> {
+    pub(super) fn remove_deleted(&mut self, blocks: &[DeleteBlock]) -> StoreResult<()> {
         self.removable()?;
         for block in blocks {
             let (first, last, _) = block.state();
             if first > self.totals.last.seq {
                 break;
             }
-            if matches!(block, crate::store::deletes::DeleteBlock::Range { .. }) {
+            if matches!(block, DeleteBlock::Range { .. }) {
                 self.empty_blocks_within(first, last)?;
             }
             let mut seq = first.max(self.totals.first.seq);
@@ -652,11 +650,8 @@ impl FileStore {
                 && live <= last
             {
                 let listed = match block {
-                    crate::store::deletes::DeleteBlock::Range { .. } => true,
-                    crate::store::deletes::DeleteBlock::Set(set) => set.contains(live),
-                    crate::store::deletes::DeleteBlock::List(list) => {
-                        list.binary_search(&live).is_ok()
-                    }
+                    DeleteBlock::Range { .. } => true,
+                    DeleteBlock::Set(set) => set.contains(live),
                 };
                 if listed && let Some(removed) = self.take_out(live, Removal::Request)? {
                     self.effects.push_back(StoreEffect::Removed {

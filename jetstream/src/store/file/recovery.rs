@@ -32,17 +32,6 @@ use crate::store::source_positions::SourcePositions;
 use crate::store::timewheel::TimeWheel;
 use crate::util::time::Timestamp;
 
-/// Why a store could not be opened.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct OpenError(pub StoreError);
-
-impl From<StoreError> for OpenError {
-    fn from(error: StoreError) -> OpenError {
-        OpenError(error)
-    }
-}
-
 pub(super) fn encryption_error(error: EncryptionError) -> StoreError {
     match error {
         EncryptionError::BadKeySize => StoreError::EncryptionBadKeySize,
@@ -74,16 +63,16 @@ impl FileStore {
         options: FileStoreOptions,
         config: StreamConfig,
         now: Timestamp,
-    ) -> Result<FileStore, OpenError> {
+    ) -> StoreResult<FileStore> {
         if config.name.is_empty() {
-            return Err(StoreError::NameRequired.into());
+            return Err(StoreError::NameRequired);
         }
         if config.storage != StorageType::File {
-            return Err(StoreError::FileStorageRequired.into());
+            return Err(StoreError::FileStorageRequired);
         }
         if options.block_size > MAX_BLOCK_SIZE {
             let text = "filestore max block size is 8.00 MB".to_owned();
-            return Err(StoreError::Other(text).into());
+            return Err(StoreError::Other(text));
         }
         let mut config = config;
         if config.max_msgs_per_subject < -1 {
@@ -147,7 +136,7 @@ impl FileStore {
             if let Err(error) = store.write_new_meta() {
                 // A partial directory would look like an unreadable stream.
                 let _ = remove_dir_if_exists(store.disk.as_ref(), &store.paths.dir);
-                return Err(error.into());
+                return Err(error);
             }
             store.names = Names::Synced;
             store.first.creates(store.paths.dir.clone());
@@ -183,7 +172,7 @@ impl FileStore {
             && let Err(error) = store.sync_now()
             && !error.is_passing()
         {
-            return Err(error.into());
+            return Err(error);
         }
         store.rest(now);
         Ok(store)

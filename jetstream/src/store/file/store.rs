@@ -30,10 +30,6 @@ impl Store for FileStore {
         &self.config
     }
 
-    fn storage_type(&self) -> StorageType {
-        StorageType::File
-    }
-
     fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored> {
         self.record_time(now);
         self.store(message, 0, now.nanos(), DiscardNewCheck::Enforce)
@@ -186,20 +182,9 @@ impl Store for FileStore {
         self.filtered(start.get(), filter)
     }
 
-    fn subjects_state(
-        &mut self,
-        filter: &SubjectFilter,
-    ) -> StoreResult<Vec<(Box<[u8]>, SimpleState)>> {
-        self.states_of_subjects(filter)
-    }
-
     fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>> {
         let matching = self.matching_subjects(&SubjectFilter::new(filter));
         Ok(matching.into_iter().map(|(subject, info)| (subject, info.total)).collect())
-    }
-
-    fn all_last_sequences(&mut self) -> StoreResult<Vec<StreamSequence>> {
-        self.last_sequences(&[SubjectFilter::All], 0, 0)
     }
 
     fn multi_last_sequences(

@@ -259,24 +259,6 @@ impl MemoryStore {
         count
     }
 
-    pub(super) fn states_by_subject(
-        &self,
-        filter: &SubjectFilter,
-    ) -> Vec<(Box<[u8]>, SimpleState)> {
-        let mut states = Vec::new();
-        filter.visit(&self.subjects, |subject, state: &SubjectState| {
-            let state = SimpleState {
-                messages: state.messages,
-                first: state.first.into(),
-                last: state.last.into(),
-            };
-            states.push((Box::from(subject), state));
-            true
-        });
-        states.sort_unstable_by(|(one, _): &(Box<[u8]>, _), (other, _)| one.cmp(other));
-        states
-    }
-
     pub(super) fn last_of_each(
         &self,
         filters: &[SubjectFilter],

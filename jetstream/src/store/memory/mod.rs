@@ -395,10 +395,6 @@ impl Store for MemoryStore {
         &self.config
     }
 
-    fn storage_type(&self) -> StorageType {
-        StorageType::Memory
-    }
-
     fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored> {
         self.store(&message, StreamSequence::ZERO, now, DiscardNewCheck::Enforce, now)
     }
@@ -508,14 +504,6 @@ impl Store for MemoryStore {
         Ok(self.state_from(start.get(), filter))
     }
 
-    fn subjects_state(
-        &mut self,
-        filter: &SubjectFilter,
-    ) -> StoreResult<Vec<(Box<[u8]>, SimpleState)>> {
-        self.check_open()?;
-        Ok(self.states_by_subject(filter))
-    }
-
     fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>> {
         self.check_open()?;
         let mut totals = Vec::new();
@@ -523,14 +511,6 @@ impl Store for MemoryStore {
             totals.push((subject.into(), state.messages));
         });
         Ok(totals)
-    }
-
-    fn all_last_sequences(&mut self) -> StoreResult<Vec<StreamSequence>> {
-        self.check_open()?;
-        let mut last: Vec<StreamSequence> =
-            self.subjects.values().map(|state| state.last.into()).collect();
-        last.sort_unstable();
-        Ok(last)
     }
 
     fn multi_last_sequences(

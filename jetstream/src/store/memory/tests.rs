@@ -240,8 +240,12 @@ impl Model {
             }
             let ending = last.values().filter(|number| **number >= start).count();
             assert_eq!(store.subjects_ending_from(start, &filter), ending as u64);
-            let states = store.states_by_subject(&filter);
-            let lasts: Vec<u64> = states.iter().map(|(_, state)| state.last.get()).collect();
+            let mut lasts = BTreeMap::new();
+            filter.visit(&store.subjects, |subject, state| {
+                assert_eq!(lasts.insert(subject.to_vec(), state.last), None);
+                true
+            });
+            let lasts: Vec<u64> = lasts.into_values().collect();
             assert_eq!(lasts, last.values().copied().collect::<Vec<_>>());
         }
     }

@@ -195,25 +195,6 @@ impl SequenceSet {
         }
     }
 
-    /// The union of several sets.
-    pub fn union_of<'a>(sets: impl IntoIterator<Item = &'a SequenceSet>) -> SequenceSet {
-        let mut sets: Vec<&SequenceSet> = sets.into_iter().collect();
-        sets.sort_by_key(|set| std::cmp::Reverse(set.len));
-        let mut sets = sets.into_iter();
-        let mut union = sets.next().cloned().unwrap_or_default();
-        for set in sets {
-            union.union_with(set);
-        }
-        union
-    }
-
-    /// Bytes of heap memory the set holds, counting an entry of the map with what its nodes leave
-    /// unused at worst.
-    pub fn heap_bytes(&self) -> usize {
-        let entry = 2 * (size_of::<u64>() + size_of::<Chunk>());
-        self.chunks.values().map(|chunk| entry + chunk.heap_bytes()).sum()
-    }
-
     /// Panics when an invariant of the module does not hold.
     pub fn check_invariants(&self) {
         let mut len = 0;

@@ -2,6 +2,25 @@ use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
+impl SequenceSet {
+    fn union_of<'a>(sets: impl IntoIterator<Item = &'a SequenceSet>) -> SequenceSet {
+        let mut union = SequenceSet::new();
+        sets.into_iter().for_each(|set| union.union_with(set));
+        union
+    }
+
+    /// Bytes of heap memory the set holds, counting an entry of the map with what its nodes leave
+    /// unused at worst.
+    fn heap_bytes(&self) -> usize {
+        let entry = 2 * (size_of::<u64>() + size_of::<Chunk>());
+        let bitmap = |chunk: &Chunk| match chunk {
+            Chunk::Bits { .. } => size_of::<chunk::Bitmap>(),
+            _ => 0,
+        };
+        self.chunks.values().map(|chunk| entry + bitmap(chunk)).sum()
+    }
+}
+
 fn encoded(set: &SequenceSet) -> Vec<u8> {
     let mut out = Vec::new();
     set.encode_into(&mut out);

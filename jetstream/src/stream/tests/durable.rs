@@ -30,7 +30,7 @@ impl StagingArea for FileStaging {
     fn open(&mut self, hash: &str) -> StoreResult<Box<dyn Store>> {
         let config = StreamConfig { name: hash.to_owned(), ..StreamConfig::default() };
         let options = options(&self.0, Self::dir(hash));
-        Ok(Box::new(FileStore::open(options, config, START).map_err(|error| error.0)?))
+        Ok(Box::new(FileStore::open(options, config, START)?))
     }
 }
 
@@ -42,8 +42,7 @@ fn in_files() -> StreamConfig {
 
 /// Starts the server on what the disk has.
 fn open(disk: &SimDisk, config: StreamConfig) -> StoreResult<Stream> {
-    let store = FileStore::open(options(disk, PathBuf::from(DIR)), config.clone(), START)
-        .map_err(|error| error.0)?;
+    let store = FileStore::open(options(disk, PathBuf::from(DIR)), config.clone(), START)?;
     let mut staging = FileStaging(disk.clone());
     let context =
         StreamContext { staging: Box::new(FileStaging(disk.clone())), ..StreamContext::default() };

@@ -14,6 +14,7 @@ use super::config::{ConfigContext, check_update, validate};
 use super::*;
 use crate::api::error::ApiError;
 use crate::config::StorageType;
+use crate::store::RandomSource;
 use crate::store::filter::SubjectFilter;
 use crate::store::memory::MemoryStore;
 use crate::store::message::StoredMessage;
@@ -46,6 +47,68 @@ pub(super) fn header(fields: &[(&str, &str)]) -> Bytes {
     }
     block.push_str("\r\n");
     block.into()
+}
+
+/// Whole operations, which a shard carries out in steps so that it never waits for the store.
+impl Stream {
+    /// Handles a message published on one of the stream's subjects, waiting for the disk if
+    /// necessary.
+    pub(crate) fn publish(&mut self, message: Inbound, now: Timestamp) -> Published {
+        let mut published = self.start_publish(message, now);
+        while self.awaited().is_some() || self.has_more() {
+            published = self.next_step(now).unwrap_or(published);
+        }
+        published
+    }
+
+    /// Stores a message that [`check`](Stream::check) let through, answers its publisher, and
+    /// carries out what its header asks for.
+    pub(crate) fn apply(&mut self, proposal: &Proposal, place: Place, now: Timestamp) -> Published {
+        let fields = PublishHeaders::parse(&proposal.header);
+        let published = self.apply_as(proposal, place, Self::atomic_member(&fields), now);
+        self.settle(now);
+        published
+    }
+
+    /// Deletes one message for a client. With `erase`, its bytes are overwritten with random data.
+    pub(crate) fn delete_message(
+        &mut self,
+        sequence: StreamSequence,
+        erase: Option<&mut dyn RandomSource>,
+        now: Timestamp,
+    ) -> Result<(), ApiError> {
+        self.check_delete()?;
+        let removed = match erase {
+            Some(random) => self.store.erase(sequence, random),
+            None => self.store.remove(sequence),
+        };
+        self.end_delete(sequence, removed, now)
+    }
+
+    /// Removes one message; false when there was none.
+    pub(crate) fn remove(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<bool> {
+        let removed = self.store.remove(sequence);
+        self.settle(now);
+        removed
+    }
+
+    /// Purges for a client; returns how many messages that removed.
+    pub(crate) fn purge(&mut self, request: PurgeRequest, now: Timestamp) -> Result<u64, ApiError> {
+        self.check_purge(&request)?;
+        let purged = PurgedStore::of(&mut *self.store, &request);
+        self.end_purge(request, purged, now)
+    }
+
+    /// Gives the store a configuration, then the stream.
+    pub(crate) fn update_config(
+        &mut self,
+        config: StreamConfig,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        let updated = self.store.update_config(config.clone(), now);
+        self.adopt_config(config, now);
+        updated
+    }
 }
 
 /// A stream with a clock, whose store is always durable, and all that came out of it.

@@ -1,6 +1,7 @@
 //! Counting against a plain recount.
 
 use super::*;
+use crate::store::conformance::subjects_state;
 use crate::store::error::StoreError;
 
 fn build(cache: usize) -> (Rig, Vec<(u64, String)>) {
@@ -145,7 +146,12 @@ fn last_sequences_are_those_of_each_subject() {
             rig.store().multi_last_sequences(&[filter(">"), filter("a.*")], seq(max), 0).unwrap();
         assert_eq!(found.iter().map(|s| s.get()).collect::<Vec<_>>(), expected, "{max}");
         if max == 0 {
-            assert_eq!(rig.store().all_last_sequences().unwrap(), found);
+            assert_eq!(
+                rig.store()
+                    .multi_last_sequences(&[SubjectFilter::All], StreamSequence::ZERO, 0)
+                    .unwrap(),
+                found
+            );
         }
     }
     let past_end = rig.store().multi_last_sequences(&[filter(">")], seq(251), 0).unwrap();
@@ -179,7 +185,7 @@ fn subject_totals_and_states_agree_with_a_recount() {
             let counted: Vec<(String, u64)> =
                 expected.iter().map(|(s, n)| (s.clone(), n.len() as u64)).collect();
             assert_eq!(totals, counted);
-            let states = rig.store().subjects_state(&filter(which)).unwrap();
+            let states = subjects_state(rig.store(), which);
             for ((subject, state), (name, numbers)) in states.iter().zip(&expected) {
                 assert_eq!(&**subject, name.as_bytes());
                 assert_eq!(state.messages, numbers.len() as u64);

@@ -58,9 +58,9 @@ fn nothing_is_readable_without_the_key() {
             assert_eq!(rig.files(".key").len(), rig.files(".blk").len());
             rig.close_roughly();
             rig.encryption = None;
-            assert_eq!(rig.try_open().unwrap_err().0, StoreError::NoMainKey);
+            assert_eq!(rig.try_open().unwrap_err(), StoreError::NoMainKey);
             rig.encryption = Some(EncryptionConfig::new("wrong", "$G", cipher));
-            assert_eq!(rig.try_open().unwrap_err().0, StoreError::UnableToRecoverKeys);
+            assert_eq!(rig.try_open().unwrap_err(), StoreError::UnableToRecoverKeys);
         }
     }
 }

@@ -25,6 +25,7 @@ use super::encryption::{Cipher, EncryptionConfig};
 use super::{FileStore, FileStoreOptions};
 use crate::config::{StorageType, StoreCompression, StreamConfig};
 use crate::disk::{Disk, JournaledDisk, OpenMode, SimDisk};
+use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
 use crate::store::{NewMessage, RandomSource, Store, StoreEffect};
 use crate::types::{MessageTtl, StreamSequence, StreamState};
@@ -188,7 +189,7 @@ impl Rig {
         options
     }
 
-    pub(super) fn try_open(&mut self) -> Result<(), super::OpenError> {
+    pub(super) fn try_open(&mut self) -> Result<(), StoreError> {
         let mut options = self.options();
         if self.has_journal {
             options.disk = Arc::new(JournaledDisk::new(options.disk, "/jetstream".into()));

@@ -187,7 +187,7 @@ fn check_live(rig: &mut Rig, model: &Model, context: &str) {
         let last = rig.store().load_last(&which).unwrap().sequence().get();
         let of = |(number, (s, _)): (&u64, &Message)| (s.as_bytes() == subject).then_some(*number);
         assert_eq!(model.messages.iter().rev().find_map(of), Some(last), "{context}");
-        let first = rig.store().subjects_state(&which).unwrap()[0].1.first.get();
+        let first = rig.store().filtered_state(StreamSequence::ZERO, &which).unwrap().first.get();
         assert_eq!(model.messages.iter().find_map(of), Some(first), "{context}");
         let middle = model.last.div_ceil(2);
         let pending = rig.store().num_pending(seq(middle), &which, false).unwrap().total;

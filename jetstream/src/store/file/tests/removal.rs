@@ -3,6 +3,7 @@
 use super::*;
 use crate::config::StoreCompression;
 use crate::store::PurgeRequest;
+use crate::store::conformance::subjects_state;
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::StoreError;
 use crate::store::seqset::SequenceSet;
@@ -346,7 +347,7 @@ fn max_messages_per_subject_keeps_the_newest_of_each() {
         expected.reverse();
         let found: Vec<_> = all.iter().map(|(n, subject, ..)| (*n, subject.clone())).collect();
         assert_eq!(found, expected);
-        let states = rig.store().subjects_state(&filter("foo.*")).unwrap();
+        let states = subjects_state(rig.store(), "foo.*");
         assert_eq!(states.len(), counts.len());
         for (subject, state) in states {
             let subject = String::from_utf8(subject.into()).unwrap();
@@ -360,7 +361,7 @@ fn max_messages_per_subject_keeps_the_newest_of_each() {
         rig.reopen();
         assert_eq!(rig.all(), all);
         let newest = rig.put("foo.0", "x");
-        let states = rig.store().subjects_state(&filter("foo.0")).unwrap();
+        let states = subjects_state(rig.store(), "foo.0");
         assert_eq!(states[0].1.messages, counts["foo.0"].min(per_subject) as u64);
         assert_eq!(states[0].1.last, seq(newest));
     }
@@ -402,7 +403,7 @@ fn deleted_sequences_of_a_leader_are_removed() {
     let blocks = [
         DeleteBlock::Range { first: 3, count: 7 },
         DeleteBlock::Set(set),
-        DeleteBlock::List(vec![30, 31]),
+        DeleteBlock::Set([30, 31].into_iter().collect()),
         DeleteBlock::Range { first: 1000, count: u64::MAX },
     ];
     rig.store().sync_deleted(&blocks).unwrap();
