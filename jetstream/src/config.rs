@@ -4,6 +4,7 @@
 //! nanoseconds. Values are kept as they were given: checking and defaulting is the stream
 //! engine's work. A JSON `null` reads as the field's zero value.
 
+use crate::gojson::{is_default, or_default};
 use crate::metadata::Metadata;
 use crate::util::time::DateTime;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -189,11 +190,6 @@ impl fmt::Display for StoreCompression {
     }
 }
 
-/// Whether a value is its type's default, and so left out of JSON.
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
 /// Lists that may be long. Copies of a configuration share them: streams, stores and answers have
 /// one each.
 mod shared_list {
@@ -215,15 +211,6 @@ mod shared_list {
     {
         Ok(Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default().into())
     }
-}
-
-/// Reads `null` as the zero value.
-fn or_default<'de, T, D>(deserializer: D) -> Result<T, D::Error>
-where
-    T: Default + Deserialize<'de>,
-    D: Deserializer<'de>,
-{
-    Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
 }
 
 /// Where the servers of an asset may be.

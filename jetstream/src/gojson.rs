@@ -2,7 +2,7 @@
 
 use crate::util::work_counter;
 use parser::compat::json_write;
-use serde::Serialize;
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// The JSON of a value.
 ///
@@ -12,6 +12,20 @@ pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
     let out = json_write::to_vec(value)?;
     work_counter::count(out.len());
     Ok(out)
+}
+
+/// Whether a value is its type's default, and so left out of JSON.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Reads `null` as the zero value.
+pub(crate) fn or_default<'de, T, D>(deserializer: D) -> Result<T, D::Error>
+where
+    T: Default + Deserialize<'de>,
+    D: Deserializer<'de>,
+{
+    Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
 }
 
 #[cfg(test)]

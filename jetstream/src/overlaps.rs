@@ -16,14 +16,9 @@ use sublist::subject::tokens;
 const MAX_TOKENS: usize = 1 << 20;
 
 /// The subjects have wildcards in too many different places.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("subjects have wildcards in too many different places to be compared")]
 pub(crate) struct TooManyPatterns;
-
-impl std::fmt::Display for TooManyPatterns {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("subjects have wildcards in too many different places to be compared")
-    }
-}
 
 /// Subjects, sorted by the places of their wildcards.
 pub(crate) struct Subjects {

@@ -3,17 +3,17 @@
 //! Nothing here does anything; the configuration structs are in
 //! [`crate::config`].
 
+use crate::gojson::is_default;
 use crate::util::time::Timestamp;
-use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
 macro_rules! sequence_type {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
-        #[derive(
-            Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
-        )]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+        #[derive(Serialize, Deserialize)]
         #[serde(transparent)]
         pub struct $name(u64);
 
@@ -49,11 +49,6 @@ macro_rules! sequence_type {
             }
         }
 
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, concat!(stringify!($name), "({})"), self.0)
-            }
-        }
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -115,73 +110,45 @@ pub struct LostStreamData {
 }
 
 /// The state of a stream, in the reference's JSON form.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct StreamState {
     /// Messages held.
-    #[serde(default)]
     pub messages: u64,
     /// Bytes held, as the storage type accounts for them.
-    #[serde(default)]
     pub bytes: u64,
     /// The first message held; one past the last sequence when the stream is empty.
-    #[serde(default)]
     pub first_seq: StreamSequence,
     /// When that message was stored.
-    #[serde(default, rename = "first_ts")]
+    #[serde(rename = "first_ts")]
     pub first_time: Timestamp,
     /// The last sequence given out; it never goes back.
-    #[serde(default)]
     pub last_seq: StreamSequence,
     /// When the last sequence was given out.
-    #[serde(default, rename = "last_ts")]
+    #[serde(rename = "last_ts")]
     pub last_time: Timestamp,
     /// Distinct subjects held.
-    #[serde(default)]
+    #[serde(skip_serializing_if = "is_default")]
     pub num_subjects: u64,
     /// Messages per subject, only where asked for.
-    #[serde(default)]
+    #[serde(skip_serializing_if = "has_no_subjects")]
     pub subjects: Option<BTreeMap<String, u64>>,
     /// Sequences between first and last that hold nothing.
-    #[serde(default)]
+    #[serde(skip_serializing_if = "is_default")]
     pub num_deleted: u64,
     /// Those sequences in order, only in the detailed state.
-    #[serde(default)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deleted: Vec<u64>,
     /// What was lost, only in the detailed state.
-    #[serde(default)]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub lost: Option<LostStreamData>,
     /// Consumers of the stream.
-    #[serde(default, rename = "consumer_count")]
+    #[serde(rename = "consumer_count")]
     pub consumers: u64,
 }
 
-impl Serialize for StreamState {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("messages", &self.messages)?;
-        map.serialize_entry("bytes", &self.bytes)?;
-        map.serialize_entry("first_seq", &self.first_seq)?;
-        map.serialize_entry("first_ts", &self.first_time)?;
-        map.serialize_entry("last_seq", &self.last_seq)?;
-        map.serialize_entry("last_ts", &self.last_time)?;
-        if self.num_subjects > 0 {
-            map.serialize_entry("num_subjects", &self.num_subjects)?;
-        }
-        if let Some(subjects) = self.subjects.as_ref().filter(|subjects| !subjects.is_empty()) {
-            map.serialize_entry("subjects", subjects)?;
-        }
-        if self.num_deleted > 0 {
-            map.serialize_entry("num_deleted", &self.num_deleted)?;
-        }
-        if !self.deleted.is_empty() {
-            map.serialize_entry("deleted", &self.deleted)?;
-        }
-        if let Some(lost) = &self.lost {
-            map.serialize_entry("lost", lost)?;
-        }
-        map.serialize_entry("consumer_count", &self.consumers)?;
-        map.end()
-    }
+fn has_no_subjects(subjects: &Option<BTreeMap<String, u64>>) -> bool {
+    subjects.as_ref().is_none_or(BTreeMap::is_empty)
 }
 
 /// How long a message may stay, by its `Nats-TTL` header.

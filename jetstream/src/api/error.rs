@@ -3,6 +3,7 @@
 //! Every error that reaches a client is an [`ApiError`] made from an [`ErrorKind`] of the table.
 //! An error received from another server is an [`ApiError`] too, whether or not the table has it.
 
+use crate::gojson::is_default;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
@@ -15,16 +16,11 @@ pub struct ApiError {
     /// The HTTP-style status code.
     pub code: u16,
     /// The unique JetStream error code.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub err_code: u16,
     /// The human-readable description.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub description: Cow<'static, str>,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
-fn is_zero(number: &u16) -> bool {
-    *number == 0
 }
 
 impl ApiError {
@@ -77,11 +73,7 @@ impl ErrorKind {
             rest = after;
         }
         description.push_str(rest);
-        ApiError {
-            code: self.code(),
-            err_code: self.err_code(),
-            description: Cow::Owned(description),
-        }
+        ApiError { description: description.into(), ..self.into() }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::api::error::ApiError;
 use crate::config::{Placement, RetentionPolicy, StreamConfig};
-use crate::gojson;
+use crate::gojson::{self, is_default};
 use crate::types::StreamState;
 use crate::util::time::{DateTime, Timestamp};
 use serde::Serialize;
@@ -250,17 +250,13 @@ pub struct ReplicaInfo {
     /// Nanoseconds since it was last heard from.
     pub active: u64,
     /// Entries that it lacks.
-    #[serde(skip_serializing_if = "is_none_behind")]
+    #[serde(skip_serializing_if = "is_default")]
     pub lag: u64,
     /// Its id.
     pub peer: String,
     /// It is assigned, and has not joined the RAFT group yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub pending: bool,
-}
-
-fn is_none_behind(entries: &u64) -> bool {
-    *entries == 0
 }
 
 /// A stream with its state.
@@ -341,7 +337,7 @@ pub struct Paused {
     /// Until when.
     pub pause_until: crate::util::time::DateTime,
     /// For how long, in nanoseconds.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub pause_remaining: i64,
 }
 
@@ -353,11 +349,6 @@ impl Paused {
         let left = left.map_or(0, |left| i64::try_from(left.as_nanos()).unwrap_or(i64::MAX));
         Paused { paused: left > 0, pause_until, pause_remaining: left }
     }
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
-fn is_zero(n: &i64) -> bool {
-    *n == 0
 }
 
 /// Limits of an account or of one of its tiers; -1 is no limit.
@@ -435,13 +426,8 @@ pub struct ApiUsage {
     /// Answers with errors.
     pub errors: u64,
     /// Requests waiting.
-    #[serde(skip_serializing_if = "is_zero_u64")]
+    #[serde(skip_serializing_if = "is_default")]
     pub inflight: u64,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
-fn is_zero_u64(n: &u64) -> bool {
-    *n == 0
 }
 
 /// Usage and limits of an account.

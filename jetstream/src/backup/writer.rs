@@ -131,9 +131,7 @@ impl Read for BackupWriter {
                 self.step()?;
             }
         }
-        let rest = self.ready.get(self.taken..).unwrap_or_default();
-        let count = rest.len().min(buf.len());
-        buf[..count].copy_from_slice(&rest[..count]);
+        let count = self.ready.get(self.taken..).unwrap_or_default().read(buf)?;
         self.taken += count;
         Ok(count)
     }

@@ -4,17 +4,13 @@ use super::{Consumer, Mode, Turn};
 use crate::api::error::ApiError;
 use crate::api::responses::ClusterInfo;
 use crate::config::ConsumerConfig;
+use crate::gojson::is_default;
 use crate::types::{SequencePair, StreamSequence};
 use crate::util::time::{DateTime, Timestamp};
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 /// The type of the reply to a reset.
 pub(crate) const RESET_TYPE: &str = "io.nats.jetstream.api.v1.consumer_reset_response";
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
-fn is_false(value: &bool) -> bool {
-    !*value
-}
 
 /// The state of a consumer, in the form of the API.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -44,10 +40,10 @@ pub struct ConsumerInfo {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Box<ClusterInfo>>,
     /// Whether anybody listens on its deliver subject.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     pub push_bound: bool,
     /// Whether it is paused.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     pub paused: bool,
     /// The remaining pause, in nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -105,30 +101,15 @@ pub struct PriorityGroupInfo {
 }
 
 /// The response to a reset request.
-pub(super) enum ResetResponse {
-    /// It starts at `sequence`.
-    Done { info: Box<ConsumerInfo>, sequence: StreamSequence },
-    /// The reset was refused.
-    Refused(ApiError),
-}
-
-impl Serialize for ResetResponse {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        #[derive(Serialize)]
-        struct Flat<'a> {
-            r#type: &'static str,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            error: Option<&'a ApiError>,
-            #[serde(flatten)]
-            info: Option<&'a ConsumerInfo>,
-            reset_seq: StreamSequence,
-        }
-        let (error, info, reset_seq) = match self {
-            ResetResponse::Done { info, sequence } => (None, Some(&**info), *sequence),
-            ResetResponse::Refused(error) => (Some(error), None, StreamSequence::ZERO),
-        };
-        Flat { r#type: RESET_TYPE, error, info, reset_seq }.serialize(serializer)
-    }
+#[derive(Serialize)]
+pub(super) struct ResetResponse {
+    pub(super) r#type: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) error: Option<ApiError>,
+    #[serde(flatten)]
+    pub(super) info: Option<ConsumerInfo>,
+    /// Where the consumer starts; zero if the reset was refused.
+    pub(super) reset_seq: StreamSequence,
 }
 
 impl Consumer {

@@ -1,6 +1,6 @@
 //! Resetting a consumer to another sequence.
 
-use super::info::ResetResponse;
+use super::info::{RESET_TYPE, ResetResponse};
 use super::pending_scan::Pass;
 use super::progress::Progress;
 use super::replicated::ConsumerOp;
@@ -43,20 +43,19 @@ impl Consumer {
         header: &[u8],
         body: &[u8],
     ) -> (Vec<u8>, bool) {
-        let result = self.take_reset(turn, header, body);
-        let response = match result {
+        let (error, info, reset_seq) = match self.take_reset(turn, header, body) {
             Ok(sequence) => {
                 let mut info = self.info(turn);
                 if let Some(config) = &mut info.config {
                     level::add_dynamic(&mut config.metadata);
                 }
-                ResetResponse::Done { info: Box::new(info), sequence }
+                (None, Some(info), sequence)
             }
-            Err(error) => ResetResponse::Refused(error),
+            Err(error) => (Some(error), None, StreamSequence::ZERO),
         };
-        let is_done = matches!(response, ResetResponse::Done { .. });
+        let response = ResetResponse { r#type: RESET_TYPE, error, info, reset_seq };
         // Texts and numbers always have a JSON form.
-        (gojson::to_vec(&response).unwrap_or_default(), is_done)
+        (gojson::to_vec(&response).unwrap_or_default(), response.error.is_none())
     }
 
     fn take_reset(

@@ -193,8 +193,14 @@ enum State {
     Stuck(Vec<Step>, JobError),
 }
 
+impl Default for State {
+    fn default() -> Self {
+        State::Waiting(Vec::new())
+    }
+}
+
 /// A list of disk operations that runs once, in order, on any thread.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct DiskJob {
     state: Mutex<State>,
     /// Closed when the job is abandoned.
@@ -203,18 +209,6 @@ pub struct DiskJob {
     earlier: Vec<Weak<DiskJob>>,
     /// See [`DiskJob::creates`].
     new_dir: Option<PathBuf>,
-}
-
-impl Default for DiskJob {
-    /// An empty job.
-    fn default() -> Self {
-        DiskJob {
-            state: Mutex::new(State::Waiting(Vec::new())),
-            gate: Gate::default(),
-            earlier: Vec::new(),
-            new_dir: None,
-        }
-    }
 }
 
 impl DiskJob {

@@ -98,8 +98,7 @@ pub trait DiskFile: Debug + Send + Sync {
     /// Reserves disk space for `len` bytes from `offset` on, even beyond the end of the file,
     /// without changing its length. Fails if the disk is full. Does nothing if the file system does
     /// not support it.
-    fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
-        let _ = (offset, len);
+    fn reserve(&self, _offset: u64, _len: u64) -> io::Result<()> {
         Ok(())
     }
 
@@ -149,8 +148,7 @@ pub trait Disk: Debug + Send + Sync {
     fn sync_file_system(&self, dir: &Path) -> io::Result<()>;
 
     /// The free space in bytes on the file system of `path`, if known.
-    fn free_bytes(&self, path: &Path) -> Option<u64> {
-        let _ = path;
+    fn free_bytes(&self, _path: &Path) -> Option<u64> {
         None
     }
 
@@ -171,9 +169,7 @@ pub trait Disk: Debug + Send + Sync {
     }
 
     /// Hints that the whole file will be read soon. Errors are ignored.
-    fn read_ahead(&self, path: &Path) {
-        let _ = path;
-    }
+    fn read_ahead(&self, _path: &Path) {}
 
     /// Replaces a small file as a whole: staged as `<name>.tmp`, then renamed over `path`, so
     /// that a reader, or a restart, finds the old content or the new, never a mixture. The staged

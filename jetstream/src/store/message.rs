@@ -12,11 +12,7 @@ use std::fmt;
 #[derive(Clone)]
 pub struct StoredMessage {
     buffer: Bytes,
-    subject_start: u32,
-    header_start: u32,
-    payload_start: u32,
-    subject_len: u16,
-    header_len: u32,
+    layout: MessageLayout,
     sequence: StreamSequence,
     timestamp: Timestamp,
 }
@@ -50,37 +46,31 @@ impl StoredMessage {
         if subject_end > len || header_end > len || u64::from(layout.payload_start) > len {
             return None;
         }
-        let MessageLayout { subject_start, subject_len, header_start, header_len, payload_start } =
-            layout;
-        Some(StoredMessage {
-            buffer,
-            subject_start,
-            header_start,
-            payload_start,
-            subject_len,
-            header_len,
-            sequence,
-            timestamp,
-        })
+        Some(StoredMessage { buffer, layout, sequence, timestamp })
     }
 
-    fn part(&self, start: u32, len: usize) -> std::ops::Range<usize> {
-        let start = start as usize;
-        start..start + len
+    fn subject_range(&self) -> std::ops::Range<usize> {
+        let start = self.layout.subject_start as usize;
+        start..start + usize::from(self.layout.subject_len)
+    }
+
+    fn header_range(&self) -> std::ops::Range<usize> {
+        let start = self.layout.header_start as usize;
+        start..start + self.layout.header_len as usize
     }
 
     fn payload_range(&self) -> std::ops::Range<usize> {
-        self.payload_start as usize..self.buffer.len()
+        self.layout.payload_start as usize..self.buffer.len()
     }
 
     /// The subject the message was published to, as bytes.
     pub fn subject(&self) -> &[u8] {
-        &self.buffer[self.part(self.subject_start, usize::from(self.subject_len))]
+        &self.buffer[self.subject_range()]
     }
 
     /// The whole header block starting with its `NATS/1.0` line; empty when there is none.
     pub fn header(&self) -> &[u8] {
-        &self.buffer[self.part(self.header_start, self.header_len as usize)]
+        &self.buffer[self.header_range()]
     }
 
     /// The payload.
@@ -90,12 +80,12 @@ impl StoredMessage {
 
     /// The subject as a shared slice.
     pub fn subject_bytes(&self) -> Bytes {
-        self.buffer.slice(self.part(self.subject_start, usize::from(self.subject_len)))
+        self.buffer.slice(self.subject_range())
     }
 
     /// The header block as a shared slice.
     pub fn header_bytes(&self) -> Bytes {
-        self.buffer.slice(self.part(self.header_start, self.header_len as usize))
+        self.buffer.slice(self.header_range())
     }
 
     /// The payload as a shared slice.

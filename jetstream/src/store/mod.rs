@@ -347,8 +347,7 @@ pub trait Store: Send {
     }
 
     /// Whether a message of so many bytes would find room on the disk.
-    fn has_room(&mut self, bytes: u64) -> bool {
-        let _ = bytes;
+    fn has_room(&mut self, _bytes: u64) -> bool {
         true
     }
 
@@ -396,15 +395,12 @@ pub trait Store: Send {
     }
 
     /// Whether `access` can do without loading or indexing a whole block.
-    fn is_cached(&mut self, access: &Access<'_>) -> bool {
-        let _ = access;
+    fn is_cached(&mut self, _access: &Access<'_>) -> bool {
         true
     }
 
     /// Loads the blocks that `access` needs. An error is left for the access itself to meet.
-    fn prefetch(&mut self, access: &Access<'_>) {
-        let _ = access;
-    }
+    fn prefetch(&mut self, _access: &Access<'_>) {}
 
     /// The message at `sequence`.
     fn load(&mut self, sequence: StreamSequence) -> StoreResult<StoredMessage>;
@@ -418,9 +414,8 @@ pub trait Store: Send {
         &mut self,
         filter: &SubjectFilter,
         start: StreamSequence,
-        allowance: &mut u64,
+        _allowance: &mut u64,
     ) -> StoreResult<Search> {
-        let _ = allowance;
         self.load_next(filter, start).map(Search::Ended)
     }
 
@@ -522,9 +517,7 @@ pub trait Store: Send {
     /// Tells the store whether peers can send lost messages again. If so, it remembers them over
     /// restarts, and a search that would pass one fails with
     /// [`StoreError::CorruptMessage`](crate::store::error::StoreError::CorruptMessage).
-    fn set_replicated(&mut self, is_replica: bool) {
-        let _ = is_replica;
-    }
+    fn set_replicated(&mut self, _is_replica: bool) {}
 
     /// The first and the last lost message of a replica. A store in memory loses none.
     fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
@@ -532,20 +525,16 @@ pub trait Store: Send {
     }
 
     /// Puts back those of `messages` that are lost, durably; returns how many.
-    fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
-        let _ = messages;
+    fn restore(&mut self, _messages: &[Restored<'_>]) -> StoreResult<u64> {
         Ok(0)
     }
 
     /// Counts the lost messages from `first` to `last` as deleted.
-    fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence) {
-        let _ = (first, last);
-    }
+    fn forget_lost(&mut self, _first: StreamSequence, _last: StreamSequence) {}
 
     /// Reads a part of the store from the disk, at `from` or behind it, and checks it: damaged
     /// messages become lost ones. `None` at the end.
-    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
-        let _ = from;
+    fn scrub(&mut self, _from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
         Ok(None)
     }
 

@@ -8,6 +8,7 @@ use super::message::Outbound;
 use super::republish::{open_block, put, put_bytes};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
+use crate::gojson::or_default;
 use crate::headers;
 use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
@@ -85,14 +86,6 @@ impl GetRequest {
         }
         Ok(())
     }
-}
-
-fn or_default<'de, T, D>(deserializer: D) -> Result<T, D::Error>
-where
-    T: Default + Deserialize<'de>,
-    D: serde::Deserializer<'de>,
-{
-    Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
 }
 
 impl GetRequest {

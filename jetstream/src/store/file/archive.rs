@@ -152,17 +152,25 @@ pub enum ArchiveEvent {
     Finished,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum Phase {
+    #[default]
     Header,
-    Extended { left: u64, padding: u64, collected: Vec<u8> },
-    Content { left: u64, padding: u64 },
+    Extended {
+        left: u64,
+        padding: u64,
+        collected: Vec<u8>,
+    },
+    Content {
+        left: u64,
+        padding: u64,
+    },
     Padding(u64),
     Finished,
 }
 
 /// Reads an archive that arrives in pieces.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ArchiveReader {
     input: BytesMut,
     phase: Phase,
@@ -173,16 +181,6 @@ pub struct ArchiveReader {
 struct Extended {
     path: Option<String>,
     size: Option<u64>,
-}
-
-impl Default for ArchiveReader {
-    fn default() -> Self {
-        ArchiveReader {
-            input: BytesMut::new(),
-            phase: Phase::Header,
-            extended: Extended::default(),
-        }
-    }
 }
 
 fn padding(len: u64) -> u64 {

@@ -123,7 +123,7 @@ impl IndexedSubjects {
 }
 
 /// A block as the index file lists it. Times are nanoseconds since 1970.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IndexedBlock {
     /// The block's number.
     pub index: u32,
@@ -349,33 +349,25 @@ fn take_subject<'a>(input: &mut &'a [u8], version: u8) -> Result<IndexedSubject<
 }
 
 fn take_block(input: &mut &[u8], version: u8, base: i64) -> Result<IndexedBlock, IndexError> {
-    let index = block_number(number(input)?)?;
-    let bytes = number(input)?;
-    let first_seq = number(input)?;
-    let first_time = signed(input)?.wrapping_add(base);
-    let last_seq = number(input)?;
-    let last_time = signed(input)?.wrapping_add(base);
+    let mut block = IndexedBlock {
+        index: block_number(number(input)?)?,
+        bytes: number(input)?,
+        first_seq: number(input)?,
+        first_time: signed(input)?.wrapping_add(base),
+        last_seq: number(input)?,
+        last_time: signed(input)?.wrapping_add(base),
+        ..IndexedBlock::default()
+    };
     let deletes = number(input)?;
-    let ttls = if version >= 2 { number(input)? } else { 0 };
-    let schedules = if version >= 3 { number(input)? } else { 0 };
-    let mut deleted = SequenceSet::new();
+    block.ttls = if version >= 2 { number(input)? } else { 0 };
+    block.schedules = if version >= 3 { number(input)? } else { 0 };
     if deletes > 0 {
         let (set, used) =
             SequenceSet::decode(input).map_err(|error| IndexError::Deletes(error.to_string()))?;
         *input = input.get(used..).ok_or(IndexError::Truncated)?;
-        deleted = set;
+        block.deleted = set;
     }
-    Ok(IndexedBlock {
-        index,
-        bytes,
-        first_seq,
-        first_time,
-        last_seq,
-        last_time,
-        deleted,
-        ttls,
-        schedules,
-    })
+    Ok(block)
 }
 
 /// Times in the file: "none" is 0 there.

@@ -135,10 +135,6 @@ fn u32_at(data: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(data.get(at..at.checked_add(4)?)?.try_into().ok()?))
 }
 
-fn u64_at(data: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(data.get(at..at.checked_add(8)?)?.try_into().ok()?))
-}
-
 impl RawRecord {
     /// Reads the lengths of the record at the start of `data`.
     ///
@@ -492,7 +488,7 @@ pub fn find_next(
 
 /// The last eight bytes of a block, as index files remember them.
 pub fn trailing_checksum(data: &[u8]) -> Option<Checksum> {
-    u64_at(data, data.len().checked_sub(CHECKSUM_LEN)?).map(u64::to_le_bytes)
+    data.last_chunk().copied()
 }
 
 #[cfg(test)]

@@ -489,14 +489,7 @@ impl FileStore {
         }
         self.recover_timers(now)?;
         self.recover_sources();
-        let counted: u64 = {
-            let mut counted = 0;
-            self.subjects.iter_unordered(|_, info| {
-                counted += info.total;
-                true
-            });
-            counted
-        };
+        let counted: u64 = self.subjects.values().map(|info| info.total).sum();
         if !self.subjects.is_empty() && counted > self.totals.messages {
             self.warn(format!(
                 "Detected skew in subject-based total ({counted}) vs raw total ({}), rebuilding",

@@ -5,7 +5,6 @@
 //! messages that were since removed; in that case the index would be stale and is left out.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -60,12 +59,6 @@ struct Archive {
     incomplete: bool,
     finished: bool,
     _running: RunningGuard,
-}
-
-impl fmt::Debug for Archive {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Archive").field("parts", &self.parts.len()).finish_non_exhaustive()
-    }
 }
 
 impl Archive {
@@ -133,9 +126,7 @@ impl Read for Archive {
             }
             self.step();
         }
-        let rest = self.ready.get(self.taken..).unwrap_or_default();
-        let count = rest.len().min(buf.len());
-        buf[..count].copy_from_slice(&rest[..count]);
+        let count = self.ready.get(self.taken..).unwrap_or_default().read(buf)?;
         self.taken += count;
         Ok(count)
     }

@@ -29,6 +29,19 @@ impl Default for Chunk {
     }
 }
 
+impl PartialEq for Chunk {
+    fn eq(&self, other: &Chunk) -> bool {
+        self.count() == other.count()
+            && match (self, other) {
+                (Chunk::Bits { bits, .. }, Chunk::Bits { bits: others, .. }) => bits == others,
+                (Chunk::Full, Chunk::Full) => true,
+                _ => self.iter().eq(other.iter()),
+            }
+    }
+}
+
+impl Eq for Chunk {}
+
 fn place(offset: u16) -> (usize, u64) {
     (usize::from(offset / 64), 1 << (offset % 64))
 }
@@ -215,15 +228,6 @@ impl Chunk {
                 *self = Chunk::from_bits(&bits);
             }
         }
-    }
-
-    pub(super) fn same_members(&self, other: &Chunk) -> bool {
-        self.count() == other.count()
-            && match (self, other) {
-                (Chunk::Bits { bits, .. }, Chunk::Bits { bits: others, .. }) => bits == others,
-                (Chunk::Full, Chunk::Full) => true,
-                _ => self.iter().eq(other.iter()),
-            }
     }
 
     pub(super) fn first(&self) -> Option<u16> {

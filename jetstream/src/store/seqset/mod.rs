@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 /// An ordered set of sequences.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct SequenceSet {
     /// Chunks by the number of their range: sequence / 2048.
     chunks: BTreeMap<u64, Chunk>,
@@ -206,18 +206,6 @@ impl SequenceSet {
         assert_eq!(len, self.len, "the count is the sum of the chunks'");
     }
 }
-
-impl PartialEq for SequenceSet {
-    fn eq(&self, other: &Self) -> bool {
-        self.len == other.len
-            && self.chunks.len() == other.chunks.len()
-            && self.chunks.iter().zip(&other.chunks).all(|((key, chunk), (other_key, other))| {
-                key == other_key && chunk.same_members(other)
-            })
-    }
-}
-
-impl Eq for SequenceSet {}
 
 impl std::fmt::Debug for SequenceSet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -220,12 +220,6 @@ impl Drop for AtomicBatches {
     }
 }
 
-impl std::fmt::Debug for AtomicBatches {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("AtomicBatches").field("open", &self.open.len()).finish_non_exhaustive()
-    }
-}
-
 /// What a message says about the end of its batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum End {
