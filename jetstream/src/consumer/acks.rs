@@ -95,8 +95,9 @@ impl Consumer {
             let last = turn.store.fast_state().last_seq;
             if stream > last {
                 self.warn(format!(
-                    "JetStream consumer '{} > {} > {}' ACK sequence {stream} past last stream sequence of {last}",
-                    self.context.account, self.stream(), self.name()
+                    "JetStream consumer '{}' ACK sequence {stream} past last stream \
+                     sequence of {last}",
+                    self.label()
                 ));
             }
             return false;
@@ -203,10 +204,8 @@ impl Consumer {
             }
             let shown = parser::compat::quote::quote_bytes(argument);
             self.warn(format!(
-                "JetStream consumer '{} > {} > {}' bad NAK delay value: {shown}",
-                self.context.account,
-                self.stream(),
-                self.name()
+                "JetStream consumer '{}' bad NAK delay value: {shown}",
+                self.label()
             ));
         }
         self.redelivery.push(stream);
@@ -269,17 +268,6 @@ impl Consumer {
         }
         let delivery = named.about();
         self.advise(Event::Terminated { delivery, reason: reason.to_owned() }, turn.now);
-    }
-
-    /// Treats a flow control reply as an acknowledgement, for that ack policy.
-    pub(super) fn acknowledge_by_flow_control(
-        &mut self,
-        turn: &mut Turn<'_>,
-        consumer: ConsumerSequence,
-        stream: StreamSequence,
-    ) {
-        let named = Named { stream, consumer, deliveries: 1 };
-        self.acknowledge(turn, named, false);
     }
 }
 

@@ -414,10 +414,8 @@ impl Consumer {
         }
         letters.last_warning = Some(now);
         self.warn(format!(
-            "JetStream consumer '{} > {} > {}' could not store a dead letter on {:?} and keeps trying: {:?}",
-            self.context.account,
-            self.stream(),
-            self.name(),
+            "JetStream consumer '{}' could not store a dead letter on {:?} and keeps trying: {:?}",
+            self.label(),
             self.config().dead_letter_subject().unwrap_or_default(),
             shortened(error),
         ));

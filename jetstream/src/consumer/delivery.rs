@@ -449,10 +449,8 @@ impl Consumer {
             return Stall::NotDurable;
         }
         let text = format!(
-            "Received an error looking up message for consumer '{} > {} > {}': {error}",
-            self.context.account,
-            self.stream(),
-            self.name()
+            "Received an error looking up message for consumer '{}': {error}",
+            self.label()
         );
         self.effect(ConsumerEffect::Error(text));
         Stall::Idle

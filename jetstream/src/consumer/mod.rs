@@ -69,6 +69,7 @@ use crate::disk::DiskJob;
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
+use crate::store::limits::limit;
 use crate::types::{ConsumerSequence, StreamSequence};
 use crate::util::random::Random;
 use crate::util::time::{DateTime, Timestamp};
@@ -335,8 +336,9 @@ impl Consumer {
         let delivered = self.progress.delivered().stream;
         if may_have_lost && last < delivered {
             self.warn(format!(
-                "JetStream consumer '{} > {} > {}' delivered sequence {delivered} past last stream sequence of {last}",
-                self.context.account, self.stream(), self.name()
+                "JetStream consumer '{}' delivered sequence {delivered} past last stream \
+                 sequence of {last}",
+                self.label()
             ));
             self.progress.reconcile(last);
             self.store.force_update(self.progress.to_state(), turn.now)?;
@@ -536,10 +538,8 @@ impl Consumer {
         }
         if let Err(error) = &written {
             self.warn(format!(
-                "JetStream consumer '{} > {} > {}' state could not be written: {error}",
-                self.context.account,
-                self.stream(),
-                self.name()
+                "JetStream consumer '{}' state could not be written: {error}",
+                self.label()
             ));
         }
         written
@@ -575,10 +575,8 @@ impl Consumer {
         self.propose_dropped();
         if let Err(error) = self.store.update(self.progress.to_state()) {
             self.warn(format!(
-                "Consumer '{} > {} > {}' error on write store state from {occasion}: {error}",
-                self.context.account,
-                self.stream(),
-                self.name()
+                "Consumer '{}' error on write store state from {occasion}: {error}",
+                self.label()
             ));
         }
     }
@@ -595,6 +593,11 @@ impl Consumer {
 
     fn warn(&mut self, text: String) {
         self.effect(ConsumerEffect::Warn(text));
+    }
+
+    /// How the log names the consumer.
+    fn label(&self) -> String {
+        format!("{} > {} > {}", self.context.account, self.stream(), self.name())
     }
 
     fn advise(&mut self, event: Event, now: Timestamp) {
@@ -657,10 +660,7 @@ impl Consumer {
 
     /// How long to wait for an acknowledgement; `None` for ever.
     fn ack_wait(&self) -> Option<Duration> {
-        u64::try_from(self.config().ack_wait)
-            .ok()
-            .filter(|nanos| *nanos > 0)
-            .map(Duration::from_nanos)
+        limit(self.config().ack_wait).map(Duration::from_nanos)
     }
 
     /// How many messages may be pending; `None` for any number.

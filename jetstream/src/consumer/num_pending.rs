@@ -188,13 +188,10 @@ impl Consumer {
                 self.num_pending.counted_through = pending.valid_through;
             }
             Err(error) => {
-                let text = format!(
-                    "JetStream consumer '{} > {} > {}' could not count its messages: {error}",
-                    self.context.account,
-                    self.stream(),
-                    self.name()
-                );
-                self.warn(text);
+                self.warn(format!(
+                    "JetStream consumer '{}' could not count its messages: {error}",
+                    self.label()
+                ));
             }
         }
     }

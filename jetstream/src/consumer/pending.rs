@@ -5,6 +5,7 @@ use super::advisory::Event;
 use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
 use super::{Consumer, Turn};
 use crate::consumer::store::pending_map::{NEVER_DELIVERED, moved};
+use crate::store::limits::limit;
 use crate::types::{SequencePair, StreamSequence};
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
@@ -193,7 +194,7 @@ impl Consumer {
 
     /// How often a message may be delivered; `None` for any number.
     pub(super) fn max_deliver(&self) -> Option<u64> {
-        u64::try_from(self.config().max_deliver).ok().filter(|max| *max > 0)
+        limit(self.config().max_deliver)
     }
 
     /// Delivers all pending messages again: their client changed.

@@ -1,8 +1,10 @@
 //! Push delivery: interest, heartbeats and flow control.
 
+use super::acks::Named;
 use super::{Consumer, ConsumerEffect, Mode, Turn};
 use crate::config::AckPolicy;
 use crate::headers;
+use crate::store::limits::limit;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -42,8 +44,7 @@ impl Consumer {
     }
 
     fn heartbeat_interval(&self) -> Option<Duration> {
-        let nanos = u64::try_from(self.config().idle_heartbeat).ok()?;
-        (nanos > 0).then(|| Duration::from_nanos(nanos))
+        limit(self.config().idle_heartbeat).map(Duration::from_nanos)
     }
 
     /// The next heartbeat is due after a whole interval without messages.
@@ -104,7 +105,9 @@ impl Consumer {
             let stream = number(headers::LAST_STREAM).unwrap_or(0);
             let consumer = number(headers::LAST_CONSUMER).unwrap_or(0);
             if stream > 0 {
-                self.acknowledge_by_flow_control(turn, consumer.into(), stream.into());
+                let named =
+                    Named { stream: stream.into(), consumer: consumer.into(), deliveries: 1 };
+                self.acknowledge(turn, named, false);
             }
         }
         self.check_invariants();

@@ -120,13 +120,10 @@ impl Consumer {
         self.last_delivery = None;
         self.last_ack = None;
         if let Err(error) = self.store.reset(first.previous(), turn.now) {
-            let text = format!(
-                "JetStream consumer '{} > {} > {}' could not write its reset: {error}",
-                self.context.account,
-                self.stream(),
-                self.name()
-            );
-            self.warn(text);
+            self.warn(format!(
+                "JetStream consumer '{}' could not write its reset: {error}",
+                self.label()
+            ));
         }
         self.propose(ConsumerOp::Reset(first, Bytes::new()));
         if self.retention == RetentionPolicy::Interest {

@@ -17,7 +17,7 @@ pub struct Limits {
 impl Limits {
     /// The limits of a configuration. Those that only refuse new messages do not count.
     pub fn of(config: &StreamConfig) -> Limits {
-        let limit = |value: i64| u64::try_from(value).unwrap_or(0);
+        let limit = |value: i64| limit(value).unwrap_or(0);
         let of_stream = |value| if config.discard == DiscardPolicy::Old { limit(value) } else { 0 };
         Limits {
             messages: of_stream(config.max_msgs),
@@ -54,6 +54,11 @@ impl Limits {
             per_subject: higher(self.per_subject, other.per_subject),
         }
     }
+}
+
+/// A limit as a configuration has it, where zero and less mean that there is none.
+pub(crate) fn limit(configured: i64) -> Option<u64> {
+    u64::try_from(configured).ok().filter(|limit| *limit > 0)
 }
 
 /// Whether `new` lets messages grow older than `old` does.

@@ -15,12 +15,12 @@
 
 use crate::config::{StreamConfig, StreamSource};
 use crate::headers;
+use crate::store::timewheel::{WheelDecodeError, put_header, take_header};
 use crate::stream::sourcing::names::index_name;
 use crate::util::varint::{put_uvarint, take_uvarint};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-const VERSION: u8 = 1;
 /// From this many positions on, no source is added that is not configured. Twice a stream's limit.
 const MAX_POSITIONS: usize = 2_000;
 
@@ -172,13 +172,12 @@ impl SourcePositions {
 
     /// The content of `sources.db`; `None` when nothing is known.
     pub fn encode(&self, stamp: u64) -> Option<Vec<u8>> {
-        let count = self.recorded().count() as u64;
+        let count = self.recorded().count();
         if count == 0 {
             return None;
         }
-        let mut file = vec![VERSION];
-        file.extend_from_slice(&count.to_le_bytes());
-        file.extend_from_slice(&stamp.to_le_bytes());
+        let mut file = Vec::new();
+        put_header(&mut file, count, stamp);
         for (name, position) in self.recorded() {
             put_entry(&mut file, name, position);
         }
@@ -190,18 +189,13 @@ impl SourcePositions {
     /// # Errors
     /// What is wrong with the file, as the log tells it. Nothing is taken over then.
     pub fn decode(&mut self, file: &[u8]) -> Result<u64, &'static str> {
-        let Some((version, rest)) = file.split_first() else { return Err("short buffer") };
-        let (Some((count, rest)), true) = (rest.split_first_chunk::<8>(), file.len() >= 17) else {
-            return Err("short buffer");
-        };
-        if *version != VERSION {
-            return Err("sources: encoded version not known");
-        }
-        let Some((stamp, mut rest)) = rest.split_first_chunk::<8>() else {
-            return Err("short buffer");
-        };
+        let mut rest = file;
+        let (count, stamp) = take_header(&mut rest).map_err(|error| match error {
+            WheelDecodeError::UnknownVersion => "sources: encoded version not known",
+            _ => "short buffer",
+        })?;
         let mut found = Vec::new();
-        for _ in 0..u64::from_le_bytes(*count) {
+        for _ in 0..count {
             found.push(take_entry(&mut rest).ok_or("unexpected EOF")?);
         }
         for (name, position) in found {
@@ -209,7 +203,7 @@ impl SourcePositions {
                 *known = Some(position);
             }
         }
-        Ok(u64::from_le_bytes(*stamp))
+        Ok(stamp)
     }
 }
 

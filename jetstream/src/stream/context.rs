@@ -134,32 +134,27 @@ impl Default for BatchLimits {
 /// How many batches are open in the whole server, counted by all its streams.
 #[derive(Debug, Default)]
 pub struct BatchCount {
-    atomic: AtomicUsize,
-    fast: AtomicUsize,
+    pub(super) atomic: Arc<AtomicUsize>,
+    pub(super) fast: Arc<AtomicUsize>,
 }
 
-impl BatchCount {
-    pub(super) fn atomic(&self) -> &AtomicUsize {
-        &self.atomic
+/// An open batch's share of a [`BatchCount`], which it gives back when it is dropped.
+#[derive(Debug)]
+pub(super) struct BatchPermit(Arc<AtomicUsize>);
+
+impl BatchPermit {
+    /// Counts one more batch, unless `limit` of them are open.
+    pub(super) fn take(count: &Arc<AtomicUsize>, limit: usize) -> Option<BatchPermit> {
+        let one_more = |open: usize| (open < limit).then_some(open + 1);
+        count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+        Some(BatchPermit(count.clone()))
     }
+}
 
-    pub(super) fn fast(&self) -> &AtomicUsize {
-        &self.fast
+impl Drop for BatchPermit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-/// Adds one unless that would exceed `limit`.
-pub(super) fn try_add(count: &AtomicUsize, limit: usize) -> bool {
-    count
-        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |open| {
-            (open < limit).then_some(open + 1)
-        })
-        .is_ok()
-}
-
-/// Takes one away that was added.
-pub(super) fn subtract(count: &AtomicUsize) {
-    count.fetch_sub(1, Ordering::Relaxed);
 }
 
 /// The server and account settings that a stream is created with.

@@ -2,6 +2,7 @@ use super::*;
 use crate::api::error::ApiError;
 use crate::config::{DeliverPolicy, Placement, ReplayPolicy, StreamConsumerLimits};
 use crate::metadata::Metadata;
+use crate::stream::config::is_valid_asset_name;
 use crate::util::time::DateTime;
 
 const SECOND: i64 = 1_000_000_000;
@@ -588,7 +589,7 @@ fn durable_names_have_a_longest_length() {
 #[test]
 fn made_up_names_are_valid_and_differ() {
     let names: Vec<String> = (0..100).map(admission::generated_name).collect();
-    assert!(names.iter().all(|name| name.len() == 8 && validate::is_valid_name(name)));
+    assert!(names.iter().all(|name| name.len() == 8 && is_valid_asset_name(name)));
     let different: std::collections::BTreeSet<&String> = names.iter().collect();
     assert_eq!(different.len(), names.len());
 }

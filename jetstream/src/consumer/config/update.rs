@@ -26,36 +26,22 @@ pub(crate) fn check(
         return Ok(());
     }
     let fixed = |text: &str| Err(ErrorKind::ConsumerCreate.with(text));
-    if current.deliver_policy != requested.deliver_policy {
-        return fixed("deliver policy can not be updated");
-    }
-    if current.mem_storage != requested.mem_storage {
-        return fixed("storage type can not be updated");
-    }
-    if current.direct != requested.direct {
-        return fixed("direct can not be updated");
-    }
-    if current.sourcing != requested.sourcing {
-        return fixed("sourcing can not be updated");
-    }
-    if current.opt_start_seq != requested.opt_start_seq {
-        return fixed("start sequence can not be updated");
-    }
     let start_time = |config: &ConsumerConfig| config.opt_start_time.map(|t| t.to_timestamp());
-    if start_time(current) != start_time(requested) {
-        return fixed("start time can not be updated");
-    }
-    if current.ack_policy != requested.ack_policy {
-        return fixed("ack policy can not be updated");
-    }
-    if current.replay_policy != requested.replay_policy {
-        return fixed("replay policy can not be updated");
-    }
-    if current.idle_heartbeat != requested.idle_heartbeat {
-        return fixed("heart beats can not be updated");
-    }
-    if current.flow_control != requested.flow_control {
-        return fixed("flow control can not be updated");
+    for (what, changes) in [
+        ("deliver policy", current.deliver_policy != requested.deliver_policy),
+        ("storage type", current.mem_storage != requested.mem_storage),
+        ("direct", current.direct != requested.direct),
+        ("sourcing", current.sourcing != requested.sourcing),
+        ("start sequence", current.opt_start_seq != requested.opt_start_seq),
+        ("start time", start_time(current) != start_time(requested)),
+        ("ack policy", current.ack_policy != requested.ack_policy),
+        ("replay policy", current.replay_policy != requested.replay_policy),
+        ("heart beats", current.idle_heartbeat != requested.idle_heartbeat),
+        ("flow control", current.flow_control != requested.flow_control),
+    ] {
+        if changes {
+            return fixed(&format!("{what} can not be updated"));
+        }
     }
     if current.deliver_subject != requested.deliver_subject {
         if !current.is_push() {

@@ -7,7 +7,7 @@ use crate::config::{
 };
 use crate::duration;
 use crate::overlaps::Subjects;
-use crate::stream::config::MAX_COMPARED_SUBJECT_BYTES;
+use crate::stream::config::{MAX_COMPARED_SUBJECT_BYTES, is_valid_asset_name};
 use sublist::subject;
 
 const MAX_DESCRIPTION_LEN: usize = 4 * 1024;
@@ -19,13 +19,6 @@ const MAX_GROUP_LEN: usize = 16;
 const MAX_FILTERS: usize = crate::stream::config::MAX_SUBJECTS;
 /// Most priority groups, and most waits before redeliveries.
 const MAX_LIST: usize = 1_000;
-
-/// Whether a name may be part of subjects and of paths.
-pub fn is_valid_name(name: &str) -> bool {
-    let forbidden =
-        |c| matches!(c, ' ' | '\t' | '\r' | '\n' | '\x0c' | '.' | '*' | '>' | '\\' | '/');
-    !name.is_empty() && !name.contains(forbidden)
-}
 
 /// Whether a priority group may be called so.
 pub fn is_valid_group(name: &str) -> bool {
@@ -126,10 +119,10 @@ fn check_names_and_replicas(
     stream: &StreamConfig,
     recovering: bool,
 ) -> Result<(), ApiError> {
-    if !config.name.is_empty() && !is_valid_name(&config.name) {
+    if !config.name.is_empty() && !is_valid_asset_name(&config.name) {
         return Err(invalid(r"consumer name can not contain '.', '*', '>', '\', '/'"));
     }
-    if config.is_durable() && !is_valid_name(&config.durable_name) {
+    if config.is_durable() && !is_valid_asset_name(&config.durable_name) {
         return Err(invalid(r"consumer durable name can not contain '.', '*', '>', '\', '/'"));
     }
     refuse_if!(config.num_replicas > stream.num_replicas.max(0), ConsumerReplicasExceedsStream);

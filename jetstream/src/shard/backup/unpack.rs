@@ -14,7 +14,6 @@ use crate::backup::{
     BackupItem, BackupMessage, BackupReader, BackupState, ConsumerBackup, MAGIC, MessageLimits,
 };
 use crate::config::{ConsumerConfig, ConsumerMeta, StorageType, StreamConfig, StreamMeta};
-use crate::consumer::config::validate::is_valid_name;
 use crate::consumer::config::{ConsumerLimits, admission, defaults, validate};
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::files::ConsumerDirectory;
@@ -32,6 +31,7 @@ use crate::store::filter::SubjectFilter;
 use crate::store::memory::MemoryStore;
 use crate::store::source_positions::ExportedPositions;
 use crate::store::{DiscardNewCheck, Lookup, NewMessage, Store};
+use crate::stream::config::is_valid_asset_name;
 use crate::types::{MessageTtl, StreamSequence};
 use crate::util::time::{DateTime, Timestamp};
 use crate::util::work_counter;
@@ -377,7 +377,7 @@ impl RestoreWriter {
         config: &mut ConsumerConfig,
     ) -> Result<(), ApiError> {
         let others = others.iter().map(|other| (other.name.as_str(), &other.meta.config));
-        if !is_valid_name(name) || name.contains(['/', '\\']) {
+        if !is_valid_asset_name(name) || name.contains(['/', '\\']) {
             return Err(ErrorKind::ConsumerBadDurableName.into());
         }
         if others.clone().any(|(other, _)| other == name) {

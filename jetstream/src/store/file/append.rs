@@ -12,7 +12,7 @@ use super::record::{MAX_SEQUENCE, NewRecord, RecordKind, stored_len};
 use super::sync::Names;
 use super::{FLUSH_THRESHOLD, FileStore, SubjectInfo};
 use crate::config::StoreCompression;
-use crate::disk::{Durability, OpenMode, is_full, remove_file_if_exists, write_new};
+use crate::disk::{Durability, OpenMode, is_full, write_new};
 use crate::headers;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::{DiscardNewCheck, NewMessage, StoreEffect, Stored};
@@ -425,9 +425,7 @@ impl FileStore {
     pub(super) fn drop_index_file(&mut self) -> StoreResult<()> {
         if self.index.is_on_disk() {
             let path = self.paths.index_db();
-            if let Err(error) = remove_file_if_exists(self.disk.as_ref(), &path) {
-                return Err(self.fail(disk_error("remove", &path, &error)));
-            }
+            self.remove_file(&path)?;
             self.index.removed();
             self.names = Names::Changed;
         }

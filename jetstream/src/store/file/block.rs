@@ -17,6 +17,7 @@ use super::encryption::AssetKey;
 use super::point_read::Marks;
 use super::record::{
     Checksum, NamedHash, NewRecord, RawRecord, RecordError, RecordKind, RecordRun,
+    trailing_checksum,
 };
 use super::scan::{ScanItem, scan_verified};
 use super::sketch::{self, Sketch, Wanted};
@@ -307,6 +308,13 @@ impl Block {
         self.bytes = 0;
         self.first = Mark { seq: self.last.seq + 1, timestamp: 0 };
         self.deleted.clear();
+    }
+
+    /// Takes note that the block's file holds `content` and that nothing waits to be written.
+    pub(super) fn set_written(&mut self, content: &[u8]) {
+        self.raw_len = content.len() as u64;
+        self.written = self.raw_len;
+        self.last_checksum = trailing_checksum(content).unwrap_or_default();
     }
 
     /// Whether all bytes of the block are loaded.

@@ -20,19 +20,16 @@ impl FileStore {
     ) -> StoreResult<SimpleState> {
         let totals = self.totals;
         let start = start.max(totals.first.seq);
+        let state = |messages, first: u64, last: u64| SimpleState {
+            messages,
+            first: first.into(),
+            last: last.into(),
+        };
         if start > totals.last.seq {
-            return Ok(SimpleState {
-                messages: 0,
-                first: StreamSequence::new(totals.first.seq),
-                last: StreamSequence::new(totals.last.seq),
-            });
+            return Ok(state(0, totals.first.seq, totals.last.seq));
         }
         if filter.is_all() && start == totals.first.seq {
-            return Ok(SimpleState {
-                messages: totals.messages,
-                first: StreamSequence::new(totals.first.seq),
-                last: StreamSequence::new(totals.last.seq),
-            });
+            return Ok(state(totals.messages, totals.first.seq, totals.last.seq));
         }
         let messages = self.count_from(start, filter)?;
         if messages == 0 {
@@ -40,11 +37,7 @@ impl FileStore {
         }
         let first = self.find_next(filter, start)?.map_or(0, |(seq, _)| seq);
         let last = self.find_previous(filter, u64::MAX)?.map_or(0, |(seq, _)| seq);
-        Ok(SimpleState {
-            messages,
-            first: StreamSequence::new(first),
-            last: StreamSequence::new(last),
-        })
+        Ok(state(messages, first, last))
     }
 
     /// How many messages match at or after `start`.

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 
 use super::FileStore;
+use super::remove::Removal;
 use crate::config::StreamConfig;
 use crate::schedules::{ScheduleSource, Schedules};
 use crate::store::error::StoreResult;
@@ -104,11 +105,6 @@ impl Expiry {
         if let Some(schedules) = &mut self.schedules {
             schedules.clear();
         }
-        self.forget_proposals();
-    }
-
-    /// Everything above `seq` is gone. Entries of the wheel are found stale when they expire.
-    pub(super) fn truncate(&mut self, _seq: u64) {
         self.forget_proposals();
     }
 
@@ -245,7 +241,7 @@ impl FileStore {
                 waiting = true;
                 *left -= usize::from(self.propose_removal(&message, now));
             } else {
-                self.remove_by_limit(seq)?;
+                self.remove_one(seq, Removal::Limit)?;
                 *left -= 1;
             }
         }
@@ -298,9 +294,7 @@ impl FileStore {
         if waiting {
             oldest = Some(oldest.map_or(PROPOSAL_INTERVAL, |o| o.min(PROPOSAL_INTERVAL)));
         }
-        let config = std::mem::take(&mut self.config);
-        self.expiry.arm(&config, now, oldest);
-        self.config = config;
+        self.expiry.arm(&self.config, now, oldest);
         Ok(())
     }
 
@@ -434,9 +428,7 @@ impl FileStore {
             let age = now.nanos().saturating_sub(self.totals.first.timestamp);
             self.config.max_age.saturating_sub(age).max(0)
         });
-        let config = std::mem::take(&mut self.config);
         self.expiry.disarm();
-        self.expiry.arm(&config, now, oldest);
-        self.config = config;
+        self.expiry.arm(&self.config, now, oldest);
     }
 }

@@ -8,9 +8,7 @@ use bytes::Bytes;
 use super::compression::{self, CompressionError};
 use super::encryption::AssetKey;
 use super::record::{NamedHash, Record};
-use crate::disk::{
-    Disk, OpenMode, is_exhausted, is_full, read_full_at, remove_file_if_exists, staging_path,
-};
+use crate::disk::{Disk, Durability, OpenMode, is_exhausted, is_full, read_full_at};
 use crate::store::error::StoreError;
 
 /// The longest block content that is read. Blocks hold 8 MiB, or one record of 32 MiB.
@@ -154,18 +152,7 @@ pub(super) fn replace_block(
     if let Some(key) = key {
         key.apply_keystream(&mut content, 0);
     }
-    let staged = staging_path(path);
-    let result = (|| {
-        let file = disk.open(&staged, OpenMode::CreateTruncate)?;
-        file.write_at(&content, 0)?;
-        file.sync_data()?;
-        drop(file);
-        disk.rename(&staged, path)
-    })();
-    if result.is_err() {
-        let _ = remove_file_if_exists(disk, &staged);
-    }
-    result
+    disk.write_atomic(path, &content, Durability::Lazy)
 }
 
 /// An error of the disk as the store reports it.

@@ -18,8 +18,8 @@ use super::remove::Removal;
 use super::scan::{ScanItem, scan_verified};
 use crate::config::StoreCompression;
 use crate::disk::{Disk, OpenMode};
+use crate::store::RandomSource;
 use crate::store::error::{StoreError, StoreResult};
-use crate::store::{RandomSource, StoreEffect};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -379,9 +379,7 @@ impl FileStore {
             messages += gone;
             bytes += size;
         }
-        if messages > 0 {
-            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
-        }
+        self.report_many(messages, bytes);
         self.blocks.drain(..reporting);
         // Also those of blocks that were dropped before and not unlinked yet.
         let first = self.blocks[0].index;

@@ -11,17 +11,12 @@ use crate::config::DiscardPolicy;
 use crate::headers;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
-use crate::store::limits::Limits;
+use crate::store::limits::{Limits, limit};
 use crate::store::{DiscardNewCheck, NewMessage, StoreEffect};
-use crate::types::StreamSequence;
 
 /// The maximum number of messages that a lowered limit removes one by one; more are removed in one
 /// scan.
 const MAX_BY_ITSELF: u64 = 1_000;
-
-pub(super) fn limit(configured: i64) -> Option<u64> {
-    u64::try_from(configured).ok().filter(|limit| *limit > 0)
-}
 
 impl FileStore {
     /// Checks a message against the limits of a stream that discards new messages. Returns true if
@@ -96,7 +91,7 @@ impl FileStore {
         }
         // The only message of a subject is its oldest, and it is known which that is.
         if before.messages == 1 && before.last != 0 && before.last != LAST_BLOCK_IS_BOUND {
-            self.remove_by_limit(before.last)?;
+            self.remove_one(before.last, Removal::Limit)?;
             return Ok(());
         }
         self.enforce_per_subject(subject)
@@ -116,18 +111,7 @@ impl FileStore {
     /// Removes the oldest message of a subject; false when none could be found.
     pub(super) fn remove_oldest_of(&mut self, subject: &[u8]) -> StoreResult<bool> {
         let Some(seq) = self.first_of_subject(subject, 0)? else { return Ok(false) };
-        self.remove_by_limit(seq)
-    }
-
-    /// Removes one message without a tombstone, and reports it.
-    pub(super) fn remove_by_limit(&mut self, seq: u64) -> StoreResult<bool> {
-        let Some(removed) = self.take_out(seq, Removal::Limit)? else { return Ok(false) };
-        self.effects.push_back(StoreEffect::Removed {
-            sequence: StreamSequence::new(seq),
-            subject: removed.subject,
-            bytes: removed.bytes,
-        });
-        Ok(true)
+        self.remove_one(seq, Removal::Limit)
     }
 
     /// Removes the oldest messages above the stream's limits. A stream that discards new messages
@@ -179,7 +163,7 @@ impl FileStore {
         let seq = block.first.seq;
         let before = self.totals.messages;
         // A message that turned out to be damaged is gone too.
-        Ok(self.remove_by_limit(seq)? || self.totals.messages < before)
+        Ok(self.remove_one(seq, Removal::Limit)? || self.totals.messages < before)
     }
 
     /// Enforces the limit per subject on all subjects, as after it was lowered.
@@ -221,9 +205,7 @@ impl FileStore {
                 bytes += removed.bytes;
             }
         }
-        if messages > 0 {
-            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
-        }
+        self.report_many(messages, bytes);
         self.tidy()
     }
 }

@@ -2,11 +2,11 @@
 //! and making room on a full disk.
 
 use super::FileStore;
-use super::limits::limit;
 use crate::config::DiscardPolicy;
 use crate::store::Access;
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
+use crate::store::limits::limit;
 
 impl FileStore {
     /// Loads and indexes the blocks that `access` needs. It changes no message.

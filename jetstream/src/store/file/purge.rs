@@ -8,13 +8,13 @@ use bytes::Bytes;
 use super::block::{Block, Loaded, Mark, PriorTombstones};
 use super::files::{disk_error, replace_block};
 use super::lookup::sublist_indexes;
-use super::record::{MAX_SEQUENCE, NamedHash, RawRecord, RecordKind, trailing_checksum};
+use super::record::{MAX_SEQUENCE, NamedHash, RawRecord, RecordKind};
 use super::remove::Removal;
 use super::scan::{ScanItem, scan_verified};
 use super::sync::Names;
 use super::{FileStore, Totals};
 use crate::config::StoreCompression;
-use crate::disk::{DiskJob, OpenMode, remove_dir_if_exists, remove_file_if_exists};
+use crate::disk::{DiskJob, OpenMode, remove_dir_if_exists};
 use crate::store::deletes::DeleteBlock;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -96,9 +96,7 @@ impl FileStore {
         self.index = Default::default();
         self.index.mark_stale();
         self.clear_failure();
-        if messages > 0 {
-            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
-        }
+        self.report_many(messages, bytes);
         if is_full {
             self.settle_sync()?;
         }
@@ -300,9 +298,7 @@ impl FileStore {
             self.refresh_first_time(position)?;
             self.select_first();
         }
-        if messages > 0 {
-            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
-        }
+        self.report_many(messages, bytes);
         self.tidy()?;
         Ok(messages)
     }
@@ -396,7 +392,8 @@ impl FileStore {
             self.rebuild_subjects();
         }
         synced?;
-        self.expiry.truncate(seq);
+        // Entries of the wheel above `seq` are found stale when they expire.
+        self.expiry.forget_proposals();
         self.maintenance.emptied = true;
         self.tidy()?;
         self.sync_now()?;
@@ -413,9 +410,7 @@ impl FileStore {
         self.select_first();
         let messages = before.messages.saturating_sub(self.totals.messages);
         let bytes = before.bytes.saturating_sub(self.totals.bytes);
-        if messages > 0 {
-            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
-        }
+        self.report_many(messages, bytes);
     }
 
     /// Ends the block at `position` with `last`, and removes all later ones except those from `end`
@@ -483,9 +478,7 @@ impl FileStore {
         }
         for block in blocks.into_iter().rev() {
             for path in [self.paths.block(block.index), self.paths.block_key(block.index)] {
-                if let Err(error) = remove_file_if_exists(self.disk.as_ref(), &path) {
-                    return Err(self.fail(disk_error("remove", &path, &error)));
-                }
+                self.remove_file(&path)?;
             }
             self.maintenance.forget_block(block.index);
         }
@@ -564,9 +557,7 @@ impl FileStore {
         block.sealed = false;
         block.packed = false;
         block.unsynced_from = None;
-        block.raw_len = kept.len() as u64;
-        block.written = block.raw_len;
-        block.last_checksum = trailing_checksum(&kept).unwrap_or_default();
+        block.set_written(&kept);
         let kept = Bytes::from(kept);
         block.told = highest(&kept, &block.hash);
         let gone = block.live_from(seq + 1);
@@ -612,9 +603,7 @@ impl FileStore {
             }
         }
         for path in files {
-            if let Err(error) = remove_file_if_exists(self.disk.as_ref(), &path) {
-                return Err(self.fail(disk_error("remove", &path, &error)));
-            }
+            self.remove_file(&path)?;
         }
         self.names = Names::Changed;
         self.sync_names()?;
@@ -653,12 +642,8 @@ impl FileStore {
                     DeleteBlock::Range { .. } => true,
                     DeleteBlock::Set(set) => set.contains(live),
                 };
-                if listed && let Some(removed) = self.take_out(live, Removal::Request)? {
-                    self.effects.push_back(StoreEffect::Removed {
-                        sequence: StreamSequence::new(live),
-                        subject: removed.subject,
-                        bytes: removed.bytes,
-                    });
+                if listed {
+                    self.remove_one(live, Removal::Request)?;
                 }
                 seq = live + 1;
             }
@@ -687,9 +672,7 @@ impl FileStore {
             }
             position += 1;
         }
-        if messages > 0 {
-            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
-        }
+        self.report_many(messages, bytes);
         self.tidy()
     }
 }

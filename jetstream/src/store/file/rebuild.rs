@@ -17,7 +17,7 @@ use super::encryption::{AssetKey, EncryptionConfig};
 use super::files::{BlockContent, Paths, disk_error, numbered, read_block, replace_block};
 use super::index_db::{IndexFile, IndexedBlock};
 use super::purge::each_record;
-use super::record::{MAX_SEQUENCE, NamedHash, NewRecord, find_next, trailing_checksum};
+use super::record::{MAX_SEQUENCE, NamedHash, NewRecord, find_next};
 use super::remove::Removal;
 use super::scan::{last_before_damage, scan_verified};
 use super::subject_totals::SubjectTotals;
@@ -105,9 +105,7 @@ impl Source<'_> {
 /// Sets a block's key, lengths and checksum from its file.
 fn describe(block: &mut Block, content: &BlockContent, key: Option<AssetKey>) {
     block.key = key;
-    block.raw_len = content.data.len() as u64;
-    block.written = block.raw_len;
-    block.last_checksum = trailing_checksum(&content.data).unwrap_or_default();
+    block.set_written(&content.data);
     block.sealed = content.compressed;
 }
 
@@ -330,9 +328,7 @@ impl FileStore {
             self.warn(format!("Could not cut {}: {error}", path.display()));
             return;
         }
-        block.raw_len = end as u64;
-        block.written = block.raw_len;
-        block.last_checksum = trailing_checksum(&content[..end]).unwrap_or_default();
+        block.set_written(&content[..end]);
     }
 
     /// An encryption conversion interrupted between its two renames leaves a key that does not fit
@@ -389,9 +385,7 @@ impl FileStore {
                     block.key = Some(key);
                 }
                 block.sealed = false;
-                block.raw_len = content.len() as u64;
-                block.written = block.raw_len;
-                block.last_checksum = trailing_checksum(&content).unwrap_or_default();
+                block.set_written(&content);
                 Ok(())
             }
             Err(error) if staged_key.is_some() => Err(disk_error("convert", &path, &error)),

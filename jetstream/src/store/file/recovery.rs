@@ -5,6 +5,7 @@
 //! so that the reference, which truncates a block at its first bad record, keeps the rest too.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -53,6 +54,18 @@ fn not_created(what: &str, error: &std::io::Error) -> StoreError {
     }
 }
 
+/// The configuration as a file store keeps it, if it is one for a file store.
+pub(super) fn checked_config(mut config: StreamConfig) -> StoreResult<StreamConfig> {
+    if config.name.is_empty() {
+        return Err(StoreError::NameRequired);
+    }
+    if config.storage != StorageType::File {
+        return Err(StoreError::FileStorageRequired);
+    }
+    config.max_msgs_per_subject = config.max_msgs_per_subject.max(-1);
+    Ok(config)
+}
+
 impl FileStore {
     /// Opens a stream's store, creating its directory if needed.
     ///
@@ -64,19 +77,10 @@ impl FileStore {
         config: StreamConfig,
         now: Timestamp,
     ) -> StoreResult<FileStore> {
-        if config.name.is_empty() {
-            return Err(StoreError::NameRequired);
-        }
-        if config.storage != StorageType::File {
-            return Err(StoreError::FileStorageRequired);
-        }
+        let config = checked_config(config)?;
         if options.block_size > MAX_BLOCK_SIZE {
             let text = "filestore max block size is 8.00 MB".to_owned();
             return Err(StoreError::Other(text));
-        }
-        let mut config = config;
-        if config.max_msgs_per_subject < -1 {
-            config.max_msgs_per_subject = -1;
         }
         let block_size = match options.block_size {
             0 => meta::block_size_for(&config, 0, options.encryption.is_some()),
@@ -150,12 +154,7 @@ impl FileStore {
         let key_is_current = store.open_key()?;
         store.finish_purge()?;
         let convert_key = !key_is_current && store.encryption.is_some();
-        let prior = store.recover_from_index();
-        let (recovered, prior) = match prior {
-            Ok(()) => (true, None),
-            Err(prior) => (false, prior),
-        };
-        if !recovered {
+        if let Err(prior) = store.recover_from_index() {
             if !is_new {
                 store.sync_found()?;
             }
@@ -542,19 +541,7 @@ impl FileStore {
     fn recover_timers(&mut self, now: Timestamp) -> StoreResult<()> {
         let next = self.totals.last.seq + 1;
         if self.config.allow_msg_ttl {
-            let path = self.paths.ttl_db();
-            let (wheel, high) = match self.disk.read(&path) {
-                Err(_) => (TimeWheel::new(), 0),
-                Ok(file) => match TimeWheel::decode(&file) {
-                    Ok((wheel, high)) if high <= next => (wheel, high),
-                    Ok(_) => (TimeWheel::new(), 0),
-                    Err(error) => {
-                        self.warn(format!("Recovering TTL state from index errored: {error}"));
-                        let _ = remove_file_if_exists(self.disk.as_ref(), &path);
-                        (TimeWheel::new(), 0)
-                    }
-                },
-            };
+            let (wheel, high) = self.read_timers(&self.paths.ttl_db(), "TTL", TimeWheel::decode);
             self.expiry.ttls = Some(wheel);
             let from = high.max(self.totals.first.seq);
             if self.totals.messages > 0 && from < next {
@@ -563,20 +550,8 @@ impl FileStore {
         }
         if self.config.allow_msg_schedules {
             let path = self.paths.schedules_db();
-            let (schedules, high) = match self.disk.read(&path) {
-                Err(_) => (Schedules::new(), 0),
-                Ok(file) => match Schedules::decode(&file) {
-                    Ok((schedules, high)) if high <= next => (schedules, high),
-                    Ok(_) => (Schedules::new(), 0),
-                    Err(error) => {
-                        self.warn(format!(
-                            "Recovering message scheduling state from index errored: {error}"
-                        ));
-                        let _ = remove_file_if_exists(self.disk.as_ref(), &path);
-                        (Schedules::new(), 0)
-                    }
-                },
-            };
+            let (schedules, high) =
+                self.read_timers(&path, "message scheduling", Schedules::decode);
             self.expiry.schedules = Some(schedules);
             let from = high.max(self.totals.first.seq);
             if self.totals.messages > 0 && from < next {
@@ -587,6 +562,25 @@ impl FileStore {
             }
         }
         Ok(())
+    }
+
+    /// The timers saved at `path`, and the first sequence that they do not cover. A file that is
+    /// missing, damaged or ahead of the store covers nothing.
+    fn read_timers<T: Default, E: Display>(
+        &mut self,
+        path: &Path,
+        what: &str,
+        decode: impl FnOnce(&[u8]) -> Result<(T, u64), E>,
+    ) -> (T, u64) {
+        match self.disk.read(path).map(|file| decode(&file)) {
+            Ok(Ok((timers, high))) if high <= self.totals.last.seq + 1 => return (timers, high),
+            Ok(Err(error)) => {
+                self.warn(format!("Recovering {what} state from index errored: {error}"));
+                let _ = remove_file_if_exists(self.disk.as_ref(), path);
+            }
+            _ => {}
+        }
+        (T::default(), 0)
     }
 
     /// Applies `max_age` on open. With delete markers, expiry is left to the timer, because it may

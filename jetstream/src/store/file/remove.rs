@@ -10,14 +10,14 @@ use super::compression;
 use super::files::{disk_error, replace_block};
 use super::full_disk::Unchanged;
 use super::purge::highest;
-use super::record::{RawRecord, erase_in_place, trailing_checksum};
+use super::record::{RawRecord, erase_in_place};
 use super::sync::Names;
 use super::{FileStore, SubjectInfo};
 use crate::config::StoreCompression;
 use crate::disk::Journal;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::{RandomSource, StoreEffect};
-use crate::types::{MessageTtl, StreamSequence};
+use crate::types::MessageTtl;
 use crate::util::work_counter;
 
 /// What [`SubjectInfo::last`] holds when even the last block is only an upper bound.
@@ -47,14 +47,27 @@ impl FileStore {
     pub(super) fn remove_message(&mut self, seq: u64) -> StoreResult<bool> {
         self.removable()?;
         self.check_removable(seq)?;
-        let Some(removed) = self.take_out(seq, Removal::Request)? else { return Ok(false) };
-        self.effects.push_back(StoreEffect::Removed {
-            sequence: StreamSequence::new(seq),
-            subject: removed.subject,
-            bytes: removed.bytes,
-        });
+        if !self.remove_one(seq, Removal::Request)? {
+            return Ok(false);
+        }
         self.tidy()?;
         Ok(true)
+    }
+
+    /// Takes a message out and reports that; false if it was not there.
+    pub(super) fn remove_one(&mut self, seq: u64, why: Removal) -> StoreResult<bool> {
+        let Some(RemovedMessage { subject, bytes }) = self.take_out(seq, why)? else {
+            return Ok(false);
+        };
+        self.effects.push_back(StoreEffect::Removed { sequence: seq.into(), subject, bytes });
+        Ok(true)
+    }
+
+    /// Reports messages that were taken out together, if there were any.
+    pub(super) fn report_many(&mut self, messages: u64, bytes: u64) {
+        if messages > 0 {
+            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
+        }
     }
 
     fn check_removable(&self, seq: u64) -> StoreResult<()> {
@@ -95,12 +108,9 @@ impl FileStore {
             .verified(seq)
             .ok()
             .and_then(|raw| Some((block.loaded.as_ref()?.record_offset(seq)?, raw.len)));
-        let Some(removed) = self.take_out(seq, Removal::Request)? else { return Ok(false) };
-        self.effects.push_back(StoreEffect::Removed {
-            sequence: StreamSequence::new(seq),
-            subject: removed.subject,
-            bytes: removed.bytes,
-        });
+        if !self.remove_one(seq, Removal::Request)? {
+            return Ok(false);
+        }
         if let Some((offset, len)) = place {
             match self.overwrite(index, seq, offset, len, random) {
                 Err(error) if error.is_passing() && self.failed.is_none() => {
@@ -177,9 +187,7 @@ impl FileStore {
         block.file = None;
         block.unsynced_from = None;
         block.packed = compress;
-        block.raw_len = content.len() as u64;
-        block.written = block.raw_len;
-        block.last_checksum = trailing_checksum(&content).unwrap_or_default();
+        block.set_written(&content);
         let content = Bytes::from(content);
         block.told = highest(&content, &block.hash);
         block.loaded = Some(super::block::Loaded::whole(content));
@@ -313,20 +321,15 @@ impl FileStore {
         if subject.is_empty() {
             return;
         }
-        let gone = match self.subjects.find_mut(subject) {
-            None => false,
-            Some(info) => {
-                info.total -= 1;
-                if info.last == seq {
-                    info.last = LAST_BLOCK_IS_BOUND;
-                } else if info.last == 0 && info.last_block == block {
-                    // The message may have been the subject's last in this block.
-                    info.last = LAST_BLOCK_IS_BOUND;
-                }
-                info.total == 0
-            }
-        };
-        if gone {
+        let Some(info) = self.subjects.find_mut(subject) else { return };
+        info.total -= 1;
+        if info.last == seq {
+            info.last = LAST_BLOCK_IS_BOUND;
+        } else if info.last == 0 && info.last_block == block {
+            // The message may have been the subject's last in this block.
+            info.last = LAST_BLOCK_IS_BOUND;
+        }
+        if info.total == 0 {
             self.subjects.delete(subject);
         }
     }
@@ -502,19 +505,14 @@ fn forget_many(
     count: u64,
     block: u32,
 ) {
-    let gone = match subjects.find_mut(subject) {
-        None => false,
-        Some(info) => {
-            info.total = info.total.saturating_sub(count);
-            if info.last_block == block {
-                info.last = LAST_BLOCK_IS_BOUND;
-            } else if info.first_block == block {
-                info.first_block = block + 1;
-            }
-            info.total == 0
-        }
-    };
-    if gone {
+    let Some(info) = subjects.find_mut(subject) else { return };
+    info.total = info.total.saturating_sub(count);
+    if info.last_block == block {
+        info.last = LAST_BLOCK_IS_BOUND;
+    } else if info.first_block == block {
+        info.first_block = block + 1;
+    }
+    if info.total == 0 {
         subjects.delete(subject);
     }
 }

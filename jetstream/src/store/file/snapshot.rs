@@ -178,14 +178,7 @@ impl FileStore {
 
     fn add_meta(&self, parts: &mut VecDeque<Part>) {
         match self.meta_json() {
-            Ok(json) => {
-                let sum = sum_text(&self.name_hash.sum(&json));
-                parts.push_back(Part::Bytes { name: "meta.inf".into(), content: json.into() });
-                parts.push_back(Part::Bytes {
-                    name: "meta.sum".into(),
-                    content: sum.into_bytes().into(),
-                });
-            }
+            Ok(json) => parts.extend(meta_files("", json.into(), &self.name_hash)),
             Err(error) => {
                 parts.push_back(Part::Error(format!("Could not gather stream meta file: {error}")))
             }
@@ -217,17 +210,19 @@ fn time_or_now(requested: Timestamp, now: i64) -> Timestamp {
     if requested.is_zero() { Timestamp::from_nanos(now) } else { requested }
 }
 
+/// `meta.inf` and its `meta.sum`, with `dir` before their names.
+fn meta_files(dir: &str, meta: Bytes, hash: &NamedHash) -> [Part; 2] {
+    let sum = sum_text(&hash.sum(&meta));
+    [
+        Part::Bytes { name: format!("{dir}meta.inf"), content: meta },
+        Part::Bytes { name: format!("{dir}meta.sum"), content: sum.into() },
+    ]
+}
+
 fn add_consumer(parts: &mut VecDeque<Part>, stream: &str, consumer: &ConsumerSnapshot) {
     let name = &consumer.name;
-    let sum = sum_text(&NamedHash::new(&format!("{stream}/{name}")).sum(&consumer.meta));
-    parts.push_back(Part::Bytes {
-        name: format!("obs/{name}/meta.inf"),
-        content: consumer.meta.clone(),
-    });
-    parts.push_back(Part::Bytes {
-        name: format!("obs/{name}/meta.sum"),
-        content: sum.into_bytes().into(),
-    });
+    let hash = NamedHash::new(&format!("{stream}/{name}"));
+    parts.extend(meta_files(&format!("obs/{name}/"), consumer.meta.clone(), &hash));
     match &consumer.state {
         Ok(state) => parts
             .push_back(Part::Bytes { name: format!("obs/{name}/o.dat"), content: state.clone() }),

@@ -7,8 +7,9 @@ use bytes::Bytes;
 
 use super::FileStore;
 use super::files::disk_error;
+use super::recovery::checked_config;
 use crate::backup::Frozen;
-use crate::config::{StorageType, StreamConfig};
+use crate::config::StreamConfig;
 use crate::disk::{DiskJob, hide_dir};
 use crate::store::deletes::DeleteBlock;
 use crate::store::error::{StoreError, StoreResult};
@@ -294,16 +295,7 @@ impl Store for FileStore {
     fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()> {
         self.record_time(now);
         self.open_check()?;
-        if config.name.is_empty() {
-            return Err(StoreError::NameRequired);
-        }
-        if config.storage != StorageType::File {
-            return Err(StoreError::FileStorageRequired);
-        }
-        let mut config = config;
-        if config.max_msgs_per_subject < -1 {
-            config.max_msgs_per_subject = -1;
-        }
+        let config = checked_config(config)?;
         let (max, before) = (config.max_msgs_per_subject, self.config.max_msgs_per_subject);
         let lowers_per_subject = max > 0 && (before <= 0 || max < before);
         if lowers_per_subject && self.exceeds(Limits::of(&config)) {

@@ -11,7 +11,7 @@
 //! the next one.
 
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::FileStore;
@@ -247,12 +247,16 @@ impl FileStore {
         }
         self.drop_index_file()?;
         for path in doomed {
-            if let Err(error) = remove_file_if_exists(self.disk.as_ref(), &path) {
-                return Err(self.fail(disk_error("remove", &path, &error)));
-            }
+            self.remove_file(&path)?;
         }
         self.record_unlinked();
         Ok(())
+    }
+
+    /// Removes a file if it is there. An error fails the store.
+    pub(super) fn remove_file(&mut self, path: &Path) -> StoreResult<()> {
+        let removed = remove_file_if_exists(self.disk.as_ref(), path);
+        removed.map(drop).map_err(|error| self.fail(disk_error("remove", path, &error)))
     }
 
     fn record_unlinked(&mut self) {

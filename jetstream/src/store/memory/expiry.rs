@@ -4,6 +4,7 @@ use super::record::Record;
 use super::{MemoryStore, Slots, SubjectState, ttl_of};
 use crate::schedules::{ScheduleSource, Schedules};
 use crate::store::StoreEffect;
+use crate::store::limits::limit;
 use crate::store::message::StoredMessage;
 use crate::store::timewheel::TimeWheel;
 use crate::store::ttl;
@@ -40,7 +41,7 @@ impl ScheduleSource for Source<'_> {
 
 impl MemoryStore {
     fn max_age(&self) -> Option<Duration> {
-        Self::limit(self.config.max_age).map(Duration::from_nanos)
+        limit(self.config.max_age).map(Duration::from_nanos)
     }
 
     /// Records when a stored message expires, and arms the expiry deadline.

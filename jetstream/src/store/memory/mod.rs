@@ -25,6 +25,7 @@ use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::filter::SubjectFilter;
+use crate::store::limits::limit;
 use crate::store::markers::MarkerProposals;
 use crate::store::message::StoredMessage;
 use crate::store::read_budget::ReadMeter;
@@ -141,13 +142,8 @@ impl MemoryStore {
         if self.closed { Err(StoreError::Closed) } else { Ok(()) }
     }
 
-    /// A configured limit; `None` when there is none.
-    fn limit(value: i64) -> Option<u64> {
-        u64::try_from(value).ok().filter(|limit| *limit > 0)
-    }
-
     fn max_per_subject(&self) -> Option<u64> {
-        Self::limit(self.config.max_msgs_per_subject)
+        limit(self.config.max_msgs_per_subject)
     }
 
     /// The next message's sequence. Fails if `given` is neither that sequence nor zero.
@@ -174,12 +170,11 @@ impl MemoryStore {
         {
             return Err(StoreError::MaxMessagesPerSubject);
         }
-        let over_count =
-            Self::limit(self.config.max_msgs).is_some_and(|limit| self.slots.len() >= limit);
+        let over_count = limit(self.config.max_msgs).is_some_and(|limit| self.slots.len() >= limit);
         if over_count && full.is_none() {
             return Err(StoreError::MaxMessages);
         }
-        let over_bytes = Self::limit(self.config.max_bytes)
+        let over_bytes = limit(self.config.max_bytes)
             .is_some_and(|limit| self.bytes.saturating_add(bytes) > limit);
         if over_bytes {
             // The subject's oldest message will be removed, and that must free enough room.
@@ -257,8 +252,8 @@ impl MemoryStore {
         if self.config.discard != DiscardPolicy::Old {
             return;
         }
-        let max_messages = Self::limit(self.config.max_msgs).unwrap_or(u64::MAX);
-        let max_bytes = Self::limit(self.config.max_bytes).unwrap_or(u64::MAX);
+        let max_messages = limit(self.config.max_msgs).unwrap_or(u64::MAX);
+        let max_bytes = limit(self.config.max_bytes).unwrap_or(u64::MAX);
         while self.slots.len() > max_messages || self.bytes > max_bytes {
             if !self.remove_one(self.first) {
                 break;

@@ -13,7 +13,7 @@ use crate::store::{NewMessage, Store};
 use crate::stream::Stream;
 use crate::stream::apply::{Member, Place};
 use crate::stream::check::{Proposal, Refusal};
-use crate::stream::context::{self, BatchCount, MemoryStaging, StagingArea};
+use crate::stream::context::{BatchPermit, MemoryStaging, StagingArea};
 use crate::stream::message::{Inbound, Outbound, Published};
 use crate::stream::publish_headers::{PublishHeaders, given, number};
 use crate::stream::sourcing::names::short_hash;
@@ -74,6 +74,7 @@ struct AtomicBatch {
     store: Box<dyn Store>,
     /// The bytes of `store`.
     charge: Charge,
+    _permit: BatchPermit,
 }
 
 /// A batch that is complete, on its way into the stream.
@@ -102,7 +103,8 @@ enum Step {
     Done(Published),
 }
 
-/// The open atomic batches of a stream. Each also counts in the server's [`BatchCount`].
+/// The open atomic batches of a stream. Each holds a [`BatchPermit`] of the server.
+#[derive(Default)]
 pub(in crate::stream) struct AtomicBatches {
     open: HashMap<Bytes, AtomicBatch, ahash::RandomState>,
     /// The one that is being committed.
@@ -113,21 +115,9 @@ pub(in crate::stream) struct AtomicBatches {
     committed: Vec<(StreamSequence, Box<dyn Store>)>,
     /// Disk jobs that delete staging stores.
     removals: Vec<Arc<DiskJob>>,
-    count: Arc<BatchCount>,
 }
 
 impl AtomicBatches {
-    pub(in crate::stream) fn new(count: Arc<BatchCount>) -> Self {
-        AtomicBatches {
-            open: HashMap::default(),
-            committing: None,
-            deadline: None,
-            committed: Vec::new(),
-            removals: Vec::new(),
-            count,
-        }
-    }
-
     /// The job that the commit of a batch waits for.
     pub(in crate::stream) fn awaited(&self) -> Option<Arc<DiskJob>> {
         match &self.committing.as_ref()?.phase {
@@ -175,7 +165,6 @@ impl AtomicBatches {
     /// Drops a batch and what it staged.
     fn remove(&mut self, id: &[u8]) {
         if let Some(batch) = self.open.remove(id) {
-            context::subtract(self.count.atomic());
             self.delete(batch.store);
         }
     }
@@ -209,14 +198,6 @@ impl AtomicBatches {
         }
         self.committing = None;
         self.deadline = None;
-    }
-}
-
-impl Drop for AtomicBatches {
-    fn drop(&mut self) {
-        for _ in 0..self.open.len() {
-            context::subtract(self.count.atomic());
-        }
     }
 }
 
@@ -384,29 +365,23 @@ impl Stream {
 
     fn open_atomic(&mut self, id: &Bytes, now: Timestamp) -> Result<(), ApiError> {
         let limits = self.context.batches;
-        if self.atomic.open.len() >= limits.atomic_per_stream
-            || !context::try_add(self.atomic.count.atomic(), limits.atomic_total)
-        {
+        if self.atomic.open.len() >= limits.atomic_per_stream {
             return Err(ErrorKind::AtomicPublishTooManyInflight.into());
         }
+        let _permit = BatchPermit::take(&self.context.batch_count.atomic, limits.atomic_total)
+            .ok_or(ErrorKind::AtomicPublishTooManyInflight)?;
         let hash = short_hash(&String::from_utf8_lossy(id));
         // The log makes the batch of a replicated stream atomic.
         let stage = match self.is_replicated() {
             true => MemoryStaging.open(&hash),
             false => self.context.staging.open(&hash),
         };
-        let store = match stage {
-            Ok(store) => store,
-            Err(_) => {
-                context::subtract(self.atomic.count.atomic());
-                return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
-            }
-        };
+        let store = stage.map_err(|_| ErrorKind::AtomicPublishIncompleteBatch)?;
         let deadline = now.saturating_add(limits.timeout);
         // Copy the id, so that it does not keep the read buffer alive.
         let id = Bytes::copy_from_slice(id);
         let charge = self.context.overhead.staged(self.config.storage).charge(0);
-        self.atomic.open.insert(id, AtomicBatch { last: 0, deadline, store, charge });
+        self.atomic.open.insert(id, AtomicBatch { last: 0, deadline, store, charge, _permit });
         self.atomic.deadline = Some(self.atomic.deadline.map_or(deadline, |d| d.min(deadline)));
         Ok(())
     }
@@ -621,7 +596,6 @@ impl Stream {
             self.refuse(reply, ErrorKind::StreamStoreFailed.with(error));
         }
         if let Some(batch) = self.atomic.open.remove(id) {
-            context::subtract(self.atomic.count.atomic());
             if self.config.storage == StorageType::File {
                 self.atomic.keep_until(self.last_sequence, batch.store);
             } else {

@@ -10,7 +10,7 @@ use crate::stream::Stream;
 use crate::stream::ack::{Tail, flow_ack, flow_error, flow_gap};
 use crate::stream::apply::{Member, Place};
 use crate::stream::check::{Proposal, Refusal};
-use crate::stream::context::{self, BatchCount};
+use crate::stream::context::BatchPermit;
 use crate::stream::message::{Inbound, Outbound, Published};
 use crate::stream::publish_headers::PublishHeaders;
 use crate::types::StreamSequence;
@@ -18,7 +18,6 @@ use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 use hashbrown::HashMap;
-use std::sync::Arc;
 
 /// The largest interval of acknowledgements, shared by the open batches.
 const MAX_INTERVAL: u16 = 500;
@@ -45,22 +44,18 @@ struct FastBatch {
     committing: bool,
     /// On a follower: the reply subject for resuming the batch if this server becomes leader.
     reply: Bytes,
+    _permit: BatchPermit,
 }
 
-/// The open fast batches of a stream. Each also counts in the server's [`BatchCount`].
-#[derive(Debug)]
+/// The open fast batches of a stream. Each holds a [`BatchPermit`] of the server.
+#[derive(Debug, Default)]
 pub(in crate::stream) struct FastBatches {
     open: HashMap<Bytes, FastBatch, ahash::RandomState>,
     /// No batch times out before this.
     deadline: Option<Timestamp>,
-    count: Arc<BatchCount>,
 }
 
 impl FastBatches {
-    pub(in crate::stream) fn new(count: Arc<BatchCount>) -> Self {
-        FastBatches { open: HashMap::default(), deadline: None, count }
-    }
-
     pub(in crate::stream) fn next_deadline(&self) -> Option<Timestamp> {
         self.deadline
     }
@@ -75,16 +70,11 @@ impl FastBatches {
     }
 
     fn remove(&mut self, id: &[u8]) {
-        if self.open.remove(id).is_some() {
-            context::subtract(self.count.fast());
-        }
+        self.open.remove(id);
     }
 
     /// Drops all batches.
     pub(in crate::stream) fn clear(&mut self) {
-        for _ in 0..self.open.len() {
-            context::subtract(self.count.fast());
-        }
         self.open.clear();
         self.deadline = None;
     }
@@ -101,21 +91,8 @@ impl FastBatches {
         if self.deadline.is_none_or(|deadline| deadline > now) {
             return;
         }
-        let count = &self.count;
-        self.open.retain(|_, batch| {
-            let alive = batch.deadline > now;
-            if !alive {
-                context::subtract(count.fast());
-            }
-            alive
-        });
+        self.open.retain(|_, batch| batch.deadline > now);
         self.deadline = self.open.values().map(|batch| batch.deadline).min();
-    }
-}
-
-impl Drop for FastBatches {
-    fn drop(&mut self) {
-        self.clear();
     }
 }
 
@@ -224,11 +201,11 @@ impl Stream {
 
     fn open_fast(&mut self, fast: &FastReply, now: Timestamp) -> Result<(), ApiError> {
         let limits = self.context.batches;
-        if self.fast.open.len() >= limits.fast_per_stream
-            || !context::try_add(self.fast.count.fast(), limits.fast_total)
-        {
+        if self.fast.open.len() >= limits.fast_per_stream {
             return Err(ErrorKind::BatchPublishTooManyInflight.into());
         }
+        let _permit = BatchPermit::take(&self.context.batch_count.fast, limits.fast_total)
+            .ok_or(ErrorKind::BatchPublishTooManyInflight)?;
         let deadline = now.saturating_add(limits.timeout);
         // A batch beside others has to work its way up.
         let interval = if self.fast.open.is_empty() { fast.flow.min(MAX_INTERVAL) } else { 1 };
@@ -244,6 +221,7 @@ impl Stream {
             gap_ok: fast.gap_ok,
             committing: false,
             reply: Bytes::new(),
+            _permit,
         };
         // Copy the id, so that it does not keep the read buffer alive.
         self.fast.open.insert(Bytes::copy_from_slice(&fast.id), batch);

@@ -5,6 +5,7 @@ use crate::config::{DiscardPolicy, StreamConfig};
 use crate::headers;
 use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
+use crate::store::limits::limit;
 use crate::stream::Stream;
 use crate::stream::check::{Proposal, Refusal, without_request_info};
 use crate::stream::counter::Counter;
@@ -43,11 +44,6 @@ impl Staged {
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
-}
-
-/// How many messages a limit allows, if it is one.
-fn limit(value: i64) -> Option<u64> {
-    u64::try_from(value).ok().filter(|limit| *limit > 0)
 }
 
 impl Stream {

@@ -11,7 +11,7 @@ use crate::config::DiscardPolicy;
 use crate::store::Access;
 use crate::store::error::StoreError;
 use crate::store::file::record::MAX_SEQUENCE;
-use crate::store::limits::Limits;
+use crate::store::limits::{Limits, limit};
 use crate::stream::apply::{Member, Place};
 use crate::stream::batch::FastReply;
 use crate::stream::check::Proposal;
@@ -191,11 +191,6 @@ impl Leader {
         self.in_flight.push_back(proposal);
         self.proposals.push(change);
     }
-}
-
-/// A limit of a stream's configuration, if it is one.
-fn limit(value: i64) -> Option<u64> {
-    u64::try_from(value).ok().filter(|limit| *limit > 0)
 }
 
 impl Stream {

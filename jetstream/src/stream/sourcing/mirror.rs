@@ -4,8 +4,7 @@ use super::delivery::Delivery;
 use crate::headers;
 use crate::store::error::StoreResult;
 use crate::stream::Stream;
-use crate::stream::apply::{Member, Place};
-use crate::stream::check::Refusal;
+use crate::stream::apply::Place;
 use crate::stream::message::{Inbound, Origin, Published, StreamEffect};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -73,13 +72,7 @@ impl Stream {
             sequence: StreamSequence::new(delivery.stream_sequence),
             timestamp: delivery.timestamp,
         };
-        let subject = inbound.subject.clone();
-        let published = match self.check(inbound, now) {
-            Ok(proposal) => self.store_or_propose(proposal, subject, place, Member::No, now),
-            Err(Refusal::Error(error)) => Published::Refused(error),
-            Err(Refusal::Duplicate(sequence)) => Published::Duplicate(sequence),
-        };
-        match published {
+        match self.store_delivered(inbound, place, now) {
             Published::Refused(error) => {
                 self.warn(format!(
                     "Error processing inbound mirror message for '{}' > '{}': {error}",

@@ -19,9 +19,11 @@ mod tests;
 pub use info::StreamSourceInfo;
 
 use super::Stream;
-use super::message::{Inbound, Outbound, StreamEffect, SubscriptionId};
+use super::apply::{Member, Place};
+use super::check::Refusal;
+use super::message::{Inbound, Outbound, Published, StreamEffect, SubscriptionId};
 use super::replicated::Queued;
-use crate::config::StreamConfig;
+use crate::config::{StreamConfig, StreamSource};
 use crate::headers;
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
@@ -118,20 +120,23 @@ impl Stream {
     }
 
     /// The consumers that are made for a stream of this configuration.
-    fn own_consumers(&self, config: &StreamConfig) -> Vec<(crate::config::StreamSource, String)> {
+    fn own_consumers(&self, config: &StreamConfig) -> Vec<(StreamSource, String)> {
+        let mirror = config.mirror.iter().map(|source| (Kind::Mirror, source));
+        let all = mirror.chain(config.sources.iter().map(|source| (Kind::Source, source)));
+        all.filter(|(_, source)| source.consumer.is_none())
+            .map(|(kind, source)| (source.clone(), self.consumer_name(config, kind, source)))
+            .collect()
+    }
+
+    /// The name of the consumer that a stream with `config` creates at the origin of `source`.
+    fn consumer_name(&self, config: &StreamConfig, kind: Kind, source: &StreamSource) -> String {
         let (stream, account) = (&config.name, &self.context.account);
         let domain = self.context.domain.as_deref();
-        let mirror = config.mirror.iter().filter(|source| source.consumer.is_none());
-        let mirror = mirror.map(|source| {
-            let hash = names::mirror_hash(stream, account, domain);
-            (source.clone(), request::consumer_name(Kind::Mirror, &hash))
-        });
-        let sources = config.sources.iter().filter(|source| source.consumer.is_none());
-        let sources = sources.map(|source| {
-            let hash = names::source_hash(stream, account, domain, source, &config.sources);
-            (source.clone(), request::consumer_name(Kind::Source, &hash))
-        });
-        mirror.chain(sources).collect()
+        let hash = match kind {
+            Kind::Mirror => names::mirror_hash(stream, account, domain),
+            Kind::Source => names::source_hash(stream, account, domain, source, &config.sources),
+        };
+        format!("{}{hash}", kind.name_prefix())
     }
 
     /// Adapts the links to a changed configuration: sources come and go, and a mirror may become a
@@ -145,7 +150,7 @@ impl Stream {
         let before = self.own_consumers(old);
         let after = self.own_consumers(&self.config);
         for (source, name) in before {
-            let is_same = |(other, kept): &(crate::config::StreamSource, String)| {
+            let is_same = |(other, kept): &(StreamSource, String)| {
                 *kept == name && other.name == source.name && other.external == source.external
             };
             if !after.iter().any(is_same) {
@@ -291,6 +296,17 @@ impl Stream {
         match link.kind {
             Kind::Mirror => self.mirror_delivered(number, message, now),
             Kind::Source => self.source_delivered(number, message, now),
+        }
+    }
+
+    /// Checks and stores a message of an origin. Nobody waits for a reply to a refusal.
+    fn store_delivered(&mut self, message: Inbound, place: Place, now: Timestamp) -> Published {
+        let subject = message.subject.clone();
+        match self.check(message, now) {
+            Ok(proposal) => self.store_or_propose(proposal, subject, place, Member::No, now),
+            Err(Refusal::Error(error)) => Published::Refused(error),
+            // It was sourced, or published here, before.
+            Err(Refusal::Duplicate(sequence)) => Published::Duplicate(sequence),
         }
     }
 

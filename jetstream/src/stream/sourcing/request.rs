@@ -28,7 +28,7 @@ pub(super) enum Kind {
 
 impl Kind {
     /// The prefix of the consumer's name.
-    fn name_prefix(self) -> &'static str {
+    pub(super) fn name_prefix(self) -> &'static str {
         match self {
             Kind::Mirror => "JS_MIRROR_",
             Kind::Source => "JS_SRC_",
@@ -49,11 +49,6 @@ impl Kind {
             Kind::Source => "_nats.src",
         }
     }
-}
-
-/// The name of the consumer made for a mirror or source, from its hash.
-pub(super) fn consumer_name(kind: Kind, hash: &str) -> String {
-    format!("{}{hash}", kind.name_prefix())
 }
 
 /// Subjects of another account or domain start with its prefix.
@@ -95,7 +90,7 @@ pub(super) fn reply_prefix(
 /// to be set.
 pub(super) fn consumer_config(
     kind: Kind,
-    hash: &str,
+    name: String,
     deliver_subject: String,
     stream: &str,
     account: &str,
@@ -110,7 +105,7 @@ pub(super) fn consumer_config(
         metadata.insert(format!("{prefix}.domain"), domain.to_owned());
     }
     ConsumerConfig {
-        name: consumer_name(kind, hash),
+        name,
         deliver_subject,
         ack_policy: AckPolicy::None,
         ack_wait: ACK_WAIT,

@@ -1,7 +1,6 @@
 //! Requesting a consumer from an origin, and handling the response.
 
 use super::link::{Level, Phase, REPEAT_INTERVAL, REPLY_TIMEOUT, RESET_TIMEOUT};
-use super::names;
 use super::request::{self, CreateResponse, Kind};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
@@ -114,15 +113,10 @@ impl Stream {
         let source = &link.source;
         let (stream, account) = (&self.config.name, &self.context.account);
         let domain = self.context.domain.as_deref();
-        let hash = match link.kind {
-            Kind::Mirror => names::mirror_hash(stream, account, domain),
-            Kind::Source => {
-                names::source_hash(stream, account, domain, source, &self.config.sources)
-            }
-        };
+        let name = self.consumer_name(&self.config, link.kind, source);
         let deliver_subject = request::deliver_subject(link.kind, source, &mut self.random);
         let mut config =
-            request::consumer_config(link.kind, &hash, deliver_subject, stream, account, domain);
+            request::consumer_config(link.kind, name, deliver_subject, stream, account, domain);
         request::set_filters(&mut config, source);
         let (mut start_sequence, mut start_time) = (0, None);
         match link.kind {

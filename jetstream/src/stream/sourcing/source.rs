@@ -5,8 +5,7 @@ use super::mirror::stripped;
 use crate::api::error::ErrorKind;
 use crate::headers;
 use crate::stream::Stream;
-use crate::stream::apply::{Member, Place};
-use crate::stream::check::Refusal;
+use crate::stream::apply::Place;
 use crate::stream::message::{Inbound, Origin, Published};
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -57,14 +56,7 @@ impl Stream {
             payload: message.payload,
             from: Origin::Source,
         };
-        let subject = inbound.subject.clone();
-        let published = match self.check(inbound, now) {
-            Ok(proposal) => self.store_or_propose(proposal, subject, Place::Next, Member::No, now),
-            Err(Refusal::Error(error)) => Published::Refused(error),
-            // It was sourced, or published here, before.
-            Err(Refusal::Duplicate(sequence)) => Published::Duplicate(sequence),
-        };
-        match published {
+        match self.store_delivered(inbound, Place::Next, now) {
             Published::Refused(error) => {
                 // A full stream is no error: its source waits until there is room.
                 if !error.is(ErrorKind::StreamStoreFailed) {
