@@ -5,6 +5,7 @@
 //! so that the reference, which truncates a block at its first bad record, keeps the rest too.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -32,17 +33,6 @@ use crate::store::source_positions::SourcePositions;
 use crate::store::timewheel::TimeWheel;
 use crate::util::time::Timestamp;
 
-/// Why a store could not be opened.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct OpenError(pub StoreError);
-
-impl From<StoreError> for OpenError {
-    fn from(error: StoreError) -> OpenError {
-        OpenError(error)
-    }
-}
-
 pub(super) fn encryption_error(error: EncryptionError) -> StoreError {
     match error {
         EncryptionError::BadKeySize => StoreError::EncryptionBadKeySize,
@@ -64,6 +54,18 @@ fn not_created(what: &str, error: &std::io::Error) -> StoreError {
     }
 }
 
+/// The configuration as a file store keeps it, if it is one for a file store.
+pub(super) fn checked_config(mut config: StreamConfig) -> StoreResult<StreamConfig> {
+    if config.name.is_empty() {
+        return Err(StoreError::NameRequired);
+    }
+    if config.storage != StorageType::File {
+        return Err(StoreError::FileStorageRequired);
+    }
+    config.max_msgs_per_subject = config.max_msgs_per_subject.max(-1);
+    Ok(config)
+}
+
 impl FileStore {
     /// Opens a stream's store, creating its directory if needed.
     ///
@@ -74,20 +76,11 @@ impl FileStore {
         options: FileStoreOptions,
         config: StreamConfig,
         now: Timestamp,
-    ) -> Result<FileStore, OpenError> {
-        if config.name.is_empty() {
-            return Err(StoreError::NameRequired.into());
-        }
-        if config.storage != StorageType::File {
-            return Err(StoreError::FileStorageRequired.into());
-        }
+    ) -> StoreResult<FileStore> {
+        let config = checked_config(config)?;
         if options.block_size > MAX_BLOCK_SIZE {
             let text = "filestore max block size is 8.00 MB".to_owned();
-            return Err(StoreError::Other(text).into());
-        }
-        let mut config = config;
-        if config.max_msgs_per_subject < -1 {
-            config.max_msgs_per_subject = -1;
+            return Err(StoreError::Other(text));
         }
         let block_size = match options.block_size {
             0 => meta::block_size_for(&config, 0, options.encryption.is_some()),
@@ -147,7 +140,7 @@ impl FileStore {
             if let Err(error) = store.write_new_meta() {
                 // A partial directory would look like an unreadable stream.
                 let _ = remove_dir_if_exists(store.disk.as_ref(), &store.paths.dir);
-                return Err(error.into());
+                return Err(error);
             }
             store.names = Names::Synced;
             store.first.creates(store.paths.dir.clone());
@@ -161,12 +154,7 @@ impl FileStore {
         let key_is_current = store.open_key()?;
         store.finish_purge()?;
         let convert_key = !key_is_current && store.encryption.is_some();
-        let prior = store.recover_from_index();
-        let (recovered, prior) = match prior {
-            Ok(()) => (true, None),
-            Err(prior) => (false, prior),
-        };
-        if !recovered {
+        if let Err(prior) = store.recover_from_index() {
             if !is_new {
                 store.sync_found()?;
             }
@@ -183,7 +171,7 @@ impl FileStore {
             && let Err(error) = store.sync_now()
             && !error.is_passing()
         {
-            return Err(error.into());
+            return Err(error);
         }
         store.rest(now);
         Ok(store)
@@ -500,14 +488,7 @@ impl FileStore {
         }
         self.recover_timers(now)?;
         self.recover_sources();
-        let counted: u64 = {
-            let mut counted = 0;
-            self.subjects.iter_unordered(|_, info| {
-                counted += info.total;
-                true
-            });
-            counted
-        };
+        let counted: u64 = self.subjects.values().map(|info| info.total).sum();
         if !self.subjects.is_empty() && counted > self.totals.messages {
             self.warn(format!(
                 "Detected skew in subject-based total ({counted}) vs raw total ({}), rebuilding",
@@ -560,19 +541,7 @@ impl FileStore {
     fn recover_timers(&mut self, now: Timestamp) -> StoreResult<()> {
         let next = self.totals.last.seq + 1;
         if self.config.allow_msg_ttl {
-            let path = self.paths.ttl_db();
-            let (wheel, high) = match self.disk.read(&path) {
-                Err(_) => (TimeWheel::new(), 0),
-                Ok(file) => match TimeWheel::decode(&file) {
-                    Ok((wheel, high)) if high <= next => (wheel, high),
-                    Ok(_) => (TimeWheel::new(), 0),
-                    Err(error) => {
-                        self.warn(format!("Recovering TTL state from index errored: {error}"));
-                        let _ = remove_file_if_exists(self.disk.as_ref(), &path);
-                        (TimeWheel::new(), 0)
-                    }
-                },
-            };
+            let (wheel, high) = self.read_timers(&self.paths.ttl_db(), "TTL", TimeWheel::decode);
             self.expiry.ttls = Some(wheel);
             let from = high.max(self.totals.first.seq);
             if self.totals.messages > 0 && from < next {
@@ -581,20 +550,8 @@ impl FileStore {
         }
         if self.config.allow_msg_schedules {
             let path = self.paths.schedules_db();
-            let (schedules, high) = match self.disk.read(&path) {
-                Err(_) => (Schedules::new(), 0),
-                Ok(file) => match Schedules::decode(&file) {
-                    Ok((schedules, high)) if high <= next => (schedules, high),
-                    Ok(_) => (Schedules::new(), 0),
-                    Err(error) => {
-                        self.warn(format!(
-                            "Recovering message scheduling state from index errored: {error}"
-                        ));
-                        let _ = remove_file_if_exists(self.disk.as_ref(), &path);
-                        (Schedules::new(), 0)
-                    }
-                },
-            };
+            let (schedules, high) =
+                self.read_timers(&path, "message scheduling", Schedules::decode);
             self.expiry.schedules = Some(schedules);
             let from = high.max(self.totals.first.seq);
             if self.totals.messages > 0 && from < next {
@@ -605,6 +562,25 @@ impl FileStore {
             }
         }
         Ok(())
+    }
+
+    /// The timers saved at `path`, and the first sequence that they do not cover. A file that is
+    /// missing, damaged or ahead of the store covers nothing.
+    fn read_timers<T: Default, E: Display>(
+        &mut self,
+        path: &Path,
+        what: &str,
+        decode: impl FnOnce(&[u8]) -> Result<(T, u64), E>,
+    ) -> (T, u64) {
+        match self.disk.read(path).map(|file| decode(&file)) {
+            Ok(Ok((timers, high))) if high <= self.totals.last.seq + 1 => return (timers, high),
+            Ok(Err(error)) => {
+                self.warn(format!("Recovering {what} state from index errored: {error}"));
+                let _ = remove_file_if_exists(self.disk.as_ref(), path);
+            }
+            _ => {}
+        }
+        (T::default(), 0)
     }
 
     /// Applies `max_age` on open. With delete markers, expiry is left to the timer, because it may

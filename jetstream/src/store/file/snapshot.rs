@@ -5,7 +5,6 @@
 //! messages that were since removed; in that case the index would be stale and is left out.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -60,12 +59,6 @@ struct Archive {
     incomplete: bool,
     finished: bool,
     _running: RunningGuard,
-}
-
-impl fmt::Debug for Archive {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Archive").field("parts", &self.parts.len()).finish_non_exhaustive()
-    }
 }
 
 impl Archive {
@@ -133,9 +126,7 @@ impl Read for Archive {
             }
             self.step();
         }
-        let rest = self.ready.get(self.taken..).unwrap_or_default();
-        let count = rest.len().min(buf.len());
-        buf[..count].copy_from_slice(&rest[..count]);
+        let count = self.ready.get(self.taken..).unwrap_or_default().read(buf)?;
         self.taken += count;
         Ok(count)
     }
@@ -187,14 +178,7 @@ impl FileStore {
 
     fn add_meta(&self, parts: &mut VecDeque<Part>) {
         match self.meta_json() {
-            Ok(json) => {
-                let sum = sum_text(&self.name_hash.sum(&json));
-                parts.push_back(Part::Bytes { name: "meta.inf".into(), content: json.into() });
-                parts.push_back(Part::Bytes {
-                    name: "meta.sum".into(),
-                    content: sum.into_bytes().into(),
-                });
-            }
+            Ok(json) => parts.extend(meta_files("", json.into(), &self.name_hash)),
             Err(error) => {
                 parts.push_back(Part::Error(format!("Could not gather stream meta file: {error}")))
             }
@@ -226,17 +210,19 @@ fn time_or_now(requested: Timestamp, now: i64) -> Timestamp {
     if requested.is_zero() { Timestamp::from_nanos(now) } else { requested }
 }
 
+/// `meta.inf` and its `meta.sum`, with `dir` before their names.
+fn meta_files(dir: &str, meta: Bytes, hash: &NamedHash) -> [Part; 2] {
+    let sum = sum_text(&hash.sum(&meta));
+    [
+        Part::Bytes { name: format!("{dir}meta.inf"), content: meta },
+        Part::Bytes { name: format!("{dir}meta.sum"), content: sum.into() },
+    ]
+}
+
 fn add_consumer(parts: &mut VecDeque<Part>, stream: &str, consumer: &ConsumerSnapshot) {
     let name = &consumer.name;
-    let sum = sum_text(&NamedHash::new(&format!("{stream}/{name}")).sum(&consumer.meta));
-    parts.push_back(Part::Bytes {
-        name: format!("obs/{name}/meta.inf"),
-        content: consumer.meta.clone(),
-    });
-    parts.push_back(Part::Bytes {
-        name: format!("obs/{name}/meta.sum"),
-        content: sum.into_bytes().into(),
-    });
+    let hash = NamedHash::new(&format!("{stream}/{name}"));
+    parts.extend(meta_files(&format!("obs/{name}/"), consumer.meta.clone(), &hash));
     match &consumer.state {
         Ok(state) => parts
             .push_back(Part::Bytes { name: format!("obs/{name}/o.dat"), content: state.clone() }),

@@ -7,8 +7,9 @@ use bytes::Bytes;
 
 use super::FileStore;
 use super::files::disk_error;
+use super::recovery::checked_config;
 use crate::backup::Frozen;
-use crate::config::{StorageType, StreamConfig};
+use crate::config::StreamConfig;
 use crate::disk::{DiskJob, hide_dir};
 use crate::store::deletes::DeleteBlock;
 use crate::store::error::{StoreError, StoreResult};
@@ -28,10 +29,6 @@ use crate::util::time::Timestamp;
 impl Store for FileStore {
     fn config(&self) -> &StreamConfig {
         &self.config
-    }
-
-    fn storage_type(&self) -> StorageType {
-        StorageType::File
     }
 
     fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored> {
@@ -186,20 +183,9 @@ impl Store for FileStore {
         self.filtered(start.get(), filter)
     }
 
-    fn subjects_state(
-        &mut self,
-        filter: &SubjectFilter,
-    ) -> StoreResult<Vec<(Box<[u8]>, SimpleState)>> {
-        self.states_of_subjects(filter)
-    }
-
     fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>> {
         let matching = self.matching_subjects(&SubjectFilter::new(filter));
         Ok(matching.into_iter().map(|(subject, info)| (subject, info.total)).collect())
-    }
-
-    fn all_last_sequences(&mut self) -> StoreResult<Vec<StreamSequence>> {
-        self.last_sequences(&[SubjectFilter::All], 0, 0)
     }
 
     fn multi_last_sequences(
@@ -309,16 +295,7 @@ impl Store for FileStore {
     fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()> {
         self.record_time(now);
         self.open_check()?;
-        if config.name.is_empty() {
-            return Err(StoreError::NameRequired);
-        }
-        if config.storage != StorageType::File {
-            return Err(StoreError::FileStorageRequired);
-        }
-        let mut config = config;
-        if config.max_msgs_per_subject < -1 {
-            config.max_msgs_per_subject = -1;
-        }
+        let config = checked_config(config)?;
         let (max, before) = (config.max_msgs_per_subject, self.config.max_msgs_per_subject);
         let lowers_per_subject = max > 0 && (before <= 0 || max < before);
         if lowers_per_subject && self.exceeds(Limits::of(&config)) {

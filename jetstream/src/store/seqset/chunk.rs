@@ -29,6 +29,19 @@ impl Default for Chunk {
     }
 }
 
+impl PartialEq for Chunk {
+    fn eq(&self, other: &Chunk) -> bool {
+        self.count() == other.count()
+            && match (self, other) {
+                (Chunk::Bits { bits, .. }, Chunk::Bits { bits: others, .. }) => bits == others,
+                (Chunk::Full, Chunk::Full) => true,
+                _ => self.iter().eq(other.iter()),
+            }
+    }
+}
+
+impl Eq for Chunk {}
+
 fn place(offset: u16) -> (usize, u64) {
     (usize::from(offset / 64), 1 << (offset % 64))
 }
@@ -83,10 +96,6 @@ impl Chunk {
             Chunk::Bits { count, .. } => u32::from(*count),
             Chunk::Full => SPAN as u32,
         }
-    }
-
-    pub(super) fn heap_bytes(&self) -> usize {
-        if matches!(self, Chunk::Bits { .. }) { size_of::<Bitmap>() } else { 0 }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -219,15 +228,6 @@ impl Chunk {
                 *self = Chunk::from_bits(&bits);
             }
         }
-    }
-
-    pub(super) fn same_members(&self, other: &Chunk) -> bool {
-        self.count() == other.count()
-            && match (self, other) {
-                (Chunk::Bits { bits, .. }, Chunk::Bits { bits: others, .. }) => bits == others,
-                (Chunk::Full, Chunk::Full) => true,
-                _ => self.iter().eq(other.iter()),
-            }
     }
 
     pub(super) fn first(&self) -> Option<u16> {

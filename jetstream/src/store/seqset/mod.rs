@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 /// An ordered set of sequences.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct SequenceSet {
     /// Chunks by the number of their range: sequence / 2048.
     chunks: BTreeMap<u64, Chunk>,
@@ -195,25 +195,6 @@ impl SequenceSet {
         }
     }
 
-    /// The union of several sets.
-    pub fn union_of<'a>(sets: impl IntoIterator<Item = &'a SequenceSet>) -> SequenceSet {
-        let mut sets: Vec<&SequenceSet> = sets.into_iter().collect();
-        sets.sort_by_key(|set| std::cmp::Reverse(set.len));
-        let mut sets = sets.into_iter();
-        let mut union = sets.next().cloned().unwrap_or_default();
-        for set in sets {
-            union.union_with(set);
-        }
-        union
-    }
-
-    /// Bytes of heap memory the set holds, counting an entry of the map with what its nodes leave
-    /// unused at worst.
-    pub fn heap_bytes(&self) -> usize {
-        let entry = 2 * (size_of::<u64>() + size_of::<Chunk>());
-        self.chunks.values().map(|chunk| entry + chunk.heap_bytes()).sum()
-    }
-
     /// Panics when an invariant of the module does not hold.
     pub fn check_invariants(&self) {
         let mut len = 0;
@@ -225,18 +206,6 @@ impl SequenceSet {
         assert_eq!(len, self.len, "the count is the sum of the chunks'");
     }
 }
-
-impl PartialEq for SequenceSet {
-    fn eq(&self, other: &Self) -> bool {
-        self.len == other.len
-            && self.chunks.len() == other.chunks.len()
-            && self.chunks.iter().zip(&other.chunks).all(|((key, chunk), (other_key, other))| {
-                key == other_key && chunk.same_members(other)
-            })
-    }
-}
-
-impl Eq for SequenceSet {}
 
 impl std::fmt::Debug for SequenceSet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
