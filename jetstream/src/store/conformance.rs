@@ -1021,6 +1021,21 @@ pub(crate) fn last_expired_message_of_a_subject_becomes_a_marker(make: Maker<'_>
     assert_eq!(bench.effects(), [StoreEffect::ProposeRemoval { sequence: sequence(4) }]);
 }
 
+pub(crate) fn a_new_leader_proposes_a_marker_again(make: Maker<'_>) {
+    let second = 1_000_000_000;
+    let markers = StreamConfig { max_age: second, subject_delete_marker_ttl: second, ..config() };
+    let mut bench = Bench::new(make, markers);
+    bench.put("foo.a");
+    bench.effects();
+    bench.run(Duration::from_millis(1300));
+    let proposed = bench.effects();
+    assert!(matches!(proposed[..], [StoreEffect::Publish { .. }]), "{proposed:?}");
+    bench.store.reset_proposals();
+    // Less than the two seconds after which any proposal is repeated.
+    bench.run(Duration::from_millis(1500));
+    assert_eq!(bench.effects(), proposed);
+}
+
 pub(crate) fn schedule_is_published_and_rearmed(make: Maker<'_>) {
     let mut bench = Bench::new(make, StreamConfig { allow_msg_schedules: true, ..config() });
     let every = "NATS/1.0\r\nNats-Schedule: @every 1500ms\r\nNats-Schedule-Target: foo.out\r\n\r\n";

@@ -219,6 +219,11 @@ fn last_expired_message_of_a_subject_becomes_a_marker() {
 }
 
 #[test]
+fn a_new_leader_proposes_a_marker_again() {
+    conformance::a_new_leader_proposes_a_marker_again(&make);
+}
+
+#[test]
 fn schedule_is_published_and_rearmed() {
     conformance::schedule_is_published_and_rearmed(&make);
 }

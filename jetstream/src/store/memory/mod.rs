@@ -756,6 +756,7 @@ impl Store for MemoryStore {
     }
 
     fn reset_proposals(&mut self) {
+        self.markers.clear();
         if let Some(schedules) = &mut self.schedules {
             schedules.clear_in_flight();
         }

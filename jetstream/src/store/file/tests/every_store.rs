@@ -255,6 +255,11 @@ fn last_expired_message_of_a_subject_becomes_a_marker() {
 }
 
 #[test]
+fn a_new_leader_proposes_a_marker_again() {
+    on_every_form(conformance::a_new_leader_proposes_a_marker_again);
+}
+
+#[test]
 fn schedule_is_published_and_rearmed() {
     on_every_form(conformance::schedule_is_published_and_rearmed);
 }
