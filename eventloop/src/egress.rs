@@ -851,7 +851,7 @@ impl Egress {
     /// Requests a [`Note::Resume`] to `waiter` once this queue has drained. Returns `false` if it
     /// is closed, already drained or lagging.
     pub fn wait_for_drain(&self, waiter: &Arc<Mailbox>, token: Token) -> bool {
-        if self.lagging.load(Ordering::Relaxed) && !self.is_gated() {
+        if self.is_lagging() && !self.is_gated() {
             return false;
         }
         let mut q = self.queue.lock();
@@ -869,6 +869,11 @@ impl Egress {
     /// client that merely missed its CPU time from being closed as a slow consumer.
     pub fn mark_lagging(&self) {
         self.lagging.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether it is [marked as lagging](Self::mark_lagging) and has not drained since.
+    pub fn is_lagging(&self) -> bool {
+        self.lagging.load(Ordering::Relaxed)
     }
 
     /// A transport's write failed: the connection is broken.

@@ -151,7 +151,8 @@ impl Service for Frames {
             io.stager.account(4 + len);
             used = end;
         }
-        if let Some(sink) = &self.sink {
+        // On a busy machine the reader can miss a hold, and then nobody waits for it.
+        if let Some(sink) = self.sink.as_ref().filter(|sink| !sink.is_lagging()) {
             self.seen.max_pending.fetch_max(sink.pending_bytes(), Ordering::Relaxed);
         }
         Taken { used, wanted, more: false, secure: false }

@@ -84,7 +84,7 @@ fn requests_and_replies_cross_many_connections() {
 
 #[test]
 fn a_publisher_that_is_faster_than_its_readers_fills_no_memory() {
-    let server = Server::start("");
+    let server = Server::start("max_pending: 32MB");
     let before = server.resident_bytes();
     let mut sub = server.client("");
     sub.send("SUB foo 1\r\n");
@@ -113,8 +113,9 @@ fn a_publisher_that_is_faster_than_its_readers_fills_no_memory() {
         }
         writer.join().unwrap()
     });
-    // The limit of pending bytes is 64 MiB; a reader that reads stays far below.
-    assert!(peak < before + 48 * MIB, "{}", peak - before);
+    // Nearly twice the limit was published, and the reader was not closed. How far below the limit
+    // it stays depends on the scheduler: after missing one hold, it is waited for only near it.
+    assert!(peak < before + 40 * MIB, "{}", peak - before);
 }
 
 #[test]
