@@ -405,8 +405,12 @@ fn a_publisher_is_held_back_to_the_pace_of_a_steady_reader() {
             source.write_all(&sent).unwrap();
         }
     });
-    for _ in 0..FRAMES {
+    for n in 0..FRAMES {
         expect(&mut sink, &f);
+        // At most 50 MB/s, which is slower than the publisher.
+        if n % 5 == 0 {
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
     thread.join().unwrap();
     let max = server.seen.max_pending.load(Ordering::Relaxed);
