@@ -339,7 +339,7 @@ fn with_remote_syslog(debug: bool, trace: bool) -> (UdpSocket, Logger) {
 /// Priority and message of the next datagram.
 fn receive(daemon: &UdpSocket) -> (String, String) {
     let mut buffer = [0; 4096];
-    let length = daemon.recv(&mut buffer).expect("a datagram");
+    let length = support::uninterrupted(|| daemon.recv(&mut buffer)).expect("a datagram");
     let text = String::from_utf8(buffer[..length].to_vec()).expect("text");
     let (head, message) = text.split_once("]: ").expect("tag, pid and message");
     let tag = format!("[{}", std::process::id());

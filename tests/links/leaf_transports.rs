@@ -105,7 +105,7 @@ impl Proxy {
 fn tunnel(mut client: TcpStream, login: &str, last_seen: &Mutex<Vec<String>>) {
     let (mut head, mut byte) = (Vec::new(), [0]);
     while !head.ends_with(b"\r\n\r\n") {
-        if client.read(&mut byte).unwrap_or(0) == 0 {
+        if support::uninterrupted(|| client.read(&mut byte)).unwrap_or(0) == 0 {
             return;
         }
         head.extend_from_slice(&byte);

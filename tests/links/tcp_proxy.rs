@@ -82,7 +82,7 @@ fn carry(
     carried: &AtomicUsize,
 ) {
     let mut bytes = [0; 16 * 1024];
-    while let Ok(n @ 1..) = from.read(&mut bytes) {
+    while let Ok(n @ 1..) = support::uninterrupted(|| from.read(&mut bytes)) {
         carried.fetch_add(n, Ordering::Relaxed);
         std::thread::sleep(std::time::Duration::from_millis(delay_ms.load(Ordering::Relaxed)));
         while way.load(Ordering::Relaxed) == HOLDS {

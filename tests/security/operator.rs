@@ -750,7 +750,7 @@ fn claims_come_from_a_url() {
             let mut request = Vec::new();
             let mut chunk = [0; 1024];
             while !request.ends_with(b"\r\n\r\n") {
-                match stream.read(&mut chunk) {
+                match support::uninterrupted(|| stream.read(&mut chunk)) {
                     Ok(n) if n > 0 => request.extend_from_slice(&chunk[..n]),
                     _ => break,
                 }

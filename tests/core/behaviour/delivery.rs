@@ -102,7 +102,7 @@ fn pong_says_that_everything_before_it_can_be_read() {
         // the message of before, or the server's own PING, which then is what can be read.
         let is_late = |at: usize| {
             let mut first = [0; 1];
-            subs[at].stream.peek(&mut first).expect("a byte");
+            support::uninterrupted(|| subs[at].stream.peek(&mut first)).expect("a byte");
             &first == b"M"
         };
         late_rounds += usize::from(late.into_iter().any(is_late));

@@ -101,7 +101,7 @@ fn a_service_of_systemd_is_ready_when_it_says_so_and_stores_in_its_directory() {
     let variables = variables.each_ref().map(|(name, value)| (*name, value.as_str()));
     let server = Server::start_with_variables(&variables, "jetstream: enabled");
     let mut text = [0; 64];
-    let length = listener.recv(&mut text).expect("a message");
+    let length = support::uninterrupted(|| listener.recv(&mut text)).expect("a message");
     assert_eq!(&text[..length], b"READY=1");
     server.wait_for_log(&format!("Store Directory: \"{}/jetstream\"", directory.path().display()));
     assert!(directory.path().join("jetstream").is_dir());

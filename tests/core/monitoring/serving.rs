@@ -235,7 +235,7 @@ fn a_slow_reader_gets_a_large_document_whole() {
     let mut total = 0;
     let mut piece = [0; 4096];
     loop {
-        match slow.read(&mut piece).expect("reads") {
+        match support::uninterrupted(|| slow.read(&mut piece)).expect("reads") {
             0 => break,
             n => total += n,
         }
@@ -306,7 +306,10 @@ fn idle_connections_make_room_for_new_ones() {
         assert_eq!(m.get("/healthz").status, 200);
     }
     for gone in &mut idle[1..4] {
-        assert!(matches!(gone.read(&mut byte), Ok(0) | Err(_)), "it is closed");
+        assert!(
+            matches!(support::uninterrupted(|| gone.read(&mut byte)), Ok(0) | Err(_)),
+            "it is closed"
+        );
     }
     idle[0].read_exact(&mut byte).expect("the answer goes on");
     idle[0].write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").expect("it is still served");

@@ -265,7 +265,7 @@ fn a_reload_moves_the_log_to_a_remote_syslog() {
     server.signal("HUP");
     let mut datagram = [0; 2048];
     loop {
-        let len = daemon.recv(&mut datagram).expect("a line of the log");
+        let len = support::uninterrupted(|| daemon.recv(&mut datagram)).expect("a line of the log");
         if String::from_utf8_lossy(&datagram[..len]).contains("Reloaded server configuration") {
             break;
         }

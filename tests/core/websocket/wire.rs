@@ -68,7 +68,7 @@ impl Client {
         let mut response = Vec::new();
         while !response.ends_with(b"\r\n\r\n") {
             let mut byte = [0];
-            let n = stream.read(&mut byte).expect("an answer");
+            let n = support::uninterrupted(|| stream.read(&mut byte)).expect("an answer");
             assert_eq!(n, 1, "closed after {:?}", String::from_utf8_lossy(&response));
             response.push(byte[0]);
         }
@@ -139,7 +139,7 @@ impl Client {
     /// Reads more; `false` at the end.
     fn fill(&mut self) -> bool {
         let mut chunk = vec![0; 64 * 1024];
-        let n = match self.stream.read(&mut chunk) {
+        let n = match support::uninterrupted(|| self.stream.read(&mut chunk)) {
             Ok(n) => n,
             Err(e) if e.kind() == ErrorKind::ConnectionReset => 0,
             Err(e) if e.kind() == ErrorKind::UnexpectedEof => 0,

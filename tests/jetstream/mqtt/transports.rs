@@ -51,7 +51,7 @@ impl Read for Framed {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.payload.is_empty() && !self.ended {
             let mut chunk = vec![0; 64 * 1024];
-            let n = self.stream.read(&mut chunk)?;
+            let n = support::uninterrupted(|| self.stream.read(&mut chunk))?;
             if n == 0 {
                 return Ok(0);
             }

@@ -120,7 +120,7 @@ fn forward(from: TcpStream, mut to: TcpStream, delay: Duration, shared: &Shared)
         let mut reader = &from;
         scope.spawn(move || {
             let mut bytes = vec![0; 64 * 1024];
-            while let Ok(n @ 1..) = reader.read(&mut bytes) {
+            while let Ok(n @ 1..) = support::uninterrupted(|| reader.read(&mut bytes)) {
                 if sender.send((Instant::now() + delay, bytes[..n].to_vec())).is_err() {
                     break;
                 }

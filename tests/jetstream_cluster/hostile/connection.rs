@@ -24,7 +24,7 @@ impl Socket {
 
 impl Read for Socket {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        self.0.read(buffer).or(Ok(0))
+        support::uninterrupted(|| self.0.read(buffer)).or(Ok(0))
     }
 }
 

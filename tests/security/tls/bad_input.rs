@@ -144,7 +144,7 @@ fn a_peer_that_breaks_off_in_the_handshake_is_reported_with_both_ends() {
     let stream = open(server.address());
     let (local, peer) = (stream.peer_addr().unwrap(), stream.local_addr().unwrap());
     // What came and was not read makes the system reset the connection instead of ending it.
-    stream.peek(&mut [0]).unwrap();
+    support::uninterrupted(|| stream.peek(&mut [0])).unwrap();
     drop(stream);
     server.wait_for_log(&format!(
         "TLS handshake error: read tcp {local}->{peer}: read: connection reset by peer"
@@ -230,7 +230,7 @@ fn a_hello_may_come_byte_by_byte() {
             }
         }
         if session.is_handshaking() {
-            session.read_tls(&mut stream).unwrap();
+            support::uninterrupted(|| session.read_tls(&mut stream)).unwrap();
             session.process_new_packets().unwrap();
         }
     }
@@ -244,7 +244,7 @@ fn a_hello_may_come_byte_by_byte() {
     }
     let mut response = Vec::new();
     while !response.ends_with(b"PONG\r\n") {
-        session.read_tls(&mut stream).unwrap();
+        support::uninterrupted(|| session.read_tls(&mut stream)).unwrap();
         session.process_new_packets().unwrap();
         let mut piece = [0; 1024];
         if let Ok(n) = session.reader().read(&mut piece) {

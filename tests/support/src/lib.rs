@@ -404,6 +404,20 @@ pub fn connect_line(members: &str) -> String {
     format!("CONNECT {{\"verbose\":false,\"pedantic\":false{comma}{members}}}\r\nPING\r\n")
 }
 
+/// Repeats a read that a signal interrupted. Linux does not restart one on a socket with a timeout
+/// (`signal(7)`), and the end of any other test's server can interrupt it with `SIGCHLD`.
+///
+/// # Errors
+/// Any other error of `read`.
+pub fn uninterrupted<T>(mut read: impl FnMut() -> std::io::Result<T>) -> std::io::Result<T> {
+    loop {
+        match read() {
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}
+
 /// Polls `f` until it gives something.
 pub fn wait_until<T>(what: &str, mut f: impl FnMut() -> Option<T>) -> T {
     let until = Instant::now() + DEADLINE;
@@ -517,7 +531,7 @@ impl Wire {
     /// Reads more; `false` at the end.
     fn fill(&mut self) -> bool {
         let mut chunk = [0; 64 * 1024];
-        match self.stream.read(&mut chunk) {
+        match uninterrupted(|| self.stream.read(&mut chunk)) {
             Ok(0) => {
                 if let Some(filter) = &mut self.pings {
                     self.buffer.append(&mut filter.line);
@@ -537,7 +551,6 @@ impl Wire {
                 }
                 true
             }
-            Err(e) if e.kind() == ErrorKind::Interrupted => true,
             // A peer that closes with bytes of ours unread resets the connection.
             Err(e) if e.kind() == ErrorKind::ConnectionReset => false,
             Err(e) => panic!("read failed after {:?}: {e}", String::from_utf8_lossy(&self.buffer)),

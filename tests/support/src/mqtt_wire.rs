@@ -194,7 +194,7 @@ impl Device {
                 return Some(packet);
             }
             let mut bytes = [0; 64 * 1024];
-            match self.stream.read(&mut bytes) {
+            match crate::uninterrupted(|| self.stream.read(&mut bytes)) {
                 Ok(0) => return None,
                 Ok(n) => self.buffer.extend_from_slice(&bytes[..n]),
                 Err(e) if is_end(&e) => return None,

@@ -129,7 +129,7 @@ impl Shared {
         let mut bytes = Vec::new();
         let mut chunk = [0; 4096];
         let (method, request) = loop {
-            let n = stream.read(&mut chunk)?;
+            let n = crate::uninterrupted(|| stream.read(&mut chunk))?;
             bytes.extend_from_slice(&chunk[..n]);
             if let Some(request) = whole(&bytes) {
                 break request;

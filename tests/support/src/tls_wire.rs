@@ -168,7 +168,7 @@ impl Secure {
 
     fn fill(&mut self) -> io::Result<()> {
         let mut chunk = vec![0; 64 * 1024];
-        match self.stream.read(&mut chunk)? {
+        match crate::uninterrupted(|| self.stream.read(&mut chunk))? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             n => {
                 self.buffer.extend_from_slice(&chunk[..n]);
