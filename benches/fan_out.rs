@@ -13,7 +13,7 @@ use nats_server::base::config::options::Options;
 use nats_server::base::logging::{ConnectionKind, ConnectionLabel, Logger};
 use nats_server::base::process::allocator::Allocator;
 use nats_server::connections::worker::Worker;
-use nats_server::core::delivery::{Fanout, Message, Origin};
+use nats_server::core::delivery::{Fanout, Message, Origin, RoutedSubject};
 use nats_server::core::peers::ClientShared;
 use nats_server::core::subscription::{Destination, Subscription};
 use nats_server::server::Server;
@@ -74,8 +74,8 @@ fn deliver(setup: &Setup, fanout: &mut Fanout, stager: &mut Stager, payload_crlf
     let origin = Origin::client(1, true);
     for _ in 0..BATCH {
         let message = Message {
-            subject: b"bench.subject",
-            route: None,
+            routed: RoutedSubject(b"bench.subject"),
+            shown: None,
             reply: b"",
             far_reply: None,
             header_len: 0,

@@ -9,7 +9,7 @@ use nats_server::base::config::options::Options;
 use nats_server::base::identity::node_hash;
 use nats_server::base::logging::Logger;
 use nats_server::base::process::allocator::Allocator;
-use nats_server::core::delivery::{Fanout, Kind, Message, Origin};
+use nats_server::core::delivery::{Fanout, Kind, Message, Origin, RoutedSubject};
 use nats_server::core::internal::{Client, Inbox};
 use nats_server::server::Server;
 use std::collections::VecDeque;
@@ -39,8 +39,8 @@ fn hand_over(c: &mut Criterion) {
         let mut round = || {
             for n in 0..MESSAGES {
                 let message = Message {
-                    subject: b"bench.subject",
-                    route: None,
+                    routed: RoutedSubject(b"bench.subject"),
+                    shown: None,
                     reply: b"_INBOX.abcdefghijklm.1",
                     header_len: 0,
                     digits: None,

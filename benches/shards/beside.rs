@@ -18,7 +18,7 @@ use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, has_argument, start};
 use jetstream::api::responses::AccountLimits;
 use jetstream::shard::accounts::usage::UNTIERED;
 use jetstream::shard::{AccountSpec, shard_of_stream};
-use nats_server::core::internal::{Outgoing, Wake};
+use nats_server::core::internal::{Outgoing, SubscribeOptions, Takes, Wake};
 use nats_server::server::Server;
 use nats_server::services::jetstream::LongestStep;
 use nats_server::services::monitor::jsz::{JszOptions, RequestedDetails, jsz};
@@ -533,7 +533,8 @@ fn with_backlogs(
     bench.measure("backlog/start_account", || then_wait(start_account(server)))?;
     bulk.ask_for(&delete, "", 1)?;
 
-    let deliveries = bulk.client.subscribe(b"old", None, 3)?;
+    let options = SubscribeOptions { takes: Takes::Shown, ..SubscribeOptions::default() };
+    let deliveries = bulk.client.subscribe_as(b"old", None, 3, options)?;
     let push = |to: &str| format!(r#"{explicit},"deliver_subject":"{to}""#);
     bulk.set_consumer(&push("old"))?;
     while bulk.context.wait(Some(Instant::now() + idle.max(QUIET))) == Wake::Messages {

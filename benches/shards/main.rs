@@ -15,7 +15,9 @@ use nats_server::base::config::options::Options;
 use nats_server::base::logging::Logger;
 use nats_server::core::account::Account;
 use nats_server::core::delivery::Kind;
-use nats_server::core::internal::{Client, Context, Inbox, Outgoing, Wake};
+use nats_server::core::internal::{
+    Client, Context, Inbox, Outgoing, SubscribeOptions, Takes, Wake,
+};
 use nats_server::server::Server;
 use std::io::Write;
 use std::sync::Arc;
@@ -41,7 +43,8 @@ impl Publisher {
     fn new(server: &Server, account: &Arc<Account>, name: &str) -> Fallible<Publisher> {
         let inbox = Inbox::new();
         let client = Client::new(server.core(), Kind::JetStream, account, &inbox);
-        client.subscribe(format!("_INBOX.{name}.*").as_bytes(), None, 1)?;
+        let options = SubscribeOptions { takes: Takes::Shown, ..SubscribeOptions::default() };
+        client.subscribe_as(format!("_INBOX.{name}.*").as_bytes(), None, 1, options)?;
         let context = Context::new(server.core().clone(), inbox);
         Ok(Publisher { context, client, name: name.to_owned(), sent: 0, reply: Vec::new() })
     }

@@ -1,9 +1,12 @@
 //! Header blocks of any bytes: nothing panics or runs away, what is found lies
-//! where it says, and what was set or removed is found or gone.
+//! where it says, and an edit changes only the field that it names.
 //!
 //! The input is `<key> NUL <value> NUL <header block>`.
 
 #![no_main]
+
+#[path = "../../parser/tests/headers/reparse.rs"]
+mod reparse;
 
 use libfuzzer_sys::fuzz_target;
 use parser::headers;
@@ -34,30 +37,5 @@ fuzz_target!(|data: &[u8]| {
     if key.is_empty() || !key.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'-') {
         return;
     }
-    let mut left = header.to_vec();
-    headers::remove(&mut left, key);
-    let gone = headers::get(&left, key).is_none();
-    assert!(gone || !ends_its_lines(header), "removed");
-    let replaced = headers::replace(header, key, value);
-    assert!(replaced.ends_with(b"\r\n\r\n"));
-    let plain: Vec<u8> =
-        value.iter().map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte }).collect();
-    assert_eq!(headers::get(&replaced, key), Some(plain.trim_ascii_blanks()), "replaced");
+    reparse::check(header, key, value);
 });
-
-fn ends_its_lines(header: &[u8]) -> bool {
-    header.ends_with(b"\r\n\r\n")
-}
-
-trait TrimBlanks {
-    fn trim_ascii_blanks(&self) -> &[u8];
-}
-
-impl TrimBlanks for Vec<u8> {
-    fn trim_ascii_blanks(&self) -> &[u8] {
-        let blank = |byte: &u8| matches!(byte, b' ' | b'\t');
-        let start = self.iter().position(|byte| !blank(byte)).unwrap_or(self.len());
-        let end = self.iter().rposition(|byte| !blank(byte)).map_or(start, |last| last + 1);
-        &self[start..end]
-    }
-}

@@ -123,14 +123,7 @@ pub fn append(header: &mut Vec<u8>, name: &str, value: &str) {
 ///
 /// Line breaks in `value` would end the field: they become spaces.
 pub fn set(header: &mut Vec<u8>, name: &str, value: &str) {
-    let Some(start) = block::key_index(header, name.as_bytes()) else {
-        return append(header, name, value);
-    };
-    let mut start = start + name.len() + 1;
-    start += usize::from(header.get(start) == Some(&b' '));
-    let rest = header.get(start..).unwrap_or_default();
-    let end = start + memchr::memchr(b'\r', rest).unwrap_or(rest.len());
-    header.splice(start..end, block::on_one_line(value.as_bytes()));
+    *header = block::set(header, name.as_bytes(), value.as_bytes());
 }
 
 #[cfg(test)]

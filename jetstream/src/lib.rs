@@ -15,6 +15,7 @@ pub mod headers;
 pub mod metadata;
 mod overlaps;
 pub mod rate_limit;
+pub mod reserved;
 pub mod schedules;
 pub mod shard;
 pub mod spelling;

@@ -11,6 +11,9 @@
 //! what it can and leaves the rest alone. Keys are compared with their case
 //! unless a function says otherwise.
 //!
+//! Invariant: every reader and every edit splits a block with [`lines`], so only `CR LF` ends a line,
+//! and no edit turns other bytes into a field. A check made before an edit holds after it.
+//!
 //! An edit that leaves no field leaves an empty block; the message then has no headers.
 
 /// The version line that begins a header block.
@@ -21,82 +24,105 @@ pub const EMPTY: &[u8] = b"NATS/1.0\r\n\r\n";
 const VERSION: &[u8] = b"NATS/1.0";
 const CR_LF: &[u8] = b"\r\n";
 
-/// Offset of the first `key` that begins a line and is followed by a colon.
-///
-/// The line must be preceded by `CR LF`, so the version line is no candidate.
+/// One line of a header block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Line<'a> {
+    /// Its bytes without the line end. They may contain a bare CR or LF.
+    pub text: &'a [u8],
+    /// Whether `CR LF` follows, which only the last line can lack.
+    pub is_finished: bool,
+    start: usize,
+}
+
+impl<'a> Line<'a> {
+    /// The line that begins at `start`; `None` at the end of the block.
+    #[inline]
+    fn at(header: &'a [u8], start: usize) -> Option<Line<'a>> {
+        let rest = header.get(start..).filter(|rest| !rest.is_empty())?;
+        let finished =
+            memchr::memchr_iter(b'\n', rest).find_map(|end| rest.get(..end)?.strip_suffix(b"\r"));
+        Some(Line { text: finished.unwrap_or(rest), is_finished: finished.is_some(), start })
+    }
+
+    /// The offset of the next line.
+    #[inline]
+    fn end(&self) -> usize {
+        self.start + self.text.len() + if self.is_finished { CR_LF.len() } else { 0 }
+    }
+
+    /// The key before the first colon, and the value after it without leading spaces.
+    #[must_use]
+    #[inline]
+    pub fn field(&self) -> Option<(&'a [u8], &'a [u8])> {
+        let (key, rest) = self.text.split_at_checked(memchr::memchr(b':', self.text)?)?;
+        let mut value = rest.get(1..)?;
+        while let [b' ', rest @ ..] = value {
+            value = rest;
+        }
+        Some((key, value))
+    }
+}
+
+/// The lines after the version line, empty ones included.
+#[inline]
+pub fn lines(header: &[u8]) -> impl Iterator<Item = Line<'_>> {
+    let mut next = fields_start(header);
+    std::iter::from_fn(move || Line::at(header, next).inspect(|line| next = line.end()))
+}
+
+/// The offset of the line after the version line.
+#[inline]
+fn fields_start(header: &[u8]) -> usize {
+    if header.starts_with(VERSION_LINE) {
+        return VERSION_LINE.len();
+    }
+    Line::at(header, 0).map_or(0, |version| version.end())
+}
+
+/// Offset of the first field with this key.
 #[must_use]
 pub fn key_index(header: &[u8], key: &[u8]) -> Option<usize> {
-    find_key(header, key, <[u8]>::eq)
+    find_key(header, key, <[u8]>::eq).map(|line| line.start)
 }
 
 /// The value of the first field with this key: what follows the colon, without
 /// leading spaces, up to `CR LF` or the end of the block.
 #[must_use]
 pub fn get<'a>(header: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
-    value_at(header, key_index(header, key)?, key)
+    Some(find_key(header, key, <[u8]>::eq)?.field()?.1)
 }
 
 /// Like [`get`], ignoring the case of ASCII letters in the key.
 #[must_use]
 pub fn get_ignore_case<'a>(header: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
-    value_at(header, find_key(header, key, <[u8]>::eq_ignore_ascii_case)?, key)
+    Some(find_key(header, key, <[u8]>::eq_ignore_ascii_case)?.field()?.1)
 }
 
-fn find_key(header: &[u8], key: &[u8], same: impl Fn(&[u8], &[u8]) -> bool) -> Option<usize> {
+fn find_key<'a>(
+    header: &'a [u8],
+    key: &[u8],
+    same: impl Fn(&[u8], &[u8]) -> bool,
+) -> Option<Line<'a>> {
     if key.is_empty() {
         return None;
     }
-    // Building a searcher for the key would take longer than reading a usual header.
-    memchr::memchr_iter(b'\n', header).map(|end| end + 1).find(|&start| {
-        let colon = start + key.len();
-        header.get(colon) == Some(&b':')
-            && header.get(start..colon).is_some_and(|name| same(name, key))
-            && header.get(..start).is_some_and(|before| before.ends_with(CR_LF))
+    lines(header).find(|line| {
+        matches!(line.text.split_at_checked(key.len()), Some((name, [b':', ..])) if same(name, key))
     })
 }
 
-fn value_at<'a>(header: &'a [u8], key_at: usize, key: &[u8]) -> Option<&'a [u8]> {
-    let mut value = header.get(key_at + key.len() + 1..)?;
-    while let [b' ', rest @ ..] = value {
-        value = rest;
-    }
-    let end = find(value, CR_LF).unwrap_or(value.len());
-    value.get(..end)
-}
-
-/// The fields of a header block in order.
+/// The well-formed fields of a header block in order.
 ///
-/// Keys are given as written, values without spaces and tabs around them;
-/// fields with an empty key or value are left out. A block without the version
-/// line has no fields, and what does not parse ends the iteration.
-#[must_use]
-pub fn fields(header: &[u8]) -> Fields<'_> {
-    Fields { rest: header.strip_prefix(VERSION_LINE).unwrap_or_default() }
-}
-
-/// Iterator over the fields of a header block; see [`fields`].
-#[derive(Debug, Clone)]
-pub struct Fields<'a> {
-    rest: &'a [u8],
-}
-
-impl<'a> Iterator for Fields<'a> {
-    type Item = (&'a [u8], &'a [u8]);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            let colon = memchr::memchr(b':', self.rest)?;
-            let (key, tail) = self.rest.split_at_checked(colon)?;
-            let value = trim_start_blanks(tail.get(1..)?);
-            let end = find(value, CR_LF)?;
-            let (value, tail) = value.split_at_checked(end)?;
-            self.rest = tail.get(CR_LF.len()..)?;
-            let value = trim_end_blanks(value);
-            if !key.is_empty() && !value.is_empty() {
-                return Some((key, value));
-            }
-        }
-    }
+/// Keys are given as written, values without spaces and tabs around them. Fields with an empty key
+/// or value, or without a line end, are left out. A block without [`VERSION_LINE`] has no fields.
+#[inline]
+pub fn fields(header: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let header = if header.starts_with(VERSION_LINE) { header } else { &[] };
+    lines(header).filter_map(|line| {
+        let (key, value) = line.field()?;
+        let value = trim_end_blanks(trim_start_blanks(value));
+        (line.is_finished && !key.is_empty() && !value.is_empty()).then_some((key, value))
+    })
 }
 
 /// Status of a message that carries one in its version line, such as
@@ -112,7 +138,7 @@ pub struct Status<'a> {
 /// The status in the version line, if there is one.
 #[must_use]
 pub fn status(header: &[u8]) -> Option<Status<'_>> {
-    let line = header.get(..find(header, CR_LF)?)?;
+    let line = Line::at(header, 0).filter(|line| line.is_finished)?.text;
     let text = trim_start_blanks(line.strip_prefix(VERSION)?.strip_prefix(b" ")?);
     let (code, description) = text.split_at_checked(3)?;
     if !description.is_empty() && !description.starts_with(b" ") {
@@ -125,24 +151,19 @@ pub fn status(header: &[u8]) -> Option<Status<'_>> {
 /// Replaces the value of the first field with this key, or else appends the
 /// field.
 ///
-/// A single space after the colon stays. A field whose line does not end is left as it is. An empty
-/// block becomes the bare field, without version line.
+/// A single space after the colon stays. Line ends in the value become spaces.
 #[must_use]
 pub fn set(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
-    if let Some(key_at) = key_index(header, key) {
-        let mut value_start = key_at + key.len() + 1;
-        if header.get(value_start) == Some(&b' ') {
-            value_start += 1;
+    let mut block = header.to_vec();
+    match find_key(header, key, <[u8]>::eq) {
+        Some(line) => {
+            let has_space = line.text.get(key.len() + 1) == Some(&b' ');
+            let start = line.start + key.len() + 1 + usize::from(has_space);
+            block.splice(start..line.start + line.text.len(), on_one_line(value));
         }
-        let old = header.get(value_start..).unwrap_or_default();
-        let Some(old_len) = memchr::memchr(b'\r', old) else { return header.to_vec() };
-        let (before, after) = (header.get(..value_start), old.get(old_len..));
-        return [before.unwrap_or_default(), value, after.unwrap_or_default()].concat();
+        None => append(&mut block, key, value),
     }
-    match header.strip_suffix(CR_LF) {
-        Some(open) => [open, key, b": ", value, CR_LF, CR_LF].concat(),
-        None => [header, key, b": ", value, CR_LF].concat(),
-    }
+    block
 }
 
 /// Like [`set`], but leaves no second field with this key for another reader to find.
@@ -155,19 +176,21 @@ pub fn set_unique(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
 /// Removes every field with this key, in any case, and appends one with the new value.
 ///
 /// Servers state a requester's identity this way, so every reader must find the new field and no
-/// other, however malformed the block was: all lines get `CR LF`, and empty lines and an unfinished
-/// last one are dropped.
+/// other, however malformed the block was. Some client libraries end a line at a bare LF, so that
+/// and a bare CR become spaces. Empty lines and an unfinished last one are dropped.
 #[must_use]
 pub fn replace(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
+    let is_kept = |line: &Line<'_>| {
+        let name = line.field().map_or(line.text, |(name, _)| name);
+        line.is_finished && !line.text.is_empty() && !name.trim_ascii().eq_ignore_ascii_case(key)
+    };
+    let version = Line::at(header, 0).filter(is_kept).map_or(VERSION, |line| line.text);
+
     let mut open = Vec::with_capacity(header.len() + EMPTY.len() + key.len() + value.len() + 4);
-    for line in header.split_inclusive(|byte| *byte == b'\n') {
-        let Some(line) = line.strip_suffix(b"\n") else { break };
-        let line = line.strip_suffix(b"\r").unwrap_or(line);
-        let name = line.split(|byte| *byte == b':').next().unwrap_or_default();
-        if !line.is_empty() && !name.trim_ascii().eq_ignore_ascii_case(key) {
-            open.extend_from_slice(line);
-            open.extend_from_slice(CR_LF);
-        }
+    for text in std::iter::once(version).chain(lines(header).filter(is_kept).map(|line| line.text))
+    {
+        open.extend(on_one_line(text));
+        open.extend_from_slice(CR_LF);
     }
     open.extend_from_slice(CR_LF);
     append(&mut open, key, value);
@@ -186,16 +209,27 @@ pub fn select(header: &[u8], keys: &[&str]) -> Vec<u8> {
     block
 }
 
+/// Prepares a block for more lines: removes its last line if that is empty or unfinished, and starts
+/// an empty block. The caller ends the block with `CR LF`.
+pub fn reopen(header: &mut Vec<u8>) {
+    let kept = if header.ends_with(b"\r\n\r\n") {
+        header.len() - CR_LF.len()
+    } else {
+        lines(header)
+            .last()
+            .map_or(0, |last| if last.is_finished { last.end() } else { last.start })
+    };
+    header.truncate(kept);
+    if header.is_empty() {
+        header.extend_from_slice(VERSION_LINE);
+    }
+}
+
 /// Adds a field at the end, whether or not the key is there already. An empty block is started.
 ///
 /// The value cannot break out of its line: it is trimmed, and line ends in it become spaces.
 pub fn append(header: &mut Vec<u8>, key: &[u8], mut value: &[u8]) {
-    if header.len() > CR_LF.len() {
-        header.truncate(header.len() - CR_LF.len());
-    } else {
-        header.clear();
-        header.extend_from_slice(VERSION_LINE);
-    }
+    reopen(header);
     while let [b' ' | b'\t' | b'\r' | b'\n', rest @ ..]
     | [rest @ .., b' ' | b'\t' | b'\r' | b'\n'] = value
     {
@@ -208,7 +242,7 @@ pub fn append(header: &mut Vec<u8>, key: &[u8], mut value: &[u8]) {
 }
 
 /// The bytes of a value, with spaces for the line ends that would end its field.
-pub fn on_one_line(value: &[u8]) -> impl Iterator<Item = u8> {
+fn on_one_line(value: &[u8]) -> impl Iterator<Item = u8> {
     value.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte })
 }
 
@@ -220,25 +254,26 @@ pub fn remove(header: &mut Vec<u8>, key: &[u8]) -> usize {
 /// Removes every line that begins with this prefix, in one pass. Returns how many bytes it moved
 /// between those lines.
 pub fn remove_prefixed(header: &mut Vec<u8>, prefix: &[u8]) -> usize {
-    let finder = memchr::memmem::Finder::new(prefix);
-    // Bytes before `kept` are final, and bytes from `rest` on are not moved yet.
-    let (mut kept, mut rest, mut search) = (0, 0, 0);
-    // An empty prefix would be found at the same place for ever.
-    while !prefix.is_empty()
-        && let Some(found) = header.get(search..).and_then(|text| finder.find(text))
-    {
-        let start = search + found;
-        search = start + prefix.len();
-        let Some(([.., b'\n'], line)) = header.split_at_checked(start) else { continue };
-        let Some(end) = find(line, CR_LF) else { break };
-        header.copy_within(rest..start, kept);
-        kept += start - rest;
-        rest = start + end + CR_LF.len();
-        search = rest;
+    if prefix.is_empty() {
+        return 0;
     }
+
+    // Bytes before `kept` are final, and bytes from `rest` on are not moved yet.
+    let (mut kept, mut rest) = (0, 0);
+    let mut next = fields_start(header);
+    while let Some(line) = Line::at(header, next) {
+        let start = line.start;
+        next = line.end();
+        if line.text.starts_with(prefix) {
+            header.copy_within(rest..start, kept);
+            kept += start - rest;
+            rest = next;
+        }
+    }
+
     if rest > 0 {
         header.drain(kept..rest);
-        if header.len() <= EMPTY.len() {
+        if EMPTY.starts_with(header) {
             header.clear();
         }
     }
@@ -248,14 +283,12 @@ pub fn remove_prefixed(header: &mut Vec<u8>, prefix: &[u8]) -> usize {
 /// The block without status and description in its version line. `None` when there is no status.
 #[must_use]
 pub fn without_status(header: &[u8]) -> Option<Vec<u8>> {
-    let status = header.strip_prefix(VERSION)?;
-    let rest = status.get(memchr::memchr(b'\r', status).filter(|len| *len > 0)?..)?;
-    let has_fields = VERSION.len() + rest.len() > EMPTY.len();
-    Some(if has_fields { [VERSION, rest].concat() } else { Vec::new() })
-}
-
-fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
-    memchr::memmem::find(haystack, needle)
+    if !header.starts_with(VERSION) || header.starts_with(VERSION_LINE) {
+        return None;
+    }
+    let version = Line::at(header, 0).filter(|line| line.is_finished)?;
+    let rest = header.get(version.end()..)?;
+    Some(if CR_LF.starts_with(rest) { Vec::new() } else { [VERSION_LINE, rest].concat() })
 }
 
 fn trim_start_blanks(mut bytes: &[u8]) -> &[u8] {
@@ -382,8 +415,9 @@ mod tests {
             ("NATS/1.0\r\nk: longer value\r\n\r\n", "NATS/1.0\r\nk: new\r\n\r\n"),
             ("NATS/1.0\r\nk: 1\r\nk: 2\r\n\r\n", "NATS/1.0\r\nk: new\r\nk: 2\r\n\r\n"),
             ("NATS/1.0\r\nkk: 1\r\n\r\n", "NATS/1.0\r\nkk: 1\r\nk: new\r\n\r\n"),
-            ("NATS/1.0\r\nk: no end", "NATS/1.0\r\nk: no end"),
-            ("", "k: new\r\n"),
+            ("NATS/1.0\r\nk: no end", "NATS/1.0\r\nk: new"),
+            ("NATS/1.0\r\nk: 1\r2\r\n\r\n", "NATS/1.0\r\nk: new\r\n\r\n"),
+            ("", "NATS/1.0\r\nk: new\r\n\r\n"),
         ] {
             assert_eq!(text(set(header.as_bytes(), b"k", b"new")), expected, "{header:?}");
         }
@@ -396,7 +430,7 @@ mod tests {
             ("NATS/1.0\r\n\r\n", "NATS/1.0\r\nk: v\r\n\r\n"),
             ("NATS/1.0\r\nk: 1\r\n\r\n", "NATS/1.0\r\nk: v\r\n\r\n"),
             ("NATS/1.0\r\na: no end", "NATS/1.0\r\nk: v\r\n\r\n"),
-            ("NATS/1.0\r\na: 1\nK : 2\r\n\r\n\r\n", "NATS/1.0\r\na: 1\r\nk: v\r\n\r\n"),
+            ("NATS/1.0\r\na: 1\nK : 2\r\n\r\n\r\n", "NATS/1.0\r\na: 1 K : 2\r\nk: v\r\n\r\n"),
             ("NATS/1.0\r\nk: 1\r\na: 2\r\nk: 3\r\n\r\n", "NATS/1.0\r\na: 2\r\nk: v\r\n\r\n"),
         ] {
             assert_eq!(text(replace(header.as_bytes(), b"k", b"v")), expected, "{header:?}");
@@ -425,7 +459,7 @@ mod tests {
             ("NATS/1.0\r\na: 1\r\nb: 2\r\n\r\n", Some("NATS/1.0\r\nb: 2\r\n\r\n")),
             ("NATS/1.0\r\na: 1\r\nb: 2\r\na: 3\r\n\r\n", Some("NATS/1.0\r\nb: 2\r\n\r\n")),
             ("NATS/1.0\r\nab: 1\r\nba: 2\r\n\r\n", Some("NATS/1.0\r\nab: 1\r\nba: 2\r\n\r\n")),
-            ("NATS/1.0\r\nb: 2\r\na: no end", Some("NATS/1.0\r\nb: 2\r\na: no end")),
+            ("NATS/1.0\r\nb: 2\r\na: no end", Some("NATS/1.0\r\nb: 2\r\n")),
             ("NATS/1.0\r\n\r\n", Some("NATS/1.0\r\n\r\n")),
         ] {
             let left = edited(header, |block| remove(block, b"a"));
@@ -439,7 +473,7 @@ mod tests {
             ("NATS/1.0\r\nX-a: 1\r\nX-b: 2\r\n\r\n", None),
             ("NATS/1.0\r\nX-a: 1\r\nY: 2\r\nX-b: 3\r\n\r\n", Some("NATS/1.0\r\nY: 2\r\n\r\n")),
             ("NATS/1.0\r\nY: X-\r\nZX-: 1\r\n\r\n", Some("NATS/1.0\r\nY: X-\r\nZX-: 1\r\n\r\n")),
-            ("NATS/1.0\r\nY: 1\r\nX-no end", Some("NATS/1.0\r\nY: 1\r\nX-no end")),
+            ("NATS/1.0\r\nY: 1\r\nX-no end", Some("NATS/1.0\r\nY: 1\r\n")),
         ] {
             let left = edited(header, |block| remove_prefixed(block, b"X-"));
             assert_eq!(left.as_deref(), expected, "{header:?}");

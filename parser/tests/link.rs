@@ -346,6 +346,32 @@ fn only_command<'a>(bytes: &'a [u8], rules: &Rules) -> Op<'a> {
     op
 }
 
+#[test]
+fn a_tail_is_written_only_if_it_is_the_rest_of_the_checked_line() {
+    for (reply, header_len, tail, is_written) in [
+        ("", 0, "2", true),
+        ("r", 0, "r 2", true),
+        ("r", 1, "r 1 2", true),
+        ("r", 0, "r 1 2", false),
+        ("r", 0, "x 2", false),
+        ("", 0, "r 2", false),
+        ("r", 0, "r 000000002", false),
+        ("r", 0, "_GR_.aaaaaa.bbbbbb.r 2", false),
+    ] {
+        let reply = reply.as_bytes();
+        let line = MessageLine { subject: b"s", reply, header_len, size: 2, ..Default::default() };
+        let checked = line.check(MAX_LINE_BYTES).expect("valid");
+        let (mut out, mut expected) = (Vec::new(), Vec::new());
+        if is_written {
+            checked.write(&mut expected);
+            expected.extend(b"hi\r\n");
+        }
+        let tail = format!("{tail}\r\nhi\r\n");
+        assert_eq!(checked.write_with_tail(&mut out, tail.as_bytes()), is_written, "{tail}");
+        assert_eq!(out, expected);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { max_global_rejects: 10_000, ..ProptestConfig::with_cases(1000) })]
 

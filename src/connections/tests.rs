@@ -361,7 +361,8 @@ mod full_inboxes {
     fn rig_with_shard(config: &str) -> (Rig, Arc<Inbox>) {
         let (rig, inbox) = (Rig::new(config), Inbox::with_priority());
         let shard = rig.internal_client(&inbox);
-        let stream = SubscribeOptions { stores: true, ..SubscribeOptions::default() };
+        let stream =
+            SubscribeOptions { takes: internal::Takes::Stored, ..SubscribeOptions::default() };
         let raft = SubscribeOptions { has_priority: true, ..SubscribeOptions::default() };
         shard.subscribe_as(b"orders", None, 1, stream).expect("subscribes");
         shard.subscribe_as(b"raft", None, 2, raft).expect("subscribes");

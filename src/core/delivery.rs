@@ -14,8 +14,10 @@ mod links;
 mod overflow;
 mod owned;
 mod replies;
+mod subjects;
 
 pub use owned::OwnedMessage;
+pub use subjects::{RoutedSubject, ShownSubject};
 
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::internal::{Endpoint, NotTaken};
@@ -133,11 +135,10 @@ impl Origin<'_> {
 
 /// A message being delivered.
 pub struct Message<'a> {
-    /// Subject shown to the receivers.
-    pub subject: &'a [u8],
-    /// The subject used for matching, if it differs from the one shown, as for JetStream
-    /// deliveries.
-    pub route: Option<&'a [u8]>,
+    /// The subject that finds its receivers.
+    pub routed: RoutedSubject<'a>,
+    /// For a JetStream delivery: the subject of the stored message, if that differs.
+    pub shown: Option<ShownSubject<'a>>,
     /// Reply subject, or empty.
     pub reply: &'a [u8],
     /// The reply subject to send to other servers of the cluster, if it differs.
@@ -197,28 +198,12 @@ impl<'a> Message<'a> {
         self.payload_crlf.get(..self.header_len).unwrap_or_default()
     }
 
-    /// The subject used for matching.
-    #[inline]
-    pub fn routed_by(&self) -> &'a [u8] {
-        self.route.unwrap_or(self.subject)
-    }
-
-    /// Returns the message rerouted to `subject`. Receivers see that subject too, unless the
-    /// message already has a separate shown subject.
-    #[must_use]
-    pub fn routed_to(&self, subject: &'a [u8]) -> Message<'a> {
-        match self.route {
-            Some(_) => Message { route: Some(subject), ..*self },
-            None => Message { subject, ..*self },
-        }
-    }
-
     /// A message without headers and reply subject. `payload_crlf` is its body with the line end.
     #[inline]
     pub fn plain(subject: &'a [u8], payload_crlf: &'a [u8]) -> Message<'a> {
         Message {
-            subject,
-            route: None,
+            routed: RoutedSubject(subject),
+            shown: None,
             reply: b"",
             far_reply: None,
             header_len: 0,
@@ -746,7 +731,7 @@ impl Fanout {
         }
         let traits = client.traits();
         if traits.holds_denied()
-            && !client.passes_screen(message.subject, sub.queue().unwrap_or_default())
+            && !client.passes_screen(message.shown_as(), sub.queue().unwrap_or_default())
         {
             return false;
         }
@@ -795,7 +780,8 @@ impl Fanout {
         let queue = sub.queue().unwrap_or_default();
         let undelivered = if !origin.echo && client.cid == origin.id {
             Some(Undelivered::NoEcho)
-        } else if client.traits().holds_denied() && !client.passes_screen(message.subject, queue) {
+        } else if client.traits().holds_denied() && !client.passes_screen(message.shown_as(), queue)
+        {
             Some(Undelivered::Denied)
         } else if sub.is_closed() {
             Some(Undelivered::Closed)

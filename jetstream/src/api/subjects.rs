@@ -106,7 +106,11 @@ pub enum ConsumerCall {
 impl<'a> Call<'a> {
     /// Reads a subject that starts with [`PREFIX`]; `None` for one nobody serves.
     pub fn parse(subject: &'a str) -> Option<Call<'a>> {
-        let rest = subject.strip_prefix(PREFIX)?;
+        Call::parse_after_prefix(subject.strip_prefix(PREFIX)?)
+    }
+
+    /// Reads the part of a subject that follows [`PREFIX`] or the prefix of a domain.
+    pub fn parse_after_prefix(rest: &'a str) -> Option<Call<'a>> {
         let tokens: Vec<&str> = rest.split('.').collect();
         let stream = |stream, call| Some(Call::Stream { stream, call });
         let consumer = |stream, consumer, call| Some(Call::Consumer { stream, consumer, call });

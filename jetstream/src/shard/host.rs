@@ -12,6 +12,13 @@ pub struct ClientId(pub u64);
 impl ClientId {
     /// The API and the advisories of an account.
     pub const API: ClientId = ClientId(0);
+    /// Set in the ids of RAFT groups.
+    pub(super) const GROUP_BIT: u64 = 1 << 63;
+
+    /// Whether it is the client of a RAFT group, which alone may publish RAFT messages.
+    pub fn is_group(self) -> bool {
+        self.0 & ClientId::GROUP_BIT != 0
+    }
 }
 
 /// What a subscription is for. The driver passes it with each message to

@@ -51,7 +51,7 @@ impl StreamId {
 impl GroupId {
     /// The group's internal client.
     pub fn client(self) -> ClientId {
-        ClientId(self.0)
+        ClientId(self.0 | ClientId::GROUP_BIT)
     }
 
     /// The lowest id above this one, for cursors.

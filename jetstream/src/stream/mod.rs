@@ -228,7 +228,9 @@ impl Stream {
     /// other slow work. If [`awaited`](Stream::awaited) then returns a job, the driver must run it
     /// and call [`next_step`](Stream::next_step) before any other method.
     pub fn start_publish(&mut self, mut message: Inbound, now: Timestamp) -> Published {
-        if let Some(header) = headers::without_status(&message.header) {
+        if let Some(mut header) = headers::without_status(&message.header) {
+            // A message with a status is not traced, so nobody has checked this destination.
+            headers::remove(&mut header, "Nats-Trace-Dest");
             message.header = header.into();
         }
         let published = match self.replica {

@@ -50,30 +50,15 @@ fields! {
     request_info = headers::REQUEST_INFO;
 }
 
-const CRLF: &[u8] = b"\r\n";
-
-/// Where the first line break is.
-fn find_line_break(text: &[u8]) -> Option<usize> {
-    memchr::memchr_iter(b'\r', text).find(|at| text.get(at + 1) == Some(&b'\n'))
-}
-
 impl<'a> PublishHeaders<'a> {
     /// The fields of a header block; none of an empty one.
     pub(super) fn parse(header: &'a [u8]) -> Self {
         let mut fields = PublishHeaders::default();
-        let Some(first) = find_line_break(header) else { return fields };
-        let mut rest = header.get(first + CRLF.len()..).unwrap_or_default();
-        while !rest.is_empty() {
-            let end = find_line_break(rest).unwrap_or(rest.len());
-            let (line, tail) = rest.split_at(end);
-            rest = tail.get(CRLF.len()..).unwrap_or_default();
-            if !line.starts_with(b"Nats-") {
-                continue;
-            }
-            if let Some(colon) = memchr::memchr(b':', line) {
-                let (name, value) = (&line[..colon], &line[colon + 1..]);
-                let spaces = value.iter().take_while(|byte| **byte == b' ').count();
-                fields.put(name, &value[spaces..]);
+        for line in parser::headers::lines(header) {
+            if line.text.starts_with(b"Nats-")
+                && let Some((name, value)) = line.field()
+            {
+                fields.put(name, value);
             }
         }
         fields

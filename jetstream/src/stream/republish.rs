@@ -6,6 +6,7 @@ use super::message::Outbound;
 use crate::config::{RePublish, StreamConfig};
 use crate::headers;
 use crate::quote::quote;
+use crate::reserved::Sender;
 use crate::store::Stored;
 use crate::store::filter::SubjectFilter;
 use crate::types::StreamSequence;
@@ -46,7 +47,7 @@ impl Stream {
             }
             other => other.ok()?,
         };
-        if !is_valid_publish_subject(&destination) {
+        if !is_valid_publish_subject(&destination) || !Sender::Client.may_publish(&destination) {
             self.warn(format!(
                 "Stream '{} > {}' suppressing republish with invalid subject {}",
                 self.context.account,
@@ -88,12 +89,9 @@ impl Stream {
 
 /// A header block without its last line, so that fields can be added.
 pub(super) fn open_block(header: &[u8], room: usize) -> Vec<u8> {
-    const EMPTY: &[u8] = b"NATS/1.0\r\n";
-    let mut block = Vec::with_capacity(header.len() + EMPTY.len() + room);
-    match header.strip_suffix(b"\r\n") {
-        Some(open) if !open.is_empty() => block.extend_from_slice(open),
-        _ => block.extend_from_slice(EMPTY),
-    }
+    let mut block = Vec::with_capacity(header.len() + parser::headers::EMPTY.len() + room);
+    block.extend_from_slice(header);
+    parser::headers::reopen(&mut block);
     block
 }
 

@@ -165,10 +165,33 @@ impl CheckedLine<'_> {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Appends the line up to the blank after the subject, for a caller that has the rest of the
-    /// message in one piece: see [`crate::line::tail`].
+    /// Appends the whole message, for a caller that has all that follows the subject in one piece:
+    /// see [`crate::line::tail`]. Returns `false` and appends nothing unless `tail` has this line's
+    /// reply subject, and exactly the length of the rest.
+    #[must_use]
     #[inline(always)]
-    pub fn write_head(self, out: &mut Vec<u8>) {
+    pub fn write_with_tail(self, out: &mut Vec<u8>, tail: &[u8]) -> bool {
+        let MessageLine { origin, reply, queues, header_len, size, .. } = *self.0;
+        let digits = |number: usize| (number as u32).checked_ilog10().unwrap_or(0) as usize + 1;
+        let header_size = if header_len > 0 { digits(header_len) + 1 } else { 0 };
+        let expected = header_size + digits(size) + size + b"\r\n\r\n".len();
+        let sizes = match reply {
+            [] => Some(tail),
+            _ => tail.strip_prefix(reply).and_then(|rest| rest.strip_prefix(b" ")),
+        };
+
+        let is_same =
+            sizes.map(<[u8]>::len) == Some(expected) && origin.is_empty() && queues.is_empty();
+        if is_same {
+            self.write_head(out);
+            out.extend_from_slice(tail);
+        }
+        is_same
+    }
+
+    /// Appends the line up to the blank after the subject.
+    #[inline(always)]
+    fn write_head(self, out: &mut Vec<u8>) {
         let MessageLine { leaf, origin, account, subject, header_len, .. } = *self.0;
         out.extend_from_slice(match (origin.is_empty(), header_len > 0, leaf) {
             (false, ..) | (_, false, true) => b"LMSG ",

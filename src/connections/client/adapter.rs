@@ -76,9 +76,7 @@ impl Client {
     /// Whether its user may publish to that subject. Logs a violation if not.
     #[inline]
     pub(crate) fn may_publish(&mut self, subject: &[u8]) -> bool {
-        let reserved =
-            matches!(subject.first(), Some(b'_' | b'$')) && self.is_reserved_subject(subject);
-        let allowed = !reserved
+        let allowed = !self.is_reserved_subject(subject)
             && match &mut self.permissions {
                 Some(check) => check.allows(&self.shared, subject),
                 None => true,

@@ -28,7 +28,7 @@ use crate::core::auth::login::Login;
 use crate::core::auth::permission_cache::PermissionCache;
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::read_permissions::{Published, confine_to_bucket};
-use crate::core::delivery::{CachedMatch, Fanout, Kind, Message, Origin};
+use crate::core::delivery::{CachedMatch, Fanout, Kind, Message, Origin, RoutedSubject};
 use crate::core::message_trace::trigger::may_request;
 use crate::core::peers::ClientShared;
 use crate::core::server::Settings;
@@ -37,8 +37,8 @@ use ::sublist::Subscription as _;
 use ::sublist::subject::is_valid_literal_subject;
 use bytes::Bytes;
 use eventloop::{Cause, CloseReason, DeadlineAction, Input, Io, Recovery, Stall, Taken};
-use jetstream::api::subjects::is_dead_letter_reply;
 use jetstream::rate_limit::MIN_CREDITED_BYTES;
+use jetstream::reserved::Sender;
 use parser::client::{Limits, Op, ParseError, Parser, Pub};
 use parser::compat::duration::GoDuration;
 use parser::compat::quote::{quote, quote_bytes};
@@ -751,7 +751,7 @@ impl Client {
         if trace {
             self.shared.trace_payload(Direction::Inbound, p.payload, p.header_len as usize);
         }
-        if matches!(p.subject.first(), Some(b'_' | b'$')) && self.is_reserved_subject(p.subject) {
+        if self.is_reserved_subject(p.subject) {
             self.publish_violation(io, p.subject);
             return Err(Refused::Subject);
         }
@@ -772,7 +772,7 @@ impl Client {
             self.refuse_request(io, p.subject, p.reply, &refusal);
             return Err(Refused::Subject);
         }
-        if matches!(p.reply.first(), Some(b'_' | b'$')) && is_reserved_reply(p.reply) {
+        if self.is_reserved_reply(p.reply) {
             self.reply_violation(io, p.reply);
             return Err(Refused::Reply);
         }
@@ -811,8 +811,8 @@ impl Client {
             return;
         }
         let message = Message {
-            subject: p.subject,
-            route: None,
+            routed: RoutedSubject(p.subject),
+            shown: None,
             reply: p.reply,
             far_reply: None,
             header_len: p.header_len as usize,
@@ -872,11 +872,21 @@ impl Client {
         self.shared.error(format_args!("Publish Violation - Reply {reply}"));
     }
 
+    /// Whether this is an internal subject that the client may not publish to.
+    #[inline(always)]
     fn is_reserved_subject(&self, subject: &[u8]) -> bool {
-        (subject.len() > 5 && subject.starts_with(b"_GR_."))
-            || is_dead_letter_reply(subject)
-            || (subject.starts_with(b"$NRG.")
-                && !self.shared.server.is_system_account(&self.account))
+        !Sender::Client.may_publish(subject) && !self.sender().may_publish(subject)
+    }
+
+    /// Whether this is an internal subject that the client may not use as a reply subject.
+    #[inline(always)]
+    pub(super) fn is_reserved_reply(&self, reply: &[u8]) -> bool {
+        !Sender::Client.may_use_reply(reply) && !self.sender().may_use_reply(reply)
+    }
+
+    #[cold]
+    fn sender(&self) -> Sender {
+        self.shared.server.client_sender(&self.account)
     }
 
     #[cold]
@@ -1034,14 +1044,6 @@ fn effective_limit(a: i64, b: i64) -> i64 {
         (_, true) => a,
         _ => a.min(b),
     }
-}
-
-/// Whether only servers may use this reply subject.
-pub(super) fn is_reserved_reply(reply: &[u8]) -> bool {
-    reply.starts_with(b"_R_.")
-        || is_dead_letter_reply(reply)
-        || (reply.len() > 8 && reply.starts_with(b"$JS.ACK."))
-        || (reply.len() > 5 && reply.starts_with(b"_GR_."))
 }
 
 /// What follows the subject id in `MSG`, if the input has it in one piece exactly as it is sent:

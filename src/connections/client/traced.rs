@@ -164,11 +164,7 @@ impl Client {
 
     /// Whether the user may publish a trace to that subject.
     fn may_publish_trace(&mut self, to: &[u8]) -> bool {
-        if to.starts_with(b"_GR_.") || to.starts_with(b"$GR.") {
-            return false;
-        }
-        let server = &self.shared.server;
-        if to.starts_with(b"$NRG.") && !server.is_system_account(&self.account) {
+        if self.is_reserved_subject(to) || to.starts_with(b"$GR.") {
             return false;
         }
         self.permissions.as_mut().is_none_or(|check| check.allows(&self.shared, to))

@@ -91,16 +91,16 @@ pub(super) fn for_delivery<'a>(
     has_queues: bool,
     split_reply: impl FnOnce(&'a [u8]) -> (&'a [u8], Option<&'a [u8]>),
 ) -> delivery::Message<'a> {
-    let (subject, route, reply) = match shown_subject(message.reply) {
-        None => (message.subject, None, message.reply),
-        // A JetStream delivery is routed by its deliver subject but shows the original subject.
-        Some((reply, subject)) => (subject, Some(message.subject), reply),
+    // A JetStream delivery is routed by its deliver subject but shows the original subject.
+    let (reply, shown) = match shown_subject(message.reply) {
+        None => (message.reply, None),
+        Some((reply, subject)) => (reply, Some(delivery::ShownSubject(subject))),
     };
     let (reply, far_reply) = split_reply(reply);
-    let plain = !has_queues && route.is_none() && far_reply.is_none();
+    let plain = !has_queues && reply.len() == message.reply.len();
     delivery::Message {
-        subject,
-        route,
+        routed: delivery::RoutedSubject(message.subject),
+        shown,
         reply,
         far_reply,
         header_len: message.header_len as usize,

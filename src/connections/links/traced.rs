@@ -54,9 +54,8 @@ impl LinkState {
             && memchr::memmem::find(header, jetstream::headers::REQUEST_INFO.as_bytes()).is_some();
         let allowed = |to: &str| {
             let to = to.as_bytes();
-            !to.starts_with(b"_GR_.")
+            server.client_sender(account).may_publish(to)
                 && !to.starts_with(b"$GR.")
-                && (!to.starts_with(b"$NRG.") || server.is_system_account(account))
                 && (!is_relayed || to.starts_with(b"_R_."))
                 && may_publish(to)
         };
@@ -88,8 +87,8 @@ impl LinkState {
             }
             Begun::Traced(tracer) => tracer,
         };
-        if original != message.subject {
-            tracer.mapped(message.subject);
+        if original != message.shown_as() {
+            tracer.mapped(message.shown_as());
         }
         fanout.tracer = Some(tracer);
         fanout.deliver(io.stager, account, origin, message, share);

@@ -21,7 +21,7 @@ use super::sessions::{DelayedWill, Prepared};
 use super::sparkplug::{self, Certificate, KEPT_SUBJECT, KEPT_TOPIC};
 use super::trace;
 use crate::base::closed::ClosedState;
-use crate::connections::client::{Client, is_reserved_reply};
+use crate::connections::client::Client;
 use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
 use crate::core::auth::read_permissions;
 use crate::core::delivery::{Message, Origin};
@@ -412,7 +412,7 @@ impl Connection {
         let header = message.get(..header_len).unwrap_or_default();
         let checked = read_permissions::Published { subject, reply, header, body: payload };
         if !self.client.may_publish(subject)
-            || is_reserved_reply(reply)
+            || self.client.is_reserved_reply(reply)
             || self.client.check_request(checked).is_err()
         {
             return false;
@@ -908,7 +908,7 @@ impl Connection {
         let reply = will.reply.as_deref().unwrap_or_default().as_bytes();
         let checked = read_permissions::Published { subject, reply, header: &header, body };
         if !self.client.may_publish(subject)
-            || is_reserved_reply(reply)
+            || self.client.is_reserved_reply(reply)
             || self.client.check_request(checked).is_err()
         {
             return None;

@@ -325,7 +325,7 @@ fn live(
     if fanout.drop_when_gated && client.egress.is_gated() {
         return false;
     }
-    if filter.reserved && message.subject.first() == Some(&b'$') {
+    if filter.reserved && message.shown_as().first() == Some(&b'$') {
         return false;
     }
     // Deliveries of ordinary JetStream consumers are not meant for MQTT subscriptions.
@@ -333,7 +333,7 @@ fn live(
         return false;
     }
     let queue = sub.queue().unwrap_or_default();
-    if client.traits().holds_denied() && !client.passes_screen(message.subject, queue) {
+    if client.traits().holds_denied() && !client.passes_screen(message.shown_as(), queue) {
         return false;
     }
     let (header, payload) = parts(message);
@@ -349,12 +349,12 @@ fn live(
     if origin.id == client.cid && filter.has(NO_LOCAL) {
         return false;
     }
-    let certificate = sparkplug::certificate(message.subject);
+    let certificate = sparkplug::certificate(message.shown_as());
     let renewed = (certificate == Some(Certificate::Death))
         .then(|| Bytes::from(sparkplug::with_time(payload, now_millis())));
     let payload = renewed.as_deref().unwrap_or(payload);
     let packet = Outgoing {
-        subject: message.subject,
+        subject: message.shown_as(),
         qos: QoS::AtMostOnce,
         retain: certificate == Some(Certificate::KeptBirth)
             || (retained && filter.has(RETAIN_AS_PUBLISHED)),
@@ -366,7 +366,7 @@ fn live(
         expiry: message::expires_at(header, 0).map(|at| message::seconds_left(at, 0)),
     };
     if filter.is_new.load(Ordering::Acquire)
-        && session.held(retained.then_some(message.subject), |out| {
+        && session.held(retained.then_some(message.shown_as()), |out| {
             if packet.put(session, out, payload.len()).is_some() {
                 out.extend_from_slice(payload);
             }
@@ -480,7 +480,7 @@ impl Consumed<'_> {
         share: Share<'_>,
     ) -> bool {
         let Consumed { session, filter, consumer, group } = *self;
-        let Some(subject) = message.subject.strip_prefix(MESSAGES_PREFIX.as_bytes()) else {
+        let Some(subject) = message.shown_as().strip_prefix(MESSAGES_PREFIX.as_bytes()) else {
             return true;
         };
         let (header, payload) = parts(message);
@@ -571,7 +571,7 @@ pub(super) fn is_overloaded(response: &[u8]) -> bool {
 /// kind, then its number and the packet id as one integer; the token before it is the connection
 /// id.
 fn respond(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
-    let mut tokens = message.subject.rsplit(|byte| *byte == b'.');
+    let mut tokens = message.routed_by().rsplit(|byte| *byte == b'.');
     let (Some(last), Some(connection)) = (tokens.next(), tokens.next()) else { return };
     let Some((what, digits)) = last.split_first() else { return };
     let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<u64>().ok();

@@ -10,6 +10,7 @@ use super::permissions::Permissions;
 use jetstream::api::decode::decode;
 use jetstream::api::requests::CreateConsumerRequest;
 use jetstream::api::shapes::CREATE_CONSUMER_REQUEST;
+use jetstream::api::subjects::{Call, ConsumerCall, PREFIX, StreamCall, is_for_cluster};
 use jetstream::consumer::config::extensions::DEAD_LETTER_SUBJECT;
 use jetstream::headers;
 use memchr::memmem;
@@ -77,15 +78,28 @@ pub fn check(
         // A reply with a stored or echoed payload would become an unchecked API request.
         return Err(Refusal { text: INTO_THE_API.to_owned(), is_direct_get: false });
     }
-    if checks_reads && let Some(source) = headers::value(header, headers::SCHEDULE_SOURCE) {
-        // A schedule copies the last message of that subject.
-        let source = String::from_utf8_lossy(source.trim_ascii()).into_owned();
-        may_read(permissions, &[source]).map_err(|text| Refusal { text, is_direct_get: false })?;
+    if checks_reads && !header.is_empty() {
+        check_schedule(permissions, header)
+            .map_err(|text| Refusal { text, is_direct_get: false })?;
     }
     match api_call(subject) {
-        Some(call) => check_call(permissions, checks_reads, call, body)
+        Some(call) => check_call(permissions, checks_reads, Reads::of(subject, call), body)
             .map_err(|text| Refusal { text, is_direct_get: call.starts_with(b"DIRECT.") }),
         None => Ok(()),
+    }
+}
+
+/// A schedule copies the last message of its source. The stream's server may split a malformed
+/// block in another way, so the field's name must not occur anywhere else.
+fn check_schedule(permissions: &Permissions, header: &[u8]) -> Result<(), String> {
+    let name = headers::SCHEDULE_SOURCE;
+    let Some(first) = memmem::find(header, name.as_bytes()) else { return Ok(()) };
+    let is_unique = memmem::rfind(header, name.as_bytes()) == Some(first);
+    match headers::value(header, name) {
+        Some(source) if is_unique && !source.iter().any(u8::is_ascii_control) => {
+            may_read(permissions, &[String::from_utf8_lossy(source.trim_ascii()).into_owned()])
+        }
+        _ => Err(format!("{name} is repeated or malformed")),
     }
 }
 
@@ -116,35 +130,107 @@ fn api_call(subject: &[u8]) -> Option<&[u8]> {
     behind_domain().or_else(|| subject.strip_prefix(b"API."))
 }
 
+/// Which stored messages a call can show or copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reads<'a> {
+    /// None, or only deliveries, which are checked one by one.
+    Nothing,
+    /// Those of the subject at the end of the request's subject.
+    Subject(&'a [u8]),
+    /// Those that a [`GetRequest`] names.
+    Get { is_direct: bool },
+    /// Those that a [`ConsumerRequest`] names.
+    Consumer,
+    /// Those that a [`StreamRequest`] names.
+    Stream,
+    /// Any.
+    Everything,
+}
+
+impl<'a> Reads<'a> {
+    /// `call` is the [`api_call`] of `subject`.
+    fn of(subject: &[u8], call: &'a [u8]) -> Reads<'a> {
+        // Streams and consumers serve these themselves, so they are no `Call`.
+        if let Some(rest) = call.strip_prefix(b"DIRECT.GET.") {
+            let last = rest.splitn(2, |byte| *byte == b'.').nth(1);
+            return last.map_or(Reads::Get { is_direct: true }, Reads::Subject);
+        }
+        let harmless = ["CONSUMER.MSG.NEXT.", "CONSUMER.RESET.", "$KV.", "$OBJ."];
+        if harmless.iter().any(|name| call.starts_with(name.as_bytes())) {
+            return Reads::Nothing;
+        }
+
+        let call = String::from_utf8_lossy(call);
+        match Call::parse_after_prefix(&call) {
+            Some(call) => Reads::of_call(call),
+            None if is_for_cluster(&format!("{PREFIX}{call}")) => Reads::Nothing,
+            // The replies to a consumer of a stream called `API` look like calls to a domain.
+            None if subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"$JS.FC.") => {
+                Reads::Nothing
+            }
+            // A newer server may serve it.
+            None => Reads::Everything,
+        }
+    }
+
+    /// It has no wildcard arm, so that the compiler asks about each new call.
+    fn of_call(call: Call<'_>) -> Reads<'a> {
+        match call {
+            Call::ConsumerCreate { .. } | Call::ConsumerDurableCreate { .. } => Reads::Consumer,
+            Call::Stream { call, .. } => match call {
+                StreamCall::Create | StreamCall::Update => Reads::Stream,
+                StreamCall::MessageGet => Reads::Get { is_direct: false },
+                // An archive may bring consumers and sources with it.
+                StreamCall::Snapshot | StreamCall::Restore => Reads::Everything,
+                StreamCall::Info
+                | StreamCall::Delete
+                | StreamCall::Purge
+                | StreamCall::MessageDelete
+                | StreamCall::PeerRemove
+                | StreamCall::LeaderStepdown
+                | StreamCall::CancelMove
+                | StreamCall::PeerEvacuate
+                | StreamCall::ConsumerNames
+                | StreamCall::ConsumerList => Reads::Nothing,
+            },
+            Call::Consumer { call, .. } => match call {
+                ConsumerCall::Info
+                | ConsumerCall::Delete
+                | ConsumerCall::Pause
+                | ConsumerCall::Unpin
+                | ConsumerCall::LeaderStepdown
+                | ConsumerCall::PeerRemove
+                | ConsumerCall::PeerEvacuate => Reads::Nothing,
+            },
+            Call::AccountInfo
+            | Call::AccountPurge { .. }
+            | Call::System
+            | Call::StreamNames
+            | Call::StreamList => Reads::Nothing,
+        }
+    }
+}
+
 fn check_call(
     permissions: &Permissions,
     checks_reads: bool,
-    call: &[u8],
+    reads: Reads<'_>,
     body: &[u8],
 ) -> Result<(), String> {
-    let is = |names: &[&str]| names.iter().any(|name| call.starts_with(name.as_bytes()));
-    let creates_consumer = is(&["CONSUMER.CREATE.", "CONSUMER.DURABLE.CREATE."]);
-    if creates_consumer && permissions.restrict_publish() {
+    if reads == Reads::Consumer && permissions.restrict_publish() {
         check_dead_letter_subject(permissions, body)?;
     }
     if !checks_reads {
         return Ok(());
     }
-    let subjects = if creates_consumer {
-        read::<ConsumerRequest>(body)?.subjects()?
-    } else if let Some(rest) = call.strip_prefix(b"DIRECT.GET.")
-        && let Some(dot) = memchr::memchr(b'.', rest)
-    {
-        vec![String::from_utf8_lossy(rest.get(dot + 1..).unwrap_or_default()).into_owned()]
-    } else if is(&["DIRECT.GET.", "STREAM.MSG.GET."]) {
-        read::<GetRequest>(body)?.subjects(is(&["DIRECT."]))?
-    } else if is(&["STREAM.CREATE.", "STREAM.UPDATE."]) {
-        read::<StreamRequest>(body)?.subjects()?
-    } else if is(&["STREAM.SNAPSHOT.", "STREAM.RESTORE."]) {
-        // An archive may bring consumers and sources with it.
-        vec![EVERYTHING.to_owned()]
-    } else {
-        return Ok(());
+
+    let subjects = match reads {
+        Reads::Nothing => return Ok(()),
+        Reads::Subject(subject) => vec![String::from_utf8_lossy(subject).into_owned()],
+        Reads::Get { is_direct } => read::<GetRequest>(body)?.subjects(is_direct)?,
+        Reads::Consumer => read::<ConsumerRequest>(body)?.subjects()?,
+        Reads::Stream => read::<StreamRequest>(body)?.subjects()?,
+        Reads::Everything => vec![EVERYTHING.to_owned()],
     };
     may_read(permissions, &subjects)
 }
@@ -406,6 +492,11 @@ mod tests {
             (false, STREAM, r#"{"republish":{"src":"ok.a","dest":"_GR_.cluste.server.$JS.API.INFO"}}"#),
             (true, "DIRECT.GET.S.ok.a.b*", ""),
             (true, "STREAM.INFO.S", "anything"),
+            (true, "CONSUMER.MSG.NEXT.S.c", "1"),
+            (true, "CONSUMER.RESET.S.c", ""),
+            (true, "META.LEADER.STEPDOWN", ""),
+            (true, "$KV.bucket.key", "value"),
+            (false, "STREAM.MSG.SEARCH.S", "{}"),
         ];
         let permissions = permissions();
         for (allowed, call, body) in table {
@@ -419,7 +510,12 @@ mod tests {
 
     #[test]
     fn a_schedule_reads_its_source() {
-        for (source, allowed) in [("ok.a", true), ("no", false)] {
+        for (source, allowed) in [
+            ("ok.a", true),
+            ("no", false),
+            ("ok.a\r\nNats-Schedule-Source: no", false),
+            ("ok.deep.secret\nA: b", false),
+        ] {
             let header = format!("NATS/1.0\r\nNats-Schedule-Source: {source}\r\n\r\n");
             let message = Published { header: header.as_bytes(), ..request("s", "") };
             assert_eq!(check(&permissions(), true, message).is_ok(), allowed);
@@ -436,5 +532,10 @@ mod tests {
             let message = request("$JS.API.CONSUMER.CREATE.S", body);
             assert_eq!(check(&permissions(), false, message).is_ok(), allowed);
         }
+    }
+
+    #[test]
+    fn an_acknowledgement_for_a_stream_called_api_is_no_unknown_call() {
+        assert_eq!(check(&permissions(), true, request("$JS.ACK.API.c.1.1.1.1.0", "")), Ok(()));
     }
 }

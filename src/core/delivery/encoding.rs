@@ -34,13 +34,12 @@ pub(super) fn stage_message(
         client.ping_for_rtt(out);
     }
     let before = out.len();
+    let subject = message.shown_as();
     let framed_sid = sub.framed_sid();
-    out.reserve(
-        message.subject.len() + framed_sid.len() + message.reply.len() + size.min(4096) + 64,
-    );
+    out.reserve(subject.len() + framed_sid.len() + message.reply.len() + size.min(4096) + 64);
     let with_headers = message.header_len > 0 && headers;
     out.extend_from_slice(if with_headers { b"HMSG " } else { b"MSG " });
-    out.extend_from_slice(message.subject);
+    out.extend_from_slice(subject);
     out.extend_from_slice(framed_sid);
     let large = message.payload_crlf.len() > SHARE_ABOVE_BYTES;
     if let Some(tail) = message.tail

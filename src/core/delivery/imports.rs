@@ -5,6 +5,7 @@
 //! record the services that a message has passed, so that cyclic imports do not loop forever.
 
 use super::owned::confine_trace;
+use super::subjects::{ACK_PREFIX, expects_delivery};
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::core::account::responses::{Response, reply_subject};
 use crate::core::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
@@ -16,6 +17,7 @@ use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Stager;
 use jetstream::headers::RELAYED_TO_SYSTEM;
+use jetstream::reserved::Sender;
 use parser::compat::json_write;
 use parser::headers;
 use parser::mqtt::QoS;
@@ -26,8 +28,6 @@ use std::time::Instant;
 const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
 /// The suffix of a fast batch publish's reply subject, which encodes the batch operation.
 const FAST_BATCH_SUFFIX: &[u8] = b".$FI";
-/// Replies of this kind keep their subject, for the sake of pull consumers in other accounts.
-const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 
 /// The longest chain of service imports. Each hop is a nested delivery, so the accounts' imports
 /// must not control the recursion depth.
@@ -101,7 +101,7 @@ impl Fanout {
             return false;
         }
         let subject = shadow.import.delivered_subject(message.routed_by());
-        let message = message.routed_to(&subject);
+        let Some(message) = message.imported(shadow, &subject) else { return false };
         let (importer, parent) = (&shadow.importer, &shadow.parent);
         let mut untraced = None;
         if let Some(tracer) = &mut self.tracer {
@@ -156,7 +156,6 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        let original = message;
         // The server that first received the request has already applied the import.
         if matches!(origin.kind, Kind::Router | Kind::Gateway) || self.went_through(&import.export)
         {
@@ -164,6 +163,30 @@ impl Fanout {
         }
         let Some(importer) = import.importer() else { return false };
         let exporter = &import.exporter;
+        let mut subject = import.target(message.routed_by());
+        if let Some(mappings) = exporter.mappings() {
+            let mut mapped = Vec::new();
+            match mappings.map_into(&subject, || self.random_bits(), &mut mapped) {
+                Mapped::Unchanged => {}
+                // A dropped message gets an empty subject, which matches no subscription.
+                Mapped::Changed | Mapped::Dropped => subject = mapped,
+            }
+        }
+
+        let published;
+        let message = if !message.is_delivery()
+            || expects_delivery(exporter, &importer, &message.routed_to(&subject))
+        {
+            message
+        } else if subject.starts_with(b"$JS.") || subject.starts_with(b"$SYS.") {
+            // The server's own services take no delivery for a request.
+            return false;
+        } else {
+            published = message.as_publish();
+            &published
+        };
+
+        let original = message;
         let tracked = self.track(stager, import, origin, message);
         let keeps_reply = message.reply.is_empty() || message.reply.starts_with(ACK_PREFIX);
         let expected = if keeps_reply {
@@ -180,15 +203,6 @@ impl Fanout {
             }
             reply
         };
-        let mut subject = import.target(message.routed_by());
-        if let Some(mappings) = exporter.mappings() {
-            let mut mapped = Vec::new();
-            match mappings.map_into(&subject, || self.random_bits(), &mut mapped) {
-                Mapped::Unchanged => {}
-                // A dropped message gets an empty subject, which matches no subscription.
-                Mapped::Changed | Mapped::Dropped => subject = mapped,
-            }
-        }
         let hops = self.tracer.as_ref().map_or(0, |tracer| tracer.hops());
         let (message, (untraced, traces)) = match self.trace_request(import, message, &subject) {
             Traced::Not => (None, (None, None)),
@@ -285,8 +299,7 @@ impl Fanout {
         }
         let subject = [MESSAGES_PREFIX.as_bytes(), subject].concat();
         let origin = Origin::client(0, true);
-        let message =
-            Message { subject: &subject, route: None, reply: b"", tail: None, ..*message };
+        let message = message.as_publish().routed_to(&subject);
         self.deliver(stager, exporter, &origin, &message, share).any
     }
 
@@ -376,7 +389,7 @@ impl Fanout {
             }
         }
         // The response may have a reply subject itself, which is then mapped in the other
-        // direction.
+        // direction. A delivery stays as it is: the requestor may have pulled it.
         let keeps_reply = message.reply.is_empty() || message.reply.starts_with(ACK_PREFIX);
         let expected = if keeps_reply {
             None
@@ -400,7 +413,7 @@ impl Fanout {
             requestor.responses(0).forget(&reply);
         }
         // An empty response ends a multi-part response, unless it is a JetStream delivery.
-        let is_last = message.is_empty() && message.route.is_none();
+        let is_last = message.is_empty() && message.shown.is_none();
         if !any || is_last {
             responses.forget(subject);
         } else {
@@ -437,7 +450,7 @@ impl Fanout {
                 return false;
             }
         }
-        if self.hops.len() >= MAX_HOPS {
+        if self.hops.len() >= MAX_HOPS || !Sender::OnBehalf.may_publish(message.routed_by()) {
             return false;
         }
         let here = std::mem::take(&mut self.traffic);

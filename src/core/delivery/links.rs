@@ -9,7 +9,7 @@ use crate::core::message_trace::HOP;
 use crate::core::peers::Link;
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
-use ::sublist::subject::match_literal;
+use ::sublist::subject::{match_literal, subject_has_wildcard};
 use cluster::links::forwarding::{Side, Target};
 use eventloop::Stager;
 use parser::headers;
@@ -86,7 +86,13 @@ pub(super) fn add_link<'m>(
         Arc::ptr_eq(target.link, link) && import(target.shadow) == import(shadow)
     };
     match targets.iter_mut().find(is_same) {
-        Some(target) => target.queues.extend(queue),
+        Some(target) => {
+            target.queues.extend(queue);
+            // The leafnode gets one copy. A literal subscription may be waiting for a delivery.
+            if shadow.is_some_and(|shadow| !subject_has_wildcard(shadow.parent.subject())) {
+                target.shadow = shadow;
+            }
+        }
         None => targets.push(LinkTarget { link, shadow, queues: queue.into_iter().collect() }),
     }
 }
@@ -164,7 +170,7 @@ impl Fanout {
     ) {
         let mut matches = std::mem::take(&mut self.scratch);
         account.sublist().match_into(message.routed_by(), &mut matches);
-        matches.retain(|subscription| !mistakes_for_publish(subscription, message.subject));
+        matches.retain(|subscription| !mistakes_for_publish(subscription, message.shown_as()));
         self.deliver_to(stager, account, &matches, origin, message, share);
         matches.clear();
         self.scratch = matches;
@@ -233,7 +239,7 @@ impl Fanout {
         share: Share<'_>,
     ) -> bool {
         let subject = shadow.import.delivered_subject(message.routed_by());
-        let message = message.routed_to(&subject);
+        let Some(message) = message.imported(shadow, &subject) else { return false };
         let hidden = self.tracer.take_if(|_| !shadow.import.wanted.allow_trace);
         let sent = hidden.as_ref().is_some_and(|tracer| tracer.only)
             || confine_trace(

@@ -37,7 +37,7 @@ impl OwnedMessage {
 
     /// Returns `message` with this payload in place of its own.
     pub fn instead_of<'a>(&'a self, message: &Message<'a>) -> Message<'a> {
-        Message { route: message.route, ..self.message(message.subject, message.reply) }
+        Message { shown: message.shown, ..self.message(message.routed_by(), message.reply) }
     }
 
     /// Headers, body and line end.

@@ -68,7 +68,7 @@ pub struct Received<'a> {
     pub kind: Kind,
     /// The client connection that sent it, if it was one of this server.
     pub client: Option<&'a Arc<ClientShared>>,
-    /// Subject.
+    /// The subject that the subscription [takes](super::Takes).
     pub subject: &'a [u8],
     /// Reply subject, or empty.
     pub reply: &'a [u8],
@@ -152,8 +152,8 @@ impl Batch {
         let header_len = message.header_len.min(len);
         let large = len > SHARE_ABOVE_BYTES;
         let copied = if large { 0 } else { len };
-        self.data.reserve(message.subject.len() + message.reply.len() + copied);
-        self.data.extend_from_slice(message.subject);
+        self.data.reserve(message.shown_as().len() + message.reply.len() + copied);
+        self.data.extend_from_slice(message.shown_as());
         self.data.extend_from_slice(message.reply);
         let mut shared = NONE;
         if large {
@@ -164,13 +164,14 @@ impl Batch {
             self.data.extend_from_slice(&message.payload_crlf[..len]);
         }
         if !matches!(origin.kind, Kind::Client | Kind::Leaf) {
-            self.unpaused_bytes += message.subject.len() + message.reply.len() + len + ITEM_BYTES;
+            self.unpaused_bytes +=
+                message.shown_as().len() + message.reply.len() + len + ITEM_BYTES;
         }
         let subscription = self.subscription_index(subscription);
         let client = origin.client.map_or(NONE, |client| self.client_index(client));
         self.items.push(Item {
             start,
-            subject_len: length(message.subject.len()),
+            subject_len: length(message.shown_as().len()),
             reply_len: length(message.reply.len()),
             header_len: length(header_len),
             body_len: length(len - header_len),

@@ -2,18 +2,21 @@
 
 use super::inbox::{Inbox, NotTaken};
 use crate::core::account::Account;
-use crate::core::delivery::{Kind, Message, Origin, Share};
+use crate::core::delivery::{Kind, Message, Origin, Share, ShownSubject};
 use crate::core::message_trace::Tracer;
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
-use ::sublist::SublistError;
+use ::sublist::{Matches, SublistError};
 use eventloop::Stager;
+use jetstream::headers;
+use jetstream::reserved::Sender;
 use std::sync::Arc;
 
 /// A server component as publisher and subscriber in one account. It never gets its own messages.
 pub struct Client {
     id: u64,
     kind: Kind,
+    sender: Sender,
     account: Arc<Account>,
     inbox: Arc<Inbox>,
     router: Option<Arc<dyn Router>>,
@@ -35,13 +38,26 @@ pub struct Endpoint {
     options: SubscribeOptions,
 }
 
+/// Which of the two subjects of a JetStream delivery an internal subscription takes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Takes {
+    /// It acts on the subject that permissions and imports have checked, and gets no deliveries.
+    #[default]
+    Routed,
+    /// It has asked for deliveries, and gets the subject that they show.
+    Shown,
+    /// It is a stream, which also reports to traces. It stores a delivery under the shown subject,
+    /// unless that would forge a publish.
+    Stored,
+}
+
 /// The options of an internal subscription.
 #[derive(Clone, Copy, Default)]
 pub struct SubscribeOptions {
     /// Returns `true` for matching subjects that it does not serve, so that they get no responders.
     pub refuses: Option<fn(&[u8]) -> bool>,
-    /// Its messages are stored, and the storing component reports the result to their traces.
-    pub stores: bool,
+    /// What it does with JetStream deliveries.
+    pub takes: Takes,
     /// It represents a service of the system account, which trace-only messages do not reach.
     pub is_service: bool,
     /// Every server of the cluster has the same subscription for its own clients, so it is not sent
@@ -94,8 +110,22 @@ impl Client {
         account: &Arc<Account>,
         inbox: &Arc<Inbox>,
     ) -> Arc<Client> {
-        let id = server.next_cid();
-        Arc::new(Client { id, kind, account: account.clone(), inbox: inbox.clone(), router: None })
+        Arc::new(Client::on_behalf(server.next_cid(), kind, account, inbox))
+    }
+
+    /// The client of a RAFT group, which may publish RAFT messages in any account.
+    pub fn of_group(
+        server: &ServerCore,
+        account: &Arc<Account>,
+        inbox: &Arc<Inbox>,
+    ) -> Arc<Client> {
+        let client = Client::on_behalf(server.next_cid(), Kind::JetStream, account, inbox);
+        Arc::new(Client { sender: Sender::Server, ..client })
+    }
+
+    fn on_behalf(id: u64, kind: Kind, account: &Arc<Account>, inbox: &Arc<Inbox>) -> Client {
+        let (account, inbox) = (account.clone(), inbox.clone());
+        Client { id, kind, sender: Sender::OnBehalf, account, inbox, router: None }
     }
 
     /// A client of a part of this server that has several inboxes, each with a client of the same
@@ -108,8 +138,12 @@ impl Client {
         inbox: &Arc<Inbox>,
         router: Arc<dyn Router>,
     ) -> Arc<Client> {
-        let (account, inbox) = (account.clone(), inbox.clone());
-        Arc::new(Client { id, kind, account, inbox, router: Some(router) })
+        Arc::new(Client { router: Some(router), ..Client::on_behalf(id, kind, account, inbox) })
+    }
+
+    /// What it counts as when it publishes to an internal subject outside the system account.
+    pub(super) fn sender(&self) -> Sender {
+        self.sender
     }
 
     /// Its id, of the series of connection ids.
@@ -173,7 +207,19 @@ impl Endpoint {
 
     /// Whether a stream stores the subscription's messages.
     pub(crate) fn stores(&self) -> bool {
-        self.options.stores
+        self.options.takes == Takes::Stored
+    }
+
+    /// Whether a stream that stored a delivery under its shown subject would seem to have got a
+    /// publish that nobody has checked: it listens on that subject, or another account chose it.
+    ///
+    /// A route does not tell where a delivery comes from, but a service import leaves its header.
+    #[cold]
+    fn would_forge(&self, ShownSubject(shown): ShownSubject<'_>, header: &[u8]) -> bool {
+        let mut matches = Matches::new();
+        self.client.account.sublist().match_into(shown, &mut matches);
+        let is_own = |found: &Arc<Subscription>| matches!(&found.to, Destination::Internal(to) if to.client.id == self.client.id);
+        matches.plain().iter().any(is_own) || headers::has_value(header, headers::REQUEST_INFO)
     }
 
     /// Stages a message for the inbox.
@@ -188,22 +234,26 @@ impl Endpoint {
     ) -> Result<(), NotTaken> {
         let client = &self.client;
         let own = !origin.echo && origin.id == client.id;
-        // The system account and the JetStream API read the request, and the account it is about,
-        // from the subject. The subject that a JetStream delivery shows has passed neither
-        // permissions nor imports.
-        if message.route.is_some() && client.kind == Kind::System {
-            return Err(NotTaken::Unwanted);
-        }
+        let published;
+        let message = match (self.options.takes, message.shown) {
+            (Takes::Routed, _) if message.is_delivery() => return Err(NotTaken::Unwanted),
+            (Takes::Stored, Some(shown)) if self.would_forge(shown, message.header()) => {
+                published = message.as_publish();
+                &published
+            }
+            _ => message,
+        };
+
         // The publisher's own server has served it; it is here for another subscriber.
         if self.options.is_everywhere && matches!(origin.kind, Kind::Router | Kind::Gateway) {
             return Err(NotTaken::Unwanted);
         }
-        if self.options.refuses.is_some_and(|refuses| refuses(message.subject)) {
+        if self.options.refuses.is_some_and(|refuses| refuses(message.routed_by())) {
             return Err(NotTaken::Unwanted);
         }
         let inbox = match &client.router {
             Some(router) if self.options.is_routed => {
-                router.inbox(&client.account, message.subject)
+                router.inbox(&client.account, message.routed_by())
             }
             _ if self.options.has_priority => client.inbox.priority(),
             _ => &client.inbox,
@@ -211,13 +261,13 @@ impl Endpoint {
         if own || subscription.is_closed() {
             return Err(NotTaken::Unwanted);
         }
-        inbox.takes(origin.kind, self.options.stores)?;
+        inbox.takes(origin.kind, self.stores())?;
         let batch = stager.batch(inbox);
         let Some(batch) = batch.downcast_mut::<super::Batch>() else {
             return Err(NotTaken::Unwanted);
         };
         batch.push(subscription, origin, message, share);
-        stager.account(message.subject.len() + message.payload_crlf.len());
+        stager.account(message.routed_by().len() + message.payload_crlf.len());
         Ok(())
     }
 
@@ -232,10 +282,10 @@ impl Endpoint {
         share: Share<'_>,
         tracer: &mut Tracer,
     ) -> Result<(), NotTaken> {
-        if self.options.is_service && tracer.requested_of_system(message.subject) {
+        if self.options.is_service && tracer.requested_of_system(message.routed_by()) {
             return Err(NotTaken::Unwanted);
         }
-        if !self.options.stores {
+        if !self.stores() {
             return self.serve(stager, subscription, origin, message, share);
         }
         let storage = tracer.stored();

@@ -26,7 +26,7 @@ mod publisher;
 mod service;
 
 pub use batch::{Batch, Received};
-pub use client::{Client, Endpoint, Interest, Router, SubscribeOptions};
+pub use client::{Client, Endpoint, Interest, Router, SubscribeOptions, Takes};
 pub(crate) use inbox::NotTaken;
 pub use inbox::{
     INBOX_HOLD_BYTES, INBOX_REFUSE_BYTES, INBOX_REFUSE_LINKS_BYTES, Inbox, Wake, Watch,

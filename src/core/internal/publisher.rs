@@ -3,10 +3,11 @@
 use super::client::Client;
 use crate::base::logging::Level;
 use crate::core::account::{Account, TrafficBatch};
-use crate::core::delivery::{Fanout, Message, Origin, SHARE_ABOVE_BYTES};
+use crate::core::delivery::{Fanout, Message, Origin, SHARE_ABOVE_BYTES, ShownSubject};
 use crate::core::server::ServerCore;
 use bytes::Bytes;
 use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
+use jetstream::reserved::Sender;
 use parser::line::has_no_separator;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -70,13 +71,13 @@ impl Publisher {
 
     /// Publishes in the client's account. Returns whether any subscriber received the message.
     pub fn publish(&mut self, from: &Client, message: &Outgoing<'_>) -> bool {
-        self.publish_in(from.account(), &from.origin(), message)
+        self.send(from.account(), &from.origin(), from.sender(), None, message, None)
     }
 
     /// Publishes in the client's account to the subscribers of `route`, who see the message's own
     /// subject. Returns whether any subscriber received it.
     pub fn publish_by(&mut self, from: &Client, route: &[u8], message: &Outgoing<'_>) -> bool {
-        self.send(from.account(), &from.origin(), Some(route), message, None)
+        self.send(from.account(), &from.origin(), from.sender(), Some(route), message, None)
     }
 
     /// Like [`Publisher::publish`] for a body without a header, which receivers share instead of
@@ -90,7 +91,7 @@ impl Publisher {
     ) -> bool {
         let Some(body) = body_crlf.strip_suffix(b"\r\n") else { return false };
         let message = Outgoing { subject, reply, header: b"", body };
-        self.send(from.account(), &from.origin(), None, &message, Some(body_crlf))
+        self.send(from.account(), &from.origin(), from.sender(), None, &message, Some(body_crlf))
     }
 
     /// Publishes in any account.
@@ -100,13 +101,14 @@ impl Publisher {
         origin: &Origin<'_>,
         message: &Outgoing<'_>,
     ) -> bool {
-        self.send(account, origin, None, message, None)
+        self.send(account, origin, Sender::OnBehalf, None, message, None)
     }
 
     fn send(
         &mut self,
         account: &Arc<Account>,
         origin: &Origin<'_>,
+        sender: Sender,
         route: Option<&[u8]>,
         message: &Outgoing<'_>,
         given: Option<&Bytes>,
@@ -115,9 +117,15 @@ impl Publisher {
         // These come from requests, files and other servers' replies, not from a control line, and
         // a subscriber may be in another account.
         if ![subject, reply, route.unwrap_or_default()].into_iter().all(has_no_separator) {
-            self.warn_of_white_space(account);
+            self.warn_not_sent(account, "a subject contains white space");
             return false;
         }
+        let routed = route.unwrap_or(subject);
+        if !sender.may_publish(routed) && !self.server.is_system_account(account) {
+            self.warn_not_sent(account, "its subject is reserved for servers");
+            return false;
+        }
+
         let size = header.len() + body.len();
         // Written in place: moving freshly written digits stalls the processor.
         let (mut of_size, mut of_header) = (itoa::Buffer::new(), itoa::Buffer::new());
@@ -149,8 +157,9 @@ impl Publisher {
             (Some(&tail[..]), tail.get(payload_start..).unwrap_or_default())
         };
         let header_len = header.len();
+        let shown = route.map(|_| ShownSubject(subject));
         let message =
-            Message { route, reply, header_len, tail, ..Message::plain(subject, payload_crlf) };
+            Message { shown, reply, header_len, tail, ..Message::plain(routed, payload_crlf) };
         let mut shared = given.cloned();
         let mut share =
             || shared.get_or_insert_with(|| Bytes::copy_from_slice(payload_crlf)).clone();
@@ -170,9 +179,9 @@ impl Publisher {
     }
 
     #[cold]
-    fn warn_of_white_space(&self, account: &Account) {
+    fn warn_not_sent(&self, account: &Account, why: &str) {
         let name = &account.name;
-        let text = format!("Message in account {name:?} not sent: a subject contains white space");
+        let text = format!("Message in account {name:?} not sent: {why}");
         self.server.log.limited(Level::Warn, Instant::now(), format_args!("{text}"));
     }
 

@@ -4,7 +4,7 @@ use super::*;
 use crate::base::config::options::Options;
 use crate::base::logging::Logger;
 use crate::core::account::Account;
-use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES};
+use crate::core::delivery::{Fanout, Kind, Message, Origin, RoutedSubject, SHARE_ABOVE_BYTES};
 use crate::core::server::ServerCore;
 use bytes::Bytes;
 use eventloop::{BatchSink, Stager};
@@ -28,8 +28,8 @@ fn outgoing<'a>(subject: &'a str, body: &'a str) -> Outgoing<'a> {
 /// Publishes as an application would, staged with others of its read batch.
 fn publish(fanout: &mut Fanout, stager: &mut Stager, account: &Account, body: &Bytes) -> bool {
     let message = Message {
-        subject: b"orders.new",
-        route: None,
+        routed: RoutedSubject(b"orders.new"),
+        shown: None,
         reply: b"answers",
         far_reply: None,
         header_len: 0,

@@ -75,14 +75,9 @@ fn is_uber_sampled(id: &str) -> bool {
 /// The headers of a message under their canonical names: capital letters at the start and behind
 /// hyphens. Nothing if one of them is not well-formed.
 fn canonical(header: &[u8]) -> Option<HeaderMap> {
-    // Ignore anything after the last line end.
-    let mut lines = header.strip_suffix(b"\n")?.split(|b| *b == b'\n');
-    // Skip the version line.
-    lines.next()?;
     let mut joined: Vec<Vec<u8>> = Vec::new();
     let mut ended = false;
-    for line in lines {
-        let line = line.strip_suffix(b"\r").unwrap_or(line);
+    for line in parser::headers::lines(header).map(|line| line.text) {
         if line.is_empty() {
             ended = true;
             break;

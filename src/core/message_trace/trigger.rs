@@ -1,9 +1,8 @@
 //! The headers that ask for a trace.
 
 use super::{DESTINATION, DISABLED, HeaderMap};
+use parser::headers;
 
-/// What a header block begins with.
-const VERSION_LINE: &[u8] = b"NATS/1.0\r\n";
 /// The header of the W3C's trace context, in any case.
 const TRACE_PARENT: &[u8] = b"traceparent";
 
@@ -13,19 +12,6 @@ pub(crate) struct Headers {
     map: HeaderMap,
     /// Only `traceparent` requests the trace, so the account's trace destination applies.
     pub external: bool,
-}
-
-/// The next header: its key, its value without blanks around it, and what follows. Nothing at the
-/// end, and where the block is not well-formed.
-fn next(block: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
-    let colon = memchr::memchr(b':', block)?;
-    let (key, rest) = (block.get(..colon)?, block.get(colon + 1..)?);
-    let blanks = rest.iter().take_while(|b| matches!(b, b' ' | b'\t')).count();
-    let rest = rest.get(blanks..)?;
-    let end = memchr::memmem::find(rest, b"\r\n")?;
-    let value = rest.get(..end)?;
-    let blanks = value.iter().rev().take_while(|b| matches!(b, b' ' | b'\t')).count();
-    Some((key, value.get(..end - blanks)?, rest.get(end + 2..)?))
 }
 
 /// Whether a `traceparent` value has the sampled flag.
@@ -43,30 +29,19 @@ pub(crate) fn is_sampled(value: &[u8]) -> bool {
 
 /// Whether a header block may request a trace. A cheap check with false positives.
 pub(crate) fn may_request(header: &[u8]) -> bool {
-    let Some(mut block) = header.strip_prefix(VERSION_LINE) else { return false };
-    while let Some(colon) = memchr::memchr(b':', block) {
-        let key = block.get(..colon).unwrap_or_default();
-        if key == DESTINATION.as_bytes() || key.eq_ignore_ascii_case(TRACE_PARENT) {
-            return true;
-        }
-        let rest = block.get(colon + 1..).unwrap_or_default();
-        let Some(end) = memchr::memmem::find(rest, b"\r\n") else { return false };
-        block = rest.get(end + 2..).unwrap_or_default();
-    }
-    false
+    headers::lines(header).any(|line| {
+        let start = line.text.get(..TRACE_PARENT.len());
+        line.text.starts_with(DESTINATION.as_bytes())
+            || start.is_some_and(|start| start.eq_ignore_ascii_case(TRACE_PARENT))
+    })
 }
 
 impl Headers {
     /// The headers of a message, if they ask for a trace.
     pub(crate) fn parse(header: &[u8]) -> Option<Headers> {
-        let mut block = header.strip_prefix(VERSION_LINE)?;
         let mut map = HeaderMap::new();
         let (mut requested, mut external) = (false, false);
-        while let Some((key, value, rest)) = next(block) {
-            block = rest;
-            if key.is_empty() || value.is_empty() {
-                continue;
-            }
+        for (key, value) in headers::fields(header) {
             if key.eq_ignore_ascii_case(TRACE_PARENT) {
                 external |= is_sampled(value);
             } else if !requested && key == DESTINATION.as_bytes() {

@@ -687,7 +687,7 @@ impl ClientShared {
         let skip = if with_headers { 0 } else { message.header_len };
         let body = &message.payload_crlf[skip..message.payload_crlf.len() - 2];
         let mut line = Vec::new();
-        line.extend_from_slice(message.subject);
+        line.extend_from_slice(message.shown_as());
         line.extend_from_slice(sub.framed_sid());
         if !message.reply.is_empty() {
             line.extend_from_slice(message.reply);

@@ -7,7 +7,7 @@ use crate::base::tls::TlsState;
 use crate::core::account::Account;
 use crate::core::auth::delivery_filter;
 use crate::core::delivery::OwnedMessage;
-use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
+use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share, ShownSubject};
 use crate::core::peers::{ClientShared, LinkLimits, LinkLog};
 use cluster::links::forwarding::Side;
 use cluster::links::leafnodes::rules::mqtt_records;
@@ -167,11 +167,11 @@ fn is_unreadable(peer: &ClientShared, message: &Message<'_>) -> bool {
     if !peer.traits().holds_denied() {
         return false;
     }
-    if message.subject != message.routed_by() {
-        return !peer.passes_screen(message.subject, b"");
+    if message.shown_as() != message.routed_by() {
+        return !peer.passes_screen(message.shown_as(), b"");
     }
-    message.subject.starts_with(b"$MQTT.")
-        && peer.permissions().is_some_and(|of| !of.may_read_mqtt_copies(message.subject))
+    message.shown_as().starts_with(b"$MQTT.")
+        && peer.permissions().is_some_and(|of| !of.may_read_mqtt_copies(message.shown_as()))
 }
 
 impl Link {
@@ -304,9 +304,11 @@ impl Link {
             _ => message.reply,
         };
         let with_subject;
-        let reply = if message.route.is_some() && !reply.is_empty() {
+        let reply = if let Some(ShownSubject(shown)) = message.shown
+            && !reply.is_empty()
+        {
             // The subject shown to subscribers follows the reply subject, after an `@`.
-            with_subject = [reply, b"@", message.subject].concat();
+            with_subject = [reply, b"@", shown].concat();
             &with_subject
         } else {
             reply
@@ -335,13 +337,9 @@ impl Link {
         out.reserve(subject.len() + line.account.len() + reply.len() + size.min(4096) + 64);
         let large = message.payload_crlf.len() > SHARE_ABOVE_BYTES;
         if let Some(tail) = message.tail
-            && queues.is_empty()
-            && !(large || from_leaf)
-            && reply.len() == message.reply.len()
-            && skip == 0
+            && !large
+            && checked.write_with_tail(out, tail)
         {
-            checked.write_head(out);
-            out.extend_from_slice(tail);
             let staged = out.len() - before;
             stager.account(staged);
             return Some(size);

@@ -6,6 +6,7 @@ use crate::core::account::{Account, Accounts, Pairs};
 use crate::core::auth::callout::CalloutRequest;
 use crate::core::auth::jwt_user::Done;
 use crate::core::peers::ClientShared;
+use jetstream::reserved::Sender;
 use parser::compat::quote::quoted;
 use std::sync::Arc;
 
@@ -28,6 +29,11 @@ impl ServerCore {
     /// Whether that is the system account.
     pub fn is_system_account(&self, account: &Account) -> bool {
         self.accounts.system().is_some_and(|system| system.id == account.id)
+    }
+
+    /// What a client of this account counts as when it uses an internal subject.
+    pub(crate) fn client_sender(&self, account: &Account) -> Sender {
+        if self.is_system_account(account) { Sender::SystemClient } else { Sender::Client }
     }
 
     /// All accounts.

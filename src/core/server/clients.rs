@@ -139,7 +139,7 @@ impl ServerCore {
     }
 
     /// The leafnode connections of an account, oldest first.
-    fn leafnodes_of(&self, account: &Account) -> Vec<Arc<Link>> {
+    pub(crate) fn leafnodes_of(&self, account: &Account) -> Vec<Arc<Link>> {
         let mut links = self.links.of_kind(Kind::Leaf);
         links.retain(|link| link.shown.account == account.name);
         links

@@ -7,7 +7,7 @@ use crate::base::nkey::{self, KeyType};
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::delivery::Kind;
 use crate::core::internal::{
-    Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Watch,
+    Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Takes, Watch,
 };
 use crate::core::server::ServerCore;
 use ::sublist::Matches;
@@ -105,6 +105,26 @@ fn target_of(tag: u64) -> Option<Target> {
     })
 }
 
+/// Which subject a target reads. Most take their request from it, so it must be the checked one.
+fn taken_by(target: Target) -> Takes {
+    match target {
+        Target::Publish(_) => Takes::Stored,
+        Target::Source(..) | Target::Forwarded => Takes::Shown,
+        Target::Api
+        | Target::DirectGet(_)
+        | Target::DirectGetLast(_)
+        | Target::Ack(_)
+        | Target::StreamAck(_)
+        | Target::FlowControl(_)
+        | Target::Next(_)
+        | Target::DeadLetter(_)
+        | Target::SnapshotAck(_)
+        | Target::Restore(_)
+        | Target::Group(_)
+        | Target::Cluster => Takes::Routed,
+    }
+}
+
 /// The tag of a watch.
 fn watch_tag(watcher: Watcher) -> u64 {
     match watcher {
@@ -198,6 +218,7 @@ impl Subscriptions {
                 };
                 let client = match id {
                     ClientId::API => self.router.client(server, &found, &self.inbox),
+                    _ if id.is_group() => Client::of_group(server, &found, &self.inbox),
                     _ => Client::new(server, Kind::JetStream, &found, &self.inbox),
                 };
                 self.clients.insert(key, client.clone());
@@ -335,7 +356,7 @@ impl Host for Driver<'_> {
         let refuses = (is_service && !is_system).then_some(is_served_by_asset as fn(&[u8]) -> bool);
         let options = SubscribeOptions {
             refuses,
-            stores: matches!(target, Target::Publish(_)),
+            takes: taken_by(target),
             is_service,
             is_everywhere: is_service && !is_system && subscriptions.clustered,
             is_routed: is_service,

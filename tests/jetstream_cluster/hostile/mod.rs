@@ -16,6 +16,7 @@
 mod archives;
 mod connection;
 mod deployment;
+mod forms;
 mod surfaces;
 mod tenant;
 mod values;

@@ -107,8 +107,8 @@ fn streams() -> Vec<Surface> {
             "config": { "deliver_subject": "d.{n}", "opt_start_seq": 0 },
         },
         "subject": "a", "stream_seq": 1, "consumer_seq": 1, "time": 1, "pending": 0,
-        "flow_control": "fc",
-        "heartbeat": { "Nats-Last-Consumer": 1, "Nats-Last-Stream": 1, "Nats-Consumer-Stalled": "fc" },
+        "flow_control": "$JS.FC.fc",
+        "heartbeat": { "Nats-Last-Consumer": 1, "Nats-Last-Stream": 1, "Nats-Consumer-Stalled": "$JS.FC.fc" },
     });
     let mut source_origin = origin.clone();
     source_origin["is_mirror"] = json!(false);

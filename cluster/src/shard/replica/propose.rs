@@ -150,7 +150,9 @@ impl Replicas {
                 Ok(ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_))
             )
         } else {
-            matches!(StreamOp::decode(data), Ok(StreamOp::Delete(_)))
+            // Members forward only removals by retention. With a reply subject, the leader would
+            // answer in the system account, and publish an advisory for the client that it names.
+            matches!(StreamOp::decode(data), Ok(StreamOp::Delete(it)) if it.requested.reply.is_empty())
         };
         if !is_sound {
             let subject = String::from_utf8_lossy(&message.subject);

@@ -313,7 +313,7 @@ impl Stream {
     /// Answers flow control, and uses heartbeats to detect lost deliveries.
     fn control(&mut self, number: usize, message: &Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
-        if !message.reply.is_empty() {
+        if is_flow_control_reply(&message.reply) {
             // The reply acknowledges what is stored, so it must not leave before that is durable.
             let mut header = b"NATS/1.0\r\n".to_vec();
             super::republish::put(&mut header, headers::LAST_CONSUMER, link.delivered);
@@ -331,10 +331,16 @@ impl Stream {
             link.next_sequence = link.origin_sequence.saturating_add(1);
             self.retry(number, now);
         } else if let Some(stalled) = headers::value(&message.header, headers::CONSUMER_STALLED)
-            && !stalled.is_empty()
+            && is_flow_control_reply(stalled)
         {
             let reply = Bytes::copy_from_slice(stalled);
             self.send_held(Outbound::plain(reply, ""));
         }
     }
+}
+
+/// Whether a stream may answer its origin's flow control on this subject, directly or through a
+/// service import. The origin may be another account, and an empty message to the API deletes.
+fn is_flow_control_reply(subject: &[u8]) -> bool {
+    subject.starts_with(b"$JS.FC.") || subject.starts_with(b"_R_.")
 }

@@ -554,7 +554,7 @@ impl LinkInput for Gateway {
             }
         }
         if may_be_traced(&message) {
-            let subject = message.subject;
+            let subject = message.shown_as();
             state.deliver_traced(fanout, io, account, &origin, &message, subject, |_| true, share);
         } else {
             fanout.deliver(io.stager, account, &origin, &message, share);

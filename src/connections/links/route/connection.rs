@@ -449,7 +449,7 @@ impl LinkInput for Route {
             origin.redirected = true;
         }
         if may_be_traced(&message) {
-            let subject = message.subject;
+            let subject = message.shown_as();
             // The route's import permissions apply to the trace destination.
             let allows = |to: &[u8]| in_use.permissions.imports(to);
             state.deliver_traced(fanout, io, account, &origin, &message, subject, allows, share);

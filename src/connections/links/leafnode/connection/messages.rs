@@ -4,6 +4,7 @@ use super::*;
 use crate::connections::links::gateway::manager::ReplyRoute;
 use crate::core::delivery::OwnedMessage;
 use cluster::links::gateways::replies::routed_reply;
+use jetstream::reserved::Sender;
 use parser::compat::quote::quote_bytes;
 
 impl Leaf {
@@ -129,7 +130,9 @@ impl LinkInput for Leaf {
         // A remembered route diverts whatever is published on the reply subject, so a spoke needs
         // all rights to it.
         let is_foreign = |subject: &[u8]| {
-            !in_use.rules.taken.allow_message(subject) || !in_use.rules.out.allow_message(subject)
+            !Sender::Leafnode.may_use_reply(subject)
+                || !in_use.rules.taken.allow_message(subject)
+                || !in_use.rules.out.allow_message(subject)
         };
         let received = input::for_delivery(input.bytes(), message, !queues.is_empty(), |reply| {
             match routed_reply(reply) {
@@ -137,10 +140,11 @@ impl LinkInput for Leaf {
                 _ => account.take_gateway_reply(|hash| server.gateway_to(hash), reply, from),
             }
         });
-        let Message { subject, route, reply, far_reply, .. } = received;
+        let Message { shown, reply, far_reply, .. } = received;
+        let subject = received.shown_as();
         let mut mapped = Vec::new();
         let change = match &in_use.mappings {
-            Some(mappings) if route.is_none() => {
+            Some(mappings) if shown.is_none() => {
                 mappings.map_into(subject, || fanout.random_bits(), &mut mapped)
             }
             _ => Mapped::Unchanged,
@@ -154,8 +158,13 @@ impl LinkInput for Leaf {
             client: Some(&self.shared),
             ..Origin::link(Kind::Leaf, state.id, &queues)
         };
-        let mut message =
-            Message { subject: if is_mapped { &mapped } else { subject }, ..received };
+        let mut message = if is_mapped { received.routed_to(&mapped) } else { received };
+        if !in_use.trust.allows(server.core(), &in_use.link, &message) {
+            // The link stays: a wildcard subscription here draws the peer's own RAFT messages.
+            let text = "Message dropped: its subject or reply subject is reserved for servers";
+            return self.shared.limited_warn(text, format_args!("{text}"));
+        }
+
         let check = |of: &Permissions| requests::check_request(of, in_use.checks_reads, &message);
         let confined = match self.permissions.as_deref().map_or(Ok(None), check) {
             Ok(confined) => confined,
@@ -199,7 +208,7 @@ impl LinkInput for Leaf {
                 }
             }
         }
-        if route.is_some() && !in_use.rules.taken.allow_message(subject) {
+        if shown.is_some() && !in_use.rules.taken.allow_message(subject) {
             fanout.deliver_with_forbidden_subject(io.stager, account, &origin, &message, share);
         } else if may_be_traced(&message) {
             // The peer's publish permissions apply to the trace destination.

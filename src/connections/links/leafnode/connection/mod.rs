@@ -11,6 +11,7 @@ mod messages;
 mod reload;
 mod requests;
 mod solicit;
+mod trust;
 
 use super::manager::{DialedLeaf, Leafnodes};
 use crate::base::closed::ClosedState;
@@ -112,6 +113,7 @@ struct Established {
     origin: Box<[u8]>,
     /// `read_permissions` applies to the peer's user.
     checks_reads: bool,
+    trust: trust::PeerTrust,
     /// The lower one of the account's and the user's limits; negative for none.
     max_subscriptions: i64,
 }
@@ -593,6 +595,7 @@ impl Leaf {
             mark,
             origin,
             checks_reads: false,
+            trust: trust::PeerTrust::default(),
             max_subscriptions: -1,
         };
         self.in_use = Some(Box::new(in_use));

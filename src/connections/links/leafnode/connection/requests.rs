@@ -3,7 +3,7 @@
 
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::read_permissions::{Published, Refusal, check, confine_to_bucket};
-use crate::core::delivery::{Message, OwnedMessage};
+use crate::core::delivery::{Message, OwnedMessage, ShownSubject};
 use cluster::links::gateways::replies::routed_reply;
 
 /// Checks a message after the account's mappings. Returns the payload to send in place of its own,
@@ -20,8 +20,9 @@ pub(super) fn check_request(
     let body = confined.as_ref().map_or(body, String::as_bytes);
     let published = Published { subject, reply, header, body };
     check(permissions, checks_reads, published)?;
-    if message.route.is_some() {
-        check(permissions, checks_reads, Published { subject: message.subject, ..published })?;
+    // Another kind of server may take the shown subject for the request.
+    if let Some(ShownSubject(subject)) = message.shown {
+        check(permissions, checks_reads, Published { subject, ..published })?;
     }
     Ok(confined.is_some().then(|| OwnedMessage::new(header, body)))
 }

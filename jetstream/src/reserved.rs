@@ -1,0 +1,104 @@
+//! Who may send to the subjects that servers use among themselves.
+//!
+//! Invariant: a message is checked where it enters an account, under the subject that it has after
+//! mappings and imports. Routes and gateways carry only what their servers have checked.
+//!
+//! `$JSC.` and `$SYS.` need no rule: servers take requests on them only in the system account.
+
+use crate::api::subjects::is_dead_letter_reply;
+
+/// Who chose the subject of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sender {
+    /// A client of any protocol, also by naming the destination of a trace or a republish.
+    Client,
+    /// A client of the system account.
+    SystemClient,
+    /// A leafnode or hub that does not share the system account. One routing prefix, which leads a
+    /// reply through a gateway, is not part of its subjects.
+    Leafnode,
+    /// This server on behalf of a tenant: a reply, a delivery, or a message of an import.
+    OnBehalf,
+    /// A RAFT group, this server in the system account, or a server that shares that account.
+    Server,
+}
+
+/// The senders that may use an internal subject.
+struct Rule {
+    publish: &'static [Sender],
+    /// Whoever answers publishes there with its own rights.
+    reply: &'static [Sender],
+}
+
+impl Rule {
+    /// `None` for an ordinary subject.
+    #[inline]
+    fn of(subject: &[u8]) -> Option<Rule> {
+        if matches!(subject, [b'$', ..] | [b'_', b'G' | b'R', ..]) {
+            Rule::find(subject)
+        } else {
+            None
+        }
+    }
+
+    fn find(subject: &[u8]) -> Option<Rule> {
+        use Sender::{Client, Leafnode, OnBehalf, Server, SystemClient};
+        const ALL: &[Sender] = &[Client, SystemClient, Leafnode, OnBehalf, Server];
+        const NO_CLIENT: &[Sender] = &[Leafnode, OnBehalf, Server];
+        let is_below = |prefix: &[u8]| subject.len() > prefix.len() && subject.starts_with(prefix);
+
+        if subject.starts_with(b"$NRG.") {
+            // The entries of RAFT groups name accounts, and subjects of the system account.
+            Some(Rule { publish: &[SystemClient, Server], reply: &[SystemClient, Server] })
+        } else if is_below(b"_GR_.") {
+            // The next server removes this routing prefix, and does not check what is left.
+            Some(Rule { publish: &[Server], reply: &[Server] })
+        } else if is_dead_letter_reply(subject) {
+            // A stream's acknowledgement of a dead letter removes the original.
+            Some(Rule { publish: NO_CLIENT, reply: NO_CLIENT })
+        } else if is_below(b"$JS.ACK.") || subject.starts_with(b"_R_.") {
+            // These reply subjects mark a delivery, and a request of another account.
+            Some(Rule { publish: ALL, reply: NO_CLIENT })
+        } else {
+            None
+        }
+    }
+}
+
+impl Sender {
+    /// Whether it may publish to `subject`, if its permissions allow that too.
+    #[inline]
+    pub fn may_publish(self, subject: &[u8]) -> bool {
+        Rule::of(subject).is_none_or(|rule| rule.publish.contains(&self))
+    }
+
+    /// Whether its messages may have this reply subject.
+    #[inline]
+    pub fn may_use_reply(self, reply: &[u8]) -> bool {
+        Rule::of(reply).is_none_or(|rule| rule.reply.contains(&self))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Sender::*;
+
+    #[test]
+    fn each_internal_subject_has_its_senders() {
+        let senders = [Client, SystemClient, Leafnode, OnBehalf, Server];
+        for (subject, publish, reply) in [
+            ("_INBOX.a", "yyyyy", "yyyyy"),
+            ("$NRG.P.group", "-y--y", "-y--y"),
+            ("_GR_.aaaaaa.bbbbbb.a", "----y", "----y"),
+            ("$JS.DL.1.2", "--yyy", "--yyy"),
+            ("$JS.DL.API.INFO", "yyyyy", "yyyyy"),
+            ("$JS.ACK.S.c", "yyyyy", "--yyy"),
+            ("_R_.a", "yyyyy", "--yyy"),
+        ] {
+            let marks = |all: [bool; 5]| all.map(|may| if may { "y" } else { "-" }).concat();
+            let bytes = subject.as_bytes();
+            assert_eq!(marks(senders.map(|it| it.may_publish(bytes))), publish, "{subject}");
+            assert_eq!(marks(senders.map(|it| it.may_use_reply(bytes))), reply, "{subject}");
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The two subjects of a JetStream delivery, and what becomes of them in another account.
+//!
+//! Permissions, exports and imports check only the routed subject. The sender's account is free to
+//! choose the shown subject and the `$JS.ACK` reply. So a receiver in another account gets those two
+//! only if it expects deliveries; for all others the delivery is a publish on the routed subject.
+
+use super::Message;
+use crate::core::account::Account;
+use crate::core::subscription::{Destination, Shadow, Subscription};
+use ::sublist::subject::{match_literal, subject_has_wildcard};
+use ::sublist::{Matches, Subscription as _};
+use jetstream::reserved::Sender;
+use std::sync::Arc;
+
+/// What the reply subject of a delivery begins with.
+pub(super) const ACK_PREFIX: &[u8] = b"$JS.ACK.";
+
+/// The subject that subscriptions match, and that permissions and imports have checked.
+#[derive(Clone, Copy, Debug)]
+pub struct RoutedSubject<'a>(pub &'a [u8]);
+
+/// The subject of a stored message that a consumer delivers. It is content: nothing has checked
+/// that the sender may publish to it.
+#[derive(Clone, Copy, Debug)]
+pub struct ShownSubject<'a>(pub &'a [u8]);
+
+impl<'a> Message<'a> {
+    /// The subject for matching, and for receivers that act on a subject.
+    #[inline]
+    pub fn routed_by(&self) -> &'a [u8] {
+        self.routed.0
+    }
+
+    /// The subject that subscribers see: the shown one if there is one, or else the routed one.
+    #[inline]
+    pub fn shown_as(&self) -> &'a [u8] {
+        self.shown.map_or(self.routed.0, |shown| shown.0)
+    }
+
+    /// Returns the message with another routed subject.
+    #[must_use]
+    #[inline]
+    pub fn routed_to(&self, subject: &'a [u8]) -> Message<'a> {
+        Message { routed: RoutedSubject(subject), ..*self }
+    }
+
+    /// Whether it is a consumer's delivery, or claims to be one.
+    #[inline]
+    pub fn is_delivery(&self) -> bool {
+        self.shown.is_some() || self.reply.starts_with(ACK_PREFIX)
+    }
+
+    /// Returns the message as a publish on its routed subject, without a reply subject.
+    #[must_use]
+    pub fn as_publish(&self) -> Message<'a> {
+        Message { shown: None, reply: b"", far_reply: None, tail: None, ..*self }
+    }
+
+    /// The message as the subscriber of a stream import gets it, if at all. `subject` is its routed
+    /// subject in the importing account.
+    pub(super) fn imported(&self, shadow: &Shadow, subject: &'a [u8]) -> Option<Message<'a>> {
+        let message = self.routed_to(subject);
+        let is_client = matches!(shadow.parent.to, Destination::Client(_) | Destination::Mqtt(_));
+        if !is_client && !Sender::OnBehalf.may_publish(subject) {
+            return None;
+        }
+
+        let keeps_form = match &shadow.parent.to {
+            // A stream publishes its acknowledgement in its own account.
+            Destination::Internal(endpoint) if endpoint.stores() => {
+                !self.is_delivery() && (self.reply.is_empty() || leads_back(shadow, self.reply))
+            }
+            // The subscriber must not take it for a publish that the import does not cover.
+            _ => self.shown.is_none_or(|ShownSubject(shown)| {
+                !match_literal(shown, shadow.parent.subject())
+                    || match_literal(shown, &shadow.import.to)
+            }),
+        };
+        Some(if keeps_form { message } else { message.as_publish() })
+    }
+}
+
+/// Whether a reply that the importer of a stream publishes goes to the exporter.
+fn leads_back(shadow: &Shadow, reply: &[u8]) -> bool {
+    let (importer, exporter) = (&shadow.importer, &shadow.import.exporter);
+    let streams = exporter.stream_imports();
+    streams.iter().any(|back| back.exporter.id == importer.id && match_literal(reply, &back.from))
+        || imports_service(importer, exporter, reply)
+}
+
+fn imports_service(importer: &Account, exporter: &Account, subject: &[u8]) -> bool {
+    importer.service_imports().iter().any(|import| {
+        matches!(&import.to, Destination::Service(service) if service.exporter.id == exporter.id)
+            && match_literal(subject, import.subject())
+    })
+}
+
+/// Whether an account expects a delivery of `sender` that comes through its service export.
+///
+/// It does if it imports the acknowledgement from `sender`, and subscribes to exactly that subject.
+/// The receiver may be on another server, so no more than its subscription is known here.
+pub(super) fn expects_delivery(
+    account: &Account,
+    sender: &Account,
+    delivery: &Message<'_>,
+) -> bool {
+    let subject = delivery.routed_by();
+    if subject_has_wildcard(subject) || !imports_service(account, sender, delivery.reply) {
+        return false;
+    }
+
+    let mut matches: Matches<Arc<Subscription>> = Matches::new();
+    account.sublist().match_into(subject, &mut matches);
+    let members = matches.queues().iter().flat_map(|group| group.members());
+    matches.plain().iter().chain(members).any(|found| found.subject() == subject)
+}

@@ -1,0 +1,283 @@
+//! A tenant sends messages that one part of a server could check in one form and another part use in
+//! another: two subjects, malformed headers, routing prefixes and internal subjects.
+
+mod servers;
+mod ways;
+
+use crate::harness::{Client, error_code, eventually};
+use nats_server::base::identity::name_hash;
+use serde_json::{Value, json};
+use servers::{ENTRIES, Servers, on_server, received, stored_as};
+use ways::{Attempt, Way};
+
+/// The payload of the message that restricted users must never get.
+const SECRET: &str = "confidential";
+
+/// Each way with a server to enter at. Deliveries change their form on a route, so they take both.
+fn ways() -> impl Iterator<Item = (Way, usize)> {
+    let local = [Way::LeafnodeDelivery, Way::Pull].map(|way| (way, 0));
+    Way::ALL.map(|way| (way, 1)).into_iter().chain(local)
+}
+
+#[test]
+fn another_account_gets_messages_only_on_the_subjects_that_it_shares() {
+    let mut servers = Servers::start();
+    let mut victim = servers.cluster.client_as(0, "v");
+    let subjects = ["in.*", "shared.A", "shared.B"];
+    victim.create_stream(on_server(0, json!({ "name": "IN", "subjects": subjects })));
+    victim.create_stream(on_server(0, json!({ "name": "W", "retention": "workqueue" })));
+    victim.create_consumer("W", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+    victim.publish("W", "job");
+    victim.fetch("W", "c");
+    let mut private = servers.watch("V", &["private.>"]);
+    servers.cluster.wait_for_interest(0, "A", "shared.A");
+
+    show_other_subjects(&mut servers, &mut victim);
+    choose_subjects_of_answers(&servers, &mut victim);
+    deliver_to_those_who_ask(&servers);
+
+    let jobs = &victim.api_ok("STREAM.INFO.W", Value::Null)["state"]["messages"];
+    servers.expect(jobs == 1, "the victim's answer has removed its own job".to_owned());
+    for message in received(&mut private) {
+        servers.expect(false, format!("published in V: {}", message.subject));
+    }
+    servers.assert_no_findings();
+}
+
+/// This also proves that each way works.
+fn show_other_subjects(servers: &mut Servers, victim: &mut Client) {
+    let mut service = servers.watch("V", &["*.*"]);
+    for (to, shown) in [("in.A", "in.B"), ("shared.A", "shared.B")] {
+        for (way, entry) in ways() {
+            let body = &format!("{way:?} to {to} via {entry}");
+            way.send(servers, Attempt { entry, to, shown, body });
+            // A stream refuses the headers that another stream's schedule or source has added.
+            if !matches!(way, Way::Schedule | Way::Source) {
+                let stored = stored_as(victim, "IN", body);
+                servers.expect(stored == to, format!("{body}: stored as {stored}"));
+            }
+
+            let mut messages = std::iter::repeat_with(|| service.next_message());
+            let got = messages.find(|message| message.text() == *body).expect("endless");
+            servers.expect(got.subject == to, format!("{body}: seen as {}", got.subject));
+            if got.reply.starts_with("$JS.ACK.") {
+                service.send(&got.reply, "", &[], b"");
+            }
+        }
+    }
+    servers.cluster.client(0).api("STREAM.DELETE.W", Value::Null);
+}
+
+/// Asks for a stream's acknowledgement, a trace and a mirror's flow control on subjects of `V`.
+fn choose_subjects_of_answers(servers: &Servers, victim: &mut Client) {
+    let mut tenant = servers.login(1, "a");
+    let mut receipts = servers.watch("A", &["receipts.>"]);
+    tenant.publish("shared.A", "private.ack", "", b"");
+    tenant.publish("shared.A", "receipts.1", "", b"");
+    assert_eq!(receipts.next_message().json()["stream"], "IN");
+
+    let hidden = "NATS/1.0\r\nA: b\nNats-Trace-Dest: private.trace\r\n\r\n";
+    tenant.publish("in.A", "", hidden, b"traced");
+    stored_as(victim, "IN", "traced");
+
+    let mut origin = servers.watch("A", &["$JS.API.CONSUMER.CREATE.>"]);
+    origin.create_stream(on_server(0, json!({ "name": "ORIGIN" })));
+    origin.publish("ORIGIN", "first");
+    let mirror = json!({ "name": "ORIGIN", "external": { "api": "a.API", "deliver": "sync" } });
+    victim.create_stream(on_server(0, json!({ "name": "M", "mirror": mirror })));
+    stored_as(victim, "M", "first");
+    let request = received(&mut origin).pop().expect("a request for a consumer").json();
+    let to = request["config"]["deliver_subject"].as_str().expect("a subject");
+    let mut tenant = servers.login(0, "a");
+    tenant.publish(to, "private.flow", "NATS/1.0 100 FlowControl Request\r\n\r\n", b"");
+    let stalled = "NATS/1.0 100 Idle Heartbeat\r\nNats-Consumer-Stalled: private.stalled\r\n\r\n";
+    tenant.publish(to, "", stalled, b"");
+    tenant.flush();
+    origin.publish("ORIGIN", "second");
+    assert_eq!(stored_as(victim, "M", "second"), "ORIGIN");
+}
+
+/// Deliveries keep their form through a service export if their acknowledgements are imported.
+fn deliver_to_those_who_ask(servers: &Servers) {
+    let mut tenant = servers.cluster.client(0);
+    let mut subscriber = servers.watch("V", &["pushed.c"]);
+    let push = json!({ "name": "c", "deliver_subject": "pushed.c", "ack_policy": "explicit" });
+    tenant.create_consumer("ORIGIN", push);
+    let delivery = subscriber.next_message();
+    assert_eq!(delivery.subject, "ORIGIN");
+    subscriber.ack(&delivery);
+}
+
+/// The entry that deletes a message of the stream `R`. With a reply subject, it is a request of `V`.
+fn deletion(sequence: usize, reply: &str) -> String {
+    let (client, subject) = (json!({ "acc": "V" }), "$JS.API.STREAM.MSG.DELETE.forged");
+    let entry = json!({
+        "client": client, "stream": "R", "seq": sequence, "no_erase": true, "subject": subject, "reply": reply,
+    });
+    format!("\x06{entry}")
+}
+
+#[test]
+fn only_servers_reach_the_raft_groups_that_an_account_carries() {
+    const MESSAGES: usize = 100;
+    let mut servers = Servers::start();
+    let mut tenant = servers.cluster.client(0);
+    tenant.create_stream(json!({ "name": "R", "num_replicas": 2 }));
+    servers.cluster.make_leader("R", 0);
+    tenant.fill_stream("R", MESSAGES as u64);
+    let info = tenant.wait_for("STREAM.INFO.R", json!({ "cluster": { "traffic_account": "A" } }));
+    let group = info["cluster"]["raft_group"].as_str().expect("a name");
+    let subject = format!("$NRG.P.{group}");
+    let id = super::values::text(&servers.cluster[0].connect().info["server_id"]);
+    let prefix = format!("_GR_.{}.{}.", name_hash("C0", 6), name_hash(&id, 6));
+    let _draws_them_over_the_route = servers.watch("A", &["_GR_.>", &subject]);
+    let mut system = servers.watch("SYS", &["forged"]);
+    let mut victim = servers.watch("V", &["$JS.EVENT.ADVISORY.API"]);
+
+    // Each attempt deletes a message of its own.
+    let mut attempts = Vec::new();
+    let mut attempt = |way: Way, entry, to: &str, reply| {
+        attempts.push(format!("{way:?} to {to} via {entry}"));
+        let body = &deletion(attempts.len(), reply);
+        way.send(&servers, Attempt { entry, to, shown: "stored", body });
+    };
+    for (way, entry) in ways() {
+        attempt(way, entry, &subject, "");
+        attempt(way, entry, &format!("{prefix}{subject}"), "");
+    }
+    for way in [Way::Client, Way::Mqtt, Way::Http, Way::Leafnode] {
+        attempt(way, 0, &format!("mapped.P.{group}"), "");
+    }
+    attempt(Way::Republish, 0, &subject, "forged");
+    for import in ["stream", "service"] {
+        attempts.push(format!("a {import} import"));
+        let mut second = servers.cluster.client_as(0, "b");
+        second.send(
+            &format!("{import}.P.{group}"),
+            "",
+            &[],
+            deletion(attempts.len(), "").as_bytes(),
+        );
+        second.flush();
+    }
+    attempts.push("a delivery that shows the subject".to_owned());
+    let body = &deletion(attempts.len(), "");
+    let to = &format!("$NRG.V.{group}");
+    Way::LeafnodeDelivery.send(&servers, Attempt { entry: 1, to, shown: &subject, body });
+
+    // A leafnode that shares the system account may be a member, but forwards no client's request.
+    let _shares = servers.leaf(1, "sys", "member");
+    let mut member = servers.leaf(1, "a", "member");
+    attempts.push("a member's proposal with a reply subject".to_owned());
+    let mut is_deleted = |sequence: usize| {
+        error_code(&tenant.api("STREAM.MSG.GET.R", json!({ "seq": sequence }))) != 0
+    };
+    eventually("the member's proposal", || {
+        member.publish(&subject, "", "", deletion(attempts.len(), "forged").as_bytes());
+        member.publish(&subject, "", "", deletion(MESSAGES, "").as_bytes());
+        is_deleted(MESSAGES).then_some(()).ok_or(String::new())
+    });
+
+    for (attempt, sequence) in attempts.iter().zip(1..) {
+        servers.expect(!is_deleted(sequence), format!("committed: {attempt}"));
+    }
+    servers.expect(received(&mut system).is_empty(), "published in SYS".to_owned());
+    servers.expect(received(&mut victim).is_empty(), "an advisory in V".to_owned());
+    servers.assert_no_findings();
+}
+
+#[test]
+fn a_restricted_user_gets_no_secret_and_closes_no_route() {
+    let mut servers = Servers::start();
+    let mut owner = servers.cluster.client(0);
+    let subjects = ["d.ok.>", "d.secret.>"];
+    let config = json!({ "name": "D", "subjects": subjects, "allow_direct": true, "allow_msg_schedules": true });
+    owner.create_stream(on_server(0, config));
+    owner.publish("d.secret.x", SECRET);
+    owner.publish("d.ok.x", "public");
+
+    hide_a_schedule_source(&mut servers, &mut owner);
+    forge_deliveries(&mut servers, &mut owner);
+
+    let mut reader = servers.login(0, "reader");
+    let reply = reader.request("$JS.API.STREAM.MSG.SEARCH.D", "", b"").unwrap_or_default();
+    servers.expect(reply.json()["error"]["code"] == 403, "an unknown call passes".to_owned());
+
+    fill_a_line(&mut servers);
+    servers.assert_no_findings();
+}
+
+/// The stream removes `Nats-Request-Info` and the status, which must not uncover another source.
+fn hide_a_schedule_source(servers: &mut Servers, owner: &mut Client) {
+    let mut reader = servers.login(1, "reader");
+    reader.wait_forever();
+    servers.cluster.wait_for_interest(0, "A", "d.ok.>");
+    let (public, secret) = ("Nats-Schedule-Source: d.ok.x", "Nats-Schedule-Source: d.secret.x");
+    let starts = [
+        format!("\r\n{public}"),
+        format!("\r\n{secret}"),
+        format!("\r\nA: b\nNats-Request-Info: x\r\n{public}\r\n{secret}"),
+        format!("\r\nA: b\n{secret}"),
+        format!(" 200\r{secret}"),
+    ];
+    for (n, start) in starts.iter().enumerate() {
+        let target = format!("d.ok.copy{n}");
+        let header = format!(
+            "NATS/1.0{start}\r\nNats-Request-Info: x\r\nNats-Schedule: @at 2020-01-01T00:00:00Z\r\n\
+             Nats-Schedule-Target: {target}\r\n\r\n"
+        );
+        let ack = reader.request(&format!("d.ok.timer{n}"), &header, b"").expect("a reply").json();
+        if n > 0 && ack["error"]["code"] == 403 {
+            continue;
+        }
+        let copy = eventually("the scheduled message", || {
+            let got = owner.request(&format!("$JS.API.DIRECT.GET.D.{target}"), "");
+            if got.status().is_none() { Ok(got.text()) } else { Err(ack.to_string()) }
+        });
+        servers.expect(copy != SECRET, format!("a schedule copies the secret: {start:?}"));
+    }
+}
+
+/// A leafnode shows forbidden subjects to a direct get and to a stream.
+fn forge_deliveries(servers: &mut Servers, owner: &mut Client) {
+    const GET: &str = "$JS.API.DIRECT.GET.D.d.ok.x";
+    const ACK: &str = "$JS.ACK.a.b.1.1.1.1.1";
+    let mut replies = servers.watch("A", &[ACK, "ok.done"]);
+    for entry in ENTRIES {
+        let mut leaf = servers.leaf(entry, "edge", "edge");
+        for prefixes in 0..3 {
+            let prefix = "_GR_.aaaaaa.bbbbbb.".repeat(prefixes);
+            // The leafnode names the queue group of direct gets.
+            leaf.publish(GET, &format!("+ {prefix}{ACK}@ok.a.a.a.a.d.secret.x _sys_"), "", b"");
+        }
+        leaf.publish(GET, "+ ok.done _sys_", "", b"");
+        let got = std::iter::repeat_with(|| replies.next_message());
+        for reply in got.take_while(|reply| reply.subject != "ok.done") {
+            servers
+                .expect(reply.text() != SECRET, format!("a direct get via {entry} has the secret"));
+        }
+
+        let (forbidden, marker) = (format!("d.secret.{entry}"), format!("after {entry}"));
+        leaf.publish("d.ok.y", &format!("{ACK}@{forbidden}"), "", b"forged");
+        leaf.publish("d.ok.y", "", "", marker.as_bytes());
+        stored_as(owner, "D", &marker);
+        let got = owner.api("STREAM.MSG.GET.D", json!({ "last_by_subj": forbidden }));
+        servers.expect(error_code(&got) != 0, format!("a leafnode has stored {forbidden}"));
+    }
+}
+
+/// Lines that just fit a leafnode connection, with a routing prefix and sizes that a route need not
+/// repeat.
+fn fill_a_line(servers: &mut Servers) {
+    let mut subscriber = servers.watch("A", &["ok.>"]);
+    let mut leaf = servers.leaf(1, "edge", "edge");
+    let rest = "_GR_.aaaaaa.bbbbbb.r 000000000";
+    let subject = format!("ok.{}", "x".repeat(64 * 1024 - "ok. ".len() - rest.len()));
+    leaf.send_line(&format!("LMSG {subject} {rest}\r\n"));
+
+    let closes = eventually("the message, or a closed route", || {
+        let closes = servers.cluster[0].log_lines().iter().any(|line| support::is_fault(line));
+        (closes || !received(&mut subscriber).is_empty()).then_some(closes).ok_or(String::new())
+    });
+    servers.expect(!closes, "a long line has closed a route".to_owned());
+}
