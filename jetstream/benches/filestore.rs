@@ -314,18 +314,22 @@ fn loading(criterion: &mut Criterion) {
     let scratch = tempfile::tempdir().expect("a directory");
     let mut store = filled(scratch.path(), 128, (0..1000).map(|_| "a".repeat(90)));
     group.bench_function("first/blocks=1000", |bencher| {
-        bencher.iter(|| black_box(store.load(StreamSequence::new(1)).expect("held")));
+        bencher.iter(|| {
+            black_box(store.load(StreamSequence::new(1)).expect("readable").expect("held"))
+        });
     });
     group.bench_function("subject/blocks=1000", |bencher| {
         let first = StreamSequence::new(1);
-        bencher.iter(|| black_box(store.subject_for_sequence(first).expect("held")));
+        bencher.iter(|| {
+            black_box(store.subject_for_sequence(first).expect("readable").expect("held"))
+        });
     });
     let scratch = tempfile::tempdir().expect("a directory");
     let mut store = filled(scratch.path(), 16, (0..4096).map(|_| "foo.bar"));
     for (name, second) in [("start", 0), ("middle", 2048), ("end", 4095)] {
         let time = NOW.saturating_add(Duration::from_secs(second));
         group.bench_function(format!("sequence_from_time/blocks=4096/{name}"), |bencher| {
-            bencher.iter(|| black_box(store.sequence_from_time(time)));
+            bencher.iter(|| black_box(store.sequence_from_time(time).expect("readable")));
         });
     }
     group.finish();

@@ -74,7 +74,7 @@ fn loading(criterion: &mut Criterion) {
     group.bench_function("by_sequence/messages=1000000", |bencher| {
         bencher.iter(|| {
             at = at % MILLION as u64 + 1;
-            black_box(one.load(StreamSequence::new(at)).expect("held"))
+            black_box(one.load(StreamSequence::new(at)).expect("readable").expect("held"))
         });
     });
     for (name, filter, every) in [

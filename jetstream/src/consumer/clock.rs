@@ -8,6 +8,7 @@
 
 use super::pending_scan::Pass;
 use super::replicated::CommittedState;
+use super::slow_read::Reading;
 use super::{Consumer, Mode};
 use crate::consumer::store::pending_map::NEVER_DELIVERED;
 use crate::consumer::store::state::ConsumerState;
@@ -64,6 +65,9 @@ impl Consumer {
         step.shift(self.last_delivery.iter_mut().chain(&mut self.last_ack));
         step.shift(&mut self.pending_deadline);
         self.inactivity.clock_stepped(step);
+        if let Reading::RetryAt(at) = &mut self.reading {
+            step.shift([at]);
+        }
         if let Some(pacing) = &mut self.pacing {
             pacing.clock_stepped(step);
         }

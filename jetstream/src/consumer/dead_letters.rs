@@ -12,7 +12,7 @@
 
 use super::acks::{Named, UNACKED_DELETED};
 use super::advisory::Event;
-use super::delivery::is_gone;
+use super::delivery::load_known;
 use super::info::DeadLetterInfo;
 use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
 use super::slow_read::Reading;
@@ -278,7 +278,7 @@ impl Consumer {
                 continue;
             }
             let wanted = (&SubjectFilter::All, sequence);
-            let load = |store: &mut dyn Store| store.load(sequence);
+            let load = |store: &mut dyn Store| load_known(store, sequence);
             let Some(loaded) = letters.reading.look_up(turn.store, &mut allowance, wanted, load)
             else {
                 letters.new.push_front(sequence);
@@ -294,23 +294,23 @@ impl Consumer {
         &mut self,
         turn: &mut Turn<'_>,
         sequence: StreamSequence,
-        loaded: StoreResult<StoredMessage>,
+        loaded: StoreResult<Option<StoredMessage>>,
     ) {
         let retry_at = turn.now.saturating_add(RETRY_AFTER);
         let mut attempt = Attempt { sequence, bytes: 0, retry_at, is_refused: false };
         match loaded {
             // Whoever set the subject was checked only against the filters of that same update. The
             // message stays pending, so a work queue does not lose it.
-            Ok(message) if !self.filter.matches(message.subject()) => {
+            Ok(Some(message)) if !self.filter.matches(message.subject()) => {
                 attempt.is_refused = true;
                 self.record_failed_attempt("the consumer's filters no longer match it", turn.now);
             }
-            Ok(message) => {
+            Ok(Some(message)) => {
                 let Some(letter) = self.dead_letter_of(&message) else { return };
                 attempt.bytes = letter.header.len() + letter.payload.len();
                 self.effect(ConsumerEffect::DeadLetter(Box::new(letter)));
             }
-            Err(error) if is_gone(&error) => {
+            Ok(None) => {
                 return self.terminate_gone(turn, sequence, UNACKED_DELETED);
             }
             Err(error) => {

@@ -4,7 +4,7 @@
 //! rolled back.
 
 use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
-use super::slow_read::MAX_SEARCHED_PER_TURN;
+use super::slow_read::{MAX_SEARCHED_PER_TURN, Reading};
 use super::wait_queue::Served;
 use super::{Consumer, ConsumerEffect, Delivery, Mode, Turn};
 use crate::config::AckPolicy;
@@ -106,6 +106,8 @@ enum Stall {
     NotDurable,
     /// The search for the next message goes on in the next call.
     Searching,
+    /// The stream could not be read. A timer tries again.
+    Unreadable,
 }
 
 impl Consumer {
@@ -162,6 +164,9 @@ impl Consumer {
     ) -> Result<usize, Stall> {
         if !self.can_deliver() {
             return Err(Stall::Idle);
+        }
+        if self.reading.deadline().is_some() {
+            return Err(Stall::Unreadable);
         }
         let candidate = self.next_candidate(turn, allowance)?;
         let sequence = candidate.message.sequence();
@@ -323,8 +328,10 @@ impl Consumer {
         }
         while let Some(sequence) = self.subject_order.as_ref().and_then(|o| o.next_released()) {
             match self.load(turn, sequence, allowance)? {
-                Ok(message) => return Ok(Candidate { message, count: 1, origin: Origin::Held }),
-                Err(error) if is_gone(&error) => {
+                Ok(Some(message)) => {
+                    return Ok(Candidate { message, count: 1, origin: Origin::Held });
+                }
+                Ok(None) => {
                     self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
                     allowance.pass()?;
                 }
@@ -335,20 +342,15 @@ impl Consumer {
             self.skip_list.as_ref().and_then(|list| list.sequences.keys().next().copied())
         {
             match self.load(turn, sequence, allowance)? {
-                Ok(message) => {
+                Ok(Some(message)) => {
                     return Ok(Candidate { message, count: 1, origin: Origin::SkipList });
                 }
-                Err(error) => {
-                    if turn.store.lost().is_some() {
-                        return Err(Stall::NotDurable);
-                    }
+                Ok(None) => {
                     // It was removed since; the others are still there.
                     self.skip(sequence);
-                    if !is_gone(&error) {
-                        return Err(self.lookup_failed(&error, turn.store));
-                    }
                     allowance.pass()?;
                 }
+                Err(error) => return Err(self.lookup_failed(&error, turn.store)),
             }
         }
         let (filter, start) = (&self.filter, self.progress.next_stream);
@@ -379,9 +381,10 @@ impl Consumer {
         turn: &mut Turn<'_>,
         sequence: StreamSequence,
         allowance: &mut Allowance,
-    ) -> Result<StoreResult<StoredMessage>, Stall> {
+    ) -> Result<StoreResult<Option<StoredMessage>>, Stall> {
         let (wanted, left) = ((&SubjectFilter::All, sequence), &mut allowance.quick);
-        let found = self.reading.look_up(turn.store, left, wanted, |store| store.load(sequence));
+        let found =
+            self.reading.look_up(turn.store, left, wanted, |store| load_known(store, sequence));
         found.ok_or(Stall::Searching)
     }
 
@@ -426,15 +429,16 @@ impl Consumer {
                 continue;
             }
             match self.load(turn, sequence, allowance)? {
-                Ok(message) => {
+                Ok(Some(message)) => {
                     return Ok(Some(Candidate { message, count, origin: Origin::Redelivery }));
                 }
                 Err(error) => {
+                    // It stays pending, and is tried again when it expires.
                     self.redelivery.pop();
-                    if !is_gone(&error) {
-                        // It stays pending, and is tried again when it expires.
-                        return Err(self.lookup_failed(&error, turn.store));
-                    }
+                    return Err(self.lookup_failed(&error, turn.store));
+                }
+                Ok(None) => {
+                    self.redelivery.pop();
                     self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
                     allowance.pass()?;
                 }
@@ -453,7 +457,8 @@ impl Consumer {
             self.label()
         );
         self.effect(ConsumerEffect::Error(text));
-        Stall::Idle
+        self.reading = Reading::Failed;
+        Stall::Unreadable
     }
 
     /// Stops delivering until the cause of the stall changes.
@@ -466,7 +471,7 @@ impl Consumer {
             return;
         }
         self.ready = false;
-        if stall == Stall::Paced {
+        if matches!(stall, Stall::Paced | Stall::Unreadable) {
             return;
         }
         if let Some(pacing) = &mut self.pacing {
@@ -501,7 +506,14 @@ fn ack_reply(prefix: &str, info: &super::subjects::AckInfo, buffer: &mut BytesMu
     buffer.split().freeze()
 }
 
-/// Whether a message is simply not there any more.
-pub(super) fn is_gone(error: &StoreError) -> bool {
-    matches!(error, StoreError::MessageNotFound | StoreError::DeletedMessage)
+/// Loads a message that the stream once had; `None` if it is gone for good.
+pub(super) fn load_known(
+    store: &mut dyn Store,
+    sequence: StreamSequence,
+) -> StoreResult<Option<StoredMessage>> {
+    match store.load_unless_lost(sequence)? {
+        // This server's replica of the stream is behind.
+        None if sequence > store.fast_state().last_seq => Err(StoreError::Eof),
+        found => Ok(found),
+    }
 }

@@ -437,6 +437,7 @@ impl Consumer {
             self.pending_deadline,
             self.has_passes().then_some(Timestamp::ZERO),
             self.inactivity.deadline(),
+            self.reading.deadline(),
             self.pause_deadline,
             self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
             self.dead_letters.as_ref().and_then(|letters| letters.deadline()),
@@ -462,6 +463,9 @@ impl Consumer {
         }
         if is_due(self.pacing.as_ref().and_then(|pacing| pacing.deadline())) {
             self.ready = true;
+        }
+        if is_due(self.reading.deadline()) {
+            self.retry_reading(turn);
         }
         if self.has_passes() {
             self.continue_passes(turn);

@@ -6,6 +6,7 @@
 //! before the request is applied: [`Consumer::with_count`].
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
+use super::slow_read::Reading;
 use super::start::MAX_START;
 use super::subject_order::IndexState;
 use super::{Consumer, Turn};
@@ -188,6 +189,7 @@ impl Consumer {
                 self.num_pending.counted_through = pending.valid_through;
             }
             Err(error) => {
+                self.reading = Reading::Failed;
                 self.warn(format!(
                     "JetStream consumer '{}' could not count its messages: {error}",
                     self.label()

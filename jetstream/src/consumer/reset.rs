@@ -159,7 +159,8 @@ impl Consumer {
             DeliverPolicy::ByStartSequence => Ok(()),
             DeliverPolicy::ByStartTime => {
                 let time = self.time_of_reset_check().unwrap_or_default();
-                let first = turn.store.sequence_from_time(time);
+                let first =
+                    turn.store.sequence_from_time(time).map_err(|_| "the stream cannot be read")?;
                 if sequence < first { Err("below start time") } else { Ok(()) }
             }
             _ => Err("not allowed"),

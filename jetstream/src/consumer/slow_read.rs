@@ -1,15 +1,20 @@
 //! Lookups of the next message that are too slow for a turn ([`crate::store::read_budget`]). The
-//! driver repeats them in a job.
+//! driver repeats them in a job. A timer repeats those that have failed.
 
-use super::Consumer;
+use super::subject_order::IndexState;
+use super::{Consumer, Turn};
 use crate::store::filter::SubjectFilter;
 use crate::store::read_budget::{ALLOWANCE, quickly};
 use crate::store::{Lookup, Search, Store};
 use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
+use std::time::Duration;
 
 /// The bytes of blocks after which one call stops searching for messages that match its filter. It
 /// is less than [`ALLOWANCE`], so that a search of loaded blocks pauses before it gives up.
 pub(super) const MAX_SEARCHED_PER_TURN: u64 = 2 << 20;
+/// How long a consumer waits after it could not read its stream.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How a consumer makes its next lookup.
 #[derive(Debug, Default)]
@@ -21,6 +26,10 @@ pub(super) enum Reading {
     Wanted(Box<SlowRead>),
     /// A job has loaded what it needs. It does not give up again, even if that was evicted since.
     Prepared,
+    /// A lookup, a count or the indexing has just failed. The next tick sets the time of the retry.
+    Failed,
+    /// Nothing is delivered before the retry at this time.
+    RetryAt(Timestamp),
 }
 
 /// The search for the first message at or after `start` that matches `filter`.
@@ -48,6 +57,15 @@ impl SlowRead {
 }
 
 impl Reading {
+    /// When [`Consumer::retry_reading`] is due, if a read has failed.
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        match self {
+            Reading::Failed => Some(Timestamp::ZERO),
+            Reading::RetryAt(at) => Some(*at),
+            Reading::Quick | Reading::Wanted(_) | Reading::Prepared => None,
+        }
+    }
+
     pub(super) fn is_wanted(&self) -> bool {
         matches!(self, Reading::Wanted(_))
     }
@@ -90,6 +108,20 @@ impl Reading {
 }
 
 impl Consumer {
+    /// Schedules or makes the next attempt after a failed read.
+    pub(super) fn retry_reading(&mut self, turn: &mut Turn<'_>) {
+        if matches!(self.reading, Reading::Failed) {
+            self.reading = Reading::RetryAt(turn.now.saturating_add(RETRY_INTERVAL));
+            return;
+        }
+        self.reading = Reading::Quick;
+        self.ready = true;
+        self.recount(turn);
+        if self.index_state == IndexState::Failed {
+            self.index_subjects(turn);
+        }
+    }
+
     /// Whether a lookup has given up. If the driver does not take it, the next
     /// [`Consumer::deliver`] makes it.
     pub fn has_slow_read(&self) -> bool {
@@ -108,6 +140,7 @@ impl Consumer {
         if next > read.start
             && read.start == self.progress.next_stream
             && read.filter == self.filter
+            && self.reading.deadline().is_none()
         {
             self.progress.next_stream = next;
             // The search goes on in another block, or has found its message.

@@ -122,7 +122,7 @@ fn chosen_start(
         }
         DeliverPolicy::ByStartTime => {
             let time = config.opt_start_time.map(|time| time.to_timestamp());
-            let from = store.sequence_from_time(time.unwrap_or_default());
+            let from = store.sequence_from_time(time.unwrap_or_default())?;
             if filter.is_all() {
                 return Ok(from);
             }

@@ -1,11 +1,10 @@
 //! How a consumer reacts to messages stored in or removed from its stream.
 
 use super::acks::UNACKED_DELETED;
-use super::delivery::is_gone;
+use super::delivery::load_known;
 use super::pending_scan::MAX_CHECKED_PER_TURN;
 use super::{Consumer, Turn};
 use crate::store::Store;
-use crate::store::error::StoreError;
 use crate::store::read_budget::quickly;
 use crate::types::StreamSequence;
 use crate::util::work_counter;
@@ -187,9 +186,7 @@ impl Consumer {
             progress.floor.stream = first.previous();
         }
         let part = (rest.0, next.map_or(rest.1, Excluded));
-        let mut is_purged = |stream: &StreamSequence| {
-            look && absence(turn.store, *stream).is_some_and(|error| is_gone(&error))
-        };
+        let mut is_purged = |stream: &StreamSequence| look && is_gone(turn.store, *stream);
         let pending = progress.pending.range(part).map(|(stream, _)| *stream);
         let mut gone: Vec<StreamSequence> =
             pending.filter(|stream| (is_behind && *stream < first) || is_purged(stream)).collect();
@@ -225,7 +222,7 @@ impl Consumer {
         let rest = list.sequences.range(list.purge_cursor..).map(|(stream, ())| *stream);
         let part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN).collect();
         work_counter::count(part.len());
-        for stream in part.iter().filter(|stream| absence(turn.store, **stream).is_some()) {
+        for stream in part.iter().filter(|stream| is_gone(turn.store, **stream)) {
             list.sequences.remove(stream);
         }
         let next = part.get(MAX_CHECKED_PER_TURN - 1).map(|last| last.next());
@@ -235,8 +232,7 @@ impl Consumer {
     }
 }
 
-/// Why a message cannot be loaded; `None` if the store has it. A store knows that without reading
-/// the message.
-fn absence(store: &mut dyn Store, sequence: StreamSequence) -> Option<StoreError> {
-    quickly(store, &mut 0, |store| store.load(sequence).err()).flatten()
+/// Whether a message is gone for good. A store knows that without reading it.
+fn is_gone(store: &mut dyn Store, sequence: StreamSequence) -> bool {
+    quickly(store, &mut 0, |store| load_known(store, sequence)) == Some(Ok(None))
 }

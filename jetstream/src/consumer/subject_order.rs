@@ -9,10 +9,12 @@
 //! subjects the stream has.
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
+use super::slow_read::Reading;
 use super::{Consumer, Turn};
 use crate::consumer::store::paged_map::PagedMap;
 use crate::consumer::store::pending_map::{NEVER_DELIVERED, PendingMap};
 use crate::store::Store;
+use crate::store::error::StoreResult;
 use crate::store::read_budget::{ALLOWANCE, quickly};
 use crate::types::StreamSequence;
 use crate::util::work_counter;
@@ -48,6 +50,8 @@ pub(super) enum IndexState {
     Wanted,
     /// A job builds it.
     Building,
+    /// A pending message could not be read.
+    Failed,
 }
 
 /// The work of building a consumer's index of subjects, which reads all its pending messages.
@@ -60,13 +64,16 @@ impl Indexing {
     /// Builds the index, for [`Consumer::take_index`].
     pub fn run(mut self, store: &mut dyn Store) -> Index {
         if !self.is_needed() {
-            return Index(None);
+            return Index(Ok(None));
         }
         let mut held = Vec::new();
         for (sequence, pending) in self.pending.iter() {
             work_counter::count(1);
             // A message that is gone blocks no subject, and is given up when it is loaded.
-            let subject = store.subject_for_sequence(*sequence);
+            let subject = match store.subject_for_sequence(*sequence) {
+                Ok(subject) => subject,
+                Err(error) => return Index(Err(error)),
+            };
             let key = subject.map_or(sequence.get(), |subject| self.order.key(&subject));
             if pending.timestamp == NEVER_DELIVERED {
                 held.push((*sequence, key));
@@ -77,7 +84,7 @@ impl Indexing {
         for (sequence, key) in held {
             self.order.hold(sequence, key);
         }
-        Index(Some(Box::new(self.order)))
+        Index(Ok(Some(Box::new(self.order))))
     }
 
     fn is_needed(&self) -> bool {
@@ -86,7 +93,7 @@ impl Indexing {
 }
 
 /// The result of [`Indexing::run`]; empty if the consumer needs no index.
-pub struct Index(Option<Box<SubjectOrder>>);
+pub struct Index(StoreResult<Option<Box<SubjectOrder>>>);
 
 fn has_held(pending: &PendingMap) -> bool {
     work_counter::count(pending.len());
@@ -209,9 +216,22 @@ impl Consumer {
 
     /// Takes the result of [`Indexing::run`], unless the consumer wants another by now.
     pub fn take_index(&mut self, built: Index) {
-        if self.index_state == IndexState::Building {
-            self.index_state = IndexState::Current;
-            self.subject_order = built.0;
+        if self.index_state != IndexState::Building {
+            return;
+        }
+        match built.0 {
+            Ok(order) => {
+                self.index_state = IndexState::Current;
+                self.subject_order = order;
+            }
+            Err(error) => {
+                self.index_state = IndexState::Failed;
+                self.reading = Reading::Failed;
+                let label = self.label();
+                self.warn(format!(
+                    "JetStream consumer '{label}' could not read its pending messages: {error}"
+                ));
+            }
         }
     }
 

@@ -199,9 +199,44 @@ pub trait Disk: Debug + Send + Sync {
     }
 
     /// Whether a file or directory exists at `path`.
-    fn exists(&self, path: &Path) -> bool {
-        self.metadata(path).is_ok()
+    fn try_exists(&self, path: &Path) -> io::Result<bool> {
+        Ok(if_exists(self.metadata(path))?.is_some())
     }
+
+    /// Reads a whole file; `None` if it does not exist.
+    fn read_if_exists(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
+        if_exists(self.read(path))
+    }
+
+    /// The entries of a directory, sorted by name; none if it does not exist.
+    fn list_if_exists(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
+        Ok(if_exists(self.list(dir))?.unwrap_or_default())
+    }
+}
+
+/// Turns the errors that prove that a path does not exist into `None`. Any other error says nothing
+/// about what is stored there.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    use io::ErrorKind::{InvalidFilename, NotADirectory, NotFound};
+    match result {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory | InvalidFilename) => {
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Counts the directories that do not exist, from `dir` upwards.
+pub fn missing_levels(disk: &dyn Disk, dir: &Path) -> io::Result<usize> {
+    let mut missing = 0;
+    for above in dir.ancestors() {
+        if disk.try_exists(above)? {
+            break;
+        }
+        missing += 1;
+    }
+    Ok(missing)
 }
 
 /// Whether the error means that the disk is full or the quota is exceeded.
@@ -345,7 +380,7 @@ pub fn hide_dir(disk: &SharedDisk, dir: &Path, label: &OsStr) -> io::Result<Disk
     let parent = dir.parent().unwrap_or(dir);
     let first = format!(".{}", label.to_string_lossy());
     let (mut hidden, mut number) = (parent.join(&first), 0_u64);
-    while disk.exists(&hidden) {
+    while disk.try_exists(&hidden)? {
         number += 1;
         hidden = parent.join(format!("{first}.{number}"));
     }

@@ -140,8 +140,38 @@ struct State {
     descriptors: Option<usize>,
     open: usize,
     read_only: bool,
+    outage: Outage,
     counts: SyncCounts,
     generation: u64,
+}
+
+/// The calls that fail without any effect, reads and listings included.
+#[derive(Debug, Default)]
+struct Outage {
+    /// The number of calls so far.
+    accesses: u64,
+    /// The number of the call that fails, and whether its path then stays denied.
+    planned: Option<(u64, bool)>,
+    /// The path of that call, once it was made.
+    hit: Option<PathBuf>,
+    /// Every call fails for this path and all below it.
+    denied: Option<PathBuf>,
+}
+
+impl Outage {
+    fn access(&mut self, path: &Path) -> io::Result<()> {
+        let planned = self.planned.filter(|(at, _)| *at == self.accesses);
+        self.accesses += 1;
+        if let Some((_, lasts)) = planned {
+            self.hit = Some(path.to_owned());
+            self.denied = lasts.then(|| path.to_owned());
+            return Err(io_error("simulated input/output error"));
+        }
+        if self.denied.as_ref().is_some_and(|denied| path.starts_with(denied)) {
+            return Err(io_error("simulated input/output error"));
+        }
+        Ok(())
+    }
 }
 
 /// The simulated file system. Clones share its state.
@@ -155,6 +185,8 @@ struct SimFile {
     state: Arc<Mutex<State>>,
     inode: usize,
     writable: bool,
+    /// The path that it was opened by.
+    opened_as: PathBuf,
     generation: u64,
     /// How many files were open when it was opened.
     number: usize,
@@ -405,6 +437,34 @@ impl SimDisk {
         locked(&self.state).read_only = read_only;
     }
 
+    /// Whether a file or directory exists, whatever faults are injected.
+    pub fn exists(&self, path: &Path) -> bool {
+        locked(&self.state).names.contains_key(path)
+    }
+
+    /// The paths of all files, whatever faults are injected.
+    pub fn file_paths(&self) -> Vec<PathBuf> {
+        let state = locked(&self.state);
+        let files = state.names.iter().filter(|(_, node)| **node != Node::Dir);
+        files.map(|(path, _)| path.clone()).collect()
+    }
+
+    /// Fails every call for `path` and all below it, until [`SimDisk::end_outage`].
+    pub fn deny(&self, path: impl Into<PathBuf>) {
+        locked(&self.state).outage.denied = Some(path.into());
+    }
+
+    /// Lets `passed` calls of any kind succeed, and fails the next. If the outage `lasts`, the path
+    /// of that call is then [denied](SimDisk::deny).
+    pub fn plan_outage(&self, passed: u64, lasts: bool) {
+        locked(&self.state).outage = Outage { planned: Some((passed, lasts)), ..Outage::default() };
+    }
+
+    /// Ends an outage. Returns the path of the call that a planned one has hit.
+    pub fn end_outage(&self) -> Option<PathBuf> {
+        std::mem::take(&mut locked(&self.state).outage).hit
+    }
+
     /// The number of mutating calls so far.
     pub fn calls(&self) -> u64 {
         locked(&self.state).calls
@@ -554,7 +614,7 @@ impl DiskFile for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut state = locked(&self.state);
         state.read_call()?;
-        self.check(&state)?;
+        self.check(&mut state)?;
         let content = &state.inodes[self.inode].current;
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(content.len());
         let count = buf.len().min(content.len() - start);
@@ -565,7 +625,7 @@ impl DiskFile for SimFile {
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         let mut state = locked(&self.state);
-        self.check(&state)?;
+        self.check(&mut state)?;
         if !self.writable {
             return Err(io::Error::from(io::ErrorKind::PermissionDenied));
         }
@@ -596,7 +656,7 @@ impl DiskFile for SimFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = locked(&self.state);
-        self.check(&state)?;
+        self.check(&mut state)?;
         let late = state.change_atomic()?;
         let len = usize::try_from(len).map_err(|_| io_error("length out of range"))?;
         let change = Pending::SetLen(len);
@@ -608,15 +668,15 @@ impl DiskFile for SimFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        let state = locked(&self.state);
+        let mut state = locked(&self.state);
         state.read_call()?;
-        self.check(&state)?;
+        self.check(&mut state)?;
         Ok(state.inodes[self.inode].current.len() as u64)
     }
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = locked(&self.state);
-        self.check(&state)?;
+        self.check(&mut state)?;
         let late = state.change_atomic()?;
         state.counts.files += 1;
         let Inode { pending, durable, .. } = &mut state.inodes[self.inode];
@@ -627,7 +687,7 @@ impl DiskFile for SimFile {
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
         let mut state = locked(&self.state);
         state.read_call()?;
-        self.check(&state)?;
+        self.check(&mut state)?;
         if !state.reports_room {
             return Ok(());
         }
@@ -647,7 +707,8 @@ impl DiskFile for SimFile {
 }
 
 impl SimFile {
-    fn check(&self, state: &State) -> io::Result<()> {
+    fn check(&self, state: &mut State) -> io::Result<()> {
+        state.outage.access(&self.opened_as)?;
         if self.generation == state.generation {
             Ok(())
         } else {
@@ -659,6 +720,7 @@ impl SimFile {
 impl Disk for SimDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>> {
         let mut state = locked(&self.state);
+        state.outage.access(path)?;
         state.read_call()?;
         state.may_open()?;
         let inode = match state.names.get(path).copied() {
@@ -697,6 +759,7 @@ impl Disk for SimDisk {
             state: Arc::clone(&self.state),
             inode,
             writable: mode != OpenMode::Read,
+            opened_as: path.to_owned(),
             generation,
             number,
         }))
@@ -704,6 +767,7 @@ impl Disk for SimDisk {
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         let mut state = locked(&self.state);
+        state.outage.access(path)?;
         let mut missing = Vec::new();
         for above in path.ancestors() {
             if above.parent().is_none() {
@@ -725,7 +789,8 @@ impl Disk for SimDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
-        let state = locked(&self.state);
+        let mut state = locked(&self.state);
+        state.outage.access(dir)?;
         state.read_call()?;
         if state.names.get(dir) != Some(&Node::Dir) {
             return Err(not_found());
@@ -745,7 +810,8 @@ impl Disk for SimDisk {
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
-        let state = locked(&self.state);
+        let mut state = locked(&self.state);
+        state.outage.access(path)?;
         state.read_call()?;
         match state.names.get(path) {
             Some(Node::Dir) => Ok(Metadata { len: 0, is_dir: true }),
@@ -758,6 +824,7 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = locked(&self.state);
+        state.outage.access(from)?;
         if !state.names.contains_key(from) {
             state.read_call()?;
             return Err(not_found());
@@ -767,6 +834,7 @@ impl Disk for SimDisk {
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = locked(&self.state);
+        state.outage.access(from)?;
         let Some(node @ Node::File(_)) = state.names.get(from).copied() else {
             state.read_call()?;
             return Err(not_found());
@@ -780,6 +848,7 @@ impl Disk for SimDisk {
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut state = locked(&self.state);
+        state.outage.access(path)?;
         match state.names.get(path) {
             Some(Node::File(_)) => state.rename_or_unlink(NameChange::Unlink(path.to_path_buf())),
             Some(Node::Dir) => Err(io_error("is a directory")),
@@ -792,6 +861,7 @@ impl Disk for SimDisk {
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
         let mut state = locked(&self.state);
+        state.outage.access(path)?;
         match state.names.get(path) {
             Some(Node::Dir) => state.rename_or_unlink(NameChange::Unlink(path.to_path_buf())),
             Some(Node::File(_)) => Err(io_error("not a directory")),
@@ -810,6 +880,7 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = locked(&self.state);
+        state.outage.access(dir)?;
         if dir.parent().is_some() && !state.names.contains_key(dir) {
             state.read_call()?;
             return Err(not_found());

@@ -34,13 +34,13 @@ fn behaves_as_a_file_system(disk: &dyn Disk, root: &Path) {
     assert_eq!(disk.read(&path).unwrap(), b"hello");
     disk.write_atomic(&path, b"replaced", Durability::Synced).unwrap();
     assert_eq!(disk.read(&path).unwrap(), b"replaced");
-    assert!(!disk.exists(&staging_path(&path)));
+    assert!(!disk.try_exists(&staging_path(&path)).unwrap());
     assert_eq!(disk.metadata(&path).unwrap(), Metadata { len: 8, is_dir: false });
     disk.open(&path, OpenMode::CreateTruncate).unwrap();
     assert_eq!(disk.metadata(&path).unwrap().len, 0);
     let other = dir.join("a");
     disk.rename(&path, &other).unwrap();
-    assert!(!disk.exists(&path));
+    assert!(!disk.try_exists(&path).unwrap());
     let names: Vec<String> = disk.list(&dir).unwrap().into_iter().map(|e| e.name).collect();
     assert_eq!(names, ["a"]);
     assert!(remove_file_if_exists(disk, &other).unwrap());
@@ -48,11 +48,11 @@ fn behaves_as_a_file_system(disk: &dyn Disk, root: &Path) {
     disk.open(&other, OpenMode::Create).unwrap();
     let moved = root.join("__msgs__");
     disk.rename(&dir, &moved).unwrap();
-    assert!(disk.exists(&moved.join("a")));
+    assert!(disk.try_exists(&moved.join("a")).unwrap());
     disk.sync_dir(root).unwrap();
     assert!(remove_dir_if_exists(disk, &moved).unwrap());
     assert!(!remove_dir_if_exists(disk, &moved).unwrap());
-    assert!(!disk.exists(&moved.join("a")));
+    assert!(!disk.try_exists(&moved.join("a")).unwrap());
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn new_names_need_a_directory_sync_to_be_sure() {
         file.write_at(b"x", 0).unwrap();
         file.sync_data().unwrap();
         disk.power_loss();
-        seen[usize::from(disk.exists(&fresh))] = true;
+        seen[usize::from(disk.try_exists(&fresh).unwrap())] = true;
         let file = disk.open(&fresh, OpenMode::Create).unwrap();
         file.write_at(b"x", 0).unwrap();
         file.sync_data().unwrap();

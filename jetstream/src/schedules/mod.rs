@@ -18,6 +18,7 @@ mod pattern;
 pub use pattern::{Firing, InvalidSchedule, is_schedule, next_firing};
 
 use crate::headers;
+use crate::store::error::StoreResult;
 use crate::store::message::StoredMessage;
 use crate::store::timewheel::{HEADER_LEN, TimeWheel, WheelDecodeError, put_header, take_header};
 use crate::store::ttl::InvalidTtl;
@@ -65,9 +66,9 @@ impl From<WheelDecodeError> for ScheduleDecodeError {
 /// The messages schedules refer to.
 pub trait ScheduleSource {
     /// The message at a sequence, if it is still held.
-    fn message(&mut self, sequence: u64) -> Option<StoredMessage>;
+    fn message(&mut self, sequence: u64) -> StoreResult<Option<StoredMessage>>;
     /// The last message of a subject.
-    fn last_message(&mut self, subject: &[u8]) -> Option<StoredMessage>;
+    fn last_message(&mut self, subject: &[u8]) -> StoreResult<Option<StoredMessage>>;
 }
 
 /// A message a schedule publishes.
@@ -256,7 +257,9 @@ impl Schedules {
                 continue;
             };
             let subject = subject.clone();
-            match scheduled_message(sequence, at, now, source) {
+            // A schedule that cannot be read now stays due.
+            let Ok(stored) = read_schedule(sequence, source) else { continue };
+            match stored.and_then(|stored| scheduled_message(sequence, at, now, stored)) {
                 Some(message) => {
                     bytes += message.header.len() + message.payload.len();
                     messages.push(message);
@@ -320,14 +323,27 @@ fn take_entry<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], Timestamp, u64)> {
     Some((subject, next, take_uvarint(input)?))
 }
 
+/// The schedule at `sequence`, and the message whose content it publishes.
+fn read_schedule(
+    sequence: u64,
+    source: &mut dyn ScheduleSource,
+) -> StoreResult<Option<(StoredMessage, StoredMessage)>> {
+    let Some(schedule) = source.message(sequence)? else { return Ok(None) };
+    let content = match headers::value(schedule.header(), headers::SCHEDULE_SOURCE) {
+        None | Some([]) => None,
+        Some(subject) => source.last_message(subject)?,
+    };
+    let content = content.unwrap_or_else(|| schedule.clone());
+    Ok(Some((schedule, content)))
+}
+
 /// The message the schedule at `sequence` publishes; `None` when it must be dropped.
 fn scheduled_message(
     sequence: u64,
     at: Timestamp,
     now: Timestamp,
-    source: &mut dyn ScheduleSource,
+    (schedule, content): (StoredMessage, StoredMessage),
 ) -> Option<ScheduledMessage> {
-    let schedule = source.message(sequence)?;
     let header = schedule.header();
     let firing = next_firing(header, at, now).ok()??;
     let ttl = schedule_ttl(header).ok()?;
@@ -337,10 +353,6 @@ fn scheduled_message(
     }
     let target = Bytes::copy_from_slice(target);
     let rollup = text(headers::value(header, headers::SCHEDULE_ROLLUP));
-    let content = match headers::value(header, headers::SCHEDULE_SOURCE) {
-        None | Some([]) => schedule.clone(),
-        Some(subject) => source.last_message(subject).unwrap_or_else(|| schedule.clone()),
-    };
     let mut header = content.header().to_vec();
     headers::remove_with_prefix(&mut header, "Nats-Schedule");
     headers::remove_with_prefix(&mut header, "Nats-Expected-");

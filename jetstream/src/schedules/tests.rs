@@ -23,12 +23,12 @@ impl Messages {
 }
 
 impl ScheduleSource for Messages {
-    fn message(&mut self, sequence: u64) -> Option<StoredMessage> {
-        self.0.get(&sequence).cloned()
+    fn message(&mut self, sequence: u64) -> StoreResult<Option<StoredMessage>> {
+        Ok(self.0.get(&sequence).cloned())
     }
 
-    fn last_message(&mut self, subject: &[u8]) -> Option<StoredMessage> {
-        self.0.values().rev().find(|message| message.subject() == subject).cloned()
+    fn last_message(&mut self, subject: &[u8]) -> StoreResult<Option<StoredMessage>> {
+        Ok(self.0.values().rev().find(|message| message.subject() == subject).cloned())
     }
 }
 

@@ -9,6 +9,7 @@ use crate::config::{ConsumerConfig, RetentionPolicy};
 use crate::consumer::index::filters as filters_of;
 use crate::consumer::store::files::ConsumerDirectory;
 use crate::consumer::{Consumer, Count, Counted, FilterIndex, Index};
+use crate::shard::Unusable;
 use crate::store::Store;
 use crate::stream::{Demand, Stream};
 use crate::types::StreamSequence;
@@ -114,6 +115,8 @@ pub struct ConsumerSet {
     elected: VecDeque<ConsumerId>,
     /// Those on other servers, for the next backups.
     remote: Vec<ConsumerBackup>,
+    /// Those that exist and could not be opened, by name. They are in no index.
+    offline: BTreeMap<String, Unusable>,
 }
 
 /// The results of [`ConsumerSet::take_counting`].
@@ -222,6 +225,26 @@ impl ConsumerSet {
         for filter in filters_of(config) {
             stream.record_interest(filter.as_bytes(), self.filters.has_filter(filter), count);
         }
+    }
+
+    /// The consumers that could not be opened, and why.
+    pub(crate) fn offline(&self) -> &BTreeMap<String, Unusable> {
+        &self.offline
+    }
+
+    /// Records why a consumer could not be opened, or with `None` that it is not offline. One that
+    /// runs is never offline.
+    pub(crate) fn set_offline(
+        &mut self,
+        name: &str,
+        reason: Option<Unusable>,
+        stream: &mut Stream,
+    ) {
+        match reason.filter(|_| !self.by_name.contains_key(name)) {
+            Some(reason) => self.offline.insert(name.to_owned(), reason),
+            None => self.offline.remove(name),
+        };
+        stream.set_has_offline_consumer(!self.offline.is_empty());
     }
 
     /// Records a consumer that [needs a job](Consumer::needs_task). Returns whether that is new.

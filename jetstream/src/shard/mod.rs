@@ -70,7 +70,7 @@ pub use monitor::{
     Totals, Unhealthy,
 };
 pub use outbox::{ClusterOutbox, Removed, ShardEvent};
-pub use recovery::files::Files;
+pub use recovery::files::{Files, Unusable};
 pub use recovery::inventory::StoredStreams;
 pub use recovery::open::{AccountOpener, OpenedAccount, Openings};
 pub use scheduler::job::Job;

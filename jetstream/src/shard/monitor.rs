@@ -365,11 +365,22 @@ impl Shard {
             if !stream.is_empty() && !self.shard.holds(name, stream) {
                 continue;
             }
+            if let Some(reason) = self.offline.unlisted(name) {
+                let text = format!("JetStream account '{name}' could not be recovered: {reason}");
+                wrong.push(Unhealthy::new(false, [name, "", ""], text));
+                continue;
+            }
             let is_known =
                 state.streams.contains_key(stream) || self.offline.contains(name, stream);
             if !stream.is_empty() && !is_known {
                 wrong.push(Unhealthy::not_found([name, stream, ""]));
                 continue;
+            }
+            let failed = self.offline.of_account(name).filter(|offline| offline.has_failed);
+            for lost in failed.map(|offline| &offline.config.name) {
+                if stream.is_empty() || lost == stream {
+                    wrong.push(not_recovered(name, lost));
+                }
             }
             for lost in stored.of(name) {
                 let is_wanted =
@@ -377,10 +388,9 @@ impl Shard {
                 // The stream may have been deleted since the listing.
                 if is_wanted
                     && !self.is_taken(name, lost)
-                    && self.files.disk().exists(&self.files.stream_dir(name, lost))
+                    && self.files.exists(&self.files.stream_dir(name, lost)) != Ok(false)
                 {
-                    let text = format!("JetStream stream '{name} > {lost}' could not be recovered");
-                    wrong.push(Unhealthy::new(false, [name, lost, ""], text));
+                    wrong.push(not_recovered(name, lost));
                 }
             }
             for (known, id) in &state.streams {
@@ -388,7 +398,18 @@ impl Shard {
                     continue;
                 }
                 let Some(entry) = self.entry(*id) else { continue };
-                if !consumer.is_empty() && !entry.consumers.by_name().contains_key(consumer) {
+                let offline = entry.consumers.offline();
+                for (lost, why) in
+                    offline.iter().filter(|(it, _)| consumer.is_empty() || *it == consumer)
+                {
+                    let label = format!("'{name} > {known} > {lost}'");
+                    let text = format!("JetStream consumer {label} could not be recovered: {why}");
+                    wrong.push(Unhealthy::new(false, [name, known, lost], text));
+                }
+                if !consumer.is_empty()
+                    && !entry.consumers.by_name().contains_key(consumer)
+                    && !offline.contains_key(consumer)
+                {
                     wrong.push(Unhealthy::not_found([name, known, consumer]));
                 }
                 if let Some(error) = entry.stream.trouble() {
@@ -399,6 +420,11 @@ impl Shard {
         }
         if wrong.is_empty() { Ok(()) } else { Err(wrong) }
     }
+}
+
+fn not_recovered(account: &str, stream: &str) -> Unhealthy {
+    let text = format!("JetStream stream '{account} > {stream}' could not be recovered");
+    Unhealthy::new(false, [account, stream, ""], text)
 }
 
 impl StreamDetail {

@@ -175,7 +175,7 @@ pub(crate) fn stored_message_reads_back(make: Maker<'_>) {
     let header = "NATS/1.0\r\nName: x\r\n\r\n";
     let stored = bench.put_full("foo", header, b"Hello World", MessageTtl::Unset).expect("stored");
     assert_eq!((stored.sequence.get(), stored.timestamp), (1, START));
-    let message = bench.store.load(sequence(1)).expect("held");
+    let message = bench.store.load(sequence(1)).expect("readable").expect("held");
     assert_eq!(message.subject(), b"foo");
     assert_eq!(message.header(), header.as_bytes());
     assert_eq!(message.payload(), b"Hello World");
@@ -187,12 +187,12 @@ pub(crate) fn stored_message_reads_back(make: Maker<'_>) {
     let state = bench.state();
     assert_eq!((state.messages, state.bytes, state.num_subjects), (1, stored.bytes, 1));
     assert_eq!((state.first_time, state.last_time), (START, START));
-    assert_eq!(bench.store.subject_for_sequence(sequence(1)).as_deref(), Ok(&b"foo"[..]));
+    assert_eq!(bench.store.subject_for_sequence(sequence(1)), Ok(Some("foo".into())));
     for absent in [0, 2] {
         let found = bench.store.subject_for_sequence(sequence(absent));
-        assert_eq!(found, Err(StoreError::MessageNotFound), "{absent}");
+        assert_eq!(found, Ok(None), "{absent}");
     }
-    assert_eq!(bench.store.load(sequence(2)), Err(StoreError::Eof));
+    assert_eq!(bench.store.load(sequence(2)), Ok(None));
     // The message outlives its removal for those who read it before.
     assert_eq!(bench.store.erase(sequence(1), &mut Zeros), Ok(true));
     assert_eq!(message.payload(), b"Hello World");
@@ -203,7 +203,7 @@ pub(crate) fn limit_on_messages_drops_the_oldest(make: Maker<'_>) {
     let mut bench = Bench::new(make, StreamConfig { max_msgs: 10, ..config() });
     bench.put_many("foo", 11);
     assert_eq!(bench.ends(), (2, 11, 10));
-    assert!(bench.store.load(sequence(1)).is_err());
+    assert!(bench.store.load(sequence(1)).expect("readable").is_none());
 }
 
 pub(crate) fn raw_message_must_have_the_next_sequence(make: Maker<'_>) {
@@ -223,7 +223,7 @@ pub(crate) fn raw_message_must_have_the_next_sequence(make: Maker<'_>) {
     assert_eq!(raw(1).map(|stored| stored.sequence.get()), Ok(1));
     assert_eq!(raw(1), Err(StoreError::SequenceMismatch));
     assert_eq!(raw(0).map(|stored| stored.sequence.get()), Ok(2));
-    let message = bench.store.load(sequence(2)).expect("held");
+    let message = bench.store.load(sequence(2)).expect("readable").expect("held");
     assert_eq!(message.timestamp(), Timestamp::from_nanos(7));
 }
 
@@ -356,7 +356,8 @@ pub(crate) fn subject_limit_keeps_the_newest(make: Maker<'_>) {
     let config = StreamConfig { max_msgs_per_subject: 1, ..bench.store.config().clone() };
     bench.store.update_config(config, bench.now).expect("valid");
     assert_eq!(bench.ends_of("foo.0"), (newest, newest, 1));
-    let last = bench.store.load_last(&SubjectFilter::new("foo.0")).expect("held");
+    let last =
+        bench.store.load_last(&SubjectFilter::new("foo.0")).expect("readable").expect("held");
     assert_eq!(last.sequence().get(), newest);
     assert_eq!(bench.next(&SubjectFilter::new("foo.0"), 0).sequence().get(), newest);
 }
@@ -613,7 +614,8 @@ pub(crate) fn skip_keeps_the_last_time_unless_there_is_none(make: Maker<'_>) {
     bench.now = START.saturating_add(15 * day);
     assert_eq!(bench.put("foo"), 18);
     for (time, expected) in [(0, 1), (5, 18), (15, 18), (16, 19)] {
-        let found = bench.store.sequence_from_time(START.saturating_add(time * day));
+        let found =
+            bench.store.sequence_from_time(START.saturating_add(time * day)).expect("readable");
         assert_eq!(found.get(), expected, "{time} days");
     }
 }
@@ -733,7 +735,7 @@ pub(crate) fn subject_ends_follow_every_removal(make: Maker<'_>) {
     let check = |bench: &mut Bench, first: u64, last: u64, messages: u64| {
         assert_eq!(bench.ends_of("foo"), (first, last, messages));
         assert_eq!(bench.next(&foo, 0).sequence().get(), first);
-        let found = bench.store.load_last(&foo).expect("held");
+        let found = bench.store.load_last(&foo).expect("readable").expect("held");
         assert_eq!(found.sequence().get(), last);
     };
     bench.put_many("foo", 4);
@@ -812,7 +814,11 @@ pub(crate) fn last_message_follows_removals(make: Maker<'_>) {
     bench.remove([3]);
     assert_eq!(bench.last_sequences(&["foo"], 0), [2]);
     let mut last = |filter: &str, expected: StoreResult<u64>| {
-        let found = bench.store.load_last(&SubjectFilter::new(filter));
+        let found = bench
+            .store
+            .load_last(&SubjectFilter::new(filter))
+            .expect("readable")
+            .ok_or(StoreError::MessageNotFound);
         assert_eq!(found.map(|message| message.sequence().get()), expected, "{filter}");
     };
     last("foo", Ok(2));
@@ -822,7 +828,7 @@ pub(crate) fn last_message_follows_removals(make: Maker<'_>) {
     last("", Err(StoreError::MessageNotFound));
     assert_eq!(bench.put("foo"), 4);
     bench.remove([4]);
-    let found = bench.store.load_last(&SubjectFilter::new("foo")).expect("held");
+    let found = bench.store.load_last(&SubjectFilter::new("foo")).expect("readable").expect("held");
     assert_eq!(found.sequence().get(), 2);
 }
 
@@ -906,20 +912,28 @@ pub(crate) fn pending_last_per_subject_counts_subjects_not_messages(make: Maker<
 
 pub(crate) fn sequence_from_time_steps_over_deletes(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
-    assert_eq!(bench.store.sequence_from_time(START).get(), 1);
+    assert_eq!(bench.store.sequence_from_time(START).expect("readable").get(), 1);
     for _ in 0..10 {
         bench.put("foo");
         bench.pass(Duration::from_secs(1));
     }
     bench.remove(4..=7);
     for (seconds, expected) in [(0, 1), (1, 2), (2, 3), (3, 8), (6, 8), (7, 8), (9, 10), (10, 11)] {
-        let found =
-            bench.store.sequence_from_time(START.saturating_add(Duration::from_secs(seconds)));
+        let found = bench
+            .store
+            .sequence_from_time(START.saturating_add(Duration::from_secs(seconds)))
+            .expect("readable");
         assert_eq!(found.get(), expected, "{seconds} seconds");
     }
-    assert_eq!(bench.store.sequence_from_time(Timestamp::from_nanos(0)).get(), 1);
+    assert_eq!(
+        bench.store.sequence_from_time(Timestamp::from_nanos(0)).expect("readable").get(),
+        1
+    );
     bench.remove([10]);
-    let found = bench.store.sequence_from_time(START.saturating_add(Duration::from_secs(1)));
+    let found = bench
+        .store
+        .sequence_from_time(START.saturating_add(Duration::from_secs(1)))
+        .expect("readable");
     assert_eq!(found.get(), 2);
 }
 
@@ -1119,6 +1133,6 @@ pub(crate) fn closed_store_refuses(make: Maker<'_>) {
     assert_eq!(bench.store.purge(), Err(closed.clone()));
     assert_eq!(bench.store.sync().map(|_| ()), Err(closed));
     let last = bench.store.load_last(&SubjectFilter::new("foo")).map(|_| ());
-    assert_eq!(last, Err(StoreError::MessageNotFound));
+    assert_eq!(last, Err(StoreError::Closed));
     assert_eq!(bench.store.next_deadline(), None);
 }

@@ -12,9 +12,6 @@ pub enum StoreError {
     /// No message is held under what was asked for.
     #[error("no message found")]
     MessageNotFound,
-    /// The message asked for was deleted.
-    #[error("deleted message")]
-    DeletedMessage,
     /// The sequence asked for is past the last one.
     #[error("stream store EOF")]
     Eof,
@@ -78,9 +75,6 @@ pub enum StoreError {
     /// A message block is larger than memory can address.
     #[error("message block size exceeded int capacity")]
     BlockSizeExceeded,
-    /// The directory cannot be read.
-    #[error("storage directory not readable")]
-    DirectoryNotReadable,
     /// A record of message block `block` is damaged; `reason` is one of the reference's texts,
     /// such as `invalid checksum`.
     #[error("malformed or corrupt message in {block}.blk: {reason}")]
@@ -136,6 +130,11 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// Whether a call of the operating system has failed, which says nothing about what is stored.
+    pub fn is_io(&self) -> bool {
+        self.is_passing() || matches!(self, StoreError::Io(_) | StoreError::PermissionDenied(_))
+    }
+
     /// Whether the same call may succeed soon: only room on the disk, a descriptor or memory
     /// lacked.
     pub fn is_passing(&self) -> bool {

@@ -164,8 +164,8 @@ impl Store for LeasedStore {
         self.store.with(|store| store.state()).unwrap_or_default()
     }
 
-    fn sequence_from_time(&mut self, time: Timestamp) -> StreamSequence {
-        self.store.with(|store| store.sequence_from_time(time)).unwrap_or_default()
+    fn sequence_from_time(&mut self, time: Timestamp) -> StoreResult<StreamSequence> {
+        self.store.with(|store| store.sequence_from_time(time)).unwrap_or(Err(StoreError::Closed))
     }
 
     fn source_positions(&self) -> SourcePositions {
@@ -233,7 +233,7 @@ impl Store for LeasedStore {
         fn sync(&mut self) -> StoreResult<StreamSequence>;
         fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>>;
         fn end_sync(&mut self) -> StoreResult<StreamSequence>;
-        fn load(&mut self, sequence: StreamSequence) -> StoreResult<StoredMessage>;
+        fn load(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>>;
         fn load_next(
             &mut self,
             filter: &SubjectFilter,
@@ -244,8 +244,8 @@ impl Store for LeasedStore {
             filter: &SubjectFilter,
             start: StreamSequence
         ) -> StoreResult<Lookup>;
-        fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<StoredMessage>;
-        fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Bytes>;
+        fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<Option<StoredMessage>>;
+        fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Option<Bytes>>;
         fn filtered_state(
             &mut self,
             start: StreamSequence,

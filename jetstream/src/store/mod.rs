@@ -9,6 +9,9 @@
 //! 4. acknowledges what it appended only after [`Store::sync`] has returned a sequence at or
 //!    above it (unless the stream's configuration asks for less).
 //!
+//! A lookup returns `None` only if the store knows that it has no such message. An error means that
+//! it cannot tell, and the caller must decide nothing from it.
+//!
 //! Loads take `&mut self` because stores keep caches and update lazy totals.
 
 #[cfg(test)]
@@ -32,7 +35,7 @@ use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
 use crate::store::deletes::DeleteBlock;
-use crate::store::error::StoreResult;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::message::StoredMessage;
 use crate::store::read_budget::ReadMeter;
@@ -402,8 +405,16 @@ pub trait Store: Send {
     /// Loads the blocks that `access` needs. An error is left for the access itself to meet.
     fn prefetch(&mut self, _access: &Access<'_>) {}
 
-    /// The message at `sequence`.
-    fn load(&mut self, sequence: StreamSequence) -> StoreResult<StoredMessage>;
+    /// The message at `sequence`. One that was lost to damage is [`StoreError::CorruptMessage`].
+    fn load(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>>;
+
+    /// Like [`Store::load`], but a lost message that no peer can send again counts as deleted.
+    fn load_unless_lost(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>> {
+        match self.load(sequence) {
+            Err(StoreError::CorruptMessage { .. }) if self.lost().is_none() => Ok(None),
+            loaded => loaded,
+        }
+    }
 
     /// The first matching message at or after `start`.
     fn load_next(&mut self, filter: &SubjectFilter, start: StreamSequence) -> StoreResult<Lookup>;
@@ -431,16 +442,15 @@ pub trait Store: Send {
         start: StreamSequence,
     ) -> StoreResult<Lookup>;
 
-    /// The last message that matches; every failure is reported as
-    /// [`StoreError::MessageNotFound`](crate::store::error::StoreError::MessageNotFound).
-    fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<StoredMessage>;
+    /// The last message that matches.
+    fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<Option<StoredMessage>>;
 
     /// The subject of the message at `sequence`.
-    fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Bytes>;
+    fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Option<Bytes>>;
 
     /// The first sequence whose message was stored at or after `time`; one past the last when
     /// there is none.
-    fn sequence_from_time(&mut self, time: Timestamp) -> StreamSequence;
+    fn sequence_from_time(&mut self, time: Timestamp) -> StoreResult<StreamSequence>;
 
     /// The count and the first and last sequence of the matching messages at or after `start`.
     fn filtered_state(
@@ -455,7 +465,7 @@ pub trait Store: Send {
 
     /// The last sequences, at or below `max_sequence` (0 for any), of all subjects that match any
     /// of `filters`, ascending and each once. More than `max_allowed` (if not 0) is
-    /// [`StoreError::TooManyResults`](crate::store::error::StoreError::TooManyResults).
+    /// [`StoreError::TooManyResults`].
     fn multi_last_sequences(
         &mut self,
         filters: &[SubjectFilter],
@@ -516,7 +526,7 @@ pub trait Store: Send {
 
     /// Tells the store whether peers can send lost messages again. If so, it remembers them over
     /// restarts, and a search that would pass one fails with
-    /// [`StoreError::CorruptMessage`](crate::store::error::StoreError::CorruptMessage).
+    /// [`StoreError::CorruptMessage`].
     fn set_replicated(&mut self, _is_replica: bool) {}
 
     /// The first and the last lost message of a replica. A store in memory loses none.
@@ -585,7 +595,7 @@ pub trait Store: Send {
     fn snapshot(&mut self, request: SnapshotRequest) -> StoreResult<Snapshot>;
 
     /// Closes the store, writing what it holds back. Every call after it fails with
-    /// [`StoreError::Closed`](crate::store::error::StoreError::Closed).
+    /// [`StoreError::Closed`].
     fn stop(&mut self, now: Timestamp) -> StoreResult<()>;
 
     /// The asynchronous form of [`Store::stop`]. Returns a job for any remaining disk work.

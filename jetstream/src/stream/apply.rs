@@ -346,7 +346,7 @@ impl Stream {
     }
 
     /// Stops accepting messages, because the store's state is unknown after a failed write.
-    pub(super) fn store_failed(&mut self, error: StoreError) -> Published {
+    pub(crate) fn store_failed(&mut self, error: StoreError) -> Published {
         if self.write_error().is_none() {
             self.report_failure(&error);
             self.failure.set_error(Some(error.clone()));

@@ -8,7 +8,8 @@ use super::publish_headers::{PublishHeaders, Rollup, expected_sequence, given};
 use super::rules::{self, Scheduling};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
-use crate::store::error::StoreError;
+use crate::store::Store;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -170,11 +171,7 @@ impl Stream {
         proposal.header = header.clone();
         if !trusted {
             let (store, config) = (&mut self.store, &self.config);
-            let is_other = |subject: &[u8]| {
-                store
-                    .load_last(&SubjectFilter::new(subject))
-                    .is_ok_and(|last| !headers::has_value(last.header(), headers::SCHEDULE))
-            };
+            let is_other = |subject: &[u8]| is_no_schedule(&mut **store, subject);
             let scheduling =
                 rules::check_schedule(&fields, &header, &proposal.subject, config, now, is_other)?;
             if scheduling == (Scheduling::Schedule { add_rollup: true }) {
@@ -187,13 +184,14 @@ impl Stream {
         {
             self.check_message_id(id, now)?;
         }
-        self.check_last_message_id(&fields)?;
+        self.check_last_message_id(&fields, now)?;
         rules::check_rollup(&fields, &self.config, trusted)?;
         Ok(())
     }
 
     /// Checks that a message id is new, and that the account has room to remember it.
-    pub(super) fn check_message_id(&self, id: &[u8], now: Timestamp) -> Result<(), Refusal> {
+    pub(super) fn check_message_id(&mut self, id: &[u8], now: Timestamp) -> Result<(), Refusal> {
+        self.recover_ids(now).map_err(unreadable)?;
         if let Some(sequence) = self.dedupe.find(id, now) {
             return Err(Refusal::Duplicate(sequence));
         }
@@ -215,11 +213,9 @@ impl Stream {
     ) -> Result<(), ApiError> {
         let actual = match self.known_last(subject) {
             Some(known) => known,
-            None => {
-                let last = self.store.load_last(&SubjectFilter::new(subject));
-                last.map_or(0, |message| message.sequence().get())
-            }
+            None => last_sequence_of(&mut *self.store, &SubjectFilter::new(subject)),
         };
+        let actual = actual.map_err(unreadable)?.get();
         if actual == expected {
             Ok(())
         } else {
@@ -229,16 +225,17 @@ impl Stream {
 
     /// Checks `Nats-Expected-Last-Msg-Id`.
     pub(super) fn check_last_message_id(
-        &self,
+        &mut self,
         fields: &PublishHeaders<'_>,
+        now: Timestamp,
     ) -> Result<(), ApiError> {
-        match given(fields.expected_last_message_id) {
-            Some(expected) if expected != &self.last_message_id[..] => {
-                let last = String::from_utf8_lossy(&self.last_message_id);
-                Err(ErrorKind::StreamWrongLastMsgId.with(last))
-            }
-            _ => Ok(()),
+        let Some(expected) = given(fields.expected_last_message_id) else { return Ok(()) };
+        self.recover_ids(now).map_err(unreadable)?;
+        if expected != &self.last_message_id[..] {
+            let last = String::from_utf8_lossy(&self.last_message_id);
+            return Err(ErrorKind::StreamWrongLastMsgId.with(last));
         }
+        Ok(())
     }
 
     /// The last state of the counter of a subject.
@@ -246,9 +243,9 @@ impl Stream {
         if let Some((header, payload)) = self.counter_in_flight(subject) {
             return Counter::of_message(&header, &payload);
         }
-        match self.store.load_last(&SubjectFilter::new(subject)) {
-            Ok(last) => Counter::of_message(last.header(), last.payload()),
-            Err(_) => Ok(Counter::default()),
+        match self.store.load_last(&SubjectFilter::new(subject)).map_err(unreadable)? {
+            Some(last) => Counter::of_message(last.header(), last.payload()),
+            None => Ok(Counter::default()),
         }
     }
 
@@ -289,6 +286,25 @@ impl Stream {
         proposal.payload = payload.into();
         Ok(())
     }
+}
+
+/// The refusal of a message whose check needs something that the store cannot read.
+pub(super) fn unreadable(error: StoreError) -> ApiError {
+    ErrorKind::StreamStoreFailed.with(error)
+}
+
+/// The sequence of the last matching message; 0 if there is none.
+pub(crate) fn last_sequence_of(
+    store: &mut dyn Store,
+    filter: &SubjectFilter,
+) -> StoreResult<StreamSequence> {
+    Ok(store.load_last(filter)?.map_or(StreamSequence::ZERO, |last| last.sequence()))
+}
+
+/// Whether a subject has a last message that is not a schedule.
+pub(super) fn is_no_schedule(store: &mut dyn Store, subject: &[u8]) -> Result<bool, ApiError> {
+    let last = store.load_last(&SubjectFilter::new(subject)).map_err(unreadable)?;
+    Ok(last.is_some_and(|last| !headers::has_value(last.header(), headers::SCHEDULE)))
 }
 
 /// Removes the `Nats-Request-Info` header that a service import adds.

@@ -2,7 +2,7 @@
 
 use super::id_log::{Entry, IdLog};
 use crate::headers;
-use crate::store::error::StoreError;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::{Lookup, Store};
 use crate::types::StreamSequence;
@@ -32,6 +32,16 @@ pub(super) struct Dedupe {
     charge: Option<Charge>,
 }
 
+/// Whether a stream knows the ids of the messages in its store.
+pub(super) enum IdRecovery {
+    /// They are still to be read.
+    Due,
+    /// Reading them has failed in this second since 1970, and is tried again in another.
+    Failed { error: Box<StoreError>, second: i64 },
+    /// They were read, and have followed every message since, with or without replicas.
+    Done,
+}
+
 /// What is kept of an id. A digest begins with a line end, so that no header value equals it.
 fn key_of(id: &[u8]) -> Cow<'_, [u8]> {
     if id.len() <= MAX_PLAIN_ID_BYTES {
@@ -58,8 +68,12 @@ impl RecentIds {
     pub(crate) fn of(store: &mut dyn Store, now: Timestamp) -> Option<Box<RecentIds>> {
         let (state, window) = (store.fast_state(), store.config().duplicate_window);
         let last = state.last_seq;
-        (state.messages >= super::LARGE)
-            .then(|| Box::new(RecentIds { dedupe: Dedupe::read(store, window, last, now), last }))
+        if state.messages < super::LARGE {
+            return None;
+        }
+        // After an error, the stream tries again and reports it.
+        let dedupe = Dedupe::read(store, window, last, now).ok()?;
+        Some(Box::new(RecentIds { dedupe, last }))
     }
 
     /// The ids, if the stream still has the window and the last message that they were read with.
@@ -75,12 +89,12 @@ impl Dedupe {
         window_nanos: i64,
         last: StreamSequence,
         now: Timestamp,
-    ) -> Self {
+    ) -> StoreResult<Self> {
         let mut dedupe = Dedupe::new(window_nanos);
         if dedupe.window.is_zero() {
-            return dedupe;
+            return Ok(dedupe);
         }
-        let mut next = store.sequence_from_time(now.saturating_sub(dedupe.window));
+        let mut next = store.sequence_from_time(now.saturating_sub(dedupe.window))?;
         while next <= last {
             let message = match store.load_next(&SubjectFilter::All, next) {
                 Ok(Lookup::Found(message)) => message,
@@ -89,7 +103,8 @@ impl Dedupe {
                     next = next.next();
                     continue;
                 }
-                _ => break,
+                Ok(Lookup::Exhausted(_)) => break,
+                Err(error) => return Err(error),
             };
             if let Some(id) = headers::value(message.header(), headers::MESSAGE_ID)
                 && !id.is_empty()
@@ -99,7 +114,7 @@ impl Dedupe {
             next = message.sequence().next();
         }
         dedupe.expire(now);
-        dedupe
+        Ok(dedupe)
     }
 
     pub(super) fn new(window_nanos: i64) -> Self {

@@ -10,10 +10,10 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
 use crate::gojson::or_default;
 use crate::headers;
-use crate::store::error::StoreError;
+use crate::store::Store;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::message::StoredMessage;
-use crate::store::{Lookup, Store};
 use crate::types::StreamSequence;
 use crate::util::time::DateTime;
 use bytes::Bytes;
@@ -233,20 +233,24 @@ impl DirectGet {
     /// Looks up what the next step needs. It changes nothing, so it can be repeated on another
     /// thread.
     pub fn read(&self, store: &mut dyn Store) -> Reading {
+        Reading(self.try_read(store).unwrap_or_else(|error| Found::End(failure(&error))))
+    }
+
+    fn try_read(&self, store: &mut dyn Store) -> StoreResult<Found> {
         let or_not_found = |message: Option<StoredMessage>| {
             message.map_or_else(|| Found::End(status(NOT_FOUND)), Found::Message)
         };
-        Reading(match &self.step {
+        Ok(match &self.step {
             Step::Start(request) if request.multi_last_for.is_empty() => {
-                Found::Step(request.start_sequential(store))
+                Found::Step(request.start_sequential(store)?)
             }
             Step::Start(request) => {
                 Found::Step(request.start_multi(store).map_or_else(Step::Status, Step::Multi))
             }
-            Step::Single(target) => or_not_found(target.load(store)),
-            Step::Batch(batch) => batch.read(store),
+            Step::Single(target) => or_not_found(target.load(store)?),
+            Step::Batch(batch) => batch.read(store)?,
             Step::Multi(multi) => match multi.sequences.front().filter(|_| multi.left != Some(0)) {
-                Some(sequence) => or_not_found(store.load(*sequence).ok()),
+                Some(sequence) => or_not_found(store.load(*sequence)?),
                 None => Found::End(end_of_batch(multi.pending, multi.last, Some(multi.up_to))),
             },
             Step::Status(header) => Found::End(header.clone()),
@@ -430,36 +434,39 @@ fn end_of_batch(pending: u64, last: StreamSequence, up_to: Option<StreamSequence
     header
 }
 
+/// The status for a lookup that has failed. A client must not take it for "not found".
+fn failure(error: &StoreError) -> Vec<u8> {
+    status(&format!("500 {error}").replace(['\r', '\n'], " "))
+}
+
 impl Batch {
-    fn read(&self, store: &mut dyn Store) -> Found {
+    fn read(&self, store: &mut dyn Store) -> StoreResult<Found> {
         if self.left > 0 {
-            match store.load_next(&self.filter, self.next).ok().and_then(Lookup::found) {
-                Some(message) => return Found::Message(message),
-                None if self.is_first => return Found::End(status(NOT_FOUND)),
+            match store.load_next(&self.filter, self.next)?.found() {
+                Some(message) => return Ok(Found::Message(message)),
+                None if self.is_first => return Ok(Found::End(status(NOT_FOUND))),
                 None => {}
             }
         }
         let mut pending = self.pending;
         // Messages stored meanwhile are pending too.
         if store.fast_state().last_seq > self.valid_through {
-            let Ok(counted) = store.num_pending(self.next, &self.filter, false) else {
-                return Found::Step(Step::Done);
-            };
-            pending = counted.total;
+            pending = store.num_pending(self.next, &self.filter, false)?.total;
         }
-        Found::End(end_of_batch(pending, self.last, None))
+        Ok(Found::End(end_of_batch(pending, self.last, None)))
     }
 }
 
 impl Target {
-    fn load(&self, store: &mut dyn Store) -> Option<StoredMessage> {
+    fn load(&self, store: &mut dyn Store) -> StoreResult<Option<StoredMessage>> {
         match self {
-            Target::Sequence(sequence) => store.load(*sequence).ok(),
+            Target::Sequence(sequence) => store.load_unless_lost(*sequence),
             Target::Matching(filter, sequence) => {
-                store.load(*sequence).ok().filter(|message| filter.matches(message.subject()))
+                let found = store.load_unless_lost(*sequence)?;
+                Ok(found.filter(|message| filter.matches(message.subject())))
             }
-            Target::Last(filter) => store.load_last(filter).ok(),
-            Target::Next(filter, start) => store.load_next(filter, *start).ok()?.found(),
+            Target::Last(filter) => store.load_last(filter),
+            Target::Next(filter, start) => Ok(store.load_next(filter, *start)?.found()),
         }
     }
 }
@@ -467,14 +474,17 @@ impl Target {
 impl GetRequest {
     /// The message that a request to `$JS.API.STREAM.MSG.GET.<stream>` asks for. It must have
     /// passed [`GetRequest::check_single`].
-    pub fn find(&self, store: &mut dyn Store) -> Option<StoredMessage> {
-        self.target(self.start(store)).load(store)
+    ///
+    /// # Errors
+    /// The store cannot tell whether it has the message, or cannot read it.
+    pub fn find(&self, store: &mut dyn Store) -> StoreResult<Option<StoredMessage>> {
+        self.target(self.start(store)?).load(store)
     }
 
-    fn start(&self, store: &mut dyn Store) -> StreamSequence {
+    fn start(&self, store: &mut dyn Store) -> StoreResult<StreamSequence> {
         match self.start_time {
             Some(time) => store.sequence_from_time(time.to_timestamp()),
-            None => StreamSequence::new(self.seq),
+            None => Ok(StreamSequence::new(self.seq)),
         }
     }
 
@@ -492,33 +502,32 @@ impl GetRequest {
         }
     }
 
-    fn start_sequential(&self, store: &mut dyn Store) -> Step {
-        let start = self.start(store);
+    fn start_sequential(&self, store: &mut dyn Store) -> StoreResult<Step> {
+        let start = self.start(store)?;
         let left = match u64::try_from(self.batch) {
-            Ok(0) => return Step::Single(self.target(start)),
+            Ok(0) => return Ok(Step::Single(self.target(start))),
             Ok(left) => left,
             // A negative number of messages is answered by none.
             Err(_) => 0,
         };
         let filter = SubjectFilter::new(&self.next_for);
-        match store.num_pending(start, &filter, false) {
-            Ok(pending) => Step::Batch(Batch {
-                filter,
-                next: start,
-                left,
-                is_first: true,
-                pending: pending.total,
-                valid_through: pending.valid_through,
-                last: StreamSequence::default(),
-            }),
-            Err(_) => Step::Done,
-        }
+        let pending = store.num_pending(start, &filter, false)?;
+        Ok(Step::Batch(Batch {
+            filter,
+            next: start,
+            left,
+            is_first: true,
+            pending: pending.total,
+            valid_through: pending.valid_through,
+            last: StreamSequence::default(),
+        }))
     }
 
     fn start_multi(&self, store: &mut dyn Store) -> Result<Multi, Vec<u8>> {
         let mut up_to = StreamSequence::new(self.up_to_seq);
         if let Some(time) = self.up_to_time {
-            let ceiling = store.sequence_from_time(time.to_timestamp());
+            let ceiling =
+                store.sequence_from_time(time.to_timestamp()).map_err(|error| failure(&error))?;
             if ceiling <= store.fast_state().first_seq {
                 return Err(status(NO_RESULTS));
             }
@@ -532,7 +541,7 @@ impl GetRequest {
         let sequences = match store.multi_last_sequences(&filters, up_to, MAX_SUBJECTS) {
             Ok(sequences) => sequences,
             Err(StoreError::TooManyResults) => return Err(status(TOO_MANY)),
-            Err(error) => return Err(status(&format!("500 {error}"))),
+            Err(error) => return Err(failure(&error)),
         };
         if sequences.is_empty() {
             return Err(status(NO_RESULTS));

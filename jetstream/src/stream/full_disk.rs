@@ -112,7 +112,7 @@ impl Stream {
 
     /// Stores the rest of a batch that the disk had no room for.
     fn end_batch(&mut self, now: Timestamp) -> StoreResult<()> {
-        let Some((_, stored)) = self.unfinished_batch() else { return Ok(()) };
+        let Some((_, stored)) = self.unfinished_batch()? else { return Ok(()) };
         let Some(mut stage) = self.atomic.take_last_committed() else { return Ok(()) };
         let ended = self.recover_batch(&mut *stage, stored, now);
         self.atomic.keep_until(self.last_sequence, stage);

@@ -50,6 +50,7 @@ mod write_failure;
 
 pub use advisory::Action;
 pub use apply::Place;
+pub(crate) use check::last_sequence_of;
 pub use check::{Proposal, Refusal};
 pub use context::StreamContext;
 pub use direct_get::{DirectGet, GetRequest, Reading};
@@ -78,8 +79,8 @@ use ack::AckWriter;
 use apply::Member;
 use batch::{AtomicBatches, FastBatches, FastReply};
 use bytes::Bytes;
-use dedupe::Dedupe;
 pub(crate) use dedupe::RecentIds;
+use dedupe::{Dedupe, IdRecovery};
 use outbox::Outbox;
 use publish_headers::{PublishHeaders, given};
 use replicated::{Queued, Replica};
@@ -111,9 +112,7 @@ pub struct Stream {
     dedupe: Dedupe,
     /// See [`Stream::set_recent_ids`].
     recent_ids: Option<Box<RecentIds>>,
-    /// `dedupe` was filled from the store. It has followed every message since, with or without
-    /// replicas.
-    has_recovered_ids: bool,
+    id_recovery: IdRecovery,
     interest: Interest,
     transform: Option<SubjectTransform>,
     republish: Option<Republish>,
@@ -172,7 +171,7 @@ impl Stream {
             dedupe: Dedupe::new(config.duplicate_window)
                 .charged_to(context.overhead.message_ids(config.storage)),
             recent_ids: None,
-            has_recovered_ids: false,
+            id_recovery: IdRecovery::Due,
             interest: Interest::default(),
             transform: update::transform_of(&config),
             republish: Republish::of(&config),
@@ -198,24 +197,53 @@ impl Stream {
     /// Starts the work of an unreplicated stream: remembers the ids of recent messages, and sets up
     /// mirror and sources.
     pub fn start(&mut self, now: Timestamp) {
-        self.recover_ids(now);
+        self.start_id_recovery(now);
         self.start_sourcing(now);
         self.settle(now);
     }
 
-    /// Rebuilds the deduplication state from the messages in the duplicate window.
-    fn recover_ids(&mut self, now: Timestamp) {
-        if std::mem::replace(&mut self.has_recovered_ids, true) {
-            return;
+    /// Reads the ids of recent messages, and reports a failure.
+    fn start_id_recovery(&mut self, now: Timestamp) {
+        if let Err(error) = self.recover_ids(now) {
+            let label = format!("'{} > {}'", self.context.account, self.config.name);
+            self.warn(format!("Stream {label} cannot check message ids for now: {error}"));
         }
-        if let Ok(last) = self.store.load(self.last_sequence) {
-            let id = headers::value(last.header(), headers::MESSAGE_ID);
-            self.last_message_id = id.unwrap_or_default().to_vec();
+    }
+
+    /// Rebuilds the deduplication state from the messages in the duplicate window, unless that is
+    /// done. No id may be checked before this has succeeded.
+    fn recover_ids(&mut self, now: Timestamp) -> StoreResult<()> {
+        match &self.id_recovery {
+            IdRecovery::Done => return Ok(()),
+            IdRecovery::Failed { error, second } if *second == now.seconds() => {
+                return Err(StoreError::clone(error));
+            }
+            IdRecovery::Due | IdRecovery::Failed { .. } => {}
         }
+        let read = self.read_ids(now);
+        self.id_recovery = match read.clone() {
+            Ok(()) => IdRecovery::Done,
+            Err(error) => IdRecovery::Failed { error: Box::new(error), second: now.seconds() },
+        };
+        read
+    }
+
+    fn read_ids(&mut self, now: Timestamp) -> StoreResult<()> {
+        self.read_last_id()?;
         let (window, last) = (self.config.duplicate_window, self.last_sequence);
-        let read = self.recent_ids.take().and_then(|ids| ids.into_dedupe(window, last));
-        let read = read.unwrap_or_else(|| Dedupe::read(&mut *self.store, window, last, now));
+        let read = match self.recent_ids.take().and_then(|ids| ids.into_dedupe(window, last)) {
+            Some(read) => read,
+            None => Dedupe::read(&mut *self.store, window, last, now)?,
+        };
         self.dedupe = read.charged_to(self.context.overhead.message_ids(self.config.storage));
+        Ok(())
+    }
+
+    fn read_last_id(&mut self) -> StoreResult<()> {
+        let last = self.store.load_unless_lost(self.last_sequence)?;
+        let id = last.as_ref().and_then(|last| headers::value(last.header(), headers::MESSAGE_ID));
+        self.last_message_id = id.unwrap_or_default().to_vec();
+        Ok(())
     }
 
     /// Gives [`Stream::start`] the ids that were read before, so that it need not read the

@@ -31,11 +31,12 @@ impl Republish {
 }
 
 impl Stream {
-    /// The republish subject for a message, and the previous last sequence of its original subject.
+    /// The republish subject for a message, and the previous last sequence of its original subject
+    /// if that can be read.
     pub(super) fn republish_destination(
         &mut self,
         subject: &[u8],
-    ) -> Option<(Bytes, StreamSequence)> {
+    ) -> Option<(Bytes, Option<StreamSequence>)> {
         let republish = self.republish.as_ref()?;
         let random = &mut self.random;
         let destination = match republish.transform.match_subject(subject, || random.bits()) {
@@ -55,8 +56,7 @@ impl Stream {
             ));
             return None;
         }
-        let last = self.store.load_last(&SubjectFilter::new(subject));
-        let last = last.map_or(StreamSequence::default(), |message| message.sequence());
+        let last = super::last_sequence_of(&mut *self.store, &SubjectFilter::new(subject)).ok();
         Some((destination.into(), last))
     }
 
@@ -64,7 +64,7 @@ impl Stream {
     pub(super) fn republished(
         &self,
         destination: Bytes,
-        last: StreamSequence,
+        last: Option<StreamSequence>,
         proposal: &Proposal,
         stored_header: &Bytes,
         stored: &Stored,
@@ -74,7 +74,9 @@ impl Stream {
         put_bytes(&mut header, headers::SUBJECT, &proposal.subject);
         put(&mut header, headers::SEQUENCE, stored.sequence);
         put(&mut header, headers::TIME_STAMP, stored.timestamp);
-        put(&mut header, headers::LAST_SEQUENCE, last);
+        if let Some(last) = last {
+            put(&mut header, headers::LAST_SEQUENCE, last);
+        }
         let payload = if self.republish.as_ref().is_some_and(|republish| republish.headers_only) {
             put(&mut header, headers::MESSAGE_SIZE, proposal.payload.len());
             Bytes::new()

@@ -5,7 +5,7 @@
 
 use super::Stream;
 use crate::config::RetentionPolicy;
-use crate::store::error::StoreResult;
+use crate::store::error::{StoreError, StoreResult};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use sublist::gsl::SimpleSublist;
@@ -17,11 +17,13 @@ pub(super) struct Interest {
     /// Filters are still being added. Every subject has interest meanwhile, so that no needed
     /// message is dropped.
     is_partial: bool,
+    /// A consumer exists and does not run, so nobody knows which messages it needs.
+    has_offline_consumer: bool,
 }
 
 impl Interest {
     pub(super) fn has_interest(&self, subject: &[u8]) -> bool {
-        self.is_partial || self.filters.has_interest(subject)
+        self.is_partial || self.has_offline_consumer || self.filters.has_interest(subject)
     }
 
     fn record(&mut self, filter: &[u8], wanted: bool) {
@@ -67,7 +69,18 @@ impl Stream {
     /// Forgets all filters. Unless there are none to note, the stream keeps every message until
     /// [`Stream::complete_interest`].
     pub(crate) fn restart_interest(&mut self, is_complete: bool) {
-        self.interest = Interest { is_partial: !is_complete, ..Interest::default() };
+        self.interest.filters = SimpleSublist::new();
+        self.interest.is_partial = !is_complete;
+    }
+
+    /// Records whether any consumer is offline. An interest stream keeps every message meanwhile.
+    pub(crate) fn set_has_offline_consumer(&mut self, has_offline_consumer: bool) {
+        self.interest.has_offline_consumer = has_offline_consumer;
+    }
+
+    /// Whether this is an interest stream that must keep every message for an offline consumer.
+    pub(crate) fn keeps_all(&self) -> bool {
+        self.config.retention == RetentionPolicy::Interest && self.interest.has_offline_consumer
     }
 
     /// All filters were noted.
@@ -101,7 +114,14 @@ impl Stream {
             self.request_review(sequence, sequence);
             return Ok(false);
         }
-        let Ok(subject) = self.store.subject_for_sequence(sequence) else { return Ok(false) };
+        let subject = match self.store.subject_for_sequence(sequence) {
+            Ok(Some(subject)) => subject,
+            Ok(None) | Err(StoreError::CorruptMessage { .. }) => return Ok(false),
+            Err(error) => {
+                self.request_review(sequence, self.last_sequence);
+                return Err(error);
+            }
+        };
         if is_needed(&subject) {
             return Ok(false);
         }
@@ -117,7 +137,7 @@ impl Stream {
         sequence: StreamSequence,
         now: Timestamp,
     ) -> StoreResult<bool> {
-        if !self.removes_acknowledged() || sequence.is_zero() {
+        if !self.removes_acknowledged() || sequence.is_zero() || self.keeps_all() {
             return Ok(false);
         }
         if self.replica.is_some() {

@@ -132,7 +132,7 @@ pub(super) fn check_schedule(
     subject: &[u8],
     config: &StreamConfig,
     now: Timestamp,
-    is_other: impl FnOnce(&[u8]) -> bool,
+    is_other: impl FnOnce(&[u8]) -> Result<bool, ApiError>,
 ) -> Result<Scheduling, ApiError> {
     let scheduling = if fields.schedule.is_none() && fields.schedule_time_zone.is_none() {
         Scheduling::None
@@ -205,7 +205,7 @@ fn check_schedule_end(
     fields: &PublishHeaders<'_>,
     subject: &[u8],
     config: &StreamConfig,
-    is_other: impl FnOnce(&[u8]) -> bool,
+    is_other: impl FnOnce(&[u8]) -> Result<bool, ApiError>,
 ) -> Result<(), ApiError> {
     let invalid = || Err(ErrorKind::MessageSchedulesSchedulerInvalid.into());
     let scheduler = given(fields.scheduler);
@@ -222,7 +222,7 @@ fn check_schedule_end(
     if !config.allow_msg_schedules {
         return Err(ErrorKind::MessageSchedulesDisabled.into());
     }
-    if is_other(scheduler) { invalid() } else { Ok(()) }
+    if is_other(scheduler)? { invalid() } else { Ok(()) }
 }
 
 /// The header of a schedule as it is stored.

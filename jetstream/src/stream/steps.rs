@@ -17,6 +17,7 @@ use super::{Inbound, LARGE, Published, Stream, rules};
 use crate::config::StorageType;
 use crate::headers;
 use crate::store::Access;
+use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -35,7 +36,7 @@ const MAX_UNREPORTED_BYTES: i64 = 64 << 10;
 pub(super) struct LastOf {
     subject: Bytes,
     /// Its sequence, 0 if there is none; `None` until it is found.
-    sequence: Option<u64>,
+    sequence: Option<StoreResult<StreamSequence>>,
 }
 
 /// Whether the next part waits for a block of the store.
@@ -131,16 +132,16 @@ impl Stream {
     }
 
     /// Supplies the result of that lookup; 0 if there is no such message.
-    pub(crate) fn found_last(&mut self, sequence: StreamSequence) {
+    pub(crate) fn found_last(&mut self, sequence: StoreResult<StreamSequence>) {
         if let Some(wanted) = &mut self.last_of {
-            wanted.sequence = Some(sequence.get());
+            wanted.sequence = Some(sequence);
         }
     }
 
     /// The sequence of the last message of a subject, if it was looked for.
-    pub(super) fn known_last(&self, subject: &[u8]) -> Option<u64> {
+    pub(super) fn known_last(&self, subject: &[u8]) -> Option<StoreResult<StreamSequence>> {
         let known = self.last_of.as_ref().filter(|last| last.subject == subject)?;
-        known.sequence
+        known.sequence.clone()
     }
 
     /// Whether the message must wait for a lookup of its expected subject's last sequence. If so,

@@ -154,23 +154,23 @@ impl Entries {
         let (first, last) = self.bounds(now)?;
         let is_headless = first <= last && first > start.index.next();
         let follows = if start.index < last {
-            let next = self.read(start.index.next(), now);
+            let next = self.read(start.index.next(), now)?;
             next.is_some_and(|next| next.entry.previous == start)
         } else {
-            let held = if first <= last { self.read(last, now) } else { None };
+            let held = if first <= last { self.read(last, now)? } else { None };
             let is_other = held.is_some_and(|held| held.entry.position() != start);
             start.index == last && !is_other
         };
         while follows
             && log.last().index < last
-            && let Some(next) = self.read(log.last().index.next(), now)
+            && let Some(next) = self.read(log.last().index.next(), now)?
             && log.push(&next.entry)
         {}
         let end = log.last().index;
         // A crash while a leader's snapshot was installed leaves entries of another history.
-        let is_obsolete = !follows && self.read(end.next(), now).is_some();
+        let is_obsolete = !follows && self.read(end.next(), now)?.is_some();
         let is_incomplete = end < last && !is_obsolete;
-        let last = if is_headless { self.read(last, now) } else { None };
+        let last = if is_headless { self.read(last, now)? } else { None };
         let headless = last.map(|last| last.entry.position()).unwrap_or_default();
         Ok(FoundEntries { log, follows, headless, is_incomplete })
     }
@@ -191,18 +191,19 @@ impl Entries {
     }
 
     /// Reads an entry; `None` if it is not there, or damaged.
-    pub(super) fn read(&mut self, index: Index, now: Timestamp) -> Option<Record> {
-        let message = self.call(now, |store| store.load(sequence(index))).ok()?;
+    pub(super) fn read(&mut self, index: Index, now: Timestamp) -> StoreResult<Option<Record>> {
+        let message = self.call(now, |store| store.load_unless_lost(sequence(index)))?;
+        let Some(message) = message else { return Ok(None) };
         // The lengths of subject and header are not covered by the record's checksum.
         let is_entry = message.sequence() == sequence(index)
             && message.subject().is_empty()
             && message.header().is_empty();
         if !is_entry {
-            return None;
+            return Ok(None);
         }
         // A slice would keep alive the piece of the file that was read.
-        let record = Record::decode(Bytes::copy_from_slice(message.payload())).ok()?;
-        (record.entry.previous.index.next() == index).then_some(record)
+        let record = Record::decode(Bytes::copy_from_slice(message.payload())).ok();
+        Ok(record.filter(|record| record.entry.previous.index.next() == index))
     }
 
     /// Appends an entry.

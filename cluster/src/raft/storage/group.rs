@@ -81,7 +81,7 @@ impl GroupFiles {
                 .map_err(|error| disk_error("create", &location.dir, &error))?;
         }
         let votes = VoteFiles::open(&location)?;
-        let mark = MarkFile::open(&location);
+        let mark = MarkFile::open(&location)?;
         let (snapshots, found) = SnapshotFiles::open(&location)?;
         let start = snapshots.last();
         let found_entries = entries.find(start, now)?;
@@ -137,7 +137,7 @@ impl GroupFiles {
     pub(super) fn mark_damaged(options: LogOptions) -> StoreResult<()> {
         let location = LogLocation::new(&options);
         let mut votes = VoteFiles::open(&location)?;
-        let damage = Damage { mark: MarkFile::open(&location).marked(), votes_lost: true };
+        let damage = Damage { mark: MarkFile::open(&location)?.marked(), votes_lost: true };
         let content = votes.content().clone();
         votes.write(Content { condition: content.condition.with(damage), ..content })
     }
@@ -214,7 +214,7 @@ impl GroupFiles {
                 format!("truncation to {} below the snapshot at {}", last.0, snapshot.index.0);
             return Err(StoreError::Other(text));
         } else {
-            let entry = self.entries.read(last, now);
+            let entry = self.entries.read(last, now)?;
             let lost =
                 || StoreError::Other(format!("raft: could not load entry {} from WAL", last.0));
             self.end = entry.ok_or_else(lost)?.entry.position();
@@ -288,10 +288,15 @@ impl GroupFiles {
     pub(super) fn read(&mut self, read: &LogRead, now: Timestamp) -> Found {
         let mut found = Vec::new();
         let (mut next, mut bytes) = (read.from, 0);
-        while next <= read.through
-            && (found.is_empty() || bytes < read.max_bytes)
-            && let Some(record) = self.entries.read(next, now)
-        {
+        while next <= read.through && (found.is_empty() || bytes < read.max_bytes) {
+            let record = match self.entries.read(next, now) {
+                Ok(Some(record)) => record,
+                Ok(None) => break,
+                Err(error) => {
+                    self.entries.warn(&format!("entry {} cannot be read: {error}", next.0));
+                    break;
+                }
+            };
             bytes = bytes.saturating_add(record.bytes().map_or(0, |encoded| encoded.len()));
             found.push(Arc::new(record));
             next = next.next();
@@ -318,7 +323,8 @@ impl GroupFiles {
 fn prepare_memory_group(location: &LogLocation) -> io::Result<()> {
     let LogLocation { disk, dir, .. } = location;
     remove_dir_if_exists(disk.as_ref(), &dir.join("snapshots"))?;
-    let missing: Vec<&Path> = dir.ancestors().take_while(|above| !disk.exists(above)).collect();
+    let missing: Vec<&Path> =
+        dir.ancestors().take(jetstream::disk::missing_levels(disk.as_ref(), dir)?).collect();
     disk.create_dir_all(dir)?;
     // Sync the outermost first: a durable entry is lost if its parent directory is not durable.
     missing.iter().rev().filter_map(|made| made.parent()).try_for_each(|above| disk.sync_dir(above))

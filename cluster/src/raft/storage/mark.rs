@@ -12,6 +12,8 @@ use std::io;
 use std::sync::Arc;
 
 use jetstream::disk::OpenMode;
+use jetstream::store::error::StoreResult;
+use jetstream::store::file::disk_error;
 use xxhash_rust::xxh64::xxh64;
 
 use super::location::LogLocation;
@@ -32,14 +34,17 @@ pub(super) struct MarkFile {
 }
 
 impl MarkFile {
-    /// Reads the latest mark. Where none can be read, none was written: (0, 0).
-    pub(super) fn open(location: &Arc<LogLocation>) -> MarkFile {
-        let content = location.disk.read(&location.dir.join(FILE)).unwrap_or_default();
+    /// Reads the latest mark; (0, 0) if the file is missing or has no valid slot.
+    pub(super) fn open(location: &Arc<LogLocation>) -> StoreResult<MarkFile> {
+        let path = location.dir.join(FILE);
+        let content = location.disk.read_if_exists(&path);
+        let content =
+            content.map_err(|error| disk_error("read", &path, &error))?.unwrap_or_default();
         let seed = location.seed();
         let (slots, _) = content.as_chunks::<SLOT_LEN>();
         let latest = slots.iter().take(SLOTS as usize).filter_map(|slot| decode(slot, seed)).max();
         let (number, marked) = latest.unwrap_or((0, Position::START));
-        MarkFile { location: location.clone(), number, marked }
+        Ok(MarkFile { location: location.clone(), number, marked })
     }
 
     /// The latest mark; (0, 0) without one.

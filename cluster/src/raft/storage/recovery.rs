@@ -60,7 +60,10 @@ impl StoredLogs {
             for group in subdirectories(&*self.disk, &logs)? {
                 let dir = logs.join(&group);
                 // Not `msgs`, which is away for a moment when a log is emptied.
-                let is_in_files = self.disk.exists(&dir.join("meta.inf"));
+                let is_in_files = self
+                    .disk
+                    .try_exists(&dir.join("meta.inf"))
+                    .map_err(|error| disk_error("read", &dir, &error))?;
                 all.push(LogOptions {
                     disk: self.disk.clone(),
                     dir,

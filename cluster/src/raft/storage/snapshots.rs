@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jetstream::disk::{DiskJob, remove_file_if_exists};
+use jetstream::disk::{DiskJob, if_exists, remove_file_if_exists};
 use jetstream::store::error::StoreResult;
 use jetstream::store::file::disk_error;
 use jetstream::store::file::record::{CHECKSUM_LEN, NamedHash};
@@ -124,7 +124,7 @@ impl SnapshotFiles {
         content.extend_from_slice(&snapshot.data);
         content.extend_from_slice(&self.hash().sum(&content));
         let (disk, dir, mut job) = (&self.location.disk, self.dir(), DiskJob::default());
-        if !disk.exists(&dir) {
+        if !disk.try_exists(&dir).map_err(|error| disk_error("read", &dir, &error))? {
             disk.create_dir_all(&dir).map_err(|error| disk_error("create", &dir, &error))?;
             job.creates(dir.clone());
             job.sync_dir(disk.clone(), self.location.dir.clone());
@@ -145,10 +145,7 @@ impl SnapshotFiles {
                 .map_err(|error| disk_error("remove", &path, &error))?;
         }
         let (disk, dir) = (&self.location.disk, self.dir());
-        match disk.sync_dir(&dir) {
-            Err(error) if disk.exists(&dir) => Err(disk_error("sync", &dir, &error)),
-            _ => Ok(()),
-        }
+        if_exists(disk.sync_dir(&dir)).map(drop).map_err(|error| disk_error("sync", &dir, &error))
     }
 
     /// Removes all other snapshot files. Failures are harmless, because the latest snapshot wins.

@@ -31,6 +31,7 @@ use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
 use jetstream::shard::{
     AssetId, ConsumerEntry, ConsumerId, Level, ShardEvent, StreamEntry, StreamId, StreamKey,
+    Unusable,
 };
 use jetstream::store::Store;
 use jetstream::store::error::{StoreError, StoreResult};
@@ -347,7 +348,8 @@ impl Hosting {
     ) -> Poll<()> {
         let (account, name) = (new.account(), new.name());
         let stream = asset(account, name, None);
-        if attempt.origin == Origin::Unconfirmed && !is_stored_as_assigned(new, cx) {
+        // The confirmed assignment follows, and reports files that cannot be used.
+        if attempt.origin == Origin::Unconfirmed && is_stored_as_assigned(new, cx) != Ok(true) {
             return Poll::Ready(());
         }
         if attempt.origin != Origin::Unconfirmed {
@@ -363,8 +365,14 @@ impl Hosting {
         if let Some(reason) = assigned.and_then(|found| found.offline_reason()) {
             return assets.take_offline(&stream, &reason, cx);
         }
-        if self.orphans.awaits_adopted_consumers(account, name, cx) {
-            return Poll::Ready(());
+        match self.orphans.awaits_adopted_consumers(account, name, cx) {
+            Ok(false) => {}
+            Ok(true) => return Poll::Ready(()),
+            Err(error) => {
+                let error = ErrorKind::StreamCreate.with(error);
+                self.failures.report(&stream, error, Reply::of_stream(new, old), cx);
+                return Poll::Ready(());
+            }
         }
         if new.restore_state.is_some() && attempt.origin == Origin::Log && old.is_none() {
             let Some(waiting) = self.restores.begin(new, cx) else { return Poll::Ready(()) };
@@ -398,7 +406,8 @@ impl Hosting {
         cx: &mut ClusterContext<'_>,
     ) -> Poll<Result<StreamId, ApiError>> {
         let stream = asset(new.account(), new.name(), None);
-        if let Some(group) = unreplayed_log(&stream, &new.group, assets, cx) {
+        let failed = |error: Unusable| ErrorKind::StreamCreate.with(error);
+        if let Some(group) = unreplayed_log(&stream, &new.group, assets, cx).map_err(failed)? {
             return self.host_stream(&new.with_group(group), attempt, assets, cx);
         }
         let (account, group, config) = (new.account(), &new.group, new.running_config());
@@ -420,11 +429,11 @@ impl Hosting {
             }
             None => {
                 let (created, is_replica) = (new.created, group.is_replicated());
-                if is_replica
-                    && !cx.engine.openings().is_created_ahead(account, new.name())
-                    && orphans::set_aside_unsynced(account, new.name(), cx)
-                {
-                    return Poll::Pending;
+                if is_replica && !cx.engine.openings().is_created_ahead(account, new.name()) {
+                    if orphans::set_aside_unsynced(account, new.name(), cx).map_err(failed)? {
+                        return Poll::Pending;
+                    }
+                    check_owner(new, cx).map_err(failed)?;
                 }
                 let hosted =
                     cx.engine.host_stream(account, config, created, is_replica, cx.now, cx.out);
@@ -523,7 +532,8 @@ impl Hosting {
         if let Some(number) = assets.replicas().group_id(id)
             && let Some(log) = assets.registry().get(number).map(|found| found.group.clone())
         {
-            if !group.is_replicated() || (log != group.name && file.read().as_ref() == Some(&log)) {
+            let marked = || file.read().map_err(|error| ErrorKind::ConsumerCreate.with(error));
+            if !group.is_replicated() || (log != group.name && marked()?.as_ref() == Some(&log)) {
                 assets.stop_group(number, Files::Keep, cx);
                 retired = Some(log);
             } else if attempt.keeps_log(group) {
@@ -562,16 +572,24 @@ impl Hosting {
             return assets.take_offline(&asset(new.account(), &new.stream, None), &reason, cx);
         }
         if attempt.origin == Origin::Unconfirmed
-            && !(new.group.has(cx.own) && has_log(&new.group, cx))
+            && !(new.group.has(cx.own) && has_log(&new.group, cx) == Ok(true))
         {
             return Poll::Ready(());
         }
         if cx.meta.assignments().is_recovering() {
             let stored = cx.engine.files().stored_consumer(new.account(), &new.stream, &new.name);
-            if stored
-                .is_some_and(|stored| stored.created.to_timestamp() > new.created.to_timestamp())
-            {
-                return Poll::Ready(());
+            match stored {
+                Ok(Some(stored)) if stored.created.to_timestamp() > new.created.to_timestamp() => {
+                    return Poll::Ready(());
+                }
+                // The files may be those of a newer consumer. The confirmed assignment follows.
+                Err(error @ Unusable::Unreadable(_)) => {
+                    cx.with_stream(stream, |it, cx| {
+                        it.set_consumer_offline(&new.name, Some(error), cx)
+                    });
+                    return Poll::Ready(());
+                }
+                Ok(_) | Err(_) => {}
             }
         }
         if !new.group.has(cx.own) {
@@ -590,7 +608,11 @@ impl Hosting {
         let new = grown.as_ref().unwrap_or(new);
         self.host_consumer(stream, new, attempt, assets, cx).map(|hosted| match hosted {
             Ok(id) => assets.assignment_hosted(consumer, id.into(), reply, cx),
-            Err(error) => self.failures.report(&consumer, error, reply, cx),
+            Err(error) => {
+                let reason = Some(Unusable::Unreadable(error.to_string()));
+                cx.with_stream(stream, |it, cx| it.set_consumer_offline(&new.name, reason, cx));
+                self.failures.report(&consumer, error, reply, cx);
+            }
         })
     }
 
@@ -604,7 +626,8 @@ impl Hosting {
         cx: &mut ClusterContext<'_>,
     ) -> Poll<Result<ConsumerId, ApiError>> {
         let consumer = asset(new.account(), &new.stream, Some(&new.name));
-        if let Some(group) = unreplayed_log(&consumer, &new.group, assets, cx) {
+        let unreplayed = unreplayed_log(&consumer, &new.group, assets, cx);
+        if let Some(group) = unreplayed.map_err(|error| ErrorKind::ConsumerCreate.with(error))? {
             let new = ConsumerAssignment { group, ..new.clone() };
             return self.host_consumer(stream, &new, attempt, assets, cx);
         }
@@ -656,31 +679,47 @@ fn convert_consumer(
 }
 
 /// Whether a stream's files match this assignment, which then cannot be badly out of date.
-fn is_stored_as_assigned(assignment: &StreamAssignment, cx: &ClusterContext<'_>) -> bool {
+fn is_stored_as_assigned(
+    assignment: &StreamAssignment,
+    cx: &ClusterContext<'_>,
+) -> Result<bool, Unusable> {
     let (group, config) = (&assignment.group, assignment.running_config());
     if !group.has(cx.own) || config.storage == StorageType::Memory {
-        return group.has(cx.own);
+        return Ok(group.has(cx.own));
     }
     let (account, name) = (assignment.account(), assignment.name());
-    let stored = cx.engine.stored_stream(account, name);
+    let stored = cx.engine.stored_stream(account, name)?;
     // A stream that is opened without one of its consumers would remove the messages that only this
     // one needs.
     let is_assigned =
         |consumer: &String| cx.meta.assignments().consumer(account, name, consumer).is_some();
-    has_log(group, cx)
+    Ok(has_log(group, cx)?
         && (config.retention == RetentionPolicy::Limits
-            || cx.engine.consumer_names_of(account, name).iter().all(is_assigned))
+            || cx.engine.consumer_names_of(account, name)?.iter().all(is_assigned))
         && stored.is_some_and(|stored| {
             stored.created.to_timestamp() == assignment.created.to_timestamp()
                 && stored.config == config
-        })
+        }))
+}
+
+/// Checks that a replica's files are its own before their damaged metadata is replaced. The group's
+/// log proves that: it is created only after an earlier stream of this name was set aside.
+fn check_owner(assignment: &StreamAssignment, cx: &mut ClusterContext<'_>) -> Result<(), Unusable> {
+    match cx.engine.stored_stream(assignment.account(), assignment.name()) {
+        Ok(_) | Err(Unusable::Incomplete(_)) => Ok(()),
+        Err(Unusable::Damaged(text)) if has_log(&assignment.group, cx)? => {
+            cx.out.log(Level::Warn, &format!("{text}; it is written anew from the assignment"));
+            Ok(())
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Whether the group needs no stored log or has one.
-fn has_log(group: &Group, cx: &ClusterContext<'_>) -> bool {
-    !group.is_replicated()
+fn has_log(group: &Group, cx: &ClusterContext<'_>) -> Result<bool, Unusable> {
+    Ok(!group.is_replicated()
         || group.storage == StorageType::Memory
-        || cx.engine.disk().exists(&cx.logs_dir().join(&group.name))
+        || cx.engine.files().exists(&cx.logs_dir().join(&group.name))?)
 }
 
 /// Defers the start of an unreplicated consumer while its stream's replica cannot be read.
@@ -716,7 +755,8 @@ fn defers(
         (replica.replica_status().is_consistent && !is_ordered) || replica.removes_acknowledged();
     let stored = || cx.engine.files().stored_consumer(&stream.account, &stream.stream, name);
     let is_current = replica.replica_status().is_current;
-    if (is_current && !is_strong(id, cx.engine)) || (can_resume && stored().is_some()) {
+    if (is_current && !is_strong(id, cx.engine)) || (can_resume && matches!(stored(), Ok(Some(_))))
+    {
         return false;
     }
     let created = consumer.created.to_timestamp();
@@ -741,7 +781,7 @@ fn sync_first(
     };
     let file = ScaleDownMarker::of(&asset(new.account(), new.name(), None), cx.engine);
     let is_replaced = attempt.keeps_log(&new.group) || replica.group() != new.group.name;
-    let is_needed = (!new.group.is_replicated() || (is_replaced && file.read().is_some()))
+    let is_needed = (!new.group.is_replicated() || (is_replaced && file.read() != Ok(None)))
         && cx.engine.stream(id).is_some_and(|it| it.config().storage == StorageType::File);
     let key = StreamKey::new(new.account(), new.name());
     let sync = move |store: &mut dyn Store| {
@@ -813,17 +853,19 @@ fn unreplayed_log(
     assigned: &Group,
     assets: &Assets,
     cx: &ClusterContext<'_>,
-) -> Option<Group> {
+) -> Result<Option<Group>, Unusable> {
     let running =
         assets.replicas().group_of(asset, cx.engine).and_then(|id| assets.registry().get(id));
     if assigned.peers.len() > 1 || running.is_some_and(|group| group.leads.is_some()) {
-        return None;
+        return Ok(None);
     }
     // A scale-up may have begun since, with a new log.
     let is_given_up = |name: &String| !assigned.is_replicated() || *name != assigned.name;
-    let name = ScaleDownMarker::of(asset, cx.engine).read().filter(is_given_up)?;
+    let Some(name) = ScaleDownMarker::of(asset, cx.engine).read()?.filter(is_given_up) else {
+        return Ok(None);
+    };
     let group = Group { name, desired: Some(Box::default()), scale_up: false, ..assigned.clone() };
-    has_log(&group, cx).then_some(group)
+    Ok(has_log(&group, cx)?.then_some(group))
 }
 
 #[cfg(test)]

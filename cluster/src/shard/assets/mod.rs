@@ -441,6 +441,11 @@ impl Assets {
         if let Some(id) = self.replicas.group_of(consumer, cx.engine) {
             self.stop_group(id, Files::Delete, cx);
         }
+        if let Some((stream, name)) =
+            cx.engine.hosted(&consumer.account, &consumer.stream).zip(consumer.consumer.as_ref())
+        {
+            cx.with_stream(stream, |it, cx| it.set_consumer_offline(name, None, cx));
+        }
         let id = local_id(consumer, cx.engine).and_then(AssetId::consumer);
         let requested = reply.map(|reply| ReplyTo::new(&cx.settings.system_account, reply));
         cx.engine.remove_hosted_consumer(id, requested, cx.now, cx.out);
@@ -522,9 +527,6 @@ mod tests {
             "{subjects:?}"
         );
         assert_eq!(cluster.log_bytes(removed), 0);
-        assert!(!jetstream::disk::Disk::exists(
-            cluster.disk(removed),
-            "/js/$SYS/_js_/_meta_".as_ref()
-        ));
+        assert!(!cluster.disk(removed).exists("/js/$SYS/_js_/_meta_".as_ref()));
     }
 }

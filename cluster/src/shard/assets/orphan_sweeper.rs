@@ -9,7 +9,7 @@ use super::scale_down_marker::ScaleDownMarker;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
-use jetstream::shard::Level;
+use jetstream::shard::{Level, Unusable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -75,10 +75,12 @@ impl OrphanSweeper {
         }
         let running: Vec<String> = std::mem::take(checked).into_values().flatten().collect();
         if !cx.meta.assignments().is_recovering() {
-            self.remove_orphaned_logs(&running, cx);
+            if let Err(error) = self.remove_orphaned_logs(&running, cx) {
+                cx.out.log(Level::Warn, &format!("JetStream keeps its orphaned logs: {error}"));
+            }
             // If the file remains, the next start proposes streams that were deleted meanwhile;
             // nothing is lost.
-            if cx.engine.disk().exists(&adoption_file(cx)) {
+            if cx.engine.files().exists(&adoption_file(cx)) != Ok(false) {
                 let _ = cx.engine.disk().remove_file(&adoption_file(cx));
             }
         }
@@ -86,20 +88,24 @@ impl OrphanSweeper {
 
     /// Removes the logs of groups that this server has left, so that it never votes with them or
     /// reuses them.
-    fn remove_orphaned_logs(&mut self, running: &[String], cx: &mut ClusterContext<'_>) {
+    fn remove_orphaned_logs(
+        &mut self,
+        running: &[String],
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<(), Unusable> {
         let mut used: BTreeSet<&str> = running.iter().map(String::as_str).collect();
         for stream in cx.meta.assignments().all() {
             let consumers = stream.consumers.values().map(|consumer| &consumer.group);
             let groups = consumers.chain([&stream.assignment.group]);
             used.extend(groups.filter(|group| group.has(cx.own)).map(|group| &*group.name));
         }
-        let (dir, disk) = (cx.logs_dir(), cx.engine.disk());
-        let mut logs = disk.list(&dir).unwrap_or_default();
+        let dir = cx.logs_dir();
+        let mut logs = cx.engine.files().list(&dir)?;
         logs.retain(|entry| {
             entry.is_dir && entry.name.contains("-R") && !used.contains(&*entry.name)
         });
         if !logs.is_empty() {
-            let last_logs = last_logs(cx);
+            let last_logs = last_logs(cx)?;
             logs.retain(|entry| !last_logs.contains(&entry.name));
         }
         let dirs = logs.iter().take(LOGS_PER_CHECK).map(|entry| dir.join(&entry.name)).collect();
@@ -107,6 +113,7 @@ impl OrphanSweeper {
             let at = cx.time + ADOPTION_RETRY;
             cx.shards.command_all(move |shard, _| shard.hosting.orphans_mut().check_again(at));
         }
+        Ok(())
     }
 
     /// Deletes the streams that were set aside long enough.
@@ -117,6 +124,7 @@ impl OrphanSweeper {
         self.next_sweep = Some(cx.time + SWEEP_INTERVAL);
         let (dir, disk) = (cx.engine.settings().store_dir.join(ORPHANS_DIR), cx.engine.disk());
         let is_low = disk.free_bytes(&dir).is_some_and(|free| free < LOW_SPACE_BYTES);
+        // What cannot be listed now waits for the next sweep.
         for entry in disk.list(&dir).unwrap_or_default() {
             let since = entry.name.split('.').next().and_then(|since| since.parse::<i64>().ok());
             if since.is_some_and(|since| {
@@ -157,7 +165,7 @@ fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
 }
 
 /// The logs that this server's streams and consumers are giving up: see [`ScaleDownMarker`].
-fn last_logs(cx: &ClusterContext<'_>) -> BTreeSet<String> {
+fn last_logs(cx: &ClusterContext<'_>) -> Result<BTreeSet<String>, Unusable> {
     let mut logs = BTreeSet::new();
     for stream in cx.meta.assignments().all() {
         let own = &stream.assignment;
@@ -165,11 +173,11 @@ fn last_logs(cx: &ClusterContext<'_>) -> BTreeSet<String> {
         for (consumer, group) in consumers.chain([(None, &own.group)]) {
             if group.peers == [cx.own] {
                 let asset = asset(own.account(), own.name(), consumer);
-                logs.extend(ScaleDownMarker::of(&asset, cx.engine).read());
+                logs.extend(ScaleDownMarker::of(&asset, cx.engine).read()?);
             }
         }
     }
-    logs
+    Ok(logs)
 }
 
 #[cfg(test)]
@@ -203,7 +211,10 @@ mod tests {
         cluster.discard_log(None);
         cluster.start(2);
         assert_all_served(&mut cluster, 3);
-        assert_eq!(cluster.meta_shard(2).engine().files().stored_stream_names().len(), 3);
+        assert_eq!(
+            cluster.meta_shard(2).engine().files().stored_stream_names().expect("readable").len(),
+            3
+        );
         assert_eq!(cluster.stored_logs(2).len(), 6);
     }
 }

@@ -24,7 +24,7 @@ use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
 use jetstream::config::{StorageType, StreamMeta};
 use jetstream::disk::Durability;
-use jetstream::shard::{Level, StreamKey};
+use jetstream::shard::{Level, StreamKey, Unusable};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::task::{Poll, ready};
@@ -43,6 +43,8 @@ const ADOPTION_FILE: &str = "adopting";
 const CHECKED_PER_TURN: usize = 32;
 /// How soon proposals that may have been lost are repeated.
 pub(super) const ADOPTION_RETRY: Time = Time::from_millis(500);
+/// How soon a check is repeated that could not read something.
+const UNREADABLE_RETRY: Time = Time::from_secs(10);
 
 /// A comparison of the stored streams with the assignments, which takes several turns.
 struct Check {
@@ -50,6 +52,8 @@ struct Check {
     streams: BTreeSet<StreamKey>,
     /// Some stream must be checked again.
     is_waiting: bool,
+    /// Something could not be read.
+    has_failed: bool,
 }
 
 /// A stream shard's checks for orphans.
@@ -73,56 +77,61 @@ impl Orphans {
         self.next_check = Some(at);
     }
 
-    fn is_adopting(&self, cx: &ClusterContext<'_>) -> bool {
-        !self.has_adopted && cx.engine.disk().exists(&adoption_file(cx))
+    fn is_adopting(&self, cx: &ClusterContext<'_>) -> Result<bool, Unusable> {
+        Ok(!self.has_adopted && cx.engine.files().exists(&adoption_file(cx))?)
     }
 
     /// Begins to compare the stored streams with the assignments.
     pub(crate) fn begin_check(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
-        let mut streams: BTreeSet<StreamKey> = stored_streams(cx).into_iter().collect();
+        let stored = stored_streams(cx).inspect_err(|error| report(error, cx));
+        let has_failed = stored.is_err();
+        let mut streams: BTreeSet<StreamKey> = stored.into_iter().flatten().collect();
         streams.extend(cx.engine.accounts().hosted_streams());
-        self.check = Some(Check { streams, is_waiting: false });
+        self.check = Some(Check { streams, is_waiting: false, has_failed });
         self.resume_check(assets, cx);
     }
 
     /// Does the next step of the check that is under way.
     pub(crate) fn resume_check(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let check = self.check.take().filter(|_| !cx.shards.is_disabled());
-        let Some(Check { mut streams, mut is_waiting }) = check else { return };
-        let (own, is_adopting) = (cx.own, self.is_adopting(cx));
+        let Some(Check { mut streams, mut is_waiting, mut has_failed }) = check else { return };
+        let is_adopting = match self.is_adopting(cx) {
+            Ok(is_adopting) => is_adopting,
+            Err(error) => {
+                report(&error, cx);
+                return self.check_again(cx.time + UNREADABLE_RETRY);
+            }
+        };
         for checked in 0..CHECKED_PER_TURN {
             let next = (checked == 0 || !cx.out.is_turn_over()).then(|| streams.pop_first());
             let Some(StreamKey { account, name }) = next.flatten() else { break };
-            let assigned = cx.meta.assignments().stream(&account, &name);
-            if cx.engine.openings().is_opening(&account, &name) {
-                is_waiting = true;
-            } else if assigned.is_some_and(|stream| stream.assignment.group.has(own)) {
-                is_waiting |= check_consumers(&account, &name, is_adopting, assets, cx);
-            } else if cx.changes.is_blocked(&account, &name)
-                || cx.engine.hosted(&account, &name).is_some_and(|id| !cx.engine.can_apply(id))
-            {
-                // Its deletion may be under way.
-                is_waiting = true;
-            } else if is_adopting && assigned.is_none() {
-                is_waiting |= adopt_stream(&account, &name, assets, cx);
-            } else {
-                is_waiting |= set_aside(&account, &name, is_adopting, assets, cx).is_pending();
+            match check_stream(&account, &name, is_adopting, assets, cx) {
+                Ok(waits) => is_waiting |= waits,
+                Err(error) => {
+                    report(&error, cx);
+                    has_failed = true;
+                }
             }
         }
         if !streams.is_empty() {
-            self.check = Some(Check { streams, is_waiting });
+            self.check = Some(Check { streams, is_waiting, has_failed });
             return;
         }
         self.next_check = is_waiting.then_some(cx.time + ADOPTION_RETRY);
         if is_waiting {
             return;
         }
-        self.has_adopted = true;
         if is_adopting {
-            for StreamKey { account, name } in stored_streams(cx) {
+            let stored = stored_streams(cx).inspect_err(|error| report(error, cx));
+            has_failed |= stored.is_err();
+            for StreamKey { account, name } in stored.into_iter().flatten() {
                 cx.requeue(&account, Some(&name));
             }
         }
+        if has_failed {
+            return self.check_again(cx.time + UNREADABLE_RETRY);
+        }
+        self.has_adopted = true;
         let running = assets.registry().iter().map(|(_, found)| found.group.clone()).collect();
         let shard = cx.shard.index;
         cx.shards
@@ -136,12 +145,12 @@ impl Orphans {
         account: &str,
         stream: &str,
         cx: &ClusterContext<'_>,
-    ) -> bool {
+    ) -> Result<bool, Unusable> {
         let is_unknown =
             |name: &String| cx.meta.assignments().consumer(account, stream, name).is_none();
-        cx.engine.hosted(account, stream).is_none()
-            && self.is_adopting(cx)
-            && cx.engine.consumer_names_of(account, stream).iter().any(is_unknown)
+        Ok(cx.engine.hosted(account, stream).is_none()
+            && self.is_adopting(cx)?
+            && cx.engine.consumer_names_of(account, stream)?.iter().any(is_unknown))
     }
 
     /// Sets aside a local stream that has the assigned stream's name but a different creation time.
@@ -155,14 +164,19 @@ impl Orphans {
         let created = match cx.engine.hosted(account, name) {
             Some(id) => cx.engine.stream(id).map(jetstream::stream::Stream::created),
             None if !assigned.group.has(cx.own) => None,
-            None => {
-                cx.engine.stored_stream(account, name).map(|stored| stored.created.to_timestamp())
-            }
+            // The engine refuses to open or replace files whose owner is unknown.
+            None => cx
+                .engine
+                .stored_stream(account, name)
+                .ok()
+                .flatten()
+                .map(|stored| stored.created.to_timestamp()),
         };
         if created.is_none_or(|created| created == assigned.created.to_timestamp()) {
             return Poll::Ready(());
         }
-        set_aside(account, name, self.is_adopting(cx), assets, cx)
+        // In doubt it counts as a conflict, whose files are never deleted.
+        set_aside(account, name, self.is_adopting(cx) != Ok(false), assets, cx)
     }
 
     pub(crate) fn tick(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
@@ -180,16 +194,53 @@ pub(super) fn adoption_file(cx: &ClusterContext<'_>) -> PathBuf {
 }
 
 /// The accounts and names of this shard's streams that have a directory.
-fn stored_streams(cx: &ClusterContext<'_>) -> Vec<StreamKey> {
-    let mut streams = cx.engine.files().stored_stream_names();
+fn stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, Unusable> {
+    let mut streams = cx.engine.files().stored_stream_names()?;
     streams.retain(|StreamKey { account, name }| cx.shard.holds(account, name));
-    streams
+    Ok(streams)
+}
+
+fn report(error: &Unusable, cx: &mut ClusterContext<'_>) {
+    cx.out.log(Level::Warn, &format!("JetStream cannot check for orphans: {error}"));
+}
+
+/// Treats metadata that is missing or damaged as absent, unlike metadata that cannot be read now.
+fn if_intact<T>(stored: Result<Option<T>, Unusable>) -> Result<Option<T>, Unusable> {
+    match stored {
+        Err(Unusable::Incomplete(_) | Unusable::Damaged(_)) => Ok(None),
+        stored => stored,
+    }
+}
+
+/// Compares one stream with its assignment. Returns whether it must be checked again.
+fn check_stream(
+    account: &str,
+    name: &str,
+    is_adopting: bool,
+    assets: &mut Assets,
+    cx: &mut ClusterContext<'_>,
+) -> Result<bool, Unusable> {
+    let assigned = cx.meta.assignments().stream(account, name);
+    if cx.engine.openings().is_opening(account, name) {
+        Ok(true)
+    } else if assigned.is_some_and(|stream| stream.assignment.group.has(cx.own)) {
+        check_consumers(account, name, is_adopting, assets, cx)
+    } else if cx.changes.is_blocked(account, name)
+        || cx.engine.hosted(account, name).is_some_and(|id| !cx.engine.can_apply(id))
+    {
+        // Its deletion may be under way.
+        Ok(true)
+    } else if is_adopting && assigned.is_none() {
+        adopt_stream(account, name, assets, cx)
+    } else {
+        Ok(set_aside(account, name, is_adopting, assets, cx).is_pending())
+    }
 }
 
 /// Records that the stored streams are new to the meta group, so that they are not treated as
 /// orphans.
 pub(crate) fn begin_adoption(cx: &mut ClusterContext<'_>) {
-    if cx.engine.files().stored_stream_names().is_empty() {
+    if cx.engine.files().stored_stream_names().is_ok_and(|streams| streams.is_empty()) {
         return;
     }
     let disk = cx.engine.disk();
@@ -212,17 +263,17 @@ fn check_consumers(
     is_adopting: bool,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
-) -> bool {
-    let Some(found) = cx.meta.assignments().stream(account, stream) else { return false };
+) -> Result<bool, Unusable> {
+    let Some(found) = cx.meta.assignments().stream(account, stream) else { return Ok(false) };
     let parent = found.assignment.clone();
-    let mut names = cx.engine.consumer_names_of(account, stream);
+    let mut names = cx.engine.consumer_names_of(account, stream)?;
     names.retain(|name| found.consumers.get(name).is_none_or(|known| !known.group.has(cx.own)));
     let stored =
         (is_adopting && !names.is_empty()).then(|| cx.engine.stored_stream(account, stream));
-    let stored = stored.flatten().map(|stored| stored.created.to_timestamp());
+    let stored = stored.map_or(Ok(None), if_intact)?.map(|stored| stored.created.to_timestamp());
     if stored.is_some_and(|created| created != parent.created.to_timestamp()) {
         // They belong to another stream of this name, and are set aside with it.
-        return false;
+        return Ok(false);
     }
     let adopts = is_adopting && !parent.group.is_replicated();
     let mut is_waiting = false;
@@ -230,7 +281,8 @@ fn check_consumers(
         let is_known = cx.meta.assignments().consumer(account, stream, &name).is_some();
         let stored = (adopts && !is_known)
             .then(|| cx.engine.files().stored_consumer(account, stream, &name));
-        if let Some(mut stored) = stored.flatten().filter(|stored| !stored.config.direct) {
+        let stored = stored.map_or(Ok(None), if_intact)?;
+        if let Some(mut stored) = stored.filter(|stored| !stored.config.direct) {
             stored.config.num_replicas = stored.config.num_replicas.min(1);
             let (client, group) = (parent.client.clone(), own_group('C', cx));
             let new = ConsumerAssignment::new(
@@ -250,7 +302,7 @@ fn check_consumers(
             cx.engine.files().remove_stored_consumer(account, stream, &name, cx.out);
         }
     }
-    is_waiting
+    Ok(is_waiting)
 }
 
 fn own_group(kind: char, cx: &mut ClusterContext<'_>) -> Group {
@@ -266,8 +318,8 @@ fn adopt_stream(
     name: &str,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
-) -> bool {
-    let stored = cx.engine.stored_stream(account, name);
+) -> Result<bool, Unusable> {
+    let stored = if_intact(cx.engine.stored_stream(account, name))?;
     let collides = |stored: &StreamMeta| {
         let others = cx.meta.assignments().streams(account);
         let mut taken = others.flat_map(|other| other.assignment.stream.config.subjects.iter());
@@ -277,7 +329,7 @@ fn adopt_stream(
     // One replica of a replicated stream cannot be adopted as the whole stream.
     let Some(stored) = stored.filter(|stored| stored.config.num_replicas <= 1 && !collides(stored))
     else {
-        return set_aside(account, name, true, assets, cx).is_pending();
+        return Ok(set_aside(account, name, true, assets, cx).is_pending());
     };
     if cx.meta_members().contains(&cx.own) && cx.shards.view().leader.is_some() {
         cx.out
@@ -288,7 +340,7 @@ fn adopt_stream(
         let assignment = new_assignment(client, stored.created, stored.config, group, cx);
         cx.forward_proposal(Op::AssignStream(assignment));
     }
-    true
+    Ok(true)
 }
 
 /// Sets aside a stream whose assignment went while this server was down. It may only be missing
@@ -298,7 +350,8 @@ pub(crate) fn set_aside_missing(
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
 ) -> Poll<()> {
-    let stored = cx.engine.stored_stream(gone.account(), gone.name());
+    // Files whose owner is unknown are left to the check for orphans.
+    let stored = cx.engine.stored_stream(gone.account(), gone.name()).ok().flatten();
     let is_here =
         gone.group.has(cx.own) && stored.is_some_and(|stored| is_removed_by(stored.created, gone));
     if is_here {
@@ -310,9 +363,16 @@ pub(crate) fn set_aside_missing(
 
 /// Deletes the files of a stream that was deleted while it did not run here.
 pub(crate) fn remove_stored_stream(gone: &StreamAssignment, cx: &mut ClusterContext<'_>) {
-    let stored = cx.engine.stored_stream(gone.account(), gone.name());
-    if stored.is_some_and(|stored| is_removed_by(stored.created, gone)) {
-        cx.engine_context().remove_stored_stream(gone.account(), gone.name());
+    let (account, name) = (gone.account(), gone.name());
+    let assignments = cx.meta.assignments();
+    let is_unassigned = !assignments.is_recovering() && assignments.stream(account, name).is_none();
+    match cx.engine.stored_stream(account, name) {
+        Ok(Some(stored)) if is_removed_by(stored.created, gone) => {
+            cx.engine_context().remove_stored_stream(account, name)
+        }
+        // Whoever owns these files, they would keep the name from being used again.
+        Err(_) if is_unassigned => _ = move_files(account, name, false, cx),
+        Ok(_) | Err(_) => {}
     }
 }
 
@@ -329,7 +389,8 @@ pub(crate) fn remove_unopened_log(asset: &Asset, group: &Group, cx: &mut Cluster
 
 /// Sets aside all stored streams. None of them may be running.
 pub(crate) fn set_aside_all(cx: &mut ClusterContext<'_>) {
-    for StreamKey { account, name } in stored_streams(cx) {
+    let stored = stored_streams(cx).inspect_err(|error| report(error, cx));
+    for StreamKey { account, name } in stored.into_iter().flatten() {
         move_files(&account, &name, false, cx);
     }
 }
@@ -337,10 +398,16 @@ pub(crate) fn set_aside_all(cx: &mut ClusterContext<'_>) {
 /// Sets aside the store of a replica that stopped before its first sync, which names the metadata
 /// files. The group's log stays and refills the replica: no snapshot replaces a log before the
 /// store is synced. Returns whether the store is being moved.
-pub(crate) fn set_aside_unsynced(account: &str, name: &str, cx: &mut ClusterContext<'_>) -> bool {
-    let (disk, dir) = (cx.engine.disk(), cx.engine.files().stream_dir(account, name));
-    let has = |file| disk.exists(&dir.join(file));
-    has("msgs") && !(has("meta.inf") && has("meta.sum")) && move_files(account, name, false, cx)
+pub(crate) fn set_aside_unsynced(
+    account: &str,
+    name: &str,
+    cx: &mut ClusterContext<'_>,
+) -> Result<bool, Unusable> {
+    let dir = cx.engine.files().stream_dir(account, name);
+    let has = |file| cx.engine.files().exists(&dir.join(file));
+    Ok(has("msgs")?
+        && !(has("meta.inf")? && has("meta.sum")?)
+        && move_files(account, name, false, cx))
 }
 
 /// Stops a stream and moves its files away.
@@ -358,7 +425,7 @@ fn set_aside(
 /// Returns whether there were files to move, and a job now makes that durable.
 fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterContext<'_>) -> bool {
     let stream = asset(account, name, None);
-    if !cx.engine.disk().exists(&cx.engine.files().stream_dir(account, name)) {
+    if cx.engine.files().exists(&cx.engine.files().stream_dir(account, name)) == Ok(false) {
         return false;
     }
     let dir =

@@ -9,7 +9,7 @@
 
 use crate::meta::convergence::Asset;
 use jetstream::disk::{Durability, SharedDisk, remove_file_if_exists};
-use jetstream::shard::Shard;
+use jetstream::shard::{Shard, Unusable};
 use jetstream::store::error::{StoreError, StoreResult};
 use std::path::PathBuf;
 
@@ -31,13 +31,17 @@ impl ScaleDownMarker {
     }
 
     /// The name of the log, if one is recorded.
-    pub(crate) fn read(&self) -> Option<String> {
-        String::from_utf8(self.disk.read(&self.dir.join(FILE)).ok()?).ok()
+    pub(crate) fn read(&self) -> Result<Option<String>, Unusable> {
+        let path = self.dir.join(FILE);
+        let content =
+            self.disk.read_if_exists(&path).map_err(|error| Unusable::unreadable(&path, &error))?;
+        let damaged = |_| Unusable::Damaged(format!("{} names no log", path.display()));
+        content.map(String::from_utf8).transpose().map_err(damaged)
     }
 
     /// Records a log, and waits for the disk.
     pub(crate) fn write(&self, log: &str) -> StoreResult<()> {
-        if !self.disk.exists(&self.dir) {
+        if !self.disk.try_exists(&self.dir).map_err(|error| StoreError::Other(error.to_string()))? {
             return Ok(());
         }
         let written =
@@ -80,10 +84,10 @@ mod tests {
             disk.sync_all();
             marker.write("log").expect("a marker");
             disk.power_loss();
-            assert_eq!(marker.read().as_deref(), Some("log"));
+            assert_eq!(marker.read().expect("readable").as_deref(), Some("log"));
             marker.clear();
             disk.power_loss();
-            assert_eq!(marker.read(), None);
+            assert_eq!(marker.read().expect("readable"), None);
         }
     }
 
@@ -91,6 +95,6 @@ mod tests {
     fn an_asset_in_memory_gets_no_file() {
         let marker = marker(&SimDisk::new(0));
         marker.write("log").expect("no error");
-        assert!(!marker.disk.exists(&marker.dir) && !marker.remove());
+        assert!(!marker.disk.try_exists(&marker.dir).expect("readable") && !marker.remove());
     }
 }

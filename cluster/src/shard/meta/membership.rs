@@ -240,7 +240,8 @@ fn leave_out_servers_without_jetstream(cx: &mut ClusterContext<'_>) {
 
 /// Whether the last run found that this server does not extend its hub's domain.
 pub(super) fn was_not_extended(cx: &ClusterContext<'_>) -> bool {
-    cx.engine.disk().exists(&cx.logs_dir().join(NOT_EXTENDED_FILE))
+    // Without the hint, it waits until the hub tells it.
+    cx.engine.files().exists(&cx.logs_dir().join(NOT_EXTENDED_FILE)) == Ok(true)
 }
 
 /// Which members of the meta group are missing, and what an operator can do about it.

@@ -223,14 +223,15 @@ impl ClusterState {
         if cx.settings.is_observer && membership::was_not_extended(cx) {
             self.observe_meta(false, cx);
         }
-        if !cx.engine.disk().exists(&cx.logs_dir().join(NAME)) {
+        // In doubt, stored streams are offered to the cluster: as orphans they would be deleted.
+        if cx.engine.files().exists(&cx.logs_dir().join(NAME)) != Ok(true) {
             self.orphan_sweeper.start_as_new_member(cx);
         }
     }
 
     pub(super) fn tick_membership(&mut self, cx: &mut ClusterContext<'_>) {
         // The old log is deleted by another thread.
-        if self.restarts_meta && !cx.engine.disk().exists(&cx.logs_dir().join(NAME)) {
+        if self.restarts_meta && cx.engine.files().exists(&cx.logs_dir().join(NAME)) == Ok(false) {
             self.restarts_meta = false;
             self.start_meta(cx);
         }

@@ -244,9 +244,9 @@ impl TestCluster {
             .hosted("A", stream)
             .and_then(|id| member.engine_mut().replica(id))
             .expect("a replica");
-        let message = replica.store().load(sequence.into());
+        let message = replica.store().load(sequence.into()).expect("readable");
         super::script::text(
-            message.unwrap_or_else(|error| panic!("{sequence}: {error}\n{log}")).header(),
+            message.unwrap_or_else(|| panic!("{sequence} is missing\n{log}")).header(),
         )
     }
 }

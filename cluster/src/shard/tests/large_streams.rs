@@ -4,7 +4,6 @@ use super::script::{SECOND, error_code};
 use super::test_cluster::TestCluster;
 use crate::meta::nodes::peer_id;
 use jetstream::api::responses::AccountLimits;
-use jetstream::disk::Disk;
 use serde_json::json;
 use std::time::Duration;
 

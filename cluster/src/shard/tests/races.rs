@@ -2,7 +2,6 @@
 
 use super::script::error_code;
 use super::test_cluster::TestCluster;
-use jetstream::disk::Disk;
 use serde_json::json;
 use std::time::Duration;
 

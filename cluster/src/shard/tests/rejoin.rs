@@ -4,7 +4,7 @@ use super::inspection::LOGS;
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
 use crate::raft::types::EntryKind;
-use jetstream::disk::{Disk, remove_dir_if_exists};
+use jetstream::disk::remove_dir_if_exists;
 use serde_json::json;
 use std::path::Path;
 use std::time::Duration;

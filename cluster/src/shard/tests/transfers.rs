@@ -251,7 +251,7 @@ fn a_new_replica_has_durable_metadata() {
         cluster.replay_journal(server);
         for file in ["meta.inf", "meta.sum"] {
             let path = std::path::Path::new("/js/A/streams/S").join(file);
-            assert!(jetstream::disk::Disk::exists(cluster.disk(server), &path), "{server}: {file}");
+            assert!(cluster.disk(server).exists(&path), "{server}: {file}");
         }
     }
 }

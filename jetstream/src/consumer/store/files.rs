@@ -93,18 +93,19 @@ impl ConsumerFiles {
             is_awaited: false,
             is_fresh: false,
         };
-        let is_new = !files.exists(META);
+        let is_new = !files.exists(META)?;
+        let is_empty = is_new && !files.exists(STATE)?;
         if is_new {
             files.directory.disk.create_dir_all(&files.path()).map_err(|error| {
                 StoreError::Other(format!("could not create consumer directory - {error}"))
             })?;
         }
-        let opened = if is_new && !files.exists(STATE) {
+        let opened = if is_empty {
             files.create(config).map(|()| ConsumerState::default())
         } else {
             files.open_files(config, is_new)
         };
-        if opened.is_err() && is_new {
+        if opened.is_err() && is_empty {
             // The error that matters is the first one.
             let _ = files.remove();
         }
@@ -187,7 +188,7 @@ impl ConsumerFiles {
     /// Opens `meta.key`; true when key and files must be written anew.
     fn open_key(&mut self) -> StoreResult<bool> {
         let Some(encryption) = &self.directory.encryption else {
-            let encrypted = self.exists(META_KEY);
+            let encrypted = self.exists(META_KEY)?;
             return if encrypted { Err(StoreError::NoMainKey) } else { Ok(false) };
         };
         let Some(file) = self.read(META_KEY)? else { return Ok(true) };
@@ -328,8 +329,9 @@ impl ConsumerFiles {
             .map_err(|error| self.error("", &error))
     }
 
-    fn exists(&self, file: &str) -> bool {
-        self.directory.disk.exists(&self.path().join(file))
+    fn exists(&self, file: &str) -> StoreResult<bool> {
+        let found = self.directory.disk.try_exists(&self.path().join(file));
+        found.map_err(|error| self.error(file, &error))
     }
 
     /// The contents of a file; `None` when it is not there.

@@ -32,7 +32,7 @@ fn delivery_shares_the_stored_bytes() {
         now: fixture.now,
     };
     fixture.consumer.deliver(&mut turn, Budget::default());
-    let stored = fixture.store.load(1.into()).expect("the message");
+    let stored = fixture.store.load(1.into()).expect("readable").expect("the message");
     while let Some(effect) = fixture.consumer.poll_effect() {
         if let ConsumerEffect::Deliver(delivery) = effect {
             assert_eq!(delivery.payload_bytes().as_ptr(), stored.payload().as_ptr());

@@ -116,7 +116,7 @@ impl<'a> Commit<'a> {
     }
 
     fn add_whole(&mut self, path: &Path, content: &[u8]) -> io::Result<()> {
-        let kind = if self.journal.disk.exists(path) { Kind::Replace } else { Kind::Put };
+        let kind = if self.journal.disk.try_exists(path)? { Kind::Replace } else { Kind::Put };
         self.add(kind, path, 0, content)
     }
 

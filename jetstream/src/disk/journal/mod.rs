@@ -366,8 +366,8 @@ impl Journal {
     fn create_segment(&self) -> io::Result<Segment> {
         let (dir, witness_dir) = (self.root.join(JOURNAL_DIR), self.root.join(WITNESS_DIR));
         let number = self.segment.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
-        if !self.disk.exists(&dir) || !self.disk.exists(&witness_dir.join(WITNESS)) {
-            let missing = self.root.ancestors().take_while(|it| !self.disk.exists(it)).count();
+        if !self.disk.try_exists(&dir)? || !self.disk.try_exists(&witness_dir.join(WITNESS))? {
+            let missing = super::missing_levels(&*self.disk, &self.root)?;
             self.disk.create_dir_all(&witness_dir)?;
             self.disk.create_dir_all(&dir)?;
             let witness = witness_dir.join(WITNESS);

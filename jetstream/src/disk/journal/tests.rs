@@ -67,7 +67,7 @@ impl Store {
     }
 
     fn append(&self, path: &Path, bytes: &[u8]) -> io::Result<DiskJob> {
-        let is_new = !self.disk.exists(path);
+        let is_new = !self.disk.try_exists(path)?;
         let file = self.disk.open(path, OpenMode::Create)?;
         let (len, mut job) = (file.len()?, DiskJob::default());
         file.write_at(bytes, len)?;
@@ -118,7 +118,7 @@ fn change(store: &Store, name: &str, files: &mut Files, random: &mut Random) -> 
     let (path, msgs) = (dir(name).join(&block), dir(name).join("msgs"));
     if !files.contains_key("meta") || kind < 2 {
         *files = if kind == 0 { Files::new() } else { [("meta".into(), bytes.clone())].into() };
-        let exists = disk.exists(&dir(name));
+        let exists = disk.try_exists(&dir(name))?;
         let removal = exists.then(|| hide_dir(disk, &dir(name), name.as_ref())).transpose()?;
         // A successor does not wait for the removal.
         if kind > 0 {

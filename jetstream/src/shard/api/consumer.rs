@@ -24,13 +24,16 @@ use crate::shard::entry::store_jobs::Cost;
 use crate::shard::recovery::files::has_files;
 use crate::shard::scheduler::dispatch::resume_first;
 use crate::shard::scheduler::store_queue::size;
-use crate::shard::{ConsumerId, Incoming, Level, ShardContext, StreamEntry};
+use crate::shard::{ConsumerId, Incoming, Level, ShardContext, StreamEntry, Unusable};
 use crate::store::Store;
 use crate::store::error::StoreError;
 use std::collections::BTreeMap;
 
 /// The consumer that a request names.
 fn named(entry: &StreamEntry, request: &Request<'_>) -> ApiResult<ConsumerId> {
+    if let Some(reason) = entry.consumers.offline().get(request.call.consumer()) {
+        return Err(ErrorKind::ConsumerOfflineReason.with(reason));
+    }
     Ok(entry.consumers.id_of(request.call.consumer()).ok_or(ErrorKind::ConsumerNotFound)?)
 }
 
@@ -88,6 +91,10 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         if config.name.is_empty() && config.is_durable() {
             config.name.clone_from(&name);
         }
+        // A damaged consumer may be replaced, but not one whose state may be intact.
+        if let Some(reason @ Unusable::Unreadable(_)) = entry.consumers.offline().get(&name) {
+            return Err(ErrorKind::ConsumerOfflineReason.with(reason));
+        }
         let waits = has_files(entry.stream.config().storage, &config);
         let cost = if waits { Cost::Waits } else { Cost::Trivial };
         let cost =
@@ -130,6 +137,9 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
     }
 
     pub(super) fn delete(self) -> Served {
+        if self.entry.consumers.offline().contains_key(self.request.call.consumer()) {
+            return self.delete_offline();
+        }
         let ConsumerApi { entry, request, cx } = self;
         let id = named(entry, request)?;
         // An ephemeral consumer needs no sync: if it reappears, it soon expires.
@@ -141,6 +151,17 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
         let awaited = outlives.then(|| cx.keep_removed(&entry.account, dir));
         Ok(Some(request.response(Success { success: true }).once_durable(awaited)))
+    }
+
+    fn delete_offline(self) -> Served {
+        let ConsumerApi { entry, request, cx } = self;
+        let name = request.call.consumer();
+        let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
+        remove_dir_if_exists(cx.files.disk().as_ref(), &dir.join(name))
+            .map_err(|error| ErrorKind::StreamGeneral.with(error))?;
+        entry.set_consumer_offline(name, None, cx);
+        let awaited = cx.keep_removed(&entry.account, dir);
+        Ok(Some(request.response(Success { success: true }).once_durable(Some(awaited))))
     }
 
     pub(super) fn pause(self, body: &PauseRequest) -> Served {
@@ -194,7 +215,13 @@ fn changed(
 /// A stream's consumers by name, except those of mirrors and sources.
 fn listed(entry: &StreamEntry) -> Listed<ConsumerId> {
     let (all, direct) = (entry.consumers.by_name().iter(), entry.consumers.direct());
-    all.filter(|(_, id)| !direct.contains(id)).map(|(name, id)| (name.clone(), Ok(*id))).collect()
+    let running = all.filter(|(_, id)| !direct.contains(id));
+    let mut listed: Listed<ConsumerId> =
+        running.map(|(name, id)| (name.clone(), Ok(*id))).collect();
+    let offline = entry.consumers.offline().iter();
+    listed.extend(offline.map(|(name, reason)| (name.clone(), Err(reason.to_string()))));
+    listed.sort_by(|(a, _), (b, _)| a.cmp(b));
+    listed
 }
 
 pub(crate) fn names<Id>(request: &Request<'_>, page: &PageRequest, all: &Listed<Id>) -> Served {
@@ -222,9 +249,9 @@ pub(super) fn reset(
     let Some((count, time)) = slow else { return end_reset(entry, id, &message, None, cx) };
     let prepare = move |store: &mut dyn Store| {
         let counted = count.of(store);
-        // The reset repeats this lookup, and finds its block loaded.
+        // The reset repeats this lookup, and finds its block loaded or meets the error.
         if let Some(time) = time {
-            store.sequence_from_time(time);
+            let _ = store.sequence_from_time(time);
         }
         counted
     };

@@ -47,7 +47,7 @@ impl Shard {
             Call::AccountPurge { .. } => !is_system,
             Call::Stream { stream, call: StreamCall::MessageGet }
             | Call::Consumer { stream, call: ConsumerCall::Pause | ConsumerCall::Unpin, .. } => {
-                self.offline.contains(account, stream)
+                self.offline.get(account, stream).is_some_and(|offline| !offline.has_failed)
             }
             _ => false,
         };
@@ -128,6 +128,9 @@ impl Shard {
         out: &mut dyn Host,
     ) -> Served {
         let (owner, name) = (request.account, request.call.stream());
+        if let Some(reason) = self.offline.unlisted(owner) {
+            return Err(ErrorKind::StreamOfflineReason.with(reason));
+        }
         let (id, offline) = (self.hosted(owner, name), self.offline.get(owner, name));
         match (command, offline) {
             (Command::AccountInfo, _) => account::info(request, &mut self.exchange),

@@ -17,6 +17,7 @@ use crate::shard::backup::snapshot;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::entry::store_jobs::Cost;
 use crate::shard::{ShardContext, StreamEntry};
+use crate::store::error::StoreResult;
 use crate::store::message::StoredMessage;
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{self, Store};
@@ -161,7 +162,12 @@ fn end_removal(
 }
 
 /// The response to a message get. Only an error is counted and audited.
-fn get_response(request: &Request<'_>, found: Option<StoredMessage>, no_headers: bool) -> Served {
+fn get_response(
+    request: &Request<'_>,
+    found: StoreResult<Option<StoredMessage>>,
+    no_headers: bool,
+) -> Served {
+    let found = found.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
     let found = found.ok_or(ErrorKind::NoMessageFound)?;
     let message = Some(StoredMessageJson {
         subject: String::from_utf8_lossy(found.subject()).into_owned(),

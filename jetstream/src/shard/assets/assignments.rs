@@ -1,17 +1,18 @@
 //! Streams and consumers that a cluster has assigned to this server. The meta group has already
 //! validated and committed their existence and configuration.
 //!
-//! Invariant: the files of a stream that has messages and cannot be read are never replaced. A call
+//! Invariant: the files of a stream that has data or cannot be read are never replaced. A call
 //! that is repeated creates nothing twice.
 
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::subjects::{Call, StreamCall};
 use crate::config::{StorageType, StreamConfig, StreamMeta};
+use crate::disk::if_exists;
 use crate::shard::api::announce::{RemovalReply, ReplyTo};
 use crate::shard::assets::create::NewStream;
 use crate::shard::assets::staging::FileStaging;
 use crate::shard::recovery::opened::Opened;
-use crate::shard::{ConsumerId, Host, Level, Shard, StreamId, StreamKey};
+use crate::shard::{ConsumerId, Host, Level, Shard, StreamId, StreamKey, Unusable};
 use crate::store::error::StoreError;
 use crate::util::time::{DateTime, Timestamp};
 use std::collections::BTreeSet;
@@ -23,6 +24,8 @@ impl Shard {
     /// Creates a stream, or opens the one stored by an earlier run. Its consumers are hosted
     /// separately. A replica stays idle until the cluster drives it. Returns the stream's id, and
     /// whether it is new.
+    ///
+    /// A replica's damaged metadata is written anew. The caller must know that the files are its own.
     ///
     /// A job opens or creates its files. [`ShardEvent::Ready`](crate::shard::ShardEvent::Ready)
     /// then follows, and the assignment must be carried out again.
@@ -51,23 +54,25 @@ impl Shard {
             return Poll::Ready(Ok((self.add_new_stream(new(config), store, now, out)?, true)));
         }
         let dir = self.files.stream_dir(account, &config.name);
-        let found = self.files.disk().exists(&dir).then(|| self.files.find_stream(account, &dir));
-        // Files that cannot be read may be this stream's, and must not be replaced.
-        let has_messages =
-            || self.files.disk().list(&dir.join("msgs")).is_ok_and(|blocks| !blocks.is_empty());
-        let found = match found {
-            Some(Err(error)) if has_messages() => {
-                return Poll::Ready(Err(ErrorKind::StreamCreate.with(error.trim())));
+        let failed = |error| ErrorKind::StreamCreate.with(error);
+        let stored = match self.stored_stream(account, &config.name) {
+            Err(Unusable::Incomplete(_) | Unusable::Damaged(_))
+                if self.files.holds_no_data(&dir).map_err(failed)? =>
+            {
+                None
             }
-            found => found.and_then(Result::ok),
+            stored => stored.map_err(failed)?,
         };
-        let is_same = |meta: &StreamMeta| {
-            meta.created.to_timestamp() == created.to_timestamp()
-                && meta.config.storage == config.storage
-        };
-        let Some(found) = found.filter(|found| is_same(&found.meta)) else {
-            // Remove the leftovers of another stream of that name.
-            if self.files.disk().metadata(&dir).is_ok_and(|found| found.is_dir) {
+        if stored.as_ref().is_some_and(|meta| meta.created.to_timestamp() != at) {
+            let text = "another stream of this name is not set aside yet";
+            return Poll::Ready(Err(ErrorKind::StreamCreate.with(text)));
+        }
+
+        let Some(stored) = stored.filter(|meta| meta.config.storage == config.storage) else {
+            // Remove the leftovers of an interrupted creation or restore.
+            let found = if_exists(self.files.disk().metadata(&dir))
+                .map_err(|error| ErrorKind::StreamCreate.with(error))?;
+            if found.is_some_and(|found| found.is_dir) {
                 self.context(now, out)
                     .discard_dir(account, &dir)
                     .map_err(|error| ErrorKind::StreamCreate.with(error))?;
@@ -79,8 +84,8 @@ impl Shard {
         };
         let mut opened = self.openings.take(&key).unwrap_or_default();
         let store = opened.take_stream(account, &config);
-        let store = store
-            .unwrap_or_else(|| self.files.reopen(account, &found.meta, &config, is_replica, now));
+        let store =
+            store.unwrap_or_else(|| self.files.reopen(account, &stored, &config, is_replica, now));
         let store = store.map_err(|error| {
             let text = format!("Error recreating stream '{account} > {}': {error}", config.name);
             out.log(Level::Error, &text);
@@ -162,7 +167,7 @@ impl Shard {
             return false;
         }
         let (owner, wanted) = (account.to_owned(), config.clone());
-        if !self.files.disk().exists(&dir) {
+        if self.files.exists(&dir) == Ok(false) {
             self.catalog.assignments().assign(account, config);
             let meta = StreamMeta { created, config: config.clone() };
             let (config, created) = (config.clone(), created.to_timestamp());
@@ -175,15 +180,17 @@ impl Shard {
         }
         let files = self.files.while_serving();
         self.openings.open(key, None, &mut self.jobs, move || {
-            let found = files.find_stream(&owner, &dir).ok().map(|found| found.meta);
-            // `host_stream` deals with files that are unreadable, or belong to another stream of
-            // this name.
-            let Some(meta) =
-                found.filter(|meta| meta.created.to_timestamp() == created.to_timestamp())
-            else {
-                return Opened::default();
+            let store = match files.find_stream(&owner, &dir) {
+                Ok(found) if found.meta.created.to_timestamp() == created.to_timestamp() => {
+                    files.reopen(&owner, &found.meta, &wanted, is_replica, now)
+                }
+                Err(Unusable::Damaged(_)) if is_replica => {
+                    files.reopen_damaged(&owner, &wanted, created, now)
+                }
+                // `host_stream` deals with files that are unusable, or belong to another stream of
+                // this name.
+                _ => return Opened::default(),
             };
-            let store = files.reopen(&owner, &meta, &wanted, is_replica, now);
             Opened::stream(&owner, wanted, store, now)
         });
         true
@@ -210,23 +217,39 @@ impl Shard {
         }
     }
 
-    /// The stored configuration of a stream, if it can be read.
-    pub fn stored_stream(&self, account: &str, stream: &str) -> Option<StreamMeta> {
+    /// The stored configuration of a stream; `None` if it has no directory.
+    ///
+    /// # Errors
+    /// It has one that cannot be used.
+    pub fn stored_stream(
+        &self,
+        account: &str,
+        stream: &str,
+    ) -> Result<Option<StreamMeta>, Unusable> {
         if let Some(meta) = self.openings.created(&StreamKey::new(account, stream)) {
-            return Some(meta.clone());
+            return Ok(Some(meta.clone()));
         }
-        let dir = Some(self.files.stream_dir(account, stream))
-            .filter(|dir| self.files.disk().exists(dir))?;
-        Some(self.files.find_stream(account, &dir).ok()?.meta)
+        let dir = self.files.stream_dir(account, stream);
+        if !self.files.exists(&dir)? {
+            return Ok(None);
+        }
+        Ok(Some(self.files.find_stream(account, &dir)?.meta))
     }
 
     /// The consumers of a stream that are stored or run here, without those of mirrors and sources.
-    pub fn consumer_names_of(&self, account: &str, stream: &str) -> BTreeSet<String> {
+    ///
+    /// # Errors
+    /// Their directory cannot be listed.
+    pub fn consumer_names_of(
+        &self,
+        account: &str,
+        stream: &str,
+    ) -> Result<BTreeSet<String>, Unusable> {
         let running = self.hosted(account, stream).and_then(|id| self.streams.get(id));
         let running = running.into_iter().flat_map(|entry| entry.consumers.public());
         let running = running.map(|consumer| consumer.name().to_owned());
         let dir = self.settings().paths().consumers(account, stream);
-        self.files.subdirectories(&dir).chain(running).collect()
+        Ok(running.chain(self.files.subdirectories(&dir)?).collect())
     }
 
     /// Moves the directory of a stream that does not run to `to`. The stream [is

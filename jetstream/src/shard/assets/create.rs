@@ -6,6 +6,7 @@
 
 use crate::api::error::ErrorKind;
 use crate::config::{StorageType, StreamConfig};
+use crate::shard::Unusable;
 use crate::shard::accounts::usage::StreamResources;
 use crate::shard::api::info::InfoOptions;
 use crate::shard::api::request::{ApiResult, PendingRequest, Request, Served};
@@ -19,6 +20,7 @@ use crate::shard::scheduler::store_queue::Input;
 use crate::shard::{Host, Level, Shard, ShardContext, StreamEntry, StreamId, StreamKey, Target};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
+use crate::store::file::disk_error;
 use crate::stream::context::{MemoryStaging, StagingArea};
 use crate::stream::{Action, RecentIds, Stream, StreamContext};
 use crate::util::meter::Charge;
@@ -172,7 +174,7 @@ impl Shard {
             let dir = files.stream_dir(&account, &config.name);
             let has_leftovers = config.storage == StorageType::File && {
                 catalog.await_directory_removal();
-                files.disk().exists(&dir)
+                files.disk().try_exists(&dir).map_err(|error| disk_error("stat", &dir, &error))?
             };
             let mut store =
                 files.create_store(&account, &config, created, has_durable_sibling, now)?;
@@ -197,13 +199,25 @@ impl Shard {
         out: &mut dyn Host,
     ) -> ApiResult<StreamId> {
         let (account, name, is_replica) = (new.account, &new.config.name, new.is_replica);
-        let store = store.map_err(|error| {
+        let store = store.and_then(|store| {
+            // A stream that has lost its metadata is created again over its messages and consumers.
+            let was_used =
+                new.config.storage == StorageType::File && store.fast_state().messages > 0;
+            let dir = self.settings().paths().consumers(account, name);
+            let consumers = if was_used { self.files.subdirectories(&dir) } else { Ok(Vec::new()) };
+            Ok((store, consumers.map_err(|error| StoreError::Io(error.to_string()))?))
+        });
+        let (store, consumers) = store.map_err(|error| {
             let text = format!("Error creating store for stream '{account} > {name}': {error}");
             out.log(Level::Error, &text);
             self.catalog.assignments().unassign(account, name);
             ErrorKind::StreamCreate.with("error creating store for stream")
         })?;
         Ok(self.add_stream(new, (store, None), now, out, |entry, cx| {
+            for name in consumers {
+                let reason = Unusable::Unreadable("it is opened at the next start".to_owned());
+                entry.set_consumer_offline(&name, Some(reason), cx);
+            }
             entry.is_new = !is_replica && entry.stream.config().storage == StorageType::File;
             if !is_replica {
                 entry.stream.advise(Action::Create, now);

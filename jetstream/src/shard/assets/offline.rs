@@ -1,4 +1,4 @@
-//! Assets this server does not understand.
+//! Assets this server does not understand or cannot read.
 //!
 //! A stream is not opened if a newer server stored it or one of its consumers: its files stay
 //! untouched for that server. The API shows that the stream exists and why it is offline, and can
@@ -33,6 +33,8 @@ pub(crate) struct OfflineStream {
     pub dir: PathBuf,
     /// Its consumers, each with its own offline reason, if it has one.
     pub consumers: BTreeMap<String, Option<String>>,
+    /// Its files could not be read, so its consumers are unknown and the server is not healthy.
+    pub has_failed: bool,
 }
 
 /// A stored consumer, and its offline reason, if it has one.
@@ -73,12 +75,20 @@ pub(crate) fn consumer_reason(json: &[u8], meta: &ConsumerMeta) -> Option<String
 }
 
 impl OfflineStream {
+    /// A stream whose files could not be read.
+    pub(crate) fn failed(config: StreamConfig, dir: PathBuf, reason: String) -> OfflineStream {
+        OfflineStream { config, reason, dir, consumers: BTreeMap::new(), has_failed: true }
+    }
+
     pub(crate) fn error(&self) -> ApiError {
         ErrorKind::StreamOfflineReason.with(&self.reason)
     }
 
     /// Replies to a command for this stream or one of its consumers, except a deletion.
     pub(crate) fn serve(&self, request: &Request<'_>, command: Command) -> Served {
+        if self.has_failed {
+            return Err(self.error());
+        }
         let failure = |kind: ErrorKind| Ok(Some(request.failure(kind.with(STREAM_CLOSED))));
         // Consumers that are offline only because of their stream are not shown.
         let listed = self
@@ -111,16 +121,33 @@ impl OfflineStream {
 ///
 /// Invariant: none of them runs, and the catalog keeps their names and subjects taken.
 #[derive(Default)]
-pub(crate) struct OfflineStreams(BTreeMap<StreamKey, OfflineStream>);
+pub(crate) struct OfflineStreams {
+    streams: BTreeMap<StreamKey, OfflineStream>,
+    /// The accounts whose directories could not be listed, with the reason. Any stream may exist there.
+    unlisted: BTreeMap<String, String>,
+}
 
 impl OfflineStreams {
     pub(crate) fn insert(&mut self, account: &str, stream: OfflineStream, catalog: &Catalog) {
         catalog.assignments().assign_offline(account, &stream.config);
-        self.0.insert(StreamKey::new(account, &stream.config.name), stream);
+        self.streams.insert(StreamKey::new(account, &stream.config.name), stream);
     }
 
     pub(crate) fn get(&self, account: &str, name: &str) -> Option<&OfflineStream> {
-        if self.0.is_empty() { None } else { self.0.get(&StreamKey::new(account, name)) }
+        if self.streams.is_empty() {
+            None
+        } else {
+            self.streams.get(&StreamKey::new(account, name))
+        }
+    }
+
+    pub(crate) fn insert_unlisted(&mut self, account: &str, reason: String) {
+        self.unlisted.insert(account.to_owned(), reason);
+    }
+
+    /// Why the streams of an account are unknown, if they are.
+    pub(crate) fn unlisted(&self, account: &str) -> Option<&str> {
+        self.unlisted.get(account).map(String::as_str)
     }
 
     pub(crate) fn contains(&self, account: &str, name: &str) -> bool {
@@ -128,24 +155,25 @@ impl OfflineStreams {
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &StreamKey> {
-        self.0.keys()
+        self.streams.keys()
     }
 
     /// By name.
     pub(crate) fn of_account(&self, account: &str) -> impl Iterator<Item = &OfflineStream> {
-        let later = self.0.range(StreamKey::new(account, "")..);
+        let later = self.streams.range(StreamKey::new(account, "")..);
         later.map_while(move |(key, stream)| (key.account == account).then_some(stream))
     }
 
     /// The caller unassigns the stream, once its directory is hidden.
     pub(crate) fn remove(&mut self, account: &str, name: &str) -> Option<OfflineStream> {
-        self.0.remove(&StreamKey::new(account, name))
+        self.streams.remove(&StreamKey::new(account, name))
     }
 
     pub(crate) fn remove_account(&mut self, account: &str, catalog: &Catalog) {
         self.of_account(account)
             .for_each(|it| catalog.assignments().unassign(account, &it.config.name));
-        self.0.retain(|key, _| key.account != account);
+        self.streams.retain(|key, _| key.account != account);
+        self.unlisted.remove(account);
     }
 
     /// Deletes the consumer that `call` names, and returns the directory that must be synced. If
@@ -157,7 +185,10 @@ impl OfflineStreams {
         disk: &dyn Disk,
     ) -> ApiResult<PathBuf> {
         let key = StreamKey::new(account, call.stream());
-        let stream = self.0.get_mut(&key).ok_or(ErrorKind::StreamNotFound)?;
+        let stream = self.streams.get_mut(&key).ok_or(ErrorKind::StreamNotFound)?;
+        if stream.has_failed {
+            return Err(stream.error());
+        }
         stream.consumers.remove(call.consumer()).ok_or(ErrorKind::ConsumerNotFound)?;
         let dir = paths::consumers(&stream.dir);
         let removed = remove_dir_if_exists(disk, &dir.join(call.consumer()));
@@ -215,7 +246,11 @@ mod tests {
         for account in ["A", "AB"] {
             let config = StreamConfig { name: "S".to_owned(), ..StreamConfig::default() };
             let (reason, dir, consumers) = Default::default();
-            offline.insert(account, OfflineStream { config, reason, dir, consumers }, &catalog);
+            offline.insert(
+                account,
+                OfflineStream { config, reason, dir, consumers, has_failed: false },
+                &catalog,
+            );
         }
         assert_eq!(offline.of_account("A").count(), 1);
         offline.remove_account("A", &catalog);

@@ -35,13 +35,18 @@ impl FileStaging {
     /// Completes the batch that a stream was committing when the server stopped, and drops other
     /// ones.
     pub(crate) fn recover(mut self, stream: &mut Stream, out: &mut dyn Host) {
-        let finished = stream.unfinished_batch().map_or(Ok(()), |(hash, stored)| {
+        let finished = stream.unfinished_batch().and_then(|unfinished| {
+            let Some((hash, stored)) = unfinished else { return Ok(()) };
             stream.recover_batch(&mut *self.open(&hash)?, stored, self.now).map(drop)
         });
         if let Err(error) = finished {
             // The stage is kept: the next start may be able to read it to its end.
             let label = format!("'{} > {}'", self.account, stream.config().name);
             out.log(Level::Warn, &format!("  Error recovering a batch of stream {label}: {error}"));
+            if error.is_io() {
+                // Behind another message, the batch could never be completed.
+                stream.store_failed(error);
+            }
         } else {
             self.files.remove_dir(&self.dir, out);
         }

@@ -485,7 +485,9 @@ impl Shard {
                 let consumer = found?;
                 match consumer.offline {
                     Some(reason) => Err(format!("consumer {:?}: {reason}", consumer.name)),
-                    None => entry.recover_consumer(consumer, &mut opened, &mut cx),
+                    None => entry
+                        .recover_consumer(consumer, &mut opened, &mut cx)
+                        .map_err(|error| error.to_string()),
                 }
             });
             if recovered.is_ok() && consumers.len() > 0 {

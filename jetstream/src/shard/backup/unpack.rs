@@ -165,11 +165,10 @@ impl Unpacker {
 /// the server's own, but a client has written these.
 fn check_archived_consumers(plan: &Plan) -> Result<(), ApiError> {
     let (files, mut checked) = (&plan.files, Vec::new());
-    for dir in files.consumer_dirs(&plan.dir) {
-        let refuse =
-            |error: &str| failed(format!("error restoring consumer: {}", error.trim_start()));
+    for dir in files.consumer_dirs(&plan.dir).map_err(failed)? {
+        let refuse = |error: &str| failed(format!("error restoring consumer: {error}"));
         let found = files.find_consumer(&plan.account, &plan.config.name, &dir);
-        let mut consumer = found.map_err(|error| refuse(&error))?;
+        let mut consumer = found.map_err(|error| refuse(&error.to_string()))?;
         let StoredConsumer { name, meta, offline } = &mut consumer;
         let refuse = |error: &str| refuse(&format!("consumer {name:?}: {error}"));
         if let Some(reason) = offline {

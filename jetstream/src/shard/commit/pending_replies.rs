@@ -415,7 +415,7 @@ impl ShardContext<'_> {
 
     /// Has a job remove a temporary directory, if it exists.
     pub(crate) fn remove_temporary(&mut self, account: &str, dir: PathBuf) {
-        if self.files.disk().exists(&dir) {
+        if self.files.exists(&dir) != Ok(false) {
             let mut removal = DiskJob::default();
             removal.remove_dir(self.files.disk().clone(), dir);
             self.start_removal(account, Arc::new(removal));

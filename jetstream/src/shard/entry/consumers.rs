@@ -11,17 +11,15 @@ use crate::consumer::config::admission;
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::{Consumer, Counted, Turn};
-use crate::disk::remove_dir_if_exists;
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::catalog::validate::{complete_consumer, is_wanted_as_it_is};
 use crate::shard::recovery::opened::Opened;
-use crate::shard::recovery::paths;
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
 use crate::shard::{
     ConsumerEntry, ConsumerId, Delivery, Handover, Host, Level, ShardContext, ShardEvent,
-    StreamEntry, Watcher,
+    StreamEntry, Unusable, Watcher,
 };
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
@@ -161,7 +159,12 @@ impl StreamEntry {
         let is_slow = !is_replica
             && !self.is_busy()
             && !Consumer::starts_quickly(&config, self.stream.store());
-        let stored = cx.files.stored_consumer(&self.account, &self.name, name);
+        let (stored, is_damaged) = match cx.files.stored_consumer(&self.account, &self.name, name) {
+            Ok(stored) => (stored, false),
+            // The assignment has all that the metadata had.
+            Err(Unusable::Incomplete(_) | Unusable::Damaged(_)) => (None, true),
+            Err(error) => return Poll::Ready(Err(ErrorKind::ConsumerCreate.with(error))),
+        };
         // The reference writes no time for some consumers.
         let is_same = |at: DateTime| at.is_zero() || at.to_timestamp() == created.to_timestamp();
         let is_there = stored.as_ref().is_some_and(|stored| is_same(stored.created));
@@ -176,7 +179,13 @@ impl StreamEntry {
             .with_role(is_there && !is_replica, is_replica);
         let needs_job = is_slow && !is_there && initial.is_none();
         // A replica's state is in its log. Any state in its files predates the log.
-        let earlier = (is_replica && is_there).then(|| files.open().ok()).flatten();
+        let earlier = match (is_replica && is_there).then(|| files.open()) {
+            Some(Err(error)) if error.is_io() => {
+                return Poll::Ready(Err(not_created(name, &error, cx.out)));
+            }
+            // The leader's state replaces a damaged one.
+            opened => opened.and_then(Result::ok),
+        };
         let earlier =
             earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
         // No log has the initial state of a replica, so its files must.
@@ -184,6 +193,8 @@ impl StreamEntry {
         let create = move |messages: &mut dyn Store| {
             let own = if is_replica {
                 ConsumerStore::in_memory(&files.name, files.config)
+            } else if is_damaged {
+                files.open_updated()
             } else {
                 files.open()
             };
@@ -243,14 +254,13 @@ impl StreamEntry {
         ConsumerFiles { directory, storage, name: name.to_owned(), created, config }
     }
 
-    /// Recovers a stored consumer, whose store may be among the `opened` ones. Returns the text for
-    /// the log if that fails.
+    /// Recovers a stored consumer, whose store may be among the `opened` ones.
     pub(crate) fn recover_consumer(
         &mut self,
         StoredConsumer { name, meta, .. }: StoredConsumer,
         opened: &mut Opened,
         cx: &mut ShardContext<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Unusable> {
         // The reference writes no time for some that have no name of their own.
         let created = if meta.created.is_zero() { cx.now.to_date_time() } else { meta.created };
         let own = opened.take_consumer(&self.account, &self.name, &name, &meta.config);
@@ -265,15 +275,22 @@ impl StreamEntry {
             self.consumers.record_refiltered(id);
             Ok(())
         });
-        let Err(error) = restored else { return Ok(()) };
-        let text = format!("    Error restoring consumer '{name}' state: {error}");
-        // Its delivery state is unknown, so remove it: its client must create it again.
-        if matches!(error, StoreError::CorruptState) {
-            let path = cx.files.stream_dir(&self.account, &self.name);
-            remove_dir_if_exists(cx.files.disk().as_ref(), &paths::consumers(&path).join(&name))
-                .map_err(|error| format!("{text}; it could not be removed: {error}"))?;
+        restored.map_err(|error| Unusable::of_consumer(&name, &error))
+    }
+
+    /// Records why a consumer could not be opened, or with `None` that it runs or is deleted. An
+    /// interest stream keeps every message while any of its consumers is offline.
+    pub fn set_consumer_offline(
+        &mut self,
+        name: &str,
+        reason: Option<Unusable>,
+        cx: &mut ShardContext<'_>,
+    ) {
+        let kept_all = self.stream.keeps_all();
+        self.consumers.set_offline(name, reason, &mut self.stream);
+        if kept_all && !self.stream.keeps_all() {
+            self.release_from(StreamSequence::ZERO, cx);
         }
-        Err(text)
     }
 
     /// Registers a new or recovered consumer, and subscribes for it.
@@ -286,6 +303,7 @@ impl StreamEntry {
         let id = cx.ids.next(ConsumerId::new);
         work_counter::count(STEPS_OF_A_CONSUMER);
         let (is_asleep, config) = (consumer.is_asleep(), consumer.config().clone());
+        let name = consumer.name().to_owned();
         self.consumers.insert(ConsumerEntry::new(id, consumer, handover));
         cx.parents.insert(id, self.id);
         self.consumers.record_interest(&config, &mut self.stream);
@@ -293,6 +311,7 @@ impl StreamEntry {
             self.connect_consumer(id, cx);
             self.pump_consumer(id, cx);
         }
+        self.set_consumer_offline(&name, None, cx);
         id
     }
 
@@ -350,7 +369,7 @@ impl StreamEntry {
         // A stream that is starting has consumers that are not open yet.
         let empty = self.consumers.is_empty() && self.queue.phase() == Phase::Running;
         let retention = self.stream.config().retention;
-        if retention == RetentionPolicy::Interest {
+        if retention == RetentionPolicy::Interest && !self.stream.keeps_all() {
             if empty && !self.stream.is_replicated() {
                 if let Err(error) = self.stream.purge_all(cx.now) {
                     let text = format!("Could not purge stream {}: {error}", self.label());

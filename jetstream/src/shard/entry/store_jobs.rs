@@ -192,9 +192,7 @@ impl StreamEntry {
     pub(crate) fn run_unfinished(&mut self, cx: &mut ShardContext<'_>) {
         let (cost, now) = (self.cost_by_size(), cx.now);
         if let Some(filter) = self.stream.wanted_last() {
-            let last = move |store: &mut dyn Store| {
-                store.load_last(&filter).map_or(StreamSequence::ZERO, |last| last.sequence())
-            };
+            let last = move |store: &mut dyn Store| crate::stream::last_sequence_of(store, &filter);
             self.spawn_to_catch_up(
                 cost,
                 Moment::BeforeConsumers,

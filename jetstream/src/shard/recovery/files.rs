@@ -14,19 +14,56 @@ use crate::shard::assets::offline;
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::{Secrets, Settings};
 use crate::store::Store;
-use crate::store::error::StoreResult;
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::file::encryption::EncryptionError;
 use crate::store::file::record::NamedHash;
 use crate::store::file::{FileStore, FileStoreOptions};
 use crate::store::limits::{Limits, raises_age};
 use crate::store::memory::MemoryStore;
 use crate::util::parallel::{ParallelFor, on_half};
 use crate::util::time::{DateTime, Timestamp};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const META: &str = "meta.inf";
 const META_SUM: &str = "meta.sum";
 const META_KEY: &str = "meta.key";
+const CONSUMER_STATE: &str = "o.dat";
+
+/// Why the directory of a stream or consumer cannot be used. The text names the file.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unusable {
+    /// Its metadata is not there, as after an interrupted creation or deletion.
+    #[error("{0}")]
+    Incomplete(String),
+    /// A file was read, and its content is wrong.
+    #[error("{0}")]
+    Damaged(String),
+    /// A file cannot be read or decrypted now. All of it may be intact, so nothing may change it.
+    #[error("{0}")]
+    Unreadable(String),
+}
+
+impl Unusable {
+    /// The error for a failed call of the disk.
+    pub fn unreadable(path: &Path, error: &io::Error) -> Unusable {
+        Unusable::Unreadable(format!("Could not read {}: {error}", path.display()))
+    }
+
+    /// The error for a consumer whose store cannot be opened.
+    pub(crate) fn of_consumer(name: &str, error: &StoreError) -> Unusable {
+        let text = format!("Error restoring consumer '{name}' state: {error}");
+        if *error == StoreError::CorruptState {
+            Unusable::Damaged(text)
+        } else {
+            Unusable::Unreadable(text)
+        }
+    }
+}
+
+/// A stored consumer, or the name of its directory and why that cannot be used.
+pub(crate) type FoundConsumer = Result<StoredConsumer, (String, Unusable)>;
 
 /// A shard's store directory, and all that opening the files in it needs. Any thread may use a
 /// clone.
@@ -46,13 +83,13 @@ pub(crate) struct FoundStream {
     /// Why the stream cannot run on this server, if so.
     pub offline: Option<String>,
     /// Its consumers, or the errors of reading them.
-    pub consumers: Vec<Result<StoredConsumer, String>>,
+    pub consumers: Vec<FoundConsumer>,
 }
 
 impl FoundStream {
     /// Whether the stream and all consumers in `dir` are readable, supported and correctly named.
     pub(crate) fn can_run(&self, dir: &Path) -> bool {
-        let is_fine = |found: &Result<StoredConsumer, String>| {
+        let is_fine = |found: &FoundConsumer| {
             found.as_ref().is_ok_and(|consumer| {
                 consumer.offline.is_none() && consumer.name == consumer.meta.name
             })
@@ -132,6 +169,20 @@ impl Files {
         Ok(store)
     }
 
+    /// Opens the store of a stream whose metadata is damaged, and writes that anew.
+    pub(crate) fn reopen_damaged(
+        &self,
+        account: &str,
+        config: &StreamConfig,
+        created: DateTime,
+        now: Timestamp,
+    ) -> StoreResult<Box<dyn Store>> {
+        let mut store = self.open_store(account, config, created, now)?;
+        store.update_config(config.clone(), now)?;
+        store.sync()?;
+        Ok(store)
+    }
+
     /// Opens the store of a new stream. Unless `are_parents_durable`, its first sync covers the
     /// account's directories too: another stream may have created them, and a replica does not sync
     /// for minutes.
@@ -205,24 +256,30 @@ impl Files {
     }
 
     /// Reads a stream's directory, except its consumers.
-    pub(crate) fn find_stream(&self, account: &str, dir: &Path) -> Result<FoundStream, String> {
-        let name = dir.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
+    pub(crate) fn find_stream(&self, account: &str, dir: &Path) -> Result<FoundStream, Unusable> {
+        let name = name_of(dir);
         let content = self.read_meta(account, dir, &name, true)?;
         let meta: StreamMeta = serde_json::from_slice(&content).map_err(|error| {
-            format!("  Error unmarshalling stream metafile {:?}: {error}", dir.join(META))
+            Unusable::Damaged(format!(
+                "Error unmarshalling stream metafile {:?}: {error}",
+                dir.join(META)
+            ))
         })?;
         if !crate::disk::is_file_name(&meta.config.name) {
-            return Err(format!("  Invalid stream name in metafile {:?}", dir.join(META)));
+            return Err(Unusable::Damaged(format!(
+                "Invalid stream name in metafile {:?}",
+                dir.join(META)
+            )));
         }
         let offline = offline::stream_reason(&content, &meta.config);
         Ok(FoundStream { meta, offline, consumers: Vec::new() })
     }
 
     /// The directories of a stream's consumers.
-    pub(crate) fn consumer_dirs(&self, stream: &Path) -> Vec<PathBuf> {
+    pub(crate) fn consumer_dirs(&self, stream: &Path) -> Result<Vec<PathBuf>, Unusable> {
         let dir = paths::consumers(stream);
-        let entries = self.disk.list(&dir).unwrap_or_default();
-        entries.into_iter().filter(|entry| entry.is_dir).map(|entry| dir.join(entry.name)).collect()
+        let entries = self.list(&dir)?.into_iter();
+        Ok(entries.filter(|entry| entry.is_dir).map(|entry| dir.join(entry.name)).collect())
     }
 
     pub(crate) fn find_consumer(
@@ -230,17 +287,23 @@ impl Files {
         account: &str,
         stream: &str,
         dir: &Path,
-    ) -> Result<StoredConsumer, String> {
-        let name = dir.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
+    ) -> Result<StoredConsumer, Unusable> {
+        let name = name_of(dir);
         let content = self.read_meta(account, dir, &format!("{stream}.{name}"), false)?;
         let meta: ConsumerMeta = serde_json::from_slice(&content).map_err(|error| {
-            format!("    Error unmarshalling consumer metafile {:?}: {error}", dir.join(META))
+            Unusable::Damaged(format!(
+                "Error unmarshalling consumer metafile {:?}: {error}",
+                dir.join(META)
+            ))
         })?;
         let offline = offline::consumer_reason(&content, &meta);
         let name = if meta.name.is_empty() { name } else { meta.name.clone() };
         // The file may have come in a client's archive, and the name decides what is deleted.
         if !crate::disk::is_file_name(&name) {
-            return Err(format!("    Invalid consumer name in metafile {:?}", dir.join(META)));
+            return Err(Unusable::Damaged(format!(
+                "Invalid consumer name in metafile {:?}",
+                dir.join(META)
+            )));
         }
         Ok(StoredConsumer { name, meta, offline })
     }
@@ -252,42 +315,43 @@ impl Files {
         stream: &str,
         dir: &Path,
     ) -> Vec<Result<StoredConsumer, String>> {
-        let dirs = self.consumer_dirs(dir);
-        dirs.iter().map(|dir| self.find_consumer(account, stream, dir)).collect()
+        let dirs = match self.consumer_dirs(dir) {
+            Ok(dirs) => dirs,
+            Err(error) => return vec![Err(error.to_string())],
+        };
+        let found = dirs.iter().map(|dir| self.find_consumer(account, stream, dir));
+        found.map(|found| found.map_err(|error| error.to_string())).collect()
     }
 
     /// Completes an interrupted metadata change. `meta.inf` and `meta.sum` are staged, then renamed
     /// one after the other. If the server was killed in between, the staged file matches the
     /// renamed one, and is renamed too. Does nothing if the two files match, or if no pair does.
-    fn finish_meta_change(&self, dir: &Path) {
+    fn finish_meta_change(&self, dir: &Path) -> io::Result<()> {
         let (meta, sum) = (dir.join(META), dir.join(META_SUM));
         let (staged_meta, staged_sum) = (staging_path(&meta), staging_path(&sum));
-        let fit = |meta: &Path, sum: &Path| {
-            let (Ok(meta), Ok(sum)) = (self.disk.read(meta), self.disk.read(sum)) else {
-                return false;
-            };
-            sum == expected_sum(dir, &meta).as_bytes()
+        let fit = |meta: &Path, sum: &Path| -> io::Result<bool> {
+            let pair = self.disk.read_if_exists(meta)?.zip(self.disk.read_if_exists(sum)?);
+            Ok(pair.is_some_and(|(meta, sum)| sum == expected_sum(dir, &meta).as_bytes()))
         };
-        if fit(&meta, &sum) {
-            return;
+        if fit(&meta, &sum)? {
+            return Ok(());
         }
-        let staged: &[_] = if fit(&meta, &staged_sum) {
+        let staged: &[_] = if fit(&meta, &staged_sum)? {
             &[(&staged_sum, &sum)]
-        } else if fit(&staged_meta, &sum) {
+        } else if fit(&staged_meta, &sum)? {
             &[(&staged_meta, &meta)]
-        } else if fit(&staged_meta, &staged_sum) {
+        } else if fit(&staged_meta, &staged_sum)? {
             &[(&staged_meta, &meta), (&staged_sum, &sum)]
         } else {
-            return;
+            return Ok(());
         };
-        // A failure shows when the two files are read.
-        let renamed = staged.iter().try_for_each(|(from, to)| {
+        for (from, to) in staged {
             // The killed server may not have synced the file, and a power loss would leave it
             // empty.
             self.disk.open(from, crate::disk::OpenMode::ReadWrite)?.sync_data()?;
-            self.disk.rename(from, to)
-        });
-        let _ = renamed.and_then(|()| self.disk.sync_dir(dir));
+            self.disk.rename(from, to)?;
+        }
+        self.disk.sync_dir(dir)
     }
 
     /// The verified content of an asset's `meta.inf`; its key is derived from `name`. A consumer's
@@ -298,44 +362,65 @@ impl Files {
         path: &Path,
         name: &str,
         is_stream: bool,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, Unusable> {
         let kind = if is_stream { "stream" } else { "consumer" };
         if is_stream {
-            self.finish_meta_change(path);
+            self.finish_meta_change(path).map_err(|error| Unusable::unreadable(path, &error))?;
         }
+        let read = |path: &Path| {
+            self.disk.read_if_exists(path).map_err(|error| Unusable::unreadable(path, &error))
+        };
+
+        // A new consumer's files are written in place, so a power loss may leave them blank.
+        let is_blank = |content: &[u8]| !is_stream && content.iter().all(|byte| *byte == 0);
         let meta_path = path.join(META);
-        let content = self
-            .disk
-            .read(&meta_path)
-            .map_err(|_| format!("  Missing {kind} metafile for {meta_path:?}"))?;
+        let Some(content) = read(&meta_path)?.filter(|content| !is_blank(content)) else {
+            return Err(Unusable::Incomplete(format!("Missing {kind} metafile for {meta_path:?}")));
+        };
+
         let sum_path = path.join(META_SUM);
-        let sum = self
-            .disk
-            .read(&sum_path)
-            .map_err(|_| format!("  Missing {kind} checksum file {sum_path:?}"))?;
+        let Some(sum) = read(&sum_path)? else {
+            let text = format!("Missing {kind} checksum file {sum_path:?}");
+            let was_complete = is_stream || self.exists(&path.join(CONSUMER_STATE))?;
+            return Err(if was_complete {
+                Unusable::Damaged(text)
+            } else {
+                Unusable::Incomplete(text)
+            });
+        };
         let expected = expected_sum(path, &content);
         if is_stream && sum != expected.as_bytes() {
-            return Err(format!(
-                "  Stream metafile {meta_path:?}: checksums do not match {:?} vs {expected:?}",
+            return Err(Unusable::Damaged(format!(
+                "Stream metafile {meta_path:?}: checksums do not match {:?} vs {expected:?}",
                 String::from_utf8_lossy(&sum)
-            ));
+            )));
         }
-        let key_path = path.join(META_KEY);
-        let Ok(key) = self.disk.read(&key_path) else { return Ok(content) };
+
+        let Some(key) = read(&path.join(META_KEY))? else { return Ok(content) };
         let Some(encryption) = self.settings.encryption(account) else {
-            return Err(format!("  {kind} metafile is encrypted, but there is no key for it"));
+            return Err(Unusable::Unreadable(format!(
+                "{kind} metafile is encrypted, but there is no key for it"
+            )));
         };
-        let (key, _) = encryption
-            .open_key_file(name, &key)
-            .map_err(|error| format!("  Error decrypting our {kind} metafile: {error}"))?;
-        key.open(&content)
-            .map_err(|error| format!("  Error decrypting our {kind} metafile: {error}"))
+        let text = |error| format!("Error decrypting our {kind} metafile: {error}");
+        match encryption.open_key_file(name, &key) {
+            Ok((key, _)) => key.open(&content).map_err(|error| Unusable::Damaged(text(error))),
+            Err(error) if is_blank(&key) => Err(Unusable::Incomplete(text(error))),
+            Err(error @ EncryptionError::BadKeySize) => Err(Unusable::Damaged(text(error))),
+            // Another key of the operator may open it.
+            Err(error) => Err(Unusable::Unreadable(text(error))),
+        }
     }
+}
+
+/// The last component of a path.
+pub(crate) fn name_of(dir: &Path) -> String {
+    dir.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
 /// The expected `meta.sum` for a `meta.inf` in `dir`.
 fn expected_sum(dir: &Path, content: &[u8]) -> String {
-    let hashed = dir.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
+    let hashed = name_of(dir);
     NamedHash::new(&hashed).sum(content).iter().map(|b| format!("{b:02x}")).collect()
 }
 

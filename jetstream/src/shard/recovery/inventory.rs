@@ -5,9 +5,9 @@
 
 use super::paths::{self, StorePaths};
 use crate::config::ConsumerMeta;
-use crate::disk::Disk;
 use crate::disk::remove_dir_if_exists;
-use crate::shard::{Files, Host, Level, ShardContext, StreamKey};
+use crate::disk::{DirEntry, Disk};
+use crate::shard::{Files, Host, Level, ShardContext, StreamKey, Unusable};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -19,6 +19,7 @@ pub struct StoredStreams(BTreeMap<String, Vec<String>>);
 impl StoredStreams {
     /// Lists the streams of one account; an empty name stands for all. It waits for the disk.
     pub fn list(disk: &dyn Disk, store: &Path, only: &str) -> StoredStreams {
+        // The shards report the directories that they could not list at the start.
         let entries = |dir: &Path| disk.list(dir).unwrap_or_default().into_iter();
         // The directory of an account may be a link.
         let accounts = entries(store).map(|entry| entry.name);
@@ -47,26 +48,100 @@ impl Files {
         self.settings().paths().consumers(account, stream).join(consumer)
     }
 
-    /// Names that begin with a dot are those of deletions that were cut short.
-    pub(crate) fn subdirectories(&self, dir: &Path) -> impl Iterator<Item = String> + use<> {
-        let entries = self.disk().list(dir).unwrap_or_default().into_iter();
-        entries.filter(|entry| entry.is_dir && !entry.name.starts_with('.')).map(|entry| entry.name)
+    /// Whether a file or directory exists.
+    ///
+    /// # Errors
+    /// The disk cannot tell.
+    pub fn exists(&self, path: &Path) -> Result<bool, Unusable> {
+        self.disk().try_exists(path).map_err(|error| Unusable::unreadable(path, &error))
+    }
+
+    /// The entries of a directory; none if it does not exist.
+    ///
+    /// # Errors
+    /// It cannot be listed.
+    pub fn list(&self, dir: &Path) -> Result<Vec<DirEntry>, Unusable> {
+        self.disk().list_if_exists(dir).map_err(|error| Unusable::unreadable(dir, &error))
+    }
+
+    /// The directories in `dir`, without the hidden ones of deletions that were cut short.
+    pub(crate) fn subdirectories(&self, dir: &Path) -> Result<Vec<String>, Unusable> {
+        let entries = self.list(dir)?.into_iter();
+        let dirs = entries.filter(|entry| entry.is_dir && !entry.name.starts_with('.'));
+        Ok(dirs.map(|entry| entry.name).collect())
+    }
+
+    /// The accounts that have a directory. The store may be the root of a file system.
+    fn stored_accounts(&self) -> Result<Vec<String>, Unusable> {
+        let mut accounts = self.subdirectories(&self.settings().store_dir)?;
+        accounts.retain(|name| name != "lost+found");
+        Ok(accounts)
     }
 
     /// The accounts and names of the streams that have a directory.
-    pub fn stored_stream_names(&self) -> Vec<StreamKey> {
-        let store = &self.settings().store_dir;
-        let of_account = |account: String| {
-            let streams = self.subdirectories(&self.settings().paths().streams(&account));
-            streams.map(move |stream| StreamKey::new(&account, &stream))
+    ///
+    /// # Errors
+    /// A directory cannot be listed.
+    pub fn stored_stream_names(&self) -> Result<Vec<StreamKey>, Unusable> {
+        let mut all = Vec::new();
+        for account in self.stored_accounts()? {
+            let streams = self.subdirectories(&self.settings().paths().streams(&account))?;
+            all.extend(streams.iter().map(|stream| StreamKey::new(&account, stream)));
+        }
+        Ok(all)
+    }
+
+    /// Whether a stream's directory has only what a creation writes before the first message or
+    /// consumer. Anything unknown counts as data.
+    pub(crate) fn holds_no_data(&self, dir: &Path) -> Result<bool, Unusable> {
+        let is_of_creation = |entry: &DirEntry| {
+            let name = entry.name.trim_end_matches(".tmp");
+            matches!(
+                name,
+                "meta.inf" | "meta.sum" | "meta.key" | "sources.db" | "_test_" | "msgs" | "obs"
+            )
         };
-        self.subdirectories(store).flat_map(of_account).collect()
+        if !self.list(dir)?.iter().all(is_of_creation)
+            || !self.list(&paths::consumers(dir))?.is_empty()
+        {
+            return Ok(false);
+        }
+
+        let blocks = dir.join("msgs");
+        for entry in self.list(&blocks)? {
+            let path = blocks.join(&entry.name);
+            let found =
+                self.disk().metadata(&path).map_err(|error| Unusable::unreadable(&path, &error))?;
+            let is_key = entry.name.trim_end_matches(".tmp").ends_with(".key");
+            if found.is_dir || (found.len > 0 && !is_key) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Moves a consumer's directory to where no server reads it, in place of an earlier one of its
+    /// name. Returns the new path.
+    pub(crate) fn set_consumer_aside(
+        &self,
+        account: &str,
+        stream: &str,
+        name: &str,
+    ) -> std::io::Result<PathBuf> {
+        let aside = paths::damaged_consumers(&self.stream_dir(account, stream));
+        let to = aside.join(name);
+        self.disk().create_dir_all(&aside)?;
+        remove_dir_if_exists(self.disk().as_ref(), &to)?;
+        self.disk().rename(&self.consumer_dir(account, stream, name), &to)?;
+        self.disk().sync_dir(&aside)?;
+        Ok(to)
     }
 
     /// Removes what deletions that were cut short have left of purged accounts, and in a cluster of
     /// streams. It waits for the disk, so it is for the start.
     pub fn remove_hidden(&self, out: &mut dyn Host) {
         let store = &self.settings().store_dir;
+        // What cannot be listed now stays until the next start.
         let hidden_in = |dir: PathBuf, label: &str| {
             let entries = self.disk().list(&dir).unwrap_or_default().into_iter();
             let is_hidden =
@@ -76,17 +151,28 @@ impl Files {
         };
         let mut hidden = hidden_in(store.clone(), paths::PURGED);
         // A single server finds its hidden streams when it opens their account.
-        for account in self.subdirectories(store).filter(|_| self.settings().clustered.is_some()) {
+        let accounts = self.stored_accounts().unwrap_or_default();
+        for account in accounts.into_iter().filter(|_| self.settings().clustered.is_some()) {
             hidden.extend(hidden_in(self.settings().paths().streams(&account), ""));
         }
         hidden.iter().for_each(|dir| self.remove_dir(dir, out));
     }
 
-    /// The stored configuration of a consumer, if it can be read.
-    pub fn stored_consumer(&self, account: &str, stream: &str, name: &str) -> Option<ConsumerMeta> {
-        let dir =
-            Some(self.consumer_dir(account, stream, name)).filter(|dir| self.disk().exists(dir))?;
-        Some(self.find_consumer(account, stream, &dir).ok()?.meta)
+    /// The stored configuration of a consumer; `None` if it has no directory.
+    ///
+    /// # Errors
+    /// It has one that cannot be used.
+    pub fn stored_consumer(
+        &self,
+        account: &str,
+        stream: &str,
+        name: &str,
+    ) -> Result<Option<ConsumerMeta>, Unusable> {
+        let dir = self.consumer_dir(account, stream, name);
+        if !self.exists(&dir)? {
+            return Ok(None);
+        }
+        Ok(Some(self.find_consumer(account, stream, &dir)?.meta))
     }
 
     /// Deletes the files of a consumer that does not run.

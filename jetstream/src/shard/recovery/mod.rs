@@ -1,6 +1,7 @@
 //! Recovery of stored streams and consumers.
 //!
-//! Invariant: a stream takes no message before all its consumers run.
+//! Invariant: a stream takes no message before all its consumers run or are known to be offline.
+//! What cannot be read stays offline, and its files stay as they are.
 
 pub(crate) mod files;
 pub(crate) mod inventory;
@@ -8,15 +9,16 @@ pub(crate) mod open;
 pub(crate) mod opened;
 pub(crate) mod paths;
 
-use super::assets::offline::{OfflineStream, StoredConsumer};
+use super::assets::offline::OfflineStream;
 use super::scheduler::run_queue::MAX_CONSUMERS_PER_TURN;
 use super::{Host, Level, Shard, StreamEntry};
+use crate::config::{RetentionPolicy, StreamConfig};
 use crate::shard::assets::create::NewStream;
 use crate::shard::assets::staging::FileStaging;
 use crate::shard::{ShardContext, StreamId};
 use crate::text;
 use crate::util::time::Timestamp;
-use files::{FoundStream, repaired};
+use files::{FoundConsumer, FoundStream, Unusable, name_of, repaired};
 use open::{OpenedAccount, OpeningClaim};
 use opened::Opened;
 use std::path::PathBuf;
@@ -29,7 +31,7 @@ const PROGRESS: usize = 1_000;
 /// Stored streams of an account that do not run yet.
 pub(crate) struct Recovery {
     /// Their directories with their contents, the next one last.
-    streams: Vec<(PathBuf, Result<FoundStream, String>)>,
+    streams: Vec<(PathBuf, Result<FoundStream, Unusable>)>,
     opened: Opened,
     /// The stream whose consumers are being recovered.
     starting: Option<Starting>,
@@ -42,7 +44,7 @@ pub(crate) struct Recovery {
 struct Starting {
     id: StreamId,
     path: PathBuf,
-    consumers: std::vec::IntoIter<StoredConsumer>,
+    consumers: std::vec::IntoIter<FoundConsumer>,
     messages: u64,
 }
 
@@ -58,8 +60,12 @@ impl Starting {
             return false;
         }
         for consumer in self.consumers.by_ref().take(MAX_CONSUMERS_PER_TURN) {
-            if let Err(text) = entry.recover_consumer(consumer, opened, cx) {
-                cx.out.log(Level::Warn, &text);
+            let recovered = consumer.and_then(|consumer| {
+                let name = consumer.name.clone();
+                entry.recover_consumer(consumer, opened, cx).map_err(|error| (name, error))
+            });
+            if let Err((name, error)) = recovered {
+                give_up_consumer(entry, &name, error, cx);
             }
         }
         if self.consumers.len() > 0 {
@@ -73,6 +79,28 @@ impl Starting {
         cx.out.log(Level::Info, &format!("  Restored {messages} messages for stream {label}"));
         true
     }
+}
+
+/// Sets aside a consumer that can never run again, or else leaves it offline. A damaged consumer of
+/// an interest stream stays too: its messages would go with it.
+fn give_up_consumer(
+    entry: &mut StreamEntry,
+    name: &str,
+    error: Unusable,
+    cx: &mut ShardContext<'_>,
+) {
+    let label = format!("Consumer '{} > {} > {name}'", entry.account, entry.name);
+    let stays = match error {
+        Unusable::Incomplete(_) => false,
+        Unusable::Damaged(_) => entry.stream.config().retention == RetentionPolicy::Interest,
+        Unusable::Unreadable(_) => true,
+    };
+    if !stays && let Ok(to) = cx.files.set_consumer_aside(&entry.account, &entry.name, name) {
+        let text = format!("    {label} is set aside in {}: {error}", to.display());
+        return cx.out.log(Level::Warn, &text);
+    }
+    cx.out.log(Level::Warn, &format!("    {label} is offline: {error}"));
+    entry.set_consumer_offline(name, Some(error), cx);
 }
 
 impl Shard {
@@ -93,6 +121,10 @@ impl Shard {
         };
         for warning in &dirs.warnings {
             out.log(Level::Warn, warning);
+        }
+        if let Some(error) = &dirs.error {
+            out.log(Level::Warn, &format!("  The streams of '{account}' are offline: {error}"));
+            self.offline.insert_unlisted(account, error.to_string());
         }
         let total = dirs.paths.len();
         let recovery = |paths: &[PathBuf], found: Vec<_>, opened, done, _claim| {
@@ -143,11 +175,11 @@ impl Shard {
         if recovery.starting.is_none() {
             let Some((path, found)) = recovery.streams.pop() else { return false };
             let opened = &mut recovery.opened;
-            match found
-                .and_then(|found| self.recover_stream(account, path, found, opened, now, out))
-            {
-                Ok(starting) => recovery.starting = starting,
-                Err(text) => out.log(Level::Warn, &text),
+            match found {
+                Ok(found) => {
+                    recovery.starting = self.recover_stream(account, path, found, opened, now, out)
+                }
+                Err(error) => self.give_up_stream(account, path, &error, now, out),
             }
         }
         if let Some(starting) = &mut recovery.starting
@@ -170,6 +202,41 @@ impl Shard {
         true
     }
 
+    /// Deals with a directory whose metadata cannot be used.
+    fn give_up_stream(
+        &mut self,
+        account: &str,
+        dir: PathBuf,
+        error: &Unusable,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let name = name_of(&dir);
+        match error {
+            Unusable::Unreadable(reason) => {
+                let config = StreamConfig { name, ..StreamConfig::default() };
+                self.keep_offline(account, OfflineStream::failed(config, dir, reason.clone()), out);
+            }
+            Unusable::Incomplete(_) if self.files.holds_no_data(&dir) == Ok(true) => {
+                out.log(
+                    Level::Info,
+                    &format!("  Removing the interrupted creation of stream '{account} > {name}'"),
+                );
+                self.context(now, out).remove_stored_stream(account, &name);
+            }
+            // Its name stays free: creating the stream again finds its messages.
+            Unusable::Incomplete(_) | Unusable::Damaged(_) => {
+                out.log(Level::Warn, &format!("  {error}"))
+            }
+        }
+    }
+
+    fn keep_offline(&mut self, account: &str, stream: OfflineStream, out: &mut dyn Host) {
+        let (name, reason) = (&stream.config.name, &stream.reason);
+        out.log(Level::Warn, &format!("  Stream '{account} > {name}' is offline: {reason}"));
+        self.offline.insert(account, stream, &self.catalog);
+    }
+
     /// Adds a stream, suspended until it has its consumers. `None` if it stays offline.
     fn recover_stream(
         &mut self,
@@ -179,37 +246,42 @@ impl Shard {
         opened: &mut Opened,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Result<Option<Starting>, String> {
-        let FoundStream { meta, offline, consumers: found } = found;
+    ) -> Option<Starting> {
+        let FoundStream { meta, offline, consumers } = found;
         if !self.shard.holds(account, &meta.config.name) {
             let name = &meta.config.name;
-            return Err(format!("  Error recovering {path:?}: it holds the stream '{name}'"));
+            out.log(
+                Level::Warn,
+                &format!("  Error recovering {path:?}: it holds the stream '{name}'"),
+            );
+            return None;
         }
-        // Collected in place: fresh memory for thousands of consumers takes milliseconds.
-        let readable =
-            |found: Result<_, String>| found.map_err(|text| out.log(Level::Warn, &text)).ok();
-        let consumers: Vec<StoredConsumer> = found.into_iter().filter_map(readable).collect();
-        let unsupported = consumers.iter().find(|consumer| consumer.offline.is_some());
+        let unsupported = consumers.iter().flatten().find(|consumer| consumer.offline.is_some());
         let reason = offline.or_else(|| {
             let name = &unsupported?.name;
             Some(format!("stopped - unsupported consumer {name:?}"))
         });
         if let Some(reason) = reason {
-            let consumers = consumers.into_iter().map(|c| (c.name, c.offline)).collect();
+            let consumers = consumers.into_iter().flatten().map(|c| (c.name, c.offline)).collect();
             let (config, dir) = (meta.config, path);
-            let text = format!("  Stream '{account} > {}' is offline: {reason}", config.name);
-            out.log(Level::Warn, &text);
-            let stream = OfflineStream { config, reason, dir, consumers };
-            self.offline.insert(account, stream, &self.catalog);
-            return Ok(None);
+            let stream = OfflineStream { config, reason, dir, consumers, has_failed: false };
+            self.keep_offline(account, stream, out);
+            return None;
         }
         let config = repaired(meta.config);
         let label = format!("'{account} > {}'", config.name);
         out.log(Level::Info, &format!("  Starting restore for stream {label}"));
         let store = opened
             .take_stream(account, &config)
-            .unwrap_or_else(|| self.files.open_store(account, &config, meta.created, now))
-            .map_err(|error| format!("  Error recreating stream {label}: {error}"))?;
+            .unwrap_or_else(|| self.files.open_store(account, &config, meta.created, now));
+        let store = match store {
+            Ok(store) => store,
+            Err(error) => {
+                let reason = format!("Error recreating stream {label}: {error}");
+                self.keep_offline(account, OfflineStream::failed(config, path, reason), out);
+                return None;
+            }
+        };
         let (messages, ids) = (store.fast_state().messages, opened.take_ids(account, &config.name));
         let new =
             NewStream { account, config, created: meta.created.to_timestamp(), is_replica: false };
@@ -218,7 +290,7 @@ impl Shard {
             let count = consumers.len();
             out.log(Level::Info, &format!("  Recovering {count} consumers for stream - {label}"));
         }
-        Ok(Some(Starting { id, path, consumers: consumers.into_iter(), messages }))
+        Some(Starting { id, path, consumers: consumers.into_iter(), messages })
     }
 }
 

@@ -11,7 +11,7 @@
 //! In a cluster, streams are opened one by one as they are assigned: see
 //! [`Shard::host_stream`](crate::shard::Shard::host_stream).
 
-use super::files::{Files, FoundStream};
+use super::files::{Files, FoundStream, Unusable};
 use super::opened::Opened;
 use crate::config::StreamMeta;
 use crate::disk::remove_dir_if_exists;
@@ -34,7 +34,7 @@ pub struct AccountOpener {
 pub struct OpenedAccount {
     pub(crate) dirs: StreamDirs,
     /// What each of the directories holds.
-    pub(crate) found: Vec<Result<FoundStream, String>>,
+    pub(crate) found: Vec<Result<FoundStream, Unusable>>,
     pub(crate) opened: Opened,
     pub(crate) claim: OpeningClaim,
 }
@@ -42,7 +42,7 @@ pub struct OpenedAccount {
 impl OpenedAccount {
     /// Whether nothing is stored for this shard, and nothing is to be logged.
     pub fn is_empty(&self) -> bool {
-        self.dirs.paths.is_empty() && self.dirs.warnings.is_empty()
+        self.dirs.paths.is_empty() && self.dirs.warnings.is_empty() && self.dirs.error.is_none()
     }
 }
 
@@ -64,6 +64,8 @@ impl Drop for OpeningClaim {
 pub(crate) struct StreamDirs {
     pub paths: Vec<PathBuf>,
     pub warnings: Vec<String>,
+    /// Why they could not be listed.
+    pub error: Option<Unusable>,
 }
 
 impl Files {
@@ -71,7 +73,11 @@ impl Files {
     pub(crate) fn stream_dirs(&self, account: &str, shard: ShardId) -> StreamDirs {
         let dir = self.settings().paths().streams(account);
         let mut dirs = StreamDirs::default();
-        for entry in self.disk().list(&dir).unwrap_or_default() {
+        let entries = match self.list(&dir) {
+            Ok(entries) => entries,
+            Err(error) => return StreamDirs { error: Some(error), ..dirs },
+        };
+        for entry in entries {
             let deleted = entry.name.strip_prefix('.');
             if !entry.is_dir || !shard.holds(account, deleted.unwrap_or(&entry.name)) {
                 continue;

@@ -3,7 +3,7 @@
 //! Invariant: each is handed out once, and only for the account and the configuration that it was
 //! opened with.
 
-use super::files::{Files, FoundStream, open_consumer, repaired};
+use super::files::{Files, FoundStream, Unusable, name_of, open_consumer, repaired};
 use crate::config::{ConsumerConfig, ConsumerMeta, StreamConfig};
 use crate::consumer::store::ConsumerStore;
 use crate::store::Store;
@@ -39,21 +39,23 @@ impl Opened {
         account: &str,
         dirs: &[PathBuf],
         now: Timestamp,
-    ) -> (Vec<Result<FoundStream, String>>, Opened) {
+    ) -> (Vec<Result<FoundStream, Unusable>>, Opened) {
         let mut found = all_of(files.parallel_for(), dirs, |dir| files.find_stream(account, dir));
         let listed = all_of(files.parallel_for(), dirs, |dir| files.consumer_dirs(dir));
-        let places: Vec<(usize, PathBuf)> = listed
-            .into_iter()
-            .enumerate()
-            .flat_map(|(at, l)| l.into_iter().map(move |d| (at, d)))
-            .collect();
+        let mut places: Vec<(usize, PathBuf)> = Vec::new();
+        for (at, (stream, listed)) in found.iter_mut().zip(listed).enumerate() {
+            match listed {
+                Ok(dirs) => places.extend(dirs.into_iter().map(|dir| (at, dir))),
+                Err(error) => *stream = Err(error),
+            }
+        }
         let consumers = all_of(files.parallel_for(), &places, |(at, dir)| match &found[*at] {
             Ok(stream) => Some(files.find_consumer(account, &stream.meta.config.name, dir)),
             Err(_) => None,
         });
-        for ((at, _), consumer) in places.iter().zip(consumers) {
+        for ((at, dir), consumer) in places.iter().zip(consumers) {
             if let (Ok(stream), Some(consumer)) = (&mut found[*at], consumer) {
-                stream.consumers.push(consumer);
+                stream.consumers.push(consumer.map_err(|error| (name_of(dir), error)));
             }
         }
         let runnable: Vec<&FoundStream> = found

@@ -43,6 +43,11 @@ pub(crate) fn consumers(stream: &Path) -> PathBuf {
     stream.join("obs")
 }
 
+/// Where the directories of a stream's damaged consumers are set aside.
+pub(crate) fn damaged_consumers(stream: &Path) -> PathBuf {
+    stream.join("obs.bad")
+}
+
 /// The directory of its unfinished batches.
 pub(crate) fn batches(stream: &Path) -> PathBuf {
     stream.join("batches")

@@ -131,6 +131,7 @@ fn a_stream_or_consumer_whose_creation_was_answered_is_there() {
         interrupt_everywhere(call, body, |bench, response, context| {
             let info = bench.api(info, "");
             assert!(info["error"].is_null() || response.is_none(), "{context}: {info}");
+            assert_eq!(bench.engine.check_health("", "", ""), Ok(()), "{context}");
             let again = bench.api(call, body);
             assert!(again["error"].is_null(), "{context}: {again}");
         });

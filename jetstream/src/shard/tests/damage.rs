@@ -254,6 +254,7 @@ fn consumer_whose_state_is_damaged_is_deleted() {
     assert_eq!(server.api("CONSUMER.NAMES.TEST", "")["consumers"], json!([]));
     assert_eq!(code(&server.api("CONSUMER.INFO.TEST.D", "")), 10014);
     assert!(!server.disk().exists(&Path::new(DIR).join("obs/D")));
+    assert!(server.disk().exists(&Path::new(DIR).join("obs.bad/D/o.dat")));
     server.consumer("TEST", json!({"durable_name": "D", "ack_policy": "explicit"}));
     assert_eq!(server.pull_one("TEST", "D").body, "1");
 }

@@ -414,8 +414,10 @@ impl FileStore {
 
     /// The file of a block that was started on a full disk is about to be made.
     pub(super) fn record_new_file(&mut self) {
-        let is_new =
-            |block: &Block| block.written == 0 && !self.disk.exists(&self.paths.block(block.index));
+        // In doubt, the directory is synced once more.
+        let is_new = |block: &Block| {
+            block.written == 0 && self.has_file(&self.paths.block(block.index)) != Ok(true)
+        };
         if self.blocks.back().is_some_and(is_new) {
             self.names = Names::Changed;
         }

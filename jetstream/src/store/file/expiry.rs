@@ -168,12 +168,12 @@ impl Expiry {
 struct StoreSource<'a>(&'a mut FileStore);
 
 impl ScheduleSource for StoreSource<'_> {
-    fn message(&mut self, sequence: u64) -> Option<StoredMessage> {
-        self.0.load_message(sequence).ok()
+    fn message(&mut self, sequence: u64) -> StoreResult<Option<StoredMessage>> {
+        crate::store::Store::load_unless_lost(self.0, sequence.into())
     }
 
-    fn last_message(&mut self, subject: &[u8]) -> Option<StoredMessage> {
-        self.0.last_message(&SubjectFilter::new(subject)).ok()
+    fn last_message(&mut self, subject: &[u8]) -> StoreResult<Option<StoredMessage>> {
+        self.0.last_message(&SubjectFilter::new(subject))
     }
 }
 
@@ -181,7 +181,8 @@ impl FileStore {
     /// Runs the expiries and schedules that are due by `now`.
     pub(super) fn run_timers(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.expiry.deadline.is_some_and(|due| due <= now.nanos()) {
-            self.expire(now)?;
+            let retry_at = now.nanos().saturating_add(PROPOSAL_INTERVAL);
+            self.expire(now).inspect_err(|_| self.expiry.deadline = Some(retry_at))?;
         }
         let fires = self.expiry.schedules.as_ref().and_then(Schedules::next_deadline);
         if fires.is_some_and(|due| due <= now) {
@@ -226,8 +227,12 @@ impl FileStore {
             if seq == first.seq && first.timestamp != 0 && first.timestamp > cutoff {
                 return Ok((Some(first.timestamp - cutoff), waiting));
             }
-            // Reading a damaged message already accounts for it as lost.
-            let Ok(message) = self.read_message(seq, position) else { continue };
+            let message = match self.read_message(seq, position) {
+                Ok(message) => message,
+                Err(error) if error.is_io() => return Ok((Some(PROPOSAL_INTERVAL), waiting)),
+                // Reading a damaged message already accounts for it as lost.
+                Err(_) => continue,
+            };
             let age_left = message.timestamp().nanos().saturating_sub(cutoff);
             if age_left > 0 {
                 return Ok((Some(age_left), waiting));
@@ -270,10 +275,10 @@ impl FileStore {
                 continue;
             };
             if !markers {
+                self.remove_message(seq)?;
                 if let Some(wheel) = &mut self.expiry.ttls {
                     wheel.remove(seq, expiry);
                 }
-                self.remove_message(seq)?;
                 left -= 1;
                 continue;
             }

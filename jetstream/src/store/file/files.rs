@@ -5,11 +5,14 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+use super::FileStore;
 use super::compression::{self, CompressionError};
 use super::encryption::AssetKey;
 use super::record::{NamedHash, Record};
-use crate::disk::{Disk, Durability, OpenMode, is_exhausted, is_full, read_full_at};
-use crate::store::error::StoreError;
+use crate::disk::{
+    DirEntry, Disk, Durability, OpenMode, if_exists, is_exhausted, is_full, read_full_at,
+};
+use crate::store::error::{StoreError, StoreResult};
 
 /// The longest block content that is read. Blocks hold 8 MiB, or one record of 32 MiB.
 const MAX_BLOCK_CONTENT: u64 = 256 << 20;
@@ -79,11 +82,43 @@ impl Paths {
     }
 }
 
+impl FileStore {
+    /// Whether a file or directory exists.
+    pub(super) fn has_file(&self, path: &Path) -> StoreResult<bool> {
+        self.disk.try_exists(path).map_err(|error| disk_error("stat", path, &error))
+    }
+
+    /// The length of a file; 0 if it does not exist.
+    pub(super) fn file_len(&self, path: &Path) -> StoreResult<u64> {
+        let found = if_exists(self.disk.metadata(path));
+        let found = found.map_err(|error| disk_error("stat", path, &error))?;
+        Ok(found.map_or(0, |found| found.len))
+    }
+
+    /// The content of a file; `None` if it does not exist.
+    pub(super) fn read_file(&self, path: &Path) -> StoreResult<Option<Vec<u8>>> {
+        self.disk.read_if_exists(path).map_err(|error| disk_error("read", path, &error))
+    }
+
+    /// The entries of a directory that must exist.
+    pub(super) fn list_files(&self, dir: &Path) -> StoreResult<Vec<DirEntry>> {
+        self.disk.list(dir).map_err(|error| disk_error("list", dir, &error))
+    }
+}
+
 /// The number in a name like `12.blk`; only the form the server writes is believed.
 pub(super) fn numbered(name: &str, suffix: &str) -> Option<u32> {
     let number = name.strip_suffix(suffix)?;
     let parsed: u32 = number.parse().ok()?;
     (number.bytes().all(|b| b.is_ascii_digit())).then_some(parsed)
+}
+
+/// The error of a failed read. Unlike a denied write, a denied read concerns only its own stream.
+pub(super) fn read_error(path: &Path, error: &io::Error) -> StoreError {
+    match disk_error("read", path, error) {
+        StoreError::PermissionDenied(text) => StoreError::Io(text),
+        other => other,
+    }
 }
 
 /// The content of a block file, in the clear.

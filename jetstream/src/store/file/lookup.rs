@@ -37,30 +37,17 @@ enum Stop {
 
 impl FileStore {
     /// The message at `seq`; 0 means the first.
-    pub(super) fn load_message(&mut self, seq: u64) -> StoreResult<StoredMessage> {
+    pub(super) fn load_message(&mut self, seq: u64) -> StoreResult<Option<StoredMessage>> {
         self.open_check()?;
         let totals = &self.totals;
         let seq = if seq == 0 { totals.first.seq } else { seq };
         if seq > totals.last.seq {
-            return Err(StoreError::Eof);
+            return Ok(None);
         }
         if self.lost.sequences.contains(&seq) {
             return Err(self.lost_message(seq));
         }
-        if totals.messages == 0 || seq < totals.first.seq {
-            return Err(StoreError::MessageNotFound);
-        }
-        let position = self.position_at_or_after(seq);
-        let Some(block) = self.blocks.get(position) else {
-            return Err(StoreError::MessageNotFound);
-        };
-        if block.is_live(seq) {
-            return self.read_message(seq, position);
-        }
-        if !block.is_empty() && seq >= block.first.seq {
-            return Err(StoreError::DeletedMessage);
-        }
-        Err(StoreError::MessageNotFound)
+        self.position_of(seq).map(|position| self.read_message(seq, position)).transpose()
     }
 
     pub(super) fn lost_message(&self, seq: u64) -> StoreError {
@@ -169,15 +156,19 @@ impl FileStore {
     }
 
     /// The last message that matches.
-    pub(super) fn last_message(&mut self, filter: &SubjectFilter) -> StoreResult<StoredMessage> {
+    pub(super) fn last_message(
+        &mut self,
+        filter: &SubjectFilter,
+    ) -> StoreResult<Option<StoredMessage>> {
         self.open_check()?;
         let seq = match filter {
             SubjectFilter::All => Some(self.totals.last.seq),
             _ => self.last_matching(filter, u64::MAX)?,
         };
         let found = seq.and_then(|seq| Some((seq, self.position_of(seq)?)));
-        let (seq, position) = found.ok_or(StoreError::MessageNotFound)?;
-        self.read_message(seq, position)
+        // The subject of a lost message is unknown, so a later one may be the last match.
+        self.check_not_awaited(seq.unwrap_or(0), u64::MAX)?;
+        found.map(|(seq, position)| self.read_message(seq, position)).transpose()
     }
 
     /// The subjects that match, with what is known of them, in the order of their bytes.
@@ -473,10 +464,8 @@ impl FileStore {
     }
 
     /// The first sequence stored at or after `time`.
-    pub(super) fn first_since(&mut self, time: Timestamp) -> u64 {
-        if self.closed {
-            return 0;
-        }
+    pub(super) fn first_since(&mut self, time: Timestamp) -> StoreResult<u64> {
+        self.open_check()?;
         let nanos = time.nanos();
         let last = self.totals.last.seq;
         let mut position = 0;
@@ -485,9 +474,7 @@ impl FileStore {
                 position += 1;
                 continue;
             }
-            if self.load_block(position).is_err() {
-                return last + 1;
-            }
+            self.load_block(position)?;
             let block = &self.blocks[position];
             // Times of messages rise with their sequences, apart from steps of the clock.
             let (mut low, mut high) = (block.first.seq, block.last.seq + 1);
@@ -503,9 +490,9 @@ impl FileStore {
                     Some(seq) => low = seq + 1,
                 }
             }
-            return found;
+            return Ok(found);
         }
-        last + 1
+        Ok(last + 1)
     }
 }
 

@@ -74,7 +74,7 @@ impl FileStore {
         let opened = encryption
             .open_key_file(&self.config.name, &file)
             .map_err(super::recovery::encryption_error);
-        if opened.is_err() && self.meta_is_missing() {
+        if opened.is_err() && self.meta_is_missing()? {
             // Left over from an interrupted creation: `meta.inf` is renamed last.
             return Ok(false);
         }
@@ -163,8 +163,8 @@ impl FileStore {
     }
 
     /// Whether `meta.inf` has to be written at open: it is missing or empty.
-    pub(super) fn meta_is_missing(&self) -> bool {
-        self.disk.metadata(&self.paths.meta()).map_or(true, |found| found.len == 0)
+    pub(super) fn meta_is_missing(&self) -> StoreResult<bool> {
+        Ok(self.file_len(&self.paths.meta())? == 0)
     }
 
     /// Removes what servers before 2.10 left.

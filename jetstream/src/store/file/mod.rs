@@ -206,6 +206,8 @@ struct Lost {
     bytes: u64,
     /// The store is a replica, and peers can send these messages again.
     come_back: bool,
+    /// The store was opened with a `lost.db`.
+    was_on_disk: bool,
 }
 
 impl Lost {
@@ -411,7 +413,7 @@ impl FileStore {
                     content.data
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
-                Err(error) => return Err(disk_error("read", &path, &error)),
+                Err(error) => return Err(files::read_error(&path, &error)),
             };
         match &mut block.loaded {
             Some(loaded) => {
@@ -498,9 +500,27 @@ impl FileStore {
         self.rebuild_subjects();
     }
 
-    /// Counts all subjects anew from the blocks.
+    /// Counts all subjects anew from the blocks, after messages went whose subjects are unknown.
     fn rebuild_subjects(&mut self) {
-        self.subjects.clear();
+        // A quick read that has found damage must not give up halfway.
+        let meter = std::mem::take(&mut self.meter);
+        let counted = self.count_subjects();
+        self.meter = meter;
+        let Err(error) = counted else { return };
+
+        // The old entries still cover all blocks of their subjects, so lookups stay right. Their
+        // totals are too high, and must reach neither the limits nor the index file.
+        std::mem::take(&mut self.subjects).iter_unordered(|subject, info| {
+            self.subjects
+                .insert(subject, SubjectInfo { last: remove::LAST_BLOCK_IS_BOUND, ..*info });
+            true
+        });
+        self.fail(error);
+    }
+
+    /// Replaces the subject tree, if all blocks can be read.
+    fn count_subjects(&mut self) -> StoreResult<()> {
+        let mut subjects = SubjectTree::default();
         for position in 0..self.blocks.len() {
             let was_loaded = self.blocks[position].is_loaded();
             if self.blocks[position].is_empty() {
@@ -509,26 +529,23 @@ impl FileStore {
             // Damage in another block re-enters this function. The nested call then counts
             // everything, so this one must stop.
             let messages = self.totals.messages;
-            let loaded = self.load_block(position);
+            self.load_block(position)?;
             if self.totals.messages != messages {
-                return;
-            }
-            if let Err(error) = loaded {
-                self.warn(format!("Could not count subjects: {error}"));
-                continue;
+                return Ok(());
             }
             let block = &mut self.blocks[position];
             let index = block.index;
             if let Some(loaded) = &mut block.loaded {
-                let subjects = &mut self.subjects;
                 loaded.visit_subjects(|subject, messages| {
-                    add_subject(subjects, subject, messages, index);
+                    add_subject(&mut subjects, subject, messages, index);
                 });
             }
             if !was_loaded && position + 1 < self.blocks.len() {
                 self.blocks[position].unload();
             }
         }
+        self.subjects = subjects;
+        Ok(())
     }
 
     /// Sets the stream's first sequence from the blocks.
@@ -616,7 +633,7 @@ impl FileStore {
             indexed += info.total;
             true
         });
-        assert!(indexed <= messages);
+        assert!(indexed <= messages || self.failed.is_some());
     }
 }
 

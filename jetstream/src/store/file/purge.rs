@@ -593,13 +593,12 @@ impl FileStore {
         self.subjects.clear();
         self.expiry.clear();
         // Blocks that were dropped before must not come back either.
-        if let Ok(entries) = self.disk.list(&self.paths.msgs) {
-            for entry in entries.into_iter().rev() {
-                if super::files::numbered(&entry.name, ".blk").is_some()
-                    || super::files::numbered(&entry.name, ".key").is_some()
-                {
-                    files.push(self.paths.msgs.join(entry.name));
-                }
+        let entries = self.list_files(&self.paths.msgs).map_err(|error| self.fail(error))?;
+        for entry in entries.into_iter().rev() {
+            if super::files::numbered(&entry.name, ".blk").is_some()
+                || super::files::numbered(&entry.name, ".key").is_some()
+            {
+                files.push(self.paths.msgs.join(entry.name));
             }
         }
         for path in files {

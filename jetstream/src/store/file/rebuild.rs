@@ -23,7 +23,9 @@ use super::scan::{last_before_damage, scan_verified};
 use super::subject_totals::SubjectTotals;
 use super::sync::Names;
 use crate::config::PersistMode;
-use crate::disk::{Disk, Durability, OpenMode, remove_file_if_exists, staging_path, written_len};
+use crate::disk::{
+    Disk, Durability, OpenMode, if_exists, remove_file_if_exists, staging_path, written_len,
+};
 use crate::store::error::{StoreError, StoreResult};
 use crate::util::parallel::{ParallelFor, all_computed};
 
@@ -78,7 +80,7 @@ impl Source<'_> {
         }
     }
 
-    /// Reads a block and counts its subjects, unless something about it is odd.
+    /// Reads a block and counts its subjects, unless something about it is odd or fails.
     fn read_ordinary(&self, number: u32, totals: &SubjectTotals) -> Option<ScannedBlock> {
         let path = self.paths.block(number);
         let BlockKey { key, convert: false } = self.block_key(number).ok()?? else { return None };
@@ -91,7 +93,7 @@ impl Source<'_> {
         let is_odd = scan.damaged_bytes > 0
             || content.damage.is_some()
             || scan.depends
-            || self.disk.exists(&staging_path(&path));
+            || self.disk.try_exists(&staging_path(&path)).ok()?;
         if is_odd || scan.first_in_file.is_none() {
             return None;
         }
@@ -234,15 +236,16 @@ impl FileStore {
     ) -> StoreResult<()> {
         let path = self.paths.block(number);
         let Some(BlockKey { mut key, convert }) = self.source().block_key(number)? else {
-            let len = self.disk.metadata(&path).map_or(0, |found| found.len);
-            findings.lost_bytes += len;
-            self.set_aside(number, "its key file cannot be opened");
-            return Ok(());
+            findings.lost_bytes += self.file_len(&path)?;
+            return self.set_aside(number, "its key file cannot be opened");
         };
         let hash = self.hash_for_block(number);
         let mut content = read_block(self.disk.as_ref(), &path, key.as_ref(), &hash)
             .map_err(|error| disk_error("read", &path, &error))?;
-        if let Some((staged_key, staged)) = self.finish_conversion(number, &content, &key, &hash) {
+        let converted = self
+            .finish_conversion(number, &content, &key, &hash)
+            .map_err(|error| disk_error("convert", &path, &error))?;
+        if let Some((staged_key, staged)) = converted {
             content = staged;
             key = staged_key;
         }
@@ -264,8 +267,7 @@ impl FileStore {
         scan.finish(findings);
         let is_unreadable = !content.data.is_empty() || content.missing > 0;
         if scan.records == 0 && is_unreadable && !ends_in_a_part {
-            self.set_aside(number, "no record of it can be proved");
-            return Ok(());
+            return self.set_aside(number, "no record of it can be proved");
         }
         totals.add(&scan.subjects, number);
         let BlockScan { mut block, damaged_bytes, end, .. } = scan;
@@ -284,7 +286,7 @@ impl FileStore {
             let sound = sound_records(&content.data, &block.hash);
             self.replace_recovered(&mut block, sound, converts)?;
         }
-        if self.disk.exists(&staging_path(&path)) {
+        if self.has_file(&staging_path(&path))? {
             let _ = remove_file_if_exists(self.disk.as_ref(), &staging_path(&path));
         }
         self.blocks.push_back(block);
@@ -339,21 +341,21 @@ impl FileStore {
         content: &BlockContent,
         key: &Option<AssetKey>,
         hash: &NamedHash,
-    ) -> Option<(Option<AssetKey>, BlockContent)> {
+    ) -> io::Result<Option<(Option<AssetKey>, BlockContent)>> {
         if key.is_none() || content.data.is_empty() || has_record(&content.data, hash) {
-            return None;
+            return Ok(None);
         }
         let path = self.paths.block(number);
         let staged = staging_path(&path);
-        if let Ok(found) = read_block(self.disk.as_ref(), &staged, key.as_ref(), hash)
+        if let Some(found) = if_exists(read_block(self.disk.as_ref(), &staged, key.as_ref(), hash))?
             && has_record(&found.data, hash)
-            && self.disk.rename(&staged, &path).is_ok()
         {
+            self.disk.rename(&staged, &path)?;
             self.names = Names::Changed;
-            return Some((key.clone(), found));
+            return Ok(Some((key.clone(), found)));
         }
-        let plain = read_block(self.disk.as_ref(), &path, None, hash).ok()?;
-        has_record(&plain.data, hash).then_some((None, plain))
+        let plain = read_block(self.disk.as_ref(), &path, None, hash)?;
+        Ok(has_record(&plain.data, hash).then_some((None, plain)))
     }
 
     /// Rewrites a block that was found damaged, or that is to be encrypted anew.
@@ -423,16 +425,16 @@ impl FileStore {
 
     /// Renames an unreadable block to `.bad`, so that no server deletes data that an operator might
     /// still recover.
-    fn set_aside(&mut self, number: u32, reason: &str) {
+    fn set_aside(&mut self, number: u32, reason: &str) -> StoreResult<()> {
         self.warn(format!("Message block {number}.blk is set aside: {reason}"));
         for path in [self.paths.block(number), self.paths.block_key(number)] {
             let mut aside = path.clone().into_os_string();
             aside.push(".bad");
-            if self.disk.exists(&path) {
-                let _ = self.disk.rename(&path, Path::new(&aside));
-            }
+            if_exists(self.disk.rename(&path, Path::new(&aside)))
+                .map_err(|error| disk_error("rename", &path, &error))?;
         }
         self.names = Names::Changed;
+        Ok(())
     }
 
     fn remove_orphan_keys(&mut self, numbers: &[u32]) {

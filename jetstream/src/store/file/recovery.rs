@@ -22,7 +22,7 @@ use super::{
 };
 use crate::config::{StorageType, StreamConfig};
 use crate::disk::{
-    DiskJob, OpenMode, is_exhausted, is_full, read_full_at, remove_dir_if_exists,
+    DiskJob, OpenMode, is_exhausted, is_full, missing_levels, read_full_at, remove_dir_if_exists,
     remove_file_if_exists,
 };
 use crate::schedules::Schedules;
@@ -134,7 +134,7 @@ impl FileStore {
             snapshots: Default::default(),
             spare: Default::default(),
         };
-        let is_new = !store.disk.exists(&store.paths.dir);
+        let is_new = !store.has_file(&store.paths.dir)?;
         let changed = store.prepare_directories(options.unsynced_parents)?;
         if is_new {
             if let Err(error) = store.write_new_meta() {
@@ -160,7 +160,11 @@ impl FileStore {
             }
             store.recover_from_blocks(prior.as_deref(), &options.spread)?;
         }
-        if store.config.num_replicas > 1 && !store.lost.sequences.is_empty() {
+        let has_new_losses = !store.lost.sequences.is_empty();
+        if !is_new {
+            store.recall_lost()?;
+        }
+        if store.config.num_replicas > 1 && has_new_losses {
             // Recovery has removed the damage, so the lost sequences must be persisted now: the
             // next open could not detect them.
             store.expect_repairs(true);
@@ -187,7 +191,7 @@ impl FileStore {
         }
         // `msgs` and the store's own directory. An interrupted creation may also have added to
         // `streams` or `_js_`, to the account's directory and to the one above.
-        let levels = if self.meta_is_missing() { 5 } else { 2 };
+        let levels = if self.meta_is_missing()? { 5 } else { 2 };
         for dir in self.paths.msgs.ancestors().take(levels) {
             if !dir.as_os_str().is_empty() {
                 job.sync_dir(self.disk.clone(), dir.to_owned());
@@ -201,11 +205,13 @@ impl FileStore {
     fn prepare_directories(&mut self, unsynced_parents: usize) -> StoreResult<Vec<PathBuf>> {
         let dir = self.paths.dir.clone();
         let is_unsynced = |level: usize| unsynced_parents > 0 && level <= unsynced_parents;
+        let absent = missing_levels(self.disk.as_ref(), &dir)
+            .map_err(|error| not_created("storage", &error))?;
         let missing: Vec<PathBuf> = dir
             .ancestors()
             .enumerate()
             .take_while(|(level, above)| {
-                !above.as_os_str().is_empty() && (is_unsynced(*level) || !self.disk.exists(above))
+                !above.as_os_str().is_empty() && (is_unsynced(*level) || *level < absent)
             })
             .map(|(_, above)| above)
             .filter(|above| above.parent().is_some())
@@ -231,14 +237,14 @@ impl FileStore {
             }
         }
         let staging = self.paths.new_msgs();
-        if !self.disk.exists(&self.paths.msgs) && !self.disk.exists(&staging) {
+        if !self.has_file(&self.paths.msgs)? && !self.has_file(&staging)? {
             self.disk
                 .create_dir_all(&self.paths.msgs)
                 .map_err(|error| not_created("message storage", &error))?;
             self.names = Names::Changed;
         }
         let consumers = self.paths.consumers();
-        let has_consumers = self.disk.exists(&consumers);
+        let has_consumers = self.has_file(&consumers)?;
         if !has_consumers {
             self.disk
                 .create_dir_all(&consumers)
@@ -254,18 +260,15 @@ impl FileStore {
     fn finish_purge(&mut self) -> StoreResult<()> {
         let staging = self.paths.new_msgs();
         let failed = |path: &Path, error: io::Error| disk_error("recover", path, &error);
-        if let Ok(entries) = self.disk.list(&staging) {
+        if self.has_file(&staging)? {
+            let entries = self.list_files(&staging)?;
             // An empty staged block means that its content never reached the disk. If the old
             // message directory is still in place, the purge did not happen.
-            let old_moved = !self.disk.exists(&self.paths.msgs);
-            let complete = entries.iter().any(|entry| {
-                numbered(&entry.name, ".blk").is_some()
-                    && (old_moved
-                        || self
-                            .disk
-                            .metadata(&staging.join(&entry.name))
-                            .is_ok_and(|found| found.len > 0))
-            });
+            let old_moved = !self.has_file(&self.paths.msgs)?;
+            let mut complete = false;
+            for entry in entries.iter().filter(|entry| numbered(&entry.name, ".blk").is_some()) {
+                complete |= old_moved || self.file_len(&staging.join(&entry.name))? > 0;
+            }
             if complete {
                 let msgs = self.paths.msgs.clone();
                 remove_dir_if_exists(self.disk.as_ref(), &msgs)
@@ -285,8 +288,8 @@ impl FileStore {
             self.disk.sync_dir(&self.paths.dir).map_err(|error| failed(&self.paths.dir, error))?;
         }
         let old = self.paths.purged();
-        if !self.disk.exists(&self.paths.msgs) {
-            if self.disk.exists(&old) {
+        if !self.has_file(&self.paths.msgs)? {
+            if self.has_file(&old)? {
                 // The purge stopped after its first rename and the staged directory is missing, so
                 // restore the old messages.
                 self.disk.rename(&old, &self.paths.msgs).map_err(|error| failed(&old, error))?;
@@ -297,15 +300,14 @@ impl FileStore {
             }
             self.disk.sync_dir(&self.paths.dir).map_err(|error| failed(&self.paths.dir, error))?;
         }
-        if self.disk.exists(&old) {
+        if self.has_file(&old)? {
             self.maintenance.trash = true;
         }
         Ok(())
     }
 
     pub(super) fn block_numbers(&self) -> StoreResult<Vec<u32>> {
-        let entries =
-            self.disk.list(&self.paths.msgs).map_err(|_| StoreError::DirectoryNotReadable)?;
+        let entries = self.list_files(&self.paths.msgs)?;
         let mut numbers: Vec<u32> =
             entries.iter().filter_map(|entry| numbered(&entry.name, ".blk")).collect();
         numbers.sort_unstable();
@@ -322,6 +324,8 @@ impl FileStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(None),
             Err(error) => {
                 self.warn(format!("Could not read stream state file: {error}"));
+                // The blocks say as much. The file must go, or it would be trusted when outdated.
+                self.index.found();
                 return Err(None);
             }
         };
@@ -487,7 +491,7 @@ impl FileStore {
             self.start_block_without_file(error)?;
         }
         self.recover_timers(now)?;
-        self.recover_sources();
+        self.recover_sources()?;
         let counted: u64 = self.subjects.values().map(|info| info.total).sum();
         if !self.subjects.is_empty() && counted > self.totals.messages {
             self.warn(format!(
@@ -508,7 +512,7 @@ impl FileStore {
         if self.config.first_seq > 0 && self.totals.last.seq == 0 {
             self.compact_to(self.config.first_seq)?;
         }
-        if convert_key || (self.meta_is_missing() && !self.has_staged_meta()) {
+        if convert_key || (self.meta_is_missing()? && !self.has_staged_meta()) {
             self.write_meta(convert_key)?;
             if convert_key {
                 self.drop_index_file()?;
@@ -565,7 +569,7 @@ impl FileStore {
     }
 
     /// The timers saved at `path`, and the first sequence that they do not cover. A file that is
-    /// missing, damaged or ahead of the store covers nothing.
+    /// missing, unreadable, damaged or ahead of the store covers nothing: the blocks are scanned.
     fn read_timers<T: Default, E: Display>(
         &mut self,
         path: &Path,

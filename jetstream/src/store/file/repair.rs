@@ -24,17 +24,25 @@ impl FileStore {
     /// Sets whether lost messages are expected to be repaired from a peer.
     pub(super) fn expect_repairs(&mut self, is_replica: bool) {
         self.lost.come_back = is_replica;
-        let remembered = self.disk.read(&self.paths.lost_db()).ok();
-        if let Some((set, _)) = remembered.as_ref().and_then(|file| SequenceSet::decode(file).ok())
-        {
-            let is_absent =
-                |seq: &u64| *seq <= self.totals.last.seq && self.position_of(*seq).is_none();
-            let absent: Vec<u64> = set.iter().take(MAX_SPAN as usize).filter(is_absent).collect();
-            self.lost.sequences.extend(absent);
-        }
-        if remembered.is_some() || !self.lost.sequences.is_empty() {
+        if self.lost.was_on_disk || !self.lost.sequences.is_empty() {
             self.remember_lost();
         }
+    }
+
+    /// Reads which messages an earlier run has lost.
+    pub(super) fn recall_lost(&mut self) -> StoreResult<()> {
+        let path = self.paths.lost_db();
+        let Some(file) = self.read_file(&path)? else { return Ok(()) };
+        self.lost.was_on_disk = true;
+        let Ok((set, _)) = SequenceSet::decode(&file) else {
+            self.warn(format!("{} is damaged: lost messages count as deleted", path.display()));
+            return Ok(());
+        };
+        let is_absent =
+            |seq: &u64| *seq <= self.totals.last.seq && self.position_of(*seq).is_none();
+        let absent: Vec<u64> = set.iter().take(MAX_SPAN as usize).filter(is_absent).collect();
+        self.lost.sequences.extend(absent);
+        Ok(())
     }
 
     /// Persists the lost sequences: once the index lists them as absent, nothing else distinguishes

@@ -61,12 +61,12 @@ impl FileStore {
     }
 
     /// Reads the file, then scans the messages stored since it was written.
-    pub(super) fn recover_sources(&mut self) {
+    pub(super) fn recover_sources(&mut self) -> StoreResult<()> {
         let path = self.paths.sources_db();
         if self.sources.is_empty() {
             // Left over from sources that were removed.
             let _ = remove_file_if_exists(self.disk.as_ref(), &path);
-            return;
+            return Ok(());
         }
         let last = self.totals.last.seq;
         if last == 0 {
@@ -74,40 +74,42 @@ impl FileStore {
             let content = self.sources_content().unwrap_or_default();
             let _ = self.disk.write_atomic(&path, &content, Durability::Lazy);
             self.sources_unsaved = true;
-            return;
+            return Ok(());
         }
         self.sources.forget(|_| true);
-        let Ok(file) = self.disk.read(&path) else { return };
+        let Some(file) = self.read_file(&path)? else { return Ok(()) };
         let stamp = match self.sources.decode(&file) {
             Ok(stamp) if stamp <= last.saturating_add(1) => stamp,
             // A replica has stored only committed messages, and gets those that it has lost again
             // before it leads.
-            Ok(_) if self.config.num_replicas > 1 => return,
+            Ok(_) if self.config.num_replicas > 1 => return Ok(()),
             Ok(_) => {
                 // The stream lost its tail, including messages that the file covers.
                 self.sources.forget(|position| position.sequence > 0);
-                return;
+                return Ok(());
             }
             Err(error) => {
                 self.warn(format!("Error decoding sources state: {error}"));
                 let _ = remove_file_if_exists(self.disk.as_ref(), &path);
-                return;
+                return Ok(());
             }
         };
         if stamp <= last {
             self.warn(format!(
                 "Sourcing state is outdated; attempting to recover using linear scan (seq {stamp} to {last})"
             ));
-            self.rescan_sources(stamp);
+            self.rescan_sources(stamp)?;
         }
+        Ok(())
     }
 
     /// Updates the source positions from every message record from `from` on, live or removed.
-    fn rescan_sources(&mut self, from: u64) {
+    fn rescan_sources(&mut self, from: u64) -> StoreResult<()> {
         for position in 0..self.blocks.len() {
-            if self.blocks[position].last.seq < from || self.load_block(position).is_err() {
+            if self.blocks[position].last.seq < from {
                 continue;
             }
+            self.load_block(position)?;
             let Some(block) = self.blocks.get_mut(position) else { break };
             let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
             let sources = &mut self.sources;
@@ -120,5 +122,6 @@ impl FileStore {
                 }
             });
         }
+        Ok(())
     }
 }

@@ -130,7 +130,7 @@ impl Store for FileStore {
         let _ = self.open_check().and_then(|()| self.load_for(access));
     }
 
-    fn load(&mut self, sequence: StreamSequence) -> StoreResult<StoredMessage> {
+    fn load(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>> {
         self.load_message(sequence.get())
     }
 
@@ -157,22 +157,26 @@ impl Store for FileStore {
         filter: &SubjectFilter,
         start: StreamSequence,
     ) -> StoreResult<Lookup> {
-        self.previous_message(filter, start.get())
+        let found = self.previous_message(filter, start.get())?;
+        let reached =
+            if let Lookup::Found(message) = &found { message.sequence().get() } else { 0 };
+        self.check_not_awaited(reached, start.get())?;
+        Ok(found)
     }
 
-    fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<StoredMessage> {
-        self.last_message(filter).map_err(|_| StoreError::MessageNotFound)
+    fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<Option<StoredMessage>> {
+        self.last_message(filter)
     }
 
-    fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Bytes> {
+    fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Option<Bytes>> {
         self.open_check()?;
         let seq = sequence.get();
-        let position = self.position_of(seq).ok_or(StoreError::MessageNotFound)?;
-        Ok(self.read_message(seq, position)?.subject_bytes())
+        let Some(position) = self.position_of(seq) else { return Ok(None) };
+        Ok(Some(self.read_message(seq, position)?.subject_bytes()))
     }
 
-    fn sequence_from_time(&mut self, time: Timestamp) -> StreamSequence {
-        StreamSequence::new(self.first_since(time))
+    fn sequence_from_time(&mut self, time: Timestamp) -> StoreResult<StreamSequence> {
+        self.first_since(time).map(StreamSequence::new)
     }
 
     fn filtered_state(
@@ -194,7 +198,11 @@ impl Store for FileStore {
         max_sequence: StreamSequence,
         max_allowed: usize,
     ) -> StoreResult<Vec<StreamSequence>> {
-        self.last_sequences(filters, max_sequence.get(), max_allowed)
+        let found = self.last_sequences(filters, max_sequence.get(), max_allowed)?;
+        // Any lost message may be the only one of a matching subject.
+        let end = if max_sequence.is_zero() { u64::MAX } else { max_sequence.get() };
+        self.check_not_awaited(0, end)?;
+        Ok(found)
     }
 
     fn num_pending(

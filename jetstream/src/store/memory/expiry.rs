@@ -4,6 +4,7 @@ use super::record::Record;
 use super::{MemoryStore, Slots, SubjectState, ttl_of};
 use crate::schedules::{ScheduleSource, Schedules};
 use crate::store::StoreEffect;
+use crate::store::error::StoreResult;
 use crate::store::limits::limit;
 use crate::store::message::StoredMessage;
 use crate::store::timewheel::TimeWheel;
@@ -29,13 +30,13 @@ struct Source<'a> {
 }
 
 impl ScheduleSource for Source<'_> {
-    fn message(&mut self, sequence: u64) -> Option<StoredMessage> {
-        self.slots.get(sequence).map(|slot| Record(&slot.record).message(sequence))
+    fn message(&mut self, sequence: u64) -> StoreResult<Option<StoredMessage>> {
+        Ok(self.slots.get(sequence).map(|slot| Record(&slot.record).message(sequence)))
     }
 
-    fn last_message(&mut self, subject: &[u8]) -> Option<StoredMessage> {
-        let last = self.subjects.find(subject)?.last;
-        self.message(last)
+    fn last_message(&mut self, subject: &[u8]) -> StoreResult<Option<StoredMessage>> {
+        let Some(found) = self.subjects.find(subject) else { return Ok(None) };
+        self.message(found.last)
     }
 }
 

@@ -26,13 +26,9 @@ fn subject(slot: &Slot) -> &[u8] {
 }
 
 impl MemoryStore {
-    pub(super) fn load_at(&self, sequence: u64) -> StoreResult<StoredMessage> {
+    pub(super) fn load_at(&self, sequence: u64) -> StoreResult<Option<StoredMessage>> {
         self.check_open()?;
-        match self.slots.get(sequence) {
-            Some(slot) => Ok(Record(&slot.record).message(sequence)),
-            None if sequence <= self.last => Err(StoreError::MessageNotFound),
-            None => Err(StoreError::Eof),
-        }
+        Ok(self.message(sequence))
     }
 
     fn message(&self, sequence: u64) -> Option<StoredMessage> {

@@ -459,7 +459,7 @@ impl Store for MemoryStore {
         &self.meter
     }
 
-    fn load(&mut self, sequence: StreamSequence) -> StoreResult<StoredMessage> {
+    fn load(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>> {
         self.load_at(sequence.get())
     }
 
@@ -477,17 +477,20 @@ impl Store for MemoryStore {
         Ok(self.find_previous(filter, start.get()))
     }
 
-    fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<StoredMessage> {
-        self.find_last(filter).ok_or(StoreError::MessageNotFound)
+    fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<Option<StoredMessage>> {
+        self.check_open()?;
+        Ok(self.find_last(filter))
     }
 
-    fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Bytes> {
-        let slot = self.slots.get(sequence.get()).ok_or(StoreError::MessageNotFound)?;
-        Ok(Bytes::copy_from_slice(Record(&slot.record).subject()))
+    fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Option<Bytes>> {
+        self.check_open()?;
+        let slot = self.slots.get(sequence.get());
+        Ok(slot.map(|slot| Bytes::copy_from_slice(Record(&slot.record).subject())))
     }
 
-    fn sequence_from_time(&mut self, time: Timestamp) -> StreamSequence {
-        self.first_at_or_after(time).into()
+    fn sequence_from_time(&mut self, time: Timestamp) -> StoreResult<StreamSequence> {
+        self.check_open()?;
+        Ok(self.first_at_or_after(time).into())
     }
 
     fn filtered_state(

@@ -51,7 +51,7 @@ fn unknown_sequences_are_not_found_and_removing_them_is_no_error() {
     bench.put_many("foo", 3);
     bench.remove([2]);
     for absent in [0, 2] {
-        assert_eq!(bench.store.load(sequence(absent)), Err(StoreError::MessageNotFound));
+        assert_eq!(bench.store.load(sequence(absent)), Ok(None));
     }
     for absent in [0, 2, 9] {
         assert_eq!(bench.store.remove(sequence(absent)), Ok(false));
@@ -112,7 +112,10 @@ fn subject_that_cannot_be_indexed_is_stored_but_not_found_by_subject() {
     bench.put("foo.\u{7f}");
     bench.put("foo.a");
     assert_eq!(bench.state().num_subjects, 1);
-    assert_eq!(bench.store.load(sequence(1)).map(|m| m.subject().to_vec()), Ok(b"foo.\x7f".into()));
+    assert_eq!(
+        bench.store.load(sequence(1)).expect("readable").map(|m| m.subject().to_vec()),
+        Some(b"foo.\x7f".into())
+    );
     assert_eq!(bench.pending(1, "foo.*", false), 1);
     bench.remove([1, 2]);
     assert_eq!(bench.ends(), (3, 2, 0));

@@ -497,7 +497,10 @@ impl Stream {
         let stage = &mut self.atomic.open.get_mut(id).ok_or_else(incomplete)?.store;
         let with_subject = |(proposal, sequence): (Proposal, u64)| {
             let subject = stage.subject_for_sequence(sequence.into());
-            subject.map(|subject| (proposal, subject)).map_err(|_| incomplete())
+            subject
+                .map_err(|_| incomplete())?
+                .map(|subject| (proposal, subject))
+                .ok_or_else(incomplete)
         };
         let messages = proposals.zip(1..).map(with_subject).collect::<Result<_, _>>()?;
         self.atomic.remove(id);
@@ -543,7 +546,8 @@ impl Stream {
     ) -> Result<Option<Proposal>, ApiError> {
         let incomplete = || ApiError::from(ErrorKind::AtomicPublishIncompleteBatch);
         let batch = self.atomic.open.get_mut(id).ok_or_else(incomplete)?;
-        let message = batch.store.load(sequence.into()).map_err(|_| incomplete())?;
+        let message =
+            batch.store.load(sequence.into()).map_err(|_| incomplete())?.ok_or_else(incomplete)?;
         let (header, payload) = (message.header_bytes(), message.payload_bytes());
         let fields = PublishHeaders::parse(&header);
         if given(fields.expected_last_message_id).is_some() {
@@ -619,7 +623,7 @@ impl Stream {
         now: Timestamp,
     ) -> Result<u64, StoreError> {
         let end = stage.fast_state().last_seq;
-        let commit = stage.load(end)?;
+        let commit = stage.load(end)?.ok_or(StoreError::MessageNotFound)?;
         let commit = headers::value(commit.header(), headers::BATCH_COMMIT).map(<[u8]>::to_vec);
         let without_message = match commit.as_deref() {
             Some(COMMIT) => false,
@@ -629,7 +633,7 @@ impl Stream {
         let last = if without_message { end.previous() } else { end };
         let mut recovered = 0;
         for sequence in stored.saturating_add(1)..=last.get() {
-            let message = stage.load(sequence.into())?;
+            let message = stage.load(sequence.into())?.ok_or(StoreError::MessageNotFound)?;
             let mut header = message.header_bytes();
             if without_message && sequence == last.get() {
                 header = committed_header(&header);
@@ -638,7 +642,7 @@ impl Stream {
             let payload = message.payload_bytes();
             let reply = Bytes::new();
             let mut proposal = Proposal { subject, reply, header, payload, trusted: false };
-            self.complete(&mut proposal, now);
+            self.complete(&mut proposal, now)?;
             match self.apply_as(&proposal, Place::Next, Member::No, now) {
                 Published::Failed(error) => return Err(error),
                 Published::Refused(_) => {
@@ -657,35 +661,40 @@ impl Stream {
 
     /// Redoes the changes that the checks make to a staged message: counter value and schedule
     /// rollup.
-    fn complete(&mut self, proposal: &mut Proposal, now: Timestamp) {
+    fn complete(&mut self, proposal: &mut Proposal, now: Timestamp) -> Result<(), StoreError> {
         let header = proposal.header.clone();
         let fields = PublishHeaders::parse(&header);
         if self.config.allow_msg_counter
             && let Ok(Some(increment)) = counter::increment(fields.increment)
-            && let Ok(mut counter) = self.load_counter(&proposal.subject)
         {
+            // The counter was found to be valid before, so only reading it can fail.
+            let counter = self.load_counter(&proposal.subject);
+            let mut counter = counter.map_err(|error| StoreError::Io(error.to_string()))?;
             // The message was found to fit before.
             let _ = self.advance(&mut counter, proposal, increment, u64::MAX);
         }
         if given(fields.rollup).is_none() && matches!(next_firing(&header, now, now), Ok(Some(_))) {
             proposal.header = rules::with_rollup(&header).into();
         }
+        Ok(())
     }
 
     /// The batch whose commit was interrupted, if any: the hash of its id, which names its stage,
     /// and the number of messages already stored.
-    pub fn unfinished_batch(&mut self) -> Option<(String, u64)> {
+    ///
+    /// # Errors
+    /// The last message cannot be read.
+    pub fn unfinished_batch(&mut self) -> Result<Option<(String, u64)>, StoreError> {
         if !self.config.allow_atomic || self.config.num_replicas > 1 {
-            return None;
+            return Ok(None);
         }
-        let last = self.store.load(self.last_sequence).ok()?;
+        let Some(last) = self.store.load_unless_lost(self.last_sequence)? else { return Ok(None) };
         let fields = PublishHeaders::parse(last.header());
         if given(fields.batch_commit).is_some() {
-            return None;
+            return Ok(None);
         }
-        let id = given(fields.batch_id)?;
-        let stored = fields.batch_sequence.and_then(number)?;
-        Some((short_hash(&String::from_utf8_lossy(id)), stored))
+        let hash = given(fields.batch_id).map(|id| short_hash(&String::from_utf8_lossy(id)));
+        Ok(hash.zip(fields.batch_sequence.and_then(number)))
     }
 }
 

@@ -373,7 +373,7 @@ impl Stream {
         let fields_header = proposal.header.clone();
         let reply = proposal.reply.clone();
         let checked = self
-            .check_last_message_id(&PublishHeaders::parse(&fields_header))
+            .check_last_message_id(&PublishHeaders::parse(&fields_header), now)
             .map_err(Refusal::Error)
             .and_then(|()| self.check_staged(&mut Staged::default(), proposal, now));
         let proposal = match checked {

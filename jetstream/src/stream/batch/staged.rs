@@ -4,10 +4,9 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{DiscardPolicy, StreamConfig};
 use crate::headers;
 use crate::store::error::StoreError;
-use crate::store::filter::SubjectFilter;
 use crate::store::limits::limit;
 use crate::stream::Stream;
-use crate::stream::check::{Proposal, Refusal, without_request_info};
+use crate::stream::check::{Proposal, Refusal, is_no_schedule, unreadable, without_request_info};
 use crate::stream::counter::Counter;
 use crate::stream::publish_headers::{PublishHeaders, Rollup, expected_sequence, given};
 use crate::stream::rules::{self, Scheduling};
@@ -88,10 +87,8 @@ impl Stream {
         if !proposal.trusted && !header.is_empty() {
             let (store, subjects) = (&mut self.store, &staged.subjects);
             let is_other = |scheduler: &[u8]| match subjects.get(scheduler) {
-                Some(subject) => !subject.is_schedule,
-                None => store
-                    .load_last(&SubjectFilter::new(scheduler))
-                    .is_ok_and(|last| !headers::has_value(last.header(), headers::SCHEDULE)),
+                Some(subject) => Ok(!subject.is_schedule),
+                None => is_no_schedule(&mut **store, scheduler),
             };
             let (subject, config) = (&proposal.subject, &self.config);
             match rules::check_schedule(&fields, &header, subject, config, now, is_other)? {
@@ -111,7 +108,7 @@ impl Stream {
     }
 
     fn check_staged_id(
-        &self,
+        &mut self,
         staged: &mut Staged,
         fields: &PublishHeaders<'_>,
         now: Timestamp,
@@ -203,7 +200,7 @@ impl Stream {
             return full(StoreError::MaxBytes);
         }
         if self.config.discard_new_per_subject && !has_rollup {
-            let totals = self.store.subjects_totals(&proposal.subject).unwrap_or_default();
+            let totals = self.store.subjects_totals(&proposal.subject).map_err(unreadable)?;
             let held = totals
                 .iter()
                 .find(|(subject, _)| **subject == *proposal.subject)

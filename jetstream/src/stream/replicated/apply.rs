@@ -10,7 +10,6 @@
 use super::{BatchPlace, NotApplied, ReplicatedMessage, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::StorageType;
-use crate::headers;
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
@@ -19,6 +18,7 @@ use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest, Restored, Store};
 use crate::stream::apply::Member;
 use crate::stream::batch::{FastReply, PART_BYTES, part_cost};
 use crate::stream::check::{PostStoreActions, Proposal};
+use crate::stream::dedupe::IdRecovery;
 use crate::stream::outbox::OnFailure;
 use crate::stream::publish_headers::{PublishHeaders, given};
 use crate::stream::sourcing::is_control;
@@ -302,7 +302,7 @@ impl Stream {
             replica.follows_reference = committed.verdict == Verdict::Open;
         }
         let fields = PublishHeaders::parse(&committed.header);
-        if sequence <= self.last_sequence && self.has_stored(committed, &fields, sequence) {
+        if sequence <= self.last_sequence && self.has_stored(committed, &fields, sequence)? {
             self.remember(fields.message_id.unwrap_or_default(), sequence, committed.timestamp);
             self.advance_to(sequence, 0);
             return Ok(());
@@ -335,12 +335,19 @@ impl Stream {
         committed: &ReplicatedMessage,
         fields: &PublishHeaders<'_>,
         sequence: StreamSequence,
-    ) -> bool {
+    ) -> Result<bool, NotApplied> {
         let special = [fields.rollup, fields.schedule_next, fields.expected_last_message_id];
-        special.iter().all(Option::is_none)
-            && self.store.load(sequence).is_ok_and(|stored| {
-                stored.timestamp() == committed.timestamp && stored.payload() == committed.payload
-            })
+        if special.iter().any(Option::is_some) {
+            return Ok(false);
+        }
+        match self.store.load(sequence) {
+            Ok(Some(stored)) => {
+                Ok(stored.timestamp() == committed.timestamp
+                    && stored.payload() == committed.payload)
+            }
+            Ok(None) | Err(StoreError::CorruptMessage { .. }) => Ok(false),
+            Err(error) => Err(self.not_applied(error)),
+        }
     }
 
     /// Truncates the store after `last`. Replaying the log restores those messages.
@@ -372,10 +379,9 @@ impl Stream {
         self.last_sequence = last;
         self.rollups.clear();
         self.dedupe.forget_above(last);
-        let message = self.store.load(last).ok().filter(|_| !last.is_zero());
-        let id =
-            message.as_ref().and_then(|last| headers::value(last.header(), headers::MESSAGE_ID));
-        self.last_message_id = id.unwrap_or_default().to_vec();
+        if self.read_last_id().is_err() {
+            self.id_recovery = IdRecovery::Due;
+        }
     }
 
     /// Stores a message at the next sequence. False if all replicas refuse it.
@@ -407,10 +413,12 @@ impl Stream {
             payload: committed.payload.clone(),
             trusted: true,
         };
-        if committed.verdict == Verdict::Open
-            && let Err(error) = self.check_last_message_id(fields)
-        {
-            return Ok(self.refuse_committed(&proposal, error));
+        if committed.verdict == Verdict::Open && given(fields.expected_last_message_id).is_some() {
+            // A read error is no refusal: the other replicas may store the message.
+            self.recover_ids(now)?;
+            if let Err(error) = self.check_last_message_id(fields, now) {
+                return Ok(self.refuse_committed(&proposal, error));
+            }
         }
         let what_follows = PostStoreActions::of(fields);
         if committed.verdict == Verdict::NoInterest {

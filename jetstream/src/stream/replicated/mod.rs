@@ -183,7 +183,7 @@ impl Stream {
         self.store.set_replicated(true);
         self.stop_sourcing();
         self.atomic.clear();
-        self.recover_ids(now);
+        self.start_id_recovery(now);
     }
 
     /// Makes the replica an unreplicated stream.

@@ -565,7 +565,10 @@ impl Stream {
         }
         let full = |error: StoreError| Err(ErrorKind::StreamStoreFailed.with(error));
         if let Some(max) = limit(self.config.max_msgs_per_subject) {
-            let totals = self.store.subjects_totals(&proposal.subject).unwrap_or_default();
+            let totals = self
+                .store
+                .subjects_totals(&proposal.subject)
+                .map_err(|error| ErrorKind::StreamStoreFailed.with(error))?;
             if totals.iter().any(|(_, messages)| *messages >= max) {
                 let is_refused = self.config.discard_new_per_subject && fields.rollup.is_none();
                 // Otherwise it replaces a message, and needs no room of its own.

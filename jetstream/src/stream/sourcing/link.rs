@@ -99,6 +99,8 @@ pub(super) struct Link {
     pub(super) is_recreated: bool,
     /// Messages of this source may have been stored and removed without a record of its position.
     pub(super) is_position_lost: bool,
+    /// The search for the position has failed, and must be repeated before the origin is asked.
+    pub(super) is_position_unread: bool,
     /// See [`STALLED_AGAIN_AFTER`].
     pub(super) has_stalled: bool,
     /// The last delivery of the consumer.
@@ -137,6 +139,7 @@ impl Link {
             identity: String::new(),
             is_recreated: false,
             is_position_lost: false,
+            is_position_unread: false,
             has_stalled: false,
             delivered: 0,
             lag: 0,

@@ -229,6 +229,10 @@ impl Stream {
             left = less;
             match link.phase {
                 Phase::Idle => {}
+                Phase::Waiting { .. } if link.is_position_unread => {
+                    self.recover_positions(vec![number]);
+                    self.retry(number, now);
+                }
                 Phase::Waiting { .. } => self.ask(number, now),
                 Phase::Asking { until, .. } if now < until => self.repeat_request(number, now),
                 Phase::Asking { requested: Some(_), .. } => self.ask(number, now),

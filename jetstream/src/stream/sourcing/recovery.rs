@@ -5,6 +5,7 @@ use super::names::old_origin_name;
 use crate::config::StreamSource;
 use crate::headers;
 use crate::store::Lookup;
+use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
 use crate::stream::Stream;
 use sublist::transform::transform_untokenize;
@@ -35,6 +36,7 @@ impl Stream {
         let known = self.store.source_positions();
         wanted.retain(|number| {
             let Some(link) = self.sourcing.link_mut(*number) else { return false };
+            link.is_position_unread = false;
             link.is_position_lost = known.is_lost(&link.index_name);
             let position = known.get(&link.index_name);
             position.is_none_or(|position| {
@@ -45,7 +47,11 @@ impl Stream {
         let mut next = self.last_sequence;
         let mut filter = self.filter_for(&wanted);
         while !wanted.is_empty() && !next.is_zero() {
-            let Ok(Lookup::Found(message)) = self.store.load_previous(&filter, next) else { break };
+            let message = match self.store.load_previous(&filter, next) {
+                Ok(Lookup::Found(message)) => message,
+                Ok(Lookup::Exhausted(_)) => break,
+                Err(error) => return self.postpone_positions(&wanted, &error),
+            };
             next = message.sequence().previous();
             let Some((from, position)) = headers::value(message.header(), headers::STREAM_SOURCE)
                 .and_then(read_source_header)
@@ -71,6 +77,17 @@ impl Stream {
                 filter = self.filter_for(&wanted);
             }
         }
+    }
+
+    fn postpone_positions(&mut self, wanted: &[usize], error: &StoreError) {
+        for number in wanted {
+            if let Some(link) = self.sourcing.link_mut(*number) {
+                link.is_position_unread = true;
+                link.failed(None);
+            }
+        }
+        let label = format!("'{} > {}'", self.context.account, self.config.name);
+        self.warn(format!("Stream {label} cannot find where its sources resume: {error}"));
     }
 
     /// Records the position of a sourced message that the store does not note by itself: an

@@ -257,7 +257,10 @@ fn api_request_for_a_message_has_rules_of_its_own() {
     let mut get = |body: &str| {
         let request: GetRequest = serde_json::from_str(body).expect("readable");
         request.check_single()?;
-        let found = request.find(bench.stream.store()).map(|message| message.sequence().get());
+        let found = request
+            .find(bench.stream.store())
+            .expect("readable")
+            .map(|message| message.sequence().get());
         found.ok_or(ApiError::from(ErrorKind::NoMessageFound))
     };
     for (body, expected) in [

@@ -1,7 +1,7 @@
 //! Streams in files whose server loses power at any moment.
 
 use super::*;
-use crate::disk::{Disk, Fault, SimDisk, remove_dir_if_exists};
+use crate::disk::{Fault, SimDisk, remove_dir_if_exists};
 use crate::store::conformance::Zeros;
 use crate::store::error::StoreResult;
 use crate::store::file::{FileStore, FileStoreOptions};
@@ -48,7 +48,7 @@ fn open(disk: &SimDisk, config: StreamConfig) -> StoreResult<Stream> {
         StreamContext { staging: Box::new(FileStaging(disk.clone())), ..StreamContext::default() };
     let mut stream = Stream::new(config, START, Box::new(store), context);
     stream.start(START);
-    if let Some((hash, stored)) = stream.unfinished_batch() {
+    if let Some((hash, stored)) = stream.unfinished_batch().expect("readable") {
         stream.recover_batch(&mut *staging.open(&hash)?, stored, START)?;
     }
     let removed = remove_dir_if_exists(disk, Path::new(BATCHES));
@@ -82,7 +82,7 @@ fn responses(stream: &mut Stream) -> Vec<String> {
 fn payloads(stream: &mut Stream) -> Vec<String> {
     (1..=stream.last_sequence().get())
         .map(|number| {
-            let message = stream.store().load(sequence(number)).expect("held");
+            let message = stream.store().load(sequence(number)).expect("readable").expect("held");
             String::from_utf8(message.payload().to_vec()).expect("text")
         })
         .collect()

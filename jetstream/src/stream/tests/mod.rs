@@ -216,7 +216,7 @@ impl Bench {
     }
 
     pub(super) fn load(&mut self, number: u64) -> StoredMessage {
-        self.stream.store().load(sequence(number)).expect("stored")
+        self.stream.store().load(sequence(number)).expect("readable").expect("stored")
     }
 
     pub(super) fn header_of(&mut self, number: u64) -> String {

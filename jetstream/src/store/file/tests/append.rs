@@ -13,7 +13,7 @@ fn message_comes_back_with_all_its_parts() {
     assert_eq!(number, 1);
     let now = rig.now;
     for reopened in [false, true] {
-        let message = rig.store().load(seq(1)).unwrap();
+        let message = rig.store().load(seq(1)).unwrap().unwrap();
         assert_eq!(message.subject(), b"foo");
         assert_eq!(message.header(), b"NATS/1.0\r\nA: b\r\n\r\n");
         assert_eq!(message.payload(), b"hello");
@@ -54,12 +54,14 @@ fn load_errors_tell_where_the_sequence_lies() {
     rig.put_many("foo", 5);
     rig.remove(1);
     rig.remove(3);
-    let load = |rig: &mut Rig, number| rig.store().load(seq(number)).map(|m| m.sequence().get());
-    assert_eq!(load(&mut rig, 0), Ok(2));
-    assert_eq!(load(&mut rig, 1), Err(StoreError::MessageNotFound));
-    assert_eq!(load(&mut rig, 3), Err(StoreError::DeletedMessage));
-    assert_eq!(load(&mut rig, 5), Ok(5));
-    assert_eq!(load(&mut rig, 6), Err(StoreError::Eof));
+    let load = |rig: &mut Rig, number| {
+        rig.store().load(seq(number)).map(|found| found.map(|m| m.sequence().get()))
+    };
+    assert_eq!(load(&mut rig, 0), Ok(Some(2)));
+    assert_eq!(load(&mut rig, 1), Ok(None));
+    assert_eq!(load(&mut rig, 3), Ok(None));
+    assert_eq!(load(&mut rig, 5), Ok(Some(5)));
+    assert_eq!(load(&mut rig, 6), Ok(None));
     let now = rig.time();
     rig.store().stop(now).unwrap();
     assert_eq!(load(&mut rig, 2), Err(StoreError::Closed));
@@ -172,10 +174,10 @@ fn small_cache_serves_every_message() {
     }
     rig.store().sync().unwrap();
     for number in (0..200u64).rev().chain(0..200) {
-        let message = rig.store().load(seq(number + 1)).unwrap();
+        let message = rig.store().load(seq(number + 1)).unwrap().unwrap();
         assert_eq!(message.payload(), format!("payload {number}").as_bytes());
     }
-    let found = rig.store().load_last(&filter("foo.3")).unwrap();
+    let found = rig.store().load_last(&filter("foo.3")).unwrap().unwrap();
     assert_eq!(found.sequence().get(), 200);
 }
 
@@ -289,7 +291,7 @@ fn sequence_from_time_steps_over_deletes() {
     for (index, time) in times.iter().enumerate() {
         for offset in [-1, 0, 1] {
             let at = Timestamp::from_nanos(time + offset);
-            let found = rig.store().sequence_from_time(at).get();
+            let found = rig.store().sequence_from_time(at).expect("readable").get();
             let first_at = index as u64 + 1 + u64::from(offset > 0);
             let expected = live.iter().copied().find(|number| *number >= first_at);
             match expected {
@@ -340,7 +342,7 @@ fn next_and_previous_agree_with_a_scan() {
             let expected = matching.iter().copied().rfind(|number| *number <= start);
             assert_eq!(previous.map(|m| m.sequence().get()), expected, "{which:?} {start}");
         }
-        let last = rig.store().load_last(which).ok().map(|m| m.sequence().get());
+        let last = rig.store().load_last(which).unwrap().map(|m| m.sequence().get());
         let expected = matching.last().copied();
         assert_eq!(last, if which.is_all() { expected.filter(|n| *n == 300) } else { expected });
     }

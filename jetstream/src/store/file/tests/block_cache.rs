@@ -9,7 +9,7 @@ fn last_message_of_a_wildcard_loads_its_block_only() {
     rig.put("foo.22.bar", "hello");
     rig.put_many("foo.11.foo", 300);
     rig.unload();
-    let found = rig.store().load_last(&filter("foo.22.*")).unwrap();
+    let found = rig.store().load_last(&filter("foo.22.*")).unwrap().unwrap();
     assert_eq!(found.sequence(), seq(2));
     let loaded = rig.loaded();
     assert!(loaded.iter().filter(|first| **first != 1).count() <= 1, "{loaded:?}");
@@ -187,7 +187,7 @@ fn walk_over_all_blocks_leaves_no_more_than_the_cache_holds() {
         }
         for number in (1..=10).chain((1..=10).rev()) {
             let found = rig.store().load(seq(number));
-            assert_eq!(found.is_err(), deleted && [2, 9].contains(&number), "{number}");
+            assert_eq!(found.unwrap().is_none(), deleted && [2, 9].contains(&number), "{number}");
             // The block that was read, the one that is written, and the one written before it.
             assert!(rig.loaded().len() <= 3);
         }
@@ -207,7 +207,10 @@ fn last_values_are_found_after_blocks_left_memory() {
             assert_eq!(rig.store().fast_state().num_subjects, 100);
             rig.tick_after(20.0);
             assert!(rig.loaded().is_empty());
-            assert_eq!(rig.store().load_last(&filter("kv.22")).unwrap().sequence(), seq(22));
+            assert_eq!(
+                rig.store().load_last(&filter("kv.22")).unwrap().unwrap().sequence(),
+                seq(22)
+            );
             rig.tick_after(20.0);
             assert!(rig.loaded().is_empty());
             rig.put("kv.X", "Y");
@@ -236,7 +239,7 @@ fn single_records_are_read_without_their_blocks() {
             }
             rig.unload();
             for number in [500, 250, 90, 410, 333, 2, 175, 1] {
-                let message = rig.store().load(seq(number)).unwrap();
+                let message = rig.store().load(seq(number)).unwrap().unwrap();
                 assert_eq!(message.payload(), format!("{number:0>300}").as_bytes());
                 assert_eq!(message.header(), b"NATS/1.0\r\nA: b\r\n\r\n");
                 assert_eq!(message.subject(), b"foo");
@@ -245,7 +248,7 @@ fn single_records_are_read_without_their_blocks() {
                 }
             }
             assert!(rig.remove(251) && rig.remove(91));
-            assert!(rig.store().load(seq(251)).is_err());
+            assert!(rig.store().load(seq(251)).expect("readable").is_none());
             assert_eq!(rig.sequences().len(), 598);
             rig.lose_index();
             assert_eq!(rig.sequences().len(), 598);
@@ -273,7 +276,7 @@ fn readers_in_many_places_need_no_block_as_a_whole() {
             for step in 0..150 {
                 for start in &starts {
                     let number = start + step;
-                    let Ok(message) = rig.store().load(seq(number)) else { continue };
+                    let Some(message) = rig.store().load(seq(number)).unwrap() else { continue };
                     assert_eq!(message.payload(), format!("{number:0>300}").as_bytes());
                 }
                 if !packs {
@@ -349,7 +352,7 @@ fn damage_met_while_reading_a_single_record_is_dealt_with() {
     rig.unload();
     let at = rig.read_file("1.blk").windows(3).position(|bytes| bytes == b"050").unwrap();
     assert!(rig.disk.flip_bit(&rig.file("1.blk"), at, 3));
-    assert!(rig.store().load(seq(130)).is_ok());
+    assert!(rig.store().load(seq(130)).expect("readable").is_some());
     assert_eq!(rig.loaded().len(), 0);
     let error = rig.store().load(seq(50)).unwrap_err();
     assert!(matches!(error, crate::store::error::StoreError::CorruptMessage { .. }), "{error}");

@@ -1,7 +1,6 @@
 //! Space that is given back: compaction, compression, blocks that go.
 
 use super::*;
-use crate::store::error::StoreError;
 use crate::store::file::maintenance::file_is_compressed;
 
 /// Which blocks are compressed in their files.
@@ -83,7 +82,7 @@ fn compact_of_the_head_of_a_large_compressed_block_keeps_the_tail() {
                 }
                 assert_eq!(rig.shape(), (6, 45, 50));
                 for number in 45..=50 {
-                    let message = rig.store().load(seq(number)).unwrap();
+                    let message = rig.store().load(seq(number)).unwrap().unwrap();
                     assert_eq!(message.payload(), payloads[number as usize - 1]);
                 }
             }
@@ -267,8 +266,8 @@ fn empty_block_stays_for_its_tombstones_until_nobody_needs_them() {
                     rig.lose_index();
                 }
                 assert_eq!((rig.shape(), rig.state().deleted), ((1, 1, 3), vec![2, 3]));
-                assert_eq!(rig.store().load(seq(2)), Err(StoreError::DeletedMessage));
-                assert_eq!(rig.store().load(seq(3)), Err(StoreError::MessageNotFound));
+                assert_eq!(rig.store().load(seq(2)), Ok(None));
+                assert_eq!(rig.store().load(seq(3)), Ok(None));
             }
             assert_eq!(rig.put("foo", ""), 4);
             assert!(rig.store().blocks.len() > 1);
@@ -348,8 +347,8 @@ fn erase_keeps_the_tombstones_beside_it() {
                     rig.lose_index();
                 }
                 assert_eq!((rig.shape(), rig.state().deleted), ((2, 1, 4), vec![2, 3]));
-                assert_eq!(rig.store().load(seq(2)), Err(StoreError::DeletedMessage));
-                assert_eq!(rig.store().load(seq(3)), Err(StoreError::DeletedMessage));
+                assert_eq!(rig.store().load(seq(2)), Ok(None));
+                assert_eq!(rig.store().load(seq(3)), Ok(None));
             }
         },
     );
@@ -377,8 +376,8 @@ fn erase_of_the_last_message_of_a_block_keeps_its_tombstones_for_others() {
                     rig.lose_index();
                 }
                 assert_eq!((rig.shape(), rig.state().deleted), ((1, 1, 3), vec![2, 3]));
-                assert_eq!(rig.store().load(seq(2)), Err(StoreError::DeletedMessage));
-                assert_eq!(rig.store().load(seq(3)), Err(StoreError::MessageNotFound));
+                assert_eq!(rig.store().load(seq(2)), Ok(None));
+                assert_eq!(rig.store().load(seq(3)), Ok(None));
             }
         },
     );

@@ -204,10 +204,9 @@ fn subject_is_told_for_a_sequence() {
     rig.put("foo.bar", "x");
     rig.put("baz", "x");
     rig.remove(2);
-    assert_eq!(rig.store().subject_for_sequence(seq(1)).unwrap().as_ref(), b"foo.bar");
+    assert_eq!(rig.store().subject_for_sequence(seq(1)).unwrap().unwrap().as_ref(), b"foo.bar");
     for missing in [0, 2, 3] {
-        let error = rig.store().subject_for_sequence(seq(missing)).unwrap_err();
-        assert_eq!(error, StoreError::MessageNotFound);
+        assert_eq!(rig.store().subject_for_sequence(seq(missing)), Ok(None));
     }
 }
 

@@ -18,7 +18,7 @@ fn failed_write_is_remembered_and_reading_goes_on() {
     assert_eq!(rig.store().remove(seq(1)), Err(error.clone()));
     assert_eq!(rig.store().purge(), Err(error.clone()));
     assert_eq!(rig.store().sync(), Err(error));
-    assert_eq!(rig.store().load(seq(3)).unwrap().payload(), b"payload");
+    assert_eq!(rig.store().load(seq(3)).unwrap().unwrap().payload(), b"payload");
     let warned = rig.effects().into_iter().any(
         |e| matches!(e, StoreEffect::Warn { text } if text.starts_with("Critical write error")),
     );
@@ -115,7 +115,7 @@ fn read_errors_are_passed_on_and_not_remembered() {
     assert!(matches!(rig.store().load(seq(1)), Err(StoreError::Io(_))));
     rig.disk.remove_dir_all(&rig.file("1.blk")).unwrap();
     rig.disk.rename(&moved, &rig.file("1.blk")).unwrap();
-    assert!(rig.store().load(seq(1)).is_ok());
+    assert!(rig.store().load(seq(1)).expect("readable").is_some());
     assert_eq!(rig.put("foo", "x"), 4);
 }
 
@@ -253,7 +253,7 @@ fn directory_without_permission_is_told_as_such() {
     rig.disk.set_read_only(true);
     let refused = (0..10).find_map(|_| rig.try_put("ev.1", "", &"Z".repeat(500)).err());
     assert!(matches!(refused, Some(StoreError::PermissionDenied(_))), "{refused:?}");
-    assert_eq!(rig.store().load(seq(1)).unwrap().payload(), b"first");
+    assert_eq!(rig.store().load(seq(1)).unwrap().unwrap().payload(), b"first");
 }
 
 #[test]

@@ -184,7 +184,7 @@ fn check_live(rig: &mut Rig, model: &Model, context: &str) {
     assert_eq!(found, totals, "{context}");
     for (subject, _) in found {
         let which = SubjectFilter::new(&subject);
-        let last = rig.store().load_last(&which).unwrap().sequence().get();
+        let last = rig.store().load_last(&which).unwrap().unwrap().sequence().get();
         let of = |(number, (s, _)): (&u64, &Message)| (s.as_bytes() == subject).then_some(*number);
         assert_eq!(model.messages.iter().rev().find_map(of), Some(last), "{context}");
         let first = rig.store().filtered_state(StreamSequence::ZERO, &which).unwrap().first.get();

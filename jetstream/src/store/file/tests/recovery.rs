@@ -118,11 +118,10 @@ fn check_damaged(copy: &mut Rig, all: &[(u64, String, String, String)], context:
         let at_end = number == 30 && lost.bytes > 0;
         assert!(listed || at_end, "{context}: {number} is lost silently: {lost:?}");
         if listed {
-            let error = copy.store().load(seq(number)).unwrap_err();
-            assert!(
-                matches!(error, StoreError::CorruptMessage { .. }) || error == StoreError::Eof,
-                "{context}: {error}"
-            );
+            let is_past_end = seq(number) > copy.store().fast_state().last_seq;
+            let found = copy.store().load(seq(number));
+            let is_corrupt = matches!(found, Err(StoreError::CorruptMessage { .. }));
+            assert!(is_corrupt || (is_past_end && found == Ok(None)), "{context}: {found:?}");
         }
     }
     assert_eq!(copy.put("after", "x"), copy_last(&state) + 1, "{context}");

@@ -92,7 +92,7 @@ fn displaced_message_survives_when_the_displacing_one_does_not() {
         rig.close_roughly();
         rig.open();
         assert_eq!(rig.all().len(), 1, "seed {seed}");
-        let last = rig.store().load_last(&filter("key")).unwrap();
+        let last = rig.store().load_last(&filter("key")).unwrap().unwrap();
         assert!(last.payload().starts_with(b"first") || last.payload().starts_with(b"value"));
     }
 }
@@ -209,7 +209,7 @@ fn compact_drops_what_is_below() {
     assert_eq!(rig.store().compact(seq(25)).unwrap(), 1);
     assert_eq!(rig.shape(), (15, 26, 40));
     let first_time = rig.state().first_time;
-    assert_eq!(first_time, rig.store().load(seq(26)).unwrap().timestamp());
+    assert_eq!(first_time, rig.store().load(seq(26)).unwrap().unwrap().timestamp());
     assert_eq!(rig.store().compact(seq(41)).unwrap(), 15);
     assert_eq!(rig.shape(), (0, 41, 40));
     rig.put("foo", "x");

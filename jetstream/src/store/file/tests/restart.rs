@@ -218,9 +218,9 @@ fn skipping_many_needs_the_next_sequence_and_is_counted() {
         assert_eq!(rig.store().fast_state().num_deleted, 10);
         assert_eq!(rig.put("foo", ""), 12);
         for number in 1..=12 {
-            let found = rig.store().load(seq(number)).map(|_| ());
+            let found = rig.store().load(seq(number)).unwrap();
             let skipped = (2..12).contains(&number);
-            assert_eq!(found, if skipped { Err(StoreError::DeletedMessage) } else { Ok(()) });
+            assert_eq!(found.is_none(), skipped);
         }
     }
 }
@@ -391,7 +391,7 @@ fn index_with_a_spoilt_subject_is_not_believed() {
     rig.write_file("index.db", &file);
     rig.open();
     for (subject, payload) in [("foo.bar", "ABC"), ("foo.baz", "XYZ")] {
-        let found = rig.store().load_last(&filter(subject)).unwrap();
+        let found = rig.store().load_last(&filter(subject)).unwrap().unwrap();
         assert_eq!(found.payload(), payload.as_bytes());
     }
 }
@@ -435,7 +435,7 @@ fn records_out_of_order_and_doubled_ones_are_passed_over() {
             assert_eq!(rig.sequences(), live, "{numbers:?}");
             assert_eq!(rig.state().deleted, deleted, "{numbers:?}");
             for number in deleted {
-                assert_eq!(rig.store().load(seq(*number)), Err(StoreError::DeletedMessage));
+                assert_eq!(rig.store().load(seq(*number)), Ok(None));
             }
         }
     }
@@ -510,9 +510,9 @@ fn encrypted_stream_emptied_by_age_goes_on() {
             }
             rig.unload();
             let last = seq(10 * round + 10);
-            assert_eq!(rig.store().load(last).unwrap().payload(), b"Hello World");
+            assert_eq!(rig.store().load(last).unwrap().unwrap().payload(), b"Hello World");
             rig.reopen();
-            assert_eq!(rig.store().load(last).unwrap().payload(), b"Hello World");
+            assert_eq!(rig.store().load(last).unwrap().unwrap().payload(), b"Hello World");
             rig.tick_after(1.5);
             rig.lose_index();
             assert_eq!(rig.shape(), (0, 10 * round + 11, 10 * round + 10));
