@@ -32,6 +32,7 @@ pub(crate) use std::collections::{BTreeMap, VecDeque};
 pub(crate) use std::time::Duration;
 pub(crate) use sublist::subject::match_literal;
 
+pub(crate) mod disk_errors;
 pub(crate) mod disk_jobs;
 pub(crate) mod durable_changes;
 pub(crate) mod group_commit;

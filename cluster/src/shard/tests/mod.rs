@@ -5,6 +5,7 @@ mod consumer_state;
 mod consumers;
 mod deliveries;
 mod digests;
+mod disk_errors;
 mod disk_jobs;
 mod entries;
 mod extensions;

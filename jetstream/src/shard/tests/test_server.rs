@@ -233,7 +233,16 @@ impl TestServer {
     }
 
     pub(crate) fn with(settings: Settings, accounts: &[(&str, Option<Tiers>)]) -> TestServer {
-        let disk = Arc::new(SimDisk::new(1));
+        TestServer::on(SimDisk::new(1), settings, accounts)
+    }
+
+    /// Starts with what is stored on `disk`.
+    pub(crate) fn on(
+        disk: SimDisk,
+        settings: Settings,
+        accounts: &[(&str, Option<Tiers>)],
+    ) -> TestServer {
+        let disk = Arc::new(disk);
         let accounts =
             accounts.iter().map(|(name, tiers)| ((*name).to_owned(), tiers.clone())).collect();
         let now = Timestamp::from_seconds(1_700_000_000);

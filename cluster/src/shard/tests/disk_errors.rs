@@ -1,0 +1,134 @@
+//! A server of a cluster that cannot read a file, or finds it damaged, deletes nothing and gives no
+//! wrong reply. A sample of its calls fails by default, and all with `OUTAGE_STRIDE=1`.
+
+use super::repair::{at_rest, damage};
+use super::script::{error_code, numbers};
+use super::test_cluster::TestCluster;
+use jetstream::disk::SimDisk;
+use serde_json::json;
+use std::path::Path;
+
+const DIR: &str = "/js/A/streams/S";
+
+/// An interest stream with five messages, of which two are consumed, and one of its servers, which
+/// is stopped.
+fn prepared(replicas: usize) -> (TestCluster, usize) {
+    let mut cluster =
+        TestCluster::with_stream(json!({ "num_replicas": replicas, "retention": "interest" }));
+    cluster.add_consumer(json!({}));
+    cluster.fill(0..5);
+    assert_eq!(cluster.consume("c", 2), numbers(0..2));
+    let server = cluster.leading("S");
+    cluster.stop(server);
+    (cluster, server)
+}
+
+/// Checks that all servers become healthy, and that nothing is missing or was set aside.
+fn check_healed(cluster: &mut TestCluster, server: usize, context: &str) {
+    cluster.converge();
+    assert_eq!(cluster.content("S"), numbers(2..5), "{context}\n{}", cluster.log());
+    assert_eq!(cluster.consume("c", 5), numbers(2..5), "{context}");
+    assert!(!cluster.disk(server).exists(Path::new("/js/.orphans")), "{context}");
+}
+
+fn has_block(disk: &SimDisk) -> bool {
+    disk.exists(&Path::new(DIR).join("msgs/1.blk"))
+}
+
+#[test]
+fn an_unreadable_directory_stays_and_its_stream_runs_once_it_can_be_read() {
+    for replicas in [1, 3] {
+        for below in ["", "msgs", "meta.inf", "obs", "obs/c"] {
+            let context = format!("R{replicas}, {below:?}");
+            let (mut cluster, server) = prepared(replicas);
+            cluster.disk(server).deny(Path::new(DIR).join(below));
+            cluster.start(server);
+            cluster.seconds(8);
+            let problem = cluster.health_problem(server).unwrap_or_default();
+            assert!(problem.contains(DIR), "{context}: {problem}");
+            assert!(has_block(cluster.disk(server)), "{context}");
+
+            cluster.disk(server).end_outage();
+            check_healed(&mut cluster, server, &context);
+        }
+    }
+}
+
+fn fail_each_call(replicas: usize) {
+    let stride = std::env::var("OUTAGE_STRIDE").map_or(41, |it| it.parse().expect("a number"));
+    // An odd stride alternates between failing once and lastingly.
+    for case in (0..).step_by(stride) {
+        let (call, lasts) = (case / 2, case % 2 == 1);
+        let (mut cluster, server) = prepared(replicas);
+        cluster.disk(server).plan_outage(call, lasts);
+        cluster.start(server);
+        cluster.seconds(8);
+        let Some(path) = cluster.disk(server).end_outage() else {
+            return assert!(call > 50);
+        };
+
+        let context = format!("call {call} for {path:?}, lasting: {lasts}");
+        println!("{context}");
+        assert!(has_block(cluster.disk(server)), "{context}");
+        cluster.kill(server, false);
+        cluster.start(server);
+        check_healed(&mut cluster, server, &context);
+        assert!(!cluster.log().contains("may lack confirmed entries"), "{context}");
+    }
+}
+
+#[test]
+fn each_call_fails_on_the_only_server_of_a_stream() {
+    fail_each_call(1);
+}
+
+#[test]
+fn each_call_fails_on_a_replica() {
+    fail_each_call(3);
+}
+
+#[test]
+fn a_replica_recovers_from_damage_in_any_file() {
+    let (cluster, server) = prepared(3);
+    for path in cluster.disk(server).file_paths() {
+        let (mut cluster, server) = prepared(3);
+        println!("{path:?}");
+        assert!(cluster.disk(server).exists(&path));
+        cluster.disk(server).flip_bit(&path, 0, 0);
+        cluster.start(server);
+        check_healed(&mut cluster, server, &path.to_string_lossy());
+    }
+}
+
+#[test]
+fn an_unreplicated_stream_with_damaged_metadata_can_be_deleted_and_created_again() {
+    let (mut cluster, server) = prepared(1);
+    cluster.disk(server).flip_bit(&Path::new(DIR).join("meta.inf"), 0, 0);
+    cluster.start(server);
+    cluster.seconds(8);
+    assert!(cluster.health_problem(server).is_some() && has_block(cluster.disk(server)));
+
+    cluster.ask(server, "$JS.API.STREAM.DELETE.S", "");
+    cluster.add_stream(json!({}));
+    cluster.fill(0..1);
+    cluster.converge();
+    assert_eq!(cluster.content("S"), ["0"]);
+}
+
+#[test]
+fn a_leader_does_not_take_a_damaged_message_for_absent() {
+    let get = "$JS.API.STREAM.MSG.GET.S";
+    let create = ("s.7", "Nats-Expected-Last-Subject-Sequence: 0", "again");
+    for request in [(get, "", r#"{"last_by_subj":"s.7"}"#), (get, "", r#"{"seq":8}"#), create] {
+        let mut cluster = at_rest(json!({ "metadata": { "read_consistency": "strong" } }));
+        let leader = cluster.leading("S");
+        damage(&cluster, leader, 7);
+        let replies = cluster.send_all(&[request; 3]);
+        assert!(!replies.is_empty());
+        for reply in replies {
+            let is_right = reply["message"]["seq"] == 8 || error_code(&reply) == 10071;
+            assert!(is_right || reply["error"]["code"].as_u64() >= Some(500), "{reply}");
+        }
+        assert_eq!(cluster.content("S").len(), 20);
+    }
+}

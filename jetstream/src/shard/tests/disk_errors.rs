@@ -1,0 +1,349 @@
+//! An error is never taken for "absent". Each call that a start and a workload make to the disk
+//! fails in turn, once and lastingly, and each file is damaged in turn. No reply is wrong, other
+//! streams go on, and after healing nothing that was acknowledged is missing.
+//!
+//! A sample of the calls is tried by default, and all with `OUTAGE_STRIDE=1`.
+
+use super::test_server::{Message, TestServer};
+use super::*;
+use crate::store::file::encryption::Cipher;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::path::Path;
+
+const STREAMS: &str = "/js/$G/streams";
+const EXPECTED: &str = "Nats-Expected-Last-Subject-Sequence";
+
+fn start(disk: SimDisk, is_encrypted: bool) -> TestServer {
+    let keys = Keys { current: "secret".into(), previous: String::new(), cipher: Cipher::ChaCha };
+    let settings = Settings { keys: is_encrypted.then_some(keys), ..settings() };
+    TestServer::on(disk, settings, &[("$G", tiers(AccountLimits::UNLIMITED))])
+}
+
+fn durable(name: &str, filter: &str) -> Value {
+    json!({"durable_name": name, "ack_policy": "explicit", "filter_subject": filter})
+}
+
+/// The disk of a server that was stopped or killed. It has keys in `K`, a counter in `N`, an
+/// interest stream `I`, a schedule in `T`, and a work queue `Q` that sources `K`.
+fn prepared(is_encrypted: bool, is_killed: bool) -> SimDisk {
+    let mut server = start(SimDisk::new(1), is_encrypted);
+    server.stream(json!({"name": "K", "subjects": ["k.*"], "allow_direct": true}));
+    server.publish_with("k.a", &[("Nats-Msg-Id", "first")], "a");
+    server.publish("k.b", "b");
+
+    server.stream(json!({"name": "N", "allow_msg_counter": true}));
+    server.publish_with("N", &[("Nats-Incr", "+1000")], "");
+
+    server.stream(json!({"name": "I", "subjects": ["i.*"], "retention": "interest"}));
+    server.consumer("I", durable("slow", "i.*"));
+    server.consumer("I", durable("fast", "i.a"));
+    server.publish_many("i.a", 2);
+
+    server.stream(json!({"name": "T", "subjects": ["t.*"], "allow_msg_schedules": true}));
+    let schedule =
+        [("Nats-Schedule", "@at 2023-11-14T22:13:50Z"), ("Nats-Schedule-Target", "t.fired")];
+    assert_eq!(server.publish_with("t.plan", &schedule, "due")["seq"], 1);
+
+    let sources = json!([{"name": "K", "filter_subject": "k.b"}]);
+    server.stream(json!({"name": "Q", "retention": "workqueue", "sources": sources}));
+    server.consumer("Q", durable("worker", ""));
+    server.seconds(1);
+    let job = server.pull_one("Q", "worker");
+    server.request(&job.reply, "+ACK");
+
+    let mut disk = server.disk().fork(2);
+    if !is_killed {
+        server.down_while(|stopped| disk = stopped.fork(2));
+    }
+    disk
+}
+
+/// A client that accepts a failure or the right reply, and remembers what was acknowledged.
+struct Client {
+    server: TestServer,
+    /// The streams for which a request has failed.
+    failed: BTreeSet<&'static str>,
+    /// The replies that were wrong, with their streams.
+    wrong: Vec<(&'static str, String)>,
+    /// The increments of the counter that were acknowledged, and those that were sent.
+    increments: (u64, u64),
+    /// The messages of `I` that were acknowledged, and that its consumer `slow` needs.
+    unconsumed: Vec<u64>,
+}
+
+impl Client {
+    fn new(server: TestServer) -> Client {
+        Client {
+            server,
+            failed: BTreeSet::new(),
+            wrong: Vec::new(),
+            increments: (0, 0),
+            unconsumed: vec![1, 2],
+        }
+    }
+
+    /// Sends a request, and returns its reply unless that is a failure of the server.
+    fn ask(
+        &mut self,
+        stream: &'static str,
+        subject: &str,
+        fields: &[(&str, &str)],
+        body: &str,
+    ) -> Option<Message> {
+        let is_failure = |reply: &Message| {
+            let body: Value = serde_json::from_str(&reply.body).unwrap_or_default();
+            reply.status().starts_with('5') || body["error"]["code"].as_u64() >= Some(500)
+        };
+        let reply = self.server.replies_in("$G", subject, fields, body).pop();
+        let reply = reply.filter(|reply| !is_failure(reply));
+        if reply.is_none() {
+            self.failed.insert(stream);
+        }
+        reply
+    }
+
+    /// Sends a request whose reply must be a failure, or contain `right`.
+    fn expect(
+        &mut self,
+        stream: &'static str,
+        subject: &str,
+        fields: &[(&str, &str)],
+        body: &str,
+        right: &str,
+    ) {
+        if let Some(reply) = self.ask(stream, subject, fields, body)
+            && !reply.body.contains(right)
+        {
+            self.wrong.push((stream, format!("{subject} {fields:?} {body}: {reply:?}")));
+        }
+    }
+
+    /// Lets the caches expire, so that the next request reads the disk.
+    fn idle(&mut self) {
+        self.server.seconds(11);
+    }
+
+    fn work(&mut self) {
+        self.expect("K", "k.c", &[("Nats-Msg-Id", "first")], "", r#""duplicate":"#);
+        self.idle();
+        self.expect("K", "k.a", &[(EXPECTED, "0")], "again", "wrong last sequence: 1");
+        self.increment();
+        self.publish_and_consume();
+        for get in [
+            r#"{"last_by_subj":"k.a"}"#,
+            r#"{"seq":1}"#,
+            r#"{"start_time":"2020-01-01T00:00:00Z"}"#,
+        ] {
+            self.idle();
+            self.expect("K", "$JS.API.STREAM.MSG.GET.K", &[], get, r#""data":"YQ==""#);
+            self.expect("K", "$JS.API.DIRECT.GET.K", &[], get, "a");
+        }
+        let fired = "$JS.API.STREAM.MSG.GET.T";
+        if self.ask("T", fired, &[], r#"{"seq":1}"#).is_some()
+            && self.server.engine.check_health("$G", "T", "").is_ok()
+        {
+            self.expect("T", fired, &[], r#"{"last_by_subj":"t.fired"}"#, r#""seq":2"#);
+        }
+        self.expect("Q", "$JS.API.STREAM.INFO.Q", &[], "", r#""last_seq":1,"#);
+    }
+
+    fn increment(&mut self) {
+        self.increments.1 += 1;
+        let Some(ack) = self.ask("N", "N", &[("Nats-Incr", "+1")], "") else { return };
+        self.increments.0 += 1;
+        let mut possible = self.increments.0..=self.increments.1;
+        if !possible.any(|sum| ack.body.contains(&format!(r#""val":"{}""#, 1000 + sum))) {
+            self.wrong.push(("N", ack.body));
+        }
+    }
+
+    fn publish_and_consume(&mut self) {
+        if let Some(ack) = self.ask("I", "i.b", &[], "") {
+            let ack: Value = serde_json::from_str(&ack.body).expect("JSON");
+            self.unconsumed.push(ack["seq"].as_u64().expect("a sequence"));
+        }
+        self.expect("I", "$JS.API.CONSUMER.INFO.I.slow", &[], "", r#""name":"slow""#);
+        if let Some(message) = self.ask("I", "$JS.API.CONSUMER.MSG.NEXT.I.fast", &[], "") {
+            self.server.ack(&message);
+        }
+    }
+
+    /// Checks a server whose disk works again.
+    fn check_healed(&mut self) {
+        self.failed.clear();
+        self.work();
+        let got = self.server.pull("I", "slow", json!({"batch": 10}));
+        let got: Vec<u64> = got.iter().map(Message::stream_sequence).collect();
+        if !self.unconsumed.iter().all(|sequence| got.contains(sequence)) {
+            self.wrong.push(("I", format!("{got:?} of {:?} are left", self.unconsumed)));
+        }
+        self.wrong.extend(self.failed.iter().map(|stream| (*stream, "it still fails".to_owned())));
+        if let Err(problems) = self.server.engine.check_health("", "", "") {
+            self.wrong.push(("", format!("{problems:?}")));
+        }
+    }
+
+    /// Checks that only the streams have failed that need `path`.
+    fn check_others(&mut self, path: &Path) {
+        for stream in &self.failed {
+            let dir = Path::new(STREAMS).join(stream);
+            if !path.starts_with(&dir) && !dir.starts_with(path) {
+                self.wrong.push((stream, "it fails with another stream".to_owned()));
+            }
+        }
+    }
+}
+
+fn fail_each_call(is_encrypted: bool, is_killed: bool) {
+    let stride = std::env::var("OUTAGE_STRIDE").map_or(13, |it| it.parse().expect("a number"));
+    let stored = prepared(is_encrypted, is_killed);
+    let mut wrong = Vec::new();
+    // An odd stride alternates between failing once and lastingly.
+    for case in (0..).step_by(stride) {
+        let (call, lasts) = (case / 2, case % 2 == 1);
+        let disk = stored.fork(call);
+        disk.plan_outage(call, lasts);
+        let mut client = Client::new(start(disk.clone(), is_encrypted));
+        client.work();
+        let Some(path) = disk.end_outage() else {
+            assert!(call > 100 && client.failed.is_empty(), "{call}: {:?}", client.failed);
+            break;
+        };
+        client.check_others(&path);
+
+        if is_killed {
+            client.server.crash()
+        } else {
+            client.server.restart()
+        }
+        client.check_healed();
+        if let Some(first) = client.wrong.first() {
+            wrong.push(format!("call {call} for {path:?}, lasting: {lasts}: {first:?}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn each_call_fails_after_a_stop() {
+    fail_each_call(false, false);
+}
+
+#[test]
+fn each_call_fails_after_a_kill() {
+    fail_each_call(false, true);
+}
+
+#[test]
+fn each_call_fails_with_encryption() {
+    fail_each_call(true, true);
+}
+
+#[test]
+fn each_file_and_directory_is_unreadable_during_one_run() {
+    let stored = prepared(false, false);
+    let files = stored.file_paths();
+    for path in files.iter().flat_map(|file| file.ancestors()).collect::<BTreeSet<_>>() {
+        let disk = stored.fork(1);
+        disk.deny(path);
+        let mut client = Client::new(start(disk.clone(), false));
+        client.work();
+        client.check_others(path);
+        if !client.failed.is_empty() && path.extension().is_none_or(|it| it != "blk") {
+            assert!(client.server.engine.check_health("", "", "").is_err(), "{path:?}");
+        }
+
+        disk.end_outage();
+        client.server.restart();
+        client.check_healed();
+        assert_eq!(client.wrong, [], "{path:?}");
+    }
+}
+
+/// Only the damaged file's own content may be lost: once the bit is back, everything else is there.
+#[test]
+fn each_file_is_damaged_during_one_run() {
+    let stored = prepared(false, false);
+    for path in stored.file_paths() {
+        let disk = stored.fork(1);
+        disk.flip_bit(&path, 0, 0);
+        let damaged = disk.read(&path).ok();
+        let mut client = Client::new(start(disk.clone(), false));
+        client.work();
+        client.check_others(&path);
+
+        // A stream without metadata is not found, and the messages of a block have no other copy.
+        let is_hit = |stream: &str| path.starts_with(Path::new(STREAMS).join(stream));
+        let is_block = path.extension().is_some_and(|it| it == "blk");
+        if is_block
+            || path.parent().and_then(Path::parent) == Some(STREAMS.as_ref())
+                && !path.ends_with("sources.db")
+        {
+            client.wrong.retain(|(stream, _)| !is_hit(stream));
+        }
+        if !is_block {
+            client.server.down_while(|disk| {
+                if disk.read(&path).ok() == damaged {
+                    disk.flip_bit(&path, 0, 0);
+                }
+            });
+            client.check_healed();
+        }
+        assert_eq!(client.wrong, [], "{path:?}");
+    }
+}
+
+#[test]
+fn a_block_that_is_unreadable_for_a_moment_fails_requests_and_delays_deliveries() {
+    let mut client = Client::new(start(prepared(false, false), false));
+    let config = json!({"durable_name": "watch", "deliver_subject": "d", "deliver_policy": "last_per_subject", "filter_subject": "k.*"});
+    client.server.consumer("K", config);
+    client.idle();
+    client.idle();
+    client.server.disk().deny(format!("{STREAMS}/K/msgs/1.blk"));
+    let inbox = client.server.subscribe("d");
+    client.work();
+    assert_eq!((client.server.waiting(inbox), &client.failed), (0, &["K"].into()));
+
+    client.server.disk().end_outage();
+    client.check_healed();
+    assert_eq!(client.wrong, []);
+    let got: Vec<String> = client.server.take(inbox).into_iter().map(|it| it.body).collect();
+    assert_eq!(got, ["a", "b"]);
+}
+
+#[test]
+fn an_interest_stream_keeps_everything_until_its_offline_consumer_is_deleted() {
+    let disk = prepared(false, false);
+    disk.deny(format!("{STREAMS}/I/obs/slow/o.dat"));
+    let mut server = start(disk, false);
+    server.disk().end_outage();
+    let inbox = server.subscribe("reply");
+    let subject = "$JS.API.CONSUMER.CREATE.I.slow".to_owned();
+    let body = json!({"stream_name": "I", "config": durable("slow", "i.*")}).to_string();
+    server
+        .send_in("$G", Message { subject, reply: "reply".to_owned(), header: String::new(), body });
+    // Replies about offline assets are delayed.
+    server.seconds(1);
+    let refusal = server.next(inbox).body;
+    assert!(refusal.contains("offline") && refusal.contains("o.dat"), "{refusal}");
+    assert!(server.api("CONSUMER.LIST.I", "")["offline"]["slow"].is_string());
+    server.delete_consumer("I", "fast");
+    assert_eq!(server.messages("I"), 2);
+
+    server.delete_consumer("I", "slow");
+    assert_eq!(server.messages("I"), 0);
+    assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+}
+
+#[test]
+fn a_damaged_consumer_of_an_interest_stream_gets_its_messages_when_it_is_created_again() {
+    let disk = prepared(false, false);
+    assert!(disk.flip_bit(&Path::new(STREAMS).join("I/obs/slow/meta.inf"), 0, 0));
+    let mut server = start(disk, false);
+    server.delete_consumer("I", "fast");
+    server.consumer("I", durable("slow", "i.*"));
+    assert_eq!(server.pull("I", "slow", json!({"batch": 10})).len(), 2);
+    assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+}
