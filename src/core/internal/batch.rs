@@ -121,7 +121,13 @@ impl<'a> Received<'a> {
     /// The requestor's details as JSON, if the message came through a service import on this
     /// server.
     pub fn request_info(&self) -> Option<&'a [u8]> {
-        if self.identified { headers::get(self.header, REQUEST_INFO) } else { None }
+        if self.identified { self.claimed_request_info() } else { None }
+    }
+
+    /// The requestor's details as JSON, whoever has written them. Only the system account's can be
+    /// trusted.
+    pub fn claimed_request_info(&self) -> Option<&'a [u8]> {
+        headers::get(self.header, REQUEST_INFO)
     }
 }
 

@@ -7,43 +7,65 @@
 //! A *round* is what was there when it began. Batches that arrive during it are served too, but do
 //! not prolong it.
 //!
-//! Invariants: the messages of an account keep their order. A batch without a lane, which is for
-//! several accounts or for the system account, overtakes nothing and is not overtaken: in a
-//! cluster, the system account brings requests about the streams of other accounts.
+//! In a cluster, the system account carries the requests of other accounts, from other servers and
+//! from the meta shard. Each counts as a message of the account that it is for.
+//!
+//! Invariants: the messages of an account keep their order. A message of the system account itself
+//! overtakes nothing and is not overtaken, because it may be about any account.
 
 use crate::core::internal::{Batch, Inbox, Received};
+use crate::core::server::ServerCore;
 use ahash::RandomState;
+use serde::Deserialize;
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The cost, in bytes stored, after which the clock is read again and the next account follows:
 /// some 20 small messages.
 pub(super) const COST_BETWEEN_CHECKS: usize = 8 << 10;
 
-/// The id of the account whose batches a lane holds. `None` keeps the order with all others.
+/// The id of the account whose messages a lane holds. `None` keeps the order with all others.
 type LaneKey = Option<u32>;
 
-#[derive(Default)]
-struct Lane {
-    /// Each with its number in the order of arrival.
-    batches: VecDeque<(u64, Box<Batch>)>,
-    /// Messages of the first batch that were dispatched.
-    done: usize,
+/// Consecutive messages of a batch that are for one lane, and not dispatched yet.
+struct Run {
+    lane: LaneKey,
+    /// The number of the batch, in the order of arrival.
+    batch: u64,
+    messages: Range<usize>,
+}
+
+/// The accounts in `Nats-Request-Info`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RequestAccounts {
+    acc: String,
+    /// The account whose API the client's account imports, if any.
+    svc: String,
+}
+
+/// The id of the account that a relayed request is for, if this server has loaded it.
+fn owner_of(request_info: &[u8], server: &ServerCore) -> Option<u32> {
+    let RequestAccounts { acc, svc } = serde_json::from_slice(request_info).ok()?;
+    Some(server.account(if svc.is_empty() { &acc } else { &svc })?.id)
 }
 
 /// The batches that were taken from one inbox.
 pub(super) struct Backlog {
     inbox: Arc<Inbox>,
-    /// Whether accounts take turns.
-    is_fair: bool,
-    /// The id of the system account.
-    system: Option<u32>,
-    /// Batches that must not be served yet, in the order of arrival.
-    arrived: VecDeque<Box<Batch>>,
-    /// The number of batches that have left `arrived`.
-    admitted: u64,
+    /// The server whose accounts take turns, if they do.
+    server: Option<Arc<ServerCore>>,
+    /// Empty between calls; kept for its capacity.
+    taken: VecDeque<Box<Batch>>,
+    /// The unfinished batches by number, each with the number of its unfinished runs.
+    batches: HashMap<u64, (Box<Batch>, usize), RandomState>,
+    next_batch: u64,
+    /// Runs that must not be served yet, in the order of arrival.
+    arrived: VecDeque<Run>,
     /// None is empty.
-    lanes: HashMap<LaneKey, Lane, RandomState>,
+    lanes: HashMap<LaneKey, VecDeque<Run>, RandomState>,
     /// The lanes in the order of their turns.
     turns: VecDeque<LaneKey>,
     /// The number of the first batch after the round, and how many of the round are unfinished.
@@ -56,10 +78,11 @@ impl Backlog {
     pub fn new(inbox: Arc<Inbox>) -> Backlog {
         Backlog {
             inbox,
-            is_fair: false,
-            system: None,
+            server: None,
+            taken: VecDeque::new(),
+            batches: HashMap::default(),
+            next_batch: 0,
             arrived: VecDeque::new(),
-            admitted: 0,
             lanes: HashMap::default(),
             turns: VecDeque::new(),
             round_end: 0,
@@ -67,13 +90,13 @@ impl Backlog {
         }
     }
 
-    /// A backlog whose accounts take turns, except the one with the id `system`.
-    pub fn fair(inbox: Arc<Inbox>, system: Option<u32>) -> Backlog {
-        Backlog { is_fair: true, system, ..Backlog::new(inbox) }
+    /// A backlog in which the accounts of `server` take turns.
+    pub fn fair(inbox: Arc<Inbox>, server: Arc<ServerCore>) -> Backlog {
+        Backlog { server: Some(server), ..Backlog::new(inbox) }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.arrived.is_empty() && self.lanes.is_empty()
+        self.batches.is_empty()
     }
 
     /// Whether everything that was there when the last round began is dispatched.
@@ -83,29 +106,63 @@ impl Backlog {
 
     /// Takes everything that the inbox has, and begins a round if the last one is over.
     pub fn refill(&mut self) {
-        self.inbox.take(&mut self.arrived);
+        self.inbox.take(&mut self.taken);
+        while let Some(batch) = self.taken.pop_front() {
+            let before = self.arrived.len();
+            self.add_runs(self.next_batch, &batch);
+            self.batches.insert(self.next_batch, (batch, self.arrived.len() - before));
+            self.next_batch += 1;
+        }
+
         if self.is_round_over() {
-            let in_lanes: usize = self.lanes.values().map(|lane| lane.batches.len()).sum();
-            self.left_in_round = in_lanes + self.arrived.len();
-            self.round_end = self.admitted + self.arrived.len() as u64;
+            self.left_in_round = self.batches.len();
+            self.round_end = self.next_batch;
         }
         self.admit();
     }
 
-    /// Moves batches into their lanes, up to one that must wait for all before it.
+    /// Splits a batch into runs, at least one.
+    fn add_runs(&mut self, number: u64, batch: &Batch) {
+        let mut rest = Run { lane: None, batch: number, messages: 0..batch.len() };
+        let Some(server) = &self.server else { return self.arrived.push_back(rest) };
+        let system = server.system_account().map(|account| account.id);
+        if batch.account().is_some() && batch.account() != system {
+            return self.arrived.push_back(Run { lane: batch.account(), ..rest });
+        }
+
+        // A flood repeats one client's details, which are then parsed once.
+        let (mut last_info, mut last_owner) = (None, None);
+        for (at, message) in batch.iter().enumerate() {
+            let mut lane = message.account().map(|account| account.id);
+            if lane == system {
+                let info = message.claimed_request_info();
+                if info != last_info {
+                    last_info = info;
+                    last_owner = info.and_then(|info| owner_of(info, server));
+                }
+                lane = last_owner.filter(|owner| Some(*owner) != system);
+            }
+            if at > 0 && lane != rest.lane {
+                self.arrived.push_back(Run { messages: rest.messages.start..at, ..rest });
+                rest.messages.start = at;
+            }
+            rest.lane = lane;
+        }
+        self.arrived.push_back(rest);
+    }
+
+    /// Moves runs into their lanes, up to one that must wait for all before it.
     fn admit(&mut self) {
-        while let Some(next) = self.arrived.front() {
-            let key = next.account().filter(|id| self.is_fair && self.system != Some(*id));
+        while let Some(key) = self.arrived.front().map(|next| next.lane) {
             // The lane without an account never runs beside another one.
             if self.turns.front().is_some_and(|other| other.is_none() != key.is_none()) {
                 return;
             }
             let lane = self.lanes.entry(key).or_default();
-            if lane.batches.is_empty() {
+            if lane.is_empty() {
                 self.turns.push_back(key);
             }
-            lane.batches.extend(self.arrived.pop_front().map(|batch| (self.admitted, batch)));
-            self.admitted += 1;
+            lane.extend(self.arrived.pop_front());
         }
     }
 
@@ -121,7 +178,8 @@ impl Backlog {
         while !self.is_round_over()
             && let Some(key) = self.turns.front().copied()
             && let Some(lane) = self.lanes.get_mut(&key)
-            && let Some((number, batch)) = lane.batches.front()
+            && let Some(run) = lane.front_mut()
+            && let Entry::Occupied(mut entry) = self.batches.entry(run.batch)
         {
             if cost >= COST_BETWEEN_CHECKS {
                 if is_over() {
@@ -129,24 +187,23 @@ impl Backlog {
                 }
                 cost = 0;
             }
-            let mut messages = batch.iter_from(lane.done);
-            while cost < COST_BETWEEN_CHECKS {
-                let Some(message) = messages.next() else {
-                    lane.done = batch.len();
-                    break;
-                };
-                lane.done += 1;
-                cost += dispatch(message);
+
+            let (batch, runs) = entry.get_mut();
+            let mut messages = batch.iter_from(run.messages.start);
+            while cost < COST_BETWEEN_CHECKS && run.messages.next().is_some() {
+                cost += messages.next().map_or(0, &mut dispatch);
             }
             drop(messages);
-            if lane.done >= batch.len() {
-                self.left_in_round -= usize::from(*number < self.round_end);
-                lane.done = 0;
-                if let Some((_, batch)) = lane.batches.pop_front() {
-                    self.inbox.settle(batch);
+
+            if run.messages.is_empty() {
+                *runs -= 1;
+                if *runs == 0 {
+                    self.left_in_round -= usize::from(run.batch < self.round_end);
+                    self.inbox.settle(entry.remove().0);
                 }
+                lane.pop_front();
             }
-            if lane.batches.is_empty() {
+            if lane.is_empty() {
                 self.lanes.remove(&key);
                 self.turns.pop_front();
                 self.admit();
@@ -165,7 +222,6 @@ mod tests {
     use crate::base::logging::Logger;
     use crate::core::delivery::Kind;
     use crate::core::internal::{Client, INBOX_HOLD_BYTES, Outgoing, Publisher};
-    use crate::core::server::ServerCore;
     use eventloop::BatchSink;
 
     /// The accounts `a`, `b` and the system account `s`, which all subscribe with one inbox.
@@ -193,16 +249,24 @@ mod tests {
                 (name, from)
             };
             let senders: HashMap<_, _> = ['a', 'b', 's'].map(sender).into();
-            let backlog = Backlog::fair(inbox.clone(), Some(senders[&'s'].account().id));
+            let backlog = Backlog::fair(inbox.clone(), server.clone());
             Rig { senders, publisher: Publisher::new(server), inbox, backlog }
         }
 
-        /// Hands over batches. The first letter of a subject is its account.
+        /// Hands over batches. The first letter of a subject is its account. After a colon, it
+        /// names the account that it claims to be a request of.
         fn send(&mut self, batches: &[&str]) {
             for batch in batches {
                 for subject in batch.split(' ') {
                     let from = &self.senders[&subject.chars().next().expect("a letter")];
-                    let message = Outgoing { subject: subject.as_bytes(), ..Outgoing::default() };
+                    let header = subject.split_once(':').map_or(String::new(), |(_, account)| {
+                        format!("NATS/1.0\r\nNats-Request-Info: {{\"acc\":\"{account}\"}}\r\n\r\n")
+                    });
+                    let message = Outgoing {
+                        subject: subject.as_bytes(),
+                        header: header.as_bytes(),
+                        ..Outgoing::default()
+                    };
                     assert!(self.publisher.publish(from, &message));
                 }
                 self.publisher.hand_over();
@@ -246,9 +310,18 @@ mod tests {
         assert_eq!(rig.passes(), ["a4 a5", "b2 b3", "a6 a7", "a8"]);
     }
 
+    /// One account's 2,000 gets of a large message held the publishes of all others for seconds.
     #[test]
-    fn batches_of_several_accounts_or_the_system_account_keep_their_place() {
-        for middle in ["b1 a5", "s1 s2"] {
+    fn relayed_requests_and_mixed_batches_wait_in_the_lanes_of_their_accounts() {
+        let mut rig = Rig::new();
+        rig.send(&["a1", "s2:a s3:a s1:b s4:a", "a5:b b2 a6"]);
+        assert_eq!(rig.passes(), ["a1 s2:a", "s1:b b2", "s3:a s4:a", "a5:b a6"]);
+        assert!(rig.backlog.is_empty() && rig.inbox.pending_bytes() == 0);
+    }
+
+    #[test]
+    fn other_messages_of_the_system_account_keep_their_place() {
+        for middle in ["s1:s s2:unknown", "s1 s2"] {
             let mut rig = Rig::new();
             rig.send(&["a1 a2 a3 a4", middle, "b2"]);
             assert_eq!(rig.passes(), ["a1 a2", "a3 a4", middle, "b2"]);

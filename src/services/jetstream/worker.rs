@@ -243,7 +243,7 @@ pub(super) fn start(
             publisher: Publisher::new(server.core().clone()),
             handle: handle.clone(),
             priority: Backlog::new(inbox.priority().clone()),
-            backlog: Backlog::fair(inbox.clone(), system.as_ref().map(|found| found.account().id)),
+            backlog: Backlog::fair(inbox.clone(), server.core().clone()),
             questions: Vec::new(),
             is_deferring: false,
             slow: Vec::new(),
