@@ -1,8 +1,9 @@
 //! What a stream promises: when it syncs (docs/durability.md), and whether reads may be stale
 //! (docs/consistency.md).
 //!
-//! The server has a default for each, and a stream's metadata overrides it. A request with an
-//! invalid value is refused. An invalid value that a Go server stored counts as not set.
+//! The server has a default for each, and a stream's metadata overrides it, unless that would sync
+//! less often than the operator has chosen. A request with an invalid value is refused. An invalid
+//! value that a Go server stored counts as not set.
 
 use crate::config::StreamConfig;
 use parser::compat::duration::{self, GoDuration};
@@ -15,8 +16,8 @@ pub const SYNC_INTERVAL: &str = "sync_interval";
 /// Metadata key: `strong` or `eventual`.
 pub const READ_CONSISTENCY: &str = "read_consistency";
 
-/// When a publish is acknowledged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// When a publish is acknowledged. Of two, the lesser is the safer.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Commit {
     /// Once it survives a power loss.
     #[default]
@@ -78,6 +79,8 @@ impl fmt::Display for ReadConsistency {
 pub struct Guarantees {
     /// `sync_interval`.
     pub commit: Commit,
+    /// Whether a stream's metadata may choose only a safer `commit`.
+    pub is_commit_enforced: bool,
     /// `read_consistency`.
     pub reads: ReadConsistency,
 }
@@ -97,8 +100,10 @@ impl Guarantees {
     #[must_use]
     pub fn of_stream(self, config: &StreamConfig) -> Guarantees {
         let value = |key| config.metadata.get(key);
+        let wanted = value(SYNC_INTERVAL).and_then(Commit::parse).unwrap_or(self.commit);
         Guarantees {
-            commit: value(SYNC_INTERVAL).and_then(Commit::parse).unwrap_or(self.commit),
+            commit: if self.is_commit_enforced { wanted.min(self.commit) } else { wanted },
+            is_commit_enforced: self.is_commit_enforced,
             reads: value(READ_CONSISTENCY).and_then(ReadConsistency::parse).unwrap_or(self.reads),
         }
     }
@@ -123,7 +128,8 @@ impl Guarantees {
         obstacle: impl FnOnce() -> Option<String>,
     ) -> Option<GuaranteesInfo> {
         let is_chosen = |key| config.metadata.get(key).is_some();
-        if self == Guarantees::default()
+        if self.commit == Commit::default()
+            && self.reads == ReadConsistency::default()
             && !is_chosen(SYNC_INTERVAL)
             && !is_chosen(READ_CONSISTENCY)
         {
@@ -159,7 +165,11 @@ mod tests {
     #[test]
     fn valid_metadata_overrides_the_server_and_invalid_metadata_does_not() {
         let lazy = |seconds| Commit::Lazy(Duration::from_secs(seconds));
-        let server = Guarantees { commit: lazy(120), reads: ReadConsistency::Strong };
+        let server = Guarantees {
+            commit: lazy(120),
+            reads: ReadConsistency::Strong,
+            is_commit_enforced: false,
+        };
         for (key, value, expected) in [
             (SYNC_INTERVAL, "Always", Guarantees { commit: Commit::Durable, ..server }),
             (SYNC_INTERVAL, "5s", Guarantees { commit: lazy(5), ..server }),

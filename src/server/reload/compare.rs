@@ -370,6 +370,7 @@ fn jetstream(
     if is.enabled {
         fixed("JetStreamConcurrentIOs", &was.max_concurrent_io, &is.max_concurrent_io)?;
         fixed("JetStreamReadConsistency", &was.read_consistency, &is.read_consistency)?;
+        fixed("JetStreamAllowSyncOverride", &was.allow_sync_override, &is.allow_sync_override)?;
         fixed("JetStreamShards", &was.shards.unwrap_or(0), &is.shards.unwrap_or(0))?;
     }
     fixed("StreamMaxBufferedMsgs", &was.max_buffered_messages, &is.max_buffered_messages)?;

@@ -66,7 +66,11 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         max_store,
         domain: (!o.domain.is_empty()).then(|| o.domain.clone()),
         strict: !o.no_strict,
-        guarantees: Guarantees { commit: commit(o), reads: o.read_consistency },
+        guarantees: Guarantees {
+            commit: commit(o),
+            is_commit_enforced: o.sync_set && !o.allow_sync_override,
+            reads: o.read_consistency,
+        },
         keys: keys(o),
         server_name: info.server_name.clone(),
         server_id: info.server_id.clone(),

@@ -32,6 +32,8 @@ pub struct JetStreamOptions {
     pub sync_always: bool,
     /// Whether `sync_interval` was configured.
     pub sync_set: bool,
+    /// `allow_sync_override`. The Go server does not have it.
+    pub allow_sync_override: bool,
     /// `read_consistency`. The reference does not have it.
     pub read_consistency: ReadConsistency,
     /// `domain`.
@@ -237,6 +239,7 @@ impl Loader<'_> {
                 "max_buffered_msgs" => jetstream.max_buffered_messages = count(key, value)?,
                 "request_queue_limit" => jetstream.request_queue_limit = count(key, value)?,
                 "info_queue_limit" => jetstream.info_queue_limit = count(key, value)?,
+                "allow_sync_override" => jetstream.allow_sync_override = boolean(value)?,
                 "read_consistency" => {
                     let text =
                         || format!("Expected strong or eventual for {}, got {value}", quote(key));
