@@ -1,10 +1,11 @@
 //! What every start does first with its store directory, also that of a single server.
 
 use crate::raft::storage::StoredLogs;
-use crate::shard::remove_disk_reserve;
-use jetstream::disk::{Replayed, sync_store_dir};
+use crate::shard::{CONFLICTS_DIR, ORPHANS_DIR, remove_disk_reserve};
+use jetstream::disk::{DAMAGED_JOURNAL_DIR, Replayed, sync_store_dir};
 use jetstream::shard::Level;
 use std::io;
+use std::path::Path;
 
 /// Replays the journal and makes the whole directory durable. Returns what to log. If the journal
 /// is damaged, it may have had entries and votes of any RAFT group, so all logs count as damaged.
@@ -19,16 +20,57 @@ pub fn recover_store(logs: &StoredLogs) -> io::Result<Vec<(Level, String)>> {
     let Some(journal) = logs.disk.journal() else {
         return sync_store_dir(&*logs.disk, &logs.store_dir).map(|()| Vec::new());
     };
-    let Replayed { restored, is_damaged, was_stale } =
+    let Replayed { restored, is_damaged, was_stale, unrestored } =
         journal.recover(|| logs.mark_damaged().map_err(io::Error::other))?;
+
     let restoration = format!("Restored {restored} files and directories from the journal");
-    let damage = "The journal is damaged: unreplicated streams and consumers may lack their last \
-                  changes, and each RAFT group needs its peers to repair it";
+    let kept = logs.store_dir.join(DAMAGED_JOURNAL_DIR);
+    let damage = format!(
+        "The journal is damaged: unreplicated streams and consumers may lack their last \
+                  changes, and each RAFT group needs its peers to repair it. It is kept in {kept:?}"
+    );
     let staleness = "Discarded the journal, because another server has used the store since";
     let lines = [
         (restored > 0).then_some((Level::Info, restoration)),
-        is_damaged.then(|| (Level::Warn, damage.to_owned())),
+        is_damaged.then_some((Level::Warn, damage)),
         was_stale.then(|| (Level::Info, staleness.to_owned())),
     ];
-    Ok(lines.into_iter().flatten().collect())
+    let mut lines = Vec::from_iter(lines.into_iter().flatten());
+    for (path, error) in unrestored {
+        let text = format!(
+            "Could not restore {path:?} from the journal, so it is unusable until a restart: {error}"
+        );
+        lines.push((Level::Error, text));
+    }
+
+    for name in [ORPHANS_DIR, CONFLICTS_DIR] {
+        if let Err(error) = move_beside_logs(logs, name) {
+            let text = format!("Could not move {name} to the system account's directory: {error}");
+            lines.push((Level::Warn, text));
+        }
+    }
+    Ok(lines)
+}
+
+/// Moves a directory that earlier versions keep among the accounts, where a single Go server would
+/// take it for one.
+fn move_beside_logs(logs: &StoredLogs, name: &str) -> io::Result<()> {
+    let (disk, old) = (&*logs.disk, logs.store_dir.join(name));
+    let entries = match disk.list(&old) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    let dirs = logs.dirs().map_err(io::Error::other)?;
+    let system = dirs.iter().find(|dir| disk.metadata(dir).is_ok()).and_then(|dir| dir.parent());
+    let system: &Path = system.ok_or(io::ErrorKind::NotFound)?;
+
+    let new = system.join(name);
+    disk.create_dir_all(&new)?;
+    disk.sync_dir(system)?;
+    for entry in entries {
+        disk.rename(&old.join(&entry.name), &new.join(&entry.name))?;
+    }
+    disk.sync_dir(&new)?;
+    disk.remove_dir_all(&old)?;
+    disk.sync_dir(&logs.store_dir)
 }

@@ -10,6 +10,7 @@ mod durability;
 mod extensions;
 mod faults;
 mod imports;
+mod isolation;
 mod kills;
 mod migration;
 mod monitoring;

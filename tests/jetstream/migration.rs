@@ -152,7 +152,7 @@ fn recover_refuses_a_store_in_use_and_names_damaged_logs() {
     recover(1, "is in use");
     drop(server);
     recover(0, "is ready for a Go server");
-    for file in [".journal/1", "$SYS/_js_/S-R3F-group/meta.inf"] {
+    for file in [".snap-staging/journal/1", "$SYS/_js_/S-R3F-group/meta.inf"] {
         let path = store.path().join("jetstream").join(file);
         fs::create_dir_all(path.parent().expect("a parent")).expect("made");
         fs::write(path, "garbage".repeat(10)).expect("written");

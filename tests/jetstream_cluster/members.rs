@@ -26,7 +26,7 @@ fn set_aside(cluster: &Cluster, n: usize, dir: &str) -> Vec<String> {
 /// Waits until exactly these streams are set aside as orphans; a background job moves them.
 #[track_caller]
 fn wait_for_orphans(cluster: &Cluster, n: usize, expected: &[&str]) {
-    eventually("orphans", || match set_aside(cluster, n, ".orphans") {
+    eventually("orphans", || match set_aside(cluster, n, "SYS/.orphans") {
         found if found == expected => Ok(()),
         found => Err(format!("{found:?}")),
     });
@@ -265,7 +265,7 @@ fn single_servers_that_become_a_cluster_keep_their_streams() {
     cluster.settled_peers("S.c", 3);
     // One of the two streams with the same name is the cluster's, and the other one is kept.
     eventually("a conflict", || {
-        let kept = [0, 1].map(|n| set_aside(&cluster, n, ".conflicts")).concat();
+        let kept = [0, 1].map(|n| set_aside(&cluster, n, "SYS/.conflicts")).concat();
         if kept == ["BOTH"] { Ok(()) } else { Err(format!("{kept:?}")) }
     });
     cluster.settled_peers("BOTH", 1);

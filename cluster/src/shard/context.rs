@@ -22,6 +22,7 @@ use bytes::Bytes;
 use jetstream::api::error::ErrorKind;
 use jetstream::api::responses::{EmptyBody, Response};
 use jetstream::api::subjects::Call;
+use jetstream::disk::FileName;
 use jetstream::shard::{
     AssetId, ClientId, GroupId, Host, Level, Outgoing, Shard, ShardContext, ShardId, StreamEntry,
 };
@@ -248,6 +249,11 @@ impl ClusterContext<'_> {
         self.settings.logs_dir(self.engine)
     }
 
+    /// The directory of a group's log. The name may come from a peer.
+    pub(crate) fn log_dir(&self, group: &str) -> PathBuf {
+        self.logs_dir().join(FileName::of(group))
+    }
+
     /// Sends a request in the system account. Returns whether anybody receives it.
     pub(crate) fn send_request(&mut self, subject: &str, reply: &str, payload: &[u8]) -> bool {
         let message = Outgoing::request(subject, reply, payload);
@@ -277,7 +283,7 @@ impl ClusterContext<'_> {
 
     /// Leaves a group, and removes its log.
     pub(crate) fn close_group(&mut self, id: GroupId, name: &str) {
-        let dir = self.logs_dir().join(name);
+        let dir = self.log_dir(name);
         self.groups.leave(id, self.engine.disk().clone(), dir, self.out);
     }
 }

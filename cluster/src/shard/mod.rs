@@ -43,6 +43,7 @@ use assets::assignments::Hosting;
 use assets::inactive::InactiveConsumers;
 use assets::leadership::Leadership;
 use assets::orphan_sweeper::OrphanSweeper;
+pub(crate) use assets::orphans::{CONFLICTS_DIR, ORPHANS_DIR};
 use context::{ClusterContext, Services};
 use control::Timers;
 pub use exchange::{ShardCommand, Shared};
@@ -229,6 +230,12 @@ impl ServerShard {
     /// name.
     pub fn disabled_reason(&self) -> Option<&str> {
         self.cluster.as_ref()?.services.shards.disabled_reason()
+    }
+
+    /// Whether an error of the disk has stopped a stream or a RAFT log until the next start.
+    pub fn needs_restart(&self) -> bool {
+        self.engine().needs_restart()
+            || self.cluster.as_ref().is_some_and(|it| it.services.groups.needs_restart())
     }
 
     /// The cluster's state, if this is the meta shard.

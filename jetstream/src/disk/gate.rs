@@ -81,6 +81,10 @@ impl Disk for GatedDisk<'_> {
         self.gate.pass(|| self.disk.remove_dir_all(path))
     }
 
+    fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
+        self.disk.is_mount_point(path)
+    }
+
     fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
         self.disk.sync_file_system(dir)
     }

@@ -15,6 +15,8 @@
 mod gate;
 mod job;
 mod journal;
+mod mounts;
+mod name;
 mod real;
 mod sim;
 
@@ -28,9 +30,18 @@ use nix::errno::Errno;
 
 pub use job::{DiskJob, JobError};
 pub(crate) use journal::CheckpointNeed;
-pub use journal::{JOURNAL_DIR, Journal, JournaledDisk, MAX_JOB_BYTES, Replayed};
+pub use journal::{
+    DAMAGED_JOURNAL_DIR, JOURNAL_DIR, Journal, JournaledDisk, MAX_JOB_BYTES, OLD_JOURNAL_DIR,
+    Replayed,
+};
+pub use mounts::sync_store_dir;
+pub use name::{FileName, STORE_DIR_NAME, is_file_name, shown_path};
 pub use real::RealDisk;
 pub use sim::{Fault, SimDisk, SyncCounts};
+
+/// The only entry of a store directory that the Go server does not take for an account. It removes
+/// it at every start.
+pub const SCRATCH_DIR: &str = ".snap-staging";
 
 /// How a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,8 +155,15 @@ pub trait Disk: Debug + Send + Sync {
     /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Makes everything below `dir` durable, whichever process wrote it (`syncfs` on Linux).
+    /// Makes everything below `dir` durable, whichever process wrote it (`syncfs` on Linux). It
+    /// may stop at [mount points](Disk::is_mount_point).
     fn sync_file_system(&self, dir: &Path) -> io::Result<()>;
+
+    /// Whether `path` is a directory on another file system than its parent, or a symbolic link to
+    /// a directory. False if it does not exist.
+    fn is_mount_point(&self, _path: &Path) -> io::Result<bool> {
+        Ok(false)
+    }
 
     /// The free space in bytes on the file system of `path`, if known.
     fn free_bytes(&self, _path: &Path) -> Option<u64> {
@@ -268,21 +286,6 @@ fn name_together(disk: &dyn Disk, dir: &Path, paths: &[PathBuf]) -> io::Result<(
     disk.sync_dir(dir)
 }
 
-/// Makes a store directory durable as it is found. Call this before anything reads it: a killed
-/// process, a Go server or a copy may have left any file or name in the page cache only.
-///
-/// # Errors
-/// The directory cannot be listed or synced. A missing one is no error.
-pub fn sync_store_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    match disk.list(dir) {
-        // A first start need not wait for what other programs have written.
-        Ok(entries) if entries.is_empty() => Ok(()),
-        Ok(_) => disk.sync_file_system(dir),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-    }
-}
-
 /// Creates a small file. Neither its content nor its directory entry is synced.
 pub fn write_new(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
     disk.open(path, OpenMode::CreateTruncate)?.write_at(content, 0)
@@ -320,11 +323,6 @@ pub fn remove_file_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Whether joining `name` to a directory gives an entry of that directory, and no other path.
-pub fn is_file_name(name: &str) -> bool {
-    Path::new(name).file_name().is_some_and(|last| last == name)
-}
-
 /// Removes a directory with its content. Returns false if it did not exist.
 pub fn remove_dir_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     match disk.remove_dir_all(path) {
@@ -341,18 +339,32 @@ pub fn remove_dir_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
 /// # Errors
 /// When it can be neither renamed, as on a full disk, nor removed at once.
 pub fn hide_dir(disk: &SharedDisk, dir: &Path, label: &OsStr) -> io::Result<DiskJob> {
+    hide_dir_in(disk, dir, dir.parent().unwrap_or(dir), label)
+}
+
+/// Like [`hide_dir`], but the new name is in the directory `place`.
+pub(crate) fn hide_dir_in(
+    disk: &SharedDisk,
+    dir: &Path,
+    place: &Path,
+    label: &OsStr,
+) -> io::Result<DiskJob> {
     let mut removal = DiskJob::default();
     let parent = dir.parent().unwrap_or(dir);
     let first = format!(".{}", label.to_string_lossy());
-    let (mut hidden, mut number) = (parent.join(&first), 0_u64);
+    let (mut hidden, mut number) = (place.join(FileName::of(&first)), 0_u64);
     while disk.exists(&hidden) {
         number += 1;
-        hidden = parent.join(format!("{first}.{number}"));
+        hidden = place.join(FileName::of(&format!("{first}.{number}")));
     }
-    let is_hidden = disk.discard(dir, &hidden).is_ok();
+    let has_place = place == parent || disk.create_dir_all(place).is_ok();
+    let is_hidden = has_place && disk.discard(dir, &hidden).is_ok();
     if !is_hidden {
         // A job could remove the files of a successor with the same name.
         remove_dir_if_exists(disk.as_ref(), dir)?;
+    }
+    if is_hidden && place != parent {
+        removal.sync_dir(disk.clone(), place.to_path_buf());
     }
     removal.sync_dir(disk.clone(), parent.to_path_buf());
     if is_hidden {

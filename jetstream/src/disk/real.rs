@@ -3,7 +3,7 @@
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::LazyLock;
 
@@ -128,6 +128,20 @@ impl Disk for RealDisk {
 
     fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
         platform::sync_tree(dir)
+    }
+
+    fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
+        let compare = || -> io::Result<bool> {
+            let own = fs::symlink_metadata(path)?;
+            if own.is_symlink() {
+                return Ok(fs::metadata(path)?.is_dir());
+            }
+            Ok(own.is_dir() && own.dev() != fs::metadata(path.parent().unwrap_or(path))?.dev())
+        };
+        match compare() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            compared => compared,
+        }
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

@@ -512,6 +512,23 @@ impl SimDisk {
         state.durable_names = state.names.clone();
     }
 
+    /// Keeps the unsynced writes of a file visible, but lets no sync of that file store them, as
+    /// Linux does after a failed sync.
+    #[cfg(test)]
+    pub(crate) fn drop_unsynced(&self, path: &Path) {
+        let mut state = locked(&self.state);
+        if let Some(Node::File(inode)) = state.names.get(path).copied() {
+            state.inodes[inode].pending.retain(|change| matches!(change, Pending::SetLen(_)));
+        }
+    }
+
+    /// Whether a sync of the file would write anything.
+    #[cfg(test)]
+    pub(crate) fn has_unsynced(&self, path: &Path) -> bool {
+        let state = locked(&self.state);
+        matches!(state.names.get(path), Some(Node::File(it)) if !state.inodes[*it].pending.is_empty())
+    }
+
     /// Flips one bit of a file, in both the visible and the durable content. Returns false if the
     /// file has no such byte.
     pub fn flip_bit(&self, path: &Path, offset: usize, bit: u8) -> bool {

@@ -130,6 +130,10 @@ mod tests {
         assert!(bench.request("T", "stored").contains("\"seq\":1"));
         let wrong = bench.engine.check_health("", "", "").expect_err("it is told");
         assert!(!wrong[0].missing && wrong[0].error.contains("'$G > S'"), "{wrong:?}");
+
+        assert!(bench.engine.needs_restart());
+        assert_eq!(code(&bench.api("STREAM.DELETE.S", "")), 0);
+        assert!(!bench.engine.needs_restart());
     }
 
     #[test]

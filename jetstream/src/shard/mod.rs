@@ -249,6 +249,11 @@ impl Shard {
         !self.for_cluster.is_empty()
     }
 
+    /// Whether an error of the disk has stopped a stream until the next start.
+    pub fn needs_restart(&self) -> bool {
+        self.commits.has_broken()
+    }
+
     /// Why the shard takes no more input, if it has failed.
     pub fn failed(&self) -> Option<&str> {
         self.failed.as_deref()

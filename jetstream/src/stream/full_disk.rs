@@ -55,7 +55,7 @@ impl Stream {
         let (has_failed, size) =
             (self.write_error().is_some(), self.failure.refusal().map(|it| it.1));
         Some(move |store: &mut dyn Store| {
-            if has_failed && store.try_again().is_err() {
+            if has_failed && store.try_again().is_err_and(|error| error.is_passing()) {
                 return false;
             }
             // Smaller messages may fit again.
@@ -72,7 +72,12 @@ impl Stream {
     pub(super) fn resume(&mut self, now: Timestamp) {
         self.failure.retry_later(now);
         if self.write_error().is_some() {
-            if self.store.try_again().is_err() {
+            if let Err(error) = self.store.try_again() {
+                if matches!(error, StoreError::Io(_)) {
+                    // No retry helps any more, which the shard has to know.
+                    self.failure = Default::default();
+                    self.store_failed(error);
+                }
                 return;
             }
             self.failure.set_error(None);

@@ -87,6 +87,7 @@ struct ShardHandle {
     commands: CommandQueue<ShardCommand>,
     /// As of its last pass.
     counts: Counts,
+    needs_restart: AtomicBool,
     steps: StepTimer,
 }
 
@@ -117,6 +118,7 @@ impl Handle {
             questions: CommandQueue::new(inbox.clone()),
             commands: CommandQueue::new(inbox.clone()),
             counts: Counts::default(),
+            needs_restart: AtomicBool::new(false),
             steps: StepTimer::default(),
         };
         let by_shard = vec![AccountsInUse::default(); inboxes.len()];
@@ -194,6 +196,11 @@ impl Handle {
     /// single server.
     pub fn meta(&self) -> Option<MetaReport> {
         self.meta.lock().clone()
+    }
+
+    /// Whether an error of the disk has stopped a stream or a RAFT log until the next start.
+    pub fn needs_restart(&self) -> bool {
+        self.shards.iter().any(|shard| shard.needs_restart.load(Ordering::Relaxed))
     }
 
     /// Whether it works.

@@ -28,6 +28,9 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
     };
     let lines = cluster::recover_store(&logs).map_err(|error| failed(&error))?;
     report.extend(lines.into_iter().map(|(_, text)| text));
+    if logs.disk.journal().is_some_and(|journal| !journal.is_restored()) {
+        return Err(failed(&"some files lack changes that only the journal has"));
+    }
     let damaged = logs.verify(now(), report).map_err(|error| failed(&error))?;
     if !damaged.is_empty() {
         return Err(failed(&format!(

@@ -235,7 +235,7 @@ pub(super) enum StoreDir {
 }
 
 pub(super) fn store_dir(options: &Options) -> StoreDir {
-    const NAME: &str = "jetstream";
+    const NAME: &str = jetstream::disk::STORE_DIR_NAME;
     if !options.store_dir.is_empty() {
         return StoreDir::Lasting(Path::new(&options.store_dir).join(NAME));
     }

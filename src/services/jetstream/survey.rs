@@ -4,7 +4,7 @@
 use super::settings::{self, StoreDir};
 use super::store_lock;
 use crate::base::config::options::Options;
-use jetstream::disk::JOURNAL_DIR;
+use jetstream::disk::{JOURNAL_DIR, OLD_JOURNAL_DIR};
 use jetstream::metadata::Metadata;
 use serde::Deserialize;
 use std::fs::{self, File};
@@ -77,7 +77,9 @@ impl Survey {
             used_by: store_lock::user(&dir),
             stored_bytes: u64::try_from(settings::stored_bytes(&dir)).unwrap_or(0),
             free_bytes: free.and_then(|bytes| u64::try_from(bytes).ok()),
-            has_journal: !children(&dir.join(JOURNAL_DIR)).is_empty(),
+            has_journal: [JOURNAL_DIR, OLD_JOURNAL_DIR]
+                .iter()
+                .any(|it| !children(&dir.join(it)).is_empty()),
             streams: accounts.iter().flat_map(|account| streams(account)).collect(),
             dir,
         }

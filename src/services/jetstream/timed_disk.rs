@@ -107,6 +107,10 @@ impl Disk for TimedDisk {
         self.disk.remove_dir_all(path)
     }
 
+    fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
+        self.disk.is_mount_point(path)
+    }
+
     fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
         self.disk.sync_file_system(dir)
     }

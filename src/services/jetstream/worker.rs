@@ -42,7 +42,7 @@ use cluster::recover_store;
 use cluster::shard::{ServerShard, Shared, Work};
 use eventloop::{Egress, HOLD_UNTIL_BYTES};
 use jetstream::api::level::API_LEVEL;
-use jetstream::disk::{Journal, JournaledDisk, SharedDisk};
+use jetstream::disk::{JournaledDisk, SharedDisk};
 use jetstream::shard::{Host, Incoming, Secrets, Settings, Shard, Target, Trace};
 use jetstream::store::RandomSource;
 use jetstream::util::clock::WallClock;
@@ -212,7 +212,12 @@ pub(super) fn start(
     };
     let recovered = recover_store(&logs)
         .map_err(|error| StartError(format!("could not recover storage directory - {error}")))?;
-    disk.journal().into_iter().for_each(Journal::open);
+    if let Some(journal) = disk.journal() {
+        let mut secret = [0; 8];
+        secrets().fill(&mut secret);
+        journal.set_secret(u64::from_le_bytes(secret));
+        journal.open();
+    }
     let clustered = settings.clustered.is_some();
     let engines =
         Shard::shards(settings::shards(&server.core().options()), &settings, &disk, &secrets, seed);
@@ -679,6 +684,8 @@ impl Worker {
         let (total, errors) = self.engine.engine().accounts().api_counts();
         api_total.store(total, Ordering::Relaxed);
         api_errors.store(errors, Ordering::Relaxed);
+        let needs_restart = &self.handle.shards[self.shard].needs_restart;
+        needs_restart.store(self.engine.needs_restart(), Ordering::Relaxed);
         if self.handle.is_enabled()
             && let Some(error) = self.engine.engine().failed().or(self.engine.disabled_reason())
             && self.handle.disable(error)

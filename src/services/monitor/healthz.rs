@@ -182,6 +182,10 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
         return Err(unavailable(whole("JetStream not enabled (10076)")));
     };
     if options.js_enabled_only {
+        // The other checks name the asset.
+        if handle.needs_restart() {
+            return Err(unavailable(whole("JetStream needs a restart after a disk error")));
+        }
         return Ok(());
     }
     let is_clustered = handle.settings().clustered.is_some();

@@ -537,7 +537,7 @@ impl Hosting {
         };
         let saved = convert_consumer(id, false, clear, cx)?;
         if saved.is_ready() {
-            let dir = cx.logs_dir().join(&log);
+            let dir = cx.log_dir(&log);
             cx.groups.remove_dir(cx.engine.disk().clone(), dir);
         } else {
             self.retired_logs.insert(id, log);
@@ -680,7 +680,7 @@ fn is_stored_as_assigned(assignment: &StreamAssignment, cx: &ClusterContext<'_>)
 fn has_log(group: &Group, cx: &ClusterContext<'_>) -> bool {
     !group.is_replicated()
         || group.storage == StorageType::Memory
-        || cx.engine.disk().exists(&cx.logs_dir().join(&group.name))
+        || cx.engine.disk().exists(&cx.log_dir(&group.name))
 }
 
 /// Defers the start of an unreplicated consumer while its stream's replica cannot be read.

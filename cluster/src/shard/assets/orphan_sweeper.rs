@@ -115,7 +115,7 @@ impl OrphanSweeper {
             return;
         }
         self.next_sweep = Some(cx.time + SWEEP_INTERVAL);
-        let (dir, disk) = (cx.engine.settings().store_dir.join(ORPHANS_DIR), cx.engine.disk());
+        let (dir, disk) = (cx.logs_dir().with_file_name(ORPHANS_DIR), cx.engine.disk());
         let is_low = disk.free_bytes(&dir).is_some_and(|free| free < LOW_SPACE_BYTES);
         for entry in disk.list(&dir).unwrap_or_default() {
             let since = entry.name.split('.').next().and_then(|since| since.parse::<i64>().ok());
@@ -136,7 +136,7 @@ impl OrphanSweeper {
 /// used again before that has happened. If the server stops in between, the next sweep finds
 /// orphans from 1970. Returns whether any was moved.
 fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
-    let (disk, orphans) = (cx.engine.disk(), cx.engine.settings().store_dir.join(ORPHANS_DIR));
+    let (disk, orphans) = (cx.engine.disk(), cx.logs_dir().with_file_name(ORPHANS_DIR));
     let mut moved = Vec::new();
     for from in dirs {
         let to = orphans.join(format!("0.{}", cx.random.id()));

@@ -1,8 +1,8 @@
 //! Stored streams, consumers and logs that no assignment names.
 //!
 //! The server looks for orphans only after a meta leader has confirmed the assignments. It never
-//! deletes a stream for being unknown: the stream's directory moves to `.orphans` in the store
-//! directory, and stays there for a day. A server without meta state, such as a single server that
+//! deletes a stream for being unknown: the stream's directory moves to `.orphans` in that of
+//! the system account, and stays there for a day. A server without meta state, such as a single server that
 //! was given a `cluster` block, proposes its streams as assignments.
 //!
 //! Each stream shard checks its own streams. When all have finished, the meta shard removes the
@@ -23,7 +23,7 @@ use crate::shard::api::stream::new_assignment;
 use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
 use jetstream::config::{StorageType, StreamMeta};
-use jetstream::disk::Durability;
+use jetstream::disk::{Durability, FileName};
 use jetstream::shard::{Level, StreamKey};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -32,10 +32,10 @@ use sublist::subject::subjects_collide;
 
 /// The directory of streams that were set aside, each named
 /// `<seconds since 1970>.<account>.<stream>`.
-pub(super) const ORPHANS_DIR: &str = ".orphans";
+pub(crate) const ORPHANS_DIR: &str = ".orphans";
 /// The same for streams that the cluster could not take over. These stay until an operator removes
 /// them.
-const CONFLICTS_DIR: &str = ".conflicts";
+pub(crate) const CONFLICTS_DIR: &str = ".conflicts";
 /// This file exists while the server still has to propose streams that it stored before joining the
 /// cluster.
 const ADOPTION_FILE: &str = "adopting";
@@ -323,7 +323,7 @@ pub(crate) fn remove_unopened_log(asset: &Asset, group: &Group, cx: &mut Cluster
     // The name comes from another server, so check it before using it as a path.
     let is_log = group.name.contains("-R") && !group.name.contains('/');
     if is_log && group.has(cx.own) && group.is_replicated() && !is_assigned {
-        cx.groups.remove_dir(cx.engine.disk().clone(), cx.logs_dir().join(&group.name));
+        cx.groups.remove_dir(cx.engine.disk().clone(), cx.log_dir(&group.name));
     }
 }
 
@@ -361,9 +361,8 @@ fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterCont
     if !cx.engine.disk().exists(&cx.engine.files().stream_dir(account, name)) {
         return false;
     }
-    let dir =
-        cx.engine.settings().store_dir.join(if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR });
-    let to = dir.join(format!("{}.{account}.{name}", cx.now.seconds()));
+    let dir = cx.logs_dir().with_file_name(if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR });
+    let to = dir.join(FileName::of(&format!("{}.{account}.{name}", cx.now.seconds())));
     let moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);
     let to = to.display();
     let text = match &moved {

@@ -5,7 +5,7 @@
 
 use crate::raft::Time;
 use jetstream::shard::{GroupId, Host, Level};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a group whose disk was full waits before it opens its log again.
 const REOPEN_AFTER: Time = Time::from_secs(2);
@@ -19,6 +19,8 @@ pub(super) struct FailedLogs {
     /// Each with the time since which it is open again.
     failed: BTreeMap<GroupId, Option<Time>>,
     reopen_at: BTreeMap<GroupId, Time>,
+    /// The logs that have worked until the disk failed. A restart opens them again.
+    broken: BTreeSet<GroupId>,
 }
 
 impl FailedLogs {
@@ -39,6 +41,15 @@ impl FailedLogs {
         self.failed.insert(id, None);
     }
 
+    /// Records that an error of the disk has stopped an open log for good.
+    pub(super) fn set_broken(&mut self, id: GroupId) {
+        self.broken.insert(id);
+    }
+
+    pub(super) fn has_broken(&self) -> bool {
+        !self.broken.is_empty()
+    }
+
     pub(super) fn opened(&mut self, id: GroupId, now: Time) {
         self.failed.entry(id).and_modify(|opened| *opened = Some(now));
     }
@@ -46,6 +57,7 @@ impl FailedLogs {
     /// Forgets a group that is left. Returns whether its log was waiting to be opened again.
     pub(super) fn forget(&mut self, id: GroupId) -> bool {
         self.failed.remove(&id);
+        self.broken.remove(&id);
         self.reopen_at.remove(&id).is_some()
     }
 

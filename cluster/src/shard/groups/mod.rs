@@ -274,6 +274,11 @@ impl Groups {
         self.events.push_back((id, GroupEvent::Leader(None)));
     }
 
+    /// Whether an error of the disk has stopped a log until the next start.
+    pub(crate) fn needs_restart(&self) -> bool {
+        self.failed.has_broken()
+    }
+
     /// Whether a group's log has failed. Its member cannot tell whether the others have a leader.
     pub(crate) fn has_failed_log(&self, id: GroupId) -> bool {
         self.failed.contains(id)
@@ -908,6 +913,11 @@ impl Groups {
                 return self.close_for_now(id, out);
             }
             Event::Closed(reason) => {
+                if let Some(StoreError::Io(_) | StoreError::PermissionDenied(_)) =
+                    group.log.failure()
+                {
+                    self.failed.set_broken(id);
+                }
                 self.failed.give_up(id);
                 GroupEvent::Failed(reason)
             }

@@ -500,7 +500,7 @@ fn open_group(
     let members = u32::try_from(group.peers.len()).unwrap_or(u32::MAX);
     let options = LogOptions {
         disk: cx.engine.disk().clone(),
-        dir: cx.logs_dir().join(&group.name),
+        dir: cx.log_dir(&group.name),
         group: group.name.clone(),
         storage: group.storage,
         keys: cx.engine.settings().keys.clone(),

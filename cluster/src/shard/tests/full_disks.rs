@@ -132,3 +132,21 @@ fn a_stream_that_is_scaled_up_on_a_full_disk_gets_its_replicas_when_there_is_roo
         assert!(cluster.peers("S").len() == 3 && cluster.content("S").len() >= 2, "{free}");
     }
 }
+
+/// The server stayed broken, and no probe made anybody restart it.
+#[test]
+fn a_server_whose_disk_has_failed_for_a_while_asks_for_a_restart() {
+    let mut cluster = with_reserve();
+    let needs_restart = |cluster: &TestCluster| {
+        [0, 1, 2].map(|server| cluster.shards(server).iter().any(|shard| shard.needs_restart()))
+    };
+    cluster.hand_over("S", 0);
+    cluster.disk(1).set_fault(cluster.disk(1).calls(), jetstream::disk::Fault::FailFromNow);
+    assert_eq!(publish(&mut cluster, "s.a", 3), 3);
+    cluster.disk(1).clear_faults();
+    assert_eq!(needs_restart(&cluster), [false, true, false]);
+
+    cluster.restart_all(false);
+    assert_eq!(publish(&mut cluster, "s.a", 1), 1);
+    assert_eq!(needs_restart(&cluster), [false; 3]);
+}

@@ -559,7 +559,7 @@ impl TestCluster {
         // These wait for the disk: the meta shard's removal of orphaned logs, and leaving the
         // cluster's JetStream.
         let is_excused = || {
-            (shard == META_SHARD && self.disks[server].exists("/js/.orphans".as_ref()))
+            (shard == META_SHARD && self.disks[server].exists("/js/$SYS/.orphans".as_ref()))
                 || self.meta_shard(server).disabled_reason().is_some()
         };
         let is_fine = syncs == 0 || !self.is_healthy.get() || is_excused();

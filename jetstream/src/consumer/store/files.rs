@@ -202,7 +202,7 @@ impl ConsumerFiles {
 
     /// The consumer's own directory.
     fn path(&self) -> PathBuf {
-        self.directory.path.join(&*self.name)
+        self.directory.path.join(disk::FileName::of(&self.name))
     }
 
     fn random(&self) -> impl FnMut(&mut [u8]) {
@@ -348,7 +348,7 @@ impl ConsumerFiles {
     }
 
     fn error(&self, file: &str, error: &io::Error) -> StoreError {
-        let text = format!("{}: {error}", self.path().join(file).display());
+        let text = format!("{}: {error}", disk::shown_path(&self.path().join(file)).display());
         match error.kind() {
             _ if disk::is_full(error) => StoreError::NoSpace(text),
             _ if disk::is_exhausted(error) => StoreError::Exhausted(text),

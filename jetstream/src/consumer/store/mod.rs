@@ -72,6 +72,9 @@ impl ConsumerStore {
         created: DateTime,
         config: ConsumerConfig,
     ) -> StoreResult<Self> {
+        if !is_file_name(name) {
+            return Err(StoreError::BadConsumerConfig);
+        }
         Self::with(name, config, |config| {
             let (files, state) = ConsumerFiles::open(directory, name, created, config)?;
             Ok((Some(files), state))
@@ -83,7 +86,7 @@ impl ConsumerStore {
         config: ConsumerConfig,
         open: impl FnOnce(&ConsumerConfig) -> StoreResult<(Option<ConsumerFiles>, ConsumerState)>,
     ) -> StoreResult<Self> {
-        if !is_file_name(name) {
+        if name.is_empty() {
             return Err(StoreError::BadConsumerConfig);
         }
         let (files, state) = open(&config)?;

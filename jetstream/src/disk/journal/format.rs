@@ -3,14 +3,15 @@
 //! ```text
 //! segment  frames, each at a multiple of 16 bytes; then zeros
 //! frame    0 u32 length of body · 4 u32 checksum of length, offset and segment number
-//!          8 XXH64 of the body, seeded with the segment number · 16 body: records, then 0xff
+//!          8 XXH64 of the body, seeded with the segment number · 16 body: records, seal, 0xff
 //! record   0 u8 kind · 1 u64 epoch · 9 u64 offset · 17 u32 length of path · 21 u32 length of data
 //!          25 path, relative to the store directory · data
+//! seal     0 u8 0xfe · 1 XXH64 of the records, seeded likewise; earlier versions write none
 //! ```
 //!
 //! A frame is synced before the next one is written, so only the last one can be torn. It counts as
 //! torn if a part of it still has the zeros that it was written over. Any other bad frame is
-//! damage.
+//! damage. A sealed body can be read and verified without its header, so a bad header costs nothing.
 
 use std::ffi::OsStr;
 use std::io;
@@ -18,13 +19,19 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
-use xxhash_rust::xxh64::xxh64;
+use xxhash_rust::xxh64::{Xxh64, xxh64};
 
 /// Frames are aligned to this too, so that no header spans two sectors.
 const FRAME_HEADER_LEN: usize = 16;
 const RECORD_HEADER_LEN: usize = 25;
 /// Ends a body. No single flipped bit makes it zero.
 const END: u8 = 0xff;
+/// Begins a seal. No record begins with it.
+const SEAL: u8 = 0xfe;
+const SEAL_LEN: usize = 9;
+/// The numbers of segments from here on are random, so no client can make a payload look like one
+/// of their frames.
+pub(super) const FIRST_SECRET_NUMBER: u64 = 1 << 62;
 /// The least that a disk writes atomically.
 const SECTOR_LEN: usize = 512;
 /// The bytes before its offset that a [`Kind::Append`] repeats: the checksum of a block's previous
@@ -52,6 +59,8 @@ pub(super) enum Kind {
 
 #[derive(Debug)]
 pub(super) struct Record {
+    /// The number of the segment that has it.
+    pub segment: u64,
     pub kind: Kind,
     pub epoch: u64,
     pub offset: u64,
@@ -76,7 +85,7 @@ pub(super) fn put_record(
     out.put_slice(data);
 }
 
-fn take_record(body: &mut Bytes) -> Option<Record> {
+fn take_record(body: &mut Bytes, segment: u64) -> Option<Record> {
     use Kind::*;
     if body.len() < RECORD_HEADER_LEN {
         return None;
@@ -91,7 +100,7 @@ fn take_record(body: &mut Bytes) -> Option<Record> {
     }
     let path = PathBuf::from(OsStr::from_bytes(&body.split_to(path_len)));
     let is_inside = path.components().all(|part| matches!(part, Component::Normal(_)));
-    is_inside.then(|| Record { kind, epoch, offset, path, data: body.split_to(data_len) })
+    is_inside.then(|| Record { segment, kind, epoch, offset, path, data: body.split_to(data_len) })
 }
 
 fn header_checksum(len: u32, offset: u64, segment: u64) -> u32 {
@@ -101,16 +110,23 @@ fn header_checksum(len: u32, offset: u64, segment: u64) -> u32 {
 
 /// The frame of `records` that is written at `offset` of a segment, with its padding.
 pub(super) fn frame(records: &[u8], offset: u64, segment: u64) -> Vec<u8> {
-    let len = records.len() + 1;
+    let len = records.len() + SEAL_LEN + 1;
     let padded = (FRAME_HEADER_LEN + len).next_multiple_of(FRAME_HEADER_LEN);
     let mut frame = Vec::with_capacity(padded);
     frame.put_u32_le(len as u32);
     frame.put_u32_le(header_checksum(len as u32, offset, segment));
     frame.put_u64_le(0);
     frame.put_slice(records);
+
+    let mut hasher = Xxh64::new(segment);
+    hasher.update(records);
+    frame.put_u8(SEAL);
+    frame.put_u64_le(hasher.digest());
     frame.put_u8(END);
+
     let (header, body) = frame.split_at_mut(FRAME_HEADER_LEN);
-    header[8..].copy_from_slice(&xxh64(body, segment).to_le_bytes());
+    hasher.update(&body[records.len()..]);
+    header[8..].copy_from_slice(&hasher.digest().to_le_bytes());
     frame.resize(padded, 0);
     frame
 }
@@ -121,6 +137,19 @@ fn header_at(content: &[u8], offset: usize, segment: u64) -> Option<(usize, u64)
     let (len, checksum) = (header.get_u32_le(), header.get_u32_le());
     (len > 0 && checksum == header_checksum(len, offset as u64, segment))
         .then(|| (len as usize, header.get_u64_le()))
+}
+
+/// The length of the body at `start`, if its own seal proves it whole.
+fn sealed_len(content: &Bytes, start: usize, segment: u64) -> Option<usize> {
+    let body = content.get(start..)?;
+    let mut rest = content.slice(start..);
+    while *rest.first()? != SEAL {
+        take_record(&mut rest, segment)?;
+    }
+    let (records, seal) = body.split_at(body.len() - rest.len());
+    let is_whole = seal.get(1..SEAL_LEN)? == xxh64(records, segment).to_le_bytes()
+        && seal.get(SEAL_LEN) == Some(&END);
+    is_whole.then_some(records.len() + SEAL_LEN + 1)
 }
 
 fn is_zero(bytes: &[u8]) -> bool {
@@ -138,29 +167,40 @@ pub(super) fn read_segment(
 ) -> io::Result<bool> {
     let from = |offset: usize| content.get(offset..).unwrap_or_default();
     let (mut offset, mut is_intact) = (0, true);
-    while let Some((len, checksum)) = header_at(content, offset, segment) {
-        let start = offset + FRAME_HEADER_LEN;
-        let Some(body) = from(start).get(..len) else { return Ok(is_intact) };
-        offset = (start + len).next_multiple_of(FRAME_HEADER_LEN);
-        if xxh64(body, segment) != checksum {
+    loop {
+        let (header, start) = (header_at(content, offset, segment), offset + FRAME_HEADER_LEN);
+        let verified = header.filter(|(len, checksum)| {
+            from(start).get(..*len).is_some_and(|body| xxh64(body, segment) == *checksum)
+        });
+
+        if let Some(len) = verified.map(|it| it.0).or_else(|| sealed_len(content, start, segment)) {
+            let mut body = content.slice(start..start + len - 1);
+            while body.first().is_some_and(|first| *first != SEAL) {
+                let unknown = || io::Error::other("the journal was written by a newer server");
+                records.push(take_record(&mut body, segment).ok_or_else(unknown)?);
+            }
+            offset = (start + len).next_multiple_of(FRAME_HEADER_LEN);
+        } else if let Some((len, _)) = header {
+            let Some(body) = from(start).get(..len) else { return Ok(is_intact) };
+            offset = (start + len).next_multiple_of(FRAME_HEADER_LEN);
             let sectors = body.get(start.next_multiple_of(SECTOR_LEN) - start..);
             let has_hole = sectors.unwrap_or_default().chunks_exact(SECTOR_LEN).any(is_zero);
             is_intact &= (body.last() == Some(&0) || has_hole) && is_zero(from(offset));
-            continue;
-        }
-        let mut body = content.slice(start..start + len - 1);
-        while !body.is_empty() {
-            let unknown = || io::Error::other("the journal was written by a newer server");
-            records.push(take_record(&mut body).ok_or_else(unknown)?);
+        } else if is_zero(from(start)) {
+            return Ok(is_intact);
+        } else {
+            let mut later = (start..content.len()).step_by(FRAME_HEADER_LEN);
+            let Some(next) = later.find(|at| header_at(content, *at, segment).is_some()) else {
+                return Ok(is_intact && content.get(offset..start).is_some_and(is_zero));
+            };
+            if segment < FIRST_SECRET_NUMBER {
+                // What looks like a frame may be a client's payload.
+                return Ok(false);
+            }
+            is_intact = false;
+            offset = next;
         }
     }
-    // Nothing behind a bad header is replayed: what looks like a frame there may be a client's
-    // payload.
-    let (header, rest) = from(offset).split_at_checked(FRAME_HEADER_LEN).unwrap_or_default();
-    let mut later = (offset..content.len()).step_by(FRAME_HEADER_LEN);
-    let is_torn = is_zero(rest)
-        || (is_zero(header) && later.all(|at| header_at(content, at, segment).is_none()));
-    Ok(is_intact && is_torn)
 }
 
 #[cfg(test)]
@@ -223,6 +263,42 @@ mod tests {
                 assert_eq!(read(holed).1, expected, "{lens:?}, sector {sector}");
             }
         }
+    }
+
+    /// It cost all streams every later record.
+    #[test]
+    fn a_bad_header_costs_no_record() {
+        let (content, last, _) = segment(&[3, 40, 5]);
+        for header in [0, segment(&[3, 40]).1, last] {
+            for (bytes, value) in [(0..1, 1), (4..8, 0), (8..16, 0), (0..16, 0), (0..16, 0x55)] {
+                let mut damaged = content.clone();
+                damaged[header..][bytes].fill(value);
+                assert_eq!(read(damaged), (3, true), "{header}");
+            }
+        }
+    }
+
+    #[test]
+    fn frames_behind_a_lost_one_count_only_if_no_client_can_have_forged_them() {
+        let mut record = Vec::new();
+        put_record(&mut record, (Kind::Put, 1, 0), Path::new("a"), b"x");
+        for (number, expected) in [(9, 0), (FIRST_SECRET_NUMBER + 9, 1)] {
+            let content = [vec![0x55; 512], frame(&record, 512, number)].concat();
+            let mut found = Vec::new();
+            assert!(!read_segment(&content.into(), number, &mut found).expect("known records"));
+            assert_eq!(found.len(), expected);
+        }
+    }
+
+    #[test]
+    fn a_frame_without_a_seal_is_read() {
+        let (mut body, mut content) = (Vec::new(), Vec::new());
+        put_record(&mut body, (Kind::Put, 1, 0), Path::new("a"), b"x");
+        body.put_u8(END);
+        content.put_u32_le(body.len() as u32);
+        content.put_u32_le(header_checksum(body.len() as u32, 0, 9));
+        content.put_u64_le(xxh64(&body, 9));
+        assert_eq!(read([content, body].concat()), (1, true));
     }
 
     #[test]

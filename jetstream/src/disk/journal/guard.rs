@@ -8,13 +8,15 @@
 //! | remove anything else | nothing: replay skips it, or undoes the whole removal | records the removal |
 //! | sync a directory after a removal | replay would undo the removal | settles what was removed |
 //! | create what was removed | replay would mix the two | settles what was removed first |
+//! | use or remove what replay could not restore | it lacks confirmed changes | fails |
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{Journal, is_staged};
+use super::failures::{Subtrees, earlier_failure};
+use super::{CheckpointNeed, Journal, is_staged};
 use crate::disk::{DirEntry, Disk, DiskFile, Metadata, OpenMode, SharedDisk};
 
 /// A disk whose small [`DiskJob`](crate::disk::DiskJob)s share the syncs of a [`Journal`], once
@@ -28,7 +30,21 @@ impl JournaledDisk {
         JournaledDisk(Arc::new(Journal::new(disk, root)))
     }
 
+    /// Fails if a call on `path` `touches` what replay could not restore.
+    fn check_restored(&self, path: &Path, touches: fn(&Subtrees, &Path) -> bool) -> io::Result<()> {
+        if self.0.unrestored.get().is_some_and(|unrestored| touches(unrestored, path)) {
+            return Err(io::Error::other("not restored from the journal"));
+        }
+        Ok(())
+    }
+
+    /// Passes on the result of a call that removes or replaces `path`.
+    fn after_removing(&self, path: &Path, result: io::Result<()>) -> io::Result<()> {
+        result.inspect(|()| self.0.live().failures.removed(path))
+    }
+
     fn before_creating(&self, path: &Path) -> io::Result<()> {
+        self.check_restored(path, Subtrees::contains)?;
         let live = self.0.live();
         let removed: Vec<&Path> = live.removed_above(path).filter(|it| live.covers(it)).collect();
         drop(live);
@@ -42,6 +58,7 @@ impl Disk for JournaledDisk {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>> {
+        self.check_restored(path, Subtrees::contains)?;
         match mode {
             OpenMode::Read => return self.0.disk.open(path, mode),
             OpenMode::ReadWrite => {}
@@ -61,14 +78,17 @@ impl Disk for JournaledDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
+        self.check_restored(dir, Subtrees::has_entry_of)?;
         self.0.disk.list(dir)
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        self.check_restored(path, Subtrees::contains)?;
         self.0.disk.metadata(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.check_restored(from, Subtrees::overlaps)?;
         self.before_creating(to)?;
         for path in [from, to] {
             self.0.settle_if(path, |live| live.covers(path))?;
@@ -77,51 +97,67 @@ impl Disk for JournaledDisk {
         if !is_staged(from) {
             self.0.add_removal(from);
         }
-        renamed
+        self.after_removing(to, self.after_removing(from, renamed))
     }
 
     fn discard(&self, dir: &Path, to: &Path) -> io::Result<()> {
+        self.check_restored(dir, Subtrees::overlaps)?;
         let renamed = self.0.disk.discard(dir, to);
         self.0.add_removal(dir);
-        renamed
+        self.after_removing(dir, renamed)
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.check_restored(from, Subtrees::contains)?;
         self.before_creating(to)?;
         self.0.disk.hard_link(from, to)
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.check_restored(path, Subtrees::contains)?;
         self.0.settle_if(path, |live| live.is_younger_than_its_dir(path))?;
         let removed = self.0.disk.remove_file(path);
         if self.0.live().covers(path) {
             self.0.add_removal(path);
         }
-        removed
+        self.after_removing(path, removed)
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.check_restored(path, Subtrees::overlaps)?;
         let removed = self.0.disk.remove_dir_all(path);
         if removed.as_ref().err().is_none_or(|error| error.kind() != io::ErrorKind::NotFound) {
             self.0.add_removal(path);
         }
-        removed
+        self.after_removing(path, removed)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let live = self.0.live();
         let mut removals = live.removals_below(dir);
         removals.retain(|(path, _)| path.parent() == Some(dir));
-        let removed = removals.iter().map(|(path, _)| path.as_path()).filter(|it| live.covers(it));
-        let (paths, is_young) = (removed.collect::<Vec<_>>(), live.is_young(dir));
+        let (mut with_records, mut removals): (Vec<_>, Vec<_>) =
+            removals.into_iter().partition(|(path, _)| live.covers(path));
+        let is_young = live.is_young(dir);
         drop(live);
+
+        // What is still there could not be removed. Its errors are not those of its neighbours, so
+        // it is left to a checkpoint.
+        with_records.retain(|(path, _)| self.0.disk.metadata(path).is_err());
+        let paths: Vec<&Path> = with_records.iter().map(|(path, _)| path.as_path()).collect();
         if paths.is_empty() && !is_young {
             self.0.disk.sync_dir(dir)?;
         } else {
             self.0.settle(&paths, Some(dir))?;
         }
+
+        removals.append(&mut with_records);
         self.0.live().end_removals(removals);
         Ok(())
+    }
+
+    fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
+        self.0.disk.is_mount_point(path)
     }
 
     fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
@@ -180,12 +216,18 @@ impl DiskFile for GuardedFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.journal.settle_if(&self.path, |live| live.is_young(&self.path))?;
-        self.file.sync_data().inspect_err(|error| {
-            if self.journal.live().covers(&self.path) {
-                self.journal.fail(&self.path, error);
-            }
-        })
+        let (journal, path) = (&self.journal, &*self.path);
+        journal.settle_if(path, |live| live.is_young(path) || live.failures.is_suspect(path))?;
+        let synced = self.file.sync_data();
+
+        let mut live = journal.live();
+        if synced.is_err() && live.covers(path) {
+            live.failures.add_suspect(path, 0);
+            journal.raise_need(CheckpointNeed::Now);
+        }
+        // A checkpoint may have got the error that was meant for this call.
+        let has_lost = live.failures.take_unreported(path) || live.failures.may_have_lost(path);
+        if has_lost { synced.and(Err(earlier_failure())) } else { synced }
     }
 
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {

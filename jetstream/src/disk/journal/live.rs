@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
+use super::failures::{Failures, Subtrees};
 use super::format::Kind;
 
 #[derive(Debug, Default)]
@@ -54,6 +55,9 @@ pub(super) struct LivePaths {
     paths: BTreeMap<PathBuf, Live>,
     removed: BTreeMap<PathBuf, u64>,
     removals: u64,
+    /// How many paths the last checkpoint has held. Another one would not get rid of them.
+    held_paths: usize,
+    pub failures: Failures,
 }
 
 /// The entries at and below `path`, which follow each other in the order of paths.
@@ -66,14 +70,15 @@ fn below<'a, T>(
 }
 
 impl LivePaths {
+    /// The number of paths that wait for a checkpoint.
     pub(super) fn len(&self) -> usize {
-        self.paths.len() + self.removed.len()
+        (self.paths.len() + self.removed.len()).saturating_sub(self.held_paths)
     }
 
     /// Registers a record that ends at `len`, and returns its epoch. `None` if the path may still
-    /// be a predecessor's after a crash, so that replay would mix the two.
+    /// be a predecessor's after a crash, so that replay would mix the two, or if it is failing.
     pub(super) fn add(&mut self, path: &Path, kind: Kind, len: u64) -> Option<u64> {
-        if self.removed_above(path).next().is_some() {
+        if self.removed_above(path).next().is_some() || self.failures.refuses(path) {
             return None;
         }
         let live = match self.paths.get_mut(path) {
@@ -178,10 +183,38 @@ impl LivePaths {
         below(&self.paths, path).for_each(|(path, live)| unsynced.add(path, live));
     }
 
+    /// The paths that still need their records if those in `unsynced` could not be synced.
+    pub(super) fn relying_on<'a>(&self, unsynced: impl Iterator<Item = &'a PathBuf>) -> Subtrees {
+        let mut relying: Vec<&PathBuf> = Vec::new();
+        for failed in unsynced {
+            relying.extend(self.paths.get_key_value(failed).map(|(path, _)| path));
+            let named = below(&self.paths, failed)
+                .filter(|(_, live)| live.is_replaced || live.created.is_some())
+                .map(|(path, _)| path);
+            let changed = named.chain(below(&self.removed, failed).map(|(path, _)| path));
+            relying.extend(changed.filter(|path| path.parent() == Some(failed)));
+        }
+        // No part of a creation can be forgotten before the whole.
+        relying.into_iter().map(|it| self.young_roots(it).last().unwrap_or(it).to_owned()).collect()
+    }
+
+    /// Records that `removals` are durable and all records up to and including `epoch` are gone,
+    /// except for the `held` paths.
+    pub(super) fn end_checkpoint(&mut self, epoch: u64, mut removals: Removals, held: &Subtrees) {
+        let before = self.paths.len() + removals.len();
+        let synced: Vec<_> = self.paths.keys().filter(|it| !held.contains(it)).cloned().collect();
+        removals.retain(|(path, _)| !held.contains(path));
+        self.held_paths = before - synced.len() - removals.len();
+
+        synced.iter().for_each(|path| self.forget_one(path, epoch));
+        self.end_removals(removals);
+    }
+
     /// Records that the records at and below `path` are gone, up to and including `epoch`.
     pub(super) fn forget(&mut self, path: &Path, epoch: u64) {
         let affected: Vec<PathBuf> = below(&self.paths, path).map(|(it, _)| it.clone()).collect();
         affected.iter().for_each(|path| self.forget_one(path, epoch));
+        self.failures.settled(path);
     }
 
     /// The same for `path` alone.

@@ -11,8 +11,13 @@
 //! synced, and a record voids its earlier ones. [`JournaledDisk`] does that before any call after
 //! which a record would no longer be true. So callers get the guarantees of [`Disk`](super::Disk),
 //! whichever way their changes took.
+//!
+//! An error stays with its path. A checkpoint **holds** the records of what it cannot sync, drops
+//! all others, and tries again the next time. Replay does the same with what it cannot restore.
 
 mod commit;
+mod directory;
+mod failures;
 mod format;
 mod guard;
 mod live;
@@ -24,23 +29,20 @@ mod writer;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 pub(super) use self::commit::Commit;
-use self::format::{Kind, put_record};
+pub use self::directory::{DAMAGED_JOURNAL_DIR, JOURNAL_DIR, OLD_JOURNAL_DIR};
+use self::directory::{Directory, Segments};
+use self::failures::{PathErrors, Subtrees, earlier_failure};
+use self::format::{FIRST_SECRET_NUMBER, Kind, put_record};
 pub use self::guard::JournaledDisk;
 use self::live::{LivePaths, Unsynced};
 pub use self::replay::Replayed;
-use self::writer::{Segment, Writer};
-use super::{OpenMode, SharedDisk, is_exhausted, is_full, remove_file_if_exists, sync_store_dir};
-
-/// The directory of the segments, in the store directory. Their names are their numbers.
-pub const JOURNAL_DIR: &str = ".journal";
-/// A Go server removes this directory at every start, and with it our [`WITNESS`].
-const WITNESS_DIR: &str = ".snap-staging";
-/// Exists as long as no Go server has changed the files behind the journal's back.
-const WITNESS: &str = "journal-is-current";
+use self::writer::Writer;
+use super::mounts::sync_mounts;
+use super::{OpenMode, SharedDisk, is_exhausted, is_full, sync_store_dir};
 
 /// The most bytes of a job that go through the journal. More are not worth writing twice.
 pub const MAX_JOB_BYTES: u64 = 128 << 10;
@@ -63,6 +65,16 @@ pub(crate) enum CheckpointNeed {
     Now,
 }
 
+/// How a checkpoint deals with errors.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    /// It expects none, and drops no record if it meets one. With more than `max_single` paths, it
+    /// syncs their file systems.
+    Plain { max_single: usize },
+    /// It writes suspect files again, syncs each path on its own, and holds what still fails.
+    Repair,
+}
+
 /// See the module. Any thread may call it; all calls but those that say otherwise may wait for the
 /// disk.
 #[derive(Debug)]
@@ -70,21 +82,22 @@ pub struct Journal {
     /// The disk below the journal.
     disk: SharedDisk,
     root: PathBuf,
+    directory: Directory,
     writer: Writer,
     live: Mutex<LivePaths>,
     /// Shared by commits; exclusive to end an epoch. Taken before `live`.
     epoch: RwLock<()>,
-    /// Held by the checkpoint that runs. Taken before `epoch`.
+    /// Shared to settle paths; exclusive to write records to their files again, which must stay
+    /// true meanwhile. Taken before `epoch`.
+    voiding: RwLock<()>,
+    /// Held by the checkpoint that runs. Taken before `voiding`.
     checkpointing: Mutex<()>,
     is_open: AtomicBool,
-    /// The number of the last segment.
-    segment: AtomicU64,
     /// A [`CheckpointNeed`].
     need: AtomicU8,
     is_checkpoint_claimed: AtomicBool,
-    /// The sync of a live file has failed. A second one would succeed without the data, so from
-    /// then on no record is dropped until the next start has replayed it.
-    failure: OnceLock<String>,
+    /// See [`Replayed::unrestored`]. Unset if there is nothing.
+    unrestored: OnceLock<Subtrees>,
 }
 
 fn is_staged(path: &Path) -> bool {
@@ -98,47 +111,64 @@ fn is_gone(error: &io::Error) -> bool {
 impl Journal {
     fn new(disk: SharedDisk, root: PathBuf) -> Journal {
         Journal {
+            directory: Directory::new(disk.clone(), root.clone()),
             disk,
             root,
             writer: Writer::default(),
             live: Mutex::default(),
             epoch: RwLock::default(),
+            voiding: RwLock::default(),
             checkpointing: Mutex::default(),
             is_open: false.into(),
-            segment: 0.into(),
             need: (CheckpointNeed::None as u8).into(),
             is_checkpoint_claimed: false.into(),
-            failure: OnceLock::new(),
+            unrestored: OnceLock::new(),
         }
     }
 
     /// Replays what an earlier process has left, makes the whole store directory durable, and
     /// removes the old journal. If that is damaged, `on_damage` must first record this durably
-    /// wherever it matters. Call this before anything reads the directory.
+    /// wherever it matters, and it is set aside. Call this before anything reads the directory.
     ///
     /// # Errors
-    /// The journal cannot be read, or a file cannot be restored. The journal stays for another try.
+    /// The journal cannot be read, or the disk is full or fails. The journal stays for another try.
     pub fn recover(&self, on_damage: impl FnOnce() -> io::Result<()>) -> io::Result<Replayed> {
-        let segments = self.segments()?;
-        self.segment.store(segments.last().map_or(0, |(number, _)| *number), Ordering::Relaxed);
-        let replayed = match self.disk.metadata(&self.root.join(WITNESS_DIR).join(WITNESS)) {
-            Ok(_) => replay::replay(&*self.disk, &self.root, &segments)?,
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            Err(_) => Replayed { was_stale: !segments.is_empty(), ..Replayed::default() },
-        };
+        let was_stale = self.directory.adopt_old()?;
+        let segments = self.directory.list()?;
+        self.directory.skip_to(segments.last().map_or(0, |(number, _)| *number));
+
+        let replayed = replay::replay(&*self.disk, &self.root, &self.directory.read(&segments)?)?;
+        if !replayed.unrestored.is_empty() {
+            let paths = replayed.unrestored.iter().map(|(path, _)| path.clone());
+            self.unrestored.get_or_init(|| paths.collect());
+        }
         sync_store_dir(&*self.disk, &self.root)?;
+
         if replayed.is_damaged {
             on_damage()?;
+            self.directory.set_aside()?;
+        } else {
+            self.drop_records(&segments, &Subtrees::default())?;
         }
-        self.remove_segments(segments)?;
-        Ok(replayed)
+        Ok(Replayed { was_stale, ..replayed })
+    }
+
+    /// Whether all records were restored, after [`Journal::recover`].
+    pub fn is_restored(&self) -> bool {
+        self.unrestored.get().is_none()
+    }
+
+    /// Makes the checksums of new segments depend on a number that no client can guess. Only then
+    /// may a replay search for the frames behind a damaged part.
+    pub fn set_secret(&self, random: u64) {
+        self.directory.skip_to(FIRST_SECRET_NUMBER + random % FIRST_SECRET_NUMBER);
     }
 
     /// Lets jobs use the journal, after [`Journal::recover`]. While the disk has no room for it,
     /// they sync their own files.
     pub fn open(&self) {
         self.is_open.store(true, Ordering::Relaxed);
-        self.writer.switch_to(self.create_segment().ok());
+        self.writer.switch_to(self.directory.create_segment().ok());
     }
 
     /// Makes all files durable and removes the journal. Later jobs sync their own files.
@@ -153,58 +183,116 @@ impl Journal {
     /// Syncs all files that the journal has records of, and removes those records from the disk.
     ///
     /// # Errors
-    /// A file cannot be synced. Its records stay.
+    /// A file cannot be synced. Its records stay. The error names it, so it is for the log only.
     pub fn checkpoint(&self) -> io::Result<()> {
-        self.checkpoint_with(MAX_SINGLE_SYNCS)
+        let errors = self.checkpoint_with(MAX_SINGLE_SYNCS)?;
+        let Some((path, error)) = errors.first_key_value() else { return Ok(()) };
+        let (path, count) = (path.display(), errors.len());
+        let text = format!("sync {path}: {error} (failing paths: {count}); their records are kept");
+        Err(io::Error::new(error.kind(), text))
     }
 
-    /// A quicker [`Journal::checkpoint`], for a client that waits until some bytes are in no
-    /// segment.
+    /// A quicker [`Journal::checkpoint`], for a client that waits until bytes that it has
+    /// overwritten are in no segment.
     ///
     /// # Errors
-    /// As [`Journal::checkpoint`].
+    /// The journal's own files cannot be changed. Other failing files do not matter: no void record
+    /// is held.
     pub fn scrub(&self) -> io::Result<()> {
-        self.checkpoint_with(MAX_AWAITED_SYNCS)
+        self.checkpoint_with(MAX_AWAITED_SYNCS).map(drop)
     }
 
-    fn checkpoint_with(&self, max_single: usize) -> io::Result<()> {
+    /// Returns what could not be synced.
+    fn checkpoint_with(&self, max_single: usize) -> io::Result<PathErrors> {
         let _only = self.checkpointing.lock().unwrap_or_else(PoisonError::into_inner);
-        let done = self.check_failure().and_then(|()| self.run_checkpoint(max_single));
-        if self.failure.get().is_some() {
-            self.need.store(CheckpointNeed::None as u8, Ordering::Relaxed);
-        } else if done.is_err() {
+        let is_failing = self.live().failures.any();
+        let first = if is_failing { Attempt::Repair } else { Attempt::Plain { max_single } };
+        let mut done = self.run_checkpoint(first);
+        let may_heal = |path: &PathBuf| !is_failing || self.live().failures.is_suspect(path);
+        if done.as_ref().is_ok_and(|errors| errors.keys().any(may_heal)) {
+            done = self.run_checkpoint(Attempt::Repair);
+        }
+
+        if !done.as_ref().is_ok_and(PathErrors::is_empty) {
             self.need.store(CheckpointNeed::Later as u8, Ordering::Relaxed);
         }
         self.is_checkpoint_claimed.store(false, Ordering::Relaxed);
         done
     }
 
-    fn run_checkpoint(&self, max_single: usize) -> io::Result<()> {
-        let old = self.segments()?;
-        let next = self.is_open.load(Ordering::Relaxed).then(|| self.create_segment().ok());
+    fn run_checkpoint(&self, attempt: Attempt) -> io::Result<PathErrors> {
+        let old = self.directory.list()?;
+        let is_open = self.is_open.load(Ordering::Relaxed);
+        let next = is_open.then(|| self.directory.create_segment().ok());
+
+        let no_voiding = (attempt == Attempt::Repair)
+            .then(|| self.voiding.write().unwrap_or_else(PoisonError::into_inner));
         let mut unsynced = Unsynced::default();
-        let (epoch, removals) = {
+        let (epoch, removals, suspects) = {
             let _no_commits = self.epoch.write().unwrap_or_else(PoisonError::into_inner);
             self.writer.switch_to(next.flatten());
             self.need.store(CheckpointNeed::None as u8, Ordering::Relaxed);
             let mut live = self.live();
             live.add_unsynced(&self.root, &mut unsynced);
-            (live.end_epoch(), live.removals_below(&self.root))
+            (live.end_epoch(), live.removals_below(&self.root), live.failures.suspects())
         };
         unsynced.dirs.extend(removals.iter().filter_map(|(path, _)| Some(path.parent()?.into())));
-        self.sync(unsynced, max_single)?;
-        self.remove_segments(old)?;
+
+        let errors = if let Attempt::Plain { max_single } = attempt {
+            self.sync(unsynced, max_single)?
+        } else {
+            let unwritten = self.rewrite(&old, &suspects)?;
+            drop(no_voiding);
+            self.sync(unsynced, usize::MAX)?.into_iter().chain(unwritten).collect()
+        };
+        if !errors.is_empty() && attempt != Attempt::Repair {
+            return Ok(errors);
+        }
+
+        let held = self.live().relying_on(errors.keys());
+        self.drop_records(&old, &held)?;
         let mut live = self.live();
-        live.forget(&self.root, epoch);
-        live.end_removals(removals);
-        Ok(())
+        live.end_checkpoint(epoch, removals, &held);
+        live.failures.set_held(held, &errors);
+        Ok(errors)
+    }
+
+    /// Writes their records to suspect files again. Returns those that stay suspect.
+    fn rewrite(&self, segments: &Segments, suspects: &BTreeSet<PathBuf>) -> io::Result<PathErrors> {
+        let mut errors = PathErrors::new();
+        if suspects.is_empty() {
+            return Ok(errors);
+        }
+
+        let records = self.directory.records_of(segments, |path| suspects.contains(path))?;
+        let folded = replay::fold(&records);
+        for path in suspects {
+            let changes = path.strip_prefix(&self.root).ok().and_then(|it| folded.get(it));
+            match replay::rewrite(&*self.disk, path, changes.map_or(&[], Vec::as_slice)) {
+                Ok(end) => self.live().failures.rewritten(path, end),
+                Err(error) if is_gone(&error) => self.live().failures.rewritten(path, u64::MAX),
+                Err(error) => _ = errors.insert(path.clone(), error),
+            }
+        }
+        Ok(errors)
+    }
+
+    /// Removes the records of segments from the disk, but for those of `held` and unrestored paths.
+    fn drop_records(&self, segments: &Segments, held: &Subtrees) -> io::Result<()> {
+        if held.is_empty() && self.is_restored() {
+            return self.directory.reduce(segments, &[]);
+        }
+        let is_kept = |path: &Path| {
+            held.contains(path) || self.unrestored.get().is_some_and(|it| it.contains(path))
+        };
+        self.directory.reduce(segments, &self.directory.records_of(segments, is_kept)?)
     }
 
     /// How soon a checkpoint is needed, and a number that each checkpoint changes. Does not wait.
     pub(crate) fn checkpoint_need(&self) -> (CheckpointNeed, u64) {
         let needs = [CheckpointNeed::None, CheckpointNeed::Later, CheckpointNeed::Now];
         let need = needs[usize::from(self.need.load(Ordering::Relaxed))];
-        (need, self.segment.load(Ordering::Relaxed))
+        (need, self.directory.last_number())
     }
 
     /// Whether the caller is the one to run the next checkpoint. Does not wait.
@@ -214,7 +302,7 @@ impl Journal {
 
     fn raise_need(&self, need: CheckpointNeed) {
         // All shards read this in every pass, so it is written only when it changes.
-        if self.need.load(Ordering::Relaxed) < need as u8 && self.failure.get().is_none() {
+        if self.need.load(Ordering::Relaxed) < need as u8 {
             self.need.fetch_max(need as u8, Ordering::Relaxed);
         }
     }
@@ -230,7 +318,7 @@ impl Journal {
         };
         let lag = (len / CHECKPOINT_BYTES).max((self.live().len() / CHECKPOINT_PATHS) as u64);
         self.raise_need(if lag > 0 { CheckpointNeed::Now } else { CheckpointNeed::Later });
-        (lag < MAX_CHECKPOINT_LAG && self.failure.get().is_none()).then(|| Commit::new(self, epoch))
+        (lag < MAX_CHECKPOINT_LAG).then(|| Commit::new(self, epoch))
     }
 
     /// Makes records durable. The caller shares the epoch's lock.
@@ -272,7 +360,26 @@ impl Journal {
         if paths.is_empty() && dir.is_none() {
             return Ok(());
         }
-        self.check_failure()?;
+        if self.try_settle(paths, dir)? {
+            return Ok(());
+        }
+
+        self.checkpoint_with(MAX_SINGLE_SYNCS)?;
+        let live = self.live();
+        let held = live.failures.held();
+        if paths.iter().any(|it| held.overlaps(it)) || dir.is_some_and(|it| held.contains(it)) {
+            return Err(earlier_failure());
+        }
+        drop(live);
+        match dir.map(|dir| self.disk.sync_dir(dir)) {
+            Some(Err(error)) if !is_gone(&error) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Does the work of [`Journal::settle`]. Returns false if that takes a checkpoint.
+    fn try_settle(&self, paths: &[&Path], dir: Option<&Path>) -> io::Result<bool> {
+        let _voiding = self.voiding.read().unwrap_or_else(PoisonError::into_inner);
         let mut unsynced = Unsynced::default();
         unsynced.dirs.extend(dir.map(Path::to_owned));
         let (epoch, around) = {
@@ -285,7 +392,15 @@ impl Journal {
                 roots.iter().flat_map(|root| live.add_creation(root, &mut unsynced)).collect();
             (live.end_epoch(), around)
         };
-        self.sync(unsynced, MAX_SINGLE_SYNCS)?;
+
+        let max_single = if self.live().failures.any() { usize::MAX } else { MAX_SINGLE_SYNCS };
+        let errors = self.sync(unsynced, max_single)?;
+        if !errors.is_empty() {
+            // An owner that keeps trying must not cause a checkpoint each time.
+            let lasting = errors.into_iter().find(|(it, _)| self.live().failures.is_lasting(it));
+            return lasting.map_or(Ok(false), |(_, error)| Err(error));
+        }
+
         let (mut records, mut is_inside) = (Vec::new(), true);
         let voided = paths.iter().map(|path| (Kind::Forget, *path));
         for (kind, path) in voided.chain(around.iter().map(|it| (Kind::ForgetOne, it.as_path()))) {
@@ -298,88 +413,69 @@ impl Journal {
         let is_void = is_inside && (records.is_empty() || self.write(&records));
         drop(shared);
         if !is_void {
-            return self.checkpoint();
+            return Ok(false);
         }
+
         let mut live = self.live();
         paths.iter().for_each(|path| live.forget(path, epoch));
         around.iter().for_each(|path| live.forget_one(path, epoch));
-        Ok(())
+        Ok(true)
     }
 
-    /// Syncs files and directories. Of one that is gone, it makes the removal durable.
-    fn sync(&self, Unsynced { files, mut dirs }: Unsynced, max_single: usize) -> io::Result<()> {
-        let checked = |path: &Path, synced: io::Result<()>| match synced {
-            Err(error) if is_gone(&error) => Ok(path.parent().map(Path::to_owned)),
-            // These two come from opening it.
-            Err(error)
-                if !is_exhausted(&error) && error.kind() != io::ErrorKind::PermissionDenied =>
-            {
-                Err(self.fail(path, &error))
+    /// Syncs files and directories, and returns those that fail. Of one that is gone, it makes the
+    /// removal durable.
+    ///
+    /// # Errors
+    /// The process lacks descriptors or memory, which is not the fault of a path.
+    fn sync(&self, unsynced: Unsynced, max_single: usize) -> io::Result<PathErrors> {
+        if unsynced.files.len() + unsynced.dirs.len() > max_single {
+            return match self.sync_file_systems(&unsynced) {
+                Ok(()) => Ok(PathErrors::new()),
+                Err(error) if is_exhausted(&error) => Err(error),
+                Err(error) => {
+                    // It may be the error of any file.
+                    let mut live = self.live();
+                    unsynced.files.iter().for_each(|path| live.failures.add_suspect(path, 0));
+                    Ok([(self.root.clone(), error)].into())
+                }
+            };
+        }
+
+        let (Unsynced { mut files, mut dirs }, mut errors) = (unsynced, PathErrors::new());
+        loop {
+            let (synced, path) = if let Some(file) = files.pop_first() {
+                (self.sync_file(&file), file)
+            } else if let Some(dir) = dirs.pop_last() {
+                (self.disk.sync_dir(&dir), dir)
+            } else {
+                return Ok(errors);
+            };
+            match synced {
+                Ok(()) => {}
+                Err(error) if is_gone(&error) => dirs.extend(path.parent().map(Path::to_owned)),
+                Err(error) if is_exhausted(&error) => return Err(error),
+                Err(error) => _ = errors.insert(path, error),
             }
-            synced => synced.map(|()| None),
-        };
-        if files.len() + dirs.len() > max_single {
-            return checked(&self.root, self.disk.sync_file_system(&self.root)).map(drop);
         }
-        for path in files {
-            let synced = self.disk.open(&path, OpenMode::Read).and_then(|file| file.sync_data());
-            dirs.extend(checked(&path, synced)?);
-        }
-        while let Some(dir) = dirs.pop_last() {
-            dirs.extend(checked(&dir, self.disk.sync_dir(&dir))?);
-        }
-        // Another thread may have been told of an error in one of these files.
-        self.check_failure()
     }
 
-    fn fail(&self, path: &Path, error: &io::Error) -> io::Error {
-        let text = format!("sync {}: {error}; a restart restores it", path.display());
-        io::Error::other(self.failure.get_or_init(|| text).clone())
-    }
-
-    fn check_failure(&self) -> io::Result<()> {
-        self.failure.get().map_or(Ok(()), |text| Err(io::Error::other(text.clone())))
-    }
-
-    /// The segments on the disk, the oldest first.
-    fn segments(&self) -> io::Result<Vec<(u64, PathBuf)>> {
-        let dir = self.root.join(JOURNAL_DIR);
-        let entries = match self.disk.list(&dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            entries => entries?,
-        };
-        let numbered = entries.iter().filter_map(|it| Some((it.name.parse().ok()?, &it.name)));
-        let mut segments: Vec<_> = numbered.map(|(it, name)| (it, dir.join(name))).collect();
-        segments.sort_unstable();
-        Ok(segments)
-    }
-
-    /// In order and durably: a segment must not outlive a later one that voids its records.
-    fn remove_segments(&self, segments: Vec<(u64, PathBuf)>) -> io::Result<()> {
-        for (_, path) in segments {
-            remove_file_if_exists(&*self.disk, &path)?;
-            self.disk.sync_dir(&self.root.join(JOURNAL_DIR))?;
+    fn sync_file(&self, path: &Path) -> io::Result<()> {
+        let file = self.disk.open(path, OpenMode::Read)?;
+        if let Err(error) = file.sync_data() {
+            // Without a length, any byte may be lost.
+            let len = file.len().unwrap_or(u64::MAX);
+            self.live().failures.add_suspect(path, len);
+            return Err(error);
         }
-        Ok(())
+        // The operating system reports an error once, perhaps to another thread.
+        if self.live().failures.is_suspect(path) { Err(earlier_failure()) } else { Ok(()) }
     }
 
-    fn create_segment(&self) -> io::Result<Segment> {
-        let (dir, witness_dir) = (self.root.join(JOURNAL_DIR), self.root.join(WITNESS_DIR));
-        let number = self.segment.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
-        if !self.disk.exists(&dir) || !self.disk.exists(&witness_dir.join(WITNESS)) {
-            let missing = self.root.ancestors().take_while(|it| !self.disk.exists(it)).count();
-            self.disk.create_dir_all(&witness_dir)?;
-            self.disk.create_dir_all(&dir)?;
-            let witness = witness_dir.join(WITNESS);
-            self.disk.open(&witness, OpenMode::Create)?;
-            let changed = witness_dir.ancestors().take(missing + 2);
-            let mut changed = changed.filter(|it| !it.as_os_str().is_empty());
-            // If it stayed, the next attempt would take it for durable.
-            let undo = |_: &io::Error| _ = self.disk.remove_file(&witness);
-            changed.try_for_each(|it| self.disk.sync_dir(it)).inspect_err(undo)?;
-        }
-        let file = self.disk.open(&dir.join(number.to_string()), OpenMode::CreateTruncate)?;
-        self.disk.sync_dir(&dir)?;
-        Ok(Segment::new(number, file))
+    fn sync_file_systems(&self, Unsynced { files, dirs }: &Unsynced) -> io::Result<()> {
+        self.disk.sync_file_system(&self.root)?;
+        let parents = files.iter().filter_map(|file| file.parent());
+        sync_mounts(&*self.disk, &self.root, parents.chain(dirs.iter().map(PathBuf::as_path)))?;
+        let is_sound = self.live().failures.suspects().is_disjoint(files);
+        if is_sound { Ok(()) } else { Err(earlier_failure()) }
     }
 }

@@ -1,14 +1,18 @@
 //! Restoring from the journal what a crash has taken from the files.
 //!
-//! Replay writes only where a file differs from its records, so after a kill it changes next to
-//! nothing. It may be interrupted and repeated.
+//! Replay may be interrupted and repeated.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::format::{ANCHOR_LEN, Kind, Record, read_segment};
-use crate::disk::{Disk, OpenMode, read_full_at, remove_file_if_exists, staging_path};
+use super::directory::Contents;
+use super::failures::PathErrors;
+use super::format::{ANCHOR_LEN, Kind, Record};
+use crate::disk::mounts::sync_mounts;
+use crate::disk::{
+    Disk, OpenMode, is_exhausted, is_full, read_full_at, remove_file_if_exists, staging_path,
+};
 
 /// What a replay has found.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -17,57 +21,88 @@ pub struct Replayed {
     pub restored: usize,
     /// Records were unreadable or did not fit their files, so confirmed changes may be lost.
     pub is_damaged: bool,
-    /// The journal was not replayed, because a Go server has used the directory since.
+    /// The journal was not replayed, because another server has used the directory since.
     pub was_stale: bool,
+    /// What could not be restored, and why. It keeps its records for the next start, and cannot be
+    /// used until then.
+    pub unrestored: Vec<(PathBuf, String)>,
 }
 
 /// A record, with the appends that continue it.
-struct Change {
+pub(super) struct Change {
     kind: Kind,
     offset: u64,
     data: Vec<u8>,
 }
 
-/// Replays the segments, which are given by number and path, the oldest first. Syncs nothing.
-pub(super) fn replay(
-    disk: &dyn Disk,
-    root: &Path,
-    segments: &[(u64, PathBuf)],
-) -> io::Result<Replayed> {
-    let (mut records, mut is_intact) = (Vec::new(), true);
-    for (number, path) in segments {
-        is_intact &= read_segment(&disk.read(path)?.into(), *number, &mut records)?;
-    }
-    let mut replay = Replay { disk, is_intact, has_mismatch: false };
-    let mut restored = 0;
-    for (path, changes) in fold(&records) {
+/// Replays the records, and syncs the file systems other than that of `root` which they are for.
+pub(super) fn replay(disk: &dyn Disk, root: &Path, contents: &Contents) -> io::Result<Replayed> {
+    let mut replay = Replay { disk, is_intact: contents.is_intact, has_mismatch: false };
+    let (mut restored, mut done, mut errors) = (0, Vec::new(), PathErrors::new());
+    for (path, changes) in fold(&contents.records) {
         let path = root.join(path);
-        let in_context = |error: io::Error| {
-            io::Error::new(error.kind(), format!("restore {}: {error}", path.display()))
-        };
-        let mut is_restored = false;
-        for change in changes {
-            is_restored |= replay.apply(&path, &change).map_err(in_context)?;
+        if path.ancestors().any(|above| errors.contains_key(above)) {
+            continue;
         }
-        restored += usize::from(is_restored);
+        let apply = |any, change| replay.apply(&path, change).map(|is_changed| any | is_changed);
+        match changes.iter().try_fold(false, apply) {
+            Ok(is_restored) => {
+                restored += usize::from(is_restored);
+                done.push(path);
+            }
+            Err(error) => _ = errors.insert(path, error),
+        }
     }
-    Ok(Replayed { restored, is_damaged: !is_intact || replay.has_mismatch, was_stale: false })
+
+    // A shortage is not the fault of one path, and a damaged journal cannot be kept in part.
+    let is_damaged = !contents.is_intact || replay.has_mismatch;
+    let fatal = errors.iter().find(|(_, it)| is_damaged || is_full(it) || is_exhausted(it));
+    if let Some((path, error)) = fatal {
+        return Err(io::Error::new(error.kind(), format!("restore {}: {error}", path.display())));
+    }
+
+    sync_mounts(disk, root, done.iter().filter_map(|path| path.parent()))?;
+    let unrestored = errors.into_iter().map(|(path, error)| (path, error.to_string())).collect();
+    Ok(Replayed { restored, is_damaged, was_stale: false, unrestored })
 }
 
-/// What is in force for each path. Directories come before their entries.
-fn fold(records: &[Record]) -> BTreeMap<&Path, Vec<Change>> {
+/// Writes the recorded bytes of a file again, while its owner may be appending to it. Returns where
+/// they end.
+pub(super) fn rewrite(disk: &dyn Disk, path: &Path, changes: &[Change]) -> io::Result<u64> {
+    let file = disk.open(path, OpenMode::ReadWrite)?;
+    let mut end = 0;
+    for change in changes {
+        let bytes = change.split().1;
+        file.write_at(bytes, change.offset)?;
+        if matches!(change.kind, Kind::Put | Kind::Replace) {
+            file.set_len(bytes.len() as u64)?;
+        }
+        end = change.offset.saturating_add(bytes.len() as u64).max(end);
+    }
+    Ok(end)
+}
+
+/// Removes the records that are void, and those that void them.
+pub(super) fn retain_in_force(records: &mut Vec<Record>) {
+    let voids = |it: &mut Record| matches!(it.kind, Kind::Forget | Kind::ForgetOne);
+    let voiding: Vec<Record> = records.extract_if(.., voids).collect();
     let mut forgotten: HashMap<(&Path, Kind), u64> = HashMap::new();
-    for record in records.iter().filter(|it| matches!(it.kind, Kind::Forget | Kind::ForgetOne)) {
+    for record in &voiding {
         let epoch = forgotten.entry((&record.path, record.kind)).or_default();
         *epoch = record.epoch.max(*epoch);
     }
-    let mut folded: BTreeMap<&Path, Vec<Change>> = BTreeMap::new();
-    for Record { kind, epoch, offset, path, data } in records {
+
+    records.retain(|Record { path, epoch, .. }| {
         let above = path.ancestors().map(|above| (above, Kind::Forget));
-        let mut voiding = above.chain([(path.as_path(), Kind::ForgetOne)]);
-        if voiding.any(|key| forgotten.get(&key).is_some_and(|last| epoch <= last)) {
-            continue;
-        }
+        let mut keys = above.chain([(path.as_path(), Kind::ForgetOne)]);
+        !keys.any(|key| forgotten.get(&key).is_some_and(|last| epoch <= last))
+    });
+}
+
+/// What records that are in force add up to for each path. Directories come before their entries.
+pub(super) fn fold(records: &[Record]) -> BTreeMap<&Path, Vec<Change>> {
+    let mut folded: BTreeMap<&Path, Vec<Change>> = BTreeMap::new();
+    for Record { kind, offset, path, data, .. } in records {
         let (changes, mut kind) = (folded.entry(path).or_default(), *kind);
         if kind != Kind::Append {
             let is_created = |change: &Change| matches!(change.kind, Kind::Create | Kind::Put);
@@ -96,7 +131,7 @@ impl Change {
 
 /// Unlike [`Disk::exists`], it does not take an error for a removal: that would drop the path's
 /// records.
-fn is_there(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
+pub(super) fn is_there(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     disk.metadata(path)
         .map(|_| true)
         .or_else(|error| if super::is_gone(&error) { Ok(false) } else { Err(error) })
@@ -143,7 +178,15 @@ impl Replay<'_> {
             let mut recorded = bytes.iter().chain(std::iter::repeat(&0));
             found.iter().any(|byte| recorded.next() != Some(byte) && *byte != 0)
         };
-        if found == bytes || (!self.is_intact && has_other_bytes()) {
+        if found == bytes {
+            // After a failed sync, the page cache may show bytes that it will never write. A full
+            // copy-on-write file system refuses even this, which must not prevent the start.
+            return match file.write_at(bytes, change.offset) {
+                Err(error) if !is_full(&error) => Err(error),
+                _ => Ok(!exists),
+            };
+        }
+        if !self.is_intact && has_other_bytes() {
             return Ok(!exists);
         }
         file.write_at(bytes, change.offset)?;

@@ -1,11 +1,14 @@
 //! The journal under a small store of its own, which uses every kind of record and every call that
 //! conflicts with one.
 
+mod errors;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::directory::OLD_WITNESS;
 use super::*;
-use crate::disk::{Disk, DiskJob, Durability, Fault, SimDisk, hide_dir, write_new};
+use crate::disk::{Disk, DiskJob, Durability, Fault, SCRATCH_DIR, SimDisk, hide_dir, write_new};
 use crate::util::random::Random;
 
 const ROOT: &str = "/js";
@@ -35,7 +38,12 @@ impl Store {
     }
 
     fn recover(sim: &SimDisk) -> io::Result<(Store, Replayed)> {
-        let disk = JournaledDisk::new(Arc::new(sim.clone()), ROOT.into());
+        Store::recover_on(sim, Arc::new(sim.clone()))
+    }
+
+    /// Recovers a store that reaches `sim` through `below`.
+    fn recover_on(sim: &SimDisk, below: SharedDisk) -> io::Result<(Store, Replayed)> {
+        let disk = JournaledDisk::new(below, ROOT.into());
         let store = Store { sim: sim.clone(), disk: Arc::new(disk) };
         let replayed = store.journal().recover(|| Ok(()))?;
         store.journal().open();
@@ -128,7 +136,7 @@ fn change(store: &Store, name: &str, files: &mut Files, random: &mut Random) -> 
     }
     let has_nested = files.contains_key("obs/c/meta");
     match (kind, files.get_mut(&block)) {
-        (2, _) => store.journal().checkpoint(),
+        (2, _) => store.journal().checkpoint_with(random.below(12) as usize).map(drop),
         (3, Some(content)) => {
             content.clone_from(&bytes);
             disk.write_atomic(&path, &bytes, Durability::Synced)
@@ -317,30 +325,55 @@ fn on_a_full_disk_a_job_syncs_its_own_file_and_the_journal_returns_with_the_room
     assert_eq!(store.after_power_loss().0.files("S")["msgs/1"], b"the first message, kept, too");
 }
 
+/// A single Go server took `.journal` for an account, and was never healthy.
 #[test]
-fn after_a_failed_sync_no_record_is_dropped_until_the_next_start() {
-    let (store, block) = Store::with_old_files();
-    run(&store.append(&block, b", kept").expect("written")).expect("synced");
-    store.sim.set_fault(store.sim.calls(), Fault::Fail);
-    let file = store.disk.open(&block, OpenMode::ReadWrite).expect("there");
-    assert!(file.sync_data().is_err());
-    assert!(store.journal().close().is_err());
-    // The operating system has dropped the pages.
-    store.sim.open(&block, OpenMode::ReadWrite).and_then(|it| it.set_len(17)).expect("cut");
-    assert_eq!(store.after_power_loss().0.files("S")["msgs/1"], b"the first message, kept");
+fn a_journal_in_the_old_place_is_replayed_unless_a_go_server_has_run_and_then_goes() {
+    for has_go_run in [false, true] {
+        let ((store, block), root) = (Store::with_old_files(), Path::new(ROOT));
+        run(&store.append(&block, b", kept").expect("written")).expect("synced");
+        store.sim.open(&block, OpenMode::ReadWrite).and_then(|it| it.set_len(17)).expect("cut");
+        store.sim.rename(&root.join(JOURNAL_DIR), &root.join(OLD_JOURNAL_DIR)).expect("there");
+        if !has_go_run {
+            write_new(&store.sim, &root.join(OLD_WITNESS), b"").expect("written");
+        }
+
+        for crash in 0..20 {
+            let sim = store.sim.fork(crash);
+            sim.set_fault(crash, Fault::Crash);
+            if let Ok((_, replayed)) = Store::recover(&sim) {
+                assert_eq!(replayed.was_stale, has_go_run);
+            }
+            sim.power_loss();
+            let (store, _) = Store::recover(&sim).expect("recovered");
+            assert_eq!(store.files("S")["msgs/1"].ends_with(b"kept"), !has_go_run);
+            let names = sim.list(root).expect("there").into_iter().map(|entry| entry.name);
+            assert_eq!(names.collect::<Vec<_>>(), [SCRATCH_DIR, "streams"]);
+        }
+    }
+}
+
+#[test]
+fn a_journal_is_not_replayed_over_what_an_earlier_version_has_written() {
+    let (store, _) = Store::with_old_files();
+    run(&store.replace("S", b"ours")).expect("synced");
+    store.sim.create_dir_all(&Path::new(ROOT).join(OLD_JOURNAL_DIR)).expect("made");
+    write_new(&store.sim, &dir("S").join("state"), b"theirs").expect("written");
+    let (store, replayed) = Store::recover(&store.sim).expect("recovered");
+    assert!(replayed.was_stale);
+    assert_eq!(store.files("S")["state"], b"theirs");
 }
 
 #[test]
 fn a_journal_is_not_replayed_over_what_a_go_server_has_written() {
     let (store, _) = Store::with_old_files();
     run(&store.replace("S", b"ours")).expect("synced");
-    store.sim.remove_dir_all(&Path::new(ROOT).join(WITNESS_DIR)).expect("there");
+    store.sim.remove_dir_all(&Path::new(ROOT).join(SCRATCH_DIR)).expect("there");
     store
         .sim
         .write_atomic(&dir("S").join("state"), b"theirs", Durability::Synced)
         .expect("written");
     let (store, replayed) = Store::recover(&store.sim).expect("recovered");
-    assert!(replayed.was_stale);
+    assert_eq!(replayed, Replayed::default());
     assert_eq!(store.files("S")["state"], b"theirs");
 }
 
@@ -361,7 +394,7 @@ fn a_damaged_journal_overwrites_nothing_and_stays_until_the_damage_is_recorded()
     run(&store.replace("S", b"older")).expect("synced");
     run(&store.replace("S", b"newer")).expect("synced");
     store.sim.open(&block, OpenMode::ReadWrite).and_then(|it| it.set_len(17)).expect("cut");
-    let (_, segment) = store.journal().segments().expect("listed").remove(0);
+    let (_, segment) = store.journal().directory.list().expect("listed").remove(0);
     let content = store.sim.read(&segment).expect("there");
     store.sim.flip_bit(&segment, memchr::memmem::find(&content, b"newer").expect("there"), 0);
     let journal = Journal::new(Arc::new(store.sim.clone()), ROOT.into());
@@ -370,6 +403,11 @@ fn a_damaged_journal_overwrites_nothing_and_stays_until_the_damage_is_recorded()
     assert!(replayed.is_damaged);
     assert_eq!(store.files("S")["msgs/1"], b"the first message, kept");
     assert_eq!(store.files("S")["state"], b"newer");
+
+    let (store, replayed) = store.after_power_loss();
+    assert!(!replayed.is_damaged);
+    let kept = Path::new(ROOT).join(DAMAGED_JOURNAL_DIR).join(segment.file_name().expect("a name"));
+    assert_eq!(store.sim.read(&kept).expect("set aside").len(), content.len());
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::PageRequest;
 use crate::api::responses::{Initiated, LIST_LIMIT, List, NAMES_LIMIT, Page, StreamNames};
 use crate::config::StreamConfig;
-use crate::disk::hide_dir;
+use crate::disk::{SCRATCH_DIR, hide_dir_in};
 use crate::shard::accounts::account::StreamSums;
 use crate::shard::assets::offline::{Listed, MixedPage};
 use crate::shard::catalog::Catalog;
@@ -223,7 +223,9 @@ fn remove_account_directory(
 ) -> ApiResult<Option<SyncTarget>> {
     check_not_opening(cx.catalog, account)?;
     let dir = cx.settings.paths().account(account);
-    let hide = || hide_dir(cx.files.disk(), &dir, paths::PURGED.as_ref());
+    // The Go server would take a hidden directory among the accounts for one of them.
+    let place = cx.settings.store_dir.join(SCRATCH_DIR);
+    let hide = || hide_dir_in(cx.files.disk(), &dir, &place, paths::PURGED.as_ref());
     let hidden = cx.catalog.remove_unused_directories(account, hide).transpose();
     let removal = hidden.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
     Ok(removal.map(|removal| cx.start_removal(account, Arc::new(removal))))

@@ -10,10 +10,11 @@ use crate::api::requests::{CreateConsumerRequest, PageRequest, PauseRequest, Unp
 use crate::api::responses::{
     ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Paused, Success,
 };
+use crate::config::StorageType;
 use crate::consumer::config::admission;
 use crate::consumer::reset::sequence_of;
 use crate::consumer::{Consumer, ConsumerInfo, Counted};
-use crate::disk::remove_dir_if_exists;
+use crate::disk::{FileName, remove_dir_if_exists};
 use crate::headers;
 use crate::shard::assets::consumer_builder::ConsumerBuilder;
 use crate::shard::assets::offline::{Listed, MixedPage};
@@ -98,8 +99,11 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let builder = builder.map_err(|_| ErrorKind::NotEnabledForAccount)?;
         let create = move |messages: &mut dyn Store| {
             // Remove the leftovers of an interrupted creation.
-            remove_dir_if_exists(disk.as_ref(), &files.directory.path.join(&files.name))
-                .map_err(|error| StoreError::Io(error.to_string()))?;
+            if files.storage == StorageType::File {
+                let dir = files.directory.path.join(FileName::of(&files.name));
+                remove_dir_if_exists(disk.as_ref(), &dir)
+                    .map_err(|error| StoreError::Io(error.to_string()))?;
+            }
             builder.build(messages, files.open()?, None)
         };
         request.on_store(entry, cost, create, cx, move |entry, request, mut made, cx| {

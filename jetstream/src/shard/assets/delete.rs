@@ -114,6 +114,7 @@ impl Shard {
         let mut entry = *self.streams.remove(id)?;
         entry.subscriptions.end(entry.consumers.ids(), &mut self.context(now, out));
         entry.queue.close(&mut self.ready);
+        self.commits.set_broken(id, false);
         self.schedule.forget(Asset::Stream(id));
         self.replies.set_publish_acks(&mut entry.held, 0);
         self.catalog.assignments().unassign(&entry.account, &entry.name);

@@ -12,6 +12,7 @@ use crate::api::responses::{LIST_LIMIT, List, Page};
 use crate::api::subjects::Call;
 use crate::api::{level, shapes};
 use crate::config::{ConsumerMeta, StreamConfig};
+use crate::disk::FileName;
 use crate::disk::{Disk, remove_dir_if_exists};
 use crate::metadata::Metadata;
 use crate::shard::api::request::{ApiResult, Request, Served};
@@ -160,7 +161,7 @@ impl OfflineStreams {
         let stream = self.0.get_mut(&key).ok_or(ErrorKind::StreamNotFound)?;
         stream.consumers.remove(call.consumer()).ok_or(ErrorKind::ConsumerNotFound)?;
         let dir = paths::consumers(&stream.dir);
-        let removed = remove_dir_if_exists(disk, &dir.join(call.consumer()));
+        let removed = remove_dir_if_exists(disk, &dir.join(FileName::of(call.consumer())));
         removed.map(|_| dir).map_err(|error| ErrorKind::StreamGeneral.with(error))
     }
 }

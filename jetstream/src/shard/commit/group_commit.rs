@@ -57,10 +57,25 @@ pub(crate) struct GroupCommit {
     vacated: BTreeMap<PathBuf, Vacated>,
     /// Streams with acknowledged data that is not durable yet, and when to sync them.
     unsynced: BTreeSet<(Timestamp, StreamId)>,
+    /// Streams whose stores take no writes until they are opened again.
+    broken: BTreeSet<StreamId>,
     pub(super) checkpoint: CheckpointTimer,
 }
 
 impl GroupCommit {
+    /// Sets whether only a restart lets a stream store messages again.
+    pub(crate) fn set_broken(&mut self, id: StreamId, is_broken: bool) {
+        if is_broken {
+            self.broken.insert(id);
+        } else {
+            self.broken.remove(&id);
+        }
+    }
+
+    pub(crate) fn has_broken(&self) -> bool {
+        !self.broken.is_empty()
+    }
+
     pub(crate) fn mark_dirty(&mut self, id: StreamId, state: &mut SyncState) {
         if !std::mem::replace(&mut state.is_dirty, true) && state.job != SyncJob::Awaited {
             self.dirty.push(id);

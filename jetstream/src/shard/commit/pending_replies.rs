@@ -139,7 +139,9 @@ impl PendingReply {
         let (header, json) = match failed {
             None => (self.header, self.json),
             Some(error) => {
-                let error = Some(self.failure.with(error));
+                // The change is made, and only its sync has failed.
+                let text = format!("{error}; the change may have taken effect");
+                let error = Some(self.failure.with(text));
                 (Vec::new(), Response { kind: self.kind, error, body: EmptyBody {} }.to_json())
             }
         };

@@ -11,7 +11,7 @@ use crate::consumer::config::admission;
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::{Consumer, Counted, Turn};
-use crate::disk::remove_dir_if_exists;
+use crate::disk::{FileName, remove_dir_if_exists};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::catalog::validate::{complete_consumer, is_wanted_as_it_is};
@@ -270,8 +270,11 @@ impl StreamEntry {
         // Its delivery state is unknown, so remove it: its client must create it again.
         if matches!(error, StoreError::CorruptState) {
             let path = cx.files.stream_dir(&self.account, &self.name);
-            remove_dir_if_exists(cx.files.disk().as_ref(), &paths::consumers(&path).join(&name))
-                .map_err(|error| format!("{text}; it could not be removed: {error}"))?;
+            remove_dir_if_exists(
+                cx.files.disk().as_ref(),
+                &paths::consumers(&path).join(FileName::of(&name)),
+            )
+            .map_err(|error| format!("{text}; it could not be removed: {error}"))?;
         }
         Err(text)
     }

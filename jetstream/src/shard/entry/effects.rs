@@ -12,6 +12,7 @@ use crate::shard::{
     ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, ShardContext, ShardEvent,
     StreamEntry, Target,
 };
+use crate::store::error::StoreError;
 use crate::stream::{Stream, StreamEffect};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -183,6 +184,7 @@ impl StreamEntry {
             self.subscriptions.serve_origin_gets(self.stream.config(), cx.out);
         }
         if let Some(error) = failed {
+            cx.commits.set_broken(self.id, matches!(error, StoreError::Io(_)));
             cx.store_failed(&self.name, error);
         }
     }

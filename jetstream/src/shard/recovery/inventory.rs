@@ -7,6 +7,7 @@ use super::paths::{self, StorePaths};
 use crate::config::ConsumerMeta;
 use crate::disk::Disk;
 use crate::disk::remove_dir_if_exists;
+use crate::disk::{FileName, SCRATCH_DIR};
 use crate::shard::{Files, Host, Level, ShardContext, StreamKey};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -44,7 +45,7 @@ impl Files {
 
     /// The directory of a consumer, whether it exists or not.
     pub fn consumer_dir(&self, account: &str, stream: &str, consumer: &str) -> PathBuf {
-        self.settings().paths().consumers(account, stream).join(consumer)
+        self.settings().paths().consumers(account, stream).join(FileName::of(consumer))
     }
 
     /// Names that begin with a dot are those of deletions that were cut short.
@@ -74,7 +75,9 @@ impl Files {
             let entries = entries.filter(|entry| entry.is_dir && is_hidden(&entry.name));
             entries.map(|entry| dir.join(entry.name)).collect::<Vec<_>>()
         };
-        let mut hidden = hidden_in(store.clone(), paths::PURGED);
+        let mut hidden = hidden_in(store.join(SCRATCH_DIR), paths::PURGED);
+        // Earlier versions have hidden them among the accounts.
+        hidden.extend(hidden_in(store.clone(), paths::PURGED));
         // A single server finds its hidden streams when it opens their account.
         for account in self.subdirectories(store).filter(|_| self.settings().clustered.is_some()) {
             hidden.extend(hidden_in(self.settings().paths().streams(&account), ""));
@@ -114,7 +117,8 @@ impl Files {
         let is_empty = |dir: &Path| self.disk().list(dir).is_ok_and(|entries| entries.is_empty());
         let own = self.settings().paths().account(account);
         for dir in [streams, own] {
-            if !is_empty(&dir) {
+            // A mount point, or a link to another disk, is the operator's.
+            if !is_empty(&dir) || !matches!(self.disk().is_mount_point(&dir), Ok(false)) {
                 return;
             }
             if let Err(error) = self.disk().remove_dir_all(&dir) {

@@ -1,7 +1,9 @@
 //! Paths in the store directory.
 //!
 //! Invariant: they are those of a Go server, so that either can take over the other's directory.
+//! A name becomes part of a path only as a [`FileName`].
 
+use crate::disk::FileName;
 use std::path::{Path, PathBuf};
 
 /// The label under which the directory of a purged account is hidden until it is removed.
@@ -17,7 +19,8 @@ impl StorePaths<'_> {
     }
 
     pub(crate) fn account(self, account: &str) -> PathBuf {
-        self.0.join(account)
+        // As on the Go server, a configured name with slashes is a directory for each part.
+        account.split('/').fold(self.0.to_owned(), |dir, part| dir.join(FileName::of(part)))
     }
 
     pub(crate) fn streams(self, account: &str) -> PathBuf {
@@ -30,7 +33,7 @@ impl StorePaths<'_> {
     }
 
     pub(crate) fn stream(self, account: &str, name: &str) -> PathBuf {
-        self.streams(account).join(name)
+        self.streams(account).join(FileName::of(name))
     }
 
     pub(crate) fn consumers(self, account: &str, stream: &str) -> PathBuf {

@@ -157,7 +157,7 @@ pub(super) fn replace_block(
 
 /// An error of the disk as the store reports it.
 pub fn disk_error(action: &str, path: &Path, error: &io::Error) -> StoreError {
-    let path = path.display();
+    let path = crate::disk::shown_path(path).display();
     match error.kind() {
         _ if is_full(error) => {
             StoreError::NoSpace(format!("{action} {path}: no space left on device"))

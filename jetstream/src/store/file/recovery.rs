@@ -59,6 +59,9 @@ pub(super) fn checked_config(mut config: StreamConfig) -> StoreResult<StreamConf
     if config.name.is_empty() {
         return Err(StoreError::NameRequired);
     }
+    if !crate::disk::is_file_name(&config.name) {
+        return Err(StoreError::Other("no directory can have this name".to_owned()));
+    }
     if config.storage != StorageType::File {
         return Err(StoreError::FileStorageRequired);
     }

@@ -1,0 +1,57 @@
+//! Syncing a store directory that spans several file systems.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::Disk;
+
+/// How deep below the store directory those of streams and RAFT logs are.
+const ASSET_DEPTH: usize = 3;
+
+/// Makes a store directory durable as it is found. Call this before anything reads it: a killed
+/// process, a Go server or a copy may have left any file or name in the page cache only.
+///
+/// # Errors
+/// The directory cannot be listed or synced. A missing one is no error.
+pub fn sync_store_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    match disk.list(dir) {
+        // A first start need not wait for what other programs have written.
+        Ok(entries) if entries.is_empty() => return Ok(()),
+        Ok(_) => disk.sync_file_system(dir)?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(error),
+    }
+
+    // What cannot be read here cannot be opened either. Its own recovery reports that.
+    let children = |dir: &PathBuf| -> Vec<PathBuf> {
+        disk.list(dir).into_iter().flatten().map(|entry| dir.join(entry.name)).collect()
+    };
+    let mut level = vec![dir.to_owned()];
+    for _ in 0..ASSET_DEPTH {
+        level = level.iter().flat_map(children).collect();
+        for path in &level {
+            if matches!(disk.is_mount_point(path), Ok(true)) && disk.list(path).is_ok() {
+                disk.sync_file_system(path)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Syncs the file systems that are mounted below `root`, on the way to any of `dirs`.
+pub(super) fn sync_mounts<'a>(
+    disk: &dyn Disk,
+    root: &Path,
+    dirs: impl Iterator<Item = &'a Path>,
+) -> io::Result<()> {
+    let mut seen = BTreeSet::from_iter(root.ancestors());
+    for dir in dirs {
+        for above in dir.ancestors().take_while(|above| seen.insert(*above)) {
+            if disk.is_mount_point(above)? {
+                disk.sync_file_system(above)?;
+            }
+        }
+    }
+    Ok(())
+}

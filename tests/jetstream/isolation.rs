@@ -1,0 +1,90 @@
+//! What one tenant or one failing directory cannot do to the rest of the store.
+
+use crate::{api, client, consumer, create, request, start};
+use std::fs;
+
+/// A consumer on a memory stream with a NUL in its name failed every later checkpoint.
+#[test]
+fn names_that_no_file_can_have_do_not_reach_the_disk() {
+    let store = tempfile::tempdir().expect("a directory");
+    let server = start(store.path(), "", "");
+    let mut wire = client(&server, "");
+    create(&mut wire, "V", "");
+
+    let in_files = api(&mut wire, "STREAM.CREATE.a\0b", r#"{"name":"a\u0000b"}"#);
+    assert_eq!(in_files["error"]["err_code"], 10049, "{in_files}");
+    let body = r#"{"name":"a\u0000b","subjects":["a"],"storage":"memory"}"#;
+    assert_eq!(api(&mut wire, "STREAM.CREATE.a\0b", body)["did_create"], true);
+    let body = r#"{"stream_name":"a\u0000b","config":{"durable_name":"c"}}"#;
+    let created = api(&mut wire, "CONSUMER.CREATE.a\0b.c", body);
+    let body = r#"{"stream_name":"V","config":{"durable_name":"c\u0000"}}"#;
+    assert!(api(&mut wire, "CONSUMER.CREATE.V.c\0", body)["error"].is_object());
+
+    // An erasure takes a checkpoint.
+    request(&mut wire, "V", "first");
+    let erased = api(&mut wire, "STREAM.MSG.DELETE.V", r#"{"seq":1}"#);
+    assert_eq!(erased["success"], true, "{erased}");
+    assert_eq!(created["name"], "c", "{created}");
+}
+
+#[test]
+fn a_failing_stream_shows_no_path_stops_no_other_and_fails_liveness() {
+    let store = tempfile::tempdir().expect("a directory");
+    let server = start(store.path(), "", "");
+    let mut wire = client(&server, "");
+    create(&mut wire, "A", r#","max_bytes":100000"#);
+    create(&mut wire, "B", "");
+    request(&mut wire, "A", "first");
+
+    // A link to itself makes every call fail, also for root.
+    let msgs = store.path().join("jetstream/$G/streams/A/msgs");
+    fs::remove_dir_all(&msgs).expect("there");
+    std::os::unix::fs::symlink("msgs", &msgs).expect("made");
+    let mut acks = (0..200).map(|_| request(&mut wire, "A", &"x".repeat(50_000)));
+    let error = acks.find(|ack| ack.contains("error")).expect("the next block cannot be created");
+    assert!(error.contains(" streams/A/msgs") && !error.contains("jetstream/"), "{error}");
+
+    consumer(&mut wire, "B", "c", "");
+    request(&mut wire, "B", "first");
+    for (call, body) in [("MSG.DELETE", r#"{"seq":1}"#), ("PURGE", ""), ("DELETE", "")] {
+        let reply = api(&mut wire, &format!("STREAM.{call}.B"), body);
+        assert_eq!(reply["success"], true, "{reply}");
+    }
+    assert_eq!(server.monitor("/healthz?js-enabled-only=true")["status"], "unavailable");
+}
+
+/// A single Go server takes every other entry for an account, and is then never healthy.
+#[test]
+fn the_store_directory_has_only_accounts_and_the_scratch_directory() {
+    let store = tempfile::tempdir().expect("a directory");
+    let root = store.path().join("jetstream");
+    for old in [".journal", ".purged", ".orphans/1.A.S", ".conflicts/2.A.T", "$SYS/_js_"] {
+        fs::create_dir_all(root.join(old)).expect("made");
+    }
+    let server = start(store.path(), "", "");
+    create(&mut client(&server, ""), "S", "");
+
+    let entries = fs::read_dir(&root).expect("there");
+    let mut names: Vec<_> = entries.map(|entry| entry.expect("listed").file_name()).collect();
+    names.sort();
+    assert_eq!(names, ["$G", "$SYS", ".snap-staging"]);
+    assert!(root.join("$SYS/.conflicts/2.A.T").exists());
+}
+
+#[test]
+fn a_stream_syncs_less_often_than_the_operator_has_chosen_only_if_that_is_allowed() {
+    for (options, wanted, expected) in [
+        ("", "1h", "1h0m0s"),
+        ("sync_interval: always", "1h", "always"),
+        ("sync_interval: 10s", "1h", "10s"),
+        ("sync_interval: 10s", "always", "always"),
+        ("sync_interval: always, allow_sync_override: true", "1h", "1h0m0s"),
+    ] {
+        let store = tempfile::tempdir().expect("a directory");
+        let server = start(store.path(), options, "");
+        let mut wire = client(&server, "");
+        create(&mut wire, "S", &format!(r#","metadata":{{"sync_interval":"{wanted}"}}"#));
+        let info = api(&mut wire, "STREAM.INFO.S", "");
+        assert_eq!(info["guarantees"]["sync_interval"], expected, "{options}");
+    }
+}
