@@ -1,15 +1,10 @@
-//! Any bytes are an archive or none, the same whatever pieces they arrive in, and unpacking them
-//! writes nothing outside its directory. What is written is read back.
+//! Any bytes are an archive or none, the same whatever pieces they arrive in, and the messages in
+//! them ascend. What is written is read back.
 #![no_main]
 
-use std::path::Path;
-use std::sync::Arc;
-
 use arbitrary::Arbitrary;
-use jetstream::disk::{Disk, SimDisk};
+use jetstream::backup::{TarItem, TarReader};
 use jetstream::store::file::archive::{ArchiveEvent, ArchiveReader, ArchiveWriter, Entry};
-use jetstream::store::file::compression::StreamEncoder;
-use jetstream::store::file::restore::Restore;
 use jetstream::util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 
@@ -43,27 +38,39 @@ fn read(data: &[u8], piece: usize) -> (Vec<(String, Vec<u8>)>, bool) {
     (files, false)
 }
 
-fn unpack(stream: &[u8], piece: usize) {
-    let disk = SimDisk::new(1);
-    disk.create_dir_all(Path::new("/top/in")).expect("a directory");
-    let mut restore = Restore::new(Arc::new(disk.clone()), Path::new("/top/in/side"), 1 << 20);
-    let mut takes = |part: &[u8]| {
-        restore.feed(part);
+/// Reads the stream in a tar.
+fn unpack(tar: &[u8], piece: usize) {
+    let (mut reader, mut last) = (TarReader::default(), 0);
+    for part in tar.chunks(piece.max(1)) {
+        reader.feed(part);
         loop {
-            match restore.unpack() {
-                Ok(true) => {}
-                Ok(false) => return true,
-                Err(_) => return false,
+            match reader.next_item() {
+                Ok(Some(TarItem::Message(message))) => {
+                    assert!(message.sequence.get() > last);
+                    last = message.sequence.get();
+                }
+                Ok(Some(_)) => {}
+                Ok(None) => break,
+                Err(_) => return,
             }
         }
-    };
-    if stream.chunks(piece.max(1)).all(&mut takes) {
-        let _ = restore.finish();
     }
-    for (dir, allowed) in [("/top", "in"), ("/top/in", "side")] {
-        let found = disk.list(Path::new(dir)).expect("there");
-        assert!(found.iter().all(|entry| entry.name == allowed), "{dir}: {found:?}");
+    let _ = reader.finish();
+}
+
+/// A tar that has the names of a stream's files, with the contents of the input.
+fn with_known_names(input: &Input<'_>) -> Vec<u8> {
+    let (mut writer, mut tar) = (ArchiveWriter::new(Timestamp::from_seconds(1)), Vec::new());
+    for name in ["meta.inf", "obs/S/meta.inf"] {
+        let content = br#"{"Created":"2020-01-01T00:00:00Z","Name":"S","name":"S"}"#;
+        writer.entry(&Entry { name, content }, &mut tar);
     }
+    let names = ["msgs/1.blk", "msgs/index.db", "obs/S/o.dat", "obs/c/meta.inf"];
+    for (name, (_, content)) in names.into_iter().zip(&input.entries) {
+        writer.entry(&Entry { name, content }, &mut tar);
+    }
+    writer.finish(&mut tar);
+    tar
 }
 
 fuzz_target!(|input: Input<'_>| {
@@ -88,14 +95,6 @@ fuzz_target!(|input: Input<'_>| {
     archive.extend_from_slice(input.noise);
     assert_eq!(read(&archive, piece), read(&archive, usize::MAX));
     assert_eq!(read(input.noise, piece), read(input.noise, usize::MAX));
-    let (mut encoder, mut stream) = (StreamEncoder::default(), Vec::new());
-    encoder.write(&archive, &mut stream);
-    encoder.finish(&mut stream);
-    unpack(&stream, piece);
-    for (at, mask) in input.flips.iter().take(4) {
-        let len = stream.len();
-        stream[usize::from(*at) % len] ^= mask;
-    }
-    unpack(&stream, piece);
-    unpack(input.noise, piece);
+    unpack(&archive, piece);
+    unpack(&with_known_names(&input), piece);
 });

@@ -9,12 +9,14 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use jetstream::backup::{BackupItem, BackupReader, MessageLimits};
-use jetstream::config::{ConsumerMeta, StorageType, StoreCompression, StreamConfig, StreamMeta};
-use jetstream::consumer::store::codec;
-use jetstream::disk::{RealDisk, SimDisk};
+use jetstream::backup::{
+    BackupError, BackupItem, BackupReader, ConsumerBackup, MessageLimits, Removals, TarItem,
+    TarReader,
+};
+use jetstream::config::{StorageType, StoreCompression, StreamConfig, StreamMeta};
+use jetstream::disk::RealDisk;
+use jetstream::store::file::compression::StreamDecoder;
 use jetstream::store::file::encryption::{Cipher, EncryptionConfig};
-use jetstream::store::file::restore::{Restore, RestoreError};
 use jetstream::store::file::{FileStore, FileStoreOptions};
 use jetstream::store::filter::SubjectFilter;
 use jetstream::store::{
@@ -239,17 +241,42 @@ fn directories_written_here_hold_what_they_should() {
     assert_eq!(check_directories(&target, true), 2 * KINDS.len());
 }
 
-/// Unpacks an archive that arrives in pieces.
-fn unpack(archive: &[u8], piece: usize, dir: &Path) -> Result<(), RestoreError> {
-    let mut restore = Restore::new(Arc::new(RealDisk), dir, 1 << 20);
-    for part in archive.chunks(piece) {
-        restore.feed(part);
-        while restore.unpack()? {}
+/// The live messages, the consumers and the end of the stream in a tar that arrives in pieces.
+fn unpack(
+    archive: &[u8],
+    piece: usize,
+) -> Result<(Vec<Message>, Vec<ConsumerBackup>, Removals), BackupError> {
+    let (mut decoder, mut tar) = (StreamDecoder::default(), Vec::new());
+    decoder.feed(archive);
+    while let Some(chunk) = decoder.next_chunk().map_err(BackupError::new)? {
+        tar.extend_from_slice(&chunk);
     }
-    restore.finish()
+
+    let (mut reader, mut messages, mut consumers) = (TarReader::default(), Vec::new(), Vec::new());
+    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
+    for part in tar.chunks(piece) {
+        reader.feed(part);
+        while let Some(item) = reader.next_item()? {
+            match item {
+                TarItem::Stream(meta) => assert_eq!(meta.config.name, "S"),
+                TarItem::Consumer(consumer) => consumers.push(*consumer),
+                TarItem::Message(message) => messages.push(Message {
+                    seq: message.sequence.get(),
+                    subject: text(&message.subject),
+                    header: text(&message.header),
+                    payload: text(&message.payload),
+                    ts: message.timestamp.nanos(),
+                }),
+            }
+        }
+    }
+
+    let removals = reader.finish()?;
+    messages.retain(|message| !removals.contains(message.seq.into()));
+    Ok((messages, consumers, removals))
 }
 
-/// Restores all archives, under the encryption their directories are named after.
+/// Reads all archives.
 fn check_snapshots(samples: &Path) -> usize {
     let mut checked = 0;
     for entry in fs::read_dir(samples).unwrap() {
@@ -258,25 +285,15 @@ fn check_snapshots(samples: &Path) -> usize {
         let kind = entry.file_name().into_string().unwrap();
         let state = fs::read(entry.path().join("state.json")).unwrap();
         let expected: State = serde_json::from_slice(&state).unwrap();
-        for piece in [7, 512, archive.len()] {
-            let scratch = tempfile::tempdir().unwrap();
-            let dir = scratch.path().join("S");
-            unpack(&archive, piece, &dir).unwrap();
-            let meta = fs::read(dir.join("meta.inf")).unwrap();
-            let meta: StreamMeta = serde_json::from_slice(&meta).unwrap();
-            assert_eq!(meta.config.name, "S");
-            let consumer = dir.join("obs/dlc");
-            let meta = fs::read(consumer.join("meta.inf")).unwrap();
-            let meta: ConsumerMeta = serde_json::from_slice(&meta).unwrap();
-            assert_eq!(meta.name, "dlc");
-            let state = codec::decode(&fs::read(consumer.join("o.dat")).unwrap()).unwrap();
+        for piece in [7, 512, usize::MAX] {
+            let (messages, consumers, end) = unpack(&archive, piece).unwrap();
+            assert_eq!(messages, expected.messages, "{kind}");
+            let last = (end.last.get(), end.last_time.unwrap().nanos());
+            assert_eq!(last, (expected.last, expected.last_ts), "{kind}");
+            assert!(end.warnings.is_empty(), "{kind}: {:?}", end.warnings);
+            let [ConsumerBackup { name, state, .. }] = &consumers[..] else { panic!("{kind}") };
+            assert_eq!(name, "dlc");
             assert_eq!((state.delivered.stream.get(), state.ack_floor.stream.get()), (9, 3));
-            // The archive is in the clear; opened with a key, everything is encrypted.
-            for round in 0..2 {
-                let mut store = open(&dir, &kind);
-                assert_eq!(state_of(&mut store), expected, "{kind}, opening {round}");
-                store.stop(Timestamp::from_nanos(NOW)).unwrap();
-            }
         }
         checked += 1;
     }
@@ -334,28 +351,15 @@ fn cut_and_damaged_archives_are_refused_or_bring_proper_messages_only() {
     let mut store = filled(&stores.path().join("S"), "plain");
     let expected = state_of(&mut store);
     let archive = snapshot(&mut store, false);
-    let restore_into = |archive: &[u8]| {
-        let disk = SimDisk::new(1);
-        let mut restore = Restore::new(Arc::new(disk.clone()), Path::new("/S"), 1 << 20);
-        restore.feed(archive);
-        while restore.unpack()? {}
-        restore.finish().map(|()| disk)
-    };
     for cut in (0..archive.len()).step_by(5) {
-        assert!(restore_into(&archive[..cut]).is_err(), "cut at {cut}");
+        assert!(unpack(&archive[..cut], 512).is_err(), "cut at {cut}");
     }
     for at in (0..archive.len()).step_by(3) {
         let mut bad = archive.clone();
         bad[at] ^= 1 << (at % 8);
-        let Ok(disk) = restore_into(&bad) else { continue };
+        let Ok((messages, ..)) = unpack(&bad, 512) else { continue };
         // The compressed stream is checksummed, so that what passes differs in no content.
-        let created = DateTime::parse("2024-01-01T00:00:00Z").unwrap();
-        let mut options =
-            FileStoreOptions::new(Arc::new(disk), "/S", created, Box::new(Counter(1)));
-        options.block_size = 1000;
-        let config = store.config().clone();
-        let mut restored = FileStore::open(options, config, Timestamp::from_nanos(NOW)).unwrap();
-        assert_eq!(state_of(&mut restored), expected, "bit flipped at {at}");
+        assert_eq!(messages, expected.messages, "bit flipped at {at}");
     }
 }
 

@@ -24,6 +24,11 @@ impl BackupError {
         BackupError(text.to_string())
     }
 
+    /// The error for a file that a tar of a stream does not have.
+    pub(crate) fn unexpected_content() -> BackupError {
+        BackupError::new("unexpected content")
+    }
+
     /// The error for a malformed entry.
     pub(super) fn invalid() -> BackupError {
         BackupError::new("archive: invalid archive stream")

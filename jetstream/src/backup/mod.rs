@@ -3,7 +3,7 @@
 //! A backup is an S2 stream of entries: the stream's state, its consumers, its messages, and an end
 //! mark. [`BackupWriter`] encodes a point-in-time view of a stream; [`BackupReader`] decodes a
 //! backup that arrives in chunks. Neither depends on the storage type, so a file stream can be
-//! restored as a memory stream.
+//! restored as a memory stream. [`TarReader`] decodes the format of earlier versions.
 //!
 //! We add fields that the reference ignores: the creation times of the stream and its consumers. A
 //! restored stream thus keeps its identity for streams that source it. With the positions in its
@@ -12,6 +12,7 @@
 mod entry;
 mod manifest;
 mod reader;
+mod tar;
 mod writer;
 
 #[cfg(test)]
@@ -19,7 +20,9 @@ mod tests;
 
 pub use entry::{BackupError, EntryHeader, MAGIC};
 pub use manifest::{BackupState, ConsumerBackup, read_consumer_state};
+pub(crate) use reader::EntryReader;
 pub use reader::{BackupItem, BackupMessage, BackupReader, MessageLimits};
+pub use tar::{Removals, TarItem, TarReader};
 pub use writer::BackupWriter;
 
 use crate::store::error::StoreResult;

@@ -4,7 +4,6 @@ use super::{BackupError, BackupState, ConsumerBackup, EntryHeader, MAGIC};
 use crate::store::file::compression::StreamDecoder;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
-use crate::util::work_counter;
 use bytes::{Buf, Bytes, BytesMut};
 
 /// The largest stream or consumer state accepted. A consumer's state lists all its unacknowledged
@@ -62,6 +61,53 @@ enum Expected {
 #[derive(Debug)]
 pub struct BackupReader {
     decoder: StreamDecoder,
+    entries: EntryReader,
+}
+
+impl BackupReader {
+    /// A reader that refuses larger messages.
+    pub fn new(limits: MessageLimits) -> BackupReader {
+        BackupReader { decoder: StreamDecoder::default(), entries: EntryReader::new(limits) }
+    }
+
+    /// Checks that the backup is complete at the end of the input.
+    pub fn check_end(&self) -> Result<(), BackupError> {
+        self.entries.check_end()
+    }
+
+    /// Takes a piece.
+    pub fn feed(&mut self, piece: &[u8]) {
+        if !self.is_complete() {
+            self.decoder.feed(piece);
+        }
+    }
+
+    /// Whether the backup was read to its end.
+    pub fn is_complete(&self) -> bool {
+        self.entries.is_complete()
+    }
+
+    /// The next item, if it has arrived as a whole.
+    ///
+    /// # Errors
+    /// What is wrong with the backup; the reader is of no further use then.
+    pub fn next_item(&mut self) -> Result<Option<BackupItem>, BackupError> {
+        loop {
+            let item = self.entries.next_item()?;
+            if item.is_some() || self.is_complete() {
+                return Ok(item);
+            }
+            let Some(content) = self.decoder.next_chunk().map_err(BackupError::new)? else {
+                return Ok(None);
+            };
+            self.entries.feed(&content);
+        }
+    }
+}
+
+/// Reads a backup that its caller decompresses, and so can bound the memory of.
+#[derive(Debug)]
+pub(crate) struct EntryReader {
     /// What was decompressed and not used yet.
     input: BytesMut,
     limits: MessageLimits,
@@ -72,28 +118,14 @@ pub struct BackupReader {
     entry: Option<EntryHeader>,
 }
 
-impl BackupReader {
-    /// A reader that refuses larger messages.
-    pub fn new(limits: MessageLimits) -> BackupReader {
-        BackupReader {
-            decoder: StreamDecoder::default(),
-            input: BytesMut::new(),
-            limits,
-            expected: Expected::Magic,
-            after: 0,
-            entry: None,
-        }
-    }
-
-    /// Continues from another reader of the same input, with its decoder and the content that it
-    /// has already decompressed.
-    pub fn continue_from(&mut self, decoder: StreamDecoder, content: &[u8]) {
-        self.decoder = decoder;
-        self.input = BytesMut::from(content);
+impl EntryReader {
+    pub(crate) fn new(limits: MessageLimits) -> EntryReader {
+        let input = BytesMut::new();
+        EntryReader { input, limits, expected: Expected::Magic, after: 0, entry: None }
     }
 
     /// Checks that the backup is complete at the end of the input.
-    pub fn check_end(&self) -> Result<(), BackupError> {
+    pub(crate) fn check_end(&self) -> Result<(), BackupError> {
         if self.is_complete() {
             Ok(())
         } else if self.input.is_empty() && self.entry.is_none() {
@@ -103,39 +135,25 @@ impl BackupReader {
         }
     }
 
-    /// Takes a piece.
-    pub fn feed(&mut self, piece: &[u8]) {
-        if self.expected != Expected::Nothing {
-            self.decoder.feed(piece);
-        }
+    /// Adds decompressed input.
+    pub(crate) fn feed(&mut self, plain: &[u8]) {
+        self.input.extend_from_slice(plain);
     }
 
-    /// Whether the backup was read to its end.
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.expected == Expected::Nothing
     }
 
-    /// The next item, if it has arrived as a whole.
-    ///
-    /// # Errors
-    /// What is wrong with the backup; the reader is of no further use then.
-    pub fn next_item(&mut self) -> Result<Option<BackupItem>, BackupError> {
-        loop {
-            if let Some(item) = self.take_item()? {
-                return Ok(Some(item));
-            }
-            if self.is_complete() {
-                return Ok(None);
-            }
-            let Some(content) = self.decoder.next_chunk().map_err(BackupError::new)? else {
-                return Ok(None);
-            };
-            work_counter::count(content.len());
-            self.input.extend_from_slice(&content);
+    /// The memory that the unfinished entry takes once it has arrived.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        match &self.entry {
+            Some(entry) => entry.content_len() + entry.name.len() as u64,
+            None => self.input.len() as u64,
         }
     }
 
-    fn take_item(&mut self) -> Result<Option<BackupItem>, BackupError> {
+    /// The next item, if it has arrived as a whole.
+    pub(crate) fn next_item(&mut self) -> Result<Option<BackupItem>, BackupError> {
         if self.expected == Expected::Magic {
             if self.input.len() < MAGIC.len() {
                 return Ok(None);
@@ -162,8 +180,6 @@ impl BackupReader {
         };
         let len = usize::try_from(entry.content_len()).map_err(|_| BackupError::invalid())?;
         if self.input.len() < len {
-            // Reserve the whole entry, so that the buffer grows only once.
-            self.input.reserve(len - self.input.len());
             self.entry = Some(entry);
             return Ok(None);
         }

@@ -82,6 +82,28 @@ impl ConsumerState {
         self.pending.len() + self.redelivered.len()
     }
 
+    /// Drops the pending entries that [`ConsumerState::check`] refuses. Stored states may have some.
+    pub(crate) fn drop_stray_pending(&mut self) {
+        let possible = self.ack_floor.stream.next()..=self.delivered.stream;
+        let kept = self.pending.iter().filter(|(stream, _)| possible.contains(*stream));
+        self.pending = kept.map(|(stream, delivery)| (*stream, delivery)).collect();
+    }
+
+    /// Drops the entries of messages that the stream does not have, as if they were acknowledged.
+    pub(crate) fn drop_absent(&mut self, mut is_stored: impl FnMut(StreamSequence) -> bool) {
+        let kept = self.redelivered.iter().filter(|(stream, _)| is_stored(**stream));
+        self.redelivered = kept.map(|(stream, count)| (*stream, *count)).collect();
+
+        let before = self.pending.len();
+        let kept = self.pending.iter().filter(|(stream, _)| is_stored(**stream));
+        self.pending = kept.map(|(stream, delivery)| (*stream, delivery)).collect();
+        match self.pending.len() {
+            left if left == before => {}
+            0 => self.ack_floor = self.delivered,
+            _ => self.raise_floor_to_next_pending(),
+        }
+    }
+
     /// Returns whether the state changed; so do the functions below.
     pub(super) fn update_starting(&mut self, policy: AckPolicy, sequence: StreamSequence) -> bool {
         if sequence <= self.delivered.stream {

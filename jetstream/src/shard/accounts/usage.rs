@@ -326,16 +326,20 @@ impl Claim {
     /// Raises the claim to `bytes`, if it is lower.
     ///
     /// # Errors
-    /// When the server or the account lacks the room.
+    /// When the server or the account lacks the room. The claim then stays as it was, so that the
+    /// refused bytes keep nobody else from storing.
     pub fn raise(&mut self, bytes: u64) -> Result<(), ApiError> {
         let bytes = i64::try_from(bytes).map_err(|_| exceeded(self.storage))?;
-        self.add(bytes.saturating_sub(self.bytes).max(0));
-        let is_over = |limit: i64, held: &Bytes| limit >= 0 && held.get(self.storage) > limit;
+        let more = bytes.saturating_sub(self.bytes).max(0);
+        let is_over = |limit: i64, held: &Bytes| {
+            limit >= 0 && held.get(self.storage).saturating_add(more) > limit
+        };
         if is_over(self.server.max(self.storage), &self.server.used)
             || self.account.as_ref().is_some_and(|(limit, used)| is_over(*limit, used))
         {
             return Err(exceeded(self.storage));
         }
+        self.add(more);
         Ok(())
     }
 

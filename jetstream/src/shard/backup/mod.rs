@@ -1,5 +1,6 @@
 //! Snapshots of a shard's streams, and restores from them.
 
+mod builder;
 pub(crate) mod restore;
 pub(crate) mod snapshot;
-pub(crate) mod unpack;
+mod unpack;

@@ -7,7 +7,8 @@
 //! Jobs do all work whose cost depends on the archive ([`Unpacker`]): the engine only handles a
 //! job's result, and starts the next.
 
-use super::unpack::{Complete, Placed, Plan, Unpacker, failed};
+use super::builder::{Complete, Contents, Placed, Plan, failed};
+use super::unpack::{Budget, FREE_MEMORY, FREE_MEMORY_OF_OTHERS, Unpacker};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::responses::{EmptyBody, Response, RestoreStarted, StreamInfo};
 use crate::api::subjects::{Call, StreamCall};
@@ -61,6 +62,10 @@ impl Restores {
         self.0.values().any(|it| it.is_placed && it.account == account && it.config.name == name)
     }
 
+    fn of(&self, account: &str) -> impl Iterator<Item = &Restoring> {
+        self.0.values().map(Box::as_ref).filter(move |it| it.account == account)
+    }
+
     pub(crate) fn targets(&self) -> impl Iterator<Item = Target> {
         self.0.keys().copied().map(Target::Restore)
     }
@@ -83,6 +88,8 @@ pub(crate) struct Restoring {
     dir: PathBuf,
     /// The unpacker, unless a job has it.
     unpacker: Option<Unpacker>,
+    /// See [`Budget::free_memory`].
+    free_memory: u64,
     has_job: bool,
     /// Chunks with their reply subjects; the first one is being unpacked. An empty one is the end.
     chunks: VecDeque<(Bytes, Bytes)>,
@@ -298,8 +305,7 @@ impl Shard {
         if self.is_taken(account, name) {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
-        if self.restores.0.values().filter(|other| other.account == account).count() >= MAX_RESTORES
-        {
+        if self.restores.of(account).count() >= MAX_RESTORES {
             let reason = "the account has too many restores in progress";
             return Err(ErrorKind::StreamTooManyRequests.because(reason));
         }
@@ -330,7 +336,9 @@ impl Shard {
         let id = self.next_id(RestoreId::new);
         let unique = self.random.id();
         let dir = self.settings().paths().snapshots(account).join(format!("snap-{unique}"));
-        let unpacker = Some(Unpacker::new(self.context(now, out).plan(account, &config, &dir)));
+        let is_taken = self.restores.of(account).any(|other| other.free_memory == FREE_MEMORY);
+        let free_memory = if is_taken { FREE_MEMORY_OF_OTHERS } else { FREE_MEMORY };
+        let unpacker = Some(self.context(now, out).unpacker(account, &config, &dir, free_memory));
         let deliver_subject = format!("$JS.SNAPSHOT.RESTORE.{name}.{unique}");
         out.subscribe(account, ClientId::API, &deliver_subject, None, Target::Restore(id));
         let deadline = now.saturating_add(CHUNK_WAIT);
@@ -341,6 +349,7 @@ impl Shard {
             config,
             created,
             unpacker,
+            free_memory,
             has_job: false,
             chunks: VecDeque::new(),
             waiting_bytes: 0,
@@ -449,11 +458,17 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
-        let Placed { store, meta, consumers, consumers_in_memory, claim } = placed;
+        let Placed { store, contents } = placed;
+        let Contents { created, is_updated, consumers, consumers_in_memory, warnings, claim } =
+            contents;
         let Some(restoring) = self.restores.0.get_mut(&restore) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
         restoring.is_placed = false;
+        for warning in warnings {
+            out.log(Level::Warn, &format!("Backup of stream {}: {warning}", restoring.label()));
+        }
+        let created = restoring.created.unwrap_or(created).to_timestamp();
         let (account, config) = (restoring.account.clone(), restoring.config.clone());
         let account = account.as_str();
         // Other streams may have been created meanwhile.
@@ -466,8 +481,6 @@ impl Shard {
             self.context(now, out).discard_store(account, store);
             return Err(error);
         }
-        let created = if meta.created.is_zero() { now.to_date_time() } else { meta.created };
-        let created = created.to_timestamp();
         drop(claim);
         let new = NewStream { account, config: config.clone(), created, is_replica: false };
         let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {
@@ -481,13 +494,10 @@ impl Shard {
             let Some(entry) = entry.filter(|entry| entry.is_starting()) else {
                 return Progress::Done(Err(failed("the stream was removed")));
             };
-            let recovered = consumers.by_ref().take(MAX_CONSUMERS_PER_TURN).try_for_each(|found| {
-                let consumer = found?;
-                match consumer.offline {
-                    Some(reason) => Err(format!("consumer {:?}: {reason}", consumer.name)),
-                    None => entry.recover_consumer(consumer, &mut opened, &mut cx),
-                }
-            });
+            let recovered = consumers
+                .by_ref()
+                .take(MAX_CONSUMERS_PER_TURN)
+                .try_for_each(|consumer| entry.recover_consumer(consumer, &mut opened, &mut cx));
             if recovered.is_ok() && consumers.len() > 0 {
                 return Progress::More;
             }
@@ -496,7 +506,7 @@ impl Shard {
             }))
         };
         let end = move |shard: &mut Shard, recovered: ApiResult<()>, now, out: &mut dyn Host| {
-            let is_updated = recovered.is_ok() && meta.config != config;
+            let is_updated = recovered.is_ok() && is_updated;
             if let Some(entry) = shard.streams.get_mut(id).filter(|_| is_updated) {
                 // The store has the configuration already; this publishes the advisory.
                 entry.stream.adopt_config(config, now);
@@ -558,21 +568,32 @@ impl ShardContext<'_> {
         }
     }
 
-    /// The plan for building a restored stream.
-    fn plan(&self, account: &str, config: &StreamConfig, dir: &Path) -> Plan {
-        let usage = self.accounts.get(account).map(|state| state.usage.clone()).unwrap_or_default();
-        let room_for_files = self.catalog.planner(account).room_for_archive(config);
-        Plan {
+    /// The unpacker that builds a restored stream in `dir`.
+    fn unpacker(
+        &self,
+        account: &str,
+        config: &StreamConfig,
+        dir: &Path,
+        free_memory: u64,
+    ) -> Unpacker {
+        let plan = Plan {
             files: self.files.while_serving(),
             account: account.to_owned(),
             config: config.clone(),
             dir: dir.to_owned(),
             consumer_limits: self.accounts.consumer_limits(account, config.num_replicas),
+        };
+
+        let usage = self.accounts.get(account).map(|state| state.usage.clone()).unwrap_or_default();
+        let unreserved = self.catalog.planner(account).room_for_archive(config);
+        let budget = Budget {
+            storage: config.storage,
             // The stream may also use its own reservation.
-            room: room_for_files.saturating_add(u64::try_from(config.max_bytes).unwrap_or(0)),
-            room_for_files,
+            room: unreserved.saturating_add(u64::try_from(config.max_bytes).unwrap_or(0)),
+            free_memory,
             claim: Claim::new(self.catalog.usage.clone(), &usage, config),
-        }
+        };
+        Unpacker::new(plan, budget)
     }
 }
 

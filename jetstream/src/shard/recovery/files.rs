@@ -238,22 +238,11 @@ impl Files {
         })?;
         let offline = offline::consumer_reason(&content, &meta);
         let name = if meta.name.is_empty() { name } else { meta.name.clone() };
-        // The file may have come in a client's archive, and the name decides what is deleted.
+        // The name decides what is deleted.
         if !crate::disk::is_file_name(&name) {
             return Err(format!("    Invalid consumer name in metafile {:?}", dir.join(META)));
         }
         Ok(StoredConsumer { name, meta, offline })
-    }
-
-    /// The consumers of the stream in `dir`, or the errors of reading them.
-    pub(crate) fn find_consumers(
-        &self,
-        account: &str,
-        stream: &str,
-        dir: &Path,
-    ) -> Vec<Result<StoredConsumer, String>> {
-        let dirs = self.consumer_dirs(dir);
-        dirs.iter().map(|dir| self.find_consumer(account, stream, dir)).collect()
     }
 
     /// Completes an interrupted metadata change. `meta.inf` and `meta.sum` are staged, then renamed

@@ -133,7 +133,7 @@ fn forged(choices: &mut Choices<'_>) -> Vec<u8> {
     backup(&entries, !choices.one_in(30))
 }
 
-fn plain(archive: &[u8]) -> Vec<u8> {
+pub(super) fn plain(archive: &[u8]) -> Vec<u8> {
     let (mut decoder, mut plain) = (StreamDecoder::default(), Vec::new());
     decoder.feed(archive);
     while let Ok(Some(chunk)) = decoder.next_chunk() {

@@ -199,15 +199,12 @@ fn archives_become_streams_in_memory_too() {
     let restored = bench.restore("S", config, &archive);
     assert_eq!(code(&restored), 0, "{restored}");
     let mut after = bench.api("STREAM.INFO.S", r#"{"deleted_details":true}"#)["state"].clone();
-    // The storages account differently for a message, and its consumer stays behind.
-    assert_eq!(after["consumer_count"], 0);
+    // The storages account differently for a message.
     for state in [&mut before, &mut after] {
         state["bytes"] = Value::Null;
-        state["consumer_count"] = Value::Null;
     }
     assert_eq!(after, before);
-    let consumer = bench.api("CONSUMER.INFO.S.c", "");
-    assert_eq!(code(&consumer), 10014, "consumers of memory streams are not stored: {consumer}");
+    assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["ack_floor"]["stream_seq"], 1);
 }
 
 #[test]

@@ -341,8 +341,10 @@ fn archives_are_unpacked_in_short_parts() {
     };
     let mut writer = ArchiveWriter::new(Timestamp::from_seconds(1));
     let (mut files, mut zeros) = (Vec::new(), Vec::new());
-    for _ in 0..500 {
-        writer.entry(&Entry { name: "msgs/1.blk", content: b"" }, &mut files);
+    let meta = br#"{"Created":"2020-01-01T00:00:00Z","name":"F"}"#;
+    writer.entry(&Entry { name: "meta.inf", content: meta }, &mut files);
+    for number in 1..10_000 {
+        writer.entry(&Entry { name: &format!("msgs/{number}.blk"), content: b"" }, &mut files);
     }
     writer.finish(&mut zeros);
     zeros.resize(40_000_000, 0);

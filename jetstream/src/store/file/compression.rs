@@ -179,6 +179,11 @@ impl StreamDecoder {
         Ok(Bytes::from(content))
     }
 
+    /// Bytes of input that wait to be decompressed.
+    pub(crate) fn waiting_bytes(&self) -> usize {
+        self.input.len()
+    }
+
     /// Whether all input has been used: an end here is an end between chunks.
     pub fn is_at_boundary(&self) -> bool {
         self.input.is_empty()

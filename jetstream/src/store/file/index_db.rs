@@ -216,6 +216,11 @@ impl IndexFile {
     /// # Errors
     /// What is wrong with it.
     pub fn decode(content: &[u8]) -> Result<IndexFile, IndexError> {
+        IndexFile::decode_within(content, u64::MAX)
+    }
+
+    /// Like [`IndexFile::decode`], and refuses a file that lists more than `max_blocks`.
+    pub(crate) fn decode_within(content: &[u8], max_blocks: u64) -> Result<IndexFile, IndexError> {
         let (&[magic, version], mut rest) =
             content.split_first_chunk::<2>().ok_or(IndexError::TooShort(content.len()))?;
         if magic != MAGIC || !(1..=VERSION).contains(&version) {
@@ -236,6 +241,9 @@ impl IndexFile {
             index.subjects.push(take_subject(input, version)?);
         }
         let blocks = number(input)?;
+        if blocks > max_blocks {
+            return Err(IndexError::Inconsistent);
+        }
         for _ in 0..blocks {
             index.blocks.push(take_block(input, version, index.first_time)?);
         }

@@ -21,8 +21,8 @@
 //! `subject_index`, `scan`, `sketch`, `point_read` (one block in memory, or one record of it),
 //! `append` (write path), `sync`, `remove`, `purge`, `limits`, `expiry`, `maintenance`, `full_disk`
 //! (removal), `repair` (lost messages), `lookup`, `counts`, `prefetch` (queries), `index_db`,
-//! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`,
-//! `restore` (backups), `raft_log` (for RAFT logs).
+//! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`
+//! (backups), `raft_log` (for RAFT logs).
 
 mod append;
 pub mod archive;
@@ -55,7 +55,6 @@ pub mod record;
 mod recovery;
 mod remove;
 mod repair;
-pub mod restore;
 mod scan;
 mod sketch;
 mod snapshot;

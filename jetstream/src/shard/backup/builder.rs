@@ -1,0 +1,558 @@
+//! Builds a stream from the messages and consumers of a backup.
+//!
+//! The stream is built with the requested configuration, in its own directory beside the account's
+//! streams unless it is a memory stream. The engine does not know it until it is complete: nothing
+//! is delivered or scheduled.
+//!
+//! Invariant: until it is placed, the stream writes only in its own directory, and all its files
+//! are written by this server's stores.
+
+use crate::api::error::{ApiError, ErrorKind};
+use crate::api::level;
+use crate::api::limits::{check_request_size, encoded_size};
+use crate::backup::{BackupMessage, BackupState, ConsumerBackup, Removals};
+use crate::config::{ConsumerConfig, ConsumerMeta, StorageType, StreamConfig, StreamMeta};
+use crate::consumer::config::{ConsumerLimits, admission, defaults, validate};
+use crate::consumer::store::ConsumerStore;
+use crate::consumer::store::files::ConsumerDirectory;
+use crate::consumer::store::state::ConsumerState;
+use crate::disk::remove_dir_if_exists;
+use crate::quote::quote;
+use crate::shard::accounts::usage::Claim;
+use crate::shard::assets::offline::StoredConsumer;
+use crate::shard::recovery::files::{Files, open_consumer};
+use crate::store::error::StoreResult;
+use crate::store::file::FileStore;
+use crate::store::memory::MemoryStore;
+use crate::store::source_positions::ExportedPositions;
+use crate::store::{DiscardNewCheck, NewMessage, Store};
+use crate::stream::config::is_valid_asset_name;
+use crate::types::{MessageTtl, StreamSequence};
+use crate::util::time::{DateTime, Timestamp};
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// By how much a stored message can exceed `max_payload`: a server adds headers of its own.
+const ADDED_HEADER_BYTES: u64 = 8 << 10;
+/// A consumer's state with more entries keeps only those of messages that the stream has. A real
+/// consumer can have a few others, for messages that were removed a moment ago.
+const MAX_UNCHECKED_ENTRIES: usize = 64;
+/// Bytes of memory for a pending or redelivered entry of a consumer.
+const ENTRY_BYTES: u64 = 32;
+/// What a long gap between two messages takes: a store starts a new block for it. A shorter one
+/// counts a byte for [`SKIPPED_PER_BYTE`] sequences.
+const GAP_BYTES: u64 = 4 << 10;
+const SKIPPED_PER_BYTE: u64 = 16;
+/// The longest identity of a source's origin. Real ones have eight characters.
+const MAX_IDENTITY_BYTES: usize = 64;
+
+/// Wraps an error for the client.
+pub(super) fn failed(error: impl Display) -> ApiError {
+    ErrorKind::StreamRestore.with(error)
+}
+
+/// The stream to build, and where to build it.
+pub(super) struct Plan {
+    pub files: Files,
+    pub account: String,
+    pub config: StreamConfig,
+    /// Its directory until it is complete.
+    pub dir: PathBuf,
+    pub consumer_limits: ConsumerLimits,
+}
+
+impl Plan {
+    /// The largest message that this server can have stored, header and payload together.
+    pub(super) fn max_message_bytes(&self) -> u64 {
+        self.files.settings().max_payload.saturating_add(ADDED_HEADER_BYTES)
+    }
+}
+
+/// A stream that is complete, but not in its place.
+pub(super) struct Complete {
+    plan: Plan,
+    /// The store of a stream that has no files.
+    memory: Option<MemoryStore>,
+    contents: Contents,
+}
+
+/// A stream that was opened in its place.
+pub(super) struct Placed {
+    pub store: Box<dyn Store>,
+    pub contents: Contents,
+}
+
+/// What a restored stream has besides its store.
+pub(super) struct Contents {
+    /// When the stream of the backup was created, if the backup says so; else when it was read.
+    pub created: DateTime,
+    /// The stream has another configuration than it had before.
+    pub is_updated: bool,
+    pub consumers: Vec<StoredConsumer>,
+    /// The stores of the consumers without files.
+    pub consumers_in_memory: Vec<ConsumerStore>,
+    /// Why the messages may differ from those of the stream that the backup was taken of.
+    pub warnings: Vec<&'static str>,
+    /// Drop this once the stream counts its own bytes.
+    pub claim: Claim,
+}
+
+/// The store that is being filled.
+enum Filled {
+    Files(Box<FileStore>),
+    Memory(Box<MemoryStore>),
+}
+
+impl Filled {
+    fn store(&mut self) -> &mut dyn Store {
+        match self {
+            Filled::Files(store) => store.as_mut(),
+            Filled::Memory(store) => store.as_mut(),
+        }
+    }
+
+    /// Discards the effects that filling the store has produced.
+    fn drop_effects(&mut self) {
+        match self {
+            Filled::Files(store) => while store.poll_effect().is_some() {},
+            Filled::Memory(store) => store.report_anew(),
+        }
+    }
+}
+
+/// A stream being built.
+pub(super) struct StreamBuilder {
+    filled: Filled,
+    created: DateTime,
+    is_updated: bool,
+    /// Whether a malformed TTL fails the restore. The Go server takes a tar with one.
+    checks_ttls: bool,
+    /// The next sequence to be stored or skipped.
+    next: StreamSequence,
+    /// The last sequence, if the backup has announced it.
+    last: StreamSequence,
+    /// The backup's positions. They are set last, as each message sets its source back.
+    sources: Option<ExportedPositions>,
+    stored_bytes: u64,
+    memory_bytes: u64,
+    directory: Arc<ConsumerDirectory>,
+    consumers: Vec<StoredConsumer>,
+    consumers_in_memory: Vec<ConsumerStore>,
+    /// Consumers whose states wait for the messages; see [`MAX_UNCHECKED_ENTRIES`].
+    unchecked: Vec<(ConsumerMeta, ConsumerState)>,
+}
+
+impl StreamBuilder {
+    /// Starts the stream of a backup, which holds only live messages.
+    pub(super) fn for_backup(
+        plan: &Plan,
+        state: BackupState,
+        now: Timestamp,
+    ) -> Result<StreamBuilder, ApiError> {
+        let mut builder = StreamBuilder::new(plan, state.created, now)?;
+        let store = builder.filled.store();
+        if state.first_seq > 1 {
+            builder.next = state.first_seq.into();
+            let emptied = store.compact(builder.next);
+            emptied.map_err(|error| failed(format!("error purging stream: {error}")))?;
+        }
+        builder.last = state.last_seq.into();
+
+        builder.sources = state.sources;
+        if let Some(sources) = &mut builder.sources {
+            let configured = store.source_positions().export();
+            sources.retain(|name, _| configured.contains_key(name));
+            if sources.values().flatten().any(|it| it.identity.len() > MAX_IDENTITY_BYTES) {
+                return Err(failed("error in state.json: invalid identity of a source"));
+            }
+        }
+        Ok(builder)
+    }
+
+    /// Starts the stream of a tar, which holds removed messages too.
+    pub(super) fn for_tar(
+        plan: &Plan,
+        meta: &StreamMeta,
+        now: Timestamp,
+    ) -> Result<StreamBuilder, ApiError> {
+        if meta.config.name != plan.config.name {
+            return Err(failed("stream names do not match"));
+        }
+        let mut builder = StreamBuilder::new(plan, Some(meta.created), now)?;
+        builder.is_updated = meta.config != plan.config;
+        builder.checks_ttls = false;
+
+        // A message that turns out to be removed must not have displaced a live one.
+        let store = builder.filled.store();
+        let config = store.config().clone();
+        let unlimited =
+            StreamConfig { max_msgs: -1, max_bytes: -1, max_msgs_per_subject: -1, ..config };
+        store.update_config(unlimited, now).map_err(failed)?;
+        Ok(builder)
+    }
+
+    fn new(
+        plan: &Plan,
+        created: Option<DateTime>,
+        now: Timestamp,
+    ) -> Result<StreamBuilder, ApiError> {
+        let created = created.filter(|it| !it.is_zero()).unwrap_or_else(|| now.to_date_time());
+        // `first_seq` may have been configured after messages were stored.
+        let config = StreamConfig { first_seq: 0, ..plan.config.clone() };
+        let filled = if config.storage == StorageType::Memory {
+            MemoryStore::new(config).map(|store| Filled::Memory(Box::new(store)))
+        } else {
+            let store =
+                plan.files.open_files(&plan.account, &config, plan.dir.clone(), created, now);
+            store.map(|store| Filled::Files(Box::new(store)))
+        };
+
+        Ok(StreamBuilder {
+            filled: filled.map_err(|error| failed(format!("error adding stream: {error}")))?,
+            created,
+            is_updated: false,
+            checks_ttls: true,
+            next: StreamSequence::new(1),
+            last: StreamSequence::ZERO,
+            sources: None,
+            stored_bytes: 0,
+            memory_bytes: 0,
+            directory: plan.files.consumer_directory_in(&plan.dir, &plan.account, &plan.config),
+            consumers: Vec::new(),
+            consumers_in_memory: Vec::new(),
+            unchecked: Vec::new(),
+        })
+    }
+
+    /// The bytes of all messages that were stored. Those that a limit has displaced since count
+    /// too, because they stay on the disk until the stream is complete.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        self.stored_bytes
+    }
+
+    /// About how much memory the consumers and the gaps between the messages take.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
+    pub(super) fn add_consumer(
+        &mut self,
+        plan: &Plan,
+        backup: ConsumerBackup,
+        now: Timestamp,
+    ) -> Result<(), ApiError> {
+        let ConsumerBackup { name, created, mut config, state } = backup;
+        let checked = self.check_consumer(plan, &name, &mut config);
+        checked.map_err(|error| not_added(&name, error.description))?;
+        self.memory_bytes += encoded_size(&config) as u64 + state.entries() as u64 * ENTRY_BYTES;
+
+        let created = created.unwrap_or_else(|| now.to_date_time());
+        let meta = ConsumerMeta { created, name: name.clone(), config };
+        if state.entries() > MAX_UNCHECKED_ENTRIES {
+            self.unchecked.push((meta.clone(), state));
+        } else {
+            self.write_consumer(plan, &meta, state, now)?;
+        }
+        self.consumers.push(StoredConsumer { name, meta, offline: None });
+        Ok(())
+    }
+
+    fn write_consumer(
+        &mut self,
+        plan: &Plan,
+        meta: &ConsumerMeta,
+        state: ConsumerState,
+        now: Timestamp,
+    ) -> Result<(), ApiError> {
+        let ConsumerMeta { created, name, config } = meta.clone();
+        let opened = open_consumer(&self.directory, plan.config.storage, &name, created, config);
+        let mut store = opened.map_err(|error| not_added(&name, error))?;
+
+        let not_set =
+            |error| failed(format!("failed to set consumer {} state: {error}", quote(&name)));
+        store.force_update(state, now).map_err(not_set)?;
+        if store.is_in_files() {
+            return store.stop(now).map_err(not_set);
+        }
+        self.consumers_in_memory.push(store);
+        Ok(())
+    }
+
+    /// Validates a consumer as a create request would.
+    fn check_consumer(
+        &self,
+        plan: &Plan,
+        name: &str,
+        config: &mut ConsumerConfig,
+    ) -> Result<(), ApiError> {
+        let others = self.consumers.iter().map(|other| (other.name.as_str(), &other.meta.config));
+        if !is_valid_asset_name(name) || name.contains(['/', '\\']) {
+            return Err(ErrorKind::ConsumerBadDurableName.into());
+        }
+        if others.clone().any(|(other, _)| other == name) {
+            return Err(ErrorKind::ConsumerAlreadyExists.into());
+        }
+        if !level::supports(&config.metadata) {
+            return Err(ErrorKind::RequiredApiLevel.into());
+        }
+        let (stream, limits) = (&plan.config, &plan.consumer_limits);
+        name.clone_into(&mut config.name);
+        let level = config.required_api_level();
+        level::set_required(&mut config.metadata, level);
+        check_request_size(encoded_size(config))?;
+        defaults::apply(config, stream, limits, false)?;
+        validate::check(config, stream, limits, false)?;
+        admission::check_new(config, stream, limits, others)
+    }
+
+    pub(super) fn add_message(
+        &mut self,
+        plan: &Plan,
+        message: &BackupMessage,
+        now: Timestamp,
+    ) -> Result<(), ApiError> {
+        let BackupMessage { subject, timestamp, sequence, header, payload } = message;
+        // A stream also stores subjects with wildcards, but none that would break a protocol line.
+        if subject.is_empty() || subject.iter().any(|byte| b" \t\r\n".contains(byte)) {
+            return Err(failed(format!("message sequence {sequence} has an invalid subject")));
+        }
+        if (header.len() + payload.len()) as u64 > plan.max_message_bytes() {
+            return Err(failed(format!(
+                "message sequence {sequence} exceeds maximum payload size"
+            )));
+        }
+        let ttl = match plan.config.allow_msg_ttl.then(|| MessageTtl::of_header(header)) {
+            Some(Ok(ttl)) => ttl,
+            Some(Err(error)) if self.checks_ttls => {
+                return Err(failed(format!("failed to parse message TTL: {error}")));
+            }
+            Some(Err(_)) | None => MessageTtl::Unset,
+        };
+        if ttl.expiry(*timestamp).is_some_and(|expiry| expiry < now) {
+            // Its sequence becomes part of the next gap.
+            return Ok(());
+        }
+
+        let gap = self.skip_to(*sequence, now);
+        gap.map_err(|error| failed(format!("failed to process gap: {error}")))?;
+        self.store_next(NewMessage { subject, header, payload, ttl }, *timestamp, now).map_err(
+            |error| failed(format!("failed to store message sequence {sequence}: {error}")),
+        )
+    }
+
+    fn store_next(
+        &mut self,
+        message: NewMessage<'_>,
+        timestamp: Timestamp,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        let (store, check) = (self.filled.store(), DiscardNewCheck::Skip);
+        let stored = store.store_raw_message(message, self.next, timestamp, check, now)?;
+        self.filled.drop_effects();
+        self.stored_bytes += stored.bytes;
+        self.next = self.next.next();
+        Ok(())
+    }
+
+    /// Skips the sequences below `sequence`.
+    fn skip_to(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
+        let gap = sequence.get().saturating_sub(self.next.get());
+        if gap > 0 {
+            self.filled.store().skip_many(self.next, gap, now)?;
+            self.memory_bytes += (gap / SKIPPED_PER_BYTE).min(GAP_BYTES);
+            self.next = sequence;
+        }
+        Ok(())
+    }
+
+    /// Completes the stream, durably. `removals` are those of a tar.
+    pub(super) fn finish(
+        mut self,
+        plan: Plan,
+        claim: Claim,
+        removals: Option<Removals>,
+        now: Timestamp,
+    ) -> Result<Complete, ApiError> {
+        if let Some(removals) = &removals {
+            self.remove(removals, now).map_err(failed)?;
+        }
+        let gap = self.skip_to(self.last.next(), now);
+        gap.map_err(|error| failed(format!("failed to process trailing gap: {error}")))?;
+        self.configure(&plan.config, now).map_err(failed)?;
+
+        for (meta, mut state) in std::mem::take(&mut self.unchecked) {
+            let store = self.filled.store();
+            state.drop_absent(|sequence| store.next_sequence_from(sequence) == Some(sequence));
+            self.write_consumer(&plan, &meta, state, now)?;
+        }
+
+        self.filled.store().import_source_positions(self.sources);
+        let memory = match self.filled {
+            Filled::Files(mut store) => {
+                store.sync().map_err(failed)?;
+                store.stop(now).map_err(failed)?;
+                None
+            }
+            Filled::Memory(store) => Some(*store),
+        };
+        let StreamBuilder { created, is_updated, consumers, consumers_in_memory, .. } = self;
+        let warnings = removals.map_or_else(Vec::new, |it| it.warnings);
+        let contents =
+            Contents { created, is_updated, consumers, consumers_in_memory, warnings, claim };
+        Ok(Complete { plan, memory, contents })
+    }
+
+    /// Removes the messages that the stream of a tar did not have any more.
+    fn remove(&mut self, removals: &Removals, now: Timestamp) -> StoreResult<()> {
+        let mut from = StreamSequence::new(1);
+        while let Some(sequence) = self.filled.store().next_sequence_from(from) {
+            if removals.contains(sequence) {
+                self.filled.store().remove(sequence)?;
+                self.filled.drop_effects();
+            }
+            from = sequence.next();
+            crate::util::cpu_yield::offer_in_round(sequence.get());
+        }
+
+        self.last = removals.last;
+        if removals.has_first && self.filled.store().fast_state().first_seq.is_zero() {
+            // The stream may have been purged before its first message.
+            self.filled.store().purge()?;
+        }
+        if let Some(time) = removals.last_time.filter(|_| self.last >= self.next) {
+            // A skipped sequence has no time of its own, but that of a removed message has.
+            self.skip_to(self.last, now)?;
+            self.store_next(NewMessage { subject: b"_", ..NewMessage::default() }, time, now)?;
+            self.filled.store().remove(self.last)?;
+        }
+        Ok(())
+    }
+
+    /// Gives the filled store the settings that it was filled without.
+    fn configure(&mut self, config: &StreamConfig, now: Timestamp) -> StoreResult<()> {
+        self.filled.drop_effects();
+        let store = self.filled.store();
+        if config.first_seq > 0 && store.fast_state().last_seq.is_zero() {
+            store.compact(config.first_seq.into())?;
+        }
+
+        // As when storing, a message that its subject's limit displaces does not count against the
+        // limits of the stream.
+        let max_msgs_per_subject = config.max_msgs_per_subject;
+        let per_subject = StreamConfig { max_msgs_per_subject, ..store.config().clone() };
+        for config in [per_subject, config.clone()] {
+            if *store.config() != config {
+                store.update_config(config, now)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn not_added(consumer: &str, error: impl Display) -> ApiError {
+    failed(format!("failed to add consumer {}: {error}", quote(consumer)))
+}
+
+impl Complete {
+    /// Moves the stream into place, and opens it with the current configuration. `created` replaces
+    /// the backup's time of creation in its files.
+    pub(super) fn place(
+        self,
+        config: &StreamConfig,
+        created: Option<DateTime>,
+        now: Timestamp,
+    ) -> Result<Placed, ApiError> {
+        let Complete { plan, memory, mut contents } = self;
+        contents.is_updated |= plan.config != *config;
+        let is_changed = created.is_some() || plan.config != *config;
+        let update = |mut store: Box<dyn Store>| {
+            if is_changed {
+                store.update_config(config.clone(), now)?;
+            }
+            Ok(store)
+        };
+        if let Some(store) = memory {
+            return Ok(Placed { store: update(Box::new(store)).map_err(failed)?, contents });
+        }
+
+        let (files, account) = (&plan.files, plan.account.as_str());
+        let created = created.unwrap_or(contents.created);
+        let place = plan.files.settings().paths().stream(account, &config.name);
+        let opened = files.move_in(&plan.dir, &place).map_err(failed).and_then(|()| {
+            files.open_store(account, config, created, now).and_then(update).map_err(failed)
+        });
+        let store = opened.inspect_err(|_| {
+            // Report only the first error.
+            let _ = remove_dir_if_exists(plan.files.disk().as_ref(), &place);
+        })?;
+        Ok(Placed { store, contents })
+    }
+}
+
+impl Files {
+    /// Moves an unpacked archive to the place of its stream.
+    fn move_in(&self, dir: &Path, place: &Path) -> std::io::Result<()> {
+        remove_dir_if_exists(self.disk().as_ref(), place)?;
+        let Some(streams) = place.parent() else { return Ok(()) };
+        self.disk().create_dir_all(streams)?;
+        // The parent directories, the account's and those in it, may be new too. Sync the outermost
+        // first: it may still have to record the removal of a directory of the same name.
+        let sync_above = |path: &Path| {
+            let above: Vec<&Path> = path.ancestors().skip(1).take(3).collect();
+            above.into_iter().rev().try_for_each(|above| self.disk().sync_dir(above))
+        };
+        sync_above(dir)?;
+        self.disk().rename(dir, place)?;
+        if let Some(left) = dir.parent() {
+            self.disk().sync_dir(left)?;
+        }
+        sync_above(place)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::backups::{backup, state};
+    use crate::shard::tests::*;
+
+    /// One such message made every backup of its stream useless.
+    #[test]
+    fn a_message_that_was_published_to_a_wildcard_is_restored() {
+        for mut bench in [Bench::new(), Bench::with_archives(Arc::new(SimDisk::new(1)))] {
+            bench.create("S", r#","subjects":["s.>"]"#);
+            assert!(bench.request("s.*", "x").contains(r#""seq":1"#));
+            let (_, archive) = bench.snapshot("S", "");
+            bench.api("STREAM.DELETE.S", "");
+            let restored = bench.restore("S", r#"{"config":{"name":"S"}}"#, &archive);
+            assert_eq!(restored["state"]["messages"], 1, "{restored}");
+        }
+    }
+
+    #[test]
+    fn a_consumer_keeps_no_long_list_of_messages_that_its_stream_lacks() {
+        let list = |value: fn(u64) -> String| {
+            (1..=500).map(|n| format!(r#""{n}":{}"#, value(n))).collect::<Vec<_>>().join(",")
+        };
+        let pending = list(|n| format!(r#"{{"Sequence":{n},"Timestamp":1700000000000000000}}"#));
+        let redelivered = list(|_| "1".to_owned());
+        let consumer = format!(
+            r#"{{"config":{{"ack_policy":"explicit"}},"state":{{"delivered":{{"consumer_seq":500,"stream_seq":500}},"pending":{{{pending}}},"redelivered":{{{redelivered}}}}}}}"#
+        );
+        let stream = state(2, 7, 500, r#","consumer_count":1"#);
+        let entries = [
+            ("state.json", 0, "", stream.as_str()),
+            ("consumers/c", 0, "", &consumer),
+            ("S", 7, "", "x"),
+            ("S", 300, "", "y"),
+        ];
+        for storage in ["file", "memory"] {
+            let mut bench = Bench::new();
+            let config = format!(r#"{{"config":{{"name":"S","storage":"{storage}"}}}}"#);
+            assert_eq!(code(&bench.restore("S", &config, &backup(&entries, true))), 0);
+            let info = bench.api("CONSUMER.INFO.S.c", "");
+            assert_eq!([&info["num_ack_pending"], &info["num_redelivered"]], [2, 2], "{storage}");
+            assert_eq!(info["ack_floor"]["stream_seq"], 6, "{storage}");
+        }
+    }
+}
