@@ -56,6 +56,8 @@ pub const BATCH_COMMIT: &str = "Nats-Batch-Commit";
 pub const STREAM_SOURCE: &str = "Nats-Stream-Source";
 /// The identity of an origin stream, which changes when it is recreated.
 pub const STREAM_IDENTITY: &str = "Nats-Stream-Identity";
+/// Tells a mirror or source where its origin was restored. The Go server does not know it.
+pub const STREAM_RESTORED: &str = "Nats-Stream-Restored";
 /// The API level the sender relies on.
 pub const REQUIRED_API_LEVEL: &str = "Nats-Required-Api-Level";
 /// Who sent a message that came through an import.

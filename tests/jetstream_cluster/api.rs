@@ -8,6 +8,34 @@ fn stream(name: &str, replicas: usize) -> Value {
     json!({ "name": name, "num_replicas": replicas })
 }
 
+/// The restore was confirmed before its stream had a leader.
+#[test]
+fn a_restored_stream_and_its_consumer_serve_the_next_request() {
+    let cluster = Cluster::start(3);
+    let mut owner = cluster.client(0);
+    owner.create_stream(stream("S", 3));
+    owner.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+    owner.publish("S", "old");
+    owner.send_subscription("backup");
+    owner.api_ok("STREAM.SNAPSHOT.S", json!({ "deliver_subject": "backup" }));
+    let archive = owner.next_message().payload;
+
+    for n in 0..3 {
+        let (mut client, name) = (cluster.client(n), format!("R{n}"));
+        let request = json!({ "config": stream(&name, 3), "state": {} });
+        let started = client.api_ok(&format!("STREAM.RESTORE.{name}"), request);
+        for chunk in [&archive[..], &[]] {
+            client.ask(started["deliver_subject"].as_str().expect("a subject"), &[], chunk);
+        }
+        let ack = client.request(&name, "new");
+        assert_eq!(ack.json()["seq"], 2, "{ack:?}");
+        let inbox = format!("pulled.{n}");
+        client.send_subscription(&inbox);
+        client.send(&format!("$JS.API.CONSUMER.MSG.NEXT.{name}.c"), &inbox, &[], b"");
+        assert_eq!(client.next_message().text(), "old");
+    }
+}
+
 #[test]
 fn streams_and_consumers_are_managed_through_any_server() {
     let cluster = Cluster::start(3);

@@ -11,6 +11,7 @@ use jetstream::backup::read_consumer_state;
 use jetstream::config::{ConsumerConfig, StreamConfig};
 use jetstream::consumer::store::state::ConsumerState;
 use jetstream::metadata::Metadata;
+use jetstream::stream::sourcing::RestorePoint;
 use jetstream::util::time::DateTime;
 use std::sync::Arc;
 
@@ -207,6 +208,8 @@ pub struct StreamAssignment {
     pub reply: String,
     /// The state that it is restored with, as the archive has it.
     pub restore_state: Option<Arc<[u8]>>,
+    /// Where it was restored, for its mirrors and sources. A Go server drops this field.
+    pub restore_point: Option<Box<RestorePoint>>,
     pub(crate) unknown: Unknown,
 }
 
@@ -260,6 +263,7 @@ impl StreamAssignment {
             subject: String::new(),
             reply: String::new(),
             restore_state: None,
+            restore_point: None,
             unknown: Unknown::default(),
         }
     }
@@ -297,6 +301,7 @@ impl StreamAssignment {
             subject: fields.take("subject")?,
             reply: fields.take("reply")?,
             restore_state: fields.raw("restore_state").map(Into::into),
+            restore_point: fields.take("restore_point")?,
             unknown: fields.rest(),
         })
     }
@@ -308,7 +313,8 @@ impl StreamAssignment {
             .field("created", &self.created)
             .raw("stream", &self.stream.json)
             .raw("group", &self.group.encode())
-            .field("sync", &self.sync);
+            .field("sync", &self.sync)
+            .unless_default("restore_point", &self.restore_point);
         if detail == Detail::Proposal {
             object.unless_default("subject", &self.subject).unless_default("reply", &self.reply);
             if let Some(state) = &self.restore_state {

@@ -4,7 +4,7 @@
 //! Invariant: however often the shard ticks, that work runs at most once in [`TICK`].
 
 use super::api::consumer;
-use super::assets::{consumer_barrier, migration};
+use super::assets::{consumer_barrier, migration, restore};
 use super::meta::legacy_leaders;
 use super::meta::results::Report;
 use super::monitor::usage;
@@ -106,6 +106,7 @@ impl ClusterState {
                 let (asset, request) = Reconcile::decode(payload)?;
                 self.reconciler.reconcile(&asset, &request, cx);
             }
+            _ if subject == restore::RESTORED => restore::record_restore_point(payload, cx)?,
             ("$SYS.JSC.CONSUMER.ASSIGNMENT", "CREATE") => {
                 consumer::assign_restored_consumer(ConsumerRequest::decode(payload)?, cx);
             }
@@ -139,7 +140,7 @@ impl ClusterState {
         self.check_recovered(cx);
         self.reconciler.run_tasks(cx);
         self.leadership.check_observed(&mut self.assets, cx);
-        self.hosting.follow_restores(cx);
+        self.hosting.follow_restores(&self.assets, cx);
         self.hosting.host_queued(self.is_settling(), &mut self.assets, cx);
         // A stream whose deletion is queued would look like an orphan.
         if !cx.changes.has_queued() {

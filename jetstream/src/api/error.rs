@@ -562,6 +562,8 @@ error_table! {
     StreamReconfigureInProgress = 10226, 400, "stream reconfiguration already in progress";
     /// `message stream source header is not allowed`
     MessageSourceHeaderNotAllowed = 10227, 400, "message stream source header is not allowed";
+    /// `stream source consumer stalled on flow control`
+    SourceFlowControlStalled = 10228, 500, "stream source consumer stalled on flow control";
 }
 
 #[cfg(test)]
@@ -595,7 +597,7 @@ mod tests {
             assert_eq!(kind.err_code(), number);
             assert_eq!(ApiError::from(*kind).kind(), Some(*kind));
         }
-        assert_eq!(ErrorKind::ALL.last(), Some(&ErrorKind::MessageSourceHeaderNotAllowed));
+        assert_eq!(ErrorKind::ALL.last(), Some(&ErrorKind::SourceFlowControlStalled));
     }
 
     #[test]

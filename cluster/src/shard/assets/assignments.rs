@@ -113,8 +113,8 @@ impl Hosting {
     }
 
     /// Completes the restores whose archives have ended.
-    pub(crate) fn follow_restores(&mut self, cx: &mut ClusterContext<'_>) {
-        self.restores.follow(&mut self.failures, cx);
+    pub(crate) fn follow_restores(&mut self, assets: &Assets, cx: &mut ClusterContext<'_>) {
+        self.restores.follow(&mut self.failures, assets, cx);
     }
 
     /// Forgets what has followed from the assignments of a meta group that this server has left.
@@ -367,7 +367,9 @@ impl Hosting {
             return Poll::Ready(());
         }
         if new.restore_state.is_some() && attempt.origin == Origin::Log && old.is_none() {
-            let Some(waiting) = self.restores.begin(new, cx) else { return Poll::Ready(()) };
+            let Some(waiting) = self.restores.begin(new, &mut self.failures, cx) else {
+                return Poll::Ready(());
+            };
             return self.follow_stream(&waiting, None, attempt, assets, cx);
         }
         let reply = Reply::of_stream(new, old);
@@ -442,6 +444,9 @@ impl Hosting {
                 id
             }
         };
+        if let Some((point, stream)) = new.restore_point.clone().zip(cx.engine.replica(id)) {
+            stream.set_restore_point(*point);
+        }
         ready!(sync_first(id, new, attempt, assets, cx));
         if !group.is_replicated() && assets.replicas().group_id(id).is_some() {
             // The log is about to be deleted.

@@ -1,32 +1,43 @@
 //! Restoring a stream from a backup in a cluster.
 //!
 //! The meta leader assigns the stream with `restore_state`. The preferred peer unpacks the archive
-//! as a single server would, answers the client, and then joins the stream's group; the other peers
-//! do not campaign before they have heard from it, and fetch the messages by catch-up. It then
-//! proposes the archive's consumers, with itself as their first leader. Until the catch-up is over,
-//! the restored messages are on that one server.
+//! as a single server would, and then joins the stream's group; the other peers do not campaign
+//! before they have heard from it, and fetch the messages by catch-up. It proposes the archive's
+//! consumers, with itself as their first leader, and answers the client once all have a leader.
+//! Until the catch-up is over, the restored messages are on that one server.
 //!
-//! Invariant: a restore is kept until its archive has ended and each of its consumers has an
+//! Invariant: a restore is kept until its client is answered and each of its consumers has an
 //! assignment.
 
+use super::Assets;
 use super::changes::Origin;
 use super::failures::Failures;
 use super::replies::Reply;
-use crate::meta::Change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
+use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
+use crate::meta::{Change, Malformed};
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
+use bytes::Bytes;
 use jetstream::api::error::ErrorKind;
-use jetstream::api::responses::{Response, RestoreStarted};
+use jetstream::api::responses::Response;
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{Level, RestoreId};
+use jetstream::shard::{ClientId, Level, Outgoing, RestoreId};
+use jetstream::stream::Stream;
 use std::sync::Arc;
+use std::task::Poll;
 
 /// How often restored consumers that have no assignment yet are proposed again.
 const PROPOSE_AGAIN: Time = Time::from_secs(1);
+/// How long the last reply waits for leaders. The stream is restored even if it has no quorum.
+const LEADER_WAIT: Time = Time::from_secs(4);
+/// How long the meta leader is asked to record the restore point. A Go server never does.
+const RECORD_WAIT: Time = Time::from_secs(30);
+/// Where the meta leader gets a restored stream's assignment, with its restore point.
+pub(crate) const RESTORED: &str = "$SYS.JSC.STREAM.ASSIGNMENT.RESTORED";
 
 /// A stream that this server restores.
 struct Restore {
@@ -36,6 +47,95 @@ struct Restore {
     /// The archive's consumers that have no assignment yet.
     consumers: Vec<ConsumerAssignment>,
     due: Time,
+    /// When the archive ended.
+    ended: Time,
+    /// The subject and payload of the client's last reply, until it is sent.
+    reply: Option<(Bytes, Vec<u8>)>,
+    /// The stream and the consumers that the reply waits for.
+    awaited: Vec<Asset>,
+}
+
+impl Restore {
+    /// Takes the stream over from the engine's restore.
+    fn end_unpacking(&mut self, failures: &mut Failures, cx: &mut ClusterContext<'_>) {
+        self.unpacking = None;
+        self.ended = cx.time;
+        self.consumers = end_restore(&self.assignment, failures, cx);
+
+        let (account, name) = (self.assignment.account(), self.assignment.name());
+        let consumers = self.consumers.iter().map(|it| Some(it.name.as_str()));
+        self.awaited = consumers.chain([None]).map(|it| asset(account, name, it)).collect();
+        let stream = cx.engine.hosted(account, name).and_then(|id| cx.engine.stream(id));
+        self.assignment.restore_point =
+            stream.and_then(Stream::restore_point).cloned().map(Box::new);
+    }
+
+    /// Does what is due after the archive has ended. Returns whether anything is left to do.
+    fn complete(&mut self, assets: &Assets, cx: &mut ClusterContext<'_>) -> bool {
+        let (account, stream) = (self.assignment.account(), self.assignment.name());
+        let assignments = cx.meta.assignments();
+        let assigned = assignments.stream(account, stream);
+        let assigned = assigned.filter(|it| it.assignment.created == self.assignment.created);
+        self.consumers
+            .retain(|it| assigned.is_some_and(|all| !all.consumers.contains_key(&it.name)));
+        let lacks_point = self.assignment.restore_point.is_some()
+            && assigned.is_some_and(|it| it.assignment.restore_point.is_none())
+            && cx.time < self.ended + RECORD_WAIT;
+
+        while self.awaited.pop_if(|asset| is_served(asset, assets, cx)).is_some() {}
+        if (self.awaited.is_empty() || self.ended + LEADER_WAIT <= cx.time)
+            && let Some((subject, json)) = self.reply.take()
+        {
+            cx.out.send(account, ClientId::API, Outgoing::plain(&subject, &json));
+            self.due = cx.time;
+        }
+
+        if self.due <= cx.time {
+            self.due = cx.time + PROPOSE_AGAIN;
+            for consumer in self.consumers.clone() {
+                cx.forward_proposal(Op::AssignConsumer(consumer));
+            }
+            // A new assignment could disturb the first election.
+            if lacks_point && self.reply.is_none() {
+                cx.out.send_system(RESTORED, &self.assignment.encode());
+            }
+        }
+        self.reply.is_some() || lacks_point || !self.consumers.is_empty()
+    }
+}
+
+/// Whether an asset runs as it is assigned, and has a leader.
+fn is_served(asset: &Asset, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
+    let Some((group, _)) = cx.meta.assigned_group(asset, cx.nodes) else { return false };
+    let has_joined = assets.replicas().group_of(asset, cx.engine).is_some();
+    let is_ready = |id| cx.engine.stream(id).is_some_and(Stream::leads);
+    let leads = assets.leads_asset(asset, cx.engine)
+        && (asset.consumer.is_some()
+            || cx.engine.hosted(&asset.account, &asset.stream).is_some_and(is_ready));
+    !group.is_replicated() || (has_joined && (leads || assets.has_successor(asset, cx)))
+}
+
+/// On the meta leader, adds the restore point in a message on [`RESTORED`] to its assignment.
+pub(crate) fn record_restore_point(
+    payload: &[u8],
+    cx: &mut ClusterContext<'_>,
+) -> Result<(), Malformed> {
+    let restored = StreamAssignment::decode(payload)?;
+    let Ok(current) = cx.meta.planned_stream(restored.account(), restored.name()) else {
+        return Ok(());
+    };
+    // A Go peer may not have created the stream yet, and has no use for the update.
+    let has_go_peer = current
+        .group
+        .peers
+        .iter()
+        .any(|peer| *peer != cx.own && cx.nodes.is_online(*peer) && !cx.has_extensions(*peer));
+    if current.created == restored.created && current.restore_point.is_none() && !has_go_peer {
+        let mut new = current.with_group(current.group.clone());
+        new.restore_point = restored.restore_point;
+        cx.propose(Op::UpdateStream(new));
+    }
+    Ok(())
 }
 
 /// The streams that this shard restores.
@@ -51,6 +151,7 @@ impl Restores {
     pub(crate) fn begin(
         &mut self,
         new: &StreamAssignment,
+        failures: &mut Failures,
         cx: &mut ClusterContext<'_>,
     ) -> Option<StreamAssignment> {
         if new.group.preferred.or(new.group.peers.first().copied()) != Some(cx.own) {
@@ -59,38 +160,47 @@ impl Restores {
         }
         let client = serde_json::from_slice(&new.client.encode_whole()).unwrap_or_default();
         let (config, created) = (new.running_config(), Some(new.created));
-        let (id, body): (RestoreId, RestoreStarted) =
+        let started =
             cx.engine.start_restore(new.account(), config, created, client, cx.now, cx.out);
+        let (id, body) = match started {
+            Ok(started) => started,
+            Err(error) => {
+                let stream = asset(new.account(), new.name(), None);
+                failures.report(&stream, error, Reply::of_stream(new, None), cx);
+                return None;
+            }
+        };
+
         let kind = Call::Stream { stream: "", call: StreamCall::Restore }.response_type();
         let json = Response { kind, error: None, body }.to_json();
         cx.send_response(new.reply.as_bytes(), &json);
-        let (assignment, unpacking) = (new.clone(), Some(id));
-        self.running.push(Restore { assignment, unpacking, consumers: Vec::new(), due: cx.time });
+        self.running.push(Restore {
+            assignment: new.clone(),
+            unpacking: Some(id),
+            consumers: Vec::new(),
+            due: cx.time,
+            ended: cx.time,
+            reply: None,
+            awaited: Vec::new(),
+        });
         None
     }
 
     /// Completes the restores whose archives have ended.
-    pub(crate) fn follow(&mut self, failures: &mut Failures, cx: &mut ClusterContext<'_>) {
-        for mut restore in std::mem::take(&mut self.running) {
-            if restore.unpacking.take_if(|id| !cx.engine.is_restoring(*id)).is_some() {
-                restore.consumers = end_restore(&restore.assignment, failures, cx);
+    pub(crate) fn follow(
+        &mut self,
+        failures: &mut Failures,
+        assets: &Assets,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        self.running.retain_mut(|restore| {
+            if let Some(id) = restore.unpacking {
+                let Poll::Ready(reply) = cx.engine.poll_restore(id) else { return true };
+                restore.reply = reply;
+                restore.end_unpacking(failures, cx);
             }
-            let (account, stream) = (restore.assignment.account(), restore.assignment.name());
-            let assignments = cx.meta.assignments();
-            restore.consumers.retain(|consumer| {
-                assignments.stream(account, stream).is_some()
-                    && assignments.consumer(account, stream, &consumer.name).is_none()
-            });
-            if restore.due <= cx.time && !restore.consumers.is_empty() {
-                restore.due = cx.time + PROPOSE_AGAIN;
-                for consumer in restore.consumers.clone() {
-                    cx.forward_proposal(Op::AssignConsumer(consumer));
-                }
-            }
-            if restore.unpacking.is_some() || !restore.consumers.is_empty() {
-                self.running.push(restore);
-            }
-        }
+            restore.complete(assets, cx)
+        });
     }
 }
 
@@ -301,5 +411,53 @@ mod tests {
         restore(&mut cluster, &backup["config"], &chunks);
         cluster.seconds(2);
         assert_eq!(cluster.send("s.a", "", "1")["seq"], 2);
+    }
+
+    #[test]
+    fn a_source_takes_each_message_of_a_restored_origin_once_and_a_mirror_ahead_says_so() {
+        for (ahead, restarts) in [(0, false), (3, false), (3, true)] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_stream(json!({ "name": "ALL", "sources": [{ "name": "S" }] }));
+            cluster.add_stream(json!({ "name": "M", "mirror": { "name": "S" } }));
+            cluster.fill(0..10);
+            let (backup, chunks) = back_up(&mut cluster);
+            cluster.fill(10..10 + ahead);
+            assert_eq!(cluster.content("ALL"), numbers(0..10 + ahead));
+
+            cluster.api(0, "STREAM.DELETE.S", "");
+            restore(&mut cluster, &backup["config"], &chunks);
+            cluster.fill(10 + ahead..20);
+            if restarts {
+                cluster.restart_all(true);
+            }
+            cluster.seconds(30);
+            assert_eq!(cluster.content("ALL"), numbers(0..20), "{ahead} {restarts}");
+            let error = cluster.info_of("M")["mirror"]["error"].to_string();
+            let expected = if ahead == 0 { "null" } else { "restored to sequence 10" };
+            assert!(error.contains(expected), "{ahead} {restarts}: {error}");
+        }
+    }
+
+    /// The source waited for the sequence after its last one, and so passed over new messages.
+    #[test]
+    fn a_source_that_is_ahead_of_its_restored_origin_misses_nothing_on_a_single_server() {
+        let mut server = TestCluster::standalone();
+        let publish = |server: &mut TestCluster, count: usize| {
+            (0..count).for_each(|_| _ = server.ask(0, "S", "text"));
+            server.seconds(10);
+        };
+        server.api(0, "STREAM.CREATE.S", r#"{"name":"S"}"#);
+        server.api(0, "STREAM.CREATE.ALL", r#"{"name":"ALL","sources":[{"name":"S"}]}"#);
+        server.api(0, "STREAM.CREATE.M", r#"{"name":"M","mirror":{"name":"S"}}"#);
+        publish(&mut server, 2);
+        let (backup, chunks) = back_up(&mut server);
+        publish(&mut server, 3);
+
+        server.api(0, "STREAM.DELETE.S", "");
+        restore(&mut server, &backup["config"], &chunks);
+        publish(&mut server, 4);
+        assert_eq!(server.api(0, "STREAM.INFO.ALL", "")["state"]["messages"], 9);
+        let mirror = server.api(0, "STREAM.INFO.M", "")["mirror"].to_string();
+        assert!(mirror.contains("restored to sequence 2"), "{mirror}");
     }
 }

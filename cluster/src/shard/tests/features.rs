@@ -385,14 +385,18 @@ pub(crate) fn back_up(cluster: &mut TestCluster) -> (Value, Vec<bytes::Bytes>) {
 
 /// Sends chunks to a new restore; returns the last reply.
 pub(crate) fn restore(cluster: &mut TestCluster, config: &Value, chunks: &[bytes::Bytes]) -> Value {
-    let started =
-        cluster.api(1, "STREAM.RESTORE.S", &json!({ "config": config, "state": {} }).to_string());
+    let server = 1 % cluster.servers();
+    let started = cluster.api(
+        server,
+        "STREAM.RESTORE.S",
+        &json!({ "config": config, "state": {} }).to_string(),
+    );
     let subject = started["deliver_subject"].as_str().expect("a subject");
     for chunk in chunks {
-        cluster.publish_bytes(1, subject, "ignored", chunk.clone());
+        cluster.publish_bytes(server, subject, "ignored", chunk.clone());
         cluster.run_for(Duration::from_millis(100));
     }
-    cluster.ask(1, subject, "").expect("an answer")
+    cluster.ask(server, subject, "").expect("an answer")
 }
 
 /// A reference server that took over a directory without it emptied the interest stream.

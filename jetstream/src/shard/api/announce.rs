@@ -9,7 +9,6 @@ use super::request::{CompletedRequest, Requester};
 use crate::api::responses::{Response, Success};
 use crate::api::subjects::{Call, StreamCall, is_cancel_move};
 use crate::consumer::ConsumerInfo;
-use crate::headers;
 use crate::shard::commit::pending_replies::{PendingReplies, PendingReply, SyncTarget};
 use crate::shard::{AssetId, Host, ShardContext, StreamEntry};
 use crate::stream::Action;
@@ -85,15 +84,12 @@ impl<'a> ReplyTo<'a> {
             requester,
         };
         cx.record_response(&replied);
-        let mut header = Vec::new();
         // A source learns which stream of this name it reads.
         let is_sourcing = id
             .consumer()
             .and_then(|id| entry.consumers.get(id))
             .is_some_and(|c| c.consumer.config().sourcing);
-        if is_sourcing {
-            headers::append(&mut header, headers::STREAM_IDENTITY, &entry.stream.identity());
-        }
+        let header = if is_sourcing { entry.stream.origin_header() } else { Vec::new() };
         entry.hold(awaited, self.respond(&call, json).with_header(header), cx);
     }
 

@@ -57,8 +57,11 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
     /// Creates or updates a consumer.
     pub(super) fn create(self, requested: CreateConsumerRequest) -> Served {
         let ConsumerApi { entry, request, cx } = self;
-        let identity = requested.config.is_internal().then(|| entry.stream.identity());
-        identity.as_ref().map_or(Ok(()), |identity| check_identity(identity, request.header))?;
+        let mut header = Vec::new();
+        if requested.config.is_internal() {
+            check_identity(&entry.stream.identity(), request.header)?;
+            header = entry.stream.origin_header();
+        }
         let mut config = match entry.plan_requested_consumer(&requested, cx)? {
             ConsumerPlan::Create(config) => config,
             ConsumerPlan::Update(id, config) => {
@@ -76,7 +79,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                     move |entry, request, counted, cx| {
                         entry.update_consumer(id, config, requested.action, counted, cx)?;
                         let info = entry.consumer_info(id, true, cx);
-                        changed(request, info, SyncTarget::Consumer(id), identity)
+                        changed(request, info, SyncTarget::Consumer(id), header)
                     },
                 );
             }
@@ -119,7 +122,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                 not_created(&format!("{} > {} > {name}", entry.account, entry.name), &error, cx.out)
             })?;
             let id = entry.add_consumer(made, Handover::None, cx);
-            changed(request, entry.consumer_info(id, true, cx), SyncTarget::Creation(id), identity)
+            changed(request, entry.consumer_info(id, true, cx), SyncTarget::Creation(id), header)
         })
     }
 
@@ -176,19 +179,16 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
     }
 }
 
-/// The reply for a consumer that was created or updated. `identity` is the stream's.
+/// The reply for a consumer that was created or updated.
 fn changed(
     request: &Request<'_>,
     info: Option<ConsumerInfo>,
     awaited: SyncTarget,
-    identity: Option<String>,
+    header: Vec<u8>,
 ) -> Served {
     let response =
         request.response(info.ok_or(ErrorKind::ConsumerNotFound)?).once_durable(Some(awaited));
-    Ok(Some(match identity {
-        Some(identity) => response.with_field(headers::STREAM_IDENTITY, &identity),
-        None => response,
-    }))
+    Ok(Some(response.with_header(header)))
 }
 
 /// A stream's consumers by name, except those of mirrors and sources.
@@ -251,10 +251,10 @@ fn end_reset(
         it.consumer.with_count(counted, |it| it.reply_to_reset(turn, header, payload))
     });
     let Some((json, is_done)) = response.filter(|_| !reply.is_empty()) else { return };
-    let mut identity = Vec::new();
-    if is_done && headers::value(header, headers::STREAM_IDENTITY).is_some() {
-        headers::append(&mut identity, headers::STREAM_IDENTITY, &entry.stream.identity());
-    }
+    // A mirror does not ask for the identity, but must learn of a restore.
+    let is_wanted = headers::value(header, headers::STREAM_IDENTITY).is_some()
+        || entry.stream.restore_point().is_some();
+    let identity = if is_done && is_wanted { entry.stream.origin_header() } else { Vec::new() };
     let account = cx.settings.replies_in(&entry.account);
     let response = PendingReply::to_reset(account, reply.clone(), json).with_header(identity);
     match entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut()) {

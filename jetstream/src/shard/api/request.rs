@@ -94,9 +94,9 @@ impl ApiResponse {
         }
     }
 
-    /// The answer with a header field.
-    pub(crate) fn with_field(mut self, name: &str, value: &str) -> ApiResponse {
-        headers::append(&mut self.header, name, value);
+    /// The answer with this header block.
+    pub(crate) fn with_header(mut self, header: Vec<u8>) -> ApiResponse {
+        self.header = header;
         self
     }
 }

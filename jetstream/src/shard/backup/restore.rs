@@ -37,6 +37,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
+use std::task::Poll;
 use std::time::Duration;
 
 /// How long the client may take for a chunk.
@@ -54,24 +55,33 @@ const PASSED_OVER: &[u8] = b"-";
 /// Invariant: one leaves only by [`Restoring::close`], which frees its subscription, timer
 /// and unpacked files.
 #[derive(Default)]
-pub(crate) struct Restores(BTreeMap<RestoreId, Box<Restoring>>);
+pub(crate) struct Restores {
+    running: BTreeMap<RestoreId, Box<Restoring>>,
+    /// The last replies of a cluster's restores, until [`Shard::poll_restore`] takes them.
+    replies: BTreeMap<RestoreId, LastReply>,
+}
+
+/// The subject and payload of the reply that tells a client that its stream is restored.
+type LastReply = (Bytes, Vec<u8>);
 
 impl Restores {
     /// Whether a restored stream of that name is being moved into place.
     pub(crate) fn is_being_placed(&self, account: &str, name: &str) -> bool {
-        self.0.values().any(|it| it.is_placed && it.account == account && it.config.name == name)
+        self.running
+            .values()
+            .any(|it| it.is_placed && it.account == account && it.config.name == name)
     }
 
     fn of(&self, account: &str) -> impl Iterator<Item = &Restoring> {
-        self.0.values().map(Box::as_ref).filter(move |it| it.account == account)
+        self.running.values().map(Box::as_ref).filter(move |it| it.account == account)
     }
 
     pub(crate) fn targets(&self) -> impl Iterator<Item = Target> {
-        self.0.keys().copied().map(Target::Restore)
+        self.running.keys().copied().map(Target::Restore)
     }
 
     pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        self.0.values_mut().for_each(|it| step.shift([&mut it.deadline, &mut it.started]));
+        self.running.values_mut().for_each(|it| step.shift([&mut it.deadline, &mut it.started]));
     }
 }
 
@@ -79,10 +89,12 @@ impl Restores {
 pub(crate) struct Restoring {
     id: RestoreId,
     is_ended: bool,
+    /// The reply that the cluster sends, once the stream has a leader.
+    held_reply: Option<LastReply>,
     account: String,
     /// The stream's configuration.
     config: StreamConfig,
-    /// The creation time, if it overrides the archive's.
+    /// In a cluster, the time of the stream's assignment. It overrides the archive's.
     created: Option<DateTime>,
     /// Where the archive is unpacked.
     dir: PathBuf,
@@ -245,6 +257,7 @@ impl Restoring {
         let kind = call.response_type();
         let size = friendly_bytes(i64::try_from(*received_bytes).unwrap_or(i64::MAX));
         let (label, took) = (self.label(), crate::shard::elapsed(*started, cx.now));
+        let is_held = info.is_ok() && self.created.is_some();
         let json = match info {
             Ok(body) => {
                 let text = format!("Completed restore of {size} for stream {label} in {took}");
@@ -258,7 +271,9 @@ impl Restoring {
                 Response { kind, error: Some(error), body: EmptyBody {} }.to_json()
             }
         };
-        if !reply.is_empty() {
+        if is_held {
+            self.held_reply = Some((Bytes::copy_from_slice(reply), json));
+        } else if !reply.is_empty() {
             cx.out.send(account, ClientId::API, Outgoing::plain(reply, &json));
         }
     }
@@ -305,17 +320,16 @@ impl Shard {
         if self.is_taken(account, name) {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
-        if self.restores.of(account).count() >= MAX_RESTORES {
-            let reason = "the account has too many restores in progress";
-            return Err(ErrorKind::StreamTooManyRequests.because(reason));
-        }
         let (_, started) =
-            self.start_restore(account, config, None, request.requester.info(), now, out);
+            self.start_restore(account, config, None, request.requester.info(), now, out)?;
         Ok(Some(request.response(started)))
     }
 
     /// Starts receiving the archive of a validated stream. In a cluster, `created` is the time of
     /// the stream's assignment. Returns the id of the restore, and the reply for the client.
+    ///
+    /// # Errors
+    /// The account has too many restores.
     pub fn start_restore(
         &mut self,
         account: &str,
@@ -324,7 +338,12 @@ impl Shard {
         client: Value,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> (RestoreId, RestoreStarted) {
+    ) -> Result<(RestoreId, RestoreStarted), ApiError> {
+        if self.restores.of(account).count() >= MAX_RESTORES {
+            let reason = "the account has too many restores in progress";
+            return Err(ErrorKind::StreamTooManyRequests.because(reason));
+        }
+
         let name = &config.name.clone();
         out.log(Level::Info, &format!("Starting restore for stream '{account} > {name}'"));
         self.context(now, out).advise_transfer(
@@ -345,6 +364,7 @@ impl Shard {
         let restoring = Restoring {
             id,
             is_ended: false,
+            held_reply: None,
             account: account.to_owned(),
             config,
             created,
@@ -361,14 +381,18 @@ impl Shard {
             client,
             started: now,
         };
-        self.restores.0.insert(id, Box::new(restoring));
+        self.restores.running.insert(id, Box::new(restoring));
         self.schedule.arm(Asset::Restore(id), Some(deadline));
-        (id, RestoreStarted { deliver_subject })
+        Ok((id, RestoreStarted { deliver_subject }))
     }
 
-    /// Whether a restore has not ended yet.
-    pub fn is_restoring(&self, id: RestoreId) -> bool {
-        self.restores.0.contains_key(&id)
+    /// Ready once a restore has ended. If it has succeeded, the caller gets the subject and payload
+    /// of the client's last reply, and must send it.
+    pub fn poll_restore(&mut self, id: RestoreId) -> Poll<Option<LastReply>> {
+        if self.restores.running.contains_key(&id) {
+            return Poll::Pending;
+        }
+        Poll::Ready(self.restores.replies.remove(&id))
     }
 
     /// Calls `f` with a restore, unless it has ended.
@@ -379,10 +403,12 @@ impl Shard {
         out: &mut dyn Host,
         f: impl FnOnce(&mut Restoring, &mut ShardContext<'_>) -> R,
     ) -> Option<R> {
-        let mut restoring = self.restores.0.remove(&id)?;
+        let mut restoring = self.restores.running.remove(&id)?;
         let result = f(&mut restoring, &mut self.context(now, out));
         if !restoring.is_ended {
-            self.restores.0.insert(id, restoring);
+            self.restores.running.insert(id, restoring);
+        } else if let Some(reply) = restoring.held_reply {
+            self.restores.replies.insert(id, reply);
         }
         Some(result)
     }
@@ -407,7 +433,7 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
-        let Some(restoring) = self.restores.0.get(&id) else {
+        let Some(restoring) = self.restores.running.get(&id) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
         // The checks made at the start of the restore may no longer hold.
@@ -461,14 +487,15 @@ impl Shard {
         let Placed { store, contents } = placed;
         let Contents { created, is_updated, consumers, consumers_in_memory, warnings, claim } =
             contents;
-        let Some(restoring) = self.restores.0.get_mut(&restore) else {
+        let Some(restoring) = self.restores.running.get_mut(&restore) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
         restoring.is_placed = false;
         for warning in warnings {
             out.log(Level::Warn, &format!("Backup of stream {}: {warning}", restoring.label()));
         }
-        let created = restoring.created.unwrap_or(created).to_timestamp();
+        let former = created.to_timestamp();
+        let created = restoring.created.map_or(former, |created| created.to_timestamp());
         let (account, config) = (restoring.account.clone(), restoring.config.clone());
         let account = account.as_str();
         // Other streams may have been created meanwhile.
@@ -484,6 +511,7 @@ impl Shard {
         drop(claim);
         let new = NewStream { account, config: config.clone(), created, is_replica: false };
         let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {
+            entry.stream.mark_restored(former, now);
             entry.stream.advise(Action::Create, now);
             entry.suspend(cx);
         });
@@ -526,7 +554,7 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) {
-        let restoring = self.restores.0.get_mut(&restore);
+        let restoring = self.restores.running.get_mut(&restore);
         if let Some(restoring) = restoring.filter(|found| found.failed.is_none() && outcome.is_ok())
         {
             let reply = restoring.chunks.pop_front().map(|(reply, _)| reply).unwrap_or_default();

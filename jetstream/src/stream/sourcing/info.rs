@@ -23,7 +23,7 @@ pub struct StreamSourceInfo {
     pub seq: Option<u64>,
     /// Nanoseconds since the origin was last heard of; -1 when it never was.
     pub active: i64,
-    /// Why there is no consumer.
+    /// Why it does not follow its origin, or differs from it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<ApiError>,
     /// The subjects taken.
@@ -43,7 +43,7 @@ fn info_of(link: &Link, now: Timestamp) -> StreamSourceInfo {
         active: link.last_seen.map_or(-1, |last_seen| {
             i64::try_from(now.saturating_since(last_seen).as_nanos()).unwrap_or(i64::MAX)
         }),
-        error: link.error.clone(),
+        error: link.error.clone().or_else(|| link.divergence.clone()),
         filter_subject: link.source.filter_subject.clone(),
         subject_transforms: link.source.subject_transforms.to_vec(),
     }

@@ -24,9 +24,13 @@ pub(super) const RESET_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// After this much silence the consumer is requested again: three heartbeats are missing.
 const STALLED_AFTER: Duration = Duration::from_millis(3_500);
-/// The same from a stall until the link has caught up. The silence may have been a large message on
-/// a slow connection, which would never arrive otherwise.
+/// The silence that is tolerated from a stall until the link has caught up. It doubles with each
+/// further stall at the same message, which may be a large one on a slow connection.
 const STALLED_AGAIN_AFTER: Duration = Duration::from_secs(10);
+/// The longest silence that is tolerated.
+const MAX_SILENCE: Duration = Duration::from_secs(120);
+/// How long an origin may ask for the same flow control reply before that is reported.
+const FLOW_STALLED_AFTER: Duration = Duration::from_secs(3);
 /// Least time between two requests.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 /// How much longer it takes with each failure.
@@ -60,7 +64,20 @@ pub(super) enum Phase {
         level: Level,
     },
     /// Receiving deliveries.
-    Receiving { deliveries: SubscriptionId },
+    Receiving {
+        deliveries: SubscriptionId,
+        /// A new request would reset this consumer, instead of creating a second one.
+        is_durable: bool,
+    },
+}
+
+/// A consumer that has fallen silent, while another one is being requested. On a slow connection
+/// its next delivery arrives before the reply, and the link goes on with it.
+#[derive(Clone, Debug)]
+pub(super) struct SilentConsumer {
+    pub(super) deliveries: SubscriptionId,
+    name: Bytes,
+    origin_sequence: u64,
 }
 
 /// The API level that a request requires of the origin's server. An older server refuses, and is
@@ -95,12 +112,20 @@ pub(super) struct Link {
     pub(super) next_sequence: u64,
     /// The origin's stream identity; empty while unknown.
     pub(super) identity: String,
-    /// The origin was recreated, and no new consumer is set up yet.
-    pub(super) is_recreated: bool,
+    /// The position in the former origin, from when it was recreated until it gives a consumer.
+    pub(super) former: Option<SourcePosition>,
+    /// When the origin stored the message of `taken`, if this link has received it.
+    pub(super) taken_time: Option<Timestamp>,
     /// Messages of this source may have been stored and removed without a record of its position.
     pub(super) is_position_lost: bool,
-    /// See [`STALLED_AGAIN_AFTER`].
-    pub(super) has_stalled: bool,
+    /// The origin's sequence at the last stall, and the silence that is tolerated since; see
+    /// [`STALLED_AGAIN_AFTER`].
+    stall: Option<(u64, Duration)>,
+    pub(super) silent: Option<SilentConsumer>,
+    /// The flow control reply that the origin is waiting for, and since when.
+    unanswered: Option<(Bytes, Timestamp)>,
+    /// Why a mirror differs from its origin, although it follows it.
+    pub(super) divergence: Option<ApiError>,
     /// The last delivery of the consumer.
     pub(super) delivered: u64,
     /// How many messages the origin has that are not here yet.
@@ -135,9 +160,13 @@ impl Link {
             taken: 0,
             next_sequence: 1,
             identity: String::new(),
-            is_recreated: false,
+            former: None,
+            taken_time: None,
             is_position_lost: false,
-            has_stalled: false,
+            stall: None,
+            silent: None,
+            unanswered: None,
+            divergence: None,
             delivered: 0,
             lag: 0,
             last_seen: None,
@@ -176,9 +205,56 @@ impl Link {
 
     /// Restarts from the beginning, because the origin was recreated.
     pub(super) fn start_anew(&mut self) {
+        let position = SourcePosition { sequence: self.taken, identity: self.identity.clone() };
+        self.former.get_or_insert(position);
         self.resume_after(SourcePosition::default());
         self.delivered = 0;
-        self.is_recreated = true;
+    }
+
+    /// Records that the consumer was silent for too long. The caller must ask for another one.
+    pub(super) fn stalled(&mut self) {
+        let origin_sequence = self.origin_sequence;
+        let silence = match self.stall {
+            Some((at, silence)) if at == origin_sequence => (silence * 2).min(MAX_SILENCE),
+            _ => STALLED_AGAIN_AFTER,
+        };
+        self.stall = Some((origin_sequence, silence));
+        self.next_sequence = origin_sequence.saturating_add(1);
+
+        if let Phase::Receiving { deliveries, is_durable: false } = self.phase {
+            let name = self.consumer.clone();
+            self.silent = Some(SilentConsumer { deliveries, name, origin_sequence });
+            self.phase = Phase::Idle;
+        }
+    }
+
+    /// Goes on with the silent consumer. The caller must have dropped the other subscription.
+    pub(super) fn revive(&mut self, now: Timestamp) {
+        let Some(SilentConsumer { deliveries, name, origin_sequence }) = self.silent.take() else {
+            return;
+        };
+        self.phase = Phase::Receiving { deliveries, is_durable: false };
+        self.consumer = name;
+        self.origin_sequence = origin_sequence;
+        self.last_seen = Some(now);
+        self.stall = None;
+    }
+
+    /// Records a heartbeat, with the flow control reply that it asks for. Returns whether it has
+    /// just become clear that the replies do not reach the origin.
+    pub(super) fn heartbeat(&mut self, wanted: Option<&Bytes>, now: Timestamp) -> bool {
+        self.stall = None;
+        match &self.unanswered {
+            Some((reply, since)) if Some(reply) == wanted => {
+                now.saturating_since(*since) >= FLOW_STALLED_AFTER
+                    && self.error.replace(ErrorKind::SourceFlowControlStalled.into()).is_none()
+            }
+            _ => {
+                self.unanswered = wanted.map(|reply| (reply.clone(), now));
+                self.error = None;
+                false
+            }
+        }
     }
 
     /// Records that a request is being made.
@@ -206,8 +282,16 @@ impl Link {
     }
 
     /// Records that a consumer delivers to us from now on.
-    pub(super) fn connected(&mut self, deliveries: SubscriptionId, name: &str, now: Timestamp) {
-        self.phase = Phase::Receiving { deliveries };
+    pub(super) fn connected(
+        &mut self,
+        deliveries: SubscriptionId,
+        name: &str,
+        is_durable: bool,
+        now: Timestamp,
+    ) {
+        let is_durable = is_durable || self.source.consumer.is_some();
+        self.phase = Phase::Receiving { deliveries, is_durable };
+        self.unanswered = None;
         self.consumer = Bytes::copy_from_slice(name.as_bytes());
         self.delivered = 0;
         self.last_seen = Some(now);
@@ -218,6 +302,7 @@ impl Link {
     /// The wall clock was set.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.last_seen.iter_mut().chain(&mut self.last_request));
+        step.shift(self.unanswered.iter_mut().map(|(_, since)| since));
         match &mut self.phase {
             Phase::Waiting { until, .. } | Phase::Asking { until, .. } => step.shift([until]),
             Phase::Idle | Phase::Receiving { .. } => {}
@@ -233,7 +318,7 @@ impl Link {
             }
             Phase::Waiting { until, .. } | Phase::Asking { until, .. } => Some(*until),
             Phase::Receiving { .. } => {
-                let silence = if self.has_stalled { STALLED_AGAIN_AFTER } else { STALLED_AFTER };
+                let silence = self.stall.map_or(STALLED_AFTER, |(_, silence)| silence);
                 self.last_seen.map(|last_seen| last_seen.saturating_add(silence))
             }
         }
@@ -243,16 +328,19 @@ impl Link {
     pub(super) fn subscription(&self) -> Option<SubscriptionId> {
         match self.phase {
             Phase::Asking { responses, .. } => Some(responses),
-            Phase::Receiving { deliveries } => Some(deliveries),
+            Phase::Receiving { deliveries, .. } => Some(deliveries),
             Phase::Waiting { probe, .. } => probe,
             Phase::Idle => None,
         }
     }
 
-    /// Records how many messages follow the one just received.
+    /// Records a delivery, and how many messages follow it.
     pub(super) fn set_pending(&mut self, pending: u64) {
         self.lag = pending.saturating_sub(1);
-        self.has_stalled &= pending > 0;
+        self.error = None;
+        if pending == 0 {
+            self.stall = None;
+        }
     }
 }
 

@@ -11,12 +11,14 @@ mod mirror;
 pub mod names;
 mod recovery;
 mod request;
+mod restore_point;
 mod setup;
 mod source;
 #[cfg(test)]
 mod tests;
 
 pub use info::StreamSourceInfo;
+pub use restore_point::RestorePoint;
 
 use super::Stream;
 use super::apply::{Member, Place};
@@ -41,6 +43,8 @@ const MAX_PER_TURN: usize = 16;
 pub(super) struct Sourcing {
     links: Vec<Link>,
     next_subscription: u64,
+    /// For the mirrors and sources of which this stream is the origin.
+    restore_point: Option<Box<RestorePoint>>,
 }
 
 impl Sourcing {
@@ -103,6 +107,7 @@ impl Stream {
     pub(super) fn stop_sourcing(&mut self) {
         for number in 0..self.sourcing.links.len() {
             self.disconnect(number);
+            self.drop_silent(number);
         }
         self.sourcing.links.clear();
     }
@@ -172,7 +177,8 @@ impl Stream {
             self.sourcing.links.push(link);
         }
         for link in existing {
-            if let Some(id) = link.subscription() {
+            let silent = link.silent.as_ref().map(|silent| silent.deliveries);
+            for id in link.subscription().into_iter().chain(silent) {
                 self.outbox.push(StreamEffect::Unsubscribe { id });
             }
         }
@@ -190,6 +196,24 @@ impl Stream {
         link.consumer = Bytes::new();
         if let Some(id) = subscription {
             self.outbox.push(StreamEffect::Unsubscribe { id });
+        }
+    }
+
+    /// Gives up a link's silent consumer.
+    fn drop_silent(&mut self, number: usize) {
+        if let Some(silent) = self.sourcing.link_mut(number).and_then(|link| link.silent.take()) {
+            self.outbox.push(StreamEffect::Unsubscribe { id: silent.deliveries });
+        }
+    }
+
+    /// Returns to a silent consumer if the subscription is its own. A consumer that was requested
+    /// meanwhile gets no subscriber, and expires.
+    fn revive_silent(&mut self, id: SubscriptionId, now: Timestamp) {
+        let is_its = |link: &Link| link.silent.as_ref().is_some_and(|it| it.deliveries == id);
+        let Some(number) = self.sourcing.links.iter().position(is_its) else { return };
+        self.disconnect(number);
+        if let Some(link) = self.sourcing.link_mut(number) {
+            link.revive(now);
         }
     }
 
@@ -238,8 +262,7 @@ impl Stream {
                     self.probe(number);
                 }
                 Phase::Receiving { .. } => {
-                    link.has_stalled = true;
-                    link.next_sequence = link.origin_sequence.saturating_add(1);
+                    link.stalled();
                     self.retry(number, now);
                 }
             }
@@ -249,6 +272,7 @@ impl Stream {
     /// Handles a message on one of this stream's subscriptions. Messages on dropped subscriptions
     /// are ignored.
     pub fn received(&mut self, id: SubscriptionId, message: Inbound, now: Timestamp) {
+        self.revive_silent(id, now);
         if self.is_replicated() {
             self.admit(Queued { message, link: Some(id) }, now);
         } else {
@@ -322,7 +346,10 @@ impl Stream {
             self.send_held(Outbound::status(message.reply.clone(), header));
             return;
         }
-        link.has_stalled = false;
+
+        let wanted = headers::value(&message.header, headers::CONSUMER_STALLED);
+        let wanted = wanted.filter(|reply| !reply.is_empty()).map(Bytes::copy_from_slice);
+        let is_unheard = link.heartbeat(wanted.as_ref(), now);
         let delivered = headers::value(&message.header, headers::LAST_CONSUMER);
         let delivered = delivered.and_then(super::publish_headers::number).unwrap_or(0);
         // A consumer that was provided may have been made anew, under the same name and subject.
@@ -330,10 +357,15 @@ impl Stream {
         if (delivered > 0 || starts_anew) && delivered != link.delivered {
             link.next_sequence = link.origin_sequence.saturating_add(1);
             self.retry(number, now);
-        } else if let Some(stalled) = headers::value(&message.header, headers::CONSUMER_STALLED)
-            && !stalled.is_empty()
-        {
-            let reply = Bytes::copy_from_slice(stalled);
+        } else if let Some(reply) = wanted {
+            if is_unheard {
+                let origin = crate::quote::quote(&link.source.name);
+                self.warn(format!(
+                    "JetStream stream '{} > {}' is stalled on flow control: no reply reaches \
+                     {origin}; check the export, import and permissions of '$JS.FC.>'",
+                    self.context.account, self.config.name
+                ));
+            }
             self.send_held(Outbound::plain(reply, ""));
         }
     }

@@ -1,5 +1,6 @@
 //! Requesting a consumer from an origin, and handling the response.
 
+use super::RestorePoint;
 use super::link::{Level, Phase, REPEAT_INTERVAL, REPLY_TIMEOUT, RESET_TIMEOUT};
 use super::request::{self, CreateResponse, Kind};
 use crate::api::error::{ApiError, ErrorKind};
@@ -28,6 +29,7 @@ impl Stream {
         if self.write_error().is_some() {
             // Nothing could be stored.
             self.disconnect(number);
+            self.drop_silent(number);
             return;
         }
         let last = self.last_sequence.get();
@@ -182,34 +184,53 @@ impl Stream {
         let (responses, requested, level) = (*responses, requested.take(), *level);
         link.phase = Phase::Idle;
         self.outbox.push(StreamEffect::Unsubscribe { id: responses });
+        self.drop_silent(number);
         match (response.error, response.config) {
             (None, Some(config)) => {
-                let identity = headers::value(&message.header, headers::STREAM_IDENTITY);
-                self.record_identity(number, identity.unwrap_or_default());
-                self.connect(number, &config, &response.name, response.delivered.start(), now);
+                if self.recognize_origin(number, &message.header, now) {
+                    self.connect(number, &config, &response.name, response.delivered.start(), now);
+                }
             }
             (error, _) => self.refused(number, requested, level, error, now),
         }
     }
 
-    /// Records the origin's identity. A recreated origin is sourced from its start.
-    fn record_identity(&mut self, number: usize, identity: &[u8]) {
-        let Some(link) = self.sourcing.link_mut(number) else { return };
+    /// Takes in what the header of a reply says of the origin. A recreated one is sourced from its
+    /// start. Returns false if the link has to ask again.
+    fn recognize_origin(&mut self, number: usize, header: &[u8], now: Timestamp) -> bool {
+        let Some(link) = self.sourcing.link_mut(number) else { return false };
+        let identity = headers::value(header, headers::STREAM_IDENTITY).unwrap_or_default();
         let was_known = !identity.is_empty() && !link.identity.is_empty();
-        if link.is_recreated || (was_known && link.identity.as_bytes() != identity) {
+        if was_known && link.identity.as_bytes() != identity {
             link.start_anew();
-            let text = format!(
-                "JetStream source stream {} for stream '{} > {}' was recreated, resetting source state",
-                crate::quote::quote(&link.source.name),
-                self.context.account,
-                self.config.name
-            );
-            self.warn(text);
         }
-        if let Some(link) = self.sourcing.link_mut(number) {
-            link.identity = String::from_utf8_lossy(identity).into_owned();
-            link.is_recreated = false;
+        link.identity = String::from_utf8_lossy(identity).into_owned();
+
+        let (has_moved, divergence) = match (link.kind, RestorePoint::of_header(header)) {
+            (_, None) => (false, Ok(None)),
+            (Kind::Source, Some(point)) => (self.resume_restored(number, &point), Ok(None)),
+            (Kind::Mirror, Some(point)) => (false, self.divergence(&point)),
+        };
+        let divergence = divergence.unwrap_or_else(|error| {
+            let text = format!("the mirror cannot be compared with its restored origin: {error}");
+            Some(ErrorKind::MirrorConsumerSetupFailed.with(text))
+        });
+
+        let Some(link) = self.sourcing.link_mut(number) else { return false };
+        let is_recreated = link.former.take().is_some();
+        let was_known = std::mem::replace(&mut link.divergence, divergence.clone()).is_some();
+        let origin = crate::quote::quote(&link.source.name);
+        let stream = format!("'{} > {}'", self.context.account, self.config.name);
+        if has_moved {
+            self.retry(number, now);
+        } else if let Some(error) = divergence.filter(|_| !was_known) {
+            self.warn(format!("JetStream stream {stream} differs from {origin}: {error}"));
+        } else if is_recreated {
+            self.warn(format!(
+                "JetStream source stream {origin} for stream {stream} was recreated, resetting source state"
+            ));
         }
+        !has_moved
     }
 
     /// Handles a refused request: restarts from the beginning if the origin was recreated, lowers
@@ -308,7 +329,7 @@ impl Stream {
         let subject = Bytes::from(deliver_subject);
         self.outbox.push(StreamEffect::Subscribe { id: deliveries, subject });
         let Some(link) = self.sourcing.link_mut(number) else { return };
-        link.connected(deliveries, name, now);
+        link.connected(deliveries, name, config.is_durable(), now);
         link.origin_sequence = match kind {
             Kind::Mirror => start.max(last),
             Kind::Source => start.max(link.origin_sequence),

@@ -41,6 +41,7 @@ impl Stream {
         link.delivered = delivery.consumer_sequence;
         link.origin_sequence = delivery.stream_sequence;
         link.taken = delivery.stream_sequence;
+        link.taken_time = Some(delivery.timestamp);
         link.set_pending(delivery.pending);
         let mut header = stripped(&message.header).to_vec();
         headers::remove(&mut header, headers::STREAM_SOURCE);

@@ -847,3 +847,60 @@ fn mirror_out_of_step_starts_over() {
     assert!(is_waiting(&bench), "the sequence after is not the next");
     assert_eq!(bench.held(), [1]);
 }
+
+/// Messages that took longer than three heartbeats each were dropped, and crossed the link again.
+#[test]
+fn slow_deliveries_keep_their_consumer() {
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        let mut bench = Bench::new(config);
+        let requested = request(&mut bench);
+        let on = connect(&mut bench, &requested, 0);
+        for (number, silence) in [(1, 7), (2, 7), (3, 45)] {
+            let last = requests(&mut bench, seconds(silence)).pop().expect("a request");
+            let effects = deliver(&mut bench, on, "foo", number, number, &[]);
+            assert!(effects.contains(&StreamEffect::Unsubscribe { id: last.responses }));
+        }
+        assert_eq!(bench.held(), [1, 2, 3]);
+
+        let requested = requests(&mut bench, seconds(4)).remove(0);
+        let body = r#"{"name":"D","config":{"deliver_subject":"d"}}"#;
+        let effects = respond(&mut bench, &requested, body);
+        assert!(effects.contains(&StreamEffect::Unsubscribe { id: on }), "the reply came first");
+    }
+}
+
+#[test]
+fn each_stall_at_the_same_message_gives_it_more_time() {
+    let mut bench = Bench::new(sourcing(vec![origin("O")]));
+    let mut requested = request(&mut bench);
+    for silence in [3, 10, 20, 40, 80, 120, 120] {
+        connect(&mut bench, &requested, 0);
+        assert!(requests(&mut bench, seconds(silence)).is_empty(), "{silence}");
+        requested = requests(&mut bench, seconds(1)).remove(0);
+    }
+}
+
+#[test]
+fn flow_control_replies_that_do_not_arrive_are_reported_once() {
+    let mut bench = Bench::new(sourcing(vec![origin("O")]));
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 0);
+    let warns = |bench: &mut Bench, id: u32| {
+        bench.wait(seconds(1));
+        let header = format!(
+            "NATS/1.0 100 Idle Heartbeat\r\nNats-Consumer-Stalled: $JS.FC.O.C.{id}\r\n\r\n"
+        );
+        format!("{:?}", receive(bench, on, "$JS.X.y", "", header.as_bytes(), ""))
+            .contains("$JS.FC.>")
+    };
+    let code = |bench: &Bench| {
+        serde_json::json!(bench.stream.sources_info(bench.now))[0]["error"]["err_code"].as_u64()
+    };
+
+    assert!(!(1..20).any(|id| warns(&mut bench, id)), "each reply arrives");
+    assert_eq!(code(&bench), None);
+    assert_eq!((1..20).filter(|_| warns(&mut bench, 0)).count(), 1);
+    assert_eq!(code(&bench), Some(10228));
+    deliver(&mut bench, on, "foo", 1, 1, &[]);
+    assert_eq!(code(&bench), None);
+}
