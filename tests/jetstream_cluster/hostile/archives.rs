@@ -6,7 +6,8 @@ use jetstream::backup::{EntryHeader, MAGIC};
 use jetstream::consumer::store::codec;
 use jetstream::consumer::store::state::ConsumerState;
 use jetstream::store::file::archive::{ArchiveWriter, Entry};
-use jetstream::store::file::compression::StreamEncoder;
+use jetstream::store::file::compression::{StreamEncoder, compress_block};
+use jetstream::store::file::index_db::{IndexFile, IndexedBlock};
 use jetstream::store::file::record::{NamedHash, NewRecord, RecordKind};
 use jetstream::types::SequencePair;
 use jetstream::util::time::Timestamp;
@@ -73,6 +74,81 @@ pub fn tar(files: &Value) -> Vec<u8> {
     }
     writer.finish(&mut plain);
     compress(&plain)
+}
+
+/// A tar of empty blocks, whose index claims so many `messages` and `bytes` for each.
+pub fn indexed_tar(stream: &str, claims: &Value) -> Vec<u8> {
+    let [count, messages, bytes] = ["blocks", "messages", "bytes"].map(|key| number(&claims[key]));
+    let count = count.clamp(1, 6);
+    // No server believes in a longer block.
+    let messages = messages.min((1 << 24) - 1);
+    let blocks = (0..count).map(|before| IndexedBlock {
+        index: before as u32 + 1,
+        bytes,
+        first_seq: before * messages + 1,
+        last_seq: (before + 1) * messages,
+        ..IndexedBlock::default()
+    });
+    let index = IndexFile {
+        messages: count * messages,
+        bytes: bytes.wrapping_mul(count),
+        first_seq: 1,
+        last_seq: count * messages,
+        last_time: number(&claims["time"]).cast_signed(),
+        blocks: blocks.collect(),
+        last_block: count as u32,
+        ..IndexFile::default()
+    };
+    let mut index = index.encode();
+    index.extend(NamedHash::new(stream).sum(&index));
+
+    let blocks = (1..=count).map(|number| (format!("msgs/{number}.blk"), Vec::new()));
+    compress(&tar_of(stream, blocks.chain([("msgs/index.db".to_owned(), index)])))
+}
+
+/// A small tar of messages that are larger than `bytes` together. The blocks are compressed once
+/// more if `is_compressed`.
+pub fn inflating_tar(stream: &str, bytes: u64, is_compressed: bool) -> Vec<u8> {
+    let payload = &vec![0; 1_000_000];
+    let blocks = (1..=bytes / 1_000_000 + 1).map(|seq| {
+        let (kind, mut block) = (RecordKind::Message, Vec::new());
+        let record = NewRecord { seq, timestamp: 1, kind, subject: b"a", header: b"", payload };
+        record.encode(&mut block, &NamedHash::for_block(stream, seq as u32));
+        if is_compressed {
+            block = compress_block(&block).expect("a block");
+        }
+        (format!("msgs/{seq}.blk"), block)
+    });
+    compress(&tar_of(stream, blocks))
+}
+
+/// The start of an upload that announces a `file` of 64 MiB, and has all but the end of it.
+pub fn unfinished(stream: &str, file: &str) -> Vec<u8> {
+    const MEBIBYTES: usize = 64;
+    let start = if file == "state.json" {
+        let (mut plain, payload_len) = (MAGIC.to_vec(), (MEBIBYTES << 20) as u64);
+        EntryHeader { name: file.into(), payload_len, ..EntryHeader::default() }.encode(&mut plain);
+        plain
+    } else {
+        let consumer = br#"{"Created":"2020-01-01T00:00:00Z","Name":"c"}"#.to_vec();
+        let files = [("obs/c/meta.inf", consumer), (file, vec![0; MEBIBYTES << 20])];
+        let mut plain = tar_of(stream, files.into_iter().map(|(name, it)| (name.to_owned(), it)));
+        plain.truncate(4_096);
+        plain
+    };
+    [compress(&start), compress(&vec![0; 1 << 20]).repeat(MEBIBYTES - 1)].concat()
+}
+
+/// A tar of a stream's metadata and these files.
+fn tar_of(stream: &str, files: impl Iterator<Item = (String, Vec<u8>)>) -> Vec<u8> {
+    let meta = json!({ "Created": "2020-01-01T00:00:00Z", "name": stream }).to_string();
+    let (mut writer, mut plain) = (ArchiveWriter::new(Timestamp::from_seconds(1)), Vec::new());
+    writer.entry(&Entry { name: "meta.inf", content: meta.as_bytes() }, &mut plain);
+    for (name, content) in files {
+        writer.entry(&Entry { name: &name, content: &content }, &mut plain);
+    }
+    writer.finish(&mut plain);
+    plain
 }
 
 fn compress(plain: &[u8]) -> Vec<u8> {

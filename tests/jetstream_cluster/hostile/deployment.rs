@@ -2,7 +2,8 @@
 //!
 //! Servers 0 to 2 are a cluster and server 3 is behind a gateway; they are the JetStream domain
 //! `hub`. Server 4 is a leafnode of server 0, and the domain `edge`. The tenant is the account `A`
-//! and the victim `V`; they share one service and one stream subject.
+//! and the victim `V`; they share one service and one stream subject. The tenant also has the
+//! account `SMALL`, whose limits are cheap to exceed.
 
 use super::connection::Connection;
 use crate::domains::{leaves, remotes};
@@ -17,6 +18,8 @@ use support::mqtt_wire::{self, Device, Hello};
 
 pub const SERVERS: usize = 5;
 pub const EDGE: usize = 4;
+/// The bytes that the account `SMALL` may store.
+pub const SMALL_LIMIT: u64 = 2 << 20;
 
 const ACCOUNTS: &str = r#"accounts {
   SYS { users: [{ user: sys, password: p }] }
@@ -25,6 +28,7 @@ const ACCOUNTS: &str = r#"accounts {
     exports: [{ service: shared.service }]
     imports: [{ stream: { account: A, subject: shared.stream } }]
   }
+  SMALL { jetstream: { max_memory: 2MB, max_file: 2MB }, users: [{ user: small, password: p }] }
   A {
     exports: [{ stream: shared.stream }]
     imports: [{ service: { account: V, subject: shared.service } }]
@@ -93,6 +97,7 @@ impl Deployment {
         victim.create_stream(json!({ "name": "LIVE", "num_replicas": 3, "max_msgs": 1 }));
         victim.create_consumer("KEPT", json!({ "durable_name": "c" }));
         victim.publish(SECRET, SECRET);
+        edge.client_as(0, "v").create_stream(json!({ "name": "LIVE_EDGE" }));
         let (kept, leak, checked_lines) = Default::default();
         let mut deployment = Deployment { hub, edge, leafnodes, victim, kept, leak, checked_lines };
         deployment.kept = deployment.victim_stream();
@@ -179,6 +184,11 @@ impl Deployment {
     pub fn assert_isolated(&mut self) {
         self.assert_nothing_noticed();
         assert_eq!(self.victim_stream(), self.kept, "the victim's stream has changed");
+        for n in [0, EDGE] {
+            let usage = Client::connect(self.server(n).address(), "small").api("INFO", Value::Null);
+            let used = ["memory", "storage"].map(|kind| super::values::number(&usage[kind]));
+            assert!(used.iter().all(|it| *it <= SMALL_LIMIT), "over its limit: {used:?}");
+        }
         self.assert_nothing_noticed();
     }
 
@@ -206,6 +216,7 @@ impl Deployment {
 
     /// Every server is healthy, which includes the tenant's assets, and serves the victim.
     pub fn assert_healthy(&mut self) {
+        self.write_through_checkpoints();
         for n in 0..SERVERS {
             eventually(&format!("server {n} is healthy"), || {
                 self.assert_nothing_noticed();
@@ -226,6 +237,22 @@ impl Deployment {
         self.assert_isolated();
     }
 
+    /// The victim erases a message in each domain, and writes again. An erasure waits for a
+    /// checkpoint of the journal, which meets every path that the tenant has made it record.
+    fn write_through_checkpoints(&mut self) {
+        for (n, stream) in [(1, "LIVE"), (EDGE, "LIVE_EDGE")] {
+            let mut victim = Client::connect(self.server(n).address(), "v");
+            let seq = victim.publish(stream, SECRET);
+            let erased = victim.api(&format!("STREAM.MSG.DELETE.{stream}"), json!({ "seq": seq }));
+            // A repeated request finds the message gone.
+            let is_gone =
+                erased["success"] == true || erased["error"].to_string().contains("found");
+            assert!(is_gone, "the victim cannot erase: {erased}");
+            self.assert_nothing_noticed();
+            assert_eq!(victim.publish(stream, SECRET), seq + 1);
+        }
+    }
+
     /// Kills all servers and starts them, so that they must read what the tenant made them store.
     pub fn restart(&mut self) {
         self.edge.kill(0);
@@ -240,8 +267,8 @@ impl Deployment {
 
     /// Whatever the tenant has created can be deleted.
     pub fn delete_tenant_streams(&mut self) {
-        for n in [0, EDGE] {
-            let mut client = Client::connect(self.server(n).address(), "a");
+        for (n, user) in [(0, "a"), (EDGE, "a"), (0, "small"), (EDGE, "small")] {
+            let mut client = Client::connect(self.server(n).address(), user);
             eventually("the tenant's streams are deleted", || {
                 let list = client.try_api("STREAM.NAMES", &Value::Null)?;
                 let names = list["streams"].as_array().into_iter().flatten();

@@ -48,10 +48,14 @@ const REGRESSIONS: &[&str] = &[
     "stream/first_seq=2^62-1;",
     "next/batch=-2^63;",
     "tar/consumer/Name=consumer-path;",
+    "memory-names/stream=nul;",
+    "index/bytes=2^62-1;",
+    "inflating/is_compressed=true;",
+    "unfinished/file=state.json;",
 ];
 
 /// How many other cases a default run takes.
-const SAMPLE: usize = 34;
+const SAMPLE: usize = 30;
 /// How many cases leave their streams and consumers in place until health is checked.
 const BATCH: usize = 25;
 /// The servers restart after so many batches, and after the last one.

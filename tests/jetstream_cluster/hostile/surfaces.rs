@@ -5,7 +5,9 @@
 
 use super::archives;
 use super::tenant::Tenant;
-use super::values::{HEADER_VALUES, Mutation, of_example, of_field, of_object};
+use super::values::{
+    HEADER_VALUES, Mutation, NAMES, UPLOADED_FILES, Values, of_example, of_field, of_object,
+};
 use jetstream::api::decode::Object;
 use jetstream::api::shapes::*;
 use serde_json::{Value, json};
@@ -59,8 +61,13 @@ impl Surface {
 
     /// Takes these headers as the fields instead.
     fn headers(self, names: &str) -> Self {
-        let of_header = |name| of_field(&format!("/{name}"), &HEADER_VALUES);
-        Surface { mutations: names.split(' ').flat_map(of_header).collect(), ..self }
+        self.fields(names, &HEADER_VALUES)
+    }
+
+    /// Takes these fields with these values instead.
+    fn fields(self, names: &str, values: &'static Values) -> Self {
+        let of_name = |name| of_field(&format!("/{name}"), values);
+        Surface { mutations: names.split(' ').flat_map(of_name).collect(), ..self }
     }
 
     fn only(mut self, prefix: &str) -> Self {
@@ -85,7 +92,7 @@ impl Surface {
 }
 
 pub fn all() -> Vec<Surface> {
-    let groups = [streams(), consumers(), requests(), messages(), connections(), mqtt()];
+    let groups = [streams(), files(), consumers(), requests(), messages(), connections(), mqtt()];
     groups.into_iter().flatten().collect()
 }
 
@@ -164,6 +171,23 @@ fn streams() -> Vec<Surface> {
             .without_origins(),
         archive,
         tar,
+    ]
+}
+
+/// Inputs that could become files, or the names of files.
+fn files() -> Vec<Surface> {
+    let names = |name, storage: &str| {
+        let example = json!({ "stream": "H{n}", "consumer": "c", "storage": storage });
+        Surface::new(name, Tenant::name_assets, example).fields("stream consumer", &NAMES)
+    };
+    let claims = json!({ "blocks": 2, "messages": 1, "bytes": 40, "time": 1 });
+    vec![
+        names("file-names", "file"),
+        names("memory-names", "memory"),
+        Surface::new("index", Tenant::restore_index, claims),
+        Surface::new("inflating", Tenant::restore_inflating, json!({ "is_compressed": true })),
+        Surface::new("unfinished", Tenant::leave_uploads_open, json!({}))
+            .fields("file", &UPLOADED_FILES),
     ]
 }
 

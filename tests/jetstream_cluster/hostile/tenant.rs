@@ -4,7 +4,7 @@
 
 use super::archives;
 use super::connection::{Connection, Socket};
-use super::deployment::{Addresses, EDGE, SERVERS};
+use super::deployment::{Addresses, EDGE, SERVERS, SMALL_LIMIT};
 use super::values::{bytes, number, text};
 use crate::harness::{Client, Message};
 use jetstream::util::random::Random;
@@ -200,6 +200,70 @@ impl Tenant {
 
     pub fn restore_tar(&mut self, files: &Value) {
         self.restore(&json!({ "config": self.plain_stream(), "state": {} }), &archives::tar(files));
+    }
+
+    /// Acts as `user` on the single server, then in the cluster: they handle files differently.
+    fn in_both_domains(&mut self, user: &str, act: impl Fn(&mut Tenant)) {
+        let target = self.target;
+        for (entry, domain) in [(EDGE, "edge"), (self.entry % 3, "hub")] {
+            self.entry = entry;
+            self.target = Target(domain, if entry == EDGE { 1 } else { target.1 }, target.2);
+            self.client = Connection::login(self.addresses.clients[entry], user);
+            act(self);
+        }
+        self.target = target;
+    }
+
+    /// Takes a stream and a consumer of these names through their lives.
+    pub fn name_assets(&mut self, names: &Value) {
+        self.in_both_domains("a", |tenant| {
+            let named = json!({ "name": names["stream"], "storage": names["storage"] });
+            let config = merged(tenant.plain_stream(), &named);
+            let (stream, consumer) = (token(&names["stream"]), token(&names["consumer"]));
+            // An earlier case may have used the name with the other storage.
+            tenant.api(&format!("STREAM.DELETE.{stream}"), &Value::Null);
+            tenant.create_stream(&config);
+
+            let create = json!({ "stream_name": stream, "config": { "durable_name": consumer } });
+            for (verb, body) in [("CREATE", &create), ("DELETE", &Value::Null), ("CREATE", &create)]
+            {
+                tenant.api(&format!("CONSUMER.{verb}.{stream}.{consumer}"), body);
+            }
+        });
+    }
+
+    pub fn restore_index(&mut self, claims: &Value) {
+        self.restore_in_small_account(&archives::indexed_tar(&format!("H{}", self.case), claims));
+    }
+
+    pub fn restore_inflating(&mut self, input: &Value) {
+        let (name, is_compressed) = (format!("H{}", self.case), input["is_compressed"] == true);
+        self.restore_in_small_account(&archives::inflating_tar(&name, SMALL_LIMIT, is_compressed));
+    }
+
+    fn restore_in_small_account(&mut self, archive: &[u8]) {
+        let request = json!({ "config": self.plain_stream(), "state": {} });
+        self.in_both_domains("small", |tenant| tenant.restore(&request, archive));
+    }
+
+    /// Starts many restores on one server, and stops each in the midst of a huge file.
+    pub fn leave_uploads_open(&mut self, input: &Value) {
+        let (name, config) = (format!("H{}", self.case), self.plain_stream());
+        let archive = archives::unfinished(&name, &text(&input["file"]));
+        let request = json!({ "config": config, "state": {} }).to_string();
+        let mut client = Client::connect(self.addresses.clients[EDGE], "small");
+        let start = |_| client.request(&format!("$JS.API.STREAM.RESTORE.{name}"), &request).json();
+        let started: Vec<Value> = (0..12).map(start).collect();
+
+        // All at once, because a server ends an upload that rests for some seconds.
+        let mut uploader = Connection::login(self.addresses.clients[EDGE], "small");
+        let reply = uploader.inbox();
+        for upload in &started {
+            uploader.publish(&text(&upload["deliver_subject"]), &reply, "", &archive);
+        }
+        for _ in &started {
+            uploader.read();
+        }
     }
 
     pub fn restore(&mut self, request: &Value, archive: &[u8]) {

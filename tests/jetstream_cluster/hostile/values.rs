@@ -55,6 +55,38 @@ pub static TEXTS: LazyLock<Values> = LazyLock::new(|| {
     short.chain(long.map(|(name, text)| (name, json!(text)))).collect()
 });
 
+/// Names with one doubtful character each. With several, the check of one hides a missing check of
+/// another.
+pub static NAMES: LazyLock<Values> = LazyLock::new(|| {
+    let characters = [
+        ("nul", "\0"),
+        ("vertical-tab", "\x0b"),
+        ("form-feed", "\x0c"),
+        ("escape", "\x1b"),
+        ("delete", "\x7f"),
+        ("next-line", "\u{85}"),
+        ("replacement", "\u{fffd}"),
+        ("not-utf8", NOT_UTF8),
+        ("quote", "\""),
+        ("slash", "/"),
+        ("backslash", "\\"),
+        ("percent", "%"),
+        ("colon", ":"),
+        ("at", "@"),
+        ("star", "*"),
+        ("greater", ">"),
+    ];
+    let names = characters.map(|(name, character)| (name, json!(format!("a{character}b"))));
+    let long = [("255-bytes", json!("x".repeat(255))), ("255-characters", json!("é".repeat(255)))];
+    names.into_iter().chain(long).collect()
+});
+
+/// The files of an upload that a server could collect in memory.
+pub static UPLOADED_FILES: LazyLock<Values> = LazyLock::new(|| {
+    let files = ["state.json", "msgs/1.blk", "msgs/index.db", "obs/c/o.dat", "obs/d/meta.inf"];
+    files.map(|file| (file, json!(file))).into()
+});
+
 static NUMBERS: LazyLock<Values> = LazyLock::new(|| {
     vec![
         ("-2^63", json!(i64::MIN)),
