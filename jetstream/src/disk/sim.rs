@@ -130,6 +130,7 @@ struct State {
     journal: Vec<NameChange>,
     calls: u64,
     bytes_read: u64,
+    bytes_written: u64,
     fault: Option<(u64, Fault)>,
     failing: bool,
     crashed: bool,
@@ -415,6 +416,11 @@ impl SimDisk {
         locked(&self.state).bytes_read
     }
 
+    /// How many bytes were written to files.
+    pub fn bytes_written(&self) -> u64 {
+        locked(&self.state).bytes_written
+    }
+
     /// Whether a [`Fault::Crash`] has happened and [`SimDisk::power_loss`] is due.
     pub fn is_crashed(&self) -> bool {
         locked(&self.state).crashed
@@ -586,6 +592,7 @@ impl DiskFile for SimFile {
             }
         }
         if count > 0 {
+            state.bytes_written += count as u64;
             let change = Pending::Write { offset, data: data[..count].to_vec() };
             let inode = &mut state.inodes[self.inode];
             apply(&mut inode.current, &change);

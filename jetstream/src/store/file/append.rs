@@ -220,9 +220,9 @@ impl FileStore {
             self.sync_names()?;
         }
         self.append_record(&record)?;
-        let block = self.blocks.back_mut().expect("the record was appended to it");
-        if seq < block.file_first {
-            block.prior_tombstones.add(seq);
+        let last = self.blocks.len() - 1;
+        if let Some(target) = self.earlier_block_of(seq, last).map(|block| block.index) {
+            self.reclaimer.pin(self.blocks[last].index, target, 1);
         }
         Ok(())
     }
@@ -295,6 +295,8 @@ impl FileStore {
             }
             if old.is_empty() {
                 self.maintenance.emptied = true;
+            } else {
+                self.reclaimer.consider(old);
             }
         }
         self.blocks.push_back(block);

@@ -77,35 +77,6 @@ impl SpareTails {
     }
 }
 
-/// The range of sequences in earlier blocks that this block's tombstones may refer to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PriorTombstones {
-    None,
-    Within(u64, u64),
-    /// The block was recovered from an index file, which does not record this.
-    Unknown,
-}
-
-impl PriorTombstones {
-    pub(super) fn add(&mut self, seq: u64) {
-        *self = match *self {
-            PriorTombstones::None => PriorTombstones::Within(seq, seq),
-            PriorTombstones::Within(low, high) => {
-                PriorTombstones::Within(low.min(seq), high.max(seq))
-            }
-            PriorTombstones::Unknown => PriorTombstones::Unknown,
-        };
-    }
-
-    pub(super) fn may_hit(self, first: u64, last: u64) -> bool {
-        match self {
-            PriorTombstones::None => false,
-            PriorTombstones::Within(low, high) => low <= last && high >= first,
-            PriorTombstones::Unknown => true,
-        }
-    }
-}
-
 #[derive(Debug)]
 pub(super) struct Block {
     pub index: u32,
@@ -126,7 +97,6 @@ pub(super) struct Block {
     pub ttls: u64,
     pub schedules: u64,
     pub last_checksum: Checksum,
-    pub prior_tombstones: PriorTombstones,
     /// The first sequence that the block's file has or ever had. Tombstones in other blocks may be
     /// needed from here on.
     pub file_first: u64,
@@ -154,8 +124,6 @@ pub(super) struct Block {
     pub evicted_at: Option<i64>,
     /// Its subjects as they were last counted.
     pub counted: Option<Counted>,
-    /// Live bytes after the last compaction, or when it was found not to pay.
-    pub compacted_at: Option<u64>,
 }
 
 /// How many messages of each subject a block had, so that the next consumer with a filter need not
@@ -193,7 +161,6 @@ impl Block {
             ttls: 0,
             schedules: 0,
             last_checksum: [0; 8],
-            prior_tombstones: PriorTombstones::None,
             file_first: last.seq + 1,
             told: 0,
             file: None,
@@ -208,7 +175,6 @@ impl Block {
             has_reader: false,
             evicted_at: None,
             counted: None,
-            compacted_at: None,
         }
     }
 

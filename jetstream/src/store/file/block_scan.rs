@@ -1,6 +1,6 @@
 //! Rebuilds a block's accounting from its bytes.
 
-use super::block::{Block, MAX_SPAN, Mark, PriorTombstones};
+use super::block::{Block, MAX_SPAN, Mark};
 use super::record::{EMPTY_RECORD_LEN, NamedHash, RawRecord, Record, RecordError, RecordKind};
 use super::scan::ScanItem;
 use crate::headers;
@@ -79,7 +79,6 @@ pub(super) struct BlockScan<'a> {
     /// What the block holds depends on those before it: its first record has no time of its own,
     /// or a message has a lower sequence than one before it.
     pub depends: bool,
-    lowest_tombstones: PriorTombstones,
 }
 
 impl<'a> BlockScan<'a> {
@@ -96,7 +95,6 @@ impl<'a> BlockScan<'a> {
             damage_here: 0,
             first_in_file: None,
             depends: false,
-            lowest_tombstones: PriorTombstones::None,
         }
     }
 
@@ -121,7 +119,6 @@ impl<'a> BlockScan<'a> {
     fn tombstone(&mut self, record: &Record, findings: &mut Findings) {
         let (seq, timestamp, block) = (record.seq, record.timestamp, self.block.index);
         findings.tombstones.push(Tombstone { seq, timestamp, block });
-        self.lowest_tombstones.add(record.seq);
         self.block.told = self.block.told.max(record.seq);
         findings.record_last(Mark { seq: record.seq, timestamp: record.timestamp });
     }
@@ -233,11 +230,5 @@ impl<'a> BlockScan<'a> {
         if let Some(first) = self.first_in_file {
             self.block.file_first = first;
         }
-        self.block.prior_tombstones = match self.lowest_tombstones {
-            PriorTombstones::Within(low, high) if low < self.block.file_first => {
-                PriorTombstones::Within(low, high.min(self.block.file_first - 1))
-            }
-            _ => PriorTombstones::None,
-        };
     }
 }

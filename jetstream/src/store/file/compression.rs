@@ -24,6 +24,8 @@ const BLOCK_MAGIC: &[u8; 3] = b"cmp";
 const ALGORITHM_NONE: u8 = 0;
 const ALGORITHM_S2: u8 = 1;
 const TRAILER: usize = 8;
+/// The bytes at the start of a block file that [`stated_len`] needs.
+pub(super) const MAX_HEADER_LEN: usize = 24;
 
 /// Why data could not be decompressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -202,6 +204,13 @@ pub fn has_block_header(data: &[u8]) -> bool {
         // The chunk header of the stream identifier, which S2 and Snappy share.
         _ => rest.starts_with(&STREAM_IDENTIFIER[..4]),
     }
+}
+
+/// The length of a block's records, if its file starts with the header of an S2 block.
+pub(super) fn stated_len(start: &[u8]) -> Option<u64> {
+    let mut rest = start.strip_prefix(BLOCK_MAGIC)?.strip_prefix(&[ALGORITHM_S2])?;
+    let len = take_uvarint(&mut rest)?;
+    rest.starts_with(STREAM_IDENTIFIER).then_some(len)
 }
 
 /// The compressed form of a block.

@@ -12,7 +12,7 @@ use crate::disk::{Disk, Durability, OpenMode, is_exhausted, is_full, read_full_a
 use crate::store::error::StoreError;
 
 /// The longest block content that is read. Blocks hold 8 MiB, or one record of 32 MiB.
-const MAX_BLOCK_CONTENT: u64 = 256 << 20;
+pub(super) const MAX_BLOCK_CONTENT: u64 = 256 << 20;
 
 /// The paths of one store.
 #[derive(Debug, Clone)]

@@ -226,7 +226,7 @@ impl FileStore {
             Err(error) => return Err(disk_error("read", &path, &error)),
         };
         let told = std::mem::replace(&mut block.told, highest(&content, &block.hash));
-        let last_is_reported = self.last_is_reported(None);
+        let last_is_reported = self.last_is_reported();
         let Some(block) = self.blocks.back_mut().filter(|_| last_is_reported) else {
             if let Some(block) = self.blocks.back_mut() {
                 block.told = told;
@@ -380,7 +380,9 @@ impl FileStore {
             bytes += size;
         }
         self.report_many(messages, bytes);
-        self.blocks.drain(..reporting);
+        for block in self.blocks.drain(..reporting) {
+            self.reclaimer.forget(block.index);
+        }
         // Also those of blocks that were dropped before and not unlinked yet.
         let first = self.blocks[0].index;
         let gone = self.block_numbers()?.into_iter().filter(|index| *index < first);

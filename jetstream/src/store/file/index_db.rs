@@ -16,7 +16,9 @@
 use std::path::PathBuf;
 
 use super::block::Block;
-use super::record::{CHECKSUM_LEN, Checksum, NamedHash};
+use super::record::{
+    CHECKSUM_LEN, Checksum, EMPTY_RECORD_LEN, MAX_RECORD_LEN, MAX_SEQUENCE, NamedHash,
+};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use super::sync::Names;
 use super::{FileStore, files::disk_error};
@@ -30,6 +32,8 @@ const MAGIC: u8 = 11;
 const VERSION: u8 = 4;
 /// Nothing shorter is an index file.
 const MIN_LEN: usize = 32;
+/// No block has more live bytes: one that exceeds the block size holds a single message.
+const MAX_LISTED_BYTES: u64 = MAX_RECORD_LEN as u64;
 
 /// Why an index file is not used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -277,9 +281,6 @@ impl IndexFile {
     /// # Errors
     /// [`IndexError::LastBlock`] and [`IndexError::Inconsistent`].
     pub fn check(&self) -> Result<(), IndexError> {
-        if self.blocks.last().map_or(0, |block| block.index) != self.last_block {
-            return Err(IndexError::LastBlock);
-        }
         let (mut messages, mut bytes, mut previous) = (0u64, 0u64, None::<&IndexedBlock>);
         for block in &self.blocks {
             if let Some(previous) = previous
@@ -292,6 +293,10 @@ impl IndexFile {
             let outside = count > 0 && (low < block.first_seq || high > block.last_seq);
             let span = block.last_seq.wrapping_add(1).checked_sub(block.first_seq);
             if outside || span.is_none_or(|span| span < count || span > super::block::MAX_SPAN) {
+                return Err(IndexError::Inconsistent);
+            }
+            let most_bytes = if block.messages() == 0 { 0 } else { MAX_LISTED_BYTES };
+            if !(block.messages() * EMPTY_RECORD_LEN as u64..=most_bytes).contains(&block.bytes) {
                 return Err(IndexError::Inconsistent);
             }
             messages = messages.checked_add(block.messages()).ok_or(IndexError::Inconsistent)?;
@@ -309,9 +314,14 @@ impl IndexFile {
             || self.subjects.messages > messages
             || bytes != self.bytes
             || last != self.last_seq
+            || last > MAX_SEQUENCE
             || !first_agrees
         {
             return Err(IndexError::Inconsistent);
+        }
+        // Last, because recovery still believes the messages of an index with only this error.
+        if self.blocks.last().map_or(0, |block| block.index) != self.last_block {
+            return Err(IndexError::LastBlock);
         }
         Ok(())
     }

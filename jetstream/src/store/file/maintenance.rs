@@ -4,21 +4,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::block::{Block, Loaded, PriorTombstones};
+use super::block::{Block, Loaded};
 use super::compression;
 use super::encryption::AssetKey;
 use super::files::{disk_error, replace_block};
-use super::purge::each_record;
-use super::record::RecordKind;
 use super::sync::Names;
 use super::{FIRST_SHARE, FileStore};
 use crate::disk::{OpenMode, read_full_at, remove_dir_if_exists, remove_file_if_exists};
 use crate::store::StoreEffect;
 use crate::store::error::StoreResult;
-use crate::store::seqset::SequenceSet;
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
-use crate::util::work_counter;
 
 /// How often the index file is written while the stream changes.
 const INDEX_INTERVAL: Duration = Duration::from_secs(120);
@@ -31,24 +27,6 @@ const MAX_BURIED: u64 = 100_000;
 const IDLE_EMPTY_BLOCK: u64 = 64 << 10;
 /// Purged files removed per maintenance pass.
 const TRASH_BATCH: usize = 64;
-
-/// Sequences that are deleted, but that some blocks may still hold as records.
-#[derive(Default)]
-struct RemovedElsewhere {
-    /// Deleted sequences between live messages.
-    between: SequenceSet,
-    /// Ranges (first, last) before a block's first live message, ascending. They may span any
-    /// number of skipped sequences, so they are not stored in a set.
-    beside: Vec<(u64, u64)>,
-}
-
-impl RemovedElsewhere {
-    fn contains(&self, seq: u64) -> bool {
-        let below = self.beside.partition_point(|(first, _)| *first <= seq);
-        let range = below.checked_sub(1).and_then(|at| self.beside.get(at));
-        range.is_some_and(|(_, last)| seq <= *last) || self.between.contains(seq)
-    }
-}
 
 /// The key of a block that does not exist yet. Its file is written ahead, because that takes a
 /// sync. Recovery ignores a key file without a block.
@@ -68,8 +46,6 @@ pub(super) struct Maintenance {
     pub erase: BTreeSet<u32>,
     /// Blocks to be compressed.
     pub compress: BTreeSet<u32>,
-    /// Blocks that may be mostly dead.
-    pub compact: BTreeSet<u32>,
     /// Blocks that may hold displaced messages without tombstones.
     pub displaced: BTreeSet<u32>,
     /// A dropped block whose file is not unlinked yet holds such messages.
@@ -92,7 +68,6 @@ impl Maintenance {
     pub(super) fn forget_block(&mut self, index: u32) {
         self.erase.remove(&index);
         self.compress.remove(&index);
-        self.compact.remove(&index);
         self.displaced.remove(&index);
     }
 
@@ -100,7 +75,6 @@ impl Maintenance {
     pub(super) fn forget_all_blocks(&mut self, last: u32) {
         self.erase.clear();
         self.compress.clear();
-        self.compact.clear();
         self.displaced.clear();
         self.next_key = None;
         self.emptied = false;
@@ -121,7 +95,7 @@ impl Maintenance {
     }
 
     fn has_work(&self) -> bool {
-        !self.compress.is_empty() || !self.compact.is_empty() || self.trash
+        !self.compress.is_empty() || self.trash
     }
 }
 
@@ -142,7 +116,8 @@ impl FileStore {
         } else {
             None
         };
-        [self.maintenance.cache_deadline, index].into_iter().flatten().min()
+        let pass = self.reclaimer.next_pass(self.now).map(|(due, _)| due);
+        [self.maintenance.cache_deadline, index, pass].into_iter().flatten().min()
     }
 
     /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones it:
@@ -176,13 +151,14 @@ impl FileStore {
             Err(error) if error.is_passing() && self.failed.is_none() => {}
             retired => retired?,
         }
-        if self.maintenance.has_work() {
-            // Rewriting drops the records of displaced messages, so the messages that displaced
-            // them must be durable first.
-            self.sync_now()?;
+        if self.index.is_stale() && self.maintenance.index_deadline.is_some_and(|due| due <= now) {
+            // Before the index file is written, because a rewrite removes that.
+            self.look_for_garbage();
         }
-        while let Some(index) = self.maintenance.compact.pop_first() {
-            self.compact_if_worth(index)?;
+        self.reclaim(now)?;
+        if self.maintenance.has_work() {
+            // A block's file is replaced only when all that was appended to it is durable.
+            self.sync_now()?;
         }
         if let Some(index) = self.maintenance.compress.pop_first() {
             self.compress_block(index)?;
@@ -202,14 +178,9 @@ impl FileStore {
                         }
                         self.maintenance.erase.remove(&index);
                     }
-                    self.find_compactable();
-                    if !self.maintenance.compact.is_empty() {
-                        self.sync_now()?;
-                    }
-                    while let Some(index) = self.maintenance.compact.pop_first() {
-                        self.compact_if_worth(index)?;
-                    }
                     self.write_index_if_small()?;
+                    // The tombstones that were written for the index may make a rewrite worth it.
+                    self.look_for_garbage();
                 }
                 Some(_) => {}
             }
@@ -248,7 +219,7 @@ impl FileStore {
             || displaced > MAX_BURIED
         {
             // Opening after a crash reads the blocks instead, which costs time, not data.
-            return Ok(());
+            return if self.doomed.is_empty() { Ok(()) } else { self.sync_now().map(drop) };
         }
         self.write_index()
     }
@@ -286,7 +257,7 @@ impl FileStore {
 
     /// Removes one batch of purged files. After an error, the rest is retried when the store is
     /// next opened.
-    fn empty_trash(&mut self) {
+    pub(super) fn empty_trash(&mut self) {
         let trash = self.paths.purged();
         let Ok(entries) = self.disk.list(&trash) else {
             self.maintenance.trash = false;
@@ -320,145 +291,11 @@ impl FileStore {
             .is_some_and(|block| block.is_empty() && block.raw_len > IDLE_EMPTY_BLOCK);
         if idle {
             self.roll()?;
+            self.index.mark_stale();
             self.maintenance.emptied = true;
             self.tidy()?;
         }
         Ok(())
-    }
-
-    /// Schedules all blocks that are mostly dead for compaction, as the sync interval does.
-    pub(super) fn find_compactable(&mut self) {
-        let last = self.blocks.len().saturating_sub(1);
-        for block in self.blocks.iter().take(last) {
-            let worth = !block.is_empty() && block.bytes * 2 < block.raw_len;
-            if worth && block.compacted_at != Some(block.bytes) {
-                self.maintenance.compact.insert(block.index);
-            }
-        }
-    }
-
-    fn compact_if_worth(&mut self, index: u32) -> StoreResult<()> {
-        let Some(position) = self.position_of_block(index) else { return Ok(()) };
-        let block = &self.blocks[position];
-        let is_last = position + 1 == self.blocks.len();
-        if is_last || block.is_empty() || block.bytes * 2 >= block.raw_len {
-            return Ok(());
-        }
-        if block.compacted_at.is_some_and(|at| block.bytes * 2 >= at) {
-            return Ok(());
-        }
-        self.load_block(position)?;
-        if let Err(error) = self.rewrite_live(position) {
-            if let Some(block) = self.blocks.get_mut(position).filter(|_| error.is_passing()) {
-                // Do not retry until more of the block is dead.
-                block.compacted_at = Some(block.bytes);
-            }
-            return Err(error);
-        }
-        self.sync_names()
-    }
-
-    /// Rewrites a block, keeping only live messages and the tombstones that are still needed.
-    pub(super) fn rewrite_live(&mut self, position: usize) -> StoreResult<()> {
-        let last = self.totals.last;
-        if !self.blocks[position].is_live(last.seq) && !self.last_is_reported(Some(position)) {
-            // The rewrite may drop the only record of the stream's last sequence.
-            self.append_tombstone(last.seq, last.timestamp)?;
-            self.sync_now()?;
-        }
-        self.flush_last()?;
-        self.load_block(position)?;
-        let removed_elsewhere = self.removed_in_other_blocks(position);
-        let block = &mut self.blocks[position];
-        let Some(loaded) = &mut block.loaded else { return Ok(()) };
-        let content = loaded.contiguous();
-        let mut kept = Vec::with_capacity(block.bytes as usize);
-        let mut prior = PriorTombstones::None;
-        let mut previous = 0u64;
-        let mut trailing_kept = false;
-        let (first, last) = (block.first.seq, block.last.seq);
-        each_record(&content, &block.hash, |raw, bytes| {
-            work_counter::count(1);
-            let keep = match raw.kind {
-                RecordKind::Message => {
-                    let fresh = raw.seq > previous;
-                    previous = previous.max(raw.seq);
-                    fresh && block.is_live(raw.seq)
-                }
-                RecordKind::Tombstone => {
-                    // Keep it even below the stream's first sequence: without it, recovery from the
-                    // blocks alone would resurrect the message.
-                    let needed = raw.seq < first && removed_elsewhere.contains(raw.seq);
-                    if needed {
-                        prior.add(raw.seq);
-                    }
-                    needed || raw.seq == self.totals.last.seq
-                }
-                RecordKind::Erased => {
-                    // Keep only the final skip record, which marks where the block ends.
-                    let ends = raw.seq == last && !block.is_live(last);
-                    trailing_kept |= ends;
-                    ends
-                }
-            };
-            if keep {
-                kept.extend_from_slice(bytes);
-            }
-        });
-        let is_last = position + 1 == self.blocks.len();
-        let block = &mut self.blocks[position];
-        let ends = (block.last, block.deleted.clone());
-        if !is_last && !trailing_kept && !block.is_live(last) {
-            self.pull_back_last(position);
-        }
-        let may_compress = !is_last;
-        if let Err(error) = self.rewrite_block(position, kept, may_compress) {
-            let block = &mut self.blocks[position];
-            (block.last, block.deleted) = ends;
-            return Err(error);
-        }
-        let block = &mut self.blocks[position];
-        block.prior_tombstones = prior;
-        block.file_first = first;
-        block.displaced.clear();
-        block.compacted_at = Some(block.bytes);
-        self.drop_index_file()?;
-        self.index.mark_stale();
-        Ok(())
-    }
-
-    /// Moves a block's end back to its last live message; the deleted sequences after it become a
-    /// gap between blocks.
-    fn pull_back_last(&mut self, position: usize) {
-        let block = &mut self.blocks[position];
-        let mut last = block.last.seq;
-        while last > block.first.seq && block.deleted.contains(last) {
-            last -= 1;
-        }
-        let timestamp = block.timestamp(last).unwrap_or(block.last.timestamp);
-        block.deleted.remove_above(last);
-        block.last = super::block::Mark { seq: last, timestamp };
-    }
-
-    /// The deleted sequences whose records other blocks may still hold.
-    fn removed_in_other_blocks(&self, position: usize) -> RemovedElsewhere {
-        let mut removed = RemovedElsewhere::default();
-        for (_, block) in self.blocks.iter().enumerate().filter(|(at, _)| *at != position) {
-            removed.between.union_with(&block.deleted);
-            let end = block.first.seq.saturating_sub(1);
-            if block.file_first <= end {
-                removed.beside.push((block.file_first, end));
-            }
-        }
-        removed.beside.sort_unstable();
-        // Ranges may overlap. Give each the highest end so far, so that a lookup needs only the
-        // last range that starts at or before the sequence.
-        let mut highest = 0;
-        for (_, end) in &mut removed.beside {
-            highest = highest.max(*end);
-            *end = highest;
-        }
-        removed
     }
 
     fn compress_block(&mut self, index: u32) -> StoreResult<()> {

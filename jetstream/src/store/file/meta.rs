@@ -167,11 +167,14 @@ impl FileStore {
         self.disk.metadata(&self.paths.meta()).map_or(true, |found| found.len == 0)
     }
 
-    /// Removes what servers before 2.10 left.
-    pub(super) fn remove_legacy_files(&self) {
+    /// Removes what servers before 2.10 left, and the staged files of interrupted rewrites.
+    pub(super) fn remove_leftovers(&self) {
         let Ok(entries) = self.disk.list(&self.paths.msgs) else { return };
         for entry in entries {
-            if entry.name.ends_with(".idx") || entry.name.ends_with(".fss") {
+            let is_unfinished_rewrite = super::files::numbered(&entry.name, ".blk.tmp")
+                .is_some_and(|index| self.position_of_block(index).is_some());
+            if is_unfinished_rewrite || entry.name.ends_with(".idx") || entry.name.ends_with(".fss")
+            {
                 let _ =
                     remove_file_if_exists(self.disk.as_ref(), &self.paths.msgs.join(entry.name));
             }

@@ -22,13 +22,14 @@
 //! `append` (write path), `sync`, `remove`, `purge`, `limits`, `expiry`, `maintenance`, `full_disk`
 //! (removal), `repair` (lost messages), `lookup`, `counts`, `prefetch` (queries), `index_db`,
 //! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`,
-//! `restore` (backups), `raft_log` (for RAFT logs).
+//! `restore` (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space).
 
 mod append;
 pub mod archive;
 mod block;
 mod block_scan;
 mod checkpoint;
+mod compaction;
 pub mod compression;
 mod counts;
 pub mod encryption;
@@ -51,6 +52,7 @@ mod purge;
 mod raft_log;
 mod readahead;
 mod rebuild;
+mod reclaimer;
 pub mod record;
 mod recovery;
 mod remove;
@@ -280,6 +282,7 @@ pub struct FileStore {
     /// The latest time passed to any call.
     now: i64,
     maintenance: maintenance::Maintenance,
+    reclaimer: reclaimer::Reclaimer,
     expiry: expiry::Expiry,
     snapshots: snapshot::Running,
     spare: block::SpareTails,
@@ -617,6 +620,9 @@ impl FileStore {
             true
         });
         assert!(indexed <= messages);
+        if self.failed.is_none() {
+            self.reclaimer.check_invariants(|index| self.position_of_block(index).is_some());
+        }
     }
 }
 

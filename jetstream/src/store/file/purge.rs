@@ -5,9 +5,10 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use super::block::{Block, Loaded, Mark, PriorTombstones};
+use super::block::{Block, Loaded, Mark};
 use super::files::{disk_error, replace_block};
 use super::lookup::sublist_indexes;
+use super::reclaimer::{Reclaimer, URGENT_BYTES};
 use super::record::{MAX_SEQUENCE, NamedHash, RawRecord, RecordKind};
 use super::remove::Removal;
 use super::scan::{ScanItem, scan_verified};
@@ -21,6 +22,10 @@ use crate::store::filter::SubjectFilter;
 use crate::store::{PurgeRequest, StoreEffect};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
+
+/// A purge of more messages from the start of a stream drops whole blocks, without the tombstones
+/// for which a full disk has no room.
+const MAX_PURGED_SINGLY: u64 = 1_000;
 
 /// What is known of the messages that match a filter.
 struct Matches {
@@ -89,6 +94,7 @@ impl FileStore {
         self.subjects.clear();
         self.expiry.clear();
         self.maintenance.forget_all_blocks(index);
+        self.reclaimer = Reclaimer::default();
         self.unsynced.clear();
         self.doomed.clear();
         self.doomed_unsynced.clear();
@@ -122,7 +128,6 @@ impl FileStore {
         if last.seq > 0 {
             let record = super::record::NewRecord::tombstone(last.seq, last.timestamp);
             block.append(&record, &mut self.spare).ok_or(StoreError::MessageTooLarge)?;
-            block.prior_tombstones = PriorTombstones::None;
         }
         let path = staging.join(format!("{index}.blk.tmp"));
         super::append::write_pending(disk.as_ref(), &path, &mut block)
@@ -150,6 +155,15 @@ impl FileStore {
 
     /// Removes what `request` names.
     pub(super) fn purge_request(&mut self, request: &PurgeRequest) -> StoreResult<u64> {
+        let before = self.totals.bytes;
+        let messages = self.remove_requested(request)?;
+        if before.saturating_sub(self.totals.bytes) >= URGENT_BYTES {
+            self.look_for_garbage();
+        }
+        Ok(messages)
+    }
+
+    fn remove_requested(&mut self, request: &PurgeRequest) -> StoreResult<u64> {
         self.removable()?;
         let below = request.below.get();
         if below == 1 {
@@ -171,6 +185,12 @@ impl FileStore {
         };
         if wanted == 0 {
             return Ok(0);
+        }
+        if request.filter.is_all()
+            && wanted > MAX_PURGED_SINGLY
+            && let Some(first_kept) = self.nth_live(wanted)
+        {
+            return self.compact_to(first_kept);
         }
         let (mut messages, mut bytes, mut only) = (0u64, 0u64, 0u64);
         let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
@@ -202,6 +222,17 @@ impl FileStore {
         }
         self.tidy()?;
         Ok(messages)
+    }
+
+    /// The sequence of the message that has `count` messages before it.
+    fn nth_live(&self, mut count: u64) -> Option<u64> {
+        for block in &self.blocks {
+            if count < block.messages {
+                return (0..count).try_fold(block.first.seq, |seq, _| block.next_live(seq + 1));
+            }
+            count -= block.messages;
+        }
+        None
     }
 
     /// How many messages match, and in which blocks they may be.
@@ -481,6 +512,7 @@ impl FileStore {
                 self.remove_file(&path)?;
             }
             self.maintenance.forget_block(block.index);
+            self.reclaimer.forget(block.index);
         }
         self.names = Names::Changed;
         self.sync_names()
@@ -504,7 +536,7 @@ impl FileStore {
         let mut kept = Vec::new();
         for at in position..self.blocks.len() {
             let block = &self.blocks[at];
-            if block.prior_tombstones == PriorTombstones::None {
+            if !self.has_needed_tombstones(at) {
                 continue;
             }
             if at == position && block.file_first <= seq {
@@ -572,6 +604,7 @@ impl FileStore {
         }
         block.loaded = Some(Loaded::whole(kept));
         block.bytes = block.live_bytes_loaded();
+        self.reclaimer.mark_unread(block);
         if let Some(missing) = block.index_loaded() {
             self.declare_lost(position, missing);
         }
@@ -609,6 +642,7 @@ impl FileStore {
         self.sync_names()?;
         self.unsynced.clear();
         self.maintenance.forget_all_blocks(0);
+        self.reclaimer = Reclaimer::default();
         self.totals = Totals::default();
         self.totals.last.timestamp = 0;
         self.roll()?;

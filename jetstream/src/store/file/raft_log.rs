@@ -24,12 +24,20 @@ impl FileStore {
     /// # Errors
     /// A file cannot be removed.
     pub fn unlink_compacted(&mut self) -> StoreResult<()> {
-        if self.under_way.is_some() || !self.last_is_reported(None) {
+        if self.under_way.is_some() || !self.last_is_reported() {
             return Ok(());
         }
         self.doomed_unsynced.clear();
         let doomed = std::mem::take(&mut self.doomed);
         self.unlink(doomed)
+    }
+
+    /// Removes the files that a completed purge has set aside. A stream's timers do that, but a log
+    /// runs none.
+    pub fn unlink_purged(&mut self) {
+        while self.maintenance.trash {
+            self.empty_trash();
+        }
     }
 
     /// Closes the files and gives back the memory of everything that is durable. Both come back

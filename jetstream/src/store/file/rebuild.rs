@@ -171,6 +171,7 @@ impl FileStore {
                 restore_last = true;
             }
             missing_from(prior, &numbers, findings.last.seq, restore_last, &mut findings);
+            self.find_shortened(prior, &mut findings);
         }
         self.totals.last = last;
         self.settle_last_block(last)?;
@@ -196,6 +197,27 @@ impl FileStore {
         }
         self.index.mark_stale();
         Ok(())
+    }
+
+    /// Finds blocks that are too short for the messages that an up-to-date index lists. An outdated
+    /// one proves nothing: the Go server compacts blocks without removing it.
+    fn find_shortened(&self, prior: &IndexFile, findings: &mut Findings) {
+        let end = self.blocks.back().map(|block| (block.index, block.last_checksum));
+        if end != Some((prior.last_block, prior.last_checksum)) {
+            return;
+        }
+
+        let mut missing_bytes = 0;
+        for listed in &prior.blocks {
+            let found = self.position_of_block(listed.index).map(|at| &self.blocks[at]);
+            let (len, last) = found.map_or((0, 0), |block| (block.raw_len, block.last.seq));
+            let first_missing = listed.first_seq.max(last + 1);
+            if len < listed.bytes && first_missing <= listed.last_seq {
+                findings.lost_ranges.push((first_missing, listed.last_seq));
+                missing_bytes += listed.bytes - len;
+            }
+        }
+        findings.lost_bytes = findings.lost_bytes.max(missing_bytes);
     }
 
     /// Lets the last block end with the stream's last sequence.
@@ -478,6 +500,10 @@ impl FileStore {
             self.lost.sequences.remove(&tombstone.seq);
             let block = self.position_of(tombstone.seq).and_then(|at| self.blocks.get(at));
             let precedes = block.is_some_and(|block| block.index > tombstone.block);
+            if let Some(target) = block.map(|block| block.index).filter(|it| *it < tombstone.block)
+            {
+                self.reclaimer.pin(tombstone.block, target, 1);
+            }
             let removed = self.take_out(tombstone.seq, Removal::Replay)?;
             // A tombstone's block is kept only for earlier blocks. If the message is in a later
             // one, which no store writes, it would return once the tombstone's block is gone.
@@ -520,15 +546,7 @@ fn missing_from(
         } else {
             continue;
         };
-        let mut seq = from;
-        while let Some(live) = listed.deleted.next_absent(seq)
-            && live <= listed.last_seq
-        {
-            let end = listed.deleted.iter().find(|dead| *dead > live);
-            let end = end.map_or(listed.last_seq, |dead| dead - 1).min(listed.last_seq);
-            findings.lost_ranges.push((live, end));
-            seq = end + 1;
-        }
+        findings.lost_ranges.push((from, listed.last_seq));
     }
 }
 

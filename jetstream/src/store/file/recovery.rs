@@ -9,9 +9,10 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::block::{Block, Mark, PriorTombstones};
+use super::block::{Block, Mark};
+use super::compression;
 use super::encryption::EncryptionError;
-use super::files::{Paths, disk_error, numbered};
+use super::files::{MAX_BLOCK_CONTENT, Paths, disk_error, numbered};
 use super::index_db::{IndexError, IndexFile};
 use super::readahead::Windows;
 use super::rebuild::BlockKey;
@@ -130,6 +131,7 @@ impl FileStore {
             access: 0,
             now: now.nanos(),
             maintenance: super::maintenance::Maintenance::new(1),
+            reclaimer: Default::default(),
             expiry: Default::default(),
             snapshots: Default::default(),
             spare: Default::default(),
@@ -380,7 +382,6 @@ impl FileStore {
             block.deleted = listed.deleted.clone();
             block.ttls = listed.ttls;
             block.schedules = listed.schedules;
-            block.prior_tombstones = PriorTombstones::Unknown;
             block.file_first = 1;
             if block.messages == 0 {
                 block.set_empty();
@@ -402,6 +403,13 @@ impl FileStore {
             previous = block.last.seq;
         }
         self.check_last_block(index)?;
+        if let Some(short) = self.blocks.iter().find(|block| block.raw_len < block.bytes) {
+            let index = short.index;
+            return Err(format!("Stream state lists more than block {index} holds, will rebuild"));
+        }
+        for block in &self.blocks {
+            self.reclaimer.mark_unread(block);
+        }
         self.totals = Totals {
             messages: index.messages,
             bytes: index.bytes,
@@ -452,9 +460,9 @@ impl FileStore {
             return Err(outdated());
         }
         block.last_checksum = checksum;
-        let mut start = [0u8; 5];
+        let mut start = [0u8; compression::MAX_HEADER_LEN];
         for block in &mut self.blocks {
-            if block.raw_len < start.len() as u64 {
+            if block.raw_len == 0 {
                 continue;
             }
             let path = self.paths.block(block.index);
@@ -463,8 +471,10 @@ impl FileStore {
             if let Some(key) = &block.key {
                 key.apply_keystream(&mut start, 0);
             }
-            if got == start.len() && super::compression::is_compressed(&start) {
-                block.sealed = true;
+            block.sealed = compression::is_compressed(&start[..got]);
+            if let Some(len) = compression::stated_len(&start[..got]) {
+                block.raw_len = len.min(MAX_BLOCK_CONTENT);
+                block.written = block.raw_len;
             }
         }
         Ok(())
@@ -514,7 +524,8 @@ impl FileStore {
                 self.drop_index_file()?;
             }
         }
-        self.remove_legacy_files();
+        self.remove_leftovers();
+        self.look_for_garbage();
         Ok(())
     }
 

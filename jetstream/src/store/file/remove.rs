@@ -260,6 +260,7 @@ impl FileStore {
                 self.unmarked.insert(seq);
             }
         }
+        let is_last = position + 1 == self.blocks.len();
         let block = &mut self.blocks[position];
         block.forget_slot(seq);
         if why == Removal::Limit {
@@ -281,8 +282,8 @@ impl FileStore {
         } else {
             block.deleted.insert(seq);
         }
-        if block.raw_len > 2 << 20 && block.bytes * 2 < block.raw_len {
-            self.maintenance.compact.insert(block.index);
+        if !is_last && !block.is_empty() {
+            self.reclaimer.consider(block);
         }
         let index = block.index;
         self.totals.messages -= 1;
@@ -380,7 +381,7 @@ impl FileStore {
         }
         self.maintenance.emptied = true;
         self.totals.messages -= messages;
-        self.totals.bytes -= bytes;
+        self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
         self.select_first();
         self.index.mark_stale();
         Ok((messages, bytes))
@@ -456,6 +457,7 @@ impl FileStore {
             let block = &self.blocks[position];
             let needed = !block.is_empty() || self.has_needed_tombstones(position);
             if needed {
+                self.reclaimer.consider(block);
                 position += 1;
             } else {
                 self.drop_block(position);
@@ -466,13 +468,12 @@ impl FileStore {
 
     /// Whether a block may hold tombstones for messages in the files of blocks before it.
     pub(super) fn has_needed_tombstones(&self, position: usize) -> bool {
-        let prior = self.blocks[position].prior_tombstones;
-        let mut earlier = self.blocks.iter().take(position);
-        earlier.any(|block| prior.may_hit(block.file_first, block.last.seq))
+        self.reclaimer.is_pinned(self.blocks[position].index, self.blocks.range(..position))
     }
 
     fn drop_block(&mut self, position: usize) {
         let Some(block) = self.blocks.remove(position) else { return };
+        self.reclaimer.record_dropped(&block);
         self.maintenance.doomed_displaced |= !block.displaced.is_empty();
         if block.is_unsynced() {
             self.doomed_unsynced.push((block.file, self.paths.block(block.index)));
@@ -482,17 +483,16 @@ impl FileStore {
         self.maintenance.forget_block(block.index);
     }
 
-    /// Whether a record in some block other than `but` has the stream's last sequence.
-    pub(super) fn last_is_reported(&self, but: Option<usize>) -> bool {
+    /// Whether a record in some block has the stream's last sequence.
+    pub(super) fn last_is_reported(&self) -> bool {
         let last = self.totals.last.seq;
-        let others = self.blocks.iter().enumerate().filter(|(at, _)| Some(*at) != but);
-        last == 0 || others.rev().any(|(_, block)| block.told >= last || block.is_live(last))
+        last == 0 || self.blocks.iter().rev().any(|block| block.told >= last || block.is_live(last))
     }
 
     /// Writes a tombstone for the stream's last sequence unless a remaining block records it.
     /// Otherwise, unlinking the dropped blocks could cause sequences to be reused after a restart.
     pub(super) fn send_last(&mut self) -> StoreResult<()> {
-        if self.last_is_reported(None) {
+        if self.last_is_reported() {
             return Ok(());
         }
         self.append_tombstone(self.totals.last.seq, self.totals.last.timestamp)

@@ -201,6 +201,7 @@ impl FileStore {
                 .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes });
         }
         block.counted = None;
+        self.reclaimer.mark_unread(block);
         if self.lost.sequences.is_empty() {
             self.lost.bytes = 0;
         }

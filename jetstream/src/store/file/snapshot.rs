@@ -18,9 +18,11 @@ use super::compression::StreamEncoder;
 use super::encryption::AssetKey;
 use super::files::read_block;
 use super::meta::sum_text;
-use super::record::{NamedHash, trailing_checksum};
+use super::record::{NamedHash, RecordKind, erase_in_place, trailing_checksum};
+use super::scan::{ScanItem, scan_verified};
 use crate::disk::SharedDisk;
 use crate::store::error::{StoreError, StoreResult};
+use crate::store::seqset::SequenceSet;
 use crate::store::{ConsumerSnapshot, Snapshot, SnapshotRequest};
 use crate::util::time::Timestamp;
 
@@ -40,9 +42,34 @@ impl Drop for RunningGuard {
 /// An item still to be added to the archive.
 enum Part {
     Bytes { name: String, content: Bytes },
-    Block { index: u32, path: PathBuf, key: Option<AssetKey>, hash: NamedHash },
+    Block { index: u32, path: PathBuf, key: Option<AssetKey>, hash: NamedHash, removed: Removed },
     Index { content: Vec<u8>, last_checksum: [u8; 8] },
     Error(String),
+}
+
+/// The messages of a block that were removed before the snapshot began.
+#[derive(Default)]
+struct Removed {
+    below: u64,
+    deleted: SequenceSet,
+}
+
+impl Removed {
+    /// Returns a block's content with those messages erased. Compaction may drop their tombstones
+    /// before the archive reaches the blocks that have them.
+    fn erase(&self, content: &[u8], hash: &NamedHash) -> Vec<u8> {
+        let mut erased = content.to_vec();
+        scan_verified(content, hash, &mut |item| {
+            if let ScanItem::Record(at, record) = item
+                && record.kind == RecordKind::Message
+                && (record.seq < self.below || self.deleted.contains(record.seq))
+                && let Some(bytes) = erased.get_mut(at..)
+            {
+                erase_in_place(bytes, record.len, record.seq, hash, &mut |rest| rest.fill(0));
+            }
+        });
+        erased
+    }
 }
 
 /// The archive of a running snapshot.
@@ -80,7 +107,7 @@ impl Archive {
         match self.parts.pop_front() {
             Some(Part::Bytes { name, content }) => self.add(&name, &content),
             Some(Part::Error(text)) => self.fail(&text),
-            Some(Part::Block { index, path, key, hash }) => {
+            Some(Part::Block { index, path, key, hash, removed }) => {
                 match read_block(self.disk.as_ref(), &path, key.as_ref(), &hash) {
                     Ok(content) => {
                         if let Some(damage) = content.damage {
@@ -90,7 +117,10 @@ impl Archive {
                             return;
                         }
                         self.last_checksum = trailing_checksum(&content.data).unwrap_or_default();
-                        self.add(&format!("msgs/{index}.blk"), &content.data);
+                        self.add(
+                            &format!("msgs/{index}.blk"),
+                            &removed.erase(&content.data, &hash),
+                        );
                     }
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {
                         self.incomplete = true;
@@ -146,12 +176,19 @@ impl FileStore {
         self.sync_now()?;
         let mut parts = VecDeque::new();
         self.add_meta(&mut parts);
-        for block in &self.blocks {
+        for (position, block) in self.blocks.iter().enumerate() {
+            // The last block has its own tombstones, and the index names its last record.
+            let removed = if position + 1 == self.blocks.len() {
+                Removed::default()
+            } else {
+                Removed { below: block.first.seq, deleted: block.deleted.clone() }
+            };
             parts.push_back(Part::Block {
                 index: block.index,
                 path: self.paths.block(block.index),
                 key: block.key.clone(),
                 hash: block.hash.clone(),
+                removed,
             });
         }
         let index = self.index_content();

@@ -369,6 +369,7 @@ impl Store for FileStore {
         step.shift_nanos([&mut self.now]);
         self.expiry.clock_stepped(step);
         self.maintenance.clock_stepped(step);
+        self.reclaimer.clock_stepped(step);
         self.windows.clock_stepped(step);
         for block in &mut self.blocks {
             step.shift_nanos([&mut block.used_at].into_iter().chain(&mut block.evicted_at));

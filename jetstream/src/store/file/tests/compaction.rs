@@ -524,7 +524,7 @@ fn block_of_tombstones_that_are_needed_is_compacted_once() {
     let spans = rig.spans();
     // Too few for the first blocks to be compacted: what is removed stays in their files.
     for (first, _) in &spans[..2] {
-        for number in first + 1..first + 11 {
+        for number in first + 1..first + 9 {
             assert!(rig.remove(number));
         }
     }
@@ -537,9 +537,8 @@ fn block_of_tombstones_that_are_needed_is_compacted_once() {
     rig.maintenance();
     let block = &rig.store().blocks[tombstones];
     assert!(block.bytes * 2 < block.raw_len, "{} of {}", block.bytes, block.raw_len);
-    assert_eq!(block.compacted_at, Some(block.bytes));
-    rig.store().find_compactable();
-    assert!(rig.store().maintenance.compact.is_empty(), "it would only be written again");
+    rig.store().look_for_garbage();
+    assert_eq!(rig.store().reclaimer.next_pass(0), None, "it would only be written again");
     assert_recovers(&mut rig);
 }
 

@@ -8,6 +8,7 @@ mod counts;
 mod crashes;
 mod encrypted;
 mod every_store;
+mod false_index;
 mod faults;
 mod full_disk;
 mod model;
@@ -16,6 +17,7 @@ mod recovery;
 mod removal;
 mod restart;
 mod sources;
+mod space;
 mod timed;
 
 use std::path::PathBuf;

@@ -196,6 +196,14 @@ fn check_live(rig: &mut Rig, model: &Model, context: &str) {
     }
 }
 
+/// Checks that the space of removed messages comes back, and that the messages do not.
+fn check_at_rest(rig: &mut Rig, model: &Model, context: &str) {
+    rig.assert_bounded_at_rest(context);
+    rig.lose_index();
+    check_live(rig, model, context);
+    rig.assert_nothing_stays(context);
+}
+
 /// Checks a recovered stream against the history; it is the model from then on.
 fn check_recovered(rig: &mut Rig, history: &History, context: &str) -> Model {
     rig.store().check_invariants();
@@ -464,6 +472,7 @@ fn store_behaves_like_its_model() {
         check_live(&mut rig, &model, &format!("seed {seed} without index"));
         rig.reopen();
         check_live(&mut rig, &model, &format!("seed {seed} with index"));
+        check_at_rest(&mut rig, &model, &format!("seed {seed} at rest"));
     }
 }
 
@@ -511,5 +520,6 @@ fn crash_often(seeds: &[u64], splits: bool, has_journal: bool) {
             model = check_recovered(&mut rig, &history, &context);
             history.synced(&model);
         }
+        check_at_rest(&mut rig, &model, &format!("seed {seed} at rest"));
     }
 }
