@@ -281,12 +281,16 @@ impl Entries {
         }
     }
 
-    /// Makes everything durable.
+    /// Makes everything durable, and removes the files of entries that a snapshot has replaced.
     pub(super) fn sync(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.store.is_none() {
             return Ok(());
         }
-        self.call(now, |store| store.sync()).map(|_| ())
+        self.call(now, |store| store.sync())?;
+        if let Some(Stored::File(store)) = &mut self.store {
+            store.unlink_purged();
+        }
+        Ok(())
     }
 
     /// Releases open files and cached durable data until the next use.
@@ -325,6 +329,7 @@ fn open_store(location: &LogLocation, metadata: Metadata, now: Timestamp) -> Sto
     options.cache_bytes = CACHE;
     options.keeps_damage_as_gap = true;
     options.encryption = super::encryption(location.keys.as_ref(), &location.group);
-    let store = FileStore::open(options, config, now)?;
+    let mut store = FileStore::open(options, config, now)?;
+    store.unlink_purged();
     Ok(Stored::File(Box::new(store)))
 }
