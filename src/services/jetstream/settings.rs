@@ -279,8 +279,10 @@ fn prepare_store_dir(dir: &Path) -> Result<(), StartError> {
         })?,
     }
     let probe = dir.join(format!("_test_{}", std::process::id()));
-    let made = std::fs::File::create(&probe);
-    made.map_err(|_| StartError("storage directory is not writable".to_owned()))?;
+    // On a full disk the server must start, so that its streams can be purged.
+    if std::fs::File::create(&probe).is_err_and(|error| !jetstream::disk::is_full(&error)) {
+        return Err(StartError("storage directory is not writable".to_owned()));
+    }
     // A probe that cannot be removed is found, and not minded, at the next start.
     let _ = std::fs::remove_file(&probe);
     Ok(())

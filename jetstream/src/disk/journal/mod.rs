@@ -121,6 +121,9 @@ impl Journal {
     pub fn recover(&self, on_damage: impl FnOnce() -> io::Result<()>) -> io::Result<Replayed> {
         let segments = self.segments()?;
         self.segment.store(segments.last().map_or(0, |(number, _)| *number), Ordering::Relaxed);
+        for (_, path) in &segments {
+            writer::Segment::release_room(&*self.disk, path)?;
+        }
         let replayed = match self.disk.metadata(&self.root.join(WITNESS_DIR).join(WITNESS)) {
             Ok(_) => replay::replay(&*self.disk, &self.root, &segments)?,
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -1,10 +1,11 @@
 //! Group commit: records that arrive during a sync share the next one.
 
 use std::io;
+use std::path::Path;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use super::format::frame;
-use crate::disk::DiskFile;
+use crate::disk::{Disk, DiskFile, OpenMode};
 
 /// Small frames are written over zeros that are durable already, so that their sync changes no
 /// metadata. The file grows by this much at a time.
@@ -26,11 +27,26 @@ impl Segment {
         Segment { number, file, len: 0, file_len: 0 }
     }
 
+    /// Frees the room that the segment at `path` has kept for its replay.
+    pub(super) fn release_room(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+        let file = disk.open(path, OpenMode::ReadWrite)?;
+        file.set_len(file.len()?)?;
+        // A file system may not reuse the room before that is durable.
+        file.sync_data()
+    }
+
     fn write(&mut self, records: &[u8]) -> io::Result<()> {
         let mut frame = frame(records, self.len, self.number);
         let end = self.len + frame.len() as u64;
         if end > self.file_len && (frame.len() as u64) < PREALLOCATED_LEN / 4 {
             frame.resize((end.next_multiple_of(PREALLOCATED_LEN) - self.len) as usize, 0);
+        }
+        if end > self.file_len {
+            // A power loss frees the room of unsynced writes, and others may take it before the
+            // replay. So a segment keeps as much again behind its end.
+            let with_replay = 2 * (self.len + frame.len() as u64);
+            let from = 2 * self.file_len;
+            self.file.reserve(from, with_replay - from)?;
         }
         self.file.write_at(&frame, self.len)?;
         self.file.sync_data()?;
