@@ -43,6 +43,7 @@ pub(crate) mod script;
 pub(crate) mod sharding;
 mod simulation;
 mod sources;
+mod space;
 pub(crate) mod stream_api;
 mod sync_interval;
 pub(crate) mod test_cluster;

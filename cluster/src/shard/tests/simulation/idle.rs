@@ -113,6 +113,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
         }
         cluster.fill(0..1);
         consumers.iter().for_each(|name| assert_eq!(cluster.consume(name, 1).len(), 1, "{name}"));
+        cluster.assert_deletion_leaves_no_files();
     }));
     if outcome.is_err() {
         let log = cluster.log();

@@ -172,6 +172,7 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
             }
         }
         assert!(!cluster.log().contains("differs from its leader"), "digests have differed");
+        cluster.assert_deletion_leaves_no_files();
     }));
     let log = cluster.log();
     if outcome.is_err() {

@@ -275,6 +275,7 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
         }
         workload.act(&mut cluster, 0, &mut random, coverage);
         assert!(!cluster.log().contains("differs from its leader"), "digests have differed");
+        cluster.assert_deletion_leaves_no_files();
     }));
     if outcome.is_err() {
         println!("seed {seed} failed\n{}\n{}", cluster.log(), describe(&cluster));

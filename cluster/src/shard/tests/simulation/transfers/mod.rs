@@ -67,6 +67,7 @@ fn run<W: Workload>(seed: u64) -> bool {
                 cluster.run_for(ROUND * 2);
             }
         }
+        cluster.assert_deletion_leaves_no_files();
     }));
     if outcome.is_err() {
         eprintln!("seed {seed} failed; SIMULATION_LOG=1 shows the logs");

@@ -1,0 +1,163 @@
+//! Disk and memory follow what the streams hold.
+
+use super::inspection::LOGS;
+use super::script::error_code;
+use super::test_cluster::TestCluster;
+use jetstream::disk::{Disk, OpenMode, SimDisk};
+use serde_json::json;
+use std::path::{Path, PathBuf};
+
+/// All files and directories below `dir`, with their lengths.
+fn entries(disk: &SimDisk, dir: &Path) -> Vec<(PathBuf, u64)> {
+    let mut found = Vec::new();
+    for entry in disk.list(dir).expect("a directory") {
+        let path = dir.join(entry.name);
+        if entry.is_dir {
+            found.extend(entries(disk, &path));
+        }
+        let len = disk.metadata(&path).expect("it is listed").len;
+        found.push((path, len));
+    }
+    found
+}
+
+impl TestCluster {
+    /// Deletes every stream, and asserts that no server keeps a file of a stream, of a consumer or
+    /// of their logs.
+    pub(crate) fn assert_deletion_leaves_no_files(&mut self) {
+        for _ in 0..240 {
+            let leader = self.leading("");
+            let streams = self.meta_of(leader).meta.assignments().all();
+            let names: Vec<String> = streams.map(|it| it.assignment.name().to_owned()).collect();
+            if names.is_empty() && self.files_of_assets().is_empty() {
+                return;
+            }
+            for name in names {
+                self.publish(leader, &format!("$JS.API.STREAM.DELETE.{name}"), "nobody", "", "");
+            }
+            self.run_for(std::time::Duration::from_millis(500));
+        }
+        panic!("files stay: {:#?}", self.files_of_assets());
+    }
+
+    /// What the members of the cluster have on their disks for streams and consumers.
+    fn files_of_assets(&self) -> Vec<(usize, PathBuf)> {
+        let is_of_asset = |path: &Path| {
+            let is_log = path.starts_with(LOGS) && path.to_string_lossy().contains("-R");
+            // An account's empty directories, such as `streams`, may stay.
+            is_log || path.strip_prefix("/js/A").is_ok_and(|rest| rest.iter().count() > 1)
+        };
+        let is_member = |server: &usize| {
+            self.runs(*server) && self.running(*server).disabled_reason().is_none()
+        };
+
+        let mut found = Vec::new();
+        for server in (0..self.servers()).filter(is_member) {
+            let all = entries(self.disk(server), Path::new("/js")).into_iter();
+            found.extend(all.filter(|it| is_of_asset(&it.0)).map(|(path, _)| (server, path)));
+        }
+        found
+    }
+
+    /// Stores messages of 100 kB.
+    fn send_large(&mut self, subject: &str, count: usize) {
+        let acks = self.send_all(&vec![(subject, "", "x".repeat(100_000).as_str()); count]);
+        assert_eq!(acks.iter().filter(|ack| error_code(ack) == 0).count(), count);
+    }
+
+    /// Asserts that no server has more than so many bytes below `dir`.
+    fn assert_holds_at_most(&self, dir: &str, bytes: u64) {
+        for server in 0..self.servers() {
+            let mut files = entries(self.disk(server), Path::new(dir));
+            let used: u64 = files.iter().map(|(_, len)| len).sum();
+            files.retain(|(_, len)| *len > 10_000);
+            assert!(used <= bytes, "server {server} has {used} bytes: {files:#?}");
+        }
+    }
+}
+
+/// A log that a snapshot had replaced stayed on the disk until the next snapshot.
+#[test]
+fn a_queue_at_rest_keeps_its_waiting_jobs_and_little_else() {
+    let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
+    cluster.add_consumer(json!({ "filter_subject": "s.passes" }));
+    cluster.send_large("s.stays", 2);
+    for _ in 0..6 {
+        cluster.send_large("s.passes", 10);
+        assert_eq!(cluster.consume("c", 10).len(), 10);
+    }
+
+    cluster.seconds(300);
+    cluster.assert_holds_at_most("/js", 400_000);
+    cluster.assert_deletion_leaves_no_files();
+}
+
+/// The blocks stayed until the next snapshot synced the store.
+#[test]
+fn a_partial_purge_frees_the_disks_at_once() {
+    let mut cluster = TestCluster::with_stream(json!({ "max_bytes": 14 << 20 }));
+    cluster.send_large("s.a", 60);
+    cluster.api(0, "STREAM.PURGE.S", r#"{"keep":2}"#);
+    cluster.seconds(3);
+    cluster.assert_holds_at_most("/js/A", 400_000);
+}
+
+/// Creates, uses and deletes streams and consumers with new names in each round. Returns the number
+/// of allocations that the servers then hold. Each entry that a table has kept adds at least its
+/// share of a node.
+fn allocations_after(mut cluster: TestCluster, rounds: usize) -> i64 {
+    let replicas = cluster.servers();
+    for round in 0..rounds {
+        for (storage, replicas) in [("file", replicas), ("memory", replicas), ("file", 1)] {
+            let name = format!("{storage}{replicas}-{round:03}");
+            cluster
+                .add_stream(json!({ "name": name, "storage": storage, "num_replicas": replicas }));
+            let config = json!({ "durable_name": name, "ack_policy": "explicit" });
+            let request = json!({ "stream_name": name, "config": config }).to_string();
+            cluster.api(0, &format!("CONSUMER.CREATE.{name}.{name}"), &request);
+            cluster.ask(0, &name, "job").expect("an acknowledgement");
+            let pull = format!("$JS.API.CONSUMER.MSG.NEXT.{name}.{name}");
+            cluster.ask(0, &pull, "2").expect("a delivery");
+            if round % 2 == 0 {
+                cluster.api(0, &format!("CONSUMER.DELETE.{name}.{name}"), "");
+            }
+            cluster.api(0, &format!("STREAM.DELETE.{name}"), "");
+        }
+    }
+    cluster.seconds(200);
+    assert_eq!(cluster.files_of_assets(), []);
+
+    let end_servers = || (0..replicas).for_each(|server| cluster.kill(server, false));
+    let measured = allocation_counter::measure(end_servers);
+    println!("{rounds}: {measured:?}");
+    -measured.count_current
+}
+
+#[test]
+fn deleted_streams_and_consumers_leave_nothing_in_memory() {
+    for start in [TestCluster::standalone, || TestCluster::new(3)] {
+        let (few, many) = (allocations_after(start(), 6), allocations_after(start(), 30));
+        assert!(few > 0 && many <= few + 5, "{few} allocations, and then {many}");
+    }
+}
+
+/// The room of the writes that the power loss had undone was gone, and the replay found none.
+#[test]
+fn a_single_server_starts_on_a_disk_that_has_filled_since_a_power_loss() {
+    let mut cluster = TestCluster::standalone();
+    cluster.add_stream(json!({ "num_replicas": 1 }));
+    let disk = cluster.synced_disk(0).clone();
+    disk.set_reports_room(true);
+    for _ in 0..3 {
+        cluster.send_large("s.a", 1);
+    }
+
+    cluster.kill(0, false);
+    let block = disk.open(Path::new("/js/A/streams/S/msgs/1.blk"), OpenMode::ReadWrite);
+    block.and_then(|block| block.set_len(0)).expect("its writes are undone");
+    disk.fill_up();
+
+    cluster.start(0);
+    assert!(cluster.runs(0));
+    assert_eq!(cluster.api(0, "STREAM.INFO.S", "")["state"]["messages"], 3);
+}
