@@ -37,6 +37,8 @@ pub(super) struct Entries {
     location: Arc<LogLocation>,
     /// `None` while nobody uses it: a store takes several times the memory of everything else.
     store: Option<Stored>,
+    /// The entries up to this one may hold an erased message.
+    erased_through: Index,
     warnings: Vec<String>,
 }
 
@@ -89,7 +91,12 @@ impl Entries {
         now: Timestamp,
     ) -> StoreResult<Entries> {
         let store = Some(open_store(location, metadata, now)?);
-        let mut entries = Entries { location: location.clone(), store, warnings: Vec::new() };
+        let mut entries = Entries {
+            location: location.clone(),
+            store,
+            erased_through: Index(0),
+            warnings: Vec::new(),
+        };
         entries.drain();
         Ok(entries)
     }
@@ -240,17 +247,23 @@ impl Entries {
         Ok(())
     }
 
+    /// Records that the entries up to `last` may hold an erased message.
+    pub(super) fn mark_erased(&mut self, last: Index) {
+        self.erased_through = last;
+    }
+
     /// Drops entries up to `last`, which a snapshot covers. A file store removes only whole blocks,
     /// to keep entries for lagging members, unless the snapshot covers the whole log and it exceeds
-    /// `MAX_STALE`.
+    /// `MAX_STALE` or holds an erased message.
     pub(super) fn compact(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
-        let end = self.bounds(now)?.1;
+        let (first, end) = self.bounds(now)?;
+        let holds_erased = first.max(Index(1)) <= self.erased_through;
         let behind = sequence(last.next());
         let upto = match self.store(now)? {
             Stored::Memory(_) => behind,
             Stored::File(store) => {
                 let held = store.utilization().map_or(0, |(raw, _)| raw);
-                if last >= end && held > MAX_STALE {
+                if last >= end && (held > MAX_STALE || holds_erased) {
                     behind
                 } else {
                     store.start_of_block(behind.min(sequence(end)))

@@ -191,6 +191,12 @@ impl GroupFiles {
         self.start_sync(now)
     }
 
+    /// See [`GroupLog::mark_erased`](super::GroupLog::mark_erased).
+    pub(super) fn mark_erased(&mut self) {
+        // The entry may still be among the writes of this job.
+        self.entries.mark_erased(self.end.index.next());
+    }
+
     fn append(&mut self, record: &Record, now: Timestamp) -> StoreResult<()> {
         self.entries.append(record, now)?;
         self.end = record.entry.position();

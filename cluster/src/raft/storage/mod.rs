@@ -124,6 +124,8 @@ pub struct GroupLog {
     warnings: Vec<String>,
     state: StreamState,
     last_snapshot: Timestamp,
+    /// See [`GroupLog::mark_erased`]; the next job tells the files.
+    has_erased: bool,
 }
 
 impl GroupLog {
@@ -140,6 +142,7 @@ impl GroupLog {
             sync_interval: None,
             state: files.state().unwrap_or_default(),
             last_snapshot: Timestamp::default(),
+            has_erased: false,
             files: Some(Box::new(files)),
             writes: Vec::new(),
             reads: Vec::new(),
@@ -167,6 +170,12 @@ impl GroupLog {
             self.writes.push(write);
         }
         self.taken
+    }
+
+    /// Records that an entry may hold a message that has been erased from its stream. Snapshots then
+    /// remove the entries that they cover, however few those are.
+    pub fn mark_erased(&mut self) {
+        self.has_erased = true;
     }
 
     /// Queues a read. The next job runs it after its writes.
@@ -211,7 +220,10 @@ impl GroupLog {
         if self.writes.is_empty() && self.reads.is_empty() && !settles {
             return None;
         }
-        let files = self.files.take()?;
+        let mut files = self.files.take()?;
+        if std::mem::take(&mut self.has_erased) {
+            files.mark_erased();
+        }
         if self
             .writes
             .iter()

@@ -459,6 +459,13 @@ impl Groups {
         (is_exact && applied > start).then(|| (applied, applied.0 - start.0))
     }
 
+    /// See [`GroupLog::mark_erased`].
+    pub(crate) fn mark_erased(&mut self, id: GroupId) {
+        if let Some(group) = self.groups.get_mut(&id) {
+            group.log.mark_erased();
+        }
+    }
+
     /// The account that carries the messages of a group.
     pub(crate) fn traffic_account(&self, id: GroupId) -> &str {
         let unopened = self.opening.get(&id).map(|unopened| &unopened.account);

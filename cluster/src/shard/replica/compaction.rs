@@ -69,6 +69,36 @@ impl PendingSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::disk::Disk;
+    use std::path::{Path, PathBuf};
+
+    fn files_with(disk: &dyn Disk, path: &Path, text: &str) -> Vec<PathBuf> {
+        if let Ok(entries) = disk.list(path) {
+            let paths = entries.iter().map(|entry| path.join(&entry.name));
+            return paths.flat_map(|path| files_with(disk, &path, text)).collect();
+        }
+        let content = disk.read(path).expect("a file");
+        let has_text = String::from_utf8_lossy(&content).contains(text);
+        if has_text { vec![path.to_owned()] } else { Vec::new() }
+    }
+
+    #[test]
+    fn an_erased_message_leaves_all_files_with_the_next_snapshot() {
+        for (no_erase, stays) in [(true, true), (false, false)] {
+            let mut cluster = TestCluster::with_stream(serde_json::json!({}));
+            cluster.send_all(&[("s.a", "", "kept"), ("s.a", "", "hunter2"), ("s.a", "", "kept")]);
+            cluster.api(0, "STREAM.MSG.DELETE.S", &format!(r#"{{"seq":2,"no_erase":{no_erase}}}"#));
+            cluster.seconds(Compaction::default().interval.as_secs() + 40);
+
+            for server in 0..3 {
+                let found = files_with(cluster.disk(server), Path::new("/js"), "hunter2");
+                assert_eq!(!found.is_empty(), stays, "{found:?}");
+            }
+            cluster.restart_all(true);
+            assert_eq!(cluster.extent("S"), [2, 1, 3]);
+        }
+    }
 
     #[test]
     fn a_log_in_memory_is_long_at_a_quarter_of_the_bytes() {

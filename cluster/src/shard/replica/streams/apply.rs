@@ -294,6 +294,9 @@ impl StreamReplica {
             Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
             Ok(StreamOp::Delete(delete)) => {
                 let (sequence, erase) = (StreamSequence::new(delete.sequence), !delete.no_erase);
+                if erase {
+                    cx.groups.mark_erased(self.id);
+                }
                 let removed =
                     cx.with_stream(self.stream, |it, cx| it.remove_committed(sequence, erase, cx));
                 let call = StreamCall::MessageDelete;
