@@ -46,12 +46,18 @@ pub trait Resources: Send + Sync {
 pub struct Overhead {
     message_ids: [Meter; 2],
     staged: [Meter; 2],
+    proposed: [Meter; 2],
 }
 
 impl Overhead {
     /// The duplicate windows of the streams with this kind of storage.
     pub(super) fn message_ids(&self, storage: StorageType) -> &Meter {
         &self.message_ids[usize::from(storage == StorageType::File)]
+    }
+
+    /// The messages that leaders with this kind of storage have proposed and not stored yet.
+    pub(super) fn proposed(&self, storage: StorageType) -> &Meter {
+        &self.proposed[usize::from(storage == StorageType::File)]
     }
 
     /// Their open atomic batches.

@@ -30,7 +30,7 @@ impl Meter {
 }
 
 /// One owner's part of a [`Meter`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Charge {
     meter: Meter,
     bytes: u64,
@@ -44,6 +44,11 @@ impl Charge {
             self.meter.0.0.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
             self.bytes = bytes;
         }
+    }
+
+    /// The bytes of the meter's other charges.
+    pub fn others(&self) -> u64 {
+        self.meter.total().saturating_sub(self.bytes)
     }
 
     /// Like [`Charge::set`], rounded down to 64 KiB. For the message path, where shards must seldom

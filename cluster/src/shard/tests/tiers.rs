@@ -238,3 +238,28 @@ fn a_consumer_cannot_be_scaled_into_a_full_tier() {
         cluster.seconds(5);
     }
 }
+
+/// Servers report their usage a few times a second, and a burst is over before that.
+#[test]
+fn a_burst_into_replicated_streams_stays_within_the_limit_of_the_account() {
+    const LIMIT: u64 = 1 << 20;
+    let body = "x".repeat(64 << 10);
+    // One message at a time, and then all at once to four leaders on three servers.
+    for (is_pipelined, allowed) in [(false, LIMIT), (true, 3 * LIMIT)] {
+        let mut cluster = limited(&[("", limits(LIMIT as i64, -1, -1))]);
+        let names = ["A", "B", "C", "D"];
+        for name in names {
+            cluster.add_stream(stream(name, 3, -1));
+        }
+
+        for name in names.iter().cycle().take(40) {
+            cluster.publish(0, name, "", "", &body);
+            if !is_pipelined {
+                cluster.run_for(std::time::Duration::from_millis(1));
+            }
+        }
+
+        let stored = usage(&mut cluster, "storage")[0];
+        assert!((LIMIT / 2..=allowed).contains(&stored), "{stored}, pipelined: {is_pipelined}");
+    }
+}

@@ -233,7 +233,7 @@ impl Accounts {
     pub(crate) fn add_usage(&self, account: &str, config: &StreamConfig, delta: i64) {
         if let Some(state) = self.get(account) {
             state.usage.with_tier(config.num_replicas, |_, _, used| {
-                used.add_on(self.shard, config.storage, delta);
+                used.add_replicated(self.shard, config.storage, delta, config.num_replicas);
             });
         }
     }

@@ -6,6 +6,9 @@
 //! once in [`LEASE_BYTES`]. Nearer to the limit it adds up the exact counts. Shards that store at
 //! the same moment can pass a limit by one message each.
 //!
+//! Other servers report their usage with a delay. So a check also counts what the other replicas of
+//! this server's streams must hold.
+//!
 //! Invariant: a shard's lease is never less than what it holds.
 
 use crate::api::error::{ApiError, ErrorKind};
@@ -61,7 +64,9 @@ impl ByStorage {
 #[repr(align(128))]
 struct Share {
     held: ByStorage,
-    /// At least `held`.
+    /// What the other replicas of the shard's streams hold once they have caught up.
+    copies: ByStorage,
+    /// At least `held` and `copies` together.
     leased: ByStorage,
 }
 
@@ -125,7 +130,13 @@ impl Bytes {
     fn exceed(&self, storage: StorageType, limit: i64) -> bool {
         let parts = [&self.common, &self.leased, &self.remote];
         let at_most = parts.iter().map(|part| part.get(storage)).fold(0, i64::saturating_add);
-        at_most > limit && self.everywhere(storage) > limit
+        if at_most <= limit {
+            return false;
+        }
+
+        let shares = self.shares.iter().filter_map(OnceLock::get);
+        let copies = shares.map(|share| share.copies.get(storage)).fold(0, i64::saturating_add);
+        self.get(storage).saturating_add(copies.max(self.remote.get(storage))) > limit
     }
 
     /// Sets the bytes on the other servers.
@@ -140,21 +151,42 @@ impl Bytes {
 
     /// Adds or subtracts bytes on the calling shard.
     pub(crate) fn add_on(&self, shard: ShardId, storage: StorageType, delta: i64) {
+        self.add_with_copies(shard, storage, delta, 0);
+    }
+
+    /// Adds or subtracts bytes of a stream with so many `replicas` on the calling shard.
+    pub(crate) fn add_replicated(
+        &self,
+        shard: ShardId,
+        storage: StorageType,
+        delta: i64,
+        replicas: i64,
+    ) {
+        self.add_with_copies(shard, storage, delta, delta.saturating_mul(replicas.max(1) - 1));
+    }
+
+    fn add_with_copies(&self, shard: ShardId, storage: StorageType, delta: i64, copied: i64) {
         let Some(share) = self.shares.get(shard.index) else { return self.add(storage, delta) };
         let share = share.get_or_init(Box::default);
-        let (held, leased) =
-            (share.held.get(storage).saturating_add(delta), share.leased.get(storage));
-        if held > leased || leased.saturating_sub(held) > 2 * LEASE_BYTES {
-            let change = held.saturating_add(LEASE_BYTES).saturating_sub(leased);
+        let held = share.held.get(storage).saturating_add(delta);
+        let copies = share.copies.get(storage).saturating_add(copied);
+
+        let needed = held.saturating_add(copies);
+        let leased = share.leased.get(storage);
+        if needed > leased || leased.saturating_sub(needed) > 2 * LEASE_BYTES {
+            let change = needed.saturating_add(LEASE_BYTES).saturating_sub(leased);
             self.leased.add(storage, change);
             share.leased.add(storage, change);
         }
+
         share.held.of(storage).store(held, Ordering::Relaxed);
+        share.copies.of(storage).store(copies, Ordering::Relaxed);
     }
 
     /// Resets the calling shard's bytes to zero.
     pub(crate) fn clear_on(&self, shard: ShardId) {
         let Some(share) = self.shares.get(shard.index).and_then(OnceLock::get) else { return };
+        share.copies.set(0, 0);
         for storage in [StorageType::Memory, StorageType::File] {
             self.add_on(shard, storage, share.held.get(storage).saturating_neg());
         }

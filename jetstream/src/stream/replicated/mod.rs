@@ -211,7 +211,8 @@ impl Stream {
             replica.follows_reference = false;
             let (latest, limits) =
                 (self.store.fast_state().last_time, Limits::of(self.store.config()));
-            replica.leader = Some(Box::new(Leader::new(latest, limits)));
+            let charge = self.context.overhead.proposed(self.config.storage).charge(0);
+            replica.leader = Some(Box::new(Leader::new(latest, limits, charge)));
             self.store.reset_proposals();
             self.start_sourcing(now);
             self.resume_fast();

@@ -19,6 +19,7 @@ use crate::stream::message::{Inbound, Origin, Published, SubscriptionId};
 use crate::stream::publish_headers::{PublishHeaders, given};
 use crate::stream::{Stream, rules};
 use crate::types::StreamSequence;
+use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
@@ -75,6 +76,8 @@ pub(super) struct Leader {
     proposed_bytes: u64,
     in_flight: VecDeque<InFlight>,
     bytes_in_flight: u64,
+    /// Shows `bytes_in_flight` to the account's other leaders on this server, which share its limit.
+    charge: Charge,
     /// The subjects of the first `indexed` proposals in flight. Few checks ask for them, so the
     /// others are added only when one does.
     subjects: HashMap<Bytes, SubjectInFlight, ahash::RandomState>,
@@ -118,8 +121,8 @@ struct SubjectInFlight {
 }
 
 impl Leader {
-    pub(super) fn new(latest: Timestamp, limits: Limits) -> Leader {
-        Leader { latest, limits, ..Leader::default() }
+    pub(super) fn new(latest: Timestamp, limits: Limits, charge: Charge) -> Leader {
+        Leader { latest, limits, charge, ..Leader::default() }
     }
 
     /// Forgets the proposals that are applied, which are those before `next`.
@@ -128,6 +131,7 @@ impl Leader {
             && let Some(applied) = self.in_flight.pop_front()
         {
             self.bytes_in_flight = self.bytes_in_flight.saturating_sub(applied.bytes);
+            self.charge.set_rounded(self.bytes_in_flight);
             self.rollups -= usize::from(applied.rolls_up);
             if !applied.id.is_empty() {
                 self.ids.remove(&applied.id);
@@ -183,6 +187,7 @@ impl Leader {
 
     fn push(&mut self, proposal: InFlight, change: Change) {
         self.bytes_in_flight += proposal.bytes;
+        self.charge.set_rounded(self.bytes_in_flight);
         self.proposed_bytes += proposal.bytes;
         self.rollups += usize::from(proposal.rolls_up);
         if !proposal.id.is_empty() {
@@ -556,7 +561,8 @@ impl Stream {
             return Err(ErrorKind::InsufficientResources.into());
         }
         let size = self.stored_size(proposal);
-        let in_flight = self.leader().map_or(0, |leader| leader.bytes_in_flight);
+        let in_flight =
+            self.leader().map_or(0, |leader| leader.bytes_in_flight + leader.charge.others());
         self.context.resources.account_allows(storage, replicas, size + in_flight)?;
         let fields = PublishHeaders::parse(&proposal.header);
         rules::ttl(&fields)?;
