@@ -85,8 +85,11 @@ fn certificates_of_different_intermediate_authorities_are_stapled_and_accepted()
     let (root, mut topology) = (Authority::new(), Topology::default());
     let mut kept = Vec::new();
     for name in ["east", "west"] {
-        let authority =
-            root.below(|params| params.distinguished_name.push(DnType::CommonName, name));
+        let authority = root.below(|params| {
+            params.distinguished_name.push(DnType::CommonName, name);
+            // Nobody answers for the root.
+            with_responder(params, &format!("http://{}", support::reserved_address()));
+        });
         let responder = Responder::start(Signer { key: authority.key(), certificate: None });
         let mut pair = authority.issue(|params| {
             params.distinguished_name.push(DnType::CommonName, "server");

@@ -61,6 +61,7 @@ impl PeerVerifier<'_> {
             // The last one is trusted, and nobody but itself could vouch for it.
             let eligible: Vec<Link<'_>> = chain
                 .windows(2)
+                .take(if self.options.checks_issuers { chain.len() } else { 1 })
                 .filter_map(|pair| match pair {
                     [certificate, issuer] => Link::of(certificate, issuer),
                     _ => None,

@@ -107,7 +107,12 @@ impl LinkTls {
         let staples = accepting.staples();
         if staples {
             server.core().log.warnf(format_args!("{kind} TLS: {NO_STAPLE_WHEN_DIALING}"));
-            let ocsp_peer = Some(OcspPeerOptions { verify: true, ..OcspPeerOptions::default() });
+            // This stands in for the peer's staple, which covers only its own certificate.
+            let ocsp_peer = Some(OcspPeerOptions {
+                verify: true,
+                checks_issuers: false,
+                ..OcspPeerOptions::default()
+            });
             accepting = LinkTls::accepting(server, &TlsOptions { ocsp_peer, ..tls.clone() }, all)?;
         }
         let connecting = LinkTls::connecting(server, Some(tls), urls, staples.then_some(kind))?;

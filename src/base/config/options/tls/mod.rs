@@ -214,6 +214,8 @@ pub struct OcspPeerOptions {
     pub allow_when_ca_unreachable: bool,
     /// `cache_ttl_when_next_update_unset`.
     pub ttl_when_next_update_unset: Duration,
+    /// Whether intermediate authorities need a good status too. No key of the configuration.
+    pub checks_issuers: bool,
 }
 
 impl Default for OcspPeerOptions {
@@ -226,6 +228,7 @@ impl Default for OcspPeerOptions {
             unknown_is_good: false,
             allow_when_ca_unreachable: false,
             ttl_when_next_update_unset: Duration::from_secs(3600),
+            checks_issuers: true,
         }
     }
 }
