@@ -25,6 +25,18 @@ fn each_server_on_the_way_tells_where_a_message_came_from_and_went() {
 }
 
 #[test]
+fn a_gateway_without_a_server_name_is_traced_by_its_id() {
+    run("start A gateway=A name=
+        start B gateway=B:A
+        read id A /varz server_id
+        sub far A foo
+        sub near B bar
+        pub B foo => far
+        trace B foo => B <B >gateway:%id; %id#1 <gateway:B >far
+        trace A bar => %id <A >gateway:B; B#1 <gateway:%id >near");
+}
+
+#[test]
 fn hops_are_counted_over_all_kinds_of_links() {
     run("start A1 cluster=A gateway=A accounts=X,SYS
         start A2 cluster=A:A1 gateway=A hub accounts=X,SYS

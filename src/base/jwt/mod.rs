@@ -158,6 +158,8 @@ pub struct OperatorClaims {
     pub strict_signing_key_usage: bool,
     /// Tags.
     pub tags: Vec<String>,
+    /// The token that they were read from has version 1 of the format.
+    pub is_version_1: bool,
 }
 
 /// As they stand in the token.
@@ -191,6 +193,7 @@ impl OperatorClaims {
             assert_server_version: nats.text("assert_server_version")?,
             strict_signing_key_usage: nats.boolean("strict_signing_key_usage")?,
             tags: tags(claims, &nats, version)?,
+            is_version_1: version == 1,
         })
     }
 
@@ -244,8 +247,9 @@ impl<T> Nats<'_, T> {
 impl Serialize for OperatorClaims {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let own = self.nats();
-        token::Token { base: &self.base, nats: &Nats::new(&own, Kind::Operator) }
-            .serialize(serializer)
+        let version = if self.is_version_1 { 1 } else { VERSION };
+        let nats = Nats { version, ..Nats::new(&own, Kind::Operator) };
+        token::Token { base: &self.base, nats: &nats }.serialize(serializer)
     }
 }
 

@@ -147,6 +147,17 @@ fn the_first_version_is_read_as_what_it_has_become() {
 }
 
 #[test]
+fn an_operator_is_shown_with_the_version_of_its_token() {
+    let key = KeyPair::new_operator();
+    let claims = json!({ "iss": key.public_key(), "sub": key.public_key(), "type": "operator" });
+    let old = decode_operator(&sign(&key, OLD, &claims)).unwrap();
+    assert_eq!(json!(old)["nats"]["version"], 1);
+
+    let renewed = decode_operator(&old.encode(&key, 1).unwrap()).unwrap();
+    assert_eq!(json!(renewed)["nats"]["version"], 2);
+}
+
+#[test]
 fn claims_are_written_as_other_tools_write_them() {
     let (operator, account, user) =
         (KeyPair::new_operator(), KeyPair::new_account(), KeyPair::new_user());

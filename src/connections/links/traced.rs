@@ -44,7 +44,7 @@ impl LinkState {
         let ingress = Ingress {
             kind: origin.kind,
             cid: self.id,
-            name: link.shown.server_name.clone(),
+            name: link.shown.name_or_id().to_owned(),
             system: server.system_account_name(),
             error: &|text| self.log(Level::Error, text),
         };

@@ -289,7 +289,7 @@ impl Tracer {
         self.events.push(Event::now(Detail::Egress {
             kind: kind_number(link.kind),
             cid: link.id,
-            name: link.shown.server_name.clone(),
+            name: link.shown.name_or_id().to_owned(),
             hop,
             acc: if other { account.name.clone() } else { String::new() },
             sub: String::new(),

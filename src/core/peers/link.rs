@@ -87,6 +87,11 @@ impl Shown {
         }
     }
 
+    /// The peer's `server_name`, or its id if it has announced none.
+    pub fn name_or_id(&self) -> &str {
+        if self.server_name.is_empty() { &self.server_id } else { &self.server_name }
+    }
+
     /// Records input from the peer.
     pub fn active(&self) {
         let since = self.start.elapsed().unwrap_or_default();
