@@ -306,10 +306,8 @@ fn idle_connections_make_room_for_new_ones() {
         assert_eq!(m.get("/healthz").status, 200);
     }
     for gone in &mut idle[1..4] {
-        assert!(
-            matches!(support::uninterrupted(|| gone.read(&mut byte)), Ok(0) | Err(_)),
-            "it is closed"
-        );
+        let read = support::uninterrupted(|| gone.read(&mut byte)).map_err(|error| error.kind());
+        assert!(matches!(read, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)), "{read:?}");
     }
     idle[0].read_exact(&mut byte).expect("the answer goes on");
     idle[0].write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").expect("it is still served");
