@@ -295,7 +295,7 @@ impl ServerConnections {
         parser::encode::info_line(out, &json);
     }
 
-    /// The `connect_urls` for WebSocket clients; empty unless other servers have some.
+    /// The `connect_urls` for WebSocket clients; empty until another server has some.
     pub fn websocket_urls(&self) -> Vec<String> {
         let others = match self.cluster() {
             Some(_) if !self.core().options().cluster.no_advertise => {
@@ -303,7 +303,9 @@ impl ServerConnections {
             }
             _ => Vec::new(),
         };
-        let own = self.websocket.as_ref().filter(|_| !others.is_empty());
+        // Clients ignore an empty list, and would keep the address of the last peer that left.
+        let had_others = self.cluster().is_some_and(|cluster| cluster.had_websocket_peers());
+        let own = self.websocket.as_ref().filter(|_| had_others || !others.is_empty());
         let own = own.map(|port| port.connect_urls().to_vec()).unwrap_or_default();
         own.into_iter().chain(others).collect()
     }

@@ -581,6 +581,10 @@ impl Service for Worker {
                     | Connection::Opening(_) => {}
                 });
             }
+            // A stopping server loses its routes, but its clients, leafnodes and gateways need the
+            // addresses of those peers to fail over.
+            Message::InfoChanged | Message::PeersChanged
+                if self.server.core().is_shutting_down() => {}
             Message::InfoChanged => core.for_each(self, |_, conn, io| {
                 if let Connection::Client(c) = conn {
                     c.info_changed(io);

@@ -227,6 +227,19 @@ fn an_address_that_two_servers_advertise_is_announced_once_and_stays_with_either
 }
 
 #[test]
+fn a_stopping_hub_leaves_its_leafnode_the_address_of_its_peer() {
+    // Which reactor closes its connections first is a race.
+    for _ in 0..5 {
+        run("start A B cluster=C:A{pool_size: -1} hub
+            peers A,B=1
+            start L remote=A
+            leafs A=1
+            signal A TERM
+            leafs B=1");
+    }
+}
+
+#[test]
 fn malformed_commands_before_the_login_close_only_their_connection() {
     run("start A gateway=A
         each UNSUB PUB MSG RS-: open g A.gateway; g: %_ foo 2~ok~; g~ -ERR; g.

@@ -88,5 +88,7 @@ fn pings_and_advertising_of_routes_change_by_a_reload() {
 fn varz_shows_the_websocket_urls_of_the_cluster() {
     run(r#"let ws websocket { listen: "127.0.0.1:-1", no_tls: true }
         start A B cluster=C:A {%ws}
-        see A /varz ws_connect_urls.*#2"#);
+        see A /varz ws_connect_urls.*#2
+        kill B
+        see A /varz ws_connect_urls.*#1"#);
 }

@@ -30,6 +30,7 @@ use parser::link::Info;
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The protocol level that this server announces to peers: it supports accounts and message
@@ -57,6 +58,8 @@ pub struct Cluster {
     address: SocketAddr,
     /// The client URLs of the other servers: for the client port, and for WebSocket.
     peer_urls: Mutex<[BTreeSet<String>; 2]>,
+    /// Whether another server has ever announced a WebSocket URL.
+    had_websocket_peers: AtomicBool,
     settings: RwLock<Arc<Settings>>,
     tls: RwLock<Option<Arc<LinkTls>>>,
 }
@@ -213,6 +216,7 @@ impl Cluster {
             started: Instant::now(),
             address,
             peer_urls: Mutex::default(),
+            had_websocket_peers: AtomicBool::new(false),
             settings: RwLock::new(Arc::new(settings)),
             tls: RwLock::new(tls),
         }
@@ -313,6 +317,7 @@ impl Cluster {
             urls[1].extend(peer.ws_connect_urls);
         }
         if urls != *known {
+            self.had_websocket_peers.fetch_or(!urls[1].is_empty(), Ordering::Relaxed);
             let own = own_connect_urls(server.core(), &options);
             let others: Vec<String> =
                 urls[0].iter().filter(|url| !own.contains(url)).cloned().collect();
@@ -326,6 +331,11 @@ impl Cluster {
     pub fn peer_urls(&self, websocket: bool) -> Vec<String> {
         let [plain, over_websocket] = &*self.peer_urls.lock();
         if websocket { over_websocket } else { plain }.iter().cloned().collect()
+    }
+
+    /// Whether another server has ever announced a WebSocket URL.
+    pub fn had_websocket_peers(&self) -> bool {
+        self.had_websocket_peers.load(Ordering::Relaxed)
     }
 
     /// Records the reactor and token of a connection.
