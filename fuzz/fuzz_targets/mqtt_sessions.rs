@@ -68,6 +68,7 @@ fn leave(u: &mut Unstructured<'_>) -> Result<Work> {
         expiry: u.arbitrary()?,
         has_consumers: u.arbitrary()?,
         has_staged: u.arbitrary()?,
+        has_disconnected: u.arbitrary()?,
         will: None,
     }))
 }

@@ -135,6 +135,9 @@ impl Connection {
             (Connection::Gateway(gateway), Notice::PasswordChecked(matches)) => {
                 gateway.password_checked(io, matches)
             }
+            (Connection::Mqtt(connection), Notice::Close(ClosedState::DuplicateClientId)) => {
+                connection.close_for_takeover(io)
+            }
             (Connection::Leaf(leaf), notice) => leaf.notice(io, notice),
             (client, notice) => client.with_client(io, |c, io| c.notice(io, notice)),
         }

@@ -107,6 +107,22 @@ impl Subscription {
         &self.text[self.sid_start()..]
     }
 
+    /// Whether so much is queued for its receiver that JetStream's consumers wait for it.
+    ///
+    /// That applies to receivers that cannot slow a consumer down themselves: a stream, and an MQTT
+    /// device. A NATS client has pull requests and flow control for that.
+    pub fn is_backed_up(&self) -> bool {
+        match &self.to {
+            Destination::Internal(endpoint) => endpoint.is_backed_up(),
+            Destination::Mqtt(receiver) => receiver.is_backed_up(),
+            Destination::Shadow(shadow) => shadow.parent.is_backed_up(),
+            Destination::Client(_)
+            | Destination::Link(_)
+            | Destination::Service(_)
+            | Destination::Responses(_) => false,
+        }
+    }
+
     /// The client's id of the subscription.
     pub fn sid(&self) -> &[u8] {
         let framed = self.framed_sid();

@@ -74,3 +74,28 @@ fn requests_that_wait_are_told_that_the_server_stops() {
     );
     server.wait_for_log("JetStream Shutdown");
 }
+
+/// A stream never acknowledges, so these consumers deliver as fast as they can read.
+#[test]
+fn consumers_that_deliver_into_a_stream_wait_for_it() {
+    let store = tempfile::tempdir().expect("a directory");
+    let server = start(store.path(), "shards: 1", "");
+    let mut wire = client(&server, "");
+    create(&mut wire, "S", r#","storage":"memory""#);
+    create(&mut wire, "T", r#","max_msgs":2"#);
+    for name in ["a", "b", "c", "d"] {
+        consumer(&mut wire, "S", name, r#","deliver_subject":"T","ack_wait":1"#);
+    }
+    let before = server.peak_resident_bytes();
+
+    for _ in 0..4 {
+        request(&mut wire, "S", &"x".repeat(500_000));
+    }
+    support::wait_until("100 MB of deliveries", || {
+        let info = api(&mut wire, "CONSUMER.INFO.S.a", "");
+        info["delivered"]["consumer_seq"].as_u64().filter(|count| *count > 50)
+    });
+
+    let grown = server.peak_resident_bytes() - before;
+    assert!(grown < 80 << 20, "{grown} bytes");
+}

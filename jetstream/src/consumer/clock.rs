@@ -64,6 +64,7 @@ impl Consumer {
         step.shift(self.last_delivery.iter_mut().chain(&mut self.last_ack));
         step.shift(&mut self.pending_deadline);
         self.inactivity.clock_stepped(step);
+        step.shift(&mut self.receiver_deadline);
         if let Some(pacing) = &mut self.pacing {
             pacing.clock_stepped(step);
         }

@@ -19,7 +19,10 @@ use crate::types::{ConsumerSequence, StreamSequence};
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
 use bytes::{Bytes, BytesMut};
+use std::time::Duration;
 
+/// How often a consumer checks a receiver that is backed up.
+const RECEIVER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const PIN_ID: &str = "Nats-Pin-Id";
 /// Room for the reply subjects of the messages of one call: so many share one allocation.
 const REPLY_BUFFER_LEN: usize = 2048;
@@ -117,6 +120,11 @@ impl Consumer {
         if !self.is_ready() {
             return delivered;
         }
+        if self.next_receiver().is_some_and(|subject| turn.interest.is_backed_up(subject)) {
+            self.wait_for_receiver(turn);
+            return delivered;
+        }
+
         let mut replies = BytesMut::new();
         let mut allowance = Allowance {
             search: MAX_SEARCHED_PER_TURN,
@@ -139,6 +147,25 @@ impl Consumer {
         self.publish_dead_letters(turn);
         self.check_invariants();
         delivered
+    }
+
+    /// The deliver subject, or the reply subject of the pull request that is served next.
+    fn next_receiver(&self) -> Option<&[u8]> {
+        match &self.mode {
+            Mode::Push(push) => Some(&push.subject),
+            Mode::Pull(pull) => pull.waiting.front().map(|request| &request.reply[..]),
+        }
+    }
+
+    /// Leaves the messages in the stream for a moment, where they cost no memory.
+    fn wait_for_receiver(&mut self, turn: &mut Turn<'_>) {
+        self.ready = false;
+        self.receiver_deadline.get_or_insert(turn.now.saturating_add(RECEIVER_CHECK_INTERVAL));
+        // The deadline of a paced message would stay due.
+        if let Some(pacing) = &mut self.pacing {
+            pacing.let_go();
+        }
+        self.publish_dead_letters(turn);
     }
 
     /// Whether somebody could get a message now.

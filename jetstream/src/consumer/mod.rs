@@ -111,6 +111,12 @@ pub trait ReplyInterest {
     /// Whether `subject` has interest in the consumer's account. The reply subject of a recent
     /// request from another cluster has, even if the interest itself is still on its way.
     fn has_interest(&self, subject: &[u8]) -> bool;
+
+    /// Whether the server has queued so much for a subscriber of `subject` that deliveries to it
+    /// must wait.
+    fn is_backed_up(&self, _subject: &[u8]) -> bool {
+        false
+    }
 }
 
 /// Reports interest in every subject.
@@ -205,6 +211,8 @@ pub struct Consumer {
     inactivity: inactivity::InactivityTimer,
     /// When the pause ends.
     pause_deadline: Option<Timestamp>,
+    /// When to check again whether a receiver is still backed up.
+    receiver_deadline: Option<Timestamp>,
     /// The next message is not durable yet.
     awaits_commit: bool,
     reading: Reading,
@@ -292,6 +300,7 @@ impl Consumer {
             passes: ThinVec::new(),
             inactivity: Default::default(),
             pause_deadline: None,
+            receiver_deadline: None,
             awaits_commit: false,
             reading: Reading::Quick,
             confirmations: Confirmations::default(),
@@ -438,6 +447,7 @@ impl Consumer {
             self.has_passes().then_some(Timestamp::ZERO),
             self.inactivity.deadline(),
             self.pause_deadline,
+            self.receiver_deadline,
             self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
             self.dead_letters.as_ref().and_then(|letters| letters.deadline()),
             self.store.next_deadline(),
@@ -454,6 +464,10 @@ impl Consumer {
         let is_due = |deadline: Option<Timestamp>| deadline.is_some_and(|at| at <= now);
         if self.closed || self.is_asleep() {
             return;
+        }
+        if is_due(self.receiver_deadline) {
+            self.receiver_deadline = None;
+            self.ready = true;
         }
         if is_due(self.pause_deadline) {
             self.pause_deadline = None;

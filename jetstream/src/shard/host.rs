@@ -153,6 +153,12 @@ pub trait Host {
     /// Whether the subject has interest in the account.
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool;
 
+    /// Whether the driver has queued so much for a subscriber of `subject` that consumers must not
+    /// deliver to it now. A driver without queues never has.
+    fn is_backed_up(&self, _account: &str, _subject: &[u8]) -> bool {
+        false
+    }
+
     /// Subscribes in an account. The same target may have several subjects.
     fn subscribe(
         &mut self,

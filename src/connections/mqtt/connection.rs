@@ -36,6 +36,13 @@ use std::sync::Arc;
 const TIMER_KEEP_ALIVE: u8 = 20;
 const TIMER_CONFIRMATIONS: u8 = 21;
 pub(super) const TIMER_RETAINED: u8 = 22;
+pub(super) const TIMER_WRITES: u8 = 23;
+const TIMER_TAKEOVER: u8 = 24;
+
+/// A connection whose session is taken over closes once it has been silent for this long.
+const TAKEOVER_SILENCE_MS: u64 = 5;
+/// If it keeps sending, it closes after this many such intervals.
+const MAX_TAKEOVER_CHECKS: u8 = 100;
 
 /// Timeout for the CONNECT packet, which also applies when no authentication is required.
 const CONNECT_MS: u64 = 60_000;
@@ -86,6 +93,13 @@ enum Stage {
     Open,
     /// Closing: the client has been sent the reason, or must not be sent one.
     Ends,
+}
+
+/// The last reads of a connection whose session another one takes over.
+struct Draining {
+    /// Whether bytes have arrived since the last check.
+    has_input: bool,
+    checks: u8,
 }
 
 /// The contents of the client's CONNECT, and values derived from them.
@@ -149,6 +163,9 @@ pub struct Connection {
     /// The count of JetStream confirmations at the last timer check; `None` if the timer is not
     /// armed.
     confirmed: Option<u32>,
+    draining: Option<Draining>,
+    /// The client has sent DISCONNECT.
+    has_disconnected: bool,
     pub(super) trace: bool,
 }
 
@@ -179,6 +196,8 @@ impl Connection {
             has_no_local: false,
             holds_live: false,
             confirmed: None,
+            draining: None,
+            has_disconnected: false,
             trace: false,
         }
     }
@@ -284,6 +303,9 @@ impl Connection {
         self.trace = self.shared().server.log.trace_enabled();
         tools.fanout.trace = self.trace;
         self.last_input = io.now;
+        if let Some(draining) = &mut self.draining {
+            draining.has_input = true;
+        }
         self.target.look_again(&self.client);
         let is_limited = self.client.prepare_throttle();
         let mut own = TrafficBatch::default();
@@ -614,8 +636,29 @@ impl Connection {
                 peer.will = None;
             }
         }
+        self.has_disconnected = true;
         self.stage = Stage::Ends;
         self.client.close(io, ClosedState::ClientClosed);
+    }
+
+    /// Closes the connection because another one has its client id, after handling the packets that
+    /// have arrived. A device that publishes, disconnects and connects at once has sent them first,
+    /// but another reactor may read its CONNECT sooner.
+    pub fn close_for_takeover(&mut self, io: &mut Io<'_>) {
+        // The first check may come before the reactor has polled again, so it proves no silence.
+        self.draining.get_or_insert(Draining { has_input: true, checks: 0 });
+        io.arm(TIMER_TAKEOVER, TAKEOVER_SILENCE_MS);
+    }
+
+    fn takeover_timer(&mut self, io: &mut Io<'_>) {
+        if let Some(draining) = &mut self.draining
+            && std::mem::take(&mut draining.has_input)
+            && draining.checks < MAX_TAKEOVER_CHECKS
+        {
+            draining.checks += 1;
+            return io.arm(TIMER_TAKEOVER, TAKEOVER_SILENCE_MS);
+        }
+        self.with_client(io, |client, io| client.close(io, ClosedState::DuplicateClientId));
     }
 
     /// Handles an expired timer.
@@ -624,6 +667,8 @@ impl Connection {
             TIMER_KEEP_ALIVE => self.keep_alive_timer(io),
             TIMER_CONFIRMATIONS => self.confirmations_timer(io),
             TIMER_RETAINED => self.more_retained(io),
+            TIMER_WRITES => self.request_subscription(io),
+            TIMER_TAKEOVER => self.takeover_timer(io),
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
         }
     }
@@ -713,6 +758,7 @@ impl Connection {
                 leave.expiry = peer.expiry;
             }
             leave.has_consumers = self.has_consumers;
+            leave.has_disconnected = self.has_disconnected;
             leave.has_staged = self.staged.is_used;
             // As in the reference, a 3.1.1 client's will is not sent when a new connection replaces
             // it.

@@ -19,6 +19,7 @@ pub(crate) mod receiver;
 pub mod record;
 mod releases;
 pub mod retained;
+mod retained_writes;
 pub(crate) mod service;
 pub(crate) mod session;
 pub mod sessions;

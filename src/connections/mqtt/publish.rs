@@ -37,6 +37,7 @@ use smallvec::SmallVec;
 use std::borrow::Cow;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
+use std::time::Instant;
 
 /// The topic that was published to last, and its subjects.
 #[derive(Default)]
@@ -526,6 +527,7 @@ impl Connection {
         if payload.is_empty() {
             let names = self.peer.as_ref().map(|peer| peer.names.clone());
             let reply = names.map_or(String::new(), |names| self.hub.removal_reply(&names));
+            self.begin_retained_write(account, reply.as_bytes());
             send(tools, io, account, stored.as_bytes(), reply.as_bytes(), &header, b"");
             return false;
         }
@@ -540,8 +542,16 @@ impl Connection {
                 true => self.reply(io, RETAINED, packet),
                 false => Reply::new(),
             };
+        self.begin_retained_write(account, &reply);
         send(tools, io, account, stored.as_bytes(), &reply, &header, payload);
         waits
+    }
+
+    /// Makes new subscriptions wait for the confirmation on `reply`, unless that is empty.
+    fn begin_retained_write(&self, account: &Account, reply: &[u8]) {
+        if !reply.is_empty() {
+            self.hub.retained_writes(account).begin(reply, Instant::now());
+        }
     }
 
     // ---- QoS 2 from the client ----

@@ -8,6 +8,7 @@ use super::deliveries::{Offer, Source, Waiting};
 use super::message::{self, Published};
 use super::names::MESSAGES_PREFIX;
 use super::retained::Retained;
+use super::retained_writes::RetainedWrites;
 use super::session::{Publishers, Session};
 use super::sparkplug::{self, Certificate};
 use crate::connections::worker;
@@ -30,6 +31,10 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
+
+/// A device's consumers wait while it has more unwritten bytes. Each of its filters has a consumer
+/// with a window of its own, which counts only messages.
+const MAX_UNWRITTEN_BYTES: usize = 2 * 1024 * 1024;
 
 /// Request kind: a QoS 1 message is stored. The kind is the first byte of the reply subject's last
 /// token.
@@ -115,7 +120,7 @@ pub(crate) enum Receiver {
     /// Stored PUBREL packets that the client has not acknowledged, and the domain of its session.
     Releases(Arc<Session>, Box<str>),
     /// JetStream's replies to clients that publish.
-    Answers(Arc<Publishers>),
+    Answers(Arc<Publishers>, Arc<RetainedWrites>),
 }
 
 /// A buffer for the topic of an outgoing packet.
@@ -247,12 +252,17 @@ impl MqttReceiver for Receiver {
             Receiver::Live(session, _)
             | Receiver::Consumer(session, ..)
             | Receiver::Releases(session, _) => Some(&session.client),
-            Receiver::Answers(_) => None,
+            Receiver::Answers(..) => None,
         }
     }
 
     fn is_live(&self) -> bool {
         matches!(self, Receiver::Live(..))
+    }
+
+    fn is_backed_up(&self) -> bool {
+        let Receiver::Consumer(session, ..) = self else { return false };
+        session.client.egress.pending_bytes() > MAX_UNWRITTEN_BYTES
     }
 
     fn serve(
@@ -292,8 +302,8 @@ impl MqttReceiver for Receiver {
                 stager.account(4);
                 true
             }
-            Receiver::Answers(publishers) => {
-                respond(publishers, stager, message);
+            Receiver::Answers(publishers, retained_writes) => {
+                respond(publishers, retained_writes, stager, message);
                 true
             }
         }
@@ -570,10 +580,19 @@ pub(super) fn is_overloaded(response: &[u8]) -> bool {
 /// Handles JetStream's response to a client's request. The subject's last token holds the request
 /// kind, then its number and the packet id as one integer; the token before it is the connection
 /// id.
-fn respond(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
+fn respond(
+    publishers: &Publishers,
+    retained_writes: &RetainedWrites,
+    stager: &mut Stager,
+    message: &Message<'_>,
+) {
     let mut tokens = message.subject.rsplit(|byte| *byte == b'.');
     let (Some(last), Some(connection)) = (tokens.next(), tokens.next()) else { return };
     let Some((what, digits)) = last.split_first() else { return };
+    if *what == RETAINED {
+        // Also if the publisher has disconnected.
+        retained_writes.confirm(message.subject);
+    }
     let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<u64>().ok();
     let session = number(connection).and_then(|connection| publishers.get(connection));
     let (Some(session), Some(both)) = (session, number(digits)) else { return };

@@ -14,6 +14,7 @@ use super::receiver::Receiver;
 use super::record::ConsumerSettings;
 use super::releases::Releases;
 use super::retained::NewRetained;
+use super::retained_writes::RetainedWrites;
 use super::session::Publishers;
 use super::sessions::{
     Command, Effect, Level, Prepared, PublishCheck, Sessions, Settings, Takeover,
@@ -92,6 +93,8 @@ pub struct MqttService {
     consumers: Mutex<ConsumerSettings>,
     names: Mutex<HashMap<u32, Arc<Names>>>,
     queues: Mutex<HashMap<u32, AccountQueues>>,
+    /// By the id of the account.
+    retained_writes: Mutex<HashMap<u32, Arc<RetainedWrites>>>,
     requests: AtomicU64,
 }
 
@@ -137,6 +140,7 @@ impl MqttService {
             consumers: Mutex::new(consumers(o)),
             names: Mutex::default(),
             queues: Mutex::default(),
+            retained_writes: Mutex::default(),
             requests: AtomicU64::new(0),
         }))
     }
@@ -205,6 +209,11 @@ impl MqttService {
     /// Returns the count of what an account's connections have queued behind their windows.
     pub(crate) fn queues(&self, account: &Account) -> AccountQueues {
         self.queues.lock().entry(account.id).or_default().clone()
+    }
+
+    /// The account's retained messages that are being stored.
+    pub(super) fn retained_writes(&self, account: &Account) -> Arc<RetainedWrites> {
+        self.retained_writes.lock().entry(account.id).or_default().clone()
     }
 
     /// Returns a reply subject for the removal of a retained message. The response on it triggers
@@ -401,7 +410,7 @@ impl Driver {
             // The subjects are valid, and only a full index refuses one.
             interests.push(client.subscribe(subject.as_bytes(), None, tag | what).ok()?);
         }
-        let responses = Receiver::Answers(hub.publishers.clone());
+        let responses = Receiver::Answers(hub.publishers.clone(), hub.retained_writes(account));
         let subject = format!("{own}.MS.*.*");
         let to = Destination::Mqtt(Box::new(responses));
         let subscription = Subscription::new(subject.as_bytes(), None, b"mqtt", to);
@@ -441,6 +450,7 @@ impl Driver {
         let number = std::str::from_utf8(last).ok().and_then(|digits| digits.parse().ok());
         let is_own = server == self.hub.server_hash.as_bytes();
         if kind == b"RM" {
+            self.hub.retained_writes(&entry.account).confirm(message.subject);
             entry.sessions.marker_stored(message.body, now);
         } else if kind == Takeover::KIND.as_bytes() {
             if let (Some(hash), Ok(message)) =

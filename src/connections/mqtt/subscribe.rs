@@ -5,12 +5,13 @@
 //! sent, so that an old state never follows a new one. The consumers' deliver subjects are
 //! subscribed last; until then they keep their messages.
 
-use super::connection::{Connection, TIMER_RETAINED, type_of};
+use super::connection::{Connection, TIMER_RETAINED, TIMER_WRITES, type_of};
 use super::names::{begins_with_wildcard, level_above};
 use super::receiver::{Filter, Receiver, put_retained};
 use super::record::StoredOptions;
 use super::record::subscription_key;
 use super::retained::Retained;
+use super::retained_writes::WriteId;
 use super::sessions::{Consumer, Granted, RequestedFilter, Restored, Subscribe as Wish, Work};
 use super::trace;
 use crate::core::subscription::{Destination, Subscription};
@@ -26,9 +27,12 @@ use parser::mqtt::{
 };
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// The polling interval for a client that reads retained messages slowly.
 const LOOK_MS: u64 = 10;
+/// The polling interval for retained messages that are being stored.
+const WRITES_CHECK_MS: u64 = 2;
 /// The filter prefix of an MQTT 5 shared subscription.
 const SHARED: &str = "$share/";
 /// A sample deliver subject, for permission checks.
@@ -62,6 +66,8 @@ pub(super) struct Subscribing {
     is_awaited: bool,
     /// Batches of retained messages that are not yet confirmed to the session engine.
     batches: usize,
+    /// The request to the session engine, while it waits for this write of a retained message.
+    unsent: Option<(Wish, WriteId)>,
 }
 
 impl Subscribing {
@@ -235,6 +241,9 @@ impl Connection {
         let recorded = !ends || needs_consumer || self.has_consumers;
         self.has_consumers |= needs_consumer;
         let nothing = wanted.is_empty();
+        let receive_maximum = self.peer.as_ref().map_or(u16::MAX, |peer| peer.receive_maximum);
+        let wish = Wish { filters: wanted, recorded, receive_maximum };
+        let last_write = self.hub.retained_writes(self.client.account()).last();
         let packet_id = packet.packet_id;
         self.subscribing = Some(Box::new(Subscribing {
             packet_id,
@@ -243,14 +252,25 @@ impl Connection {
             has_reply: false,
             is_awaited: false,
             batches: 0,
+            unsent: Some((wish, last_write)),
         }));
         if nothing {
             self.reply_to_subscribe(io);
             return self.finish_subscribing(io);
         }
         io.pause();
-        let receive_maximum = self.peer.as_ref().map_or(u16::MAX, |peer| peer.receive_maximum);
-        if !self.command(Work::Subscribe(Wish { filters: wanted, recorded, receive_maximum })) {
+        self.request_subscription(io);
+    }
+
+    /// Passes the SUBSCRIBE to the session engine, once the retained messages that were published
+    /// before it are stored.
+    pub(super) fn request_subscription(&mut self, io: &mut Io<'_>) {
+        let Some(subscribing) = &mut self.subscribing else { return };
+        let writes = self.hub.retained_writes(self.client.account());
+        let due = subscribing.unsent.take_if(|(_, last)| writes.have_ended(*last, Instant::now()));
+        let Some((wish, _)) = due else { return io.arm(TIMER_WRITES, WRITES_CHECK_MS) };
+
+        if !self.command(Work::Subscribe(wish)) {
             io.close(true);
         }
     }
@@ -564,6 +584,7 @@ impl Connection {
             has_reply: false,
             is_awaited: false,
             batches: 0,
+            unsent: None,
         }));
         let ends = self.peer.as_ref().is_some_and(|peer| peer.ends);
         if (ends && !self.has_consumers) || filters.is_empty() {

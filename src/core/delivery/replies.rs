@@ -135,6 +135,20 @@ impl Fanout {
         })
     }
 
+    /// Whether a subscription that matches `subject`, or every member of a queue group,
+    /// [is backed up](Subscription::is_backed_up).
+    pub fn is_backed_up(&self, account: &Account, subject: &[u8]) -> bool {
+        let mut uncached = Matches::new();
+        let matches = self.cached_matches(account, subject).unwrap_or_else(|| {
+            account.sublist().match_into(subject, &mut uncached);
+            &uncached
+        });
+
+        let is_backed_up = |sub: &Arc<Subscription>| sub.is_backed_up();
+        matches.plain().iter().any(is_backed_up)
+            || matches.queues().iter().any(|group| group.members().iter().all(is_backed_up))
+    }
+
     /// The matches of `subject`, if one of the two caches has them.
     fn cached_matches(
         &self,

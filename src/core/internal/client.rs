@@ -1,6 +1,6 @@
 //! An internal client: the identity of a server component in one account.
 
-use super::inbox::{Inbox, NotTaken};
+use super::inbox::{INBOX_HOLD_BYTES, Inbox, NotTaken};
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Message, Origin, Share};
 use crate::core::message_trace::Tracer;
@@ -169,6 +169,11 @@ impl Endpoint {
     /// Whether every server of the cluster has the same subscription for its own clients.
     pub fn is_everywhere(&self) -> bool {
         self.options.is_everywhere
+    }
+
+    /// Whether it belongs to a stream whose shard has not kept up with senders that are not paused.
+    pub(crate) fn is_backed_up(&self) -> bool {
+        self.options.stores && self.client.inbox.unpaused_bytes() > INBOX_HOLD_BYTES
     }
 
     /// Whether a stream stores the subscription's messages.

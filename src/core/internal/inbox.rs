@@ -164,6 +164,12 @@ impl Inbox {
         self.pending_bytes.load(Ordering::Relaxed)
     }
 
+    /// The part of [`Inbox::pending_bytes`] that routes, gateways and the server's own threads have
+    /// queued.
+    pub(super) fn unpaused_bytes(&self) -> usize {
+        self.unpaused_bytes.load(Ordering::Relaxed)
+    }
+
     /// In the inbox of a shard, the part of [`Inbox::pending_bytes`] that is known to be an
     /// account's.
     pub fn pending_bytes_of(&self, account: &Account) -> usize {

@@ -181,6 +181,11 @@ impl Publisher {
         self.fanout.knows_listener(account, subject)
     }
 
+    /// See [`Fanout::is_backed_up`].
+    pub fn is_backed_up(&self, account: &Account, subject: &[u8]) -> bool {
+        self.fanout.is_backed_up(account, subject)
+    }
+
     /// Hands over everything that was published.
     pub fn hand_over(&mut self) {
         self.fanout.count_replies();

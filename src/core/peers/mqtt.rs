@@ -19,6 +19,9 @@ pub trait MqttReceiver: Any + Send + Sync {
     /// Whether the client itself has asked for the subscription's subject.
     fn is_live(&self) -> bool;
 
+    /// Whether the subscription's consumer must wait for the device to read.
+    fn is_backed_up(&self) -> bool;
+
     /// Delivers a message. Returns whether it was taken.
     #[expect(clippy::too_many_arguments)] // Those of all destinations.
     fn serve(

@@ -443,6 +443,11 @@ impl Host for Driver<'_> {
         }
     }
 
+    fn is_backed_up(&self, account: &str, subject: &[u8]) -> bool {
+        let account = self.subscriptions.accounts.get(account);
+        account.is_some_and(|account| self.publisher.is_backed_up(account, subject))
+    }
+
     fn unread_bytes(&self, account: &str) -> u64 {
         let Subscriptions { accounts, inbox, .. } = &*self.subscriptions;
         accounts.get(account).map_or(0, |account| inbox.pending_bytes_of(account) as u64)

@@ -130,3 +130,48 @@ fn who_does_not_read_takes_no_memory() {
     let resident = server.resident_bytes();
     assert!(resident < 250 * 1024 * 1024, "{} MiB", resident >> 20);
 }
+
+#[test]
+fn copies_for_overlapping_filters_wait_in_the_stream_until_the_device_reads() {
+    let server = start("", "");
+    let filter = |bits: u32| {
+        let levels = (0..6).map(|level| if bits >> level & 1 == 0 { "a" } else { "+" });
+        levels.collect::<Vec<_>>().join("/")
+    };
+    let filters: Vec<String> = (0..50).map(filter).collect();
+    let filters: Vec<_> = filters.iter().map(|filter| (filter.as_str(), 1)).collect();
+    let mut devices = ["a", "b", "c"].map(|id| Device::connect(&server, &Hello::clean(id)));
+    for device in &mut devices {
+        assert_eq!(device.subscribe(&filters), [1; 50]);
+    }
+    let before = server.peak_resident_bytes();
+
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    publisher.publish(&filter(0), 1, false, &"x".repeat(1_000_000));
+    for device in &mut devices {
+        for _ in &filters {
+            assert_eq!(device.receive().payload.len(), 1_000_000);
+        }
+    }
+
+    let grown = server.peak_resident_bytes() - before;
+    assert!(grown < 60 << 20, "{grown} bytes");
+}
+
+#[test]
+fn a_device_that_reconnects_at_once_loses_nothing_that_it_has_sent() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::clean("sensor"));
+    for round in 0..5 {
+        let mut next = Device::open(&server);
+        // These keep the old connection busy for several turns.
+        let readings = device.publish_packet("reading", 0, 0, &[], b"1").repeat(5_000);
+        let state = device.publish_packet("state", 1, 0, &[], round.to_string().as_bytes());
+        device.send([readings, state, packet(0xe0, &[])].concat());
+
+        assert_eq!(next.hello(&Hello::clean("sensor")), 0);
+        let retained: Vec<_> = next.retained("state").into_iter().map(|it| it.payload).collect();
+        assert_eq!(retained, [round.to_string()]);
+        device = next;
+    }
+}

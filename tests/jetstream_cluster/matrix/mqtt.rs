@@ -10,6 +10,7 @@ pub const CASES: &[Case] = &cases![
     devices_and_nats_clients_hear_each_other,
     a_session_keeps_messages_while_its_device_is_away,
     a_retained_message_is_replaced_and_cleared,
+    a_subscription_right_behind_a_retained_publish_sees_it,
     a_will_is_sent_unless_the_device_disconnects,
     a_second_connection_takes_the_session_over,
 ];
@@ -63,6 +64,19 @@ fn a_retained_message_is_replaced_and_cleared(s: &mut Session<'_>) {
                     found.iter().filter(|m| m.retain).map(|m| &*m.payload).collect();
                 if payloads == expected { Ok(()) } else { Err(format!("{found:?}")) }
             });
+        }
+    }
+}
+
+fn a_subscription_right_behind_a_retained_publish_sees_it(s: &mut Session<'_>) {
+    let mut device = new_device(s, Near);
+    for round in 0..5 {
+        let value = round.to_string();
+        for (payload, expected) in [(&*value, &[&*value][..]), ("", &[])] {
+            device.send(device.publish_packet(&s.name, 1, 0, &[], payload.as_bytes()));
+            let found = device.retained(&s.name);
+            assert_eq!(found.iter().map(|it| &*it.payload).collect::<Vec<_>>(), expected);
+            device.unsubscribe(&[&s.name]);
         }
     }
 }

@@ -288,9 +288,18 @@ impl Server {
 
     /// Resident memory in bytes.
     pub fn resident_bytes(&self) -> u64 {
+        self.status_bytes("VmRSS:")
+    }
+
+    /// The most resident memory since the start, in bytes.
+    pub fn peak_resident_bytes(&self) -> u64 {
+        self.status_bytes("VmHWM:")
+    }
+
+    fn status_bytes(&self, key: &str) -> u64 {
         let path = format!("/proc/{}/status", self.pid());
         let status = std::fs::read_to_string(path).expect("status of the process");
-        let line = status.lines().find(|l| l.starts_with("VmRSS:")).expect("resident memory");
+        let line = status.lines().find(|l| l.starts_with(key)).expect("resident memory");
         let kib = line.split_whitespace().nth(1).and_then(|n| n.parse::<u64>().ok());
         kib.expect("a number") * 1024
     }

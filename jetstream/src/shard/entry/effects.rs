@@ -35,6 +35,10 @@ impl ReplyInterest for Listeners<'_> {
     fn has_interest(&self, subject: &[u8]) -> bool {
         self.out.has_interest(self.account, subject)
     }
+
+    fn is_backed_up(&self, subject: &[u8]) -> bool {
+        self.out.is_backed_up(self.account, subject)
+    }
 }
 
 /// What a consumer of `stream` needs during one call.

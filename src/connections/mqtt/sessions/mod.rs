@@ -158,6 +158,8 @@ pub struct Leave {
     pub has_consumers: bool,
     /// There may be messages with QoS 2 that were not released.
     pub has_staged: bool,
+    /// The client has sent DISCONNECT.
+    pub has_disconnected: bool,
     /// To be published unless the client comes back in time.
     pub will: Option<DelayedWill>,
 }
@@ -516,6 +518,10 @@ impl Sessions {
         if session.evicting == Some(connection) {
             // The new connection decides what becomes of the session.
             session.evicted();
+            if leave.has_disconnected {
+                // One client has reconnected quickly; no two compete for the id.
+                self.flappers.remove(&hash);
+            }
             self.delay_will(hash, &leave);
         } else if session.connection == Some(connection) {
             self.flappers.remove(&hash);

@@ -1,0 +1,109 @@
+//! The retained messages that an account's devices have published on this server, and JetStream has
+//! not confirmed yet.
+//!
+//! A request for a retained message can overtake its write. A new subscription would then get
+//! neither the live message nor the retained one, so it waits for the writes that began before it.
+
+use ahash::RandomState;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A write whose reply takes longer is not waited for any more: the reply may be lost.
+const MAX_WAIT: Duration = Duration::from_secs(2);
+/// Beyond this many unconfirmed writes the oldest is forgotten. The later ones are behind it.
+const MAX_WRITES: usize = 16_384;
+
+/// A place in the order of an account's writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WriteId(u64);
+
+/// The unconfirmed writes of one account, each known by its reply subject.
+#[derive(Default)]
+pub(crate) struct RetainedWrites(Mutex<Unconfirmed>);
+
+/// Both maps hold the same writes.
+#[derive(Default)]
+struct Unconfirmed {
+    last: WriteId,
+    in_order: BTreeMap<WriteId, (Instant, Arc<[u8]>)>,
+    by_reply: HashMap<Arc<[u8]>, WriteId, RandomState>,
+}
+
+impl RetainedWrites {
+    /// Records a write that JetStream confirms on `reply`, which no other write uses.
+    pub(super) fn begin(&self, reply: &[u8], now: Instant) {
+        let reply = Arc::<[u8]>::from(reply);
+        let writes = &mut *self.0.lock();
+        writes.last.0 += 1;
+        writes.by_reply.insert(reply.clone(), writes.last);
+        writes.in_order.insert(writes.last, (now, reply));
+        writes.forget_old(now);
+    }
+
+    /// Ends the write whose reply has arrived on `reply`, if there is one.
+    pub(super) fn confirm(&self, reply: &[u8]) {
+        let mut writes = self.0.lock();
+        if let Some(id) = writes.by_reply.remove(reply) {
+            writes.in_order.remove(&id);
+        }
+    }
+
+    /// The write that began last.
+    pub(super) fn last(&self) -> WriteId {
+        self.0.lock().last
+    }
+
+    /// Whether `id` and all earlier writes are confirmed or given up.
+    pub(super) fn have_ended(&self, id: WriteId, now: Instant) -> bool {
+        let mut writes = self.0.lock();
+        writes.forget_old(now);
+        writes.in_order.first_key_value().is_none_or(|(oldest, _)| *oldest > id)
+    }
+}
+
+impl Unconfirmed {
+    fn forget_old(&mut self, now: Instant) {
+        while let Some((_, (began, reply))) = self.in_order.first_key_value()
+            && (self.in_order.len() > MAX_WRITES || now.duration_since(*began) >= MAX_WAIT)
+        {
+            self.by_reply.remove(reply);
+            self.in_order.pop_first();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subscription_waits_for_all_earlier_writes_and_no_later_one() {
+        let writes = RetainedWrites::default();
+        let now = Instant::now();
+        writes.begin(b"first", now);
+        writes.begin(b"second", now);
+        let awaited = writes.last();
+        writes.begin(b"later", now);
+
+        writes.confirm(b"second");
+        assert!(!writes.have_ended(awaited, now));
+        writes.confirm(b"first");
+        assert!(writes.have_ended(awaited, now));
+    }
+
+    #[test]
+    fn lost_replies_cost_bounded_time_and_memory() {
+        let writes = RetainedWrites::default();
+        let now = Instant::now();
+        for number in 0..=MAX_WRITES {
+            writes.begin(&number.to_le_bytes(), now);
+        }
+        assert_eq!(writes.0.lock().by_reply.len(), MAX_WRITES);
+
+        assert!(!writes.have_ended(writes.last(), now));
+        assert!(writes.have_ended(writes.last(), now + MAX_WAIT));
+        assert!(writes.0.lock().by_reply.is_empty());
+    }
+}
