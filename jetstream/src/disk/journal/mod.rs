@@ -136,6 +136,9 @@ impl Journal {
         let was_stale = self.directory.adopt_old()?;
         let segments = self.directory.list()?;
         self.directory.skip_to(segments.last().map_or(0, |(number, _)| *number));
+        for (_, path) in &segments {
+            writer::Segment::release_room(&*self.disk, path)?;
+        }
 
         let replayed = replay::replay(&*self.disk, &self.root, &self.directory.read(&segments)?)?;
         if !replayed.unrestored.is_empty() {

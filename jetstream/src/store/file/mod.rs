@@ -21,14 +21,15 @@
 //! `subject_index`, `scan`, `sketch`, `point_read` (one block in memory, or one record of it),
 //! `append` (write path), `sync`, `remove`, `purge`, `limits`, `expiry`, `maintenance`, `full_disk`
 //! (removal), `repair` (lost messages), `lookup`, `counts`, `prefetch` (queries), `index_db`,
-//! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`,
-//! `restore` (backups), `raft_log` (for RAFT logs).
+//! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`
+//! (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space).
 
 mod append;
 pub mod archive;
 mod block;
 mod block_scan;
 mod checkpoint;
+mod compaction;
 pub mod compression;
 mod counts;
 pub mod encryption;
@@ -51,11 +52,11 @@ mod purge;
 mod raft_log;
 mod readahead;
 mod rebuild;
+mod reclaimer;
 pub mod record;
 mod recovery;
 mod remove;
 mod repair;
-pub mod restore;
 mod scan;
 mod sketch;
 mod snapshot;
@@ -280,6 +281,7 @@ pub struct FileStore {
     /// The latest time passed to any call.
     now: i64,
     maintenance: maintenance::Maintenance,
+    reclaimer: reclaimer::Reclaimer,
     expiry: expiry::Expiry,
     snapshots: snapshot::Running,
     spare: block::SpareTails,
@@ -617,6 +619,9 @@ impl FileStore {
             true
         });
         assert!(indexed <= messages);
+        if self.failed.is_none() {
+            self.reclaimer.check_invariants(|index| self.position_of_block(index).is_some());
+        }
     }
 }
 
