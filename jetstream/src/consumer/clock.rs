@@ -68,6 +68,7 @@ impl Consumer {
         if let Reading::RetryAt(at) = &mut self.reading {
             step.shift([at]);
         }
+        step.shift(&mut self.receiver_deadline);
         if let Some(pacing) = &mut self.pacing {
             pacing.clock_stepped(step);
         }

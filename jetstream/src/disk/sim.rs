@@ -130,6 +130,7 @@ struct State {
     journal: Vec<NameChange>,
     calls: u64,
     bytes_read: u64,
+    bytes_written: u64,
     fault: Option<(u64, Fault)>,
     failing: bool,
     crashed: bool,
@@ -475,6 +476,11 @@ impl SimDisk {
         locked(&self.state).bytes_read
     }
 
+    /// How many bytes were written to files.
+    pub fn bytes_written(&self) -> u64 {
+        locked(&self.state).bytes_written
+    }
+
     /// Whether a [`Fault::Crash`] has happened and [`SimDisk::power_loss`] is due.
     pub fn is_crashed(&self) -> bool {
         locked(&self.state).crashed
@@ -572,6 +578,23 @@ impl SimDisk {
         state.durable_names = state.names.clone();
     }
 
+    /// Keeps the unsynced writes of a file visible, but lets no sync of that file store them, as
+    /// Linux does after a failed sync.
+    #[cfg(test)]
+    pub(crate) fn drop_unsynced(&self, path: &Path) {
+        let mut state = locked(&self.state);
+        if let Some(Node::File(inode)) = state.names.get(path).copied() {
+            state.inodes[inode].pending.retain(|change| matches!(change, Pending::SetLen(_)));
+        }
+    }
+
+    /// Whether a sync of the file would write anything.
+    #[cfg(test)]
+    pub(crate) fn has_unsynced(&self, path: &Path) -> bool {
+        let state = locked(&self.state);
+        matches!(state.names.get(path), Some(Node::File(it)) if !state.inodes[*it].pending.is_empty())
+    }
+
     /// Flips one bit of a file, in both the visible and the durable content. Returns false if the
     /// file has no such byte.
     pub fn flip_bit(&self, path: &Path, offset: usize, bit: u8) -> bool {
@@ -646,6 +669,7 @@ impl DiskFile for SimFile {
             }
         }
         if count > 0 {
+            state.bytes_written += count as u64;
             let change = Pending::Write { offset, data: data[..count].to_vec() };
             let inode = &mut state.inodes[self.inode];
             apply(&mut inode.current, &change);

@@ -66,7 +66,11 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         max_store,
         domain: (!o.domain.is_empty()).then(|| o.domain.clone()),
         strict: !o.no_strict,
-        guarantees: Guarantees { commit: commit(o), reads: o.read_consistency },
+        guarantees: Guarantees {
+            commit: commit(o),
+            is_commit_enforced: o.sync_set && !o.allow_sync_override,
+            reads: o.read_consistency,
+        },
         keys: keys(o),
         server_name: info.server_name.clone(),
         server_id: info.server_id.clone(),
@@ -231,7 +235,7 @@ pub(super) enum StoreDir {
 }
 
 pub(super) fn store_dir(options: &Options) -> StoreDir {
-    const NAME: &str = "jetstream";
+    const NAME: &str = jetstream::disk::STORE_DIR_NAME;
     if !options.store_dir.is_empty() {
         return StoreDir::Lasting(Path::new(&options.store_dir).join(NAME));
     }
@@ -279,8 +283,10 @@ fn prepare_store_dir(dir: &Path) -> Result<(), StartError> {
         })?,
     }
     let probe = dir.join(format!("_test_{}", std::process::id()));
-    let made = std::fs::File::create(&probe);
-    made.map_err(|_| StartError("storage directory is not writable".to_owned()))?;
+    // On a full disk the server must start, so that its streams can be purged.
+    if std::fs::File::create(&probe).is_err_and(|error| !jetstream::disk::is_full(&error)) {
+        return Err(StartError("storage directory is not writable".to_owned()));
+    }
     // A probe that cannot be removed is found, and not minded, at the next start.
     let _ = std::fs::remove_file(&probe);
     Ok(())

@@ -114,8 +114,8 @@ impl Hosting {
     }
 
     /// Completes the restores whose archives have ended.
-    pub(crate) fn follow_restores(&mut self, cx: &mut ClusterContext<'_>) {
-        self.restores.follow(&mut self.failures, cx);
+    pub(crate) fn follow_restores(&mut self, assets: &Assets, cx: &mut ClusterContext<'_>) {
+        self.restores.follow(&mut self.failures, assets, cx);
     }
 
     /// Forgets what has followed from the assignments of a meta group that this server has left.
@@ -375,7 +375,9 @@ impl Hosting {
             }
         }
         if new.restore_state.is_some() && attempt.origin == Origin::Log && old.is_none() {
-            let Some(waiting) = self.restores.begin(new, cx) else { return Poll::Ready(()) };
+            let Some(waiting) = self.restores.begin(new, &mut self.failures, cx) else {
+                return Poll::Ready(());
+            };
             return self.follow_stream(&waiting, None, attempt, assets, cx);
         }
         let reply = Reply::of_stream(new, old);
@@ -451,6 +453,9 @@ impl Hosting {
                 id
             }
         };
+        if let Some((point, stream)) = new.restore_point.clone().zip(cx.engine.replica(id)) {
+            stream.set_restore_point(*point);
+        }
         ready!(sync_first(id, new, attempt, assets, cx));
         if !group.is_replicated() && assets.replicas().group_id(id).is_some() {
             // The log is about to be deleted.
@@ -547,7 +552,7 @@ impl Hosting {
         };
         let saved = convert_consumer(id, false, clear, cx)?;
         if saved.is_ready() {
-            let dir = cx.logs_dir().join(&log);
+            let dir = cx.log_dir(&log);
             cx.groups.remove_dir(cx.engine.disk().clone(), dir);
         } else {
             self.retired_logs.insert(id, log);
@@ -719,7 +724,7 @@ fn check_owner(assignment: &StreamAssignment, cx: &mut ClusterContext<'_>) -> Re
 fn has_log(group: &Group, cx: &ClusterContext<'_>) -> Result<bool, Unusable> {
     Ok(!group.is_replicated()
         || group.storage == StorageType::Memory
-        || cx.engine.files().exists(&cx.logs_dir().join(&group.name))?)
+        || cx.engine.files().exists(&cx.log_dir(&group.name))?)
 }
 
 /// Defers the start of an unreplicated consumer while its stream's replica cannot be read.

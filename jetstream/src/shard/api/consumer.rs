@@ -10,10 +10,11 @@ use crate::api::requests::{CreateConsumerRequest, PageRequest, PauseRequest, Unp
 use crate::api::responses::{
     ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Paused, Success,
 };
+use crate::config::StorageType;
 use crate::consumer::config::admission;
 use crate::consumer::reset::sequence_of;
 use crate::consumer::{Consumer, ConsumerInfo, Counted};
-use crate::disk::remove_dir_if_exists;
+use crate::disk::{FileName, remove_dir_if_exists};
 use crate::headers;
 use crate::shard::assets::consumer_builder::ConsumerBuilder;
 use crate::shard::assets::offline::{Listed, MixedPage};
@@ -60,8 +61,11 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
     /// Creates or updates a consumer.
     pub(super) fn create(self, requested: CreateConsumerRequest) -> Served {
         let ConsumerApi { entry, request, cx } = self;
-        let identity = requested.config.is_internal().then(|| entry.stream.identity());
-        identity.as_ref().map_or(Ok(()), |identity| check_identity(identity, request.header))?;
+        let mut header = Vec::new();
+        if requested.config.is_internal() {
+            check_identity(&entry.stream.identity(), request.header)?;
+            header = entry.stream.origin_header();
+        }
         let mut config = match entry.plan_requested_consumer(&requested, cx)? {
             ConsumerPlan::Create(config) => config,
             ConsumerPlan::Update(id, config) => {
@@ -79,7 +83,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                     move |entry, request, counted, cx| {
                         entry.update_consumer(id, config, requested.action, counted, cx)?;
                         let info = entry.consumer_info(id, true, cx);
-                        changed(request, info, SyncTarget::Consumer(id), identity)
+                        changed(request, info, SyncTarget::Consumer(id), header)
                     },
                 );
             }
@@ -105,8 +109,11 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let builder = builder.map_err(|_| ErrorKind::NotEnabledForAccount)?;
         let create = move |messages: &mut dyn Store| {
             // Remove the leftovers of an interrupted creation.
-            remove_dir_if_exists(disk.as_ref(), &files.directory.path.join(&files.name))
-                .map_err(|error| StoreError::Io(error.to_string()))?;
+            if files.storage == StorageType::File {
+                let dir = files.directory.path.join(FileName::of(&files.name));
+                remove_dir_if_exists(disk.as_ref(), &dir)
+                    .map_err(|error| StoreError::Io(error.to_string()))?;
+            }
             builder.build(messages, files.open()?, None)
         };
         request.on_store(entry, cost, create, cx, move |entry, request, mut made, cx| {
@@ -126,7 +133,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                 not_created(&format!("{} > {} > {name}", entry.account, entry.name), &error, cx.out)
             })?;
             let id = entry.add_consumer(made, Handover::None, cx);
-            changed(request, entry.consumer_info(id, true, cx), SyncTarget::Creation(id), identity)
+            changed(request, entry.consumer_info(id, true, cx), SyncTarget::Creation(id), header)
         })
     }
 
@@ -157,7 +164,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let ConsumerApi { entry, request, cx } = self;
         let name = request.call.consumer();
         let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
-        remove_dir_if_exists(cx.files.disk().as_ref(), &dir.join(name))
+        remove_dir_if_exists(cx.files.disk().as_ref(), &dir.join(FileName::of(name)))
             .map_err(|error| ErrorKind::StreamGeneral.with(error))?;
         entry.set_consumer_offline(name, None, cx);
         let awaited = cx.keep_removed(&entry.account, dir);
@@ -197,19 +204,16 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
     }
 }
 
-/// The reply for a consumer that was created or updated. `identity` is the stream's.
+/// The reply for a consumer that was created or updated.
 fn changed(
     request: &Request<'_>,
     info: Option<ConsumerInfo>,
     awaited: SyncTarget,
-    identity: Option<String>,
+    header: Vec<u8>,
 ) -> Served {
     let response =
         request.response(info.ok_or(ErrorKind::ConsumerNotFound)?).once_durable(Some(awaited));
-    Ok(Some(match identity {
-        Some(identity) => response.with_field(headers::STREAM_IDENTITY, &identity),
-        None => response,
-    }))
+    Ok(Some(response.with_header(header)))
 }
 
 /// A stream's consumers by name, except those of mirrors and sources.
@@ -278,10 +282,10 @@ fn end_reset(
         it.consumer.with_count(counted, |it| it.reply_to_reset(turn, header, payload))
     });
     let Some((json, is_done)) = response.filter(|_| !reply.is_empty()) else { return };
-    let mut identity = Vec::new();
-    if is_done && headers::value(header, headers::STREAM_IDENTITY).is_some() {
-        headers::append(&mut identity, headers::STREAM_IDENTITY, &entry.stream.identity());
-    }
+    // A mirror does not ask for the identity, but must learn of a restore.
+    let is_wanted = headers::value(header, headers::STREAM_IDENTITY).is_some()
+        || entry.stream.restore_point().is_some();
+    let identity = if is_done && is_wanted { entry.stream.origin_header() } else { Vec::new() };
     let account = cx.settings.replies_in(&entry.account);
     let response = PendingReply::to_reset(account, reply.clone(), json).with_header(identity);
     match entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut()) {

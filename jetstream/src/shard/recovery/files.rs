@@ -298,7 +298,7 @@ impl Files {
         })?;
         let offline = offline::consumer_reason(&content, &meta);
         let name = if meta.name.is_empty() { name } else { meta.name.clone() };
-        // The file may have come in a client's archive, and the name decides what is deleted.
+        // The name decides what is deleted.
         if !crate::disk::is_file_name(&name) {
             return Err(Unusable::Damaged(format!(
                 "Invalid consumer name in metafile {:?}",
@@ -306,21 +306,6 @@ impl Files {
             )));
         }
         Ok(StoredConsumer { name, meta, offline })
-    }
-
-    /// The consumers of the stream in `dir`, or the errors of reading them.
-    pub(crate) fn find_consumers(
-        &self,
-        account: &str,
-        stream: &str,
-        dir: &Path,
-    ) -> Vec<Result<StoredConsumer, String>> {
-        let dirs = match self.consumer_dirs(dir) {
-            Ok(dirs) => dirs,
-            Err(error) => return vec![Err(error.to_string())],
-        };
-        let found = dirs.iter().map(|dir| self.find_consumer(account, stream, dir));
-        found.map(|found| found.map_err(|error| error.to_string())).collect()
     }
 
     /// Completes an interrupted metadata change. `meta.inf` and `meta.sum` are staged, then renamed

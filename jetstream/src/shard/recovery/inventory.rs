@@ -6,7 +6,7 @@
 use super::paths::{self, StorePaths};
 use crate::config::ConsumerMeta;
 use crate::disk::remove_dir_if_exists;
-use crate::disk::{DirEntry, Disk};
+use crate::disk::{DirEntry, Disk, FileName, SCRATCH_DIR};
 use crate::shard::{Files, Host, Level, ShardContext, StreamKey, Unusable};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -45,7 +45,7 @@ impl Files {
 
     /// The directory of a consumer, whether it exists or not.
     pub fn consumer_dir(&self, account: &str, stream: &str, consumer: &str) -> PathBuf {
-        self.settings().paths().consumers(account, stream).join(consumer)
+        self.settings().paths().consumers(account, stream).join(FileName::of(consumer))
     }
 
     /// Whether a file or directory exists.
@@ -129,7 +129,7 @@ impl Files {
         name: &str,
     ) -> std::io::Result<PathBuf> {
         let aside = paths::damaged_consumers(&self.stream_dir(account, stream));
-        let to = aside.join(name);
+        let to = aside.join(FileName::of(name));
         self.disk().create_dir_all(&aside)?;
         remove_dir_if_exists(self.disk().as_ref(), &to)?;
         self.disk().rename(&self.consumer_dir(account, stream, name), &to)?;
@@ -149,7 +149,9 @@ impl Files {
             let entries = entries.filter(|entry| entry.is_dir && is_hidden(&entry.name));
             entries.map(|entry| dir.join(entry.name)).collect::<Vec<_>>()
         };
-        let mut hidden = hidden_in(store.clone(), paths::PURGED);
+        let mut hidden = hidden_in(store.join(SCRATCH_DIR), paths::PURGED);
+        // Earlier versions have hidden them among the accounts.
+        hidden.extend(hidden_in(store.clone(), paths::PURGED));
         // A single server finds its hidden streams when it opens their account.
         let accounts = self.stored_accounts().unwrap_or_default();
         for account in accounts.into_iter().filter(|_| self.settings().clustered.is_some()) {
@@ -200,7 +202,8 @@ impl Files {
         let is_empty = |dir: &Path| self.disk().list(dir).is_ok_and(|entries| entries.is_empty());
         let own = self.settings().paths().account(account);
         for dir in [streams, own] {
-            if !is_empty(&dir) {
+            // A mount point, or a link to another disk, is the operator's.
+            if !is_empty(&dir) || !matches!(self.disk().is_mount_point(&dir), Ok(false)) {
                 return;
             }
             if let Err(error) = self.disk().remove_dir_all(&dir) {

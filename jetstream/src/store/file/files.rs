@@ -15,7 +15,7 @@ use crate::disk::{
 use crate::store::error::{StoreError, StoreResult};
 
 /// The longest block content that is read. Blocks hold 8 MiB, or one record of 32 MiB.
-const MAX_BLOCK_CONTENT: u64 = 256 << 20;
+pub(super) const MAX_BLOCK_CONTENT: u64 = 256 << 20;
 
 /// The paths of one store.
 #[derive(Debug, Clone)]
@@ -192,7 +192,7 @@ pub(super) fn replace_block(
 
 /// An error of the disk as the store reports it.
 pub fn disk_error(action: &str, path: &Path, error: &io::Error) -> StoreError {
-    let path = path.display();
+    let path = crate::disk::shown_path(path).display();
     match error.kind() {
         _ if is_full(error) => {
             StoreError::NoSpace(format!("{action} {path}: no space left on device"))
