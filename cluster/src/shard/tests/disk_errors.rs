@@ -28,7 +28,7 @@ fn check_healed(cluster: &mut TestCluster, server: usize, context: &str) {
     cluster.converge();
     assert_eq!(cluster.content("S"), numbers(2..5), "{context}\n{}", cluster.log());
     assert_eq!(cluster.consume("c", 5), numbers(2..5), "{context}");
-    assert!(!cluster.disk(server).exists(Path::new("/js/.orphans")), "{context}");
+    assert!(!cluster.disk(server).exists(Path::new("/js/$SYS/.orphans")), "{context}");
 }
 
 fn has_block(disk: &SimDisk) -> bool {

@@ -529,9 +529,9 @@ impl Shard {
             if recovered.is_ok() && consumers.len() > 0 {
                 return Progress::More;
             }
-            Progress::Done(recovered.map_err(|error| {
-                failed(format!("error restoring consumer: {}", error.trim_start()))
-            }))
+            Progress::Done(
+                recovered.map_err(|error| failed(format!("error restoring consumer: {error}"))),
+            )
         };
         let end = move |shard: &mut Shard, recovered: ApiResult<()>, now, out: &mut dyn Host| {
             let is_updated = recovered.is_ok() && is_updated;
