@@ -9,6 +9,7 @@
 //! `connections/tests.rs`.
 
 mod encoding;
+mod fallback;
 mod imports;
 mod links;
 mod overflow;
@@ -562,7 +563,10 @@ impl Fanout {
             );
         }
         if !links.is_empty() {
-            any |= self.forward(stager, account, origin, message, &mut links, share);
+            any |= self.forward(stager, account, origin, message, &mut links, &mut *share);
+        }
+        if message.subject.starts_with(b"$JS.A") {
+            any |= self.serve_fallback(stager, account, matched, origin, message, share);
         }
         Delivered { any }
     }

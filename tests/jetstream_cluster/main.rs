@@ -12,6 +12,7 @@ mod durability;
 mod extensions;
 mod faults;
 mod formation;
+mod hand_over;
 mod health;
 mod hostile;
 mod isolation;

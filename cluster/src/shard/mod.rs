@@ -40,6 +40,7 @@ use api::lists;
 use api::router::{Handlers, Router};
 use assets::Assets;
 use assets::assignments::Hosting;
+use assets::held_requests::HeldRequests;
 use assets::inactive::InactiveConsumers;
 use assets::leadership::Leadership;
 use assets::orphan_sweeper::OrphanSweeper;
@@ -106,6 +107,7 @@ pub(crate) struct ClusterState {
     hosting: Hosting,
     leadership: Leadership,
     owed_credit: OwedCredit,
+    held_requests: HeldRequests,
     inactive_consumers: InactiveConsumers,
     /// The group from which on entries are applied next, so that groups take turns.
     next_to_apply: GroupId,
@@ -203,6 +205,17 @@ impl ServerShard {
         })
     }
 
+    /// Whether clients would notice a stop now: a consumer has yet to step down, or requests wait
+    /// here for its successor.
+    pub fn is_handing_over(&self) -> bool {
+        self.cluster.as_deref().is_some_and(|cluster| {
+            cluster.services.work.has_draining()
+                || cluster.services.groups.has_events()
+                || self.engine.has_events_for_cluster()
+                || cluster.state.held_requests.deadline().is_some()
+        })
+    }
+
     /// Sets whether this server extends its hub's domain, as a leafnode connection of the system
     /// account has shown. For the meta shard.
     pub fn set_extends_domain(&mut self, extends: bool, now: Timestamp, out: &mut dyn Host) {
@@ -281,6 +294,7 @@ impl ServerShard {
                 let (router, mut handlers) = cluster.api();
                 router.forwarded(&message, &mut handlers, &mut cx);
             }
+            Target::Fallback => return cluster.held_requests.received(account, &message, &mut cx),
             Target::DirectGet(id) | Target::DirectGetLast(id) if is_strong(id, cx.engine) => {
                 let read = Read::DirectGet(target, message);
                 return cluster.assets.replicas().read(id, read, &mut cx);
@@ -412,6 +426,7 @@ impl ServerShard {
             cluster.disk_reserve.take().iter_mut().for_each(DiskReserve::release);
             cluster.assets.replicas_mut().resume_cut(&mut cx);
             while cluster.leadership.enter_lame_duck(&mut cluster.assets, &mut cx) {}
+            cluster.assets.replicas_mut().end_hand_overs(&mut cx);
             // Former leaders end their pull requests and reject queued work.
             cluster.resume(&mut cx);
             // Snapshots spare the next start from replaying entries that the streams' files already
@@ -419,6 +434,7 @@ impl ServerShard {
             cluster.compact_all(&mut cx);
             cx.engine.commit(now, cx.out);
             cluster.end_tasks(&mut cx);
+            cluster.held_requests.stop(&mut cx);
             cx.groups.stop(now, cx.engine.files().parallel_for());
         }
         self.engine.stop(now, out);
@@ -434,6 +450,7 @@ impl ClusterState {
             hosting: Hosting::default(),
             leadership: Leadership::new(settings),
             owed_credit: OwedCredit::default(),
+            held_requests: HeldRequests::default(),
             inactive_consumers: InactiveConsumers::default(),
             next_to_apply: GroupId::default(),
             reconciler: Reconciler::default(),
@@ -534,6 +551,7 @@ impl ClusterState {
         } else {
             let is_settling = self.is_settling();
             self.assets.replicas_mut().check(is_settling, cx);
+            self.held_requests.tick(cx);
             self.inactive_consumers.tick(cx);
         }
     }
@@ -606,6 +624,10 @@ impl ClusterState {
                     }
                 }
                 ShardEvent::Inactive(id) => self.inactive_consumers.delete(id, cx),
+                ShardEvent::Unserved(stream, name, request) => {
+                    let consumer = control::asset(&stream.account, &stream.name, Some(&name));
+                    self.held_requests.hold(consumer, *request, cx);
+                }
                 ShardEvent::Reached(id, is_synced) => {
                     if let Some(replica) = replicas.stream_mut(id) {
                         replica.end_snapshot(is_synced, cx);
@@ -660,6 +682,7 @@ impl ClusterState {
             self.assets.migrations().deadline(),
             self.router.deadline(),
             (!services.shards.is_meta_shard()).then(|| services.work.deadline()),
+            self.held_requests.deadline(),
             self.inactive_consumers.deadline(),
         ];
         let steady = steady.into_iter().flatten().fold(self.timers.deadline(waits), Time::min);

@@ -4,6 +4,7 @@ use super::ack_all::Acknowledged;
 use super::advisory::Advisory;
 use super::dead_letters::DeadLetter;
 use super::replicated::ConsumerOp;
+use super::unserved::Unserved;
 use crate::store::message::StoredMessage;
 use crate::types::StreamSequence;
 use bytes::Bytes;
@@ -50,6 +51,8 @@ pub enum ConsumerEffect {
     },
     /// Propose this operation to the RAFT group. Later effects wait until it is committed.
     Propose(ConsumerOp),
+    /// Keep this pull request until the consumer has another leader.
+    PassOn(Box<Unserved>),
     /// The inactive threshold has passed: delete the consumer.
     Delete,
     /// A warning for the log.

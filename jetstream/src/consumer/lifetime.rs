@@ -180,7 +180,7 @@ impl Consumer {
             return false;
         }
         if self.has_moved {
-            self.end_all_requests(|_| "NATS/1.0 409 Leadership Change\r\n\r\n".to_owned());
+            self.interrupt_requests();
         } else {
             self.advise(Event::Deleted, now);
             self.end_all_requests(|_| "NATS/1.0 409 Consumer Deleted\r\n\r\n".to_owned());

@@ -32,6 +32,7 @@ pub(crate) mod info;
 pub(crate) mod pull_request;
 pub mod store;
 pub mod subjects;
+mod unserved;
 
 mod ack_all;
 mod ack_replies;
@@ -105,6 +106,7 @@ pub use replicated::ConsumerOp;
 pub use subject_order::{Index, Indexing};
 use subjects::Names;
 pub use subjects::{AckFormat, ConsumerContext};
+pub use unserved::{Failure, Unserved};
 
 /// Looks up subscription interest in deliver and reply subjects.
 pub trait ReplyInterest {

@@ -1,8 +1,9 @@
 //! Handling of pull requests.
 
 use super::pull_request::PullRequest;
+use super::subjects::next_subscription;
 use super::wait_queue::{Served, WaitingRequest};
-use super::{Consumer, Mode, Pull, ReplyInterest, Turn};
+use super::{Consumer, ConsumerEffect, Mode, Pull, ReplyInterest, Turn, Unserved};
 use crate::config::PriorityPolicy;
 use crate::duration;
 use crate::headers;
@@ -267,6 +268,42 @@ impl Consumer {
         )
     }
 
+    /// Gives up the waiting requests, so that the next leader serves what is left of them.
+    pub(crate) fn pass_requests_on(&mut self, now: Timestamp) {
+        let heartbeat = self.heartbeat_header();
+        let subject = Bytes::from(next_subscription(self.stream(), self.name()));
+        let Mode::Pull(pull) = &mut self.mode else { return };
+        for request in pull.waiting.drain() {
+            // The next leader starts the interval anew.
+            if request.next_heartbeat.is_some() {
+                self.effects.push_back(status(request.reply.clone(), heartbeat.clone()));
+            }
+
+            // A `no_wait` request waits only for its first message.
+            let waits = !request.no_wait || request.delivered == 0;
+            let time_left = |at: Timestamp| at.nanos().saturating_sub(now.nanos()).max(1);
+            let rest = PullRequest {
+                expires: request.expires.filter(|_| waits).map(time_left),
+                batch: request.remaining,
+                max_bytes: request.bytes,
+                no_wait: request.no_wait,
+                heartbeat: request.heartbeat,
+                priority: request.priority,
+            };
+            let rest = Unserved::rest_of_pull(subject.clone(), request.reply, rest);
+            self.effects.push_back(ConsumerEffect::PassOn(Box::new(rest)));
+        }
+    }
+
+    /// Gives up the waiting requests. Their clients are told to ask the next leader.
+    pub(super) fn interrupt_requests(&mut self) {
+        let Mode::Pull(pull) = &mut self.mode else { return };
+        for request in pull.waiting.drain() {
+            let request = Unserved::interrupted_pull(request.reply);
+            self.effects.push_back(ConsumerEffect::PassOn(Box::new(request)));
+        }
+    }
+
     /// Ends all requests because the server stops.
     pub(super) fn end_all_requests(&mut self, header: impl Fn(&WaitingRequest) -> String) {
         let Mode::Pull(pull) = &mut self.mode else { return };
@@ -277,11 +314,11 @@ impl Consumer {
     }
 }
 
-fn status(subject: Bytes, header: String) -> super::ConsumerEffect {
-    super::ConsumerEffect::Send { subject, reply: Bytes::new(), header: Bytes::from(header) }
+fn status(subject: Bytes, header: String) -> ConsumerEffect {
+    ConsumerEffect::Send { subject, reply: Bytes::new(), header: Bytes::from(header) }
 }
 
-fn counts(reason: &str, remaining: i64, bytes: i64) -> String {
+pub(super) fn counts(reason: &str, remaining: i64, bytes: i64) -> String {
     format!(
         "NATS/1.0 {reason}\r\nNats-Pending-Messages: {remaining}\r\nNats-Pending-Bytes: {bytes}\r\n\r\n"
     )

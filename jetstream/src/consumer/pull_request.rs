@@ -121,6 +121,28 @@ impl PullRequest {
         Ok(request)
     }
 
+    /// Writes a body that [`PullRequest::parse`] accepts. Heartbeats become more frequent, or end,
+    /// if the request expires too soon for them.
+    pub(crate) fn encode(&self) -> String {
+        let Some(priority) = &self.priority else { return self.batch.to_string() };
+        let expires = self.expires.unwrap_or(0);
+        let wanted = i64::try_from(self.heartbeat.as_nanos()).unwrap_or(i64::MAX);
+        let heartbeat = wanted.min(expires / 2);
+        let body = serde_json::json!({
+            "expires": expires,
+            "batch": self.batch,
+            "max_bytes": self.max_bytes,
+            "no_wait": self.no_wait,
+            "idle_heartbeat": if heartbeat < MIN_HEARTBEAT { 0 } else { heartbeat },
+            "group": priority.group,
+            "min_pending": priority.min_pending,
+            "min_ack_pending": priority.min_ack_pending,
+            "id": priority.id,
+            "priority": priority.priority,
+        });
+        body.to_string()
+    }
+
     /// When it ends, if received now.
     pub(crate) fn deadline(&self, now: Timestamp) -> Option<Timestamp> {
         self.expires.map(|nanos| Timestamp::from_nanos(now.nanos().saturating_add(nanos)))
@@ -164,6 +186,8 @@ mod tests {
                 priority: Some(Box::new(priority)),
             })
         );
+        let encoded = PullRequest::parse(body).expect("a request").encode();
+        assert_eq!(PullRequest::parse(encoded.as_bytes()), PullRequest::parse(body));
         let empty = PullRequest::parse(b"{}").expect("an object");
         assert_eq!((empty.batch, empty.expires), (0, None));
         assert!(empty.priority.is_some());

@@ -10,6 +10,7 @@ use crate::stream::sourcing::names::short_hash;
 use bytes::BytesMut;
 
 const ACK_PREFIX: &str = "$JS.ACK.";
+pub(super) const NEXT_PREFIX: &str = "$JS.API.CONSUMER.MSG.NEXT.";
 const FLOW_CONTROL_PREFIX: &str = "$JS.FC.";
 /// Tokens of an acknowledgement's subject.
 const V1_TOKENS: usize = 9;
@@ -127,7 +128,30 @@ pub fn acked_consumer_v2(subject: &[u8]) -> Option<&str> {
 
 /// The subject on which a consumer gets pull requests.
 pub fn next_subscription(stream: &str, consumer: &str) -> String {
-    format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}")
+    format!("{NEXT_PREFIX}{stream}.{consumer}")
+}
+
+/// The [`address`] of a consumer's acknowledgements.
+pub fn ack_address(stream: &str, consumer: &str) -> String {
+    format!("{ACK_PREFIX}{stream}.{consumer}.")
+}
+
+/// The start of a subject that names a consumer: all of a pull request's, and what precedes the
+/// numbers in an acknowledgement of version 1. The consumer's subscription starts the same way.
+#[inline]
+pub fn address(subject: &[u8]) -> Option<&[u8]> {
+    if !subject.starts_with(ACK_PREFIX.as_bytes()) {
+        return subject.starts_with(NEXT_PREFIX.as_bytes()).then_some(subject);
+    }
+    let mut dots = subject.iter().enumerate().filter(|(_, byte)| **byte == b'.');
+    subject.get(..=dots.nth(3)?.0)
+}
+
+/// The names of the stream and the consumer in a subject that has an [`address`].
+pub fn addressed_consumer(subject: &[u8]) -> Option<(&str, &str)> {
+    let address = std::str::from_utf8(address(subject)?).ok()?;
+    let names = address.strip_prefix(ACK_PREFIX).or(address.strip_prefix(NEXT_PREFIX))?;
+    names.trim_end_matches('.').split_once('.')
 }
 
 /// The stream and consumer names in a reset subject.

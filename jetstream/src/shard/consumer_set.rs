@@ -39,7 +39,7 @@ pub struct ConsumerEntry {
     pub(super) cluster: Option<Box<ClusterInfo>>,
 }
 
-/// A consumer's state while a job starts it for the cluster.
+/// A consumer's state while the cluster changes its role.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handover {
     None,
@@ -50,6 +50,8 @@ pub(crate) enum Handover {
     Elected,
     /// It is a replica whose state is in no log and no file yet, so it must not join its group.
     Unsaved,
+    /// It leads only until its proposals are committed, and takes no further work.
+    Draining,
 }
 
 /// The stream of each of a shard's consumers. Acknowledgements and pull requests name only their

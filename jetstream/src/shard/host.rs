@@ -49,6 +49,8 @@ pub enum Target {
     Cluster,
     /// Requests to the API that one shard of a clustered server passes to another.
     Forwarded,
+    /// Pull requests and acknowledgements that found no leader; see [`Host::set_fallback`].
+    Fallback,
 }
 
 impl Target {
@@ -60,7 +62,7 @@ impl Target {
                 Some(id.into())
             }
             Ack(id) | FlowControl(id) | Next(id) | DeadLetter(id) => Some(id.into()),
-            Api | SnapshotAck(_) | Restore(_) | Group(_) | Cluster | Forwarded => None,
+            Api | SnapshotAck(_) | Restore(_) | Group(_) | Cluster | Forwarded | Fallback => None,
         }
     }
 }
@@ -152,6 +154,17 @@ pub trait Host {
 
     /// Whether the subject has interest in the account.
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool;
+
+    /// Whether somebody subscribes to exactly this subject, as the leader of a consumer does to
+    /// that of its pull requests.
+    fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {
+        self.has_interest(account, subject)
+    }
+
+    /// Sets whether clients' messages for a consumer's
+    /// [address](crate::consumer::subjects::address) go to [`Target::Fallback`] while no leader
+    /// subscribes to them. A driver without clients ignores it.
+    fn set_fallback(&mut self, _account: &str, _address: &str, _is_wanted: bool) {}
 
     /// Subscribes in an account. The same target may have several subjects.
     fn subscribe(

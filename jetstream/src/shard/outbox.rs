@@ -1,6 +1,7 @@
 //! What a shard has for the cluster layer around it.
 
 use crate::api::error::ApiError;
+use crate::consumer::Unserved;
 use crate::shard::{AssetId, ConsumerId, DecodedState, GroupId, JobId, StreamId, StreamKey};
 use crate::store::Scrubbed;
 use crate::store::error::{StoreError, StoreResult};
@@ -15,6 +16,8 @@ pub type Removed = Result<Result<u64, ApiError>, NotApplied>;
 pub enum ShardEvent {
     /// A consumer has been inactive for too long. The meta group deletes it.
     Inactive(ConsumerId),
+    /// A request must wait for the next leader of the stream's consumer of that name.
+    Unserved(StreamKey, String, Box<Unserved>),
     /// A mark of [`StreamEntry::mark_stream`](crate::shard::StreamEntry::mark_stream), and whether
     /// the stream's files have everything up to it.
     Reached(GroupId, bool),

@@ -1,6 +1,7 @@
 //! Accounts: the routing domains. Each has its own subscriptions, limits and counters.
 
 pub(crate) mod expiry;
+mod fallbacks;
 pub(crate) mod gateway_replies;
 pub(crate) mod import_export;
 pub(crate) mod imports;
@@ -29,6 +30,7 @@ use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Sublist;
 use ::sublist::subject::is_subset_match;
 use expiry::Expiry;
+use fallbacks::Fallbacks;
 use gateway_replies::GatewayReplyMap;
 use imports::Shadowed;
 use jetstream::rate_limit::RateLimit;
@@ -171,6 +173,8 @@ pub struct Account {
     updated: Mutex<SystemTime>,
     /// The publish rate limits of its clients.
     pub rate_limits: RateLimits,
+    /// Who takes the messages for its consumers while those have no leader.
+    pub fallbacks: Fallbacks,
     /// Counters.
     pub traffic: Traffic,
     /// Counters of what it exchanges with other servers. A delivering thread holds them until it
@@ -236,6 +240,7 @@ impl Account {
             limits: Mutex::new(limits),
             updated: Mutex::new(SystemTime::now()),
             rate_limits: RateLimits::default(),
+            fallbacks: Fallbacks::default(),
             traffic: Traffic::default(),
             link_traffic: Arc::default(),
             slow_consumers: AtomicI64::new(0),

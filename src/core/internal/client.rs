@@ -145,6 +145,13 @@ impl Client {
         self.subscribe_as(subject, queue, tag, SubscribeOptions::default())
     }
 
+    /// Makes a subscription that is in no sublist, for [`Account::fallbacks`].
+    pub fn fallback(self: &Arc<Client>, tag: u64) -> Arc<Subscription> {
+        let options = SubscribeOptions::default();
+        let to = Destination::Internal(Endpoint { client: self.clone(), tag, options });
+        Arc::new(Subscription::new(b"$JS.>", None, tag.to_string().as_bytes(), to))
+    }
+
     /// Subscribes with the given options.
     ///
     /// # Errors

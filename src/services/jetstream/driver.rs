@@ -10,6 +10,7 @@ use crate::core::internal::{
     Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Watch,
 };
 use crate::core::server::ServerCore;
+use crate::core::subscription::Subscription;
 use ::sublist::Matches;
 use ahash::RandomState;
 use bytes::Bytes;
@@ -25,7 +26,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Instant;
-use sublist::Subscription;
+use sublist::Subscription as _;
 
 type Map<K, V> = HashMap<K, V, RandomState>;
 type Interests = SmallVec<[Interest; 2]>;
@@ -54,6 +55,8 @@ pub(super) struct Subscriptions {
     held: Map<u64, Interests>,
     /// Subscriptions of streams that are gone and had very many, until they are ended.
     ending: Vec<Interest>,
+    /// This shard's subscription for [`Target::Fallback`], by the name of the account.
+    fallbacks: Map<String, Fallback>,
     /// The watches of consumers, with their accounts.
     watches: Map<u64, (Arc<Account>, Arc<Watch>)>,
     /// The client that sent last: most messages come from the same one.
@@ -63,11 +66,23 @@ pub(super) struct Subscriptions {
     pub warnings: Warnings,
 }
 
+/// A shard's subscription in [`Account::fallbacks`]. It ends when this is dropped.
+struct Fallback {
+    account: Arc<Account>,
+    subscription: Arc<Subscription>,
+}
+
+impl Drop for Fallback {
+    fn drop(&mut self) {
+        self.account.fallbacks.remove(&self.subscription);
+    }
+}
+
 /// The tag of a target that is known by one number. Consumers are many and have several: none is
 /// kept for them.
 fn tag_of(target: Target) -> Option<u64> {
     let (kind, id) = match target {
-        Target::Cluster | Target::Forwarded | Target::Source(..) => return None,
+        Target::Cluster | Target::Forwarded | Target::Fallback | Target::Source(..) => return None,
         // All shards know it by the same tag.
         Target::Api => (14, 0),
         Target::Publish(id) => (1, id.get()),
@@ -143,6 +158,7 @@ impl Subscriptions {
             targets: Map::default(),
             held: Map::default(),
             ending: Vec::new(),
+            fallbacks: Map::default(),
             watches: Map::default(),
             last_sender: None,
             clustered,
@@ -314,6 +330,25 @@ impl Host for Driver<'_> {
         }
     }
 
+    fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {
+        let Some(account) = self.subscriptions.accounts.get(account) else { return false };
+        let mut matches = Matches::new();
+        account.sublist().match_into(subject, &mut matches);
+        matches.plain().iter().any(|found| found.subject() == subject)
+    }
+
+    fn set_fallback(&mut self, account: &str, address: &str, is_wanted: bool) {
+        let subscriptions = &mut *self.subscriptions;
+        let tag = subscriptions.tag(Target::Fallback);
+        let client = subscriptions.client(self.publisher.server(), account, ClientId::API);
+        let Some(client) = client.cloned() else { return };
+        let create =
+            || Fallback { account: client.account().clone(), subscription: client.fallback(tag) };
+        let fallback = subscriptions.fallbacks.entry(account.to_owned()).or_insert_with(create);
+        let subscription = is_wanted.then(|| fallback.subscription.clone());
+        fallback.account.fallbacks.set(address.as_bytes(), subscription);
+    }
+
     fn subscribe(
         &mut self,
         account: &str,
@@ -367,6 +402,7 @@ impl Host for Driver<'_> {
         if target == Target::Api {
             // The account is gone. One that comes under its name is another.
             self.subscriptions.accounts.remove(account);
+            self.subscriptions.fallbacks.remove(account);
             self.subscriptions.clients.retain(|(name, _), _| name != account);
             self.subscriptions.last_sender = None;
         }
@@ -394,6 +430,9 @@ impl Host for Driver<'_> {
             if held.is_empty() {
                 entry.remove();
             }
+        }
+        if target == Target::Api {
+            self.subscriptions.fallbacks.clear();
         }
         self.subscriptions.forget(target);
     }

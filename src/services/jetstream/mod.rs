@@ -47,6 +47,10 @@ use store_lock::StoreLock;
 /// How long monitoring waits for the worker.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a server that stops waits for the successors of its consumers, and how often it looks.
+const MAX_HAND_OVER: Duration = Duration::from_secs(2);
+const HAND_OVER_CHECK: Duration = Duration::from_millis(5);
+
 /// Why an account does not get it.
 pub const NOT_FOR_SYSTEM: &str = "Not allowed to enable JetStream on the system account";
 
@@ -247,12 +251,20 @@ impl Handle {
     }
 
     /// In a cluster, hands over everything that this server leads. Returns when the successors have
-    /// been told.
+    /// been told, and have the waiting pull requests or are too late for them.
     pub fn hand_over_leadership(&self) {
-        let next_step = || self.call_all(|member, now, out| member.enter_lame_duck(now, out));
-        while self.settings.clustered.is_some()
-            && next_step().is_some_and(|has_more| has_more.contains(&true))
-        {}
+        if self.settings.clustered.is_none() {
+            return;
+        }
+        let any = |shards: Option<Vec<bool>>| shards.is_some_and(|it| it.contains(&true));
+        while any(self.call_all(|member, now, out| member.enter_lame_duck(now, out))) {}
+
+        let deadline = Instant::now() + MAX_HAND_OVER;
+        while any(self.call_all(|member, _, _| member.is_handing_over()))
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(HAND_OVER_CHECK);
+        }
     }
 
     /// Tells the shards about a leafnode connection to a hub.

@@ -108,7 +108,8 @@ func runAll() int {
 	passed, failed := 0, 0
 	all := slices.Concat(
 		scenarios, streamScenarios, publishScenarios, consumerScenarios, pushScenarios,
-		keyValueScenarios, objectScenarios, serviceScenarios, websocketScenarios, linkScenarios)
+		keyValueScenarios, objectScenarios, serviceScenarios, websocketScenarios, linkScenarios,
+		handoverScenarios)
 	for _, s := range all {
 		if !only.MatchString(s.name) {
 			continue

@@ -13,6 +13,7 @@
 
 use super::changes::Origin;
 use super::failures::Failures;
+use super::held_requests::Fallbacks;
 use super::orphans::{self, Orphans};
 use super::replies::Reply;
 use super::restore::Restores;
@@ -95,6 +96,7 @@ pub(crate) struct Hosting {
     /// Accounts with running streams.
     accounts: BTreeSet<String>,
     failures: Failures,
+    fallbacks: Fallbacks,
     restores: Restores,
     orphans: Orphans,
 }
@@ -266,6 +268,7 @@ impl Hosting {
 
     /// Starts the streams of newly loaded accounts, and stops the groups of removed accounts.
     pub(crate) fn tick_accounts(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+        self.fallbacks.follow_accounts(cx);
         let accounts = self.accounts.iter();
         let gone: Vec<String> =
             accounts.filter(|name| !cx.engine.has_streams(name)).cloned().collect();
@@ -301,6 +304,7 @@ impl Hosting {
             let config = matches!(change, Change::Stream(..)).then_some(&stream.stream.config);
             cx.out.limit_rate(stream.account(), stream.name(), config);
         }
+        self.fallbacks.follow(change, cx);
         let failure = self.forget_failures(change);
         if defers(change, attempt.origin, assets, cx) {
             return Poll::Ready(());

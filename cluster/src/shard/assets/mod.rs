@@ -8,6 +8,7 @@ pub(crate) mod assignments;
 pub(crate) mod changes;
 pub(crate) mod consumer_barrier;
 pub(crate) mod failures;
+pub(crate) mod held_requests;
 pub(crate) mod inactive;
 pub(crate) mod leadership;
 pub(crate) mod migration;

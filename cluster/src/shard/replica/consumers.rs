@@ -37,6 +37,16 @@ const IN_USE_FOR: Time = Time::from_secs(60);
 /// one is written.
 const QUIESCENT_OPERATIONS: usize = 64;
 
+/// How long a leader that hands over waits for the commit of its last proposals.
+const MAX_DRAIN: Time = Time::from_secs(1);
+
+/// A step-down that waits for the commit of the leader's last proposals. The successor would commit
+/// them too, but never send their deliveries and confirmations.
+struct Draining {
+    successor: Option<PeerId>,
+    until: Time,
+}
+
 /// This server's replica of a consumer.
 #[derive(Default)]
 pub(crate) struct ConsumerReplica {
@@ -55,6 +65,7 @@ pub(crate) struct ConsumerReplica {
     elected_at: Time,
     /// This server leads, and has started delivering because its stream replica was ready.
     delivers: bool,
+    draining: Option<Draining>,
     /// The reply subjects of the pull requests that the leader holds.
     requests: Vec<Bytes>,
     /// When it was last in use; see [`IN_USE_FOR`].
@@ -163,6 +174,8 @@ impl ConsumerReplica {
             }
             GroupEvent::Follows => {
                 (self.leads, self.delivers) = (None, false);
+                self.draining = None;
+                cx.work.draining.remove(&self.id);
                 if let Err(error) =
                     cx.with_stream(id, |it, cx| it.lead_consumer(id, false, cx)).unwrap_or(Ok(()))
                 {
@@ -208,7 +221,7 @@ impl ConsumerReplica {
         {
             return self.fail(error.to_string(), cx);
         }
-        cx.with_stream(id, |it, cx| it.end_requests(&requests, cx));
+        cx.with_stream(id, |it, cx| it.end_requests(id, &requests, cx));
         // Tell the followers to forget the ended requests.
         if !requests.is_empty() {
             cx.work.pulls.record(self.id, cx.time);
@@ -353,12 +366,43 @@ impl ConsumerReplica {
         propose_all(self.id, self.leads, consumer::encode_all(&ops.unwrap_or_default()), cx);
     }
 
-    /// Steps down in good order: the acknowledgements that it has gathered are proposed first.
-    pub(super) fn hand_over(&self, successor: Option<PeerId>, cx: &mut ClusterContext<'_>) {
-        if self.delivers {
-            pull_requests::send(self.id, &self.group, &[], cx);
+    /// Steps down in good order: takes no further work, and first finishes what it has begun.
+    pub(super) fn hand_over(&mut self, successor: Option<PeerId>, cx: &mut ClusterContext<'_>) {
+        if !self.delivers {
+            return cx.step_down(self.id, successor);
         }
+        self.draining.get_or_insert(Draining { successor, until: cx.time + MAX_DRAIN });
+        cx.work.draining.insert(self.id);
+        cx.work.checks.watch(self.id);
+
+        cx.with_stream(self.consumer, |it, cx| it.drain_consumer(self.consumer, cx));
         self.propose(cx);
+        self.resume_hand_over(cx);
+    }
+
+    /// Steps down if a hand-over has nothing left to wait for, or has waited too long.
+    pub(super) fn resume_hand_over(&mut self, cx: &mut ClusterContext<'_>) {
+        let Some(draining) = &self.draining else { return };
+        let is_drained = cx.engine.consumer(self.consumer).is_none_or(ConsumerEntry::is_drained);
+        if !is_drained && cx.time < draining.until {
+            return;
+        }
+
+        // Other kinds of server refuse a pull during the election. Its client counts on it all the
+        // same, until it is told of the change.
+        let all_hold_pulls =
+            cx.nodes.iter().all(|(_, it)| !it.online || (it.jetstream && !it.is_reference));
+        if is_drained && all_hold_pulls {
+            cx.with_stream(self.consumer, |it, cx| it.pass_requests_on(self.consumer, cx));
+        }
+        self.end_hand_over(cx);
+    }
+
+    /// Steps down now, if a hand-over is under way.
+    pub(super) fn end_hand_over(&mut self, cx: &mut ClusterContext<'_>) {
+        let Some(Draining { successor, .. }) = self.draining.take() else { return };
+        cx.work.draining.remove(&self.id);
+        pull_requests::send(self.id, &self.group, &[], cx);
         cx.step_down(self.id, successor);
     }
 
@@ -393,6 +437,10 @@ impl ConsumerReplica {
         }
         if !leads {
             return true;
+        }
+        if self.draining.is_some() {
+            self.resume_hand_over(cx);
+            return false;
         }
         self.start_delivering(stream.map(StreamReplica::id), cx);
         let is_behind = stream.is_some_and(|it| it.is_behind(self.elected_at, BEHIND_FOR, cx));

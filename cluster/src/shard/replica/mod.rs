@@ -63,6 +63,8 @@ pub(crate) struct Worklists {
     cut: BTreeSet<GroupId>,
     /// Stream replicas whose review continues in the next turn.
     reviewing: BTreeSet<GroupId>,
+    /// Consumers that step down when their proposals are committed.
+    draining: BTreeSet<GroupId>,
     /// Consumers whose snapshots a job decodes, by the mark of the job.
     decoding: BTreeMap<JobId, GroupId>,
     /// Replicas that are catching up, by their inboxes.
@@ -79,6 +81,11 @@ pub(crate) struct Worklists {
 }
 
 impl Worklists {
+    /// Whether a consumer has begun to hand over, and has not stepped down yet.
+    pub(crate) fn has_draining(&self) -> bool {
+        !self.draining.is_empty()
+    }
+
     pub(crate) fn repair_counts(&self) -> RepairCounts {
         self.repairs
     }
@@ -239,7 +246,8 @@ impl Replicas {
     /// Leaves the group of a stream or consumer, and removes its log.
     pub(crate) fn leave(&mut self, local: AssetId, cx: &mut ClusterContext<'_>) {
         let Some(id) = self.groups_of.remove(&local) else { return };
-        if let Some(replica) = self.consumers.remove(&id) {
+        if let Some(mut replica) = self.consumers.remove(&id) {
+            replica.end_hand_over(cx);
             self.consumer_groups.remove(replica.group());
             cx.close_group(id, replica.group());
         } else if let Some(replica) = self.streams.remove(&id) {
@@ -320,6 +328,7 @@ impl Replicas {
             replica.applied(cx);
         } else if let Some(replica) = self.consumers.get_mut(&id) {
             replica.compact_if_long(cx);
+            replica.resume_hand_over(cx);
         }
     }
 
@@ -354,9 +363,18 @@ impl Replicas {
         successor: Option<PeerId>,
         cx: &mut ClusterContext<'_>,
     ) {
-        match self.consumers.get(&id) {
+        match self.consumers.get_mut(&id) {
             Some(replica) => replica.hand_over(successor, cx),
             None => cx.step_down(id, successor),
+        }
+    }
+
+    /// Makes the consumers that are handing over step down now.
+    pub(crate) fn end_hand_overs(&mut self, cx: &mut ClusterContext<'_>) {
+        for id in std::mem::take(&mut cx.work.draining) {
+            if let Some(replica) = self.consumers.get_mut(&id) {
+                replica.end_hand_over(cx);
+            }
         }
     }
 

@@ -1,7 +1,7 @@
 //! Pull requests across a change of a consumer's leader.
 //!
-//! A leader that steps down ends the requests it holds with `409 Leadership Change`. One that dies
-//! cannot, so its followers keep the reply subjects, and the next leader ends them. The reference
+//! A leader that steps down passes its requests on. One that dies cannot, so its followers keep the
+//! reply subjects, and the next leader ends them with `409 Leadership Change`. The Go server
 //! writes each request into the consumer's log. Here the leader sends the list of open requests as
 //! a plain message, so that an idle consumer writes nothing to the disk:
 //!

@@ -84,6 +84,8 @@ struct Router {
     /// Those that jobs have encoded.
     large_shares: usize,
     subscriptions: Vec<Subscription>,
+    /// The shards that get what finds no consumer, by server and the consumer's address.
+    fallbacks: BTreeMap<(usize, String), usize>,
     queue: VecDeque<Sent>,
     arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
     /// Where consumers deliver, and whether they know of somebody there.
@@ -138,6 +140,13 @@ impl Router {
             }
         }
         plain.extend(groups.values().map(|members| members[self.turn % members.len()]));
+        if sent.from.is_none()
+            && plain.iter().all(|(_, to)| matches!(to, To::Client(_)))
+            && let Some(address) = jetstream::consumer::subjects::address(sent.to.as_bytes())
+            && let Some(shard) = self.fallbacks.get(&(sent.server, text(address)))
+        {
+            plain.push((sent.server, To::Engine(*shard, ClientId::API, Target::Fallback)));
+        }
         plain
     }
 }
@@ -211,6 +220,23 @@ impl Host for Port<'_> {
                 && self.router.reaches(self.server, s.server)
                 && match_literal(subject, s.subject.as_bytes())
         })
+    }
+
+    fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {
+        self.router.subscriptions.iter().any(|s| {
+            s.subject.as_bytes() == subject
+                && s.account == account
+                && self.router.reaches(self.server, s.server)
+        })
+    }
+
+    fn set_fallback(&mut self, _: &str, address: &str, is_wanted: bool) {
+        let key = (self.server, address.to_owned());
+        if is_wanted {
+            self.router.fallbacks.insert(key, self.shard);
+        } else {
+            self.router.fallbacks.remove(&key);
+        }
     }
 
     fn subscribe(
@@ -476,6 +502,7 @@ impl TestCluster {
         self.woken.retain(|(other, _)| *other != server);
         self.router.transit.take_all(server);
         self.router.subscriptions.retain(|s| s.server != server || matches!(s.to, To::Client(_)));
+        self.router.fallbacks.retain(|(other, _), _| *other != server);
         self.router.watched.retain(|(other, ..), _| *other != server);
         if power {
             self.disks[server].power_loss();

@@ -50,6 +50,12 @@ impl ConsumerConfig {
         matches!(self.ack_policy, AckPolicy::Explicit | AckPolicy::All)
     }
 
+    /// Whether the consumer subscribes to pull requests; a push consumer does to refuse them.
+    /// Nobody pulls from the consumers of MQTT sessions, and there may be one for every device.
+    pub fn answers_pulls(&self) -> bool {
+        !self.deliver_subject.starts_with("$MQTT.")
+    }
+
     /// The filters, in either of the two forms.
     pub fn filters(&self) -> impl Iterator<Item = &str> + Clone {
         let single = Some(self.filter_subject.as_str()).filter(|filter| !filter.is_empty());

@@ -19,9 +19,6 @@ const MAX_SUBSCRIBED_PER_TURN: usize = 100;
 /// The cost of a subscription, in subject comparisons.
 const STEPS_OF_A_SUBSCRIPTION: usize = 20;
 
-/// The prefix of the deliver subjects of consumers that MQTT sessions create.
-const MQTT_DELIVERY_PREFIX: &str = "$MQTT.";
-
 /// What a stream is subscribed to.
 ///
 /// Invariant: the host and the catalog's index have `subjects` once `changes` are applied.
@@ -168,9 +165,7 @@ impl Subscriptions {
                 self.subscribe(&subject, None, Target::FlowControl(id), cx.out);
             }
         }
-        // A pull request to a push consumer gets an error. Nobody pulls from the consumers of MQTT
-        // sessions, and there may be one for every device, so they do without this subscription.
-        if !config.deliver_subject.starts_with(MQTT_DELIVERY_PREFIX) {
+        if config.answers_pulls() {
             self.subscribe(&next_subscription(stream, name), None, Target::Next(id), cx.out);
         }
     }

@@ -11,13 +11,13 @@ use super::store_jobs::{Cost, Moment};
 use crate::config::{AckPolicy, StorageType};
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::store::{ConsumerStore, codec};
-use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp};
+use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, Unserved};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::{
-    AssetId, ConsumerEntry, ConsumerId, GroupId, Handover, Host, Job, Level, Outgoing,
-    ShardContext, ShardEvent, StreamEntry,
+    AssetId, ConsumerEntry, ConsumerId, GroupId, Handover, Host, Job, Level, ShardContext,
+    ShardEvent, StreamEntry,
 };
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
@@ -31,8 +31,6 @@ use std::task::Poll;
 const MAX_UNCOMMITTED: u64 = 16_384;
 /// Acknowledgements that gain nothing by waiting for more: they fill an append entry.
 const FULL_ENTRY: usize = 512;
-/// The status that ends the pull requests of a former leader.
-const LEADERSHIP_CHANGE: &[u8] = b"NATS/1.0 409 Leadership Change\r\n\r\n";
 
 /// The entries from which a job encodes or decodes a state, and about the bytes of each.
 pub(crate) const LARGE_STATE: usize = 4_096;
@@ -102,6 +100,16 @@ impl Unsent {
 }
 
 impl ConsumerEntry {
+    /// Whether the consumer takes pull requests and acknowledgements on this server.
+    pub(crate) fn serves_clients(&self) -> bool {
+        !self.consumer.is_asleep() && self.handover != Handover::Draining
+    }
+
+    /// Whether all that the consumer has proposed is committed, and all that waited for it is sent.
+    pub fn is_drained(&self) -> bool {
+        self.unsent.as_deref().is_none_or(|it| it.proposed <= it.committed && it.effects.is_empty())
+    }
+
     /// Whether the consumer must not deliver more until its RAFT group has caught up.
     pub(crate) fn awaits_quorum(&self) -> bool {
         let is_ahead = |unsent: &Unsent| unsent.proposed > unsent.committed + MAX_UNCOMMITTED;
@@ -284,7 +292,7 @@ impl StreamEntry {
         if former.store().state().is_ok_and(|state| state.entries() > LARGE_STATE) {
             cx.jobs.spawn_free(&self.account, former);
         }
-        self.end_requests(&requests, cx);
+        self.end_requests(id, &requests, cx);
         if leads {
             let first_info = is_new.then(|| self.consumer_info(id, true, cx)).flatten();
             if let Some(unsent) = self.consumers.get_mut(id).and_then(|entry| entry.unsent.as_mut())
@@ -296,12 +304,33 @@ impl StreamEntry {
         self.pump_consumer(id, cx);
     }
 
-    /// Tells the clients of pull requests that a former leader held to ask again.
-    pub fn end_requests(&self, replies: &[Bytes], cx: &mut ShardContext<'_>) {
-        for reply in replies {
-            let status = Outgoing { header: LEADERSHIP_CHANGE, ..Outgoing::plain(reply, b"") };
-            cx.out.send(&self.account, self.id.client(), status);
+    /// Makes a consumer's leader take no further work, so that it can step down without a loss once
+    /// it [is drained](ConsumerEntry::is_drained).
+    pub fn drain_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        if let Some(entry) = self.consumers.get_mut(id).filter(|entry| entry.unsent.is_some()) {
+            entry.handover = Handover::Draining;
+            self.subscriptions.remove_consumer(id, cx.out);
         }
+    }
+
+    /// Leaves the waiting pull requests of a drained consumer to its next leader.
+    pub fn pass_requests_on(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        self.with_consumer(id, cx, |entry, turn| entry.consumer.pass_requests_on(turn.now));
+    }
+
+    /// Has the clients of pull requests that a former leader held ask again, once the consumer has
+    /// a leader.
+    pub fn end_requests(&self, id: ConsumerId, replies: &[Bytes], cx: &mut ShardContext<'_>) {
+        for reply in replies {
+            self.pass_on(id, Unserved::interrupted_pull(reply.clone()), cx);
+        }
+    }
+
+    /// Has the cluster keep a request until the consumer has a leader.
+    pub(super) fn pass_on(&self, id: ConsumerId, request: Unserved, cx: &mut ShardContext<'_>) {
+        let Some(entry) = self.consumers.get(id) else { return };
+        let name = entry.name().to_owned();
+        cx.for_cluster.push(ShardEvent::Unserved(self.key(), name, Box::new(request)));
     }
 
     /// Writes a replica's configuration to its directory, if its stream has interest or work-queue
@@ -536,7 +565,7 @@ impl StreamEntry {
         let former = std::mem::replace(current, builder.build(self.stream.store(), store, state)?);
         self.connect_consumer(id, cx);
         if is_replica {
-            self.end_requests(&former.waiting_requests(), cx);
+            self.end_requests(id, &former.waiting_requests(), cx);
         }
         self.pump_consumer(id, cx);
         Ok(former)

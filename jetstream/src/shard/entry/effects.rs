@@ -10,7 +10,7 @@ use crate::shard::scheduler::run_queue::Runnable;
 use crate::shard::timers::Asset;
 use crate::shard::{
     ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, ShardContext, ShardEvent,
-    StreamEntry, Target,
+    StreamEntry, StreamKey, Target,
 };
 use crate::stream::{Stream, StreamEffect};
 use crate::types::StreamSequence;
@@ -258,6 +258,11 @@ impl StreamEntry {
                 }
                 // `next_effect` has already taken the proposals.
                 ConsumerEffect::Propose(_) => {}
+                ConsumerEffect::PassOn(request) => {
+                    let stream = StreamKey::new(account, &self.name);
+                    let name = entry.name().to_owned();
+                    cx.for_cluster.push(ShardEvent::Unserved(stream, name, request));
+                }
                 ConsumerEffect::Acked { first, last } => acked.push((first, last)),
                 ConsumerEffect::AckedMany(all) => acked_in_bulk.push(all),
                 ConsumerEffect::InterestChanged { from } => review = Some(from),
@@ -307,7 +312,8 @@ impl StreamEntry {
     /// Lets a consumer deliver within its budget, or parks it at its stream.
     pub(crate) fn run_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let Some(entry) = self.consumers.get_mut(id) else { return };
-        if entry.unannounced || entry.handover == Handover::Created || entry.awaits_quorum() {
+        let changes_role = matches!(entry.handover, Handover::Created | Handover::Draining);
+        if entry.unannounced || changes_role || entry.awaits_quorum() {
             entry.queued = false;
             return;
         }

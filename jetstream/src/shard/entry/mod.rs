@@ -32,9 +32,9 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
 use crate::api::responses::StreamInfo;
 use crate::config::{RetentionPolicy, StorageType};
-use crate::consumer::ConsumerInfo;
 use crate::consumer::store::files::ConsumerDirectory;
-use crate::consumer::subjects::acked_consumer_v2;
+use crate::consumer::subjects::{acked_consumer_v2, next_subscription};
+use crate::consumer::{ConsumerInfo, Unserved};
 use crate::stream::sourcing::StreamSourceInfo;
 use crate::stream::{Inbound, LARGE, Origin, Stream, SubscriptionId};
 use crate::types::StreamSequence;
@@ -185,8 +185,21 @@ impl StreamEntry {
                 if let Some(entry) = id.and_then(|id| self.consumers.get(id))
                     && entry.consumer.config().takes_acks()
                 {
-                    self.receive(Target::Ack(entry.id), message, cx);
+                    // Followers get these too, if they have led any consumer of the stream.
+                    let is_led_elsewhere = !entry.serves_clients() && {
+                        let pulls = next_subscription(&self.name, entry.name());
+                        !entry.consumer.config().answers_pulls()
+                            || cx.out.has_literal_interest(&self.account, pulls.as_bytes())
+                    };
+                    if !is_led_elsewhere {
+                        self.receive(Target::Ack(entry.id), message, cx);
+                    }
                 }
+            }
+            Target::Ack(id) | Target::Next(id)
+                if self.consumers.get(id).is_some_and(|it| !it.serves_clients()) =>
+            {
+                self.pass_on(id, Unserved::of(&message), cx);
             }
             Target::Ack(id) => {
                 self.with_consumer(id, cx, |it, turn| {

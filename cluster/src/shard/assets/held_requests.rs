@@ -1,0 +1,260 @@
+//! Pull requests and acknowledgements for consumers that have no leader at the moment.
+//!
+//! Only a consumer's leader subscribes to them. Between two leaders, the server on which such a
+//! message finds no subscription holds it, whether it has a replica or not, and publishes it again
+//! when a leader has subscribed. A leader that hands over does the same with the pull requests that
+//! wait there. The next leader sees ordinary requests, so it may be a Go server.
+//!
+//! Invariant: a request is forwarded or ended, once. Those of a consumer are forwarded in order,
+//! and those of an account take at most [`MAX_BYTES`].
+
+use crate::meta::Change;
+use crate::meta::assignment::ConsumerAssignment;
+use crate::meta::convergence::Asset;
+use crate::raft::Time;
+use crate::shard::ClusterContext;
+use crate::shard::control::asset;
+use jetstream::consumer::subjects::{ack_address, addressed_consumer, next_subscription};
+use jetstream::consumer::{Failure, Unserved};
+use jetstream::shard::{ClientId, Host, Incoming};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Several elections. The client of a pull request is then told to ask again.
+const MAX_WAIT: Time = Time::from_secs(5);
+/// The bytes of one account's requests on a shard: some 25,000 pulls or acknowledgements.
+const MAX_BYTES: usize = if cfg!(test) { 256 << 10 } else { 8 << 20 };
+/// How often leaders are looked for, and for how many consumers each time.
+const INTERVAL: Time = Time::from_millis(5);
+const MAX_CHECKED: usize = 256;
+
+struct Held {
+    request: Unserved,
+    since: Time,
+    until: Time,
+}
+
+/// The held requests of one shard; see the module.
+#[derive(Default)]
+pub(crate) struct HeldRequests {
+    by_consumer: BTreeMap<Asset, Vec<Held>>,
+    /// The same consumers in the order in which they are checked.
+    turns: VecDeque<Asset>,
+    bytes_by_account: BTreeMap<String, usize>,
+    due: Time,
+}
+
+/// Has a shard get the requests that find no leader, for as long as their consumer is assigned.
+#[derive(Default)]
+pub(super) struct Fallbacks {
+    /// Accounts with consumers that this server has not loaded. It does when a client comes.
+    unloaded: BTreeSet<String>,
+}
+
+impl Fallbacks {
+    /// Follows a change of the assignments.
+    pub(super) fn follow(&mut self, change: &Change, cx: &mut ClusterContext<'_>) {
+        let (Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _)) = change else {
+            return;
+        };
+        if cx.engine.accounts().is_enabled(consumer.account()) {
+            set_fallbacks(consumer, matches!(change, Change::Consumer(..)), cx.out);
+        } else {
+            self.unloaded.insert(consumer.account().to_owned());
+        }
+    }
+
+    /// Catches up with the consumers of the accounts that were loaded since the last call.
+    pub(super) fn follow_accounts(&mut self, cx: &mut ClusterContext<'_>) {
+        self.unloaded.retain(|account| {
+            let mut streams = cx.meta.assignments().streams(account);
+            if !cx.engine.accounts().is_enabled(account) {
+                return streams.next().is_some();
+            }
+            for consumer in streams.flat_map(|stream| stream.consumers.values()) {
+                set_fallbacks(consumer, true, cx.out);
+            }
+            false
+        });
+    }
+}
+
+fn set_fallbacks(assignment: &ConsumerAssignment, exists: bool, out: &mut dyn Host) {
+    let (account, stream, name) = (assignment.account(), &assignment.stream, &assignment.name);
+    let config = &assignment.consumer.config;
+    let is_wanted = exists && config.answers_pulls();
+    out.set_fallback(account, &next_subscription(stream, name), is_wanted && !config.is_push());
+    out.set_fallback(account, &ack_address(stream, name), is_wanted && config.takes_acks());
+}
+
+impl HeldRequests {
+    /// When [`HeldRequests::tick`] has something to do; `None` if no request is held.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        (!self.turns.is_empty()).then_some(self.due)
+    }
+
+    /// Holds a client's message that has found no leader.
+    pub(crate) fn received(
+        &mut self,
+        account: &str,
+        message: &Incoming,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if let Some((stream, name)) = addressed_consumer(&message.subject) {
+            self.hold(asset(account, stream, Some(name)), Unserved::of(message), cx);
+        }
+    }
+
+    /// Holds a request until its consumer has a leader, or ends it if there is no room.
+    pub(crate) fn hold(&mut self, consumer: Asset, request: Unserved, cx: &mut ClusterContext<'_>) {
+        let account = &consumer.account;
+        let bytes = self.bytes_by_account.get(account).unwrap_or(&0) + request.size();
+        let wait = request.expires().map_or(MAX_WAIT, |expires| expires.min(MAX_WAIT));
+        let held = Held { request, since: cx.time, until: cx.time + wait };
+        if bytes > MAX_BYTES {
+            cx.out.warn_rate_limited(&format!(
+                "JetStream drops requests of account '{account}': too many wait for consumer leaders"
+            ));
+            return held.end(account, Err(Failure::Unavailable), cx);
+        }
+
+        self.bytes_by_account.insert(account.clone(), bytes);
+        if !self.by_consumer.contains_key(&consumer) {
+            self.turns.push_back(consumer.clone());
+        }
+        self.by_consumer.entry(consumer).or_default().push(held);
+    }
+
+    /// Forwards the requests whose consumers have leaders, and ends those that wait in vain.
+    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.deadline().is_none_or(|due| cx.time < due) {
+            return;
+        }
+        self.due = cx.time + INTERVAL;
+        for _ in 0..self.turns.len().min(MAX_CHECKED) {
+            self.check_next(cx.time, cx);
+        }
+    }
+
+    /// Forwards or ends all requests, because the server stops.
+    pub(crate) fn stop(&mut self, cx: &mut ClusterContext<'_>) {
+        for _ in 0..self.turns.len() {
+            self.check_next(Time::MAX, cx);
+        }
+    }
+
+    /// Checks the consumer whose turn it is. Only requests that may wait beyond `limit` stay.
+    fn check_next(&mut self, limit: Time, cx: &mut ClusterContext<'_>) {
+        let Some(consumer) = self.turns.pop_front() else { return };
+        let Some(requests) = self.by_consumer.get_mut(&consumer) else { return };
+        let Some(bytes) = self.bytes_by_account.get_mut(&consumer.account) else { return };
+
+        let leader = find_leader(&consumer, cx);
+        let may_wait = leader == Err(Failure::NoLeader);
+        for held in requests.extract_if(.., |held| !may_wait || held.until <= limit) {
+            *bytes -= held.request.size();
+            held.end(&consumer.account, leader, cx);
+        }
+
+        if *bytes == 0 {
+            self.bytes_by_account.remove(&consumer.account);
+        }
+        if requests.is_empty() {
+            self.by_consumer.remove(&consumer);
+        } else {
+            self.turns.push_back(consumer);
+        }
+    }
+}
+
+impl Held {
+    fn end(self, account: &str, leader: Result<(), Failure>, cx: &mut ClusterContext<'_>) {
+        let waited = cx.time.saturating_sub(self.since);
+        // Not from the stream's client, which does not get its own messages: this server may lead.
+        let from = ClientId::API;
+        match leader {
+            Ok(()) => self.request.forward(waited, |it| _ = cx.out.send(account, from, it)),
+            Err(why) => self.request.fail(why, waited, |it| _ = cx.out.send(account, from, it)),
+        }
+    }
+}
+
+/// Checks that a request for the consumer would reach its leader.
+fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure> {
+    let name = consumer.consumer.as_deref().ok_or(Failure::Deleted)?;
+    let subject = next_subscription(&consumer.stream, name);
+    if cx.out.has_literal_interest(&consumer.account, subject.as_bytes()) {
+        return Ok(());
+    }
+
+    let (group, _) = cx.meta.assigned_group(consumer, cx.nodes).ok_or(Failure::Deleted)?;
+    // "No responders" makes a client replace an ordered consumer.
+    let is_down = !group.is_replicated() && !group.peers.iter().any(|it| cx.nodes.is_online(*it));
+    Err(if is_down { Failure::Unavailable } else { Failure::NoLeader })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::script::{SECOND, text};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+
+    /// A cluster whose consumer has lost its leader and cannot elect one.
+    fn leaderless() -> TestCluster {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..3);
+        cluster.mute(&["$NRG.V.C-"]);
+        cluster.step_down("S.c");
+        cluster
+    }
+
+    fn statuses(cluster: &mut TestCluster, inbox: usize) -> Vec<String> {
+        let lines = cluster.take(inbox).into_iter().map(|it| text(&it.header));
+        lines.map(|it| it.trim_start_matches("NATS/1.0 ").trim_end().to_owned()).collect()
+    }
+
+    #[test]
+    fn a_pull_waits_through_an_election_and_is_served_once() {
+        let mut cluster = leaderless();
+        let inbox = cluster.pull("c", json!({ "batch": 1 }));
+        cluster.seconds(1);
+        cluster.mute(&[]);
+        cluster.seconds(10);
+        let payloads: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.payload)).collect();
+        assert_eq!(payloads, ["0"]);
+    }
+
+    #[test]
+    fn a_pull_that_finds_no_leader_is_told_why_it_ends() {
+        let mut cluster = leaderless();
+        let short = cluster.pull_at(0, "c", "short", json!({ "batch": 7, "expires": SECOND }));
+        let long = cluster.pull_at(0, "c", "long", json!({ "batch": 1 }));
+        cluster.seconds(2);
+        let timeout = "408 Request Timeout\r\nNats-Pending-Messages: 7\r\nNats-Pending-Bytes: 0";
+        assert_eq!(statuses(&mut cluster, short), [timeout]);
+        assert!(cluster.take(long).is_empty());
+        cluster.seconds(4);
+        assert_eq!(statuses(&mut cluster, long), ["409 Leadership Change"]);
+
+        let last = cluster.pull("c", json!({ "batch": 1 }));
+        cluster.api(0, "CONSUMER.DELETE.S.c", "");
+        cluster.seconds(1);
+        assert_eq!(statuses(&mut cluster, last), ["409 Consumer Deleted"]);
+    }
+
+    #[test]
+    fn an_account_has_limited_room_and_gets_it_back() {
+        let mut cluster = leaderless();
+        let inbox = cluster.subscribe(0, "many");
+        let refused = [(); 2].map(|()| {
+            for _ in 0..2_000 {
+                cluster.publish(0, "$JS.API.CONSUMER.MSG.NEXT.S.c", "many", "", "1");
+            }
+            cluster.seconds(6);
+            let statuses = statuses(&mut cluster, inbox);
+            assert_eq!(statuses.len(), 2_000);
+            statuses.iter().filter(|status| *status == "503").count()
+        });
+        assert!(refused[0] == refused[1] && (1..2_000).contains(&refused[0]), "{refused:?}");
+    }
+}

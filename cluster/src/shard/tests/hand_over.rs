@@ -1,0 +1,69 @@
+//! A planned change of a consumer's leader costs its clients nothing.
+
+use super::script::{SECOND, numbers, text};
+use super::test_cluster::{Profile, TestCluster};
+use crate::shard::Settings;
+use serde_json::json;
+use std::time::Duration;
+
+/// A leader stepped down with deliveries in flight. Its successor committed them, and their
+/// messages came after `ack_wait`. Pulls and acknowledgements during the election were lost.
+#[test]
+fn a_busy_worker_gets_each_message_once_and_in_order_through_step_downs() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({ "ack_wait": 600 * SECOND, "max_ack_pending": 2 }));
+    cluster.fill(0..200);
+    cluster.transit().delay = Duration::from_millis(4);
+
+    let inbox = cluster.pull_at(0, "c", "worker", json!({ "batch": 3 }));
+    let mut payloads = Vec::new();
+    for round in 0..3_000 {
+        if round % 100 == 10 {
+            cluster.publish(0, "$JS.API.CONSUMER.LEADER.STEPDOWN.S.c", "nobody", "", "");
+        }
+        cluster.run_for(Duration::from_millis(1));
+        for message in cluster.take(inbox) {
+            assert_eq!(text(&message.header), "");
+            payloads.push(text(&message.payload));
+            cluster.publish(0, &text(&message.reply), "", "", "+ACK");
+            cluster.publish(0, "$JS.API.CONSUMER.MSG.NEXT.S.c", "worker", "", "1");
+        }
+    }
+    assert_eq!(payloads, numbers(0..200));
+    assert_eq!(cluster.progress("S.c"), [200, 200, 0]);
+    assert_eq!(cluster.info_of("S.c")["num_waiting"], 3);
+}
+
+#[test]
+fn a_pull_keeps_its_count_and_its_deadline_at_the_next_leader() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    let inbox = cluster.pull("c", json!({ "batch": 5, "expires": 4 * SECOND }));
+    cluster.fill(0..1);
+    cluster.step_down("S.c");
+    cluster.fill(1..2);
+    assert_eq!(cluster.take(inbox).len(), 2);
+    cluster.seconds(1);
+    let status = text(&cluster.take(inbox).pop().expect("a status").header);
+    assert!(status.contains("408 Request Timeout\r\nNats-Pending-Messages: 3\r\n"), "{status}");
+}
+
+/// A Go server would answer the client's next pull with "no responders".
+#[test]
+fn beside_a_go_server_a_pull_is_ended_only_when_the_next_leader_listens() {
+    let mut profiles = vec![Profile::default(); 3];
+    profiles[2].is_like_go = true;
+    let mut cluster = TestCluster::of(profiles, Settings::default(), 0);
+    cluster.add_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.hand_over("S.c", 0);
+    let inbox = cluster.pull("c", json!({ "batch": 1 }));
+
+    cluster.mute(&["$NRG.V.C-"]);
+    cluster.step_down("S.c");
+    assert!(cluster.take(inbox).is_empty());
+    cluster.mute(&[]);
+    cluster.seconds(1);
+    let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
+    assert_eq!(statuses, ["NATS/1.0 409 Leadership Change\r\n\r\n"]);
+}

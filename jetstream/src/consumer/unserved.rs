@@ -1,0 +1,154 @@
+//! Pull requests and acknowledgements that wait for a consumer's next leader.
+
+use super::pull::counts;
+use super::pull_request::PullRequest;
+use super::subjects::NEXT_PREFIX;
+use crate::shard::{Incoming, Outgoing};
+use bytes::Bytes;
+use std::time::Duration;
+
+const LEADERSHIP_CHANGE: &str = "NATS/1.0 409 Leadership Change\r\n\r\n";
+const CONSUMER_DELETED: &str = "NATS/1.0 409 Consumer Deleted\r\n\r\n";
+const NO_RESPONDERS: &str = "NATS/1.0 503\r\n\r\n";
+
+/// A pull request or an acknowledgement that no leader has served.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Unserved {
+    subject: Bytes,
+    reply: Bytes,
+    header: Bytes,
+    body: Body,
+    /// A leader had accepted it. Its client must ask again, which "no responders" does not make it.
+    was_accepted: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Body {
+    Pull(PullRequest),
+    /// A pull request of which only the reply subject is known.
+    Interrupted,
+    /// An acknowledgement, or a pull request that the leader will refuse as malformed.
+    Verbatim(Bytes),
+}
+
+/// Why an [`Unserved`] request reaches no leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Failure {
+    /// None was elected in time.
+    NoLeader,
+    /// The request cannot wait: too many do, or the consumer's only server is down.
+    Unavailable,
+    /// The consumer no longer exists.
+    Deleted,
+}
+
+impl Unserved {
+    /// Copies a client's message, which may be part of a much larger buffer.
+    pub fn of(message: &Incoming) -> Unserved {
+        let is_pull = message.subject.starts_with(NEXT_PREFIX.as_bytes());
+        let body = match is_pull.then(|| PullRequest::parse(&message.payload)) {
+            Some(Ok(request)) => Body::Pull(request),
+            Some(Err(_)) | None => Body::Verbatim(Bytes::copy_from_slice(&message.payload)),
+        };
+        Unserved {
+            subject: Bytes::copy_from_slice(&message.subject),
+            reply: Bytes::copy_from_slice(&message.reply),
+            header: Bytes::copy_from_slice(&message.header),
+            body,
+            was_accepted: false,
+        }
+    }
+
+    /// What a leader that hands over has not served of a pull request.
+    pub(super) fn rest_of_pull(subject: Bytes, reply: Bytes, rest: PullRequest) -> Unserved {
+        Unserved { subject, body: Body::Pull(rest), ..Unserved::interrupted_pull(reply) }
+    }
+
+    /// A former leader's pull request, whose client must ask again.
+    pub(crate) fn interrupted_pull(reply: Bytes) -> Unserved {
+        Unserved {
+            subject: Bytes::new(),
+            reply,
+            header: Bytes::new(),
+            body: Body::Interrupted,
+            was_accepted: true,
+        }
+    }
+
+    /// About the bytes of memory that the request takes.
+    pub fn size(&self) -> usize {
+        let body = match &self.body {
+            Body::Pull(PullRequest { priority: Some(it), .. }) => it.group.len() + it.id.len(),
+            Body::Pull(_) | Body::Interrupted => 0,
+            Body::Verbatim(payload) => payload.len(),
+        };
+        size_of::<Unserved>() + self.subject.len() + self.reply.len() + self.header.len() + body
+    }
+
+    /// How long the client waits, if it has said so.
+    pub fn expires(&self) -> Option<Duration> {
+        let Body::Pull(request) = &self.body else { return None };
+        Some(Duration::from_nanos(request.expires?.max(0).unsigned_abs()))
+    }
+
+    /// Sends the request to the consumer's new leader, less the time that it has `waited`. The
+    /// client of an interrupted one is told to ask again.
+    pub fn forward(self, waited: Duration, send: impl FnOnce(Outgoing<'_>)) {
+        let payload = match self.body {
+            Body::Interrupted => return self.fail(Failure::NoLeader, waited, send),
+            Body::Verbatim(payload) => payload,
+            Body::Pull(mut request) => {
+                let waited = i64::try_from(waited.as_nanos()).unwrap_or(i64::MAX);
+                request.expires = request.expires.map(|it| it.saturating_sub(waited).max(1));
+                request.encode().into()
+            }
+        };
+        let plain = Outgoing::plain(&self.subject, &payload);
+        send(Outgoing { reply: &self.reply, header: &self.header, ..plain });
+    }
+
+    /// Sends the status that ends the request after it has `waited`, if its client expects a reply.
+    pub fn fail(self, failure: Failure, waited: Duration, send: impl FnOnce(Outgoing<'_>)) {
+        if self.reply.is_empty() {
+            return;
+        }
+        let has_expired = self.expires().is_some_and(|expires| expires <= waited);
+        let header = match (&self.body, failure) {
+            // A client may take any reply to an acknowledgement for its confirmation.
+            (Body::Verbatim(_), _) => return,
+            (_, Failure::Deleted) => CONSUMER_DELETED.to_owned(),
+            (_, Failure::Unavailable) if !self.was_accepted => NO_RESPONDERS.to_owned(),
+            (Body::Pull(request), _) if has_expired => {
+                counts("408 Request Timeout", request.batch, request.max_bytes.max(0))
+            }
+            _ => LEADERSHIP_CHANGE.to_owned(),
+        };
+        send(Outgoing { header: header.as_bytes(), ..Outgoing::plain(&self.reply, b"") });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A client gives a consumer up for good when its request is refused as malformed.
+    #[test]
+    fn a_forwarded_pull_stays_valid_however_little_time_it_has_left() {
+        let pull = Unserved::of(&Incoming {
+            subject: "$JS.API.CONSUMER.MSG.NEXT.S.c".into(),
+            payload: r#"{"expires":1000000000,"idle_heartbeat":400000000}"#.into(),
+            ..Incoming::default()
+        });
+        for (waited, expires, heartbeat) in
+            [(100, 900_000_000, 400), (600, 400_000_000, 200), (990, 10_000_000, 0), (1_000, 1, 0)]
+        {
+            let mut body = Vec::new();
+            pull.clone().forward(Duration::from_millis(waited), |it| body = it.payload.to_vec());
+            let request = PullRequest::parse(&body).expect("a valid request");
+            assert_eq!(
+                (request.expires, request.heartbeat.as_millis()),
+                (Some(expires), heartbeat)
+            );
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Who takes the pull requests and acknowledgements of consumers that have no leader.
+
+use crate::core::subscription::Subscription;
+use parking_lot::RwLock;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// An internal subscription for each [address](jetstream::consumer::subjects::address) of the
+/// consumers that a cluster has assigned in an account. They are in no sublist, and other servers
+/// do not know of them.
+#[derive(Default)]
+pub struct Fallbacks(RwLock<HashMap<Box<[u8]>, Arc<Subscription>>>);
+
+impl Fallbacks {
+    /// Returns the subscription for an address.
+    pub fn get(&self, address: &[u8]) -> Option<Arc<Subscription>> {
+        self.0.read().get(address).cloned()
+    }
+
+    /// Sets or removes the subscription for an address.
+    pub fn set(&self, address: &[u8], subscription: Option<Arc<Subscription>>) {
+        let mut all = self.0.write();
+        match subscription {
+            Some(subscription) => all.insert(address.into(), subscription),
+            None => all.remove(address),
+        };
+    }
+
+    /// Removes a subscription from all its addresses.
+    pub fn remove(&self, subscription: &Arc<Subscription>) {
+        self.0.write().retain(|_, other| !Arc::ptr_eq(other, subscription));
+    }
+}

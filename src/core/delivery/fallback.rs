@@ -1,0 +1,52 @@
+//! Pull requests and acknowledgements that find their consumer without a leader.
+//!
+//! JetStream holds them, and publishes them again for the next leader. Only one server may do so:
+//! the client's, or the one that got the message for a subscription that has ended meanwhile.
+
+use super::{Fanout, Kind, Message, Origin, Share};
+use crate::core::account::Account;
+use crate::core::subscription::{Destination, Subscription};
+use ::sublist::{Matches, Subscription as _};
+use eventloop::Stager;
+use jetstream::consumer::subjects::address;
+use std::sync::Arc;
+
+impl Fanout {
+    /// Gives JetStream a message for a consumer that exists, if the message reaches no leader.
+    /// Returns whether JetStream took it.
+    pub(super) fn serve_fallback(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        matched: &Matches<Arc<Subscription>>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        let Some(address) = address(message.subject) else { return false };
+        let mut plain = matched.plain().iter();
+        let misses_leader = match origin.kind {
+            Kind::Client | Kind::Leaf => !plain.any(|it| it.subject().starts_with(address)),
+            Kind::Router | Kind::Gateway => {
+                matched.queues().is_empty() && !plain.any(|it| is_announced_to(origin.kind, it))
+            }
+            Kind::System | Kind::JetStream | Kind::Account => false,
+        };
+        if !misses_leader || message.route.is_some() || self.tracer.is_some() {
+            return false;
+        }
+
+        let Some(fallback) = account.fallbacks.get(address) else { return false };
+        let Destination::Internal(endpoint) = &fallback.to else { return false };
+        endpoint.serve(stager, &fallback, origin, message, share).is_ok()
+    }
+}
+
+/// Whether a route or a gateway, as `link` says, sends this server messages for a subscription.
+fn is_announced_to(link: Kind, subscription: &Subscription) -> bool {
+    match &subscription.to {
+        Destination::Internal(endpoint) => !endpoint.is_everywhere(),
+        Destination::Link(remote) => remote.link.kind != link && remote.link.kind != Kind::Gateway,
+        _ => true,
+    }
+}

@@ -1,0 +1,83 @@
+package main
+
+import (
+	"fmt"
+	"os"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+var handoverScenarios = []scenario{
+	{"Consume does not notice step-downs and a shutdown", withCluster(consumeThroughHandovers)},
+}
+
+// withCluster gives the scenario the servers n0 to n2, and a connection to the first.
+func withCluster(run func(*jsCheck, []*server)) func(*check) {
+	return func(c *check) {
+		store, err := os.MkdirTemp("", "client-checks")
+		c.ok(err)
+		defer os.RemoveAll(store)
+		routes := []string{c.freeAddress(), c.freeAddress(), c.freeAddress()}
+		var servers []*server
+		for n, listen := range routes {
+			s := c.configured(`server_name: n%d, jetstream { store_dir: "%s/%d" }
+				cluster { name: C, listen: %q, routes: ["nats://%s", "nats://%s", "nats://%s"] }`,
+				n, store, n, listen, routes[0], routes[1], routes[2])
+			defer s.kill()
+			servers = append(servers, s)
+		}
+		withJetStream(func(c *jsCheck) { run(c, servers) })(&check{servers[0]})
+	}
+}
+
+// A lost pull, delivery or acknowledgement stops this worker for 30 s, which is longer than a step
+// may take.
+func consumeThroughHandovers(c *jsCheck, servers []*server) {
+	var stream jetstream.Stream
+	c.holds("a stream with three replicas", func() bool {
+		_, err := c.nc.Request("$JS.API.INFO", nil, 250*time.Millisecond)
+		if err == nil {
+			stream, err = c.js.CreateStream(c.ctx, jetstream.StreamConfig{Name: "S", Replicas: 3})
+		}
+		return err == nil
+	})
+	consumer := c.consumer(stream, jetstream.ConsumerConfig{Durable: "c", MaxAckPending: 1})
+	moveTo := func(server, call string) {
+		request := fmt.Appendf(nil, `{"placement":{"preferred":%q}}`, server)
+		_, err := c.nc.Request("$JS.API."+call, request, stepTime)
+		c.ok(err)
+	}
+	moveTo("n0", "STREAM.LEADER.STEPDOWN.S")
+	c.holds("the stream's leader", func() bool {
+		info, err := stream.Info(c.ctx)
+		return err == nil && info.Cluster.Leader == "n0"
+	})
+
+	events := make(chan string)
+	consuming, err := consumer.Consume(func(m jetstream.Msg) {
+		events <- string(m.Data())
+		m.Ack()
+	}, jetstream.ConsumeErrHandler(func(_ jetstream.ConsumeContext, err error) {
+		fmt.Println("# Consume:", err)
+	}))
+	c.ok(err)
+	defer consuming.Stop()
+
+	workThrough := func(change func()) {
+		for _, text := range numbers(1, 10) {
+			c.put("S", text)
+		}
+		for at, text := range numbers(1, 10) {
+			got := wait(c.check, "message "+text, events)
+			c.that(got == text, "message %s instead of %s", got, text)
+			if at == 2 {
+				change()
+			}
+		}
+	}
+	for _, server := range []string{"n1", "n2", "n0", "n1"} {
+		workThrough(func() { moveTo(server, "CONSUMER.LEADER.STEPDOWN.S.c") })
+	}
+	workThrough(func() { c.ok(servers[1].stop()) })
+}
