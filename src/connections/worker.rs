@@ -501,8 +501,15 @@ impl Service for Worker {
     }
 
     fn reads_after_reset(&self, conn: &Connection) -> bool {
-        // Its last packet decides whether the will is published.
-        matches!(conn, Connection::Mqtt(_))
+        // The last packet of a device decides whether its will is published. A server that stops
+        // sends its last messages, such as `409 Server Shutdown`, right before it closes its links.
+        matches!(
+            conn,
+            Connection::Mqtt(_)
+                | Connection::Route(_)
+                | Connection::Leaf(_)
+                | Connection::Gateway(_)
+        )
     }
 
     fn write_deadline(
