@@ -321,6 +321,10 @@ impl Raft {
             Role::Candidate(_) | Role::Closed => false,
         };
         if sound || recovery.nothing_written {
+            if recovery.nothing_written && !self.managed {
+                // The first timeout leaves time for a leader's heartbeat, but there is no leader.
+                self.campaign(now);
+            }
             self.recovery = None;
             self.log.write(LogWrite::Condition(Condition::Sound), effects);
             effects.notice(Notice::Sound);

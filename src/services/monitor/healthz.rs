@@ -194,6 +194,12 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     if options.js_meta_only {
         return Ok(());
     }
+    // The meta group needs only the system account's route to its leader.
+    if let Some(cluster) = server.connections().cluster()
+        && cluster.with(server.connections(), |routes, now| routes.is_joining(now))
+    {
+        return Err(unavailable(whole("JetStream waits for the routes to other servers")));
+    }
     if server.core().account(&options.account).is_some_and(|account| account.is_expired()) {
         let account = options.account.clone();
         let error = format!("JetStream account '{account}' is expired");

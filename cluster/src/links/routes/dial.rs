@@ -26,6 +26,9 @@ const LOOKED_FOR: Duration = Duration::from_secs(600);
 /// The longest pause between those attempts.
 const BETWEEN_LOOKS: Duration = Duration::from_secs(8);
 
+/// How long a starting server waits for routes that are still missing.
+const MAX_JOINING: Duration = Duration::from_secs(5);
+
 /// What is dialed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Goal {
@@ -126,6 +129,22 @@ impl Routes {
             (!attempt.busy).then_some(attempt.not_before)
         });
         times.min()
+    }
+
+    /// Whether this server is still making its first routes, so that some accounts do not reach
+    /// some of the running servers. Once false, it stays so: another server's restart is no reason
+    /// to avoid this one.
+    pub fn is_joining(&mut self, now: Time) -> bool {
+        let is_untried = |target: &Target| target.remote.is_none() && target.attempt.failures == 0;
+        let is_partial = |remote: &super::Remote| {
+            let mut pinned = self.settings.pinned_accounts.iter();
+            let has_pinned = pinned.all(|account| remote.accounts.contains_key(account));
+            !remote.all_in_one && (remote.pool.len() < remote.pool_size as usize || !has_pinned)
+        };
+        if !self.targets.values().any(is_untried) && !self.remotes.values().any(is_partial) {
+            self.joined_at = Some(Time::ZERO);
+        }
+        now < *self.joined_at.get_or_insert(now + MAX_JOINING)
     }
 
     /// Connections that there should be and that this server can make.

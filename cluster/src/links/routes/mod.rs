@@ -270,6 +270,8 @@ pub struct Routes {
     moved_accounts: BTreeSet<String>,
     effects: Vec<Effect>,
     stopped: bool,
+    /// When [`Routes::is_joining`] ends, once it has been asked.
+    joined_at: Option<Time>,
 }
 
 impl Routes {
@@ -285,6 +287,7 @@ impl Routes {
             next_target: 0,
             moved_accounts: BTreeSet::new(),
             effects: Vec::new(),
+            joined_at: None,
             stopped: false,
         };
         for endpoint in &settings.routes {

@@ -219,3 +219,22 @@ fn pauses_between_attempts_double_where_that_is_configured() {
         assert_eq!(routes.deadline(), Some(now));
     }
 }
+
+#[test]
+fn a_server_is_joining_until_its_pools_are_full_or_it_has_waited_too_long() {
+    let add_route = |routes: &mut Routes, index: u8| {
+        let id = ConnectionId(index.into());
+        routes.accepted(id, "10.0.0.2:5000", NOW);
+        let connect = PeerConnect { cluster: "C".to_owned(), ..PeerConnect::default() };
+        routes.connect(id, &connect, true, NOW);
+        routes.info(id, Info { route_pool_idx: index.into(), ..settings("B").info }, NOW);
+    };
+    let mut routes = Routes::new(settings("A"), 1);
+    for index in 0..3 {
+        add_route(&mut routes, index);
+        assert_eq!(routes.is_joining(NOW), index < 2);
+        assert!(!routes.is_joining(NOW + Duration::from_secs(5)));
+    }
+    routes.closed(ConnectionId(1), NOW);
+    assert!(!routes.is_joining(NOW));
+}

@@ -303,6 +303,9 @@ fn meta_problem(view: ClusterView<'_>, is_observer: bool) -> Option<String> {
         "JetStream has not established contact with a meta leader"
     } else if raft.is_some_and(|raft| !raft.current(view.time) || raft.damaged()) {
         "JetStream is not current with the meta leader"
+    } else if raft.is_some_and(|raft| !raft.members().peers.contains(&view.own)) {
+        // The leader places nothing on this server yet.
+        "JetStream is not current with the meta leader: this server is not a member yet"
     } else {
         return None;
     };

@@ -204,7 +204,8 @@ impl Replicas {
             [("type", "stream"), ("account", assignment.account()), ("stream", assignment.name())];
         let id = open_group(&assignment.group, &labels, is_starting, cx);
         self.groups_of.insert(stream.into(), id);
-        self.streams.insert(id, StreamReplica::new(id, stream, assignment));
+        let new_until = if is_starting { Time::ZERO } else { cx.time + streams::NEW_FOR };
+        self.streams.insert(id, StreamReplica::new(id, stream, assignment, new_until));
         self.choose_traffic_account(id, cx);
         id
     }

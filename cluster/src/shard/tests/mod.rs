@@ -29,6 +29,7 @@ mod placement;
 pub(crate) mod quiescence;
 mod races;
 mod rare_faults;
+mod readiness;
 mod reads;
 pub(crate) mod reconfiguration;
 pub(crate) mod rejoin;

@@ -371,7 +371,8 @@ impl TestCluster {
         TestCluster::started(vec![profile], Settings::default(), 0)
     }
 
-    fn started(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
+    /// Servers that have only just started.
+    pub(crate) fn started(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
         let servers = profiles.len();
         let now = Timestamp::from_seconds(1_700_000_000);
         let mut cluster = TestCluster {

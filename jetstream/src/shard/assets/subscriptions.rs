@@ -91,11 +91,12 @@ impl Subscriptions {
     /// Subscribes to direct gets as the configuration says. A replica serves them only while it is
     /// current.
     pub(crate) fn update_direct(&mut self, stream: &Stream, out: &mut dyn Host) {
-        let (config, is_current) = (stream.config(), stream.replica_status().is_current);
+        let (config, status) = (stream.config(), stream.replica_status());
+        let serves = status.is_current && (stream.leads() || !status.is_new);
         let own = config.allow_direct.then_some(self.stream.name.as_str());
         // The leader of a mirror waits until it has caught up with the origin.
         let origin = origin_of(config).filter(|_| !stream.leads());
-        let names = own.into_iter().chain(origin).filter(|_| is_current);
+        let names = own.into_iter().chain(origin).filter(|_| serves);
         let wanted: Vec<_> = names.flat_map(|name| direct_subjects(name, self.id)).collect();
         for (subject, target) in self.direct.extract_if(.., |present| !wanted.contains(present)) {
             out.unsubscribe(&self.stream.account, &subject, target);

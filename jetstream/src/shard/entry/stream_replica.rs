@@ -173,7 +173,8 @@ impl StreamEntry {
     pub fn set_replica_status(&mut self, replica_status: ReplicaStatus, cx: &mut ShardContext<'_>) {
         let before = self.stream.replica_status();
         self.stream.set_replica_status(replica_status);
-        if before.is_current != replica_status.is_current {
+        if before.is_current != replica_status.is_current || before.is_new != replica_status.is_new
+        {
             self.subscriptions.update_direct(&self.stream, cx.out);
         }
         if replica_status.is_consistent && !before.is_consistent {

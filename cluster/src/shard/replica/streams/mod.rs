@@ -35,6 +35,10 @@ use std::collections::BTreeMap;
 /// change of leader takes a moment.
 const CURRENT_FOR: Time = Time::from_millis(750);
 
+/// How long a new follower leaves direct gets to its leader, as one on a Go server does. Programs
+/// create a bucket, write a key and read it at once, before followers know of the commit.
+pub(super) const NEW_FOR: Time = Time::from_secs(2);
+
 /// This server's replica of a stream.
 #[derive(Default)]
 pub(crate) struct StreamReplica {
@@ -53,6 +57,8 @@ pub(crate) struct StreamReplica {
     /// The error that stopped this replica from applying entries.
     failure: Option<String>,
     snapshot: PendingSnapshot,
+    /// The end of [`NEW_FOR`].
+    new_until: Time,
 }
 
 impl StreamReplica {
@@ -60,6 +66,7 @@ impl StreamReplica {
         id: GroupId,
         stream: StreamId,
         assignment: &StreamAssignment,
+        new_until: Time,
     ) -> StreamReplica {
         StreamReplica {
             id,
@@ -68,6 +75,7 @@ impl StreamReplica {
             name: assignment.name().to_owned(),
             group: assignment.group.name.clone(),
             sync: assignment.sync.clone(),
+            new_until,
             ..StreamReplica::default()
         }
     }
@@ -361,8 +369,9 @@ impl StreamReplica {
         let is_online = |peer| cx.nodes.is_online(peer);
         let lacks_space =
             cx.work.full_servers.are_needed_by(cx.groups.peers(self.id), is_online, cx.time);
+        let is_new = cx.time < self.new_until;
         let replica_status =
-            ReplicaStatus { is_consistent, is_current, knows_consumers, lacks_space };
+            ReplicaStatus { is_consistent, is_current, is_new, knows_consumers, lacks_space };
         let before = stream.replica_status();
         cx.with_stream(self.stream, |it, cx| it.set_replica_status(replica_status, cx));
         if (is_consistent && !before.is_consistent) || (is_current && !before.is_current) {
@@ -472,6 +481,7 @@ mod tests {
             progress: Progress::default(),
             failure: None,
             snapshot: PendingSnapshot::default(),
+            new_until: Time::ZERO,
         };
         let serves = |it: &StreamReplica| (it.serves("sync", ""), it.serves(repair::PREFIX, "G"));
         assert_eq!(serves(&replica), (false, false));
