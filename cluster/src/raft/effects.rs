@@ -180,6 +180,15 @@ pub enum Notice {
     CaughtUp(Index),
     /// The leader hears from too few members.
     LostQuorum,
+    /// The leader's disk has stalled. The layer above should hand over.
+    StalledDisk,
+    /// The leader does not reach a member. The layer above should hand over.
+    Unreached {
+        /// The member.
+        peer: PeerId,
+        /// A member that hears both.
+        successor: PeerId,
+    },
     /// Too many entries are waiting to be committed or applied; the member accepts no more for now.
     Overrun,
     /// A message claims an impossible term.

@@ -218,8 +218,16 @@ impl Raft {
     }
 
     /// Changes neither term nor vote.
-    pub(super) fn on_pre_vote(&mut self, reply: Inbox, now: Time, effects: &mut Effects) {
-        if !self.has_live_leader(now) {
+    pub(super) fn on_pre_vote(
+        &mut self,
+        from: PeerId,
+        reply: Inbox,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        if self.has_live_leader(now) {
+            self.offer_to_lead(from, now, effects);
+        } else {
             self.send_extension(Some(reply), ExtensionKind::PreVoteGrant, (0, Index(0)), effects);
         }
         self.wake_as_leader(now);

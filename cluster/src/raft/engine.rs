@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::effects::{Effects, Event, Incoming, Input, Notice, Outgoing, Time};
 use super::election::Candidate;
 use super::error::RaftError;
+use super::fitness::Fitness;
 use super::follower::Follower;
 use super::leader::Leader;
 use super::log_view::LogView;
@@ -91,6 +92,7 @@ pub struct Raft {
     pub(super) admitted: std::collections::BTreeSet<PeerId>,
     /// Too many committed entries are not applied yet, so the member accepts no new ones.
     pub(super) overrun: bool,
+    pub(super) fitness: Fitness,
     pub(super) vote_inbox: Inbox,
     pub(super) append_inbox: Inbox,
 }
@@ -165,6 +167,7 @@ impl Raft {
             removed: BTreeMap::new(),
             admitted: std::collections::BTreeSet::new(),
             overrun: false,
+            fitness: Fitness::default(),
             vote_inbox,
             append_inbox,
         };
@@ -197,6 +200,7 @@ impl Raft {
             Input::Time => self.on_time(now, effects),
             Input::Message(message) => self.on_message(message, now, effects),
             Input::Log(LogEvent::Synced(write)) => {
+                self.fitness.record_sync();
                 let landed = self.log.synced(write);
                 for (inbox, last) in landed.responses {
                     self.confirm(inbox, last, now, effects);
@@ -218,6 +222,7 @@ impl Raft {
             }
             Input::Unreachable(peer) => self.on_unreachable(peer, now, effects),
         }
+        self.watch_disk(now, effects);
         self.check_in_debug_builds();
     }
 
@@ -485,7 +490,7 @@ impl Raft {
             self.inquire(now, effects);
         }
         match message.kind {
-            ExtensionKind::PreVote => self.on_pre_vote(reply, now, effects),
+            ExtensionKind::PreVote => self.on_pre_vote(message.from, reply, now, effects),
             ExtensionKind::PreVoteGrant => self.on_pre_vote_grant(message, now, effects),
             ExtensionKind::Probe => self.on_probe(message, reply, effects),
             ExtensionKind::ProbeReply => self.on_probe_reply(message, effects),
@@ -493,7 +498,10 @@ impl Raft {
             ExtensionKind::ReadReply => self.confirm_reads(message.id, message.index),
             ExtensionKind::Quiesce => self.on_quiesce(message, reply, shard, now, effects),
             ExtensionKind::Quiesced => self.on_quiesced(message, shard, now),
-            ExtensionKind::Wake => self.on_wake(now, effects),
+            ExtensionKind::Wake => {
+                self.on_wake(now, effects);
+                self.on_offer(message, now, effects);
+            }
         }
     }
 

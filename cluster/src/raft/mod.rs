@@ -47,6 +47,7 @@ mod effects;
 mod election;
 mod engine;
 mod error;
+mod fitness;
 mod follower;
 mod leader;
 mod log_view;

@@ -108,7 +108,8 @@ pub enum ExtensionKind {
     Quiesce,
     /// A follower on the shard `id` has applied that entry, and expects no more heartbeats.
     Quiesced,
-    /// The sender wants to hear from the leader, or from a candidate.
+    /// The sender wants to hear from the leader, or from a candidate. If `id` is that of a member,
+    /// that member does, and the sender offers to lead because it hears both.
     Wake,
 }
 

@@ -34,8 +34,8 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-use crate::raft::Time;
 use crate::raft::types::Record;
+use crate::raft::{Notice, Time};
 use api::lists;
 use api::router::{Handlers, Router};
 use assets::Assets;
@@ -565,7 +565,15 @@ impl ClusterState {
     fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {
         if let GroupEvent::Notice(group, notice) = &event {
             let asset = self.assets.registry().get(id).map(|running| &running.asset);
-            return ClusterLog::new(cx.nodes, cx.out).notice(group, asset, notice);
+            ClusterLog::new(cx.nodes, cx.out).notice(group, asset, notice);
+            match *notice {
+                Notice::StalledDisk => self.assets.transfer(id, None, cx),
+                Notice::Unreached { successor, .. } => {
+                    self.assets.transfer(id, Some(successor), cx)
+                }
+                _ => {}
+            }
+            return;
         }
         if id == cx.meta.id() {
             return self.on_meta_event(event, cx);

@@ -31,6 +31,8 @@ const NEW_CONSUMER: Time = Time::from_secs(5);
 /// entry behind.
 const RECENTLY: Time = Time::from_secs(1);
 
+const STALLED_DISK: &str = "group node unhealthy: its disk has stalled";
+
 /// The maximum number of streams and consumers that one call checks.
 const MAX_CHECKED_PER_TURN: usize = 512;
 
@@ -227,7 +229,8 @@ impl Check<'_> {
         if replica.is_catching_up() || replica.awaits_snapshot() {
             return Some("stream catching up".to_owned());
         }
-        if replica.current_at().is_some_and(|at| time < at + RECENTLY) {
+        let is_stalled = self.cluster.groups.raft(id).is_some_and(|it| it.has_stalled_disk(time));
+        if !is_stalled && replica.current_at().is_some_and(|at| time < at + RECENTLY) {
             return None;
         }
         self.group_problem(id, &assignment.group, replica.leads())
@@ -270,6 +273,9 @@ impl Check<'_> {
         let Some(raft) = cluster.groups.raft(id) else {
             return Some("group node missing".to_owned());
         };
+        if raft.has_stalled_disk(time) {
+            return Some(STALLED_DISK.to_owned());
+        }
         let is_current = match raft.state() {
             State::Leader => leads,
             _ => raft.leader().is_some() && raft.current(time) && !raft.damaged(),
@@ -301,6 +307,8 @@ fn meta_problem(view: ClusterView<'_>, is_observer: bool) -> Option<String> {
         "JetStream is still recovering meta layer"
     } else if !has_leader {
         "JetStream has not established contact with a meta leader"
+    } else if raft.is_some_and(|raft| raft.has_stalled_disk(view.time)) {
+        "JetStream is not current with the meta leader: its disk has stalled"
     } else if raft.is_some_and(|raft| !raft.current(view.time) || raft.damaged()) {
         "JetStream is not current with the meta leader"
     } else if raft.is_some_and(|raft| !raft.members().peers.contains(&view.own)) {

@@ -110,6 +110,13 @@ impl<'a> ClusterLog<'a> {
                 (Level::Info, format!("caught up with its leader at entry {}", index.0))
             }
             Notice::LostQuorum => (Level::Warn, "lost quorum, stepped down".to_owned()),
+            Notice::StalledDisk => {
+                (Level::Warn, "the disk has stalled: handing the leadership over".to_owned())
+            }
+            Notice::Unreached { peer, successor } => {
+                let (peer, successor) = (nodes.name(*peer), nodes.name(*successor));
+                (Level::Warn, format!("no route to {peer}: handing the leadership to {successor}"))
+            }
             Notice::Overrun => {
                 let text = "more is agreed on than can be applied: waits until that has changed";
                 (Level::Warn, text.to_owned())

@@ -28,6 +28,8 @@ pub(crate) struct Transit<M> {
     pub delay: Duration,
     /// The longest time that a job takes, for each server.
     pub job_time: BTreeMap<usize, Duration>,
+    /// No job of these servers runs or ends before that time.
+    pub hung_until: BTreeMap<usize, Timestamp>,
     /// Commands take time too, which lets forwarded requests overtake them. A real shard reads them
     /// first.
     pub delays_commands: bool,
@@ -46,6 +48,7 @@ impl<M> Default for Transit<M> {
             random: Random::new(0),
             delay: Duration::ZERO,
             job_time: BTreeMap::new(),
+            hung_until: BTreeMap::new(),
             delays_commands: true,
             loss: 0,
             cuts: BTreeSet::new(),
@@ -110,6 +113,10 @@ impl<M> Transit<M> {
         job: Pending<M>,
         now: Timestamp,
     ) -> Option<Pending<M>> {
+        if let Some(until) = self.hung_until.get(&server).copied().filter(|until| now < *until) {
+            self.add(until, server, job);
+            return None;
+        }
         let Some(longest) = self.job_time.get(&server) else { return Some(job) };
         let at = now.saturating_add(self.random.duration(*longest / 2));
         self.add(at, server, job);

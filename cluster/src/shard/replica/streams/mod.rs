@@ -136,12 +136,13 @@ impl StreamReplica {
         }
     }
 
-    /// Whether a consumer's leader should leave this server: the replica has failed, catches up, or
-    /// has not been current for `limit`, counted from `since` at the earliest.
+    /// Whether a consumer's leader should leave this server: the replica has failed, catches up, has
+    /// a stalled disk, or has not been current for `limit`, counted from `since` at the earliest.
     pub(super) fn is_behind(&self, since: Time, limit: Time, cx: &ClusterContext<'_>) -> bool {
         let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
         self.failure.is_some()
             || (self.is_catching_up() && has_leader)
+            || cx.groups.raft(self.id).is_some_and(|raft| raft.has_stalled_disk(cx.time))
             || self.progress.current_at.unwrap_or_default().max(since) + limit < cx.time
     }
 

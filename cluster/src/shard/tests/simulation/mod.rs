@@ -9,6 +9,7 @@
 mod clients;
 mod faults;
 mod idle;
+mod liveness;
 mod recovery;
 mod replay;
 mod transfers;

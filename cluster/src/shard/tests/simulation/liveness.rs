@@ -1,0 +1,110 @@
+//! Progress *during* a fault that leaves a sound majority, with the real timers. `LIVENESS_SEEDS`
+//! chooses the seeds.
+
+use super::run_seeds;
+use crate::shard::Settings;
+use crate::shard::tests::script::{SECOND, text};
+use crate::shard::tests::test_cluster::TestCluster;
+use jetstream::util::random::Random;
+use serde_json::json;
+use std::time::Duration;
+
+const GROUPS: [&str; 3] = ["", "S", "S.c"];
+/// The seconds for which a fault may stop clients.
+const MAX_PAUSE: u64 = 10;
+
+/// Three servers, of which the first leads the stream. The seed chooses the other leaders, and
+/// whether the groups are quiescent.
+fn prepare(seed: u64) -> TestCluster {
+    let mut random = Random::new(seed);
+    let mut cluster = TestCluster::with(3, Settings::default(), seed << 16);
+    cluster.add_stream(json!({}));
+    cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
+    cluster.fill(0..3);
+    cluster.hand_over("S", 0);
+    cluster.hand_over("", random.below(3) as usize);
+    cluster.hand_over("S.c", (seed % 3) as usize);
+    cluster.transit().delay = Duration::from_millis(random.below(5));
+    cluster.run_for(random.duration(Duration::from_secs(8)));
+    cluster
+}
+
+fn terms(cluster: &TestCluster) -> [u64; 3] {
+    GROUPS.map(|name| cluster.raft_of(1, name).expect("a member").hard_state().term.0)
+}
+
+/// Asserts that the clients of each server use the API, publish and consume at the first attempt,
+/// and that the leaders then stay.
+fn assert_progress(cluster: &mut TestCluster) {
+    let before = terms(cluster);
+    for server in 0..3 {
+        let job = format!("job{server}");
+        cluster.api(server, "STREAM.NAMES", "");
+        let stored = cluster.ask(server, "s.a", &job);
+        assert!(stored.is_some_and(|it| it["error"].is_null()), "{job}\n{}", cluster.log());
+
+        let inbox =
+            cluster.pull_at(server, "c", &job, json!({ "batch": 9, "expires": SECOND / 2 }));
+        cluster.seconds(1);
+        let message = cluster.take(inbox).into_iter().find(|it| it.payload == job);
+        let message = message.unwrap_or_else(|| panic!("{job}\n{}", cluster.log()));
+        cluster.ask(server, &text(&message.reply), "+ACK").expect("a confirmation");
+    }
+    cluster.seconds(30);
+    assert_eq!(terms(cluster), before, "{}", cluster.log());
+}
+
+#[test]
+fn work_goes_on_while_the_disk_of_a_leader_hangs() {
+    run_seeds("LIVENESS_SEEDS", "0..6", |seed, _| {
+        let mut cluster = prepare(seed);
+        let until = cluster.now.saturating_add(Duration::from_secs(60));
+        cluster.transit().hung_until.insert(0, until);
+        cluster.publish(1, "$JS.API.STREAM.PURGE.S", "nobody", "", "");
+        cluster.seconds(MAX_PAUSE);
+
+        assert_progress(&mut cluster);
+        let is_healthy = [0, 1, 2].map(|server| cluster.health_problem(server).is_none());
+        assert_eq!(is_healthy, [false, true, true]);
+        cluster.converge();
+        assert_eq!(cluster.content("S"), ["job0", "job1", "job2"]);
+    });
+}
+
+#[test]
+fn work_goes_on_at_every_server_while_one_route_is_broken() {
+    run_seeds("LIVENESS_SEEDS", "0..6", |seed, _| {
+        let mut cluster = prepare(seed);
+        cluster.transit().cuts.insert((0, 2));
+        cluster.seconds(MAX_PAUSE);
+        assert_progress(&mut cluster);
+    });
+}
+
+#[test]
+fn slow_disks_and_disks_that_all_hang_cause_no_election() {
+    for (slow, hung) in [(0..1, 0..0), (0..3, 0..0), (0..0, 0..3)] {
+        let mut cluster = prepare(0);
+        let (before, until) =
+            (terms(&cluster), cluster.now.saturating_add(Duration::from_secs(20)));
+        cluster.transit().job_time.extend(slow.map(|server| (server, Duration::from_secs(3))));
+        cluster.transit().hung_until.extend(hung.map(|server| (server, until)));
+        for _ in 0..40 {
+            cluster.publish(1, "s.a", "", "", "x");
+            cluster.seconds(1);
+        }
+        assert_eq!(terms(&cluster), before, "{}", cluster.log());
+    }
+}
+
+#[test]
+fn a_member_that_hears_nobody_does_not_keep_the_leadership_moving() {
+    let mut cluster = prepare(0);
+    let before = terms(&cluster);
+    cluster.drop_messages("$NRG.", Some(2));
+    for _ in 0..60 {
+        cluster.publish(1, "s.a", "", "", "x");
+        cluster.seconds(1);
+    }
+    assert_eq!(terms(&cluster)[1], before[1] + 1, "{}", cluster.log());
+}
