@@ -48,3 +48,29 @@ fn only_a_pull_for_a_consumer_that_does_not_exist_finds_no_responder() {
     assert_eq!(client.request("$JS.API.CONSUMER.MSG.NEXT.S.other", "").status(), Some(503));
     assert_eq!(client.request(NEXT, r#"{"batch":1,"expires":50000000}"#).status(), Some(408));
 }
+
+/// A server sends `409 Server Shutdown` right before it closes its routes. A peer whose next write
+/// failed did not read on.
+#[test]
+fn the_last_message_of_a_route_arrives_although_writes_to_it_fail() {
+    let routes = support::reserved_address();
+    let server = support::Server::start(&format!(
+        "cluster {{ name: C, listen: \"{routes}\", pool_size: -1 }}"
+    ));
+    let mut client = server.client("");
+    client.send("SUB last 1\r\n");
+    client.sync();
+    let mut peer = support::Wire::open(routes);
+    peer.send("CONNECT {\"name\":\"P\",\"cluster\":\"C\"}\r\n");
+    peer.send(
+        "INFO {\"server_id\":\"P\",\"server_name\":\"P\",\"cluster\":\"C\"}\r\nRS+ $G echo\r\n",
+    );
+    peer.sync();
+
+    server.signal("STOP");
+    peer.send("PING\r\n".repeat(5_000) + "RMSG $G last 3\r\nbye\r\n");
+    drop(peer);
+    client.send("PUB echo 0\r\n\r\n");
+    server.signal("CONT");
+    assert_eq!(client.message().1, b"bye");
+}

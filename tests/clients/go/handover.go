@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"time"
@@ -34,12 +35,18 @@ func withCluster(run func(*jsCheck, []*server)) func(*check) {
 // A lost pull, delivery or acknowledgement stops this worker for 30 s, which is longer than a step
 // may take.
 func consumeThroughHandovers(c *jsCheck, servers []*server) {
+	// A request to the API may get no reply during an election.
+	retry := func(what string, attempt func(context.Context) bool) {
+		c.holds(what, func() bool {
+			ctx, cancel := context.WithTimeout(c.ctx, time.Second)
+			defer cancel()
+			return attempt(ctx)
+		})
+	}
 	var stream jetstream.Stream
-	c.holds("a stream with three replicas", func() bool {
-		_, err := c.nc.Request("$JS.API.INFO", nil, 250*time.Millisecond)
-		if err == nil {
-			stream, err = c.js.CreateStream(c.ctx, jetstream.StreamConfig{Name: "S", Replicas: 3})
-		}
+	retry("a stream with three replicas", func(ctx context.Context) bool {
+		var err error
+		stream, err = c.js.CreateStream(ctx, jetstream.StreamConfig{Name: "S", Replicas: 3})
 		return err == nil
 	})
 	consumer := c.consumer(stream, jetstream.ConsumerConfig{Durable: "c", MaxAckPending: 1})
@@ -49,8 +56,8 @@ func consumeThroughHandovers(c *jsCheck, servers []*server) {
 		c.ok(err)
 	}
 	moveTo("n0", "STREAM.LEADER.STEPDOWN.S")
-	c.holds("the stream's leader", func() bool {
-		info, err := stream.Info(c.ctx)
+	retry("the stream's leader", func(ctx context.Context) bool {
+		info, err := stream.Info(ctx)
 		return err == nil && info.Cluster.Leader == "n0"
 	})
 

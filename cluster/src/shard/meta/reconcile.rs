@@ -394,6 +394,8 @@ mod tests {
         assert!((1..CONSUMERS / 2).contains(&moving(&cluster)), "{}", moving(&cluster));
         cluster.kill((host + 1) % 3, false);
         cluster.start((host + 1) % 3);
+        // The host may learn of the commit only from the next meta leader.
+        cluster.leading("");
         assert_eq!(cluster.settled("S"), [0, 1, 2]);
         assert_eq!((moving(&cluster), cluster.settled("S.c69")), (CONSUMERS, vec![0, 1, 2]));
         cluster.update("S", json!({ "num_replicas": 1 }));

@@ -327,6 +327,7 @@ fn a_shutdown_leaves_one_snapshot_and_nothing_to_replay() {
 fn a_server_that_starts_alone_answers_no_direct_get() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
     cluster.fill(0..1);
+    cluster.seconds(2);
     let answering = |cluster: &TestCluster| {
         cluster.server_subscriptions().iter().filter(|s| s.contains("DIRECT.GET.S")).count()
     };

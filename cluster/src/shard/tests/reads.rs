@@ -36,7 +36,7 @@ fn a_follower_that_is_behind_waits_for_what_it_lacks() {
     for (consistency, is_stale) in [("eventual", true), ("strong", false)] {
         let mut cluster = TestCluster::with_stream(config(consistency));
         let (leader, behind) = (cluster.leading("S"), cluster.followers("S")[0]);
-        cluster.seconds(1);
+        cluster.seconds(3);
         cluster.drop_messages("$NRG.AE.S-", Some(behind));
         put(&mut cluster, leader, "new");
         let inbox = cluster.subscribe(behind, "got");

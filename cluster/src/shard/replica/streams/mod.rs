@@ -211,6 +211,8 @@ impl StreamReplica {
             GroupEvent::Leads(term) => {
                 (self.leads, self.leader) = (Some(term), Some(cx.own));
                 self.progress.elected_at = cx.time;
+                // Somebody must answer direct gets if it steps down at once.
+                self.new_until = Time::ZERO;
                 self.start_leading(term, cx);
                 cx.out.subscribe(system, self.id.client(), &self.sync, None, Target::Cluster);
                 let text = format!("JetStream cluster new stream leader for {}", self.label());
