@@ -166,6 +166,12 @@ pub trait Host {
     /// subscribes to them. A driver without clients ignores it.
     fn set_fallback(&mut self, _account: &str, _address: &str, _is_wanted: bool) {}
 
+    /// Whether the driver has queued so much for a subscriber of `subject` that consumers must not
+    /// deliver to it now. A driver without queues never has.
+    fn is_backed_up(&self, _account: &str, _subject: &[u8]) -> bool {
+        false
+    }
+
     /// Subscribes in an account. The same target may have several subjects.
     fn subscribe(
         &mut self,

@@ -12,6 +12,7 @@ use crate::shard::{
     ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, ShardContext, ShardEvent,
     StreamEntry, StreamKey, Target,
 };
+use crate::store::error::StoreError;
 use crate::stream::{Stream, StreamEffect};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -34,6 +35,10 @@ pub(crate) struct Listeners<'a> {
 impl ReplyInterest for Listeners<'_> {
     fn has_interest(&self, subject: &[u8]) -> bool {
         self.out.has_interest(self.account, subject)
+    }
+
+    fn is_backed_up(&self, subject: &[u8]) -> bool {
+        self.out.is_backed_up(self.account, subject)
     }
 }
 
@@ -183,6 +188,7 @@ impl StreamEntry {
             self.subscriptions.serve_origin_gets(self.stream.config(), cx.out);
         }
         if let Some(error) = failed {
+            cx.commits.set_broken(self.id, matches!(error, StoreError::Io(_)));
             cx.store_failed(&self.name, error);
         }
     }

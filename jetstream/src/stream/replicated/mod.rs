@@ -185,7 +185,7 @@ impl Stream {
         self.store.set_replicated(true);
         self.stop_sourcing();
         self.atomic.clear();
-        self.recover_ids(now);
+        self.start_id_recovery(now);
     }
 
     /// Makes the replica an unreplicated stream.
@@ -213,7 +213,8 @@ impl Stream {
             replica.follows_reference = false;
             let (latest, limits) =
                 (self.store.fast_state().last_time, Limits::of(self.store.config()));
-            replica.leader = Some(Box::new(Leader::new(latest, limits)));
+            let charge = self.context.overhead.proposed(self.config.storage).charge(0);
+            replica.leader = Some(Box::new(Leader::new(latest, limits, charge)));
             self.store.reset_proposals();
             self.start_sourcing(now);
             self.resume_fast();
