@@ -60,17 +60,18 @@ fn the_last_message_of_a_route_arrives_although_writes_to_it_fail() {
     let mut client = server.client("");
     client.send("SUB last 1\r\n");
     client.sync();
+    // So many deliveries take several turns, between which the server notices the failed write.
+    let mut crowd = server.client("");
+    (0..500).for_each(|sid| crowd.send(format!("SUB all {sid}\r\n")));
+    crowd.sync();
     let mut peer = support::Wire::open(routes);
     peer.send("CONNECT {\"name\":\"P\",\"cluster\":\"C\"}\r\n");
-    peer.send(
-        "INFO {\"server_id\":\"P\",\"server_name\":\"P\",\"cluster\":\"C\"}\r\nRS+ $G echo\r\n",
-    );
+    peer.send("INFO {\"server_id\":\"P\",\"server_name\":\"P\",\"cluster\":\"C\"}\r\n");
     peer.sync();
 
     server.signal("STOP");
-    peer.send("PING\r\n".repeat(5_000) + "RMSG $G last 3\r\nbye\r\n");
+    peer.send("PING\r\nRMSG $G all 0\r\n\r\n".repeat(1_000) + "RMSG $G last 3\r\nbye\r\n");
     drop(peer);
-    client.send("PUB echo 0\r\n\r\n");
     server.signal("CONT");
     assert_eq!(client.message().1, b"bye");
 }
