@@ -8,7 +8,7 @@ use super::paths;
 use crate::config::{ConsumerConfig, ConsumerMeta, StorageType, StreamConfig, StreamMeta};
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::files::ConsumerDirectory;
-use crate::disk::{Durability, SharedDisk, staging_path};
+use crate::disk::{Durability, SharedDisk, shown_path, staging_path};
 use crate::guarantees::Commit;
 use crate::shard::assets::offline;
 use crate::shard::assets::offline::StoredConsumer;
@@ -31,7 +31,8 @@ const META_SUM: &str = "meta.sum";
 const META_KEY: &str = "meta.key";
 const CONSUMER_STATE: &str = "o.dat";
 
-/// Why the directory of a stream or consumer cannot be used. The text names the file.
+/// Why the directory of a stream or consumer cannot be used. The text names the file, in a form
+/// that clients may see.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
     /// Its metadata is not there, as after an interrupted creation or deletion.
@@ -48,7 +49,7 @@ pub enum Unusable {
 impl Unusable {
     /// The error for a failed call of the disk.
     pub fn unreadable(path: &Path, error: &io::Error) -> Unusable {
-        Unusable::Unreadable(format!("Could not read {}: {error}", path.display()))
+        Unusable::Unreadable(format!("Could not read {}: {error}", shown_path(path).display()))
     }
 
     /// The error for a consumer whose store cannot be opened.
@@ -262,13 +263,13 @@ impl Files {
         let meta: StreamMeta = serde_json::from_slice(&content).map_err(|error| {
             Unusable::Damaged(format!(
                 "Error unmarshalling stream metafile {:?}: {error}",
-                dir.join(META)
+                shown_path(&dir.join(META))
             ))
         })?;
         if !crate::disk::is_file_name(&meta.config.name) {
             return Err(Unusable::Damaged(format!(
                 "Invalid stream name in metafile {:?}",
-                dir.join(META)
+                shown_path(&dir.join(META))
             )));
         }
         let offline = offline::stream_reason(&content, &meta.config);
@@ -293,7 +294,7 @@ impl Files {
         let meta: ConsumerMeta = serde_json::from_slice(&content).map_err(|error| {
             Unusable::Damaged(format!(
                 "Error unmarshalling consumer metafile {:?}: {error}",
-                dir.join(META)
+                shown_path(&dir.join(META))
             ))
         })?;
         let offline = offline::consumer_reason(&content, &meta);
@@ -302,7 +303,7 @@ impl Files {
         if !crate::disk::is_file_name(&name) {
             return Err(Unusable::Damaged(format!(
                 "Invalid consumer name in metafile {:?}",
-                dir.join(META)
+                shown_path(&dir.join(META))
             )));
         }
         Ok(StoredConsumer { name, meta, offline })
@@ -360,12 +361,15 @@ impl Files {
         let is_blank = |content: &[u8]| !is_stream && content.iter().all(|byte| *byte == 0);
         let meta_path = path.join(META);
         let Some(content) = read(&meta_path)?.filter(|content| !is_blank(content)) else {
-            return Err(Unusable::Incomplete(format!("Missing {kind} metafile for {meta_path:?}")));
+            return Err(Unusable::Incomplete(format!(
+                "Missing {kind} metafile for {:?}",
+                shown_path(&meta_path)
+            )));
         };
 
         let sum_path = path.join(META_SUM);
         let Some(sum) = read(&sum_path)? else {
-            let text = format!("Missing {kind} checksum file {sum_path:?}");
+            let text = format!("Missing {kind} checksum file {:?}", shown_path(&sum_path));
             let was_complete = is_stream || self.exists(&path.join(CONSUMER_STATE))?;
             return Err(if was_complete {
                 Unusable::Damaged(text)
@@ -376,7 +380,8 @@ impl Files {
         let expected = expected_sum(path, &content);
         if is_stream && sum != expected.as_bytes() {
             return Err(Unusable::Damaged(format!(
-                "Stream metafile {meta_path:?}: checksums do not match {:?} vs {expected:?}",
+                "Stream metafile {:?}: checksums do not match {:?} vs {expected:?}",
+                shown_path(&meta_path),
                 String::from_utf8_lossy(&sum)
             )));
         }

@@ -226,7 +226,7 @@ impl Shard {
             }
             // Its name stays free: creating the stream again finds its messages.
             Unusable::Incomplete(_) | Unusable::Damaged(_) => {
-                out.log(Level::Warn, &format!("  {error}"))
+                out.log(Level::Warn, &format!("  Account '{account}': {error}"))
             }
         }
     }
