@@ -23,7 +23,8 @@ use jetstream::api::error::ErrorKind;
 use jetstream::api::responses::{EmptyBody, Response};
 use jetstream::api::subjects::Call;
 use jetstream::shard::{
-    AssetId, ClientId, GroupId, Host, Level, Outgoing, Shard, ShardContext, ShardId, StreamEntry,
+    AssetId, ClientId, ConsumerId, GroupId, Host, Level, Outgoing, Shard, ShardContext, ShardId,
+    StreamEntry,
 };
 use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::util::random::Random;
@@ -223,6 +224,22 @@ impl ClusterContext<'_> {
             return self.propose(op);
         }
         self.out.send_system(&format!("$NRG.P.{}", meta::NAME), &op.encode());
+    }
+
+    /// Asks the meta leader to delete an inactive consumer, which repeats that if it stays unused.
+    pub(crate) fn request_deletion(&mut self, id: ConsumerId) {
+        let Some((entry, consumer)) = self.engine.entry(id).zip(self.engine.consumer(id)) else {
+            return;
+        };
+        let stream = entry.key();
+        let found =
+            self.meta.assignments().consumer(&stream.account, &stream.name, consumer.name());
+        // A newer consumer of that name may be assigned, and not run yet.
+        if let Some(found) = found.filter(|it| it.created.to_timestamp() == consumer.created()) {
+            let mut assignment = (**found).clone();
+            assignment.reply.clear();
+            self.forward_proposal(Op::RemoveConsumer(assignment));
+        }
     }
 
     /// Sends a reply in the system account, if there is a reply subject.

@@ -40,7 +40,6 @@ use api::lists;
 use api::router::{Handlers, Router};
 use assets::Assets;
 use assets::assignments::Hosting;
-use assets::inactive::InactiveConsumers;
 use assets::leadership::Leadership;
 use assets::orphan_sweeper::OrphanSweeper;
 use context::{ClusterContext, Services};
@@ -106,7 +105,6 @@ pub(crate) struct ClusterState {
     hosting: Hosting,
     leadership: Leadership,
     owed_credit: OwedCredit,
-    inactive_consumers: InactiveConsumers,
     /// The group from which on entries are applied next, so that groups take turns.
     next_to_apply: GroupId,
 
@@ -434,7 +432,6 @@ impl ClusterState {
             hosting: Hosting::default(),
             leadership: Leadership::new(settings),
             owed_credit: OwedCredit::default(),
-            inactive_consumers: InactiveConsumers::default(),
             next_to_apply: GroupId::default(),
             reconciler: Reconciler::default(),
             legacy_leaders: LegacyLeaders::default(),
@@ -534,7 +531,6 @@ impl ClusterState {
         } else {
             let is_settling = self.is_settling();
             self.assets.replicas_mut().check(is_settling, cx);
-            self.inactive_consumers.tick(cx);
         }
     }
 
@@ -605,7 +601,7 @@ impl ClusterState {
                         self.assets.forget_sent_replies(id, cx);
                     }
                 }
-                ShardEvent::Inactive(id) => self.inactive_consumers.delete(id, cx),
+                ShardEvent::Inactive(id) => cx.request_deletion(id),
                 ShardEvent::Reached(id, is_synced) => {
                     if let Some(replica) = replicas.stream_mut(id) {
                         replica.end_snapshot(is_synced, cx);
@@ -660,7 +656,6 @@ impl ClusterState {
             self.assets.migrations().deadline(),
             self.router.deadline(),
             (!services.shards.is_meta_shard()).then(|| services.work.deadline()),
-            self.inactive_consumers.deadline(),
         ];
         let steady = steady.into_iter().flatten().fold(self.timers.deadline(waits), Time::min);
         let steady = Some(services.since.saturating_add(steady));

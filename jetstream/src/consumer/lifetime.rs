@@ -18,6 +18,8 @@ const DEFAULT_THRESHOLD: Duration = Duration::from_secs(5);
 const DEFAULT_THRESHOLD_NANOS: i64 = 5_000_000_000;
 const MIN_JITTER_MILLIS: u64 = 100;
 const JITTER_MILLIS: u64 = 900;
+/// When a consumer whose deletion has not come decides about it again.
+const DELETION_RETRY: Duration = Duration::from_secs(30);
 
 impl Consumer {
     /// Finds how long the consumer lives without use.
@@ -71,7 +73,7 @@ impl Consumer {
         let last_used = match &self.mode {
             _ if threshold.is_zero() => return,
             Mode::Push(push) if push.active => return,
-            Mode::Push(_) => return self.effect(ConsumerEffect::Delete),
+            Mode::Push(_) => return self.request_deletion(turn.now),
             Mode::Pull(pull) => pull.last_used,
         };
         if let Some(until) = self.in_use_until(turn, last_used) {
@@ -92,8 +94,14 @@ impl Consumer {
         if latest > turn.now {
             self.inactivity.set_deadline(Some(latest));
         } else {
-            self.effect(ConsumerEffect::Delete);
+            self.request_deletion(turn.now);
         }
+    }
+
+    /// In a cluster the request may be lost, and a client may return before it is repeated.
+    fn request_deletion(&mut self, now: Timestamp) {
+        self.effect(ConsumerEffect::Delete);
+        self.inactivity.set_deadline(Some(now.saturating_add(DELETION_RETRY)));
     }
 
     /// When to look again at a pull consumer that has had requests lately; `None` if it has not.

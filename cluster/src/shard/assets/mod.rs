@@ -8,7 +8,6 @@ pub(crate) mod assignments;
 pub(crate) mod changes;
 pub(crate) mod consumer_barrier;
 pub(crate) mod failures;
-pub(crate) mod inactive;
 pub(crate) mod leadership;
 pub(crate) mod migration;
 pub(crate) mod orphan_sweeper;

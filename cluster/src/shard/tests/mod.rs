@@ -13,6 +13,7 @@ pub(crate) mod fixtures;
 mod foreign_entries;
 mod full_disks;
 mod garbage;
+mod inactive;
 pub(crate) mod inspection;
 pub(crate) mod large_streams;
 mod limits;

@@ -20,7 +20,11 @@ fn ephemeral_lives_some_seconds_and_shows_five() {
     assert!(!asks_to_be_deleted(&fixture));
     fixture.advance_millis(901);
     assert!(asks_to_be_deleted(&fixture));
-    assert_eq!(fixture.consumer.next_deadline(), None);
+    fixture.others.clear();
+    fixture.advance_millis(28_000);
+    assert!(!asks_to_be_deleted(&fixture));
+    fixture.advance_millis(2_000);
+    assert!(asks_to_be_deleted(&fixture), "the first request may be lost");
 }
 
 #[test]
