@@ -5,6 +5,9 @@
 //! replies only when the stream's leader has confirmed that it knows the consumer's filters. A Go
 //! server cannot be asked, and has this gap.
 //!
+//! The update of a stream with strong reads waits in the same way for one follower after the other:
+//! one that does not know the setting yet would answer gets without asking its leader.
+//!
 //! ```text
 //! $JSC.KNOWS.<peer id>.ask    {account, stream, consumer, fingerprint}, answered only by a shard that knows it
 //! $JSC.KNOWS.<peer id>.<key>  the reply
@@ -18,8 +21,10 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::replica::Replicas;
+use crate::shard::replica::reads::is_strong;
 use jetstream::config::RetentionPolicy;
-use jetstream::shard::{AssetId, ConsumerId, Incoming, Shard};
+use jetstream::guarantees::READ_CONSISTENCY;
+use jetstream::shard::{Announcement, AssetId, ConsumerId, Incoming, Shard};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -43,11 +48,15 @@ pub(crate) struct Confirmations(BTreeMap<Key, Waiting>);
 
 /// A client's reply that waits for the confirmation.
 pub(crate) struct Waiting {
-    pub consumer: Asset,
+    pub asset: Asset,
     /// Its id in the engine.
     pub local: AssetId,
     pub reply: Reply,
     until: Time,
+    /// The peer whose answer is due.
+    asked: PeerId,
+    /// The last peer that has answered.
+    confirmed: Option<PeerId>,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -78,10 +87,14 @@ impl Confirmations {
         replicas: &Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> Option<Waiting> {
-        let waiting = self.0.get(&key)?;
-        let waits = cx.time < waiting.until
-            && query_stream_leader(&waiting.consumer, key, replicas, cx).is_some();
-        if waits { None } else { self.0.remove(&key) }
+        let waiting = self.0.get_mut(&key)?;
+        if cx.time < waiting.until
+            && let Some(peer) = query_next(&waiting.asset, key, waiting.confirmed, replicas, cx)
+        {
+            waiting.asked = peer;
+            return None;
+        }
+        self.0.remove(&key)
     }
 
     /// Holds a reply back if it needs a confirmation. Returns whether it did.
@@ -93,21 +106,24 @@ impl Confirmations {
         replicas: &Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        if asset.consumer.is_none() || self.0.len() >= MAX_WAITING {
+        let has_strong_reads = local.stream().is_some_and(|id| is_strong(id, cx.engine));
+        let may_wait = asset.consumer.is_some()
+            || (has_strong_reads && reply.announcement == Announcement::Updated);
+        if !may_wait || self.0.len() >= MAX_WAITING {
             return false;
         }
         let key = Key(cx.random.next());
-        let waits = query_stream_leader(asset, key, replicas, cx).is_some();
-        if waits {
-            let waiting = Waiting {
-                consumer: asset.clone(),
-                local,
-                reply: reply.clone(),
-                until: cx.time + TIMEOUT,
-            };
-            self.0.insert(key, waiting);
-        }
-        waits
+        let Some(asked) = query_next(asset, key, None, replicas, cx) else { return false };
+        let waiting = Waiting {
+            asset: asset.clone(),
+            asked,
+            confirmed: None,
+            local,
+            reply: reply.clone(),
+            until: cx.time + TIMEOUT,
+        };
+        self.0.insert(key, waiting);
+        true
     }
 
     /// Whether a new consumer's leader must not propose its start yet. Followers take the commit
@@ -125,11 +141,17 @@ impl Confirmations {
         &mut self,
         subject: &str,
         message: &Incoming,
+        replicas: &Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> Option<Waiting> {
         let last = subject.rsplit('.').next().unwrap_or_default();
         if last != ASK {
-            return self.0.remove(&Key(last.parse().ok()?));
+            let number: u64 = last.parse().ok()?;
+            let waiting = self.0.remove(&Key(number))?;
+            // With a new key, a repeated answer does not count for the next peer.
+            let key = Key(number.wrapping_add(1));
+            self.0.insert(key, Waiting { confirmed: Some(waiting.asked), ..waiting });
+            return self.retry(key, replicas, cx);
         }
         if let Ok(requested) = serde_json::from_slice::<BarrierRequest>(&message.payload)
             && fingerprint(&requested.account, &requested.stream, &requested.consumer, cx)
@@ -141,32 +163,46 @@ impl Confirmations {
     }
 }
 
-/// Sends the question. `None` if there is no need, or nobody who could answer.
-fn query_stream_leader(
+/// Asks the next peer after `confirmed` that must know of the asset, and returns it. `None` if
+/// there is no need, or nobody who could answer.
+fn query_next(
     asset: &Asset,
     key: Key,
+    confirmed: Option<PeerId>,
     replicas: &Replicas,
     cx: &mut ClusterContext<'_>,
-) -> Option<()> {
+) -> Option<PeerId> {
     let local = cx.engine.hosted(&asset.account, &asset.stream)?;
-    cx.engine
-        .stream(local)
-        .filter(|stream| stream.config().retention == RetentionPolicy::Interest)?;
-    let leader =
-        cx.groups.raft(replicas.group_id(local)?)?.leader().filter(|leader| *leader != cx.own)?;
-    let (account, stream, consumer) =
-        (asset.account.clone(), asset.stream.clone(), asset.consumer.clone()?);
+    let raft = cx.groups.raft(replicas.group_id(local)?)?;
+    let is_interest = cx.engine.stream(local)?.config().retention == RetentionPolicy::Interest;
+    let mut peers = match asset.consumer {
+        None if is_strong(local, cx.engine) => raft.members().peers.clone(),
+        Some(_) if is_interest && confirmed.is_none() => vec![raft.leader()?],
+        _ => return None,
+    };
+    peers.retain(|peer| Some(*peer) > confirmed && *peer != cx.own && !cx.nodes.is_old(*peer));
+    peers.sort_unstable();
+
+    let (account, stream) = (asset.account.clone(), asset.stream.clone());
+    let consumer = asset.consumer.clone().unwrap_or_default();
     let fingerprint = fingerprint(&account, &stream, &consumer, cx)?;
     let question = json!(BarrierRequest { account, stream, consumer, fingerprint }).to_string();
-    let (subject, reply) =
-        (format!("{PREFIX}{leader}.{ASK}"), format!("{PREFIX}{}.{}", cx.own, key.0));
-
-    (!cx.nodes.is_old(leader) && cx.send_request(&subject, &reply, question.as_bytes()))
-        .then_some(())
+    let reply = format!("{PREFIX}{}.{}", cx.own, key.0);
+    peers
+        .into_iter()
+        .find(|peer| cx.send_request(&format!("{PREFIX}{peer}.{ASK}"), &reply, question.as_bytes()))
 }
 
-/// A hash of what decides which messages an assigned consumer wants.
+/// A hash of what decides which messages an assigned consumer wants. Without a `name`: of the
+/// consistency that the running stream asks for.
 fn fingerprint(account: &str, stream: &str, name: &str, cx: &ClusterContext<'_>) -> Option<u64> {
+    if name.is_empty() {
+        let config = cx.engine.stream(cx.engine.hosted(account, stream)?)?.config();
+        return Some(xxh64(
+            config.metadata.get(READ_CONSISTENCY).unwrap_or_default().as_bytes(),
+            0,
+        ));
+    }
     let assigned = cx.meta.assignments().consumer(account, stream, name)?;
     let config = &assigned.consumer.config;
     let facts = json!([assigned.created, config.filter_subject, *config.filter_subjects]);

@@ -269,7 +269,7 @@ impl Assets {
         message: &Incoming,
         cx: &mut ClusterContext<'_>,
     ) {
-        if let Some(waiting) = self.confirmations.on_message(subject, message, cx) {
+        if let Some(waiting) = self.confirmations.on_message(subject, message, &self.replicas, cx) {
             self.end_confirmation(waiting, cx);
         }
     }
@@ -287,16 +287,12 @@ impl Assets {
     }
 
     fn end_confirmation(&mut self, waiting: Waiting, cx: &mut ClusterContext<'_>) {
-        let Waiting { consumer, local, reply, .. } = waiting;
-        if local.consumer().and_then(|id| cx.engine.consumer(id)).is_some_and(|it| it.has_start()) {
-            self.announce(&consumer, local, &reply, cx);
+        let Waiting { asset, local, reply, .. } = waiting;
+        let has_start = |id| cx.engine.consumer(id).is_some_and(ConsumerEntry::has_start);
+        if local.consumer().is_none_or(has_start) {
+            self.announce(&asset, local, &reply, cx);
         } else {
-            self.assignment_hosted(
-                consumer,
-                local,
-                Some(Reply { is_confirmed: true, ..reply }),
-                cx,
-            );
+            self.assignment_hosted(asset, local, Some(Reply { is_confirmed: true, ..reply }), cx);
         }
     }
 
