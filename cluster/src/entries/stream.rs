@@ -16,6 +16,11 @@ const DELETE_RANGE: u8 = 15;
 const BATCHED: u8 = 16;
 const BATCH_COMMIT: u8 = 17;
 
+/// The encoding of [`StreamOp::LossNotice`]: a deletion of sequence 0. It is no [`Marker`], because
+/// earlier versions stop at a marker that they do not know.
+pub(crate) const LOSS_NOTICE: &[u8] =
+    b"\x06{\"client\":{},\"seq\":0,\"no_erase\":true,\"loss_notice\":true}\n";
+
 /// An entry of a stream's log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum StreamOp {
@@ -29,6 +34,8 @@ pub enum StreamOp {
     Delete(Delete),
     /// An operation that the reference does not have.
     Marker(Marker),
+    /// Committed entries before this one may be lost on all replicas.
+    LossNotice,
     /// A range of sequences is skipped.
     Gap {
         /// The first of them.
@@ -235,6 +242,7 @@ impl StreamOp {
                         return Err(Malformed("stream limits are out of range".to_owned()));
                     }
                     Some(marker) => return Ok(StreamOp::Marker(marker)),
+                    None if fields.take::<bool>("loss_notice")? => return Ok(StreamOp::LossNotice),
                     None => {}
                 }
                 StreamOp::Delete(Delete {
@@ -282,6 +290,10 @@ impl StreamOp {
                 let mut object = requested.begin();
                 object.field("seq", sequence).unless_default("no_erase", no_erase);
                 (DELETE, requested.finish(&mut object).end())
+            }
+            StreamOp::LossNotice => {
+                out.extend_from_slice(LOSS_NOTICE);
+                return Ok(());
             }
             StreamOp::Marker(marker) => {
                 // The reference uses `client` when it logs that there is no such message.

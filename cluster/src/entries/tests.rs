@@ -55,6 +55,7 @@ fn operations_come_back() {
         StreamOp::Purge(Purge { requested: requested.clone(), last: 9, request: None }),
         StreamOp::Delete(Delete { requested, sequence: 4, no_erase: true }),
         StreamOp::Gap { first: 3, count: 4 },
+        StreamOp::LossNotice,
         StreamOp::Marker(super::stream::Marker::Limits { limits, first: 2 }),
     ] {
         let encoded = op.encode().expect("short");

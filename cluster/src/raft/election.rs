@@ -460,7 +460,9 @@ impl Raft {
             let voters: Vec<PeerId> = candidate.votes.granted().collect();
             self.campaigns_unapplied = false;
             effects.events.push(Event::Leader(Some(self.id)));
-            self.become_leader(&voters, now, effects);
+            let may_lack_entries = candidate.votes.full() < self.members.majority()
+                && self.log.last() != Position::START;
+            self.become_leader(&voters, may_lack_entries, now, effects);
         }
     }
 }

@@ -43,6 +43,8 @@ pub struct Raft {
     pub(super) managed: bool,
     /// See [`Raft::set_extensions`].
     pub(super) has_extensions: bool,
+    /// See [`Raft::set_loss_notice`].
+    pub(super) loss_notice: Option<&'static [u8]>,
     /// See [`Config::shard`].
     pub(super) shard: u64,
     pub(super) parameters: Parameters,
@@ -138,6 +140,7 @@ impl Raft {
             group: config.group,
             managed: config.managed,
             has_extensions: config.has_extensions,
+            loss_notice: None,
             shard: config.shard,
             parameters: config.parameters,
             random,
@@ -267,6 +270,13 @@ impl Raft {
     /// Sets whether the group may use [`Extension`]s: no member is known to be a Go server.
     pub fn set_extensions(&mut self, has_extensions: bool) {
         self.has_extensions = has_extensions;
+    }
+
+    /// Sets an operation that a leader adds to its first entry if no majority of sound members has
+    /// elected it: committed entries may then be lost. Members are sound again once they have that
+    /// entry, so only the log can tell the next leader. A group with a Go member gets no notice.
+    pub fn set_loss_notice(&mut self, operation: Option<&'static [u8]>) {
+        self.loss_notice = operation;
     }
 
     /// Sets whether the member is an observer, which never campaigns.

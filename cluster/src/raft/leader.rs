@@ -249,7 +249,13 @@ impl Raft {
         leader.peers.iter().filter(|(peer, _)| **peer != self.id).map(replica).collect()
     }
 
-    pub(super) fn become_leader(&mut self, voters: &[PeerId], now: Time, effects: &mut Effects) {
+    pub(super) fn become_leader(
+        &mut self,
+        voters: &[PeerId],
+        may_lack_entries: bool,
+        now: Time,
+        effects: &mut Effects,
+    ) {
         let first = self.log.last().index.next();
         let mut leader = Leader {
             first,
@@ -274,8 +280,11 @@ impl Raft {
         self.role = Role::Leader(leader);
         self.initializing = false;
         self.reads.iter_mut().for_each(|reads| reads.retry_now());
-        let entry = Entry { kind: EntryKind::PeerState, data: members.encode().into() };
-        self.append(vec![entry], now, effects);
+        let mut entries = vec![Entry { kind: EntryKind::PeerState, data: members.encode().into() }];
+        if let Some(notice) = self.loss_notice.filter(|_| may_lack_entries && self.has_extensions) {
+            entries.push(Entry { kind: EntryKind::Normal, data: notice.into() });
+        }
+        self.append(entries, now, effects);
         if self.votes_lost() {
             self.inquire(now, effects);
         }

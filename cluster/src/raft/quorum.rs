@@ -48,6 +48,11 @@ impl Tally {
         if refused > 0 && full + open < majority { Outcome::Lost } else { Outcome::Open }
     }
 
+    /// The number of yes votes from members that have all that they ever confirmed.
+    pub(super) fn full(&self) -> usize {
+        self.0.values().filter(|vote| **vote == Vote::Full).count()
+    }
+
     /// Yes votes of either kind.
     pub(super) fn granted(&self) -> impl Iterator<Item = PeerId> {
         self.0.iter().filter(|(_, vote)| **vote != Vote::Refused).map(|(voter, _)| *voter)

@@ -152,6 +152,12 @@ pub trait Disk: Debug + Send + Sync {
         None
     }
 
+    /// Names the page cache that holds the unsynced writes below `dir`. While the name stays the
+    /// same, none of them is lost. `None` if the system cannot tell.
+    fn cache_id(&self, _dir: &Path) -> Option<String> {
+        None
+    }
+
     /// The journal that [`DiskJob`]s on this disk can use, if any.
     fn journal(&self) -> Option<&Journal> {
         None

@@ -141,6 +141,7 @@ struct State {
     open: usize,
     read_only: bool,
     counts: SyncCounts,
+    power_losses: u64,
     generation: u64,
 }
 
@@ -486,6 +487,7 @@ impl SimDisk {
             })
         });
         state.names = state.durable_names.clone();
+        state.power_losses += 1;
         state.crashed = false;
         state.failing = false;
         state.fault = None;
@@ -829,6 +831,10 @@ impl Disk for SimDisk {
         }
         state.make_durable(dir, usize::MAX);
         late.map_or(Ok(()), Err)
+    }
+
+    fn cache_id(&self, _: &Path) -> Option<String> {
+        Some(locked(&self.state).power_losses.to_string())
     }
 
     fn free_bytes(&self, _: &Path) -> Option<u64> {

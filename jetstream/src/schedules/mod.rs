@@ -21,7 +21,8 @@ use crate::headers;
 use crate::store::message::StoredMessage;
 use crate::store::timewheel::{HEADER_LEN, TimeWheel, WheelDecodeError, put_header, take_header};
 use crate::store::ttl::InvalidTtl;
-use crate::types::MessageTtl;
+use crate::store::{Cause, StoreEffect};
+use crate::types::{MessageTtl, StreamSequence};
 use crate::util::clock::ClockStep;
 use crate::util::time::{DateTime, Timestamp};
 use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
@@ -75,12 +76,23 @@ pub trait ScheduleSource {
 pub struct ScheduledMessage {
     /// The sequence of the schedule.
     pub sequence: u64,
+    /// The subject of the schedule.
+    pub subject: Bytes,
     /// The subject to publish to.
     pub target: Bytes,
     /// The header block.
     pub header: Bytes,
     /// The payload.
     pub payload: Bytes,
+}
+
+impl ScheduledMessage {
+    /// The request to publish it, from a store whose last sequence is `seen`.
+    pub(crate) fn into_effect(self, seen: StreamSequence) -> StoreEffect {
+        let ScheduledMessage { sequence, subject, target, header, payload } = self;
+        let cause = Cause { sequence: sequence.into(), subject, seen, is_schedule: true };
+        StoreEffect::Publish { subject: target, header, payload, cause }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -362,6 +374,7 @@ fn scheduled_message(
     }
     Some(ScheduledMessage {
         sequence,
+        subject: Bytes::copy_from_slice(schedule.subject()),
         target,
         header: header.into(),
         payload: content.payload_bytes(),

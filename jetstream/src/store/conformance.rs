@@ -995,7 +995,7 @@ pub(crate) fn last_expired_message_of_a_subject_becomes_a_marker(make: Maker<'_>
     let [
         StoreEffect::ProposeRemoval { sequence: first },
         StoreEffect::ProposeRemoval { sequence: second },
-        StoreEffect::Publish { subject, header, payload },
+        StoreEffect::Publish { subject, header, payload, .. },
     ] = &effects[..]
     else {
         panic!("two removals and a marker, got {effects:?}");
@@ -1045,7 +1045,7 @@ pub(crate) fn schedule_is_published_and_rearmed(make: Maker<'_>) {
     assert_eq!(bench.effects(), []);
     bench.run(Duration::from_millis(300));
     let effects = bench.effects();
-    let [StoreEffect::Publish { subject, header, payload }] = &effects[..] else {
+    let [StoreEffect::Publish { subject, header, payload, .. }] = &effects[..] else {
         panic!("one message, got {effects:?}");
     };
     assert_eq!((subject.as_ref(), payload.as_ref()), (&b"foo.out"[..], &b"tick"[..]));

@@ -107,6 +107,27 @@ pub struct ReplicatedState {
 }
 
 impl ReplicatedState {
+    /// The sequences up to `end` that hold a message, ascending.
+    pub(crate) fn held_until(&self, end: u64) -> impl Iterator<Item = u64> + '_ {
+        let end = end.min(self.last.get());
+        let mut blocks = self.deleted.iter().map(|block| (block, block.state().1)).peekable();
+        let mut sequence = self.first.previous().get();
+        std::iter::from_fn(move || {
+            while sequence < end {
+                sequence += 1;
+                while blocks.next_if(|(_, last)| *last < sequence).is_some() {}
+                match blocks.peek() {
+                    Some((DeleteBlock::Range { first, .. }, last)) if *first <= sequence => {
+                        sequence = *last;
+                    }
+                    Some((DeleteBlock::Set(set), _)) if set.contains(sequence) => {}
+                    _ => return Some(sequence),
+                }
+            }
+            None
+        })
+    }
+
     /// Whether `bytes` start like a binary stream state, as opposed to the JSON form.
     pub fn is_encoded(bytes: &[u8]) -> bool {
         let known = [STATE_VERSION, STATE_VERSION_WITH_SOURCES];

@@ -196,6 +196,10 @@ impl Store for LeasedStore {
         self.store.with(|store| store.forget_lost(first, last));
     }
 
+    fn set_proposes_expiry(&mut self, proposes: bool) {
+        self.store.postpone(move |store| store.set_proposes_expiry(proposes));
+    }
+
     fn reset_proposals(&mut self) {
         self.store.postpone(|store| store.reset_proposals());
     }

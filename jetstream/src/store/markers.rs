@@ -5,8 +5,10 @@
 //! is applied. Until then the message must not be proposed over and over, and must not count when
 //! asking whether another one is the last of its subject.
 
+use crate::store::{Cause, StoreEffect, ttl};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -84,6 +86,18 @@ impl MarkerProposals {
     /// Forgets every proposal.
     pub(crate) fn clear(&mut self) {
         *self = Self::default();
+    }
+}
+
+/// The request to replace the expired message at `sequence` with a marker that lives `ttl_nanos`,
+/// from a store whose last sequence is `seen`.
+pub(crate) fn marker_for(sequence: u64, subject: &[u8], seen: u64, ttl_nanos: i64) -> StoreEffect {
+    let subject = Bytes::copy_from_slice(subject);
+    StoreEffect::Publish {
+        subject: subject.clone(),
+        header: ttl::max_age_marker(ttl_nanos).into(),
+        payload: Bytes::new(),
+        cause: Cause { sequence: sequence.into(), subject, seen: seen.into(), is_schedule: false },
     }
 }
 

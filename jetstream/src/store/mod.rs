@@ -31,7 +31,7 @@ pub(crate) mod ttl;
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
-use crate::store::deletes::DeleteBlock;
+use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
 use crate::store::message::StoredMessage;
@@ -240,12 +240,28 @@ pub enum StoreEffect {
         header: Bytes,
         /// The payload.
         payload: Bytes,
+        /// Why it is due.
+        cause: Cause,
     },
     /// A warning for the log.
     Warn {
         /// The text, without a prefix.
         text: String,
     },
+}
+
+/// The expired message or the schedule for which a timer publishes a message. That removes what the
+/// subject holds, so it is right only while the cause is stored and nothing has succeeded it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Cause {
+    /// The sequence of the expired message or the schedule.
+    pub sequence: StreamSequence,
+    /// The subject of the expired message or the schedule.
+    pub subject: Bytes,
+    /// The store's last sequence when the timer ran.
+    pub seen: StreamSequence,
+    /// Whether it is a schedule.
+    pub is_schedule: bool,
 }
 
 /// What a snapshot includes.
@@ -524,6 +540,9 @@ pub trait Store: Send {
         None
     }
 
+    /// Counts the messages as lost that `state` has and this replica has removed.
+    fn mark_missing(&mut self, _state: &ReplicatedState) {}
+
     /// Puts back those of `messages` that are lost, durably; returns how many.
     fn restore(&mut self, _messages: &[Restored<'_>]) -> StoreResult<u64> {
         Ok(0)
@@ -563,6 +582,10 @@ pub trait Store: Send {
     /// Forgets which removals, markers and scheduled messages were already proposed: this server
     /// became leader or stopped being it.
     fn reset_proposals(&mut self);
+
+    /// Sets whether expired messages get a [`StoreEffect::ProposeRemoval`] even without delete
+    /// markers. The store still removes those that are long overdue.
+    fn set_proposes_expiry(&mut self, proposes: bool);
 
     /// When [`Store::tick`] has work, if ever.
     fn next_deadline(&self) -> Option<Timestamp>;

@@ -8,7 +8,7 @@ use super::outbox::OnFailure;
 use super::publish_headers::{PublishHeaders, Rollup, given, number};
 use super::{Stream, counter, rules};
 use crate::api::error::{ApiError, ErrorKind};
-use crate::guarantees::ReadConsistency;
+use crate::guarantees::{Commit, Guarantees, ReadConsistency};
 use crate::headers;
 use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
@@ -291,6 +291,20 @@ impl Stream {
         self.outbox.hold(self.last_sequence, message, OnFailure::SendError);
     }
 
+    /// Whether the reply to a strong read must wait, because it may show a message that a power
+    /// loss would take back. A store that has failed is read as it is.
+    pub(crate) fn reads_await_sync(&self) -> bool {
+        self.guarantees == Guarantees { commit: Commit::Durable, reads: ReadConsistency::Strong }
+            && !self.is_replicated()
+            && self.write_error().is_none()
+            && (self.last_sequence > self.outbox.durable() || self.outbox.held() > 0)
+    }
+
+    /// Sends the reply to a read once everything stored so far is durable.
+    pub(crate) fn send_after_sync(&mut self, reply: Outbound) {
+        self.outbox.hold(self.last_sequence, reply, OnFailure::Drop);
+    }
+
     /// Sends the publisher an error response.
     pub(super) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
         if self.responses(reply) {
@@ -385,10 +399,11 @@ impl Stream {
                 }
                 StoreEffect::Usage { bytes } => self.outbox.add_usage(bytes),
                 StoreEffect::ProposeRemoval { sequence } => self.expired.push_back(sequence),
-                StoreEffect::Publish { subject, header, payload } => {
+                StoreEffect::Publish { subject, header, payload, cause } => {
                     let from = Origin::Internal;
                     let reply = Bytes::new();
-                    self.internal.push_back(Inbound { subject, reply, header, payload, from });
+                    let message = Inbound { subject, reply, header, payload, from };
+                    self.internal.push_back((message, cause));
                 }
                 StoreEffect::Warn { text } => self.warn(text),
             }

@@ -44,6 +44,7 @@ pub mod sourcing;
 mod steps;
 #[cfg(test)]
 mod tests;
+mod timed;
 mod tracing;
 mod update;
 mod write_failure;
@@ -57,7 +58,7 @@ pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, Subscripti
 pub use removal::{LARGE, PurgedStore};
 pub use replicated::{
     BatchPlace, Change, Demand, NotApplied, QueueLimits, Repairs, ReplicaStatus, ReplicatedMessage,
-    StoreRules, Verdict,
+    StoreRules, StoreTail, Verdict,
 };
 pub use rules::stored_size;
 pub use tracing::Traced;
@@ -69,7 +70,7 @@ use crate::headers;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::lease;
 use crate::store::lease::StoreLease;
-use crate::store::{PurgeRequest, Store};
+use crate::store::{Cause, PurgeRequest, Store};
 use crate::types::{StreamSequence, StreamState};
 use crate::util::clock::ClockStep;
 use crate::util::random::Random;
@@ -127,7 +128,7 @@ pub struct Stream {
     /// Messages that expired, which the store left for the stream to remove.
     expired: VecDeque<StreamSequence>,
     /// Messages the store wants published: markers and scheduled ones.
-    internal: VecDeque<Inbound>,
+    internal: VecDeque<(Inbound, Cause)>,
     /// A message that waits for [`Stream::next_step`].
     suspended: Option<Inbound>,
     loading: steps::Loading,
@@ -232,7 +233,7 @@ impl Stream {
             message.header = header.into();
         }
         let published = match self.replica {
-            Some(_) => self.admit(Queued { message, link: None }, now),
+            Some(_) => self.admit(Queued { message, link: None, cause: None }, now),
             None => self.take_in(message, now),
         };
         self.settle(now);

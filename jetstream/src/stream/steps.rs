@@ -226,20 +226,20 @@ impl Stream {
         }
         while left > 0
             && (self.replica.is_some() || self.outbox.unreported_usage() < MAX_UNREPORTED_BYTES)
-            && let Some(message) = self.internal.pop_front()
+            && let Some((message, cause)) = self.internal.pop_front()
         {
             if self.replica.is_some() {
                 // A follower drops it, and gets it from the leader.
-                self.admit(Queued { message, link: None }, now);
+                self.admit(Queued { message, link: None, cause: Some(Box::new(cause)) }, now);
             } else if self.must_load(self.access_of(
                 &message.subject,
                 &message.header,
                 &message.payload,
             )) {
-                self.internal.push_front(message);
+                self.internal.push_front((message, cause));
                 break;
             } else {
-                self.publish_single(message, now);
+                self.publish_timed(message, &cause, now);
             }
             self.drain_store();
             left -= 1;

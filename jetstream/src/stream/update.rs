@@ -22,6 +22,7 @@ impl Stream {
     /// changes to interest.
     pub fn adopt_config(&mut self, config: StreamConfig, now: Timestamp) {
         self.guarantees = self.context.guarantees.of_stream(&config);
+        self.choose_expiry();
         let old = std::mem::replace(&mut self.config, config);
         if let Some(replica) = &mut self.replica {
             replica.has_new_limits |=

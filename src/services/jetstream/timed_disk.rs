@@ -115,6 +115,10 @@ impl Disk for TimedDisk {
         measured(&self.syncs, || self.disk.sync_dir(dir))
     }
 
+    fn cache_id(&self, dir: &Path) -> Option<String> {
+        self.disk.cache_id(dir)
+    }
+
     fn free_bytes(&self, path: &Path) -> Option<u64> {
         self.disk.free_bytes(path)
     }

@@ -12,12 +12,12 @@ use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::store::file::disk_error;
 use jetstream::util::time::Timestamp;
 
-use super::LogOptions;
 use super::entries::{self, Entries};
 use super::location::LogLocation;
 use super::mark::MarkFile;
 use super::snapshots::SnapshotFiles;
 use super::votes::{Content, VoteFiles};
+use super::{LogOptions, cache};
 use crate::raft::types::{
     Condition, Damage, Found, HardState, Index, LogRead, LogWrite, Position, Record, Recovered,
 };
@@ -100,7 +100,8 @@ impl GroupFiles {
         if votes_lost || mark.marked().term <= hard_state.term {
             reached = reached.max(mark.marked());
         }
-        let log_lost = std::mem::take(&mut promised.has_unsynced)
+        let had_unsynced = std::mem::take(&mut promised.has_unsynced);
+        let log_lost = (had_unsynced && !cache::has_survived(&location))
             || found_entries.is_incomplete
             || reached > end
             || (has_voted && !is_kept);
@@ -161,7 +162,10 @@ impl GroupFiles {
             return Ok(PendingSync::SKIPPED);
         }
         let lazy = lazy && self.location.storage == StorageType::File;
-        self.promised.has_unsynced |= lazy;
+        if lazy && !self.promised.has_unsynced {
+            cache::record(&self.location);
+            self.promised.has_unsynced = true;
+        }
         while let Some(write) = writes.front() {
             match write {
                 LogWrite::HardState(state) => self.promised.hard_state = Some(*state),

@@ -11,7 +11,7 @@
 //!
 //! With a [sync interval](GroupLog::set_sync_interval), ordinary entries are reported once they are
 //! written. `checked.idx` says so before the first of them, and until the next sync: a log that is
-//! opened in that state counts as damaged.
+//! opened in that state counts as damaged, unless the page cache has survived.
 //!
 //! A group's directory, which a Go server can take over and give back:
 //!
@@ -22,12 +22,14 @@
 //! | `snapshots/snap.<term>.<index>` | the replicated state | the reference's |
 //! | `checked.idx` | term, vote, members and condition, with a checksum | ours |
 //! | `mark.idx` | up to where the log was synced | ours |
+//! | `cache.idx` | the page cache that holds unsynced entries | ours |
 //!
 //! We assume that synced data either survives a crash or is detectably damaged. Checksums on
 //! entries, snapshots and our own files detect damage. A member marks its votes as empty if its log
 //! ends below the mark, or at an unreadable entry. Only a last write that ends early, or in zeros,
 //! counts as torn and so as never confirmed.
 
+mod cache;
 mod entries;
 mod group;
 mod location;
@@ -59,6 +61,9 @@ use super::types::{
 
 pub use self::recovery::{LOGS_DIR, StoredLogs};
 
+/// The most operations that a log confirms without a sync, whatever its interval. A stream leaves
+/// out so many sequences after a power loss, so no later version may allow more.
+pub(crate) const MAX_UNSYNCED_OPERATIONS: u64 = 65_536;
 /// How long the mark may lag behind the last durable entry.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
 /// Maintenance falls due on these ticks, so that a thousand logs do not wake the server a thousand
@@ -109,6 +114,24 @@ fn encryption(keys: Option<&Keys>, group: &str) -> Option<EncryptionConfig> {
     })
 }
 
+/// What a log has appended since its last sync.
+#[derive(Debug, Default)]
+struct Unsynced {
+    operations: u64,
+}
+
+impl Unsynced {
+    /// Counts `writes`, and returns whether they may stay unsynced too.
+    fn admits(&mut self, writes: &[LogWrite]) -> bool {
+        for write in writes {
+            if let LogWrite::Append(record) = write {
+                self.operations += record.entry.entries.len() as u64;
+            }
+        }
+        self.operations <= MAX_UNSYNCED_OPERATIONS
+    }
+}
+
 /// The log of one group. Queues writes and reads, which run in jobs between `begin` and `finish`.
 #[derive(Debug)]
 pub struct GroupLog {
@@ -120,6 +143,7 @@ pub struct GroupLog {
     taken: WriteId,
     settle_at: Option<Timestamp>,
     sync_interval: Option<Duration>,
+    unsynced: Unsynced,
     failure: Option<StoreError>,
     warnings: Vec<String>,
     state: StreamState,
@@ -138,6 +162,7 @@ impl GroupLog {
         let log = GroupLog {
             settle_at: settle_at(&files, None, None, now),
             sync_interval: None,
+            unsynced: Unsynced::default(),
             state: files.state().unwrap_or_default(),
             last_snapshot: Timestamp::default(),
             files: Some(Box::new(files)),
@@ -227,9 +252,15 @@ impl GroupLog {
             LogWrite::Compact(_) => is_unsynced,
             _ => false,
         };
+        let may_wait =
+            self.sync_interval.is_some() && !settles && self.writes.iter().all(is_ordinary);
+        let is_full = may_wait && !self.unsynced.admits(&self.writes);
+        if is_full || settles {
+            self.unsynced = Unsynced::default();
+        }
         Some(LogJob {
             files,
-            lazy: self.sync_interval.is_some() && !settles && self.writes.iter().all(is_ordinary),
+            lazy: may_wait && !is_full,
             through: (!self.writes.is_empty()).then_some(self.taken),
             writes: std::mem::take(&mut self.writes).into(),
             reads: std::mem::take(&mut self.reads),

@@ -235,3 +235,20 @@ fn a_log_with_a_sync_interval_removes_compacted_blocks_without_syncing_them() {
     let (_, found) = open();
     assert!(found.snapshot == Position::new(1, 3) && found.condition != Condition::Sound);
 }
+
+#[test]
+fn a_log_with_a_sync_interval_syncs_before_it_exceeds_the_unsynced_operations() {
+    let disk = SimDisk::new(1);
+    let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("a log");
+    assert!(write(&mut log, &entries(1), at(0)));
+    log.set_sync_interval(Some(Duration::from_secs(120)), at(0));
+    let mut is_synced = |previous| {
+        let mut quarter = entry(Position::new(1, previous), 1, "x").entry.clone();
+        quarter.entries = vec![quarter.entries[0].clone(); MAX_UNSYNCED_OPERATIONS as usize / 4];
+        let before = disk.sync_counts().files;
+        assert!(write(&mut log, &[LogWrite::Append(Arc::new(Record::new(quarter)))], at(0)));
+        disk.sync_counts().files > before
+    };
+    // The first records that the log has unsynced entries.
+    assert_eq!([1, 2, 3, 4, 5, 6].map(&mut is_synced), [true, false, false, false, true, false]);
+}

@@ -435,6 +435,13 @@ impl Groups {
         is_change
     }
 
+    /// See [`Raft::set_loss_notice`].
+    pub(crate) fn set_loss_notice(&mut self, id: GroupId, operation: Option<&'static [u8]>) {
+        if let Some(group) = self.groups.get_mut(&id) {
+            group.raft.set_loss_notice(operation);
+        }
+    }
+
     /// The entries of a group that are not committed yet.
     pub(crate) fn uncommitted(&self, id: GroupId) -> u64 {
         self.raft(id).map_or(0, |raft| raft.last().index.0.saturating_sub(raft.progress().0.0))

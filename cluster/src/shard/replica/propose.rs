@@ -186,9 +186,9 @@ impl Replicas {
             Ok(Command::PurgeStream(body)) => purge_of(stream, requested(), body)
                 .map(StreamOp::Purge)
                 .inspect(|_| stream.purge_proposed()),
-            Ok(Command::DeleteMessage(body)) => {
-                delete_of(stream, requested(), &body).map(StreamOp::Delete)
-            }
+            Ok(Command::DeleteMessage(body)) => delete_of(stream, requested(), &body)
+                .inspect(|delete| stream.removal_proposed(delete.sequence.into()))
+                .map(StreamOp::Delete),
             Ok(_) => return false,
             Err(error) => Err(error),
         };

@@ -263,6 +263,23 @@ fn a_work_queue_drops_what_was_delivered_before_a_filter_was_narrowed() {
     assert_eq!(cluster.extent("S"), [0, 3, 2]);
 }
 
+/// A leader that cannot remove a job at once leaves it to a review, which knew only the filters.
+#[test]
+fn a_job_outside_a_narrowed_filter_goes_even_if_the_next_leader_must_remove_it() {
+    let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
+    cluster.add_consumer(json!({ "filter_subject": "s.*" }));
+    cluster.fill(0..2);
+    let job = cluster.fetch("c", 1).pop().expect("a job");
+    let (leader, other) = (cluster.leading("S"), cluster.followers("S")[0]);
+    cluster.hand_over("S.c", other);
+    cluster.add_consumer(json!({ "filter_subject": "s.b" }));
+    cluster.kill(leader, false);
+    cluster.ask(other, &text(&job.reply), "+ACK").expect("a confirmation");
+    cluster.seconds(12);
+    cluster.start(leader);
+    assert_eq!(cluster.content("S"), ["1"]);
+}
+
 #[test]
 fn consumers_that_share_a_work_queue_get_all_their_messages_and_remove_no_others() {
     for replicas in [1, 3] {

@@ -1,6 +1,6 @@
 //! Times to live and subject delete markers: only the leader decides that a message has expired.
 
-use super::script::{SECOND, error_code, merged};
+use super::script::{SECOND, error_code, header, merged};
 use super::test_cluster::TestCluster;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -105,7 +105,7 @@ fn a_subject_gets_its_marker_only_when_its_last_message_expires() {
         // The second time the limit removes messages before they expire.
         for (pause, marker) in [(700, 7), (100, 14)] {
             for _ in 0..6 {
-                cluster.publish(0, "s.a", "", &super::script::header("Nats-TTL: 2s"), "x");
+                cluster.publish(0, "s.a", "", &header("Nats-TTL: 2s"), "x");
                 cluster.run_for(Duration::from_millis(pause));
             }
             cluster.run_for(Duration::from_millis(2_700 - pause));
@@ -172,4 +172,40 @@ fn a_refused_time_to_live_uses_up_neither_id_nor_sequence() {
         assert_eq!(cluster.send("s.a", "Nats-Msg-Id: 1", "0"), json!({ "stream": "S", "seq": 1 }));
         assert_eq!(cluster.content("S"), ["0"]);
     }
+}
+
+/// Writes `s.a`, and keeps that write from being committed until the timers of the next three
+/// seconds have run.
+fn write_across_the_deadline(cluster: &mut TestCluster, lines: &str) {
+    let inbox = cluster.subscribe(0, "ack");
+    cluster.mute(&["$NRG.R."]);
+    cluster.publish(0, "s.a", "ack", &header(lines), "new");
+    cluster.seconds(3);
+    cluster.mute(&[]);
+    cluster.seconds(3);
+    assert_eq!(cluster.take_json(inbox), [json!({ "stream": "S", "seq": 2 })]);
+}
+
+#[test]
+fn the_marker_of_an_old_value_spares_a_write_in_flight() {
+    for history in [1, 5] {
+        with_markers(3, &json!({ "max_msgs_per_subject": history }), |cluster| {
+            cluster.send("s.a", "Nats-TTL: 3s", "old");
+            write_across_the_deadline(cluster, "Nats-Expected-Last-Subject-Sequence: 1");
+            assert_eq!(cluster.content("S"), ["new"]);
+        });
+    }
+}
+
+#[test]
+fn a_schedule_that_is_replaced_as_it_falls_due_does_not_fire() {
+    with_markers(1, &json!({ "allow_msg_schedules": true }), |cluster| {
+        let [soon, late] = [3, 3_600].map(|seconds| {
+            let at = cluster.now.saturating_add(Duration::from_secs(seconds));
+            format!("Nats-Schedule: @at {at}\r\nNats-Schedule-Target: s.target")
+        });
+        cluster.send("s.a", &soon, "old");
+        write_across_the_deadline(cluster, &late);
+        assert_eq!(cluster.content("S"), ["new"]);
+    });
 }

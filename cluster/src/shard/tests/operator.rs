@@ -302,12 +302,17 @@ impl TestCluster {
         let mut problems = self.shards(server).iter().filter_map(|shard| {
             let mut check = crate::shard::HealthCheck::default();
             while !check.is_done {
-                shard.check_assets(["", "", ""], &Default::default(), &mut check, self.now);
+                shard.check_assets(
+                    ["", "", ""],
+                    &Default::default(),
+                    &mut check,
+                    self.clock(server),
+                );
             }
             Some(check.problems).filter(|problems| !problems.is_empty())
         });
         self.meta_shard(server)
-            .meta_problem(self.now)
+            .meta_problem(self.clock(server))
             .or_else(|| Some(format!("{:?}", problems.next()?)))
     }
 

@@ -1,6 +1,6 @@
 //! Streams with `read_consistency: strong`, each case beside the same without it.
 
-use super::script::{error_code, header, text};
+use super::script::{SECOND, error_code, header, merged, text};
 use super::test_cluster::{Profile, TestCluster};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -152,10 +152,7 @@ fn the_info_says_whether_reads_are_strong_and_why_not() {
     assert_eq!(of(&mut TestCluster::with_stream(json!({}))), Value::Null);
     for mut cluster in [TestCluster::new(3), TestCluster::standalone()] {
         let replicas = cluster.servers();
-        cluster.add_stream(super::script::merged(
-            config("strong"),
-            json!({ "num_replicas": replicas }),
-        ));
+        cluster.add_stream(merged(config("strong"), json!({ "num_replicas": replicas })));
         assert_eq!(
             of(&mut cluster),
             json!({ "sync_interval": "always", "read_consistency": "strong" })
@@ -188,4 +185,74 @@ fn the_info_says_whether_reads_are_strong_and_why_not() {
         error_code(&cluster.ask(0, "$JS.API.STREAM.CREATE.T", &invalid).expect("a reply")),
         10052
     );
+}
+
+#[test]
+fn a_lock_expires_by_the_clock_of_the_leader_alone() {
+    for storage in ["file", "memory"] {
+        let lock = json!({ "storage": storage, "max_age": 3 * SECOND });
+        let mut cluster = TestCluster::with_stream(merged(config("strong"), lock));
+        let (leader, ahead) = (cluster.leading("S"), cluster.followers("S")[0]);
+        cluster.clocks_ahead.insert(ahead, Duration::from_secs(1));
+        put(&mut cluster, leader, "held");
+        for (millis, expected) in [(2_500, "held"), (1_000, "404")] {
+            cluster.run_for(Duration::from_millis(millis));
+            let got = get_from_all(&mut cluster);
+            assert!(got.len() == 3 && got.iter().all(|it| it.contains(expected)), "{got:?}");
+        }
+    }
+}
+
+/// The replies to three gets, for which the replicas take turns.
+fn get_from_all(cluster: &mut TestCluster) -> Vec<String> {
+    let inbox = cluster.subscribe(0, "got");
+    (0..3).for_each(|_| cluster.publish(0, GET[0], "got", "", ""));
+    cluster.run_for(Duration::from_millis(20));
+    cluster.unsubscribe(inbox);
+    cluster.take(inbox).iter().map(|it| text(&it.header) + &text(&it.payload)).collect()
+}
+
+#[test]
+fn a_revision_whose_deletion_is_in_flight_cannot_be_renewed() {
+    let mut cluster = TestCluster::with_stream(config("strong"));
+    put(&mut cluster, 0, "held");
+    cluster.mute(&["$NRG.R."]);
+    replies(&mut cluster, 0, ["$JS.API.STREAM.MSG.DELETE.S", "", r#"{"seq":1}"#], 10);
+    replies(&mut cluster, 0, ["s.key", "Nats-Expected-Last-Subject-Sequence: 1", "again"], 10);
+    cluster.mute(&[]);
+    cluster.seconds(3);
+    assert_eq!(cluster.extent("S"), [0, 2, 1]);
+}
+
+#[test]
+fn a_single_replica_shows_a_value_only_after_its_sync() {
+    for get in [GET, ["$JS.API.STREAM.MSG.GET.S", "", r#"{"seq":1}"#]] {
+        let mut cluster = TestCluster::standalone();
+        cluster.add_stream(merged(config("strong"), json!({ "num_replicas": 1 })));
+        cluster.seconds(1);
+        cluster.transit().job_time.insert(0, Duration::from_secs(1));
+        let inbox = cluster.subscribe(0, "got");
+        cluster.publish(0, "s.key", "", "", "value");
+        cluster.publish(0, get[0], "got", "", get[2]);
+        cluster.run_for(Duration::ZERO);
+        assert!(cluster.take(inbox).is_empty(), "{get:?}");
+        cluster.seconds(5);
+        assert_eq!(cluster.take(inbox).len(), 1);
+    }
+}
+
+#[test]
+fn the_reply_to_switching_strong_reads_on_waits_until_the_followers_know() {
+    let mut cluster = TestCluster::with_stream(config("eventual"));
+    let leader = cluster.leading("");
+    cluster.hand_over("S", leader);
+    cluster.drop_messages("_meta_", Some((leader + 1) % 3));
+    let inbox = cluster.subscribe(leader, "updated");
+    let strong = cluster.edited("S", config("strong")).to_string();
+    cluster.publish(leader, "$JS.API.STREAM.UPDATE.S", "updated", "", &strong);
+    cluster.run_for(Duration::from_millis(300));
+    assert!(cluster.take(inbox).is_empty());
+    cluster.drop_nothing();
+    cluster.seconds(2);
+    assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
 }

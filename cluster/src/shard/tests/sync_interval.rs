@@ -1,7 +1,48 @@
 //! Replicated streams that acknowledge before they sync.
 
+use super::script::numbers;
 use super::test_cluster::TestCluster;
+use jetstream::disk::{Disk, OpenMode};
 use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+
+impl TestCluster {
+    /// Has the stores of `streams` on a server write what they buffer, and its operating system
+    /// write the `chosen` files and directories back to the disk.
+    pub(crate) fn write_back(
+        &mut self,
+        server: usize,
+        streams: &[&str],
+        mut chosen: impl FnMut(&str) -> bool,
+    ) {
+        let disk = self.disk(server).clone();
+        self.drive_all(server, |shard, _, _| {
+            for name in streams {
+                let id = shard.engine().hosted("A", name);
+                let stream = id.and_then(|id| shard.engine_mut().replica(id));
+                if let Some(store) = stream.map(|it| it.store()).filter(|it| !it.is_leased()) {
+                    store.flush().expect("the disk works");
+                }
+            }
+        });
+
+        let mut is_chosen = |path: &Path| chosen(&path.to_string_lossy());
+        let mut dirs = vec![PathBuf::from("/js")];
+        while let Some(dir) = dirs.pop() {
+            for entry in disk.list(&dir).expect("a directory") {
+                let path = dir.join(entry.name);
+                if entry.is_dir {
+                    dirs.push(path);
+                } else if is_chosen(&path) {
+                    disk.open(&path, OpenMode::Read).and_then(|it| it.sync_data()).expect("a file");
+                }
+            }
+            if is_chosen(&dir) {
+                disk.sync_dir(&dir).expect("a directory");
+            }
+        }
+    }
+}
 
 fn config(interval: &str) -> Value {
     json!({ "metadata": { "sync_interval": interval } })
@@ -97,4 +138,58 @@ fn damaged_members_that_start_one_after_the_other_elect_when_the_last_has_come()
     let at = cluster.now;
     cluster.wait_until("health", |cluster| (0..3).all(|it| cluster.health_problem(it).is_none()));
     assert!(cluster.now.saturating_since(at).as_secs() < 8, "before the inquiries are repeated");
+}
+
+#[test]
+fn a_killed_member_has_lost_nothing_and_votes_in_full() {
+    let mut cluster = with_consumer("2m");
+    let (leader, away) = (cluster.leading("S"), cluster.followers("S")[0]);
+    cluster.stop(away);
+    cluster.fill(1..2);
+    cluster.kill(leader, false);
+    cluster.start(leader);
+    cluster.leader_of("S");
+    assert_eq!(cluster.send("s.a", "", "2")["seq"], 3);
+}
+
+#[test]
+fn a_consumer_that_has_kept_more_than_its_stream_gets_every_new_message() {
+    for retention in ["limits", "workqueue"] {
+        let mut stream = config("10m");
+        stream["retention"] = json!(retention);
+        let mut cluster = TestCluster::with_stream(stream);
+        cluster.add_consumer(json!({}));
+        (0..3).for_each(|server| cluster.write_back(server, &[], |_| true));
+        (0..20).for_each(|n| cluster.fill(n..n + 1));
+        assert_eq!(cluster.consume("c", 20).len(), 20);
+        (0..3).for_each(|server| cluster.write_back(server, &[], |path| path.contains("/C-R")));
+        cluster.restart_all(true);
+        cluster.fill(20..25);
+        assert_eq!(cluster.consume("c", 25), numbers(20..25), "{retention}");
+    }
+}
+
+#[test]
+fn stores_that_have_kept_more_than_the_logs_lose_no_synced_key() {
+    for ahead in [0..1, 1..2, 2..3, 0..3] {
+        let mut stream = config("10m");
+        stream["max_msgs_per_subject"] = json!(1);
+        let mut cluster = TestCluster::with_stream(stream);
+        let put_all = |cluster: &mut TestCluster, value| {
+            (0..20).for_each(|key| drop(cluster.ask(0, &format!("s.{key}"), value)));
+        };
+        put_all(&mut cluster, "old");
+        cluster.compact_logs();
+        put_all(&mut cluster, "new");
+        for server in ahead.clone() {
+            cluster.write_back(server, &["S"], |path| path.contains("/streams/"));
+        }
+
+        // The second start reads what the repair has written.
+        for _ in 0..2 {
+            cluster.restart_all(true);
+            cluster.fill(0..1);
+            assert_eq!(cluster.content("S").len(), 21, "{ahead:?}");
+        }
+    }
 }

@@ -297,6 +297,8 @@ pub(crate) struct TestCluster {
     is_healthy: Cell<bool>,
     router: Router,
     pub now: Timestamp,
+    /// How far the clocks of some servers are ahead of `now`.
+    pub clocks_ahead: BTreeMap<usize, Duration>,
     clients: usize,
     starts: u64,
     told: Timestamp,
@@ -356,6 +358,7 @@ impl TestCluster {
             woken: BTreeSet::new(),
             router: Router::default(),
             now,
+            clocks_ahead: BTreeMap::new(),
             clients: 0,
             starts: seed,
             old_servers: Vec::new(),
@@ -542,6 +545,17 @@ impl TestCluster {
         &self.members[server][self.holder(server, "S")]
     }
 
+    /// The time on a server's clock.
+    pub(crate) fn clock(&self, server: usize) -> Timestamp {
+        self.now.saturating_add(self.clocks_ahead.get(&server).copied().unwrap_or_default())
+    }
+
+    /// The earliest deadline of a server's shards, in the time of `now`.
+    fn deadline_of(&self, server: usize) -> Option<Timestamp> {
+        let own = self.members[server].iter().filter_map(|member| member.next_deadline()).min()?;
+        Some(own.saturating_sub(self.clock(server).saturating_since(self.now)))
+    }
+
     /// Calls a shard.
     fn drive<T>(
         &mut self,
@@ -550,9 +564,10 @@ impl TestCluster {
         call: impl FnOnce(&mut ServerShard, Timestamp, &mut Port<'_>) -> T,
     ) -> T {
         self.woken.insert((server, shard));
+        let now = self.clock(server);
         let member = self.members[server].get_mut(shard).expect("it runs");
         let before = self.disks[server].sync_counts();
-        let result = call(member, self.now, &mut Port { router: &mut self.router, server, shard });
+        let result = call(member, now, &mut Port { router: &mut self.router, server, shard });
         let after = self.disks[server].sync_counts();
         let syncs = (after.files - before.files) + (after.directories - before.directories);
         member.debug_check();
@@ -806,9 +821,10 @@ impl TestCluster {
     /// Lets a shard do what follows from its input. Returns whether there was anything.
     fn pass(&mut self, server: usize, shard: usize) -> bool {
         let mut is_busy = false;
+        let clock = self.clock(server);
         self.drive(server, shard, |member, now, port| member.start_commit(now, port));
         while (self.saturated != Some(server) || shard == META_SHARD)
-            && let Some(work) = self.members[server][shard].next_job(self.now)
+            && let Some(work) = self.members[server][shard].next_job(clock)
         {
             is_busy = true;
             if let Some(job) =
@@ -893,7 +909,10 @@ impl TestCluster {
     fn tick(&mut self) {
         for server in 0..self.members.len() {
             for shard in 0..self.members[server].len() {
-                if self.members[server][shard].next_deadline().is_some_and(|at| at <= self.now) {
+                if self.members[server][shard]
+                    .next_deadline()
+                    .is_some_and(|at| at <= self.clock(server))
+                {
                     self.drive(server, shard, |member, now, port| member.tick(now, port));
                 }
             }
@@ -908,8 +927,7 @@ impl TestCluster {
         let end = self.now.saturating_add(time);
         self.settle();
         while self.now < end {
-            let deadlines =
-                self.members.iter().flatten().filter_map(|member| member.next_deadline());
+            let deadlines = (0..self.servers()).filter_map(|server| self.deadline_of(server));
             let next =
                 deadlines.chain(self.router.transit.next_deadline()).min().unwrap_or(end).min(end);
             let least = self.now.saturating_add(Duration::from_millis(1));

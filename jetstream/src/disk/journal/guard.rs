@@ -129,6 +129,10 @@ impl Disk for JournaledDisk {
         self.0.disk.sync_file_system(dir)
     }
 
+    fn cache_id(&self, dir: &Path) -> Option<String> {
+        self.0.disk.cache_id(dir)
+    }
+
     fn free_bytes(&self, path: &Path) -> Option<u64> {
         self.0.disk.free_bytes(path)
     }

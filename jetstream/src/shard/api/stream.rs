@@ -130,16 +130,16 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         let StreamApi { entry, request, cx } = self;
         let no_headers = get.no_headers;
         if let Some(found) = quickly(entry.stream.store(), &mut { ALLOWANCE }, |it| get.find(it)) {
-            return get_response(request, found, no_headers);
+            return get_response(entry, request, found, no_headers);
         }
         let short = move |store: &mut dyn Store| (briefly(store, |it| get.find(it)), get);
         request.on_store(entry, Cost::Waits, short, cx, move |entry, request, (tried, get), cx| {
             if let Some(found) = tried {
-                return get_response(request, found, no_headers);
+                return get_response(entry, request, found, no_headers);
             }
             let long = move |store: &mut dyn Store| get.find(store);
-            request.on_store(entry, Cost::Grows, long, cx, move |_, request, found, _| {
-                get_response(request, found, no_headers)
+            request.on_store(entry, Cost::Grows, long, cx, move |entry, request, found, _| {
+                get_response(entry, request, found, no_headers)
             })
         })
     }
@@ -161,7 +161,12 @@ fn end_removal(
 }
 
 /// The response to a message get. Only an error is counted and audited.
-fn get_response(request: &Request<'_>, found: Option<StoredMessage>, no_headers: bool) -> Served {
+fn get_response(
+    entry: &StreamEntry,
+    request: &Request<'_>,
+    found: Option<StoredMessage>,
+    no_headers: bool,
+) -> Served {
     let found = found.ok_or(ErrorKind::NoMessageFound)?;
     let message = Some(StoredMessageJson {
         subject: String::from_utf8_lossy(found.subject()).into_owned(),
@@ -170,7 +175,8 @@ fn get_response(request: &Request<'_>, found: Option<StoredMessage>, no_headers:
         data: BASE64.encode(found.payload()),
         time: found.timestamp(),
     });
-    Ok(Some(ApiResponse { is_counted: false, ..request.response(MessageGet { message }) }))
+    let response = ApiResponse { is_counted: false, ..request.response(MessageGet { message }) };
+    Ok(Some(response.once_durable(entry.stream.reads_await_sync().then_some(SyncTarget::Stream))))
 }
 
 #[cfg(test)]

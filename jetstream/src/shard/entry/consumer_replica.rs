@@ -361,6 +361,7 @@ impl StreamEntry {
             self.review_for_consumer(id);
         }
         // Every replica applies the acknowledgement; the stream's leader proposes the removal.
+        self.stream.record_finished(&acknowledged);
         if self.stream.leads() {
             let runs = acknowledged.chunk_by(|before, after| before.next() == *after);
             let mut runs = runs.filter_map(|run| Some((*run.first()?, *run.last()?)));

@@ -15,7 +15,7 @@
 use super::readers::Reader;
 use super::store_jobs::Cost;
 use crate::shard::scheduler::run_queue::Runnable;
-use crate::shard::{ConsumerId, Host, Incoming, Outgoing, ShardContext, StreamEntry};
+use crate::shard::{ConsumerId, Incoming, Outgoing, ShardContext, StreamEntry};
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{Access, Store};
 use crate::stream::{DirectGet, Reading};
@@ -30,16 +30,28 @@ pub(crate) const MAX_UNFINISHED: usize = 4_096;
 
 impl StreamEntry {
     /// Sends what follows from a direct get's `reading`. Returns its cost in bytes.
-    fn send_reading(&self, get: &mut DirectGet, reading: Reading, out: &mut dyn Host) -> usize {
+    fn send_reading(
+        &mut self,
+        get: &mut DirectGet,
+        reading: Reading,
+        cx: &mut ShardContext<'_>,
+    ) -> usize {
         let Some(response) = self.stream.advance_direct(get, reading) else { return 0 };
+        let cost = response.header.len() + response.payload.len() + COST_OF_SENDING;
+        if self.stream.reads_await_sync() {
+            self.stream.send_after_sync(response);
+            cx.replies.set_publish_acks(&mut self.held, self.stream.pending_acks());
+            return cost;
+        }
+
         let plain = Outgoing::plain(&response.subject, &response.payload);
         let message = Outgoing { reply: &response.reply, header: &response.header, ..plain };
-        if !out.send(&self.account, self.id.client(), message)
-            && !out.has_interest(&self.account, &response.subject)
+        if !cx.out.send(&self.account, self.id.client(), message)
+            && !cx.out.has_interest(&self.account, &response.subject)
         {
             get.cancel();
         }
-        response.header.len() + response.payload.len() + COST_OF_SENDING
+        cost
     }
 
     /// Starts a job that loads the blocks which `access` needs. False if the stream is busy, and no
@@ -134,7 +146,7 @@ impl StreamEntry {
             let is_deferred = allowance == ALLOWANCE
                 && (borrower == Reader::Message || self.queue.can_lend_to_reader());
             match quickly(self.stream.store(), &mut allowance, |store| get.read(store)) {
-                Some(reading) => sent += self.send_reading(&mut get, reading, cx.out),
+                Some(reading) => sent += self.send_reading(&mut get, reading, cx),
                 None if is_deferred => return self.spawn_get(get, Cost::Waits, borrower, cx),
                 None => break,
             }
@@ -179,7 +191,7 @@ impl StreamEntry {
             let Some(reading) = reading else {
                 return entry.spawn_get(get, Cost::Grows, borrower, cx);
             };
-            entry.send_reading(&mut get, reading, cx.out);
+            entry.send_reading(&mut get, reading, cx);
             if get.has_listed() {
                 return entry.send_direct(get, borrower, cx);
             }

@@ -250,7 +250,10 @@ impl StreamEntry {
             Err(error) if error.is_passing() || matches!(error, StoreError::Io(_)) => {
                 Err(stream.removal_failed(error))
             }
-            removed => Ok(stream.end_delete(sequence, removed, now).map(|()| 1)),
+            removed => {
+                stream.end_removal(sequence);
+                Ok(stream.end_delete(sequence, removed, now).map(|()| 1))
+            }
         };
         let cost = if erase { self.cost_of_erasure() } else { self.cost_by_size() };
         self.change_store((is_stored && waits, cost), remove, finish, ShardEvent::Removed, cx)

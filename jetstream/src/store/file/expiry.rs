@@ -2,14 +2,13 @@
 
 use std::collections::HashMap;
 
-use bytes::Bytes;
-
 use super::FileStore;
 use super::remove::Removal;
 use crate::config::StreamConfig;
 use crate::schedules::{ScheduleSource, Schedules};
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
+use crate::store::markers::marker_for;
 use crate::store::message::StoredMessage;
 use crate::store::timewheel::TimeWheel;
 use crate::store::ttl;
@@ -38,6 +37,8 @@ struct Proposal {
 pub(super) struct Expiry {
     pub ttls: Option<TimeWheel>,
     pub schedules: Option<Schedules>,
+    /// See [`Store::set_proposes_expiry`](crate::store::Store::set_proposes_expiry).
+    pub proposes: bool,
     deadline: Option<i64>,
     /// Proposed removals that have not been applied yet, with their subjects.
     proposed: HashMap<u64, (Box<[u8]>, Proposal)>,
@@ -195,11 +196,7 @@ impl FileStore {
         let messages = schedules.fire(now, &mut StoreSource(self));
         self.expiry.schedules = Some(schedules);
         for message in messages {
-            self.effects.push_back(StoreEffect::Publish {
-                subject: message.target,
-                header: message.header,
-                payload: message.payload,
-            });
+            self.effects.push_back(message.into_effect(self.totals.last.seq.into()));
         }
     }
 
@@ -211,7 +208,6 @@ impl FileStore {
         now: Timestamp,
         left: &mut usize,
     ) -> StoreResult<(Option<i64>, bool)> {
-        let markers = self.config.subject_delete_marker_ttl > 0;
         let mut waiting = false;
         if self.config.max_age <= 0 {
             return Ok((None, false));
@@ -237,7 +233,8 @@ impl FileStore {
             {
                 continue;
             }
-            if markers {
+            let expiry = Timestamp::from_nanos(now.nanos().saturating_add(age_left));
+            if self.leaves_to_stream(expiry, now) {
                 waiting = true;
                 *left -= usize::from(self.propose_removal(&message, now));
             } else {
@@ -248,10 +245,24 @@ impl FileStore {
         Ok((None, waiting))
     }
 
+    /// Whether the stream decides about a message that has expired at `expiry`.
+    fn leaves_to_stream(&self, expiry: Timestamp, now: Timestamp) -> bool {
+        self.config.subject_delete_marker_ttl > 0
+            || (self.expiry.proposes && now.saturating_since(expiry) < ttl::MAX_OVERDUE)
+    }
+
+    /// A message that went with its whole block would go on counting as proposed, and make another
+    /// one look like the last of its subject.
+    fn forget_proposals_of_absent(&mut self) {
+        let proposed = self.expiry.proposed.keys().copied();
+        let absent: Vec<u64> = proposed.filter(|seq| self.position_of(*seq).is_none()).collect();
+        absent.into_iter().for_each(|seq| self.expiry.forget_proposal(seq));
+    }
+
     /// The age and time-to-live pass.
     pub(super) fn expire(&mut self, now: Timestamp) -> StoreResult<()> {
         self.expiry.disarm();
-        let markers = self.config.subject_delete_marker_ttl > 0;
+        self.forget_proposals_of_absent();
         let mut left = MAX_PER_PASS;
         let (mut oldest, mut waiting) = self.expire_by_age(now, &mut left)?;
         let mut due: Vec<(u64, Timestamp)> = match &self.expiry.ttls {
@@ -269,7 +280,7 @@ impl FileStore {
                 }
                 continue;
             };
-            if !markers {
+            if !self.leaves_to_stream(expiry, now) {
                 if let Some(wheel) = &mut self.expiry.ttls {
                     wheel.remove(seq, expiry);
                 }
@@ -324,12 +335,9 @@ impl FileStore {
                 last
             }
         };
-        if last && !ttl::is_delete_marker(message.header()) {
-            self.effects.push_back(StoreEffect::Publish {
-                subject: message.subject_bytes(),
-                header: Bytes::from(ttl::max_age_marker(self.config.subject_delete_marker_ttl)),
-                payload: Bytes::new(),
-            });
+        let marker_ttl = self.config.subject_delete_marker_ttl;
+        if last && marker_ttl > 0 && !ttl::is_delete_marker(message.header()) {
+            self.effects.push_back(marker_for(seq, subject, self.totals.last.seq, marker_ttl));
         } else {
             self.effects
                 .push_back(StoreEffect::ProposeRemoval { sequence: StreamSequence::new(seq) });

@@ -206,6 +206,8 @@ struct Lost {
     bytes: u64,
     /// The store is a replica, and peers can send these messages again.
     come_back: bool,
+    /// Some were not damaged, but removed by entries that the log has lost.
+    may_have_tombstones: bool,
 }
 
 impl Lost {

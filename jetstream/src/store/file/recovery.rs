@@ -588,7 +588,9 @@ impl FileStore {
     fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.config.max_age > 0 && self.config.subject_delete_marker_ttl <= 0 {
             let mut all = usize::MAX;
-            self.expire_by_age(now, &mut all)?;
+            // A replica may have to leave the latest ones to its log.
+            let overdue = now.saturating_sub(crate::store::ttl::MAX_OVERDUE);
+            self.expire_by_age(if self.config.num_replicas > 1 { overdue } else { now }, &mut all)?;
         }
         Ok(())
     }

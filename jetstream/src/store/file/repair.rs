@@ -5,7 +5,7 @@
 //! readers nor the first sequence move past one until a peer sends the message or reports it as
 //! deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::block::{Loaded, MAX_SPAN, Mark};
 use super::purge::each_record;
@@ -14,6 +14,7 @@ use super::remove::LAST_BLOCK_IS_BOUND;
 use super::{FileStore, SubjectInfo};
 use crate::disk::{remove_file_if_exists, replace_together};
 use crate::headers;
+use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::seqset::SequenceSet;
 use crate::store::{NewMessage, Restored, Scrubbed, StoreEffect};
@@ -31,8 +32,21 @@ impl FileStore {
                 |seq: &u64| *seq <= self.totals.last.seq && self.position_of(*seq).is_none();
             let absent: Vec<u64> = set.iter().take(MAX_SPAN as usize).filter(is_absent).collect();
             self.lost.sequences.extend(absent);
+            self.lost.may_have_tombstones = true;
         }
         if remembered.is_some() || !self.lost.sequences.is_empty() {
+            self.remember_lost();
+        }
+    }
+
+    /// Counts the messages as lost that `state` has and this store lacks.
+    pub(super) fn declare_missing(&mut self, state: &ReplicatedState) {
+        let held = state.held_until(self.totals.last.seq);
+        let missing = held.filter(|seq| self.position_of(*seq).is_none());
+        let missing: Vec<u64> = missing.take(MAX_SPAN as usize).collect();
+        if !missing.is_empty() {
+            self.lost.sequences.extend(missing);
+            self.lost.may_have_tombstones = true;
             self.remember_lost();
         }
     }
@@ -104,6 +118,9 @@ impl FileStore {
         self.sync_now()?;
         self.drop_index_file()?;
         self.sync_names()?;
+        if self.lost.may_have_tombstones {
+            self.drop_tombstones(&by_block.values().flat_map(BTreeMap::keys).copied().collect())?;
+        }
         let mut count = 0;
         for (index, restored) in &by_block {
             let position = self.position_of_block(*index).ok_or(StoreError::NoMessageBlock)?;
@@ -121,6 +138,27 @@ impl FileStore {
         self.effects.push_back(StoreEffect::RemovedMany { messages: 0, bytes: 0 });
         self.tidy()?;
         Ok(count)
+    }
+
+    /// Rewrites the blocks that have tombstones of the `restored` sequences, which the next start
+    /// would remove again.
+    fn drop_tombstones(&mut self, restored: &BTreeSet<u64>) -> StoreResult<()> {
+        let Some(first) = restored.first() else { return Ok(()) };
+        for position in self.position_at_or_after(*first) + 1..self.blocks.len() {
+            self.load_block(position)?;
+            let block = self.blocks.get_mut(position).ok_or(StoreError::NoMessageBlock)?;
+            let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+            let mut kept = Vec::with_capacity(content.len());
+            each_record(&content, &block.hash, |raw, bytes| {
+                if raw.kind != RecordKind::Tombstone || !restored.contains(&raw.seq) {
+                    kept.extend_from_slice(bytes);
+                }
+            });
+            if kept.len() < content.len() {
+                self.rewrite_block(position, kept, position + 1 < self.blocks.len())?;
+            }
+        }
+        Ok(())
     }
 
     /// Rewrites a block with its valid records and the restored ones, in sequence order.

@@ -11,7 +11,7 @@ use super::recovery::checked_config;
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::{DiskJob, hide_dir};
-use crate::store::deletes::DeleteBlock;
+use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::limits::{Limits, raises_any};
@@ -271,6 +271,10 @@ impl Store for FileStore {
         self.awaited().map(|(first, last)| (first.into(), last.into()))
     }
 
+    fn mark_missing(&mut self, state: &ReplicatedState) {
+        self.declare_missing(state);
+    }
+
     fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
         self.restore_lost(messages)
     }
@@ -342,6 +346,10 @@ impl Store for FileStore {
 
     fn set_consumers(&mut self, count: u64) {
         self.consumers = count;
+    }
+
+    fn set_proposes_expiry(&mut self, proposes: bool) {
+        self.expiry.proposes = proposes;
     }
 
     fn reset_proposals(&mut self) {

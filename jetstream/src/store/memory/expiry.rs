@@ -5,12 +5,12 @@ use super::{MemoryStore, Slots, SubjectState, ttl_of};
 use crate::schedules::{ScheduleSource, Schedules};
 use crate::store::StoreEffect;
 use crate::store::limits::limit;
+use crate::store::markers::marker_for;
 use crate::store::message::StoredMessage;
 use crate::store::timewheel::TimeWheel;
 use crate::store::ttl;
 use crate::types::MessageTtl;
 use crate::util::time::Timestamp;
-use bytes::Bytes;
 use std::time::Duration;
 use sublist::stree::SubjectTree;
 
@@ -157,7 +157,8 @@ impl MemoryStore {
             if ttl_of(record.header()) == MessageTtl::Never {
                 continue;
             }
-            *budget -= usize::from(self.expire_one(sequence, now));
+            let expiry = record.timestamp().saturating_add(max_age);
+            *budget -= usize::from(self.expire_one(sequence, expiry, now));
         }
         None
     }
@@ -172,7 +173,7 @@ impl MemoryStore {
                 return;
             }
             if self.slots.get(sequence).is_some() {
-                *budget -= usize::from(self.expire_one(sequence, now));
+                *budget -= usize::from(self.expire_one(sequence, expiry, now));
             } else if let Some(wheel) = &mut self.wheel {
                 wheel.remove(sequence, expiry);
             }
@@ -181,9 +182,11 @@ impl MemoryStore {
 
     /// Removes an expired message. With delete markers, asks the stream instead to remove it or
     /// replace it with a marker. Returns false if that request is already pending.
-    fn expire_one(&mut self, sequence: u64, now: Timestamp) -> bool {
+    fn expire_one(&mut self, sequence: u64, expiry: Timestamp, now: Timestamp) -> bool {
         let marker_ttl = self.config.subject_delete_marker_ttl;
-        if marker_ttl < 1_000_000_000 {
+        let has_markers = marker_ttl >= 1_000_000_000;
+        let awaits_log = self.proposes_expiry && now.saturating_since(expiry) < ttl::MAX_OVERDUE;
+        if !has_markers && !awaits_log {
             return self.remove_one(sequence);
         }
         let Some(slot) = self.slots.get(sequence) else { return false };
@@ -191,12 +194,8 @@ impl MemoryStore {
         let subject = record.subject();
         let held = self.subjects.find(subject).map_or(0, |state| state.messages);
         let Some(last) = self.markers.propose(sequence, subject, held, now) else { return false };
-        let effect = if last && !ttl::is_delete_marker(record.header()) {
-            StoreEffect::Publish {
-                subject: Bytes::copy_from_slice(subject),
-                header: ttl::max_age_marker(marker_ttl).into(),
-                payload: Bytes::new(),
-            }
+        let effect = if last && has_markers && !ttl::is_delete_marker(record.header()) {
+            marker_for(sequence, subject, self.last, marker_ttl)
         } else {
             StoreEffect::ProposeRemoval { sequence: sequence.into() }
         };
@@ -209,11 +208,7 @@ impl MemoryStore {
         let Some(schedules) = &mut self.schedules else { return };
         let mut source = Source { slots: &self.slots, subjects: &self.subjects };
         for message in schedules.fire(now, &mut source) {
-            self.effects.push_back(StoreEffect::Publish {
-                subject: message.target,
-                header: message.header,
-                payload: message.payload,
-            });
+            self.effects.push_back(message.into_effect(self.last.into()));
         }
     }
 }

@@ -72,6 +72,8 @@ pub struct MemoryStore {
     wheel: Option<TimeWheel>,
     schedules: Option<Schedules>,
     markers: MarkerProposals,
+    /// See [`Store::set_proposes_expiry`].
+    proposes_expiry: bool,
     /// When to look for expired messages next.
     age_deadline: Option<Timestamp>,
     /// Whether a message with a caller-supplied timestamp (a replicated one, for example) was
@@ -122,6 +124,7 @@ impl MemoryStore {
             schedules: config.allow_msg_schedules.then(Schedules::new),
             markers: MarkerProposals::new(),
             age_deadline: None,
+            proposes_expiry: false,
             received_any: false,
             effects: VecDeque::new(),
             scratch: Vec::new(),
@@ -753,6 +756,10 @@ impl Store for MemoryStore {
 
     fn set_consumers(&mut self, count: u64) {
         self.consumers = count;
+    }
+
+    fn set_proposes_expiry(&mut self, proposes: bool) {
+        self.proposes_expiry = proposes;
     }
 
     fn reset_proposals(&mut self) {

@@ -298,8 +298,12 @@ impl Stream {
         if sequence > self.last_sequence.next() {
             return Err(NotApplied::Missing(sequence.previous()));
         }
-        if let Some(replica) = &mut self.replica {
-            replica.follows_reference = committed.verdict == Verdict::Open;
+        let is_from_reference = committed.verdict == Verdict::Open;
+        if let Some(replica) = &mut self.replica
+            && replica.follows_reference != is_from_reference
+        {
+            replica.follows_reference = is_from_reference;
+            self.choose_expiry();
         }
         let fields = PublishHeaders::parse(&committed.header);
         if sequence <= self.last_sequence && self.has_stored(committed, &fields, sequence) {
@@ -515,10 +519,17 @@ impl Stream {
     /// stay.
     pub fn begin_removal(&mut self, sequence: StreamSequence) -> bool {
         self.abandon_batch();
+        sequence <= self.position()
+    }
+
+    /// Records that the store has carried out a committed removal.
+    pub(crate) fn end_removal(&mut self, sequence: StreamSequence) {
         if let Some(leader) = self.leader_mut() {
             leader.removal_applied(sequence);
         }
-        sequence <= self.position()
+        if let Some(replica) = &mut self.replica {
+            replica.finished_jobs.forget(sequence);
+        }
     }
 
     /// Prepares for a committed purge, which must see the store as it was at that place in the log.

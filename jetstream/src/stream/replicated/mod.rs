@@ -16,8 +16,10 @@
 mod apply;
 mod propose;
 mod retention_scan;
+mod tail;
 
 use super::Stream;
+use crate::guarantees::ReadConsistency;
 use crate::store::error::StoreError;
 use crate::store::limits::Limits;
 use crate::store::source_positions::SourcePosition;
@@ -27,11 +29,13 @@ pub use apply::Repairs;
 use apply::{OpenBatch, Truncation};
 use bytes::Bytes;
 use propose::Leader;
+use retention_scan::FinishedJobs;
 use std::collections::BTreeMap;
 
 pub use propose::QueueLimits;
 pub(super) use propose::Queued;
 pub use retention_scan::Demand;
+pub use tail::StoreTail;
 
 /// A message as the log of a replicated stream carries it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -168,6 +172,7 @@ pub(super) struct Replica {
     limits: QueueLimits,
     /// The first and the last sequence of messages that consumers may not need any more.
     review: Option<(StreamSequence, StreamSequence)>,
+    finished_jobs: FinishedJobs,
     /// The last message came from a reference server, which proposes no removals for lack of
     /// interest.
     follows_reference: bool,
@@ -181,6 +186,7 @@ impl Stream {
         let position = StreamSequence::new(self.config.first_seq).previous();
         self.replica = Some(Box::new(Replica { position, limits, ..Replica::default() }));
         self.store.set_replicated(true);
+        self.choose_expiry();
         self.stop_sourcing();
         self.atomic.clear();
         self.recover_ids(now);
@@ -190,6 +196,15 @@ impl Stream {
     pub fn stand_alone(&mut self) {
         self.replica = None;
         self.store.set_replicated(false);
+        self.choose_expiry();
+    }
+
+    /// With strong reads, messages expire through the log: by its own clock, a replica would show a
+    /// key that another has reported as gone. A Go leader proposes no such removals.
+    pub(super) fn choose_expiry(&mut self) {
+        let follows_log = self.replica.as_ref().is_some_and(|replica| !replica.follows_reference);
+        let is_strong = self.guarantees.reads == ReadConsistency::Strong;
+        self.store.set_proposes_expiry(follows_log && is_strong);
     }
 
     /// Whether the stream is a replica.
@@ -212,6 +227,9 @@ impl Stream {
             let (latest, limits) =
                 (self.store.fast_state().last_time, Limits::of(self.store.config()));
             replica.leader = Some(Box::new(Leader::new(latest, limits)));
+            self.choose_expiry();
+            // The store asks for these again.
+            self.internal.clear();
             self.store.reset_proposals();
             self.start_sourcing(now);
             self.resume_fast();

@@ -8,15 +8,15 @@
 use super::{BatchPlace, Change, ReplicatedMessage, StoreRules, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::DiscardPolicy;
-use crate::store::Access;
 use crate::store::error::StoreError;
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::limits::{Limits, limit};
+use crate::store::{Access, Cause};
 use crate::stream::apply::{Member, Place};
 use crate::stream::batch::FastReply;
 use crate::stream::check::Proposal;
-use crate::stream::message::{Inbound, Origin, Published, SubscriptionId};
-use crate::stream::publish_headers::{PublishHeaders, given};
+use crate::stream::message::{Inbound, Published, SubscriptionId};
+use crate::stream::publish_headers::{PublishHeaders, expected_sequence, given};
 use crate::stream::{Stream, rules};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -58,6 +58,8 @@ impl Default for QueueLimits {
 pub(in crate::stream) struct Queued {
     pub message: Inbound,
     pub link: Option<SubscriptionId>,
+    /// Set for a marker or a scheduled message.
+    pub cause: Option<Box<Cause>>,
 }
 
 impl Queued {
@@ -154,6 +156,15 @@ impl Leader {
         self.removals.remove(&sequence);
     }
 
+    /// Whether the removal of the message that `header` expects on its subject is in flight.
+    fn removes_expected(&self, header: &[u8]) -> bool {
+        if self.removals.is_empty() || header.is_empty() {
+            return false;
+        }
+        expected_sequence(PublishHeaders::parse(header).expected_last_subject_sequence)
+            .is_some_and(|expected| self.removals.contains(&StreamSequence::new(expected)))
+    }
+
     pub(super) fn purge_applied(&mut self) {
         self.purges = self.purges.saturating_sub(1);
     }
@@ -242,6 +253,13 @@ impl Stream {
         }
     }
 
+    /// The driver has proposed to delete a message. Publishes that expect it wait for that.
+    pub fn removal_proposed(&mut self, sequence: StreamSequence) {
+        if let Some(leader) = self.leader_mut() {
+            leader.removals.insert(sequence);
+        }
+    }
+
     /// Handles a message at the leader, or queues it. A follower drops it; one that has not read
     /// its log yet refuses it.
     pub(in crate::stream) fn admit(&mut self, queued: Queued, now: Timestamp) -> Published {
@@ -260,7 +278,7 @@ impl Stream {
         let is_full = leader.queue.len() as u64 >= limits.messages
             || leader.queued_bytes.saturating_add(queued.size()) > limits.bytes;
         // The store asks only once for a marker or a scheduled message.
-        if is_full && queued.message.from != Origin::Internal {
+        if is_full && queued.cause.is_none() {
             // A mirror or source notices the gap, and asks its origin again.
             if queued.link.is_none() {
                 self.dropped(&queued.message.reply);
@@ -273,13 +291,13 @@ impl Stream {
     }
 
     fn take_in_queued(&mut self, queued: Queued, now: Timestamp) -> Published {
-        match (queued.link, queued.message.from) {
+        match (queued.link, queued.cause) {
             (Some(link), _) => {
                 self.take_from_origin(link, queued.message, now);
                 Published::Handled
             }
-            (None, Origin::Internal) => self.publish_single(queued.message, now),
-            (None, _) => self.take_in(queued.message, now),
+            (None, Some(cause)) => self.publish_timed(queued.message, &cause, now),
+            (None, None) => self.take_in(queued.message, now),
         }
     }
 
@@ -331,8 +349,13 @@ impl Stream {
     /// Whether the window is full, or the outcome of a message's check depends on a proposal in
     /// flight.
     fn must_wait(&mut self, queued: &Queued) -> bool {
+        if let Some(cause) = &queued.cause
+            && (self.has_rollup() || self.is_in_flight(&cause.subject))
+        {
+            return true;
+        }
         let Some(leader) = self.leader() else { return false };
-        if leader.purges > 0 {
+        if leader.purges > 0 || leader.removes_expected(&queued.message.header) {
             return true;
         }
         if leader.in_flight.is_empty() {
@@ -375,8 +398,8 @@ impl Stream {
     }
 
     fn is_in_flight(&mut self, subject: &[u8]) -> bool {
-        subject_has_wildcard(subject)
-            || self.leader_mut().is_some_and(|leader| leader.subject(subject).is_some())
+        let leader = self.leader_mut().filter(|leader| !leader.in_flight.is_empty());
+        leader.is_some_and(|it| subject_has_wildcard(subject) || it.subject(subject).is_some())
     }
 
     /// Whether the message and those in flight may reach the limits of a stream that discards new

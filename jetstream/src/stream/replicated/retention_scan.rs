@@ -12,6 +12,7 @@ use crate::store::{Lookup, Store};
 use crate::stream::Stream;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Messages that one part of a review looks at.
@@ -19,6 +20,8 @@ const MAX_SCANNED_PER_TURN: usize = 250;
 /// How long a follower of a reference server keeps a message that no consumer takes: the leader may
 /// know of a consumer that this server has not heard of yet.
 const GRACE: Duration = Duration::from_secs(5);
+/// The most [`FinishedJobs`]; beyond that the oldest are forgotten.
+const MAX_FINISHED_JOBS: usize = 16_384;
 
 /// The consumers' interest in one message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -29,7 +32,39 @@ pub struct Demand {
     pub is_needed: bool,
 }
 
+/// The acknowledged messages of a work queue whose removal this replica has not applied yet. Once a
+/// filter is narrowed, nothing else tells them from jobs that still wait for their consumer.
+#[derive(Debug, Default)]
+pub(super) struct FinishedJobs(BTreeSet<StreamSequence>);
+
+impl FinishedJobs {
+    /// Adds jobs, and forgets those below the stream's `first` sequence.
+    fn record(&mut self, jobs: &[StreamSequence], first: StreamSequence) {
+        self.0.extend(jobs);
+        while self.0.len() > MAX_FINISHED_JOBS || self.0.first().is_some_and(|job| *job < first) {
+            self.0.pop_first();
+        }
+    }
+
+    pub(super) fn forget(&mut self, job: StreamSequence) {
+        self.0.remove(&job);
+    }
+}
+
 impl Stream {
+    /// Records committed acknowledgements for the reviews of a work queue, also on a follower.
+    pub(crate) fn record_finished(&mut self, jobs: &[StreamSequence]) {
+        if self.config.retention == RetentionPolicy::WorkQueue
+            && let Some(replica) = &mut self.replica
+        {
+            replica.finished_jobs.record(jobs, self.store.fast_state().first_seq);
+        }
+    }
+
+    fn is_finished(&self, job: StreamSequence) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.finished_jobs.0.contains(&job))
+    }
+
     /// Adds the sequences from `first` to `last` to the next review.
     pub fn request_review(&mut self, first: StreamSequence, last: StreamSequence) {
         if self.removes_acknowledged()
@@ -102,7 +137,7 @@ impl Stream {
             }
             let Demand { is_taken, is_needed } = demand(next, message.subject());
             // A work queue keeps what no consumer takes yet.
-            if leads && !is_needed && (is_interest || is_taken) {
+            if leads && !is_needed && (is_interest || is_taken || self.is_finished(next)) {
                 self.propose_removal(next);
             } else if !leads && is_interest && !is_taken {
                 if now.saturating_since(message.timestamp()) < GRACE {

@@ -250,7 +250,7 @@ impl Stream {
     /// are ignored.
     pub fn received(&mut self, id: SubscriptionId, message: Inbound, now: Timestamp) {
         if self.is_replicated() {
-            self.admit(Queued { message, link: Some(id) }, now);
+            self.admit(Queued { message, link: Some(id), cause: None }, now);
         } else {
             self.take_from_origin(id, message, now);
         }

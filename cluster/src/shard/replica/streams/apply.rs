@@ -181,6 +181,7 @@ impl StreamReplica {
         self.resume_step(cx);
         if self.progress.is_idle() {
             cx.groups.applied(self.id, cx.time, cx.out);
+            self.recover_from_loss(cx);
             self.compact_if_long(cx);
             self.update_status(cx);
         } else {
@@ -189,6 +190,9 @@ impl StreamReplica {
     }
 
     fn resume_step(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.compares_with_snapshot(cx) {
+            return;
+        }
         let (stream, progress) = (self.stream, &mut self.progress);
         if let Some(state) = progress.snapshot.take() {
             let followed = progress.followed.take().map(Poll::Ready);
@@ -259,6 +263,9 @@ impl StreamReplica {
     }
 
     fn apply_entry(&mut self, entry: &Entry, role: Role, cx: &mut ClusterContext<'_>) -> Step {
+        if self.awaits_tail(cx) {
+            return Step::Stalled;
+        }
         let now = cx.now;
         let Some(replica) = cx.engine.replica(self.stream) else { return Step::Done };
         match entry.kind {
@@ -291,6 +298,7 @@ impl StreamReplica {
             Ok(StreamOp::Batched(place, message)) => {
                 replica.apply_batched(&place, &message, replies(&message), now)
             }
+            Ok(StreamOp::LossNotice) => replica.cut_tail(now).map(|()| self.loss.open(cx.time)),
             Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
             Ok(StreamOp::Delete(delete)) => {
                 let (sequence, erase) = (StreamSequence::new(delete.sequence), !delete.no_erase);

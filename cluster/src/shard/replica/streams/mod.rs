@@ -10,6 +10,7 @@
 
 mod apply;
 pub(super) mod catchup;
+mod power_loss;
 pub(crate) mod repair;
 
 use super::checks;
@@ -29,6 +30,7 @@ use jetstream::shard::{GroupId, Level, StreamEntry, StreamId, Target};
 use jetstream::store::limits::Limits;
 use jetstream::stream::{Change, ReplicaStatus, Stream};
 use jetstream::types::StreamState;
+use power_loss::LossRecovery;
 use std::collections::BTreeMap;
 
 /// How long a replica still counts as current: a busy follower is often an entry behind, and a
@@ -53,6 +55,7 @@ pub(crate) struct StreamReplica {
     /// The error that stopped this replica from applying entries.
     failure: Option<String>,
     snapshot: PendingSnapshot,
+    loss: LossRecovery,
 }
 
 impl StreamReplica {
@@ -149,6 +152,7 @@ impl StreamReplica {
 
     /// Follows up on a run of records that it has applied.
     pub(super) fn applied(&mut self, cx: &mut ClusterContext<'_>) {
+        self.recover_from_loss(cx);
         self.compact_if_long(cx);
         if self.progress.current_at.is_none() {
             // Readers wait for this.
@@ -193,12 +197,16 @@ impl StreamReplica {
                 self.progress.is_open = true;
                 self.progress.replayed_through =
                     cx.groups.raft(self.id).map(|raft| raft.last().index).unwrap_or_default();
+                self.prepare_for_loss(cx);
                 if let Some(snapshot) = snapshot {
                     self.restore(&snapshot.data, cx);
                 }
                 self.update_status(cx);
             }
-            GroupEvent::Restore(snapshot) => self.restore(&snapshot.data, cx),
+            GroupEvent::Restore(snapshot) => {
+                self.loss.log_replaced();
+                self.restore(&snapshot.data, cx);
+            }
             GroupEvent::Leads(term) => {
                 (self.leads, self.leader) = (Some(term), Some(cx.own));
                 self.progress.elected_at = cx.time;
@@ -232,10 +240,21 @@ impl StreamReplica {
     /// stream was unreplicated, or restored), a snapshot in the log tells the followers to fetch
     /// them.
     fn start_leading(&mut self, term: Term, cx: &mut ClusterContext<'_>) {
-        let stream = self.stream;
+        if self.loss.is_open() {
+            return self.recover_from_loss(cx);
+        }
+        if cx.engine.stream(self.stream).is_some_and(Stream::is_ahead_of_log) {
+            self.propose_state(term, cx);
+        }
+        cx.with_stream(self.stream, |it, cx| it.lead_stream(true, cx));
+        self.update_status(cx);
+    }
+
+    /// Proposes a snapshot of the store as an entry.
+    fn propose_state(&self, term: Term, cx: &mut ClusterContext<'_>) {
         let with_sources = cx.engine.settings().snapshot_sources;
-        let ahead = cx.engine.replica(stream).filter(|replica| replica.is_ahead_of_log());
-        if let Some(Ok(state)) = ahead.map(|replica| replica.committed_state(with_sources)) {
+        let replica = cx.engine.replica(self.stream);
+        if let Some(Ok(state)) = replica.map(|replica| replica.committed_state(with_sources)) {
             let entry = Entry { kind: EntryKind::Snapshot, data: state.into() };
             cx.with_raft(self.id, |raft, time, effects| {
                 // If the leadership has ended already, followers notice the gap before the next
@@ -243,8 +262,6 @@ impl StreamReplica {
                 let _refused = raft.propose(term, [entry], time, effects);
             });
         }
-        cx.with_stream(stream, |it, cx| it.lead_stream(true, cx));
-        self.update_status(cx);
     }
 
     /// Returns whether the replica is complete and up to date.
@@ -270,6 +287,7 @@ impl StreamReplica {
         {
             cx.step_down(self.id, Some(successor));
         }
+        self.check_loss(cx);
         self.repair_if_damaged(cx);
         self.follow_limits(is_settling, cx);
         self.update_status(cx);
@@ -334,6 +352,7 @@ impl StreamReplica {
         let has_applied = |raft: &Raft| raft.progress().1 >= progress.fetched_at;
         let is_whole = progress.is_replayed
             && (self.leads.is_some() || cx.groups.raft(self.id).is_none_or(has_applied))
+            && !self.loss.is_open()
             && progress.snapshot.is_none()
             && progress.catch_up.is_none()
             && stream.lost().is_none();
@@ -427,6 +446,7 @@ impl StreamReplica {
     pub(super) fn compact(&mut self, cx: &mut ClusterContext<'_>) {
         let Some((index, _)) = cx.groups.compactable(self.id) else { return };
         if self.snapshot.is_waiting()
+            || self.loss.is_open()
             || !self.can_apply(cx.engine)
             || !cx.engine.stream(self.stream).is_some_and(|stream| stream.matches_log())
         {
@@ -472,6 +492,7 @@ mod tests {
             progress: Progress::default(),
             failure: None,
             snapshot: PendingSnapshot::default(),
+            loss: LossRecovery::default(),
         };
         let serves = |it: &StreamReplica| (it.serves("sync", ""), it.serves(repair::PREFIX, "G"));
         assert_eq!(serves(&replica), (false, false));

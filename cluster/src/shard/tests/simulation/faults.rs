@@ -7,6 +7,7 @@
 use super::{Coverage, recovery};
 use crate::shard::tests::test_cluster::{Profile, TestCluster};
 use jetstream::disk::{Disk, Fault as DiskFault};
+use jetstream::guarantees::Commit;
 use jetstream::util::random::Random;
 use jetstream::util::time::Timestamp;
 use serde_json::{Value, json};
@@ -104,6 +105,8 @@ pub(super) struct Faults {
     unlucky: usize,
     /// Only the unlucky server ever stops, so a stream in memory must survive.
     spares_memory: bool,
+    /// The servers have a `sync_interval`, and only the unlucky one ever loses power.
+    syncs_late: bool,
     /// Faults that last, with their servers and their ends.
     lasting: Vec<(Timestamp, Fault, usize)>,
     fresh_streams: recovery::FreshStreams,
@@ -125,9 +128,32 @@ impl Faults {
             chosen,
             unlucky,
             spares_memory,
+            syncs_late: false,
             lasting: Vec::new(),
             fresh_streams: recovery::FreshStreams::default(),
         }
+    }
+
+    /// For every fifth seed, restarts the servers with a `sync_interval`. Nothing may be lost then
+    /// either, while a majority keeps its power.
+    pub(super) fn choose_sync_interval(&mut self, seed: u64, cluster: &mut TestCluster) {
+        if seed % 5 != 1 {
+            return;
+        }
+        self.syncs_late = true;
+        self.chosen.retain(|fault| {
+            !matches!(
+                fault,
+                Fault::PowerLossEverywhere | Fault::RepeatedOutage | Fault::DamagedLogTail
+            )
+        });
+        for server in 0..self.servers {
+            cluster.profiles[server].configure =
+                |settings| settings.guarantees.commit = Commit::Lazy(Duration::from_secs(2));
+            cluster.stop(server);
+            cluster.start(server);
+        }
+        cluster.converge();
     }
 
     pub(super) fn spares_memory(&self) -> bool {
@@ -174,8 +200,9 @@ impl Faults {
                 | Fault::Restart
                 | Fault::FullDisk
         );
-        let loses =
-            matches!(fault, Fault::WipedDisk | Fault::FlippedBit) || (stops && self.spares_memory);
+        let loses = matches!(fault, Fault::WipedDisk | Fault::FlippedBit)
+            || (stops && self.spares_memory)
+            || (self.syncs_late && matches!(fault, Fault::PowerLoss | Fault::PowerLossInAWrite));
         let server =
             if loses { self.unlucky } else { self.random.below(self.servers as u64) as usize };
         if cluster.runs(server) && self.lasting.iter().all(|(.., other)| *other != server) {
@@ -196,7 +223,12 @@ impl Faults {
     fn start(&mut self, cluster: &mut TestCluster, fault: Fault, server: usize) {
         match fault {
             Fault::Kill => cluster.kill(server, false),
-            Fault::PowerLoss => cluster.kill(server, true),
+            Fault::PowerLoss => {
+                if self.syncs_late {
+                    cluster.write_back(server, &[], |_| self.random.below(2) == 0);
+                }
+                cluster.kill(server, true);
+            }
             Fault::PowerLossEverywhere => {
                 (0..self.servers).for_each(|server| cluster.kill(server, true))
             }
@@ -323,11 +355,15 @@ impl Faults {
         self.fresh_streams.check_end(cluster)
     }
 
-    /// Leaves out the faults that destroy synced data, which a single replica cannot survive.
+    /// Leaves out the faults that destroy acknowledged data, which a single replica cannot
+    /// survive.
     pub(super) fn keep_synced_data(&mut self) {
         self.chosen.retain(|fault| {
             !matches!(fault, Fault::WipedDisk | Fault::FlippedBit | Fault::DamagedLogTail)
         });
+        if self.syncs_late {
+            self.chosen.retain(|it| !matches!(it, Fault::PowerLoss | Fault::PowerLossInAWrite));
+        }
     }
 
     /// Ends all faults.

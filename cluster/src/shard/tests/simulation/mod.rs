@@ -7,8 +7,10 @@
 //! `SIMULATION_LOG=1`), and their groups.
 
 mod clients;
+mod deadlines;
 mod faults;
 mod idle;
+mod power_cuts;
 mod recovery;
 mod replay;
 mod transfers;
@@ -145,6 +147,7 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
         cluster.shorten_turns();
     }
     let mut faults = Faults::choose(servers, Random::new(random.next()));
+    faults.choose_sync_interval(seed, &mut cluster);
     let mut clients =
         Clients::start(&mut cluster, faults.spares_memory(), Random::new(random.next()));
     let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -184,6 +187,16 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
         *coverage.entry(path).or_default() += log.matches(path).count() as u64;
     }
     xxh64(log.as_bytes(), clients.trace())
+}
+
+/// Runs the checks of one seed. A failure shows the end of the servers' logs.
+fn explaining(seed: u64, cluster: &mut TestCluster, checks: impl FnOnce(&mut TestCluster)) {
+    if catch_unwind(AssertUnwindSafe(|| checks(cluster))).is_err() {
+        let log = cluster.log();
+        let lines: Vec<&str> = log.lines().collect();
+        let shown = if std::env::var_os("SIMULATION_LOG").is_some() { lines.len() } else { 40 };
+        panic!("seed {seed} failed\n{}", lines[lines.len().saturating_sub(shown)..].join("\n"));
+    }
 }
 
 /// Runs the seeds that a variable names; returns their number and their coverage.

@@ -249,6 +249,7 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
         cluster.shorten_turns();
     }
     let mut faults = Faults::choose(3, Random::new(random.next()));
+    faults.choose_sync_interval(seed, &mut cluster);
     let storage = if faults.spares_memory() { "memory" } else { "file" };
     // One workload for each seed, so that the failure of one hides no other.
     let (stream, mut workload): (&str, Box<dyn Workload>) = match seed % 3 {

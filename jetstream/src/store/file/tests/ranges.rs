@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::store::deletes::DeleteBlock;
+use crate::store::Restored;
+use crate::store::deletes::{DeleteBlock, ReplicatedState};
 
 /// A delete block as first and last sequence and count, with `true` for a range.
 type Told = (bool, u64, u64, u64);
@@ -177,4 +178,29 @@ fn truncate_to_a_sequence_whose_block_is_gone() {
             assert_eq!((rig.shape(), rig.state().num_deleted), ((1, 1, 2), 1));
         },
     );
+}
+
+#[test]
+fn messages_that_only_this_replica_has_removed_come_back_for_good() {
+    // Of a block that stays, of one that goes, and all.
+    for removed in [&[1][..], &[4, 5, 6], &[1, 3, 4, 5, 6, 7, 8, 9]] {
+        let mut rig = Rig::new();
+        rig.store().set_replicated(true);
+        for _ in 0..3 {
+            rig.put_many("foo", 3);
+            rig.roll();
+        }
+        rig.remove(2);
+        let state = ReplicatedState::decode(&rig.store().encoded_state(0).unwrap()).unwrap();
+        removed.iter().for_each(|number| assert!(rig.remove(*number)));
+
+        rig.store().mark_missing(&state);
+        let message = NewMessage { subject: b"foo", ..NewMessage::default() };
+        let timestamp = rig.time();
+        let all: Vec<_> =
+            (1..=9).map(|it| Restored { sequence: seq(it), timestamp, message }).collect();
+        assert_eq!(rig.store().restore(&all), Ok(removed.len() as u64));
+        rig.lose_index();
+        assert_eq!(rig.sequences(), [1, 3, 4, 5, 6, 7, 8, 9], "{removed:?}");
+    }
 }

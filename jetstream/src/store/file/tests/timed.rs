@@ -144,7 +144,7 @@ fn last_message_of_a_subject_becomes_a_marker() {
     for effect in effects {
         match effect {
             StoreEffect::ProposeRemoval { sequence } => proposed.push(sequence.get()),
-            StoreEffect::Publish { subject, header, payload } => {
+            StoreEffect::Publish { subject, header, payload, .. } => {
                 assert_eq!(header.as_ref(), marker);
                 assert!(payload.is_empty());
                 published.push(String::from_utf8(subject.to_vec()).unwrap());
@@ -165,6 +165,36 @@ fn last_message_of_a_subject_becomes_a_marker() {
     rig.store().reset_proposals();
     rig.reopen();
     assert_eq!(rig.shape().0, 2, "nothing expires at open");
+}
+
+#[test]
+fn a_proposal_that_went_with_its_block_causes_no_marker_over_a_newer_value() {
+    let mut rig = Rig::with(|config| {
+        config.max_age = 10 * SECOND;
+        config.subject_delete_marker_ttl = 60 * SECOND;
+    });
+    rig.put("foo", "1");
+    rig.roll();
+    rig.tick_after(11.0);
+    rig.put("foo", "2");
+    rig.store().compact(seq(2)).unwrap();
+    rig.wait(5.0);
+    rig.put("foo", "3");
+    rig.effects();
+    rig.tick_after(6.0);
+    assert_eq!(rig.effects(), [StoreEffect::ProposeRemoval { sequence: seq(2) }]);
+}
+
+#[test]
+fn a_store_that_proposes_expiry_removes_only_what_is_long_overdue() {
+    let mut rig = Rig::with(|config| config.max_age = SECOND);
+    rig.store().set_proposes_expiry(true);
+    rig.put("foo", "1");
+    rig.effects();
+    rig.tick_after(2.0);
+    assert_eq!(rig.effects(), [StoreEffect::ProposeRemoval { sequence: seq(1) }]);
+    rig.tick_after(10.0);
+    assert_eq!(rig.shape().0, 0);
 }
 
 #[test]

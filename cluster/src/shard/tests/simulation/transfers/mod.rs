@@ -43,6 +43,7 @@ fn run<W: Workload>(seed: u64) -> bool {
     let mut random = Random::new(seed);
     let mut cluster = TestCluster::of(faults::profiles(), settings(&mut random), seed << 16);
     let mut faults = Faults::choose(cluster.servers(), Random::new(random.next()));
+    faults.choose_sync_interval(seed, &mut cluster);
     faults.keep_synced_data();
     let mut operator = Operator::new(Random::new(random.next()));
     let outcome = catch_unwind(AssertUnwindSafe(|| {

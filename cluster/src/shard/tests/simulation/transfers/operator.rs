@@ -75,7 +75,9 @@ impl Operator {
             && let Some(server) =
                 assets.iter().filter(is_converting).find_map(|asset| cluster.elected(&asset.name))
         {
-            let power = self.random.below(2) == 0 || cluster.disk(server).is_crashed();
+            let commit = cluster.meta_shard(server).engine().settings().guarantees.commit;
+            let power = (self.random.below(2) == 0 && commit.interval().is_none())
+                || cluster.disk(server).is_crashed();
             cluster.record(&format!("crash of {server}, power loss: {power}"));
             cluster.kill(server, power);
             cluster.disk(server).set_capacity(None);

@@ -1,0 +1,233 @@
+//! How a stream with a `sync_interval` goes on after all its logs may have lost committed entries.
+//!
+//! Others have kept what came of those entries: consumers, copies and clients know their sequences,
+//! and each store may have any part of their changes. The log then gets:
+//!
+//! 1. A [loss notice](crate::raft::Raft::set_loss_notice), at which replicas cut their stores back.
+//! 2. The leader's [`StoreTail`], and a gap over every sequence that may have been given out.
+//! 3. The leader's state. Followers remove what it lacks, and [repair](super::repair) the rest.
+//!
+//! Invariant: from the notice to the state, a replica serves nobody and takes no snapshot. So a
+//! leader that is elected in between finds the notice, and begins with step 2.
+
+use super::StreamReplica;
+use crate::entries::stream::{LOSS_NOTICE, StreamOp, encode_all};
+use crate::raft::storage::MAX_UNSYNCED_OPERATIONS;
+use crate::raft::types::Term;
+use crate::raft::{Raft, Time};
+use crate::shard::ClusterContext;
+use crate::shard::replica::propose::propose_all;
+use jetstream::config::StorageType;
+use jetstream::shard::Level;
+use jetstream::store::Store;
+use jetstream::store::error::StoreResult;
+use jetstream::stream::{StoreTail, Stream};
+use std::sync::{Arc, OnceLock};
+
+/// How long a follower waits for the state while it has a leader. An earlier version sends none.
+const MAX_WAIT: Time = Time::from_secs(20);
+/// More than a stream stores between two snapshots, which are synced.
+const MAX_TAIL_BYTES: usize = 48 << 20;
+
+/// One replica's part in the steps of the module.
+#[derive(Default)]
+pub(super) struct LossRecovery {
+    phase: Phase,
+    /// The tail must be read before replay changes the store.
+    wants_tail: bool,
+    /// Filled by a job, and kept until the replica is current.
+    tail: Option<Arc<OnceLock<StoreResult<StoreTail>>>>,
+    /// The log was damaged at the start, and the replica has not been current since.
+    is_suspect: bool,
+    /// The store must be compared with the snapshot that waits.
+    must_compare: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+enum Phase {
+    #[default]
+    Idle,
+    /// The notice is applied.
+    Open {
+        /// When the wait for the present leader's state began.
+        since: Time,
+        /// The term in which this server has proposed the gap.
+        skipped_in: Option<Term>,
+    },
+    /// The state is applied. A snapshot is due, so that no replay compares the store with it again.
+    Closed,
+}
+
+impl LossRecovery {
+    /// Whether the replica is between the notice and the state.
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.phase, Phase::Open { .. })
+    }
+
+    /// Records that a notice is applied.
+    pub(super) fn open(&mut self, now: Time) {
+        self.phase = Phase::Open { since: now, skipped_in: None };
+    }
+
+    /// Records that a leader's snapshot has come, which may stand for all three steps.
+    pub(super) fn log_replaced(&mut self) {
+        self.must_compare = self.is_suspect || self.is_open();
+        self.phase = Phase::Idle;
+    }
+}
+
+/// Whether a stream acknowledges messages that a power loss can take from its files.
+fn syncs_late(stream: &Stream) -> bool {
+    stream.config().storage == StorageType::File && stream.guarantees().commit.interval().is_some()
+}
+
+impl StreamReplica {
+    /// Called when the log is open, before any election or replay.
+    pub(super) fn prepare_for_loss(&mut self, cx: &mut ClusterContext<'_>) {
+        if let Some(stream) = cx.engine.stream(self.stream).filter(|it| syncs_late(it)) {
+            self.loss.wants_tail = stream.replaces_messages();
+            self.loss.is_suspect = cx.groups.raft(self.id).is_some_and(Raft::damaged);
+            cx.groups.set_loss_notice(self.id, Some(LOSS_NOTICE));
+        }
+    }
+
+    /// Whether the next entry must wait until a job has read the store's tail.
+    pub(super) fn awaits_tail(&mut self, cx: &mut ClusterContext<'_>) -> bool {
+        if !self.loss.wants_tail {
+            return false;
+        }
+        let ahead = cx.engine.stream(self.stream).filter(|it| it.is_ahead_of_log());
+        match (ahead, self.loss.tail.as_ref().and_then(|tail| tail.get())) {
+            (None, _) | (_, Some(Ok(_))) => self.loss.wants_tail = false,
+            (_, Some(Err(error))) => {
+                let error = error.clone();
+                self.loss.tail = None;
+                self.store_failed(&error, cx);
+            }
+            (Some(stream), None) => {
+                let synced = stream.last_sequence().get().saturating_sub(MAX_UNSYNCED_OPERATIONS);
+                let position = stream.position().get().max(synced);
+                let tail = self.loss.tail.insert(Arc::default()).clone();
+                let read = move |store: &mut dyn Store| {
+                    tail.get_or_init(|| StoreTail::read(store, position, MAX_TAIL_BYTES));
+                    None
+                };
+                cx.with_stream(self.stream, |it, cx| it.spawn_job(read, cx));
+            }
+        }
+        self.loss.wants_tail
+    }
+
+    /// Starts a job that finds what lost entries have removed from the store, if the snapshot that
+    /// waits calls for that. Returns whether it did.
+    pub(super) fn compares_with_snapshot(&mut self, cx: &mut ClusterContext<'_>) -> bool {
+        let Some(state) = &self.progress.snapshot else { return false };
+        let Some(stream) = cx.engine.stream(self.stream) else { return false };
+        if self.loss.is_open() && state.last == stream.position() {
+            self.loss.phase = Phase::Closed;
+            self.loss.must_compare = self.leads.is_none();
+        }
+        // A store that is ahead rightly lacks what later entries have removed.
+        if !std::mem::take(&mut self.loss.must_compare) || stream.last_sequence() > state.last {
+            return false;
+        }
+
+        let state = state.clone();
+        let compare = move |store: &mut dyn Store| {
+            store.mark_missing(&state);
+            None
+        };
+        cx.with_stream(self.stream, |it, cx| it.spawn_job(compare, cx)) == Some(true)
+    }
+
+    /// The periodic part: follows the configuration, and ends what nobody needs any more.
+    pub(super) fn check_loss(&mut self, cx: &mut ClusterContext<'_>) {
+        let is_exposed = cx.engine.stream(self.stream).is_some_and(syncs_late);
+        cx.groups.set_loss_notice(self.id, is_exposed.then_some(LOSS_NOTICE));
+
+        let follows = self.leader.is_some_and(|leader| leader != cx.own) && !self.is_catching_up();
+        let is_past_election = |raft: &Raft| raft.is_of_current_term(raft.progress().1);
+        match &mut self.loss.phase {
+            Phase::Open { since, .. } if !follows => *since = cx.time,
+            Phase::Open { since, .. } if *since + MAX_WAIT < cx.time => {
+                self.loss.phase = Phase::Idle;
+            }
+            Phase::Idle
+                if self.progress.current_at.is_some()
+                    && self.progress.is_idle()
+                    && cx.groups.raft(self.id).is_some_and(is_past_election) =>
+            {
+                self.loss = LossRecovery::default();
+            }
+            _ => {}
+        }
+        self.recover_from_loss(cx);
+    }
+
+    /// Takes the next step, if the replica has applied the last one.
+    pub(super) fn recover_from_loss(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.loss.phase == Phase::Idle || !self.can_apply(cx.engine) {
+            return;
+        }
+        let Some(stream) = cx.engine.stream(self.stream) else { return };
+        if stream.lost().is_some() {
+            return self.repair_if_damaged(cx);
+        }
+        let Phase::Open { skipped_in, .. } = &mut self.loss.phase else {
+            self.loss.phase = Phase::Idle;
+            self.compact(cx);
+            if let Some(term) = self.leads {
+                self.start_leading(term, cx);
+            }
+            return;
+        };
+
+        let raft = cx.groups.raft(self.id);
+        let has_applied_all = raft.is_some_and(|raft| raft.progress().1 == raft.last().index);
+        let Some(term) = self.leads.filter(|_| has_applied_all) else { return };
+        // A store that is older than its log begins with its state, as without a loss.
+        if stream.is_ahead_of_log() || *skipped_in == Some(term) {
+            return self.propose_state(term, cx);
+        }
+        *skipped_in = Some(term);
+
+        let tail = self.loss.tail.as_ref().and_then(|tail| tail.get()?.as_ref().ok());
+        let changes = stream
+            .changes_after_loss(tail.unwrap_or(&StoreTail::default()), MAX_UNSYNCED_OPERATIONS);
+        let text = format!(
+            "JetStream stream {} may have lost unsynced messages after sequence {} on all replicas",
+            self.label(),
+            stream.position()
+        );
+        cx.out.log(Level::Warn, &text);
+        match encode_all(changes.into_iter().map(|change| StreamOp::of(change, &self.name))) {
+            Ok(entries) if entries.is_empty() => self.propose_state(term, cx),
+            Ok(entries) => propose_all(self.id, self.leads, entries, cx),
+            Err(error) => self.fail(error.to_string(), cx),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::raft::storage::MAX_UNSYNCED_OPERATIONS;
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+
+    #[test]
+    fn the_next_leader_leaves_the_gap_if_the_first_one_falls() {
+        let mut cluster =
+            TestCluster::with_stream(json!({ "metadata": { "sync_interval": "2m" } }));
+        cluster.fill(0..1);
+        cluster.compact_logs();
+        cluster.fill(1..2);
+        (0..3).for_each(|server| cluster.kill(server, true));
+        (0..3).for_each(|server| cluster.start(server));
+        cluster.run_until(|cluster| {
+            (0..3).all(|server| cluster.raft_of(server, "S").is_some_and(|raft| !raft.damaged()))
+        });
+        cluster.cut_off(cluster.elected("S").expect("a leader"), true);
+        cluster.leader_of("S");
+        assert!(cluster.send("s.a", "", "new")["seq"].as_u64() > Some(MAX_UNSYNCED_OPERATIONS));
+    }
+}

@@ -1,0 +1,113 @@
+//! The end of a replica's store, after a power loss that may have taken its entries from all logs.
+//!
+//! Replay cuts those messages off, but cannot bring back the older ones that they have replaced. So
+//! they are read before, and the leader proposes them again.
+
+use super::{Change, NotApplied, ReplicatedMessage, StoreRules, Verdict};
+use crate::headers;
+use crate::store::Store;
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::limits::Limits;
+use crate::stream::Stream;
+use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
+use bytes::Bytes;
+
+/// The last messages of a store, the newest first. `after` is their sequence.
+///
+/// Invariant: it does not end within an atomic batch.
+#[derive(Debug, Default)]
+pub struct StoreTail(Vec<ReplicatedMessage>);
+
+impl StoreTail {
+    /// Reads the messages after `position`, or the last `max_bytes` of them.
+    ///
+    /// # Errors
+    /// A block cannot be read. Messages that have not reached the disk are no error.
+    pub fn read(store: &mut dyn Store, position: u64, max_bytes: usize) -> StoreResult<StoreTail> {
+        let is_mirror = store.config().mirror.is_some();
+        let (mut messages, mut bytes) = (Vec::<ReplicatedMessage>::new(), 0);
+        for sequence in (position.saturating_add(1)..=store.fast_state().last_seq.get()).rev() {
+            let stored = match store.load(sequence.into()) {
+                Ok(stored) => stored,
+                Err(StoreError::MessageNotFound | StoreError::DeletedMessage) => continue,
+                Err(StoreError::CorruptMessage { .. }) => {
+                    // A mirror or source must fetch everything from the hole on again.
+                    let is_sourced =
+                        |header: &[u8]| headers::has_value(header, headers::STREAM_SOURCE);
+                    messages.retain(|later| !is_mirror && !is_sourced(&later.header));
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let has = |name| headers::has_value(stored.header(), name);
+            if messages.is_empty() && has(headers::BATCH_ID) && !has(headers::BATCH_COMMIT) {
+                continue;
+            }
+
+            // Copies, so that the blocks can be freed.
+            messages.push(ReplicatedMessage {
+                after: sequence,
+                timestamp: stored.timestamp(),
+                subject: Bytes::copy_from_slice(stored.subject()),
+                header: Bytes::copy_from_slice(stored.header()),
+                payload: Bytes::copy_from_slice(stored.payload()),
+                from_mirror: is_mirror,
+                verdict: Verdict::Store,
+                ..ReplicatedMessage::default()
+            });
+            bytes += stored.subject().len() + stored.header().len() + stored.payload().len();
+            if bytes >= max_bytes {
+                break;
+            }
+        }
+        Ok(StoreTail(messages))
+    }
+}
+
+impl Stream {
+    /// Whether storing a message can remove older ones.
+    pub fn replaces_messages(&self) -> bool {
+        self.allows_rollup() || self.limits_in_force() != Limits::default()
+    }
+
+    /// Removes the messages whose entries the log has lost.
+    ///
+    /// # Errors
+    /// See [`NotApplied`].
+    pub fn cut_tail(&mut self, now: Timestamp) -> Result<(), NotApplied> {
+        // A store that was restored or scaled up is older than its log, and may be the only copy.
+        let is_log_empty = self.position() == StreamSequence::new(self.config.first_seq).previous();
+        if is_log_empty { Ok(()) } else { self.begin_purge(now) }
+    }
+
+    /// The changes that store what the log lacks of `tail`, and then leave out `skipped` sequences.
+    /// A mirror leaves out none, because its sequences are those of its origin.
+    pub fn changes_after_loss(&self, tail: &StoreTail, skipped: u64) -> Vec<Change> {
+        let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
+        let rules = StoreRules {
+            limits: self.limits_in_force(),
+            allows_rollup: self.allows_rollup(),
+            subject: Bytes::new(),
+        };
+
+        let mut changes = Vec::new();
+        let mut next = self.position().next().get();
+        for message in tail.0.iter().rev().filter(|it| it.after > self.position().get()) {
+            let sequence = message.after;
+            if sequence > next {
+                changes.push(Change::Gap { first: next, count: sequence - next });
+            }
+            changes.push(Change::Message(ReplicatedMessage {
+                after: (sequence - 1).saturating_add(failed),
+                rules: Some(rules.clone()),
+                ..message.clone()
+            }));
+            next = sequence + 1;
+        }
+        if self.config.mirror.is_none() {
+            changes.push(Change::Gap { first: next, count: skipped });
+        }
+        changes
+    }
+}

@@ -1,0 +1,57 @@
+//! The messages that a store's timers publish: delete markers and scheduled messages.
+//!
+//! A timer sees only the store, not the writes that are queued or in flight before its message.
+//!
+//! Invariant: such a message gets its sequence only while its [`Cause`] holds. A leader checks that
+//! once no write of the cause's subject is in flight, so it also holds at that place of the log.
+
+use super::{Inbound, Published, Stream};
+use crate::headers;
+use crate::store::Cause;
+use crate::store::error::StoreResult;
+use crate::store::filter::SubjectFilter;
+use crate::util::time::Timestamp;
+
+impl Stream {
+    /// Stores or proposes a timer's message, unless its cause is gone or has a successor.
+    pub(super) fn publish_timed(
+        &mut self,
+        message: Inbound,
+        cause: &Cause,
+        now: Timestamp,
+    ) -> Published {
+        if self.store.next_sequence_from(cause.sequence) != Some(cause.sequence) {
+            return Published::Handled;
+        }
+        match self.has_successor(cause) {
+            Ok(false) => return self.publish_single(message, now),
+            Ok(true) if cause.is_schedule => {}
+            // It has expired all the same.
+            Ok(true) => self.expired.push_back(cause.sequence),
+            Err(error) => {
+                self.warn(format!(
+                    "JetStream stream '{} > {}' postpones a marker or a scheduled message: {error}",
+                    self.context.account, self.config.name
+                ));
+                self.store.reset_proposals();
+            }
+        }
+        Published::Handled
+    }
+
+    /// Whether the subject of `cause` has got a message since the timer ran.
+    fn has_successor(&mut self, cause: &Cause) -> StoreResult<bool> {
+        let filter = SubjectFilter::new(&cause.subject);
+        let mut seen = cause.seen;
+        while seen < self.last_sequence
+            && let Some(next) = self.store.load_next(&filter, seen.next())?.found()
+        {
+            // What one schedule publishes on the subject of another does not replace that.
+            if !(cause.is_schedule && headers::has_value(next.header(), headers::SCHEDULER)) {
+                return Ok(true);
+            }
+            seen = next.sequence();
+        }
+        Ok(false)
+    }
+}
