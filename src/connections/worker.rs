@@ -135,6 +135,9 @@ impl Connection {
             (Connection::Gateway(gateway), Notice::PasswordChecked(matches)) => {
                 gateway.password_checked(io, matches)
             }
+            (Connection::Mqtt(connection), Notice::Close(ClosedState::DuplicateClientId)) => {
+                connection.close_for_takeover(io)
+            }
             (Connection::Leaf(leaf), notice) => leaf.notice(io, notice),
             (client, notice) => client.with_client(io, |c, io| c.notice(io, notice)),
         }
@@ -501,8 +504,15 @@ impl Service for Worker {
     }
 
     fn reads_after_reset(&self, conn: &Connection) -> bool {
-        // Its last packet decides whether the will is published.
-        matches!(conn, Connection::Mqtt(_))
+        // The last packet of a device decides whether its will is published. A server that stops
+        // sends its last messages, such as `409 Server Shutdown`, right before it closes its links.
+        matches!(
+            conn,
+            Connection::Mqtt(_)
+                | Connection::Route(_)
+                | Connection::Leaf(_)
+                | Connection::Gateway(_)
+        )
     }
 
     fn write_deadline(
@@ -581,6 +591,10 @@ impl Service for Worker {
                     | Connection::Opening(_) => {}
                 });
             }
+            // A stopping server loses its routes, but its clients, leafnodes and gateways need the
+            // addresses of those peers to fail over.
+            Message::InfoChanged | Message::PeersChanged
+                if self.server.core().is_shutting_down() => {}
             Message::InfoChanged => core.for_each(self, |_, conn, io| {
                 if let Connection::Client(c) = conn {
                     c.info_changed(io);

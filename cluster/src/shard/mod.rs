@@ -34,14 +34,16 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-use crate::raft::Time;
 use crate::raft::types::Record;
+use crate::raft::{Notice, Time};
 use api::lists;
 use api::router::{Handlers, Router};
 use assets::Assets;
 use assets::assignments::Hosting;
+use assets::held_requests::HeldRequests;
 use assets::leadership::Leadership;
 use assets::orphan_sweeper::OrphanSweeper;
+pub(crate) use assets::orphans::{CONFLICTS_DIR, ORPHANS_DIR};
 use context::{ClusterContext, Services};
 use control::Timers;
 pub use exchange::{ShardCommand, Shared};
@@ -105,6 +107,7 @@ pub(crate) struct ClusterState {
     hosting: Hosting,
     leadership: Leadership,
     owed_credit: OwedCredit,
+    held_requests: HeldRequests,
     /// The group from which on entries are applied next, so that groups take turns.
     next_to_apply: GroupId,
 
@@ -201,6 +204,17 @@ impl ServerShard {
         })
     }
 
+    /// Whether clients would notice a stop now: a consumer has yet to step down, or requests wait
+    /// here for its successor.
+    pub fn is_handing_over(&self) -> bool {
+        self.cluster.as_deref().is_some_and(|cluster| {
+            cluster.services.work.has_draining()
+                || cluster.services.groups.has_events()
+                || self.engine.has_events_for_cluster()
+                || cluster.state.held_requests.deadline().is_some()
+        })
+    }
+
     /// Sets whether this server extends its hub's domain, as a leafnode connection of the system
     /// account has shown. For the meta shard.
     pub fn set_extends_domain(&mut self, extends: bool, now: Timestamp, out: &mut dyn Host) {
@@ -227,6 +241,12 @@ impl ServerShard {
     /// name.
     pub fn disabled_reason(&self) -> Option<&str> {
         self.cluster.as_ref()?.services.shards.disabled_reason()
+    }
+
+    /// Whether an error of the disk has stopped a stream or a RAFT log until the next start.
+    pub fn needs_restart(&self) -> bool {
+        self.engine().needs_restart()
+            || self.cluster.as_ref().is_some_and(|it| it.services.groups.needs_restart())
     }
 
     /// The cluster's state, if this is the meta shard.
@@ -279,6 +299,7 @@ impl ServerShard {
                 let (router, mut handlers) = cluster.api();
                 router.forwarded(&message, &mut handlers, &mut cx);
             }
+            Target::Fallback => return cluster.held_requests.received(account, &message, &mut cx),
             Target::DirectGet(id) | Target::DirectGetLast(id) if is_strong(id, cx.engine) => {
                 let read = Read::DirectGet(target, message);
                 return cluster.assets.replicas().read(id, read, &mut cx);
@@ -410,6 +431,7 @@ impl ServerShard {
             cluster.disk_reserve.take().iter_mut().for_each(DiskReserve::release);
             cluster.assets.replicas_mut().resume_cut(&mut cx);
             while cluster.leadership.enter_lame_duck(&mut cluster.assets, &mut cx) {}
+            cluster.assets.replicas_mut().end_hand_overs(&mut cx);
             // Former leaders end their pull requests and reject queued work.
             cluster.resume(&mut cx);
             // Snapshots spare the next start from replaying entries that the streams' files already
@@ -417,6 +439,7 @@ impl ServerShard {
             cluster.compact_all(&mut cx);
             cx.engine.commit(now, cx.out);
             cluster.end_tasks(&mut cx);
+            cluster.held_requests.stop(&mut cx);
             cx.groups.stop(now, cx.engine.files().parallel_for());
         }
         self.engine.stop(now, out);
@@ -432,6 +455,7 @@ impl ClusterState {
             hosting: Hosting::default(),
             leadership: Leadership::new(settings),
             owed_credit: OwedCredit::default(),
+            held_requests: HeldRequests::default(),
             next_to_apply: GroupId::default(),
             reconciler: Reconciler::default(),
             legacy_leaders: LegacyLeaders::default(),
@@ -531,6 +555,7 @@ impl ClusterState {
         } else {
             let is_settling = self.is_settling();
             self.assets.replicas_mut().check(is_settling, cx);
+            self.held_requests.tick(cx);
         }
     }
 
@@ -543,7 +568,15 @@ impl ClusterState {
     fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {
         if let GroupEvent::Notice(group, notice) = &event {
             let asset = self.assets.registry().get(id).map(|running| &running.asset);
-            return ClusterLog::new(cx.nodes, cx.out).notice(group, asset, notice);
+            ClusterLog::new(cx.nodes, cx.out).notice(group, asset, notice);
+            match *notice {
+                Notice::StalledDisk => self.assets.transfer(id, None, cx),
+                Notice::Unreached { successor, .. } => {
+                    self.assets.transfer(id, Some(successor), cx)
+                }
+                _ => {}
+            }
+            return;
         }
         if id == cx.meta.id() {
             return self.on_meta_event(event, cx);
@@ -602,6 +635,10 @@ impl ClusterState {
                     }
                 }
                 ShardEvent::Inactive(id) => cx.request_deletion(id),
+                ShardEvent::Unserved(stream, name, request) => {
+                    let consumer = control::asset(&stream.account, &stream.name, Some(&name));
+                    self.held_requests.hold(consumer, *request, cx);
+                }
                 ShardEvent::Reached(id, is_synced) => {
                     if let Some(replica) = replicas.stream_mut(id) {
                         replica.end_snapshot(is_synced, cx);
@@ -656,6 +693,7 @@ impl ClusterState {
             self.assets.migrations().deadline(),
             self.router.deadline(),
             (!services.shards.is_meta_shard()).then(|| services.work.deadline()),
+            self.held_requests.deadline(),
         ];
         let steady = steady.into_iter().flatten().fold(self.timers.deadline(waits), Time::min);
         let steady = Some(services.since.saturating_add(steady));

@@ -32,6 +32,7 @@ pub(crate) mod info;
 pub(crate) mod pull_request;
 pub mod store;
 pub mod subjects;
+mod unserved;
 
 mod ack_all;
 mod ack_replies;
@@ -105,12 +106,19 @@ pub use replicated::ConsumerOp;
 pub use subject_order::{Index, Indexing};
 use subjects::Names;
 pub use subjects::{AckFormat, ConsumerContext};
+pub use unserved::{Failure, Unserved};
 
 /// Looks up subscription interest in deliver and reply subjects.
 pub trait ReplyInterest {
     /// Whether `subject` has interest in the consumer's account. The reply subject of a recent
     /// request from another cluster has, even if the interest itself is still on its way.
     fn has_interest(&self, subject: &[u8]) -> bool;
+
+    /// Whether the server has queued so much for a subscriber of `subject` that deliveries to it
+    /// must wait.
+    fn is_backed_up(&self, _subject: &[u8]) -> bool {
+        false
+    }
 }
 
 /// Reports interest in every subject.
@@ -205,6 +213,8 @@ pub struct Consumer {
     inactivity: inactivity::InactivityTimer,
     /// When the pause ends.
     pause_deadline: Option<Timestamp>,
+    /// When to check again whether a receiver is still backed up.
+    receiver_deadline: Option<Timestamp>,
     /// The next message is not durable yet.
     awaits_commit: bool,
     reading: Reading,
@@ -292,6 +302,7 @@ impl Consumer {
             passes: ThinVec::new(),
             inactivity: Default::default(),
             pause_deadline: None,
+            receiver_deadline: None,
             awaits_commit: false,
             reading: Reading::Quick,
             confirmations: Confirmations::default(),
@@ -437,7 +448,9 @@ impl Consumer {
             self.pending_deadline,
             self.has_passes().then_some(Timestamp::ZERO),
             self.inactivity.deadline(),
+            self.reading.deadline(),
             self.pause_deadline,
+            self.receiver_deadline,
             self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
             self.dead_letters.as_ref().and_then(|letters| letters.deadline()),
             self.store.next_deadline(),
@@ -455,6 +468,10 @@ impl Consumer {
         if self.closed || self.is_asleep() {
             return;
         }
+        if is_due(self.receiver_deadline) {
+            self.receiver_deadline = None;
+            self.ready = true;
+        }
         if is_due(self.pause_deadline) {
             self.pause_deadline = None;
             self.advise(Event::pause(self.config(), now), now);
@@ -462,6 +479,9 @@ impl Consumer {
         }
         if is_due(self.pacing.as_ref().and_then(|pacing| pacing.deadline())) {
             self.ready = true;
+        }
+        if is_due(self.reading.deadline()) {
+            self.retry_reading(turn);
         }
         if self.has_passes() {
             self.continue_passes(turn);

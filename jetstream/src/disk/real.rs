@@ -130,6 +130,20 @@ impl Disk for RealDisk {
         platform::sync_tree(dir)
     }
 
+    fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
+        let compare = || -> io::Result<bool> {
+            let own = fs::symlink_metadata(path)?;
+            if own.is_symlink() {
+                return Ok(fs::metadata(path)?.is_dir());
+            }
+            Ok(own.is_dir() && own.dev() != fs::metadata(path.parent().unwrap_or(path))?.dev())
+        };
+        match compare() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            compared => compared,
+        }
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         File::open(dir)?.sync_all()
     }

@@ -16,6 +16,7 @@ pub(crate) mod publish;
 pub(crate) mod queries;
 pub(crate) mod sharding;
 pub(crate) mod store_leases;
+mod tar_backups;
 pub(crate) mod test_server;
 pub(crate) mod turn_budget;
 
@@ -32,6 +33,7 @@ pub(crate) use std::collections::{BTreeMap, VecDeque};
 pub(crate) use std::time::Duration;
 pub(crate) use sublist::subject::match_literal;
 
+pub(crate) mod disk_errors;
 pub(crate) mod disk_jobs;
 pub(crate) mod durable_changes;
 pub(crate) mod group_commit;

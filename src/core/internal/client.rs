@@ -1,6 +1,6 @@
 //! An internal client: the identity of a server component in one account.
 
-use super::inbox::{Inbox, NotTaken};
+use super::inbox::{INBOX_HOLD_BYTES, Inbox, NotTaken};
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Message, Origin, Share};
 use crate::core::message_trace::Tracer;
@@ -145,6 +145,13 @@ impl Client {
         self.subscribe_as(subject, queue, tag, SubscribeOptions::default())
     }
 
+    /// Makes a subscription that is in no sublist, for [`Account::fallbacks`].
+    pub fn fallback(self: &Arc<Client>, tag: u64) -> Arc<Subscription> {
+        let options = SubscribeOptions::default();
+        let to = Destination::Internal(Endpoint { client: self.clone(), tag, options });
+        Arc::new(Subscription::new(b"$JS.>", None, tag.to_string().as_bytes(), to))
+    }
+
     /// Subscribes with the given options.
     ///
     /// # Errors
@@ -169,6 +176,11 @@ impl Endpoint {
     /// Whether every server of the cluster has the same subscription for its own clients.
     pub fn is_everywhere(&self) -> bool {
         self.options.is_everywhere
+    }
+
+    /// Whether it belongs to a stream whose shard has not kept up with senders that are not paused.
+    pub(crate) fn is_backed_up(&self) -> bool {
+        self.options.stores && self.client.inbox.unpaused_bytes() > INBOX_HOLD_BYTES
     }
 
     /// Whether a stream stores the subscription's messages.

@@ -182,6 +182,10 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
         return Err(unavailable(whole("JetStream not enabled (10076)")));
     };
     if options.js_enabled_only {
+        // The other checks name the asset.
+        if handle.needs_restart() {
+            return Err(unavailable(whole("JetStream needs a restart after a disk error")));
+        }
         return Ok(());
     }
     let is_clustered = handle.settings().clustered.is_some();
@@ -193,6 +197,12 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     }
     if options.js_meta_only {
         return Ok(());
+    }
+    // The meta group needs only the system account's route to its leader.
+    if let Some(cluster) = server.connections().cluster()
+        && cluster.with(server.connections(), |routes, now| routes.is_joining(now))
+    {
+        return Err(unavailable(whole("JetStream waits for the routes to other servers")));
     }
     if server.core().account(&options.account).is_some_and(|account| account.is_expired()) {
         let account = options.account.clone();

@@ -274,6 +274,11 @@ impl Groups {
         self.events.push_back((id, GroupEvent::Leader(None)));
     }
 
+    /// Whether an error of the disk has stopped a log until the next start.
+    pub(crate) fn needs_restart(&self) -> bool {
+        self.failed.has_broken()
+    }
+
     /// Whether a group's log has failed. Its member cannot tell whether the others have a leader.
     pub(crate) fn has_failed_log(&self, id: GroupId) -> bool {
         self.failed.contains(id)
@@ -464,6 +469,13 @@ impl Groups {
         let (applied, start) = (group.raft.progress().1, group.raft.log_start().index);
         let is_exact = applied == group.unapplied.handed_over();
         (is_exact && applied > start).then(|| (applied, applied.0 - start.0))
+    }
+
+    /// See [`GroupLog::mark_erased`].
+    pub(crate) fn mark_erased(&mut self, id: GroupId) {
+        if let Some(group) = self.groups.get_mut(&id) {
+            group.log.mark_erased();
+        }
     }
 
     /// The account that carries the messages of a group.
@@ -915,6 +927,11 @@ impl Groups {
                 return self.close_for_now(id, out);
             }
             Event::Closed(reason) => {
+                if let Some(StoreError::Io(_) | StoreError::PermissionDenied(_)) =
+                    group.log.failure()
+                {
+                    self.failed.set_broken(id);
+                }
                 self.failed.give_up(id);
                 GroupEvent::Failed(reason)
             }

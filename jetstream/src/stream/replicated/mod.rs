@@ -147,6 +147,8 @@ pub struct ReplicaStatus {
     pub is_consistent: bool,
     /// The replica is up to date with its leader, so it answers direct gets.
     pub is_current: bool,
+    /// The replica has only just been created, so it leaves direct gets to its leader.
+    pub is_new: bool,
     /// This server runs all consumers assigned to the stream, so it can tell which messages none of
     /// them needs.
     pub knows_consumers: bool,
@@ -189,7 +191,7 @@ impl Stream {
         self.choose_expiry();
         self.stop_sourcing();
         self.atomic.clear();
-        self.recover_ids(now);
+        self.start_id_recovery(now);
     }
 
     /// Makes the replica an unreplicated stream.
@@ -226,7 +228,8 @@ impl Stream {
             replica.follows_reference = false;
             let (latest, limits) =
                 (self.store.fast_state().last_time, Limits::of(self.store.config()));
-            replica.leader = Some(Box::new(Leader::new(latest, limits)));
+            let charge = self.context.overhead.proposed(self.config.storage).charge(0);
+            replica.leader = Some(Box::new(Leader::new(latest, limits, charge)));
             self.choose_expiry();
             // The store asks for these again.
             self.internal.clear();
@@ -248,6 +251,7 @@ impl Stream {
         let alone = ReplicaStatus {
             is_consistent: true,
             is_current: true,
+            is_new: false,
             knows_consumers: true,
             lacks_space: false,
         };

@@ -37,6 +37,10 @@ use std::collections::BTreeMap;
 /// change of leader takes a moment.
 const CURRENT_FOR: Time = Time::from_millis(750);
 
+/// How long a new follower leaves direct gets to its leader, as one on a Go server does. Programs
+/// create a bucket, write a key and read it at once, before followers know of the commit.
+pub(super) const NEW_FOR: Time = Time::from_secs(2);
+
 /// This server's replica of a stream.
 #[derive(Default)]
 pub(crate) struct StreamReplica {
@@ -56,6 +60,8 @@ pub(crate) struct StreamReplica {
     failure: Option<String>,
     snapshot: PendingSnapshot,
     loss: LossRecovery,
+    /// The end of [`NEW_FOR`].
+    new_until: Time,
 }
 
 impl StreamReplica {
@@ -63,6 +69,7 @@ impl StreamReplica {
         id: GroupId,
         stream: StreamId,
         assignment: &StreamAssignment,
+        new_until: Time,
     ) -> StreamReplica {
         StreamReplica {
             id,
@@ -71,6 +78,7 @@ impl StreamReplica {
             name: assignment.name().to_owned(),
             group: assignment.group.name.clone(),
             sync: assignment.sync.clone(),
+            new_until,
             ..StreamReplica::default()
         }
     }
@@ -131,12 +139,13 @@ impl StreamReplica {
         }
     }
 
-    /// Whether a consumer's leader should leave this server: the replica has failed, catches up, or
-    /// has not been current for `limit`, counted from `since` at the earliest.
+    /// Whether a consumer's leader should leave this server: the replica has failed, catches up, has
+    /// a stalled disk, or has not been current for `limit`, counted from `since` at the earliest.
     pub(super) fn is_behind(&self, since: Time, limit: Time, cx: &ClusterContext<'_>) -> bool {
         let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
         self.failure.is_some()
             || (self.is_catching_up() && has_leader)
+            || cx.groups.raft(self.id).is_some_and(|raft| raft.has_stalled_disk(cx.time))
             || self.progress.current_at.unwrap_or_default().max(since) + limit < cx.time
     }
 
@@ -210,6 +219,8 @@ impl StreamReplica {
             GroupEvent::Leads(term) => {
                 (self.leads, self.leader) = (Some(term), Some(cx.own));
                 self.progress.elected_at = cx.time;
+                // Somebody must answer direct gets if it steps down at once.
+                self.new_until = Time::ZERO;
                 self.start_leading(term, cx);
                 cx.out.subscribe(system, self.id.client(), &self.sync, None, Target::Cluster);
                 let text = format!("JetStream cluster new stream leader for {}", self.label());
@@ -380,8 +391,9 @@ impl StreamReplica {
         let is_online = |peer| cx.nodes.is_online(peer);
         let lacks_space =
             cx.work.full_servers.are_needed_by(cx.groups.peers(self.id), is_online, cx.time);
+        let is_new = cx.time < self.new_until;
         let replica_status =
-            ReplicaStatus { is_consistent, is_current, knows_consumers, lacks_space };
+            ReplicaStatus { is_consistent, is_current, is_new, knows_consumers, lacks_space };
         let before = stream.replica_status();
         cx.with_stream(self.stream, |it, cx| it.set_replica_status(replica_status, cx));
         if (is_consistent && !before.is_consistent) || (is_current && !before.is_current) {
@@ -493,6 +505,7 @@ mod tests {
             failure: None,
             snapshot: PendingSnapshot::default(),
             loss: LossRecovery::default(),
+            new_until: Time::ZERO,
         };
         let serves = |it: &StreamReplica| (it.serves("sync", ""), it.serves(repair::PREFIX, "G"));
         assert_eq!(serves(&replica), (false, false));

@@ -10,6 +10,7 @@ mod clients;
 mod deadlines;
 mod faults;
 mod idle;
+mod liveness;
 mod power_cuts;
 mod recovery;
 mod replay;
@@ -175,6 +176,7 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
             }
         }
         assert!(!cluster.log().contains("differs from its leader"), "digests have differed");
+        cluster.assert_deletion_leaves_no_files();
     }));
     let log = cluster.log();
     if outcome.is_err() {
