@@ -41,7 +41,6 @@ use api::router::{Handlers, Router};
 use assets::Assets;
 use assets::assignments::Hosting;
 use assets::held_requests::HeldRequests;
-use assets::inactive::InactiveConsumers;
 use assets::leadership::Leadership;
 use assets::orphan_sweeper::OrphanSweeper;
 pub(crate) use assets::orphans::{CONFLICTS_DIR, ORPHANS_DIR};
@@ -109,7 +108,6 @@ pub(crate) struct ClusterState {
     leadership: Leadership,
     owed_credit: OwedCredit,
     held_requests: HeldRequests,
-    inactive_consumers: InactiveConsumers,
     /// The group from which on entries are applied next, so that groups take turns.
     next_to_apply: GroupId,
 
@@ -458,7 +456,6 @@ impl ClusterState {
             leadership: Leadership::new(settings),
             owed_credit: OwedCredit::default(),
             held_requests: HeldRequests::default(),
-            inactive_consumers: InactiveConsumers::default(),
             next_to_apply: GroupId::default(),
             reconciler: Reconciler::default(),
             legacy_leaders: LegacyLeaders::default(),
@@ -559,7 +556,6 @@ impl ClusterState {
             let is_settling = self.is_settling();
             self.assets.replicas_mut().check(is_settling, cx);
             self.held_requests.tick(cx);
-            self.inactive_consumers.tick(cx);
         }
     }
 
@@ -638,7 +634,7 @@ impl ClusterState {
                         self.assets.forget_sent_replies(id, cx);
                     }
                 }
-                ShardEvent::Inactive(id) => self.inactive_consumers.delete(id, cx),
+                ShardEvent::Inactive(id) => cx.request_deletion(id),
                 ShardEvent::Unserved(stream, name, request) => {
                     let consumer = control::asset(&stream.account, &stream.name, Some(&name));
                     self.held_requests.hold(consumer, *request, cx);
@@ -698,7 +694,6 @@ impl ClusterState {
             self.router.deadline(),
             (!services.shards.is_meta_shard()).then(|| services.work.deadline()),
             self.held_requests.deadline(),
-            self.inactive_consumers.deadline(),
         ];
         let steady = steady.into_iter().flatten().fold(self.timers.deadline(waits), Time::min);
         let steady = Some(services.since.saturating_add(steady));

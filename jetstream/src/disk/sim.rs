@@ -143,6 +143,7 @@ struct State {
     read_only: bool,
     outage: Outage,
     counts: SyncCounts,
+    power_losses: u64,
     generation: u64,
 }
 
@@ -552,6 +553,7 @@ impl SimDisk {
             })
         });
         state.names = state.durable_names.clone();
+        state.power_losses += 1;
         state.crashed = false;
         state.failing = false;
         state.fault = None;
@@ -924,6 +926,10 @@ impl Disk for SimDisk {
         }
         state.make_durable(dir, usize::MAX);
         late.map_or(Ok(()), Err)
+    }
+
+    fn cache_id(&self, _: &Path) -> Option<String> {
+        Some(locked(&self.state).power_losses.to_string())
     }
 
     fn free_bytes(&self, _: &Path) -> Option<u64> {

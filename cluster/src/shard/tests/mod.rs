@@ -15,6 +15,7 @@ mod foreign_entries;
 mod full_disks;
 mod garbage;
 mod hand_over;
+mod inactive;
 pub(crate) mod inspection;
 pub(crate) mod large_streams;
 mod limits;

@@ -207,6 +207,8 @@ struct Lost {
     bytes: u64,
     /// The store is a replica, and peers can send these messages again.
     come_back: bool,
+    /// Some were not damaged, but removed by entries that the log has lost.
+    may_have_tombstones: bool,
     /// The store was opened with a `lost.db`.
     was_on_disk: bool,
 }
@@ -635,7 +637,8 @@ impl FileStore {
             indexed += info.total;
             true
         });
-        if self.failed.is_none() { assert!(indexed <= messages);
+        if self.failed.is_none() {
+            assert!(indexed <= messages);
             self.reclaimer.check_invariants(|index| self.position_of_block(index).is_some());
         }
     }

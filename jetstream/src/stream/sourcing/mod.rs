@@ -278,7 +278,7 @@ impl Stream {
     pub fn received(&mut self, id: SubscriptionId, message: Inbound, now: Timestamp) {
         self.revive_silent(id, now);
         if self.is_replicated() {
-            self.admit(Queued { message, link: Some(id) }, now);
+            self.admit(Queued { message, link: Some(id), cause: None }, now);
         } else {
             self.take_from_origin(id, message, now);
         }
