@@ -199,7 +199,7 @@ impl Groups {
             Ok(opened) => opened,
             Err(error) => {
                 let text = format!("Could not open the RAFT log '{}': {error}", unopened.name);
-                if error.is_passing() {
+                if error.is_io() {
                     self.opening.insert(id, unopened);
                     return self.failed.retry_later(id, &text, now, out);
                 }

@@ -6,7 +6,7 @@ use super::FileStore;
 use super::remove::Removal;
 use crate::config::StreamConfig;
 use crate::schedules::{ScheduleSource, Schedules};
-use crate::store::error::StoreResult;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::markers::marker_for;
 use crate::store::message::StoredMessage;
@@ -182,8 +182,15 @@ impl FileStore {
     /// Runs the expiries and schedules that are due by `now`.
     pub(super) fn run_timers(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.expiry.deadline.is_some_and(|due| due <= now.nanos()) {
-            let retry_at = now.nanos().saturating_add(PROPOSAL_INTERVAL);
-            self.expire(now).inspect_err(|_| self.expiry.deadline = Some(retry_at))?;
+            let expired = self.expire(now);
+            if let Err(error) = expired {
+                self.expiry.deadline = Some(now.nanos().saturating_add(PROPOSAL_INTERVAL));
+                if self.failed.is_some() || !matches!(error, StoreError::Io(_)) {
+                    return Err(error);
+                }
+                // A failed read leaves the store as it was, and need not stop its writes.
+                self.warn(format!("Could not expire messages: {error}"));
+            }
         }
         let fires = self.expiry.schedules.as_ref().and_then(Schedules::next_deadline);
         if fires.is_some_and(|due| due <= now) {
