@@ -206,10 +206,10 @@ mod tests {
     }
 
     #[test]
-    fn keys_made_by_the_nats_tools_are_valid() {
-        let account = "AB5UKNPVHDWBP5WODG742274I3OGY5FM3CBIFCYI4OFEH7Y23GNZPXFE";
+    fn keys_from_another_encoder_are_valid() {
+        let account = "AB5TV3PJ5YF6FQ5NWDPCMM5NE5WEIZGMMN6OZFAPOPDLRTO5BTNHLLPS";
         assert!(is_public(KeyType::Account, account));
-        let user = "UBRYMDSRTC6AVJL6USKKS3FIOE466GMEU67PZDGOWYSYHWA7GSKO42VW";
+        let user = "UAHZLHEHK6ACVG6JM5RXLPZOO7MOYCL4JIOHIYGGYAFXOTO6JCX77DH6";
         assert_eq!(decode_public(KeyType::User, user).map(|payload| payload.len()), Ok(32));
     }
 }

@@ -96,16 +96,6 @@ pub(super) fn wrong_type(value: &Value, expected: &str) -> Option<String> {
     Some(hint.to_owned())
 }
 
-/// About a text that is not in the configuration language; `reason` is the lexer's, `began` the
-/// line on which it began to read what it could not end.
-pub(super) fn syntax(reason: &str, line: usize, began: usize) -> Option<String> {
-    if reason == "Unexpected EOF." && began < line {
-        return Some(format!("What begins on line {began} does not end: is a quote missing?"));
-    }
-    let after_value = reason.starts_with("Expected a") && reason.ends_with("instead.");
-    after_value.then(|| "Text with spaces or punctuation needs quotes: \"like this\"".to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -36,34 +36,29 @@ fn error(text: &str) -> String {
 
 #[test]
 fn top_level_values_have_their_types() {
+    let text = r#"
+        rack '12', weight 0.75; slots 48
+        since: 2031-10-27T06:15:09Z
+        switches [On, OFF, yes, No, TRUE, false]
+        leafnodes {
+            # Dialed in turn.
+            remotes = [
+                { urls: [tls://edge:pw@hub-1:7422, "tls://hub-2"] }  // preferred
+                { via { address: 10.4.0.9:3128 } }
+            ]
+        }
+    "#;
+    let expected = [
+        r#"{rack="12" weight=0.75 slots=48 since=2031-10-27 06:15:09 +0000 UTC"#,
+        "switches=[true false true false true false]",
+        r#"leafnodes={remotes=[{urls=["tls://edge:pw@hub-1:7422" "tls://hub-2"]}"#,
+        r#"{via={address="10.4.0.9:3128"}}]}}"#,
+    ];
+    assert_eq!(parse(text), expected.join(" "));
+
     for (text, table) in [
-        ("foo='1'; bar=2.2; baz=true; boo=22", r#"{foo="1" bar=2.2 baz=true boo=22}"#),
-        (
-            "a=true,b=YES\nc=On\nd=false,e=no,f=OFF",
-            "{a=true b=true c=true d=false e=false f=false}",
-        ),
-        ("a: 2016-05-04T18:53:41Z", "{a=2016-05-04 18:53:41 +0000 UTC}"),
+        ("motd 'Say \"hi\"\n(twice)'", r#"{motd="Say \"hi\"\n(twice)"}"#),
         ("a = 1\na = 2", "{a=2}"),
-        ("listen: 127.0.0.1:4222", r#"{listen="127.0.0.1:4222"}"#),
-        (
-            "cluster {\n  port: 4244\n  auth { user: r }\n}",
-            r#"{cluster={port=4244 auth={user="r"}}}"#,
-        ),
-        (
-            "foo  {\n  expr = '(true == \"false\")'\n  text = 'This is a multi-line\ntext block.'\n}",
-            r#"{foo={expr="(true == \"false\")" text="This is a multi-line\ntext block."}}"#,
-        ),
-        (
-            "foo  {\n  host {\n    ip   = '127.0.0.1'\n    port = 4242\n  }\n  servers = [ \"a.com\", \"b.com\", \"c.com\"]\n}\n",
-            r#"{foo={host={ip="127.0.0.1" port=4242} servers=["a.com" "b.com" "c.com"]}}"#,
-        ),
-        (
-            "cluster {\n  port: 4244\n\n  # One.\n\n  // Two.\n\n  routes = [\n    nats-route://foo:bar@h:4245\n    nats-route://foo:bar@h:4246\n  ]\n}\n",
-            r#"{cluster={port=4244 routes=["nats-route://foo:bar@h:4245" "nats-route://foo:bar@h:4246"]}}"#,
-        ),
-        ("array [\n  { abc: 123 }\n  { xyz: \"word\" }\n]", r#"{array=[{abc=123} {xyz="word"}]}"#),
-        ("sub_array [{ a: 1 }, { b: 2 }]", "{sub_array=[{a=1} {b=2}]}"),
-        ("foo 5.5", "{foo=5.5}"),
         ("a = ''", r#"{a=""}"#),
         ("a = ", r#"{a=""}"#),
     ] {
@@ -73,33 +68,17 @@ fn top_level_values_have_their_types() {
 
 #[test]
 fn size_suffixes_multiply() {
-    for (text, number) in [
-        ("8k", 8_000),
-        ("1kb", 1_024),
-        ("1ki", 1_024),
-        ("4K", 4_000),
-        ("1kIB", 1_024),
-        ("1m", 1_000_000),
-        ("1MB", 1_048_576),
-        ("-1mi", -1_048_576),
-        ("2g", 2_000_000_000),
-        ("22GB", 22 * 1_073_741_824),
-        ("22TB", 22 * 1_099_511_627_776),
-        ("22pb", 22 * 1_125_899_906_842_624),
-        ("4kib", 4_096),
-        ("2Mi", 2_097_152),
-        ("64MiB", 67_108_864),
-        ("22Gi", 22 * 1_073_741_824),
-        ("22GiB", 22 * 1_073_741_824),
-        ("22Ti", 22 * 1_099_511_627_776),
-        ("22TiB", 22 * 1_099_511_627_776),
-        ("22Pi", 22 * 1_125_899_906_842_624),
-        ("22PiB", 22 * 1_125_899_906_842_624),
-        ("2e", 2_000_000_000_000_000_000),
-        ("8eb", i64::MIN),
-    ] {
-        assert_eq!(parse(&format!("a = {text} ")), format!("{{a={number}}}"), "{text}");
+    for (power, unit) in (1..).zip("kmgtpe".chars()) {
+        for (suffix, base) in [("", 1000_i64), ("b", 1024), ("i", 1024), ("iB", 1024)] {
+            for count in [7, -3] {
+                let size = format!("{count}{unit}{suffix}");
+                let bytes = count * base.pow(power);
+                let text = format!("a {size}, b {}", size.to_uppercase());
+                assert_eq!(parse(&text), format!("{{a={bytes} b={bytes}}}"), "{size}");
+            }
+        }
     }
+    assert_eq!(parse("a = 8eb"), format!("{{a={}}}", i64::MIN));
 }
 
 /// Passwords and tokens from generators look like anything. Those that begin like a number stopped
@@ -119,9 +98,9 @@ fn what_begins_like_a_number_and_is_none_is_a_string() {
         "3.x",
         ".secret",
         "555-1234",
-        "2016-05",
-        "2016-13-04T18:53:41Z",
-        "2016-05-04T18:53:41Zx",
+        "2031-05",
+        "2031-13-27T06:15:09Z",
+        "2031-05-27T06:15:09Zx",
         "9223372036854775808",
         "٣",
     ] {
@@ -170,11 +149,7 @@ fn numbers_end_with_their_array() {
 #[test]
 fn variables_come_from_enclosing_maps_and_keep_their_type() {
     for (text, table) in [
-        ("index = 22\nfoo = $index", "{index=22 foo=22}"),
-        (
-            "index = 22\nnest {\n  index = 11\n  foo = $index\n}\nbar = $index",
-            "{index=22 nest={index=11 foo=11} bar=22}",
-        ),
+        ("T 5; a { b $T, T 0.5, c { d $T } }; e $T", "{T=5 a={b=5 T=0.5 c={d=0.5}} e=5}"),
         ("a = [x, y]\nb = $a", r#"{a=["x" "y"] b=["x" "y"]}"#),
         ("m = {k: 1}\nn { o = $m }", "{m={k=1} n={o={k=1}}}"),
         ("v = 1\na = [$v, { b = $v }]", "{v=1 a=[1 {b=1}]}"),
@@ -186,8 +161,8 @@ fn variables_come_from_enclosing_maps_and_keep_their_type() {
 #[test]
 fn missing_variables_name_themselves_and_their_line() {
     assert_eq!(
-        error("a = 1\nfoo=$index"),
-        "variable reference for 'index' on line 2 can not be found"
+        error("a = 1\nport=$PORT"),
+        "variable reference for 'PORT' on line 2 can not be found"
     );
     assert_eq!(error("A: $A"), "variable reference for 'A' on line 1 can not be found");
     assert_eq!(error("foo = $%s"), "variable reference for '%s' on line 1 can not be found");
@@ -200,12 +175,12 @@ fn missing_variables_name_themselves_and_their_line() {
 #[test]
 fn environment_variables_are_parsed_as_values() {
     for (value, table) in [
-        ("22", "{a=22}"),
-        ("xyz", r#"{a="xyz"}"#),
-        ("3xyz", r#"{a="3xyz"}"#),
-        ("3Gyz", r#"{a="3Gyz"}"#),
-        ("'3xyz'", r#"{a="3xyz"}"#),
-        ("'22'", r#"{a="22"}"#),
+        ("7422", "{a=7422}"),
+        ("'7422'", r#"{a="7422"}"#),
+        ("edge", r#"{a="edge"}"#),
+        ("7up", r#"{a="7up"}"#),
+        ("\"7up\"", r#"{a="7up"}"#),
+        ("10Gbit", r#"{a="10Gbit"}"#),
         ("[a, b]", r#"{a=["a" "b"]}"#),
         ("{c: 1}", "{a={c=1}}"),
         ("", r#"{a=""}"#),
@@ -255,68 +230,50 @@ fn environment_variables_refer_to_each_other_but_not_in_cycles() {
 
 #[test]
 fn bcrypt_hash_needs_no_quotes() {
-    for hash in ["$2a$11$ooo", "$2b$11$ooo", "$2y$11$ooo"] {
+    for hash in ["$2a$09$N.x/7", "$2b$09$N.x/7", "$2y$09$N.x/7"] {
         assert_eq!(parse(&format!("password: {hash}")), format!("{{password={hash:?}}}"));
     }
 }
 
 #[test]
 fn json_is_a_subset() {
-    for (text, table) in [
-        (
-            r#"{"http_port": 8227, "cluster": {"port": 6222}}"#,
-            "{http_port=8227 cluster={port=6222}}",
-        ),
-        (r#"{"a": [{"b": true}, "c"], "d": {}}"#, r#"{a=[{b=true} "c"] d={}}"#),
-        ("{ { a: 1 } }", "{a=1}"),
-        ("{\n  a: 1,\n  b: 2\n}\n", "{a=1 b=2}"),
-        (r#"{"nested": {"deep": {"deeper": [ {} ]}}}"#, "{nested={deep={deeper=[{}]}}}"),
-        (
-            "\n{\n  \"http_port\": 8227,\n  \"write_deadline\": \"1h\",\n  \"cluster\": {\n    \"routes\": [\n      \"nats://h:1\",\n      \"nats://h:2\"\n    ]\n  }\n}\n",
-            r#"{http_port=8227 write_deadline="1h" cluster={routes=["nats://h:1" "nats://h:2"]}}"#,
-        ),
-        (
-            "{\n  \"jetstream\": {\n    \"store_dir\": \"/tmp/nats\"\n    \"max_mem\": 1000000,\n  },\n  \"port\": 4222,\n  \"server_name\": \"nats1\"\n}\n",
-            r#"{jetstream={store_dir="/tmp/nats" max_mem=1000000} port=4222 server_name="nats1"}"#,
-        ),
-    ] {
-        assert_eq!(parse(text), table, "{text}");
+    let json = serde_json::json!({
+        "accounts": {"SHOP": {"users": [{"user": "ada"}, {}]}},
+        "debug": true,
+        "ping_max": 4,
+        "server_tags": ["az:1", "ssd"],
+    });
+    let expected = concat!(
+        r#"{accounts={SHOP={users=[{user="ada"} {}]}} "#,
+        r#"debug=true ping_max=4 server_tags=["az:1" "ssd"]}"#
+    );
+    assert_eq!(parse(&json.to_string()), expected);
+
+    // At the end of a line, a comma may be missing or spare.
+    let pretty = format!("\n{json:#}\n");
+    for text in [pretty.replace(',', ""), pretty.replace("]\n", "],\n"), pretty] {
+        assert_eq!(parse(&text), expected, "{text}");
     }
 }
 
 #[test]
 fn json_may_be_included_in_maps() {
     let machine = Machine::new()
-        .file(
-            "a.conf",
-            "accounts {\n  foo  { include 'foo.json'  }\n  quux { include 'quux.json' }\n}\n",
-        )
-        .file("foo.json", "{\n  \"users\": [ {\"user\": \"foo\"} ]\n}")
-        .file("quux.json", "{}");
+        .file("a.conf", "mqtt { include none.json }, ws { port 80, include web.json }")
+        .file("none.json", "{ }\n")
+        .file("web.json", r#"{"origins": ["shop.test"]}"#);
     let (table, _) = parse_file(&machine, "a.conf").unwrap();
-    assert_eq!(shown(&table), r#"{accounts={foo={users=[{user="foo"}]} quux={}}}"#);
+    assert_eq!(shown(&table), r#"{mqtt={} ws={port=80 origins=["shop.test"]}}"#);
 }
 
 #[test]
 fn blocks_without_a_name_belong_to_the_top_level() {
-    for (text, table) in [
-        ("{ listen: 0.0.0.0:4222 }", r#"{listen="0.0.0.0:4222"}"#),
-        ("{\n  listen: 0.0.0.0:4222\n }", r#"{listen="0.0.0.0:4222"}"#),
-        ("\n{\n  listen: 0.0.0.0:4222\n}\n# c\n", r#"{listen="0.0.0.0:4222"}"#),
-        (
-            "\n{\n  {\n    listen: 0.0.0.0:4222 // c\n  }\n  # d\n}\n# e\n",
-            r#"{listen="0.0.0.0:4222"}"#,
-        ),
-        (
-            "\n{\n  \"debug\": False\n  \"prof_port\": 8221\n  \"server_name\": \"a-1\"\n}\n",
-            r#"{debug=false prof_port=8221 server_name="a-1"}"#,
-        ),
-        (
-            "\n{\n  \"debug\": False\n  \"server_name\": \"a-1\"\n\n  # c\n  \"prof_port\": 8221\n}\n",
-            r#"{debug=false server_name="a-1" prof_port=8221}"#,
-        ),
-    ] {
-        assert_eq!(parse(text), table, "{text}");
+    for gap in ["", " ", "\n\t", " // note\n", "\n\n# note\n"] {
+        let mut text = format!("\"trace\": Off\n{gap}http: 10.4.0.9:80");
+        for _ in 0..3 {
+            text = format!("{gap}{{{gap}{text}{gap}}}{gap}");
+            assert_eq!(parse(&text), r#"{trace=false http="10.4.0.9:80"}"#, "{text}");
+        }
     }
 }
 
@@ -324,11 +281,11 @@ fn blocks_without_a_name_belong_to_the_top_level() {
 fn keys_without_values_are_refused_but_for_a_closing_brace() {
     for (text, message) in [
         ("foo", "config is invalid (:1:3)"),
-        ("\naaa\n", "config is invalid (:3:1)"),
+        ("\nmqtt\n", "config is invalid (:3:1)"),
         ("listen = \"", "config is invalid (:1:10)"),
         ("http: 8222\n\nlisten", "config is invalid (:3:7)"),
         ("# c\nfoo ", "config is invalid (:2:5)"),
-        ("\n a,a,a\n ", "config is invalid (:3:2)"),
+        ("\n debug;trace\n ", "config is invalid (:3:2)"),
     ] {
         assert_eq!(error(text), message, "{text}");
     }
@@ -340,19 +297,17 @@ fn keys_without_values_are_refused_but_for_a_closing_brace() {
 
 #[test]
 fn texts_without_values_are_empty_tables() {
-    for text in ["", "# just comments", "# a\n\n// b\n", "\n\n", "{}", "{\n}\n"] {
+    for text in ["", "# port: 1", "# a\n\n// b\n", "\n\n", "{}", "{\n}\n"] {
         assert_eq!(parse(text), "{}", "{text}");
     }
 }
 
 #[test]
 fn unfinished_texts_end_instead_of_looping() {
-    for text in
-        ["A@@Føøøø?˛ø:{øøøø˙˙", "include \"9/�`", "{,\"", "[", "a = [", "a = {", "a = (", "$"]
-    {
+    for text in ["größe={日本", "include \"ü/", "{,\"", "[", "a = [", "a = {", "a = (", "$"] {
         assert!(parse_on(&Machine::new(), text).is_err(), "{text}");
     }
-    for text in ["A@@Føøøø?˛ø:{øøøø˙˙", "include \"9/�`"] {
+    for text in ["größe={日本", "include \"ü/"] {
         assert!(error(text).contains("Unexpected EOF"), "{text}");
     }
     // A quote that is opened by the last character ends the text quietly, as it always has.
@@ -364,17 +319,17 @@ fn includes_are_merged_and_relative_to_their_file() {
     let machine = Machine::new()
         .file(
             "etc/main.conf",
-            "listen: 127.0.0.1:4222\nauthorization { include 'sub/users.conf' }\ntimeout: 5\n",
+            "ping_max: 4\nauthorization { include 'sub/users.conf' }\ntimeout: 5\n",
         )
         .file(
             "etc/sub/users.conf",
-            "include \"pass.conf\"\nusers = [{user: alice, password: $PASS}]\n",
+            "include \"pass.conf\"\nusers = [{user: ada, password: $PASS}]\n",
         )
         .file("etc/sub/pass.conf", "PASS: 'x'\n");
     let (table, _) = parse_file(&machine, "etc/main.conf").unwrap();
     assert_eq!(
         shown(&table),
-        r#"{listen="127.0.0.1:4222" authorization={PASS="x" users=[{user="alice" password="x"}]} timeout=5}"#
+        r#"{ping_max=4 authorization={PASS="x" users=[{user="ada" password="x"}]} timeout=5}"#
     );
     let authorization = table.get("authorization").and_then(Value::as_table).unwrap();
     let position =
@@ -405,7 +360,7 @@ fn broken_includes_name_the_file() {
         .file("bad.conf", "\nfoo\n")
         .file("d.conf", "a { include empty.conf }\nb { include comments.conf }\n")
         .file("empty.conf", "")
-        .file("comments.conf", "\n# just comments\n");
+        .file("comments.conf", "\n# port: 1\n");
     assert_eq!(shown(&parse_file(&machine, "d.conf").unwrap().0), "{a={} b={}}");
     assert_eq!(
         parse_file(&machine, "a.conf").unwrap_err().to_string(),
@@ -464,43 +419,36 @@ fn values_that_expand_without_end_are_refused() {
 #[test]
 fn digest_depends_on_content_alone() {
     let of = |text: &str| digest::of(&parse_text(&Machine::new(), text.as_bytes()).unwrap());
-    assert_eq!(
-        of("foo = bar"),
-        "sha256:226e49e13d16e5e8aa0d62e58cd63361bf097d3e2b2444aa3044334628a2e8de"
-    );
-    for same in
-        ["foo: bar", "# c\nfoo bar", "'foo'=\"bar\" # c", "{ foo = bar }", "foo = baz\nfoo = bar"]
+    for same in ["zone: eu", "# c\nzone eu", "'zone'=\"eu\" # c", "{ zone eu }", "zone us; zone eu"]
     {
-        assert_eq!(of(same), of("foo = bar"), "{same}");
+        assert_eq!(of(same), of("zone = eu"), "{same}");
     }
+    assert_ne!(of("zone = eu"), of("zone = EU"));
     assert_eq!(
-        of("a = 1\nb = 1.5\nc = [x, true]\nd { e: 2016-05-04T18:53:41Z }\nf = \"<&>\\x01\\xff\""),
-        of("{ f: \"<&>\\x01\\xff\", d: {e: 2016-05-04T18:53:41Z}, c: [x, yes], b: 1.5, a: 1 }")
+        of("a = 1\nb = 1.5\nc = [x, true]\nd { e: 2031-10-27T06:15:09Z }\nf = \"<&>\\x01\\xff\""),
+        of("{ f: \"<&>\\x01\\xff\", d: {e: 2031-10-27T06:15:09Z}, c: [x, yes], b: 1.5, a: 1 }")
     );
+
     // Variables are content where they are defined and where they are used.
+    assert_ne!(of("Z = eu\nzone = $Z"), of("zone = eu"));
+
+    // The digests are those that `-t` of the Go server prints.
     for (text, digest) in [
         (
-            "BAR_USERS = { users = [ {user = \"bar\"} ]}\nhello = 'world'\naccounts {\n  QUUX_USERS = [ { user: quux }]\n  bar = $BAR_USERS\n  quux = { users = $QUUX_USERS }\n}\nvery { nested { env { VAR = 'NESTED', quux = $VAR }}}\n",
-            "sha256:bddb282343249c26d3edcef9bfaa9d2711505fc67210380e871405ba394a9186",
+            "server_name: edge",
+            "sha256:a0bfd93c0a1d767cf1521dec85d230915a9d60e86fdf89a3249a7dc3f9c903ca",
         ),
         (
-            "hello = 'world'\naccounts {\n  bar  = { users = [ { user = \"bar\" } ]}\n  quux = { users = [ { user: quux   } ]}\n}\nvery { nested { env { quux = 'NESTED' }}}\n",
-            "sha256:34f8faf3f269fe7509edc4742f20c8c4a7ad51fe21f8b361764314b533ac3ab5",
+            "ping_max 4, debug on, authorization { timeout 0.5, token '<&>' }",
+            "sha256:1ba52e61b0f16402ed5cd3c399e29cb979e06384117445ef71c82640deaf2c93",
         ),
         (
-            "BAR_USERS = { users = [ {user = \"foo\"} ]}\nbar = $BAR_USERS\naccounts {\n  users = $BAR_USERS\n}\n",
-            "sha256:b0e2ba0b8ec2cb75681b5c5d61789cda0c9942c2f9fe16cdb7f6703364485360",
-        ),
-        (
-            "bar = { users = [ {user = \"foo\"} ]}\naccounts {\n  users = { users = [ {user = \"foo\"} ]}\n}\n",
-            "sha256:f5d943b4ed22b80c6199203f8a7eaa8eb68ef7b2d46ef6b1b26f05e21f8beb13",
+            "P { publish [a, b] }\nauthorization { U ada, users [{user $U, permissions $P}] }",
+            "sha256:a9193612788c317cb32f0ea796a13e3d5e2f77b8ed0042372dbae906e773f21e",
         ),
     ] {
         assert_eq!(of(text), digest, "{text}");
     }
-    assert_ne!(of("foo = bar"), of("foo = Bar"));
-    // Definitions of variables are content, too.
-    assert_ne!(of("x = bar\nfoo = $x"), of("foo = bar"));
 }
 
 #[test]
@@ -514,26 +462,21 @@ fn digest_inlines_includes_and_variables() {
         parse_file(&machine, "a.conf").unwrap().1,
         parse_file(&machine, "c.conf").unwrap().1
     );
-    let machine = Machine::new()
-        .file(
-            "main.conf",
-            "accounts {\n  foo { include 'foo.conf'}\n  bar { users = [{user = \"bar\"}] }\n  quux { include 'quux.conf'}\n}\n",
-        )
-        .file("foo.conf", " users = [{user = \"foo\"}]")
-        .file("quux.conf", " users = [{user = \"quux\"}]");
+
+    let machine = machine
+        .file("d.conf", "m { n { include b.conf }, include a.conf }")
+        .file("e.conf", "m { foo 22, bar [1, 2], n { bar [1, 2] } }");
     assert_eq!(
-        parse_file(&machine, "main.conf").unwrap().1,
-        "sha256:e72d70c91b64b0f880f86decb95ec2600cbdcf8bdcd2355fce5ebc54a84a77e9"
+        parse_file(&machine, "d.conf").unwrap().1,
+        parse_file(&machine, "e.conf").unwrap().1
     );
 }
 
 #[test]
 fn key_that_is_a_variable_and_an_option_stays_an_option() {
-    let machine = Machine::new().file(
-        "a.conf",
-        "monitoring_port = 8222\nhttp_port = $monitoring_port\nhttp = $http_port\n",
-    );
+    let machine =
+        Machine::new().file("a.conf", "WEB = 9080\nhttp_port = $WEB\nhttp = $http_port\n");
     let options = machine.load("a.conf").unwrap();
-    assert_eq!(options.http_port.configured(), 8222);
+    assert_eq!(options.http_port.configured(), 9080);
     assert!(options.config_digest.starts_with("sha256:"));
 }

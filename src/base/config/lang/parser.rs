@@ -1,463 +1,288 @@
-//! Items to tables: keys and values are paired, variables resolved, includes read.
+//! The rules of docs/grammar.md that nest, as a recursive descent: document, entry, map, array.
 //!
-//! Containers under construction stand on a stack, so nesting costs no recursion here. Keys stand
-//! on a stack of their own: a key that never got a value stays there and names the next container
-//! that ends, a quirk of the language that configurations may depend on.
-//!
-//! Variables and includes could make a small text arbitrarily large. The constants below bound
-//! what they expand to; a configuration made by hand does not come near them.
+//! Each rule returns its value. Variables and includes are resolved where they stand, so the error
+//! that is reported is the first in the text.
 
-use super::lexer::{Item, ItemKind, Lexer, LexerError};
-use super::value::{Array, Datetime, Kind, Position, Table, Value};
-use super::{LanguageError, digest};
-use crate::base::config::environment::{Environment, read};
-use crate::base::config::{hints, text};
+use super::brackets::Brackets;
+use super::cursor::{Cursor, END, Location};
+use super::error::{Found, LanguageError, Mistake, Stop};
+use super::loader::{Loader, MAX_DEPTH, MAX_EXPANDED_BYTES};
+use super::token::{self, Head, Key, Scalar};
+use super::value::{Array, Kind, Position, Table, Value};
+use std::mem;
 use std::sync::Arc;
 
-/// Levels of arrays and tables. Values are dropped and printed recursively, one stack frame for
-/// each level.
-pub(crate) const MAX_DEPTH: usize = 500;
-/// Levels of includes; a file that includes itself ends here.
-pub(crate) const MAX_INCLUDE_DEPTH: usize = 64;
-/// Files read in all, as includes may double at each level.
-pub(crate) const MAX_INCLUDED_FILES: usize = 10_000;
-/// Bytes a configuration may have with its variables and includes expanded.
-pub(crate) const MAX_EXPANDED_BYTES: u64 = 256 * 1024 * 1024;
-/// Variables looked up in the environment in all, as those may refer to each other.
-pub(crate) const MAX_ENVIRONMENT_LOOKUPS: usize = 100_000;
-
-/// Reads and parses a configuration file. Returns its table and the digest of its content.
-///
-/// # Errors
-/// [`LanguageError`] with the text operators know; a file that cannot be read is one.
-pub fn parse_file(
-    environment: &dyn Environment,
-    path: &str,
-) -> Result<(Table, String), LanguageError> {
-    let text = read(environment, path).map_err(LanguageError::without_line)?;
-    let table = Session::new(environment).parse_all(&text, path)?;
-    let digest = digest::of(&table);
-    Ok((table, digest))
+/// Parses one text, which comes from `file` unless that is empty.
+pub(super) fn parse(
+    loader: &mut Loader<'_>,
+    text: &[u8],
+    file: &str,
+) -> Result<Table, LanguageError> {
+    let mut parser = Parser {
+        loader,
+        file: file.into(),
+        cursor: Cursor::new(text),
+        table: Table::default(),
+        enclosing: Vec::new(),
+        waiting_keys: Vec::new(),
+        brackets: Brackets::default(),
+    };
+    match parser.document() {
+        Ok(()) | Err(Stop::Truncated(_)) => Ok(parser.table),
+        Err(Stop::Failed(error)) => Err(*error),
+        Err(Stop::Syntax(mistake)) => {
+            Err(mistake.report(parser.cursor.line(), parser.brackets.unclosed()))
+        }
+    }
 }
 
-/// Parses a configuration that comes from no file. Includes are relative to the working
-/// directory.
-///
-/// # Errors
-/// [`LanguageError`] with the text operators know.
-pub fn parse_text(environment: &dyn Environment, text: &[u8]) -> Result<Table, LanguageError> {
-    Session::new(environment).parse_all(text, "")
-}
-
-/// Whether values remember where they were read. Those from environment variables do not.
-#[derive(Clone, Copy, PartialEq)]
-enum Mode {
-    Positions,
-    Plain,
-}
-
-/// What is common to a file, the files it includes and the variables they refer to.
-struct Session<'e> {
-    environment: &'e dyn Environment,
-    include_depth: usize,
-    included_files: usize,
-    environment_lookups: usize,
-    /// Environment variables being resolved, outermost first.
-    resolving: Vec<String>,
-    /// A variable could not be resolved, which ends the parsing.
-    unresolved: bool,
-    /// What to do about the error that ended it.
-    hint: Option<String>,
-}
-
-/// A value that may be a scalar, and how it is written if it is one that is no text.
-type Scalar = (Kind, Option<Arc<[u8]>>);
-
-/// A container that is not complete yet.
-enum Frame {
-    Table(Table),
-    Array(Array),
-}
-
-/// The text being parsed.
-struct Source<'s> {
+struct Parser<'p, 'e> {
+    loader: &'p mut Loader<'e>,
     file: Arc<str>,
-    directory: &'s str,
-    mode: Mode,
-    /// Never empty: the first frame is the result.
-    frames: Vec<Frame>,
-    keys: Vec<(String, Option<Position>)>,
-    /// Where the frames but the first were opened.
-    opened: Vec<Opened>,
-    /// The first that was closed further left than it was opened: a bracket is missing in it.
-    misaligned: Option<Opened>,
+    cursor: Cursor<'p>,
+    /// The entries so far of the innermost open map, or of the document.
+    table: Table,
+    /// The tables around `table`, outermost first. Variables are looked up in them too.
+    enclosing: Vec<Table>,
+    /// The keys that have no value yet. A value goes to the last one.
+    waiting_keys: Vec<Key>,
+    brackets: Brackets,
 }
 
-/// Where a table or an array begins.
-struct Opened {
-    bracket: char,
-    key: String,
-    line: usize,
-    /// Of the first key on its line.
-    column: usize,
-}
-
-impl<'e> Session<'e> {
-    fn new(environment: &'e dyn Environment) -> Session<'e> {
-        Session {
-            environment,
-            include_depth: 0,
-            included_files: 0,
-            environment_lookups: 0,
-            resolving: Vec::new(),
-            unresolved: false,
-            hint: None,
-        }
-    }
-
-    fn parse_all(&mut self, text: &[u8], file: &str) -> Result<Table, LanguageError> {
-        let parsed = self.parse(text, file, Mode::Positions);
-        parsed.map_err(|error| LanguageError { hint: self.hint.take(), ..error })
-    }
-
-    fn parse(&mut self, text: &[u8], file: &str, mode: Mode) -> Result<Table, LanguageError> {
-        let directory = text::directory_of(file);
-        let mut source = Source {
-            file: file.into(),
-            directory: &directory,
-            mode,
-            frames: vec![Frame::Table(Table::default())],
-            keys: Vec::new(),
-            opened: Vec::new(),
-            misaligned: None,
-        };
-        let mut lexer = Lexer::new(text);
-        // The key just read, until something follows it.
-        let mut dangling: Option<Vec<u8>> = None;
+impl Parser<'_, '_> {
+    fn document(&mut self) -> Result<(), Stop> {
+        // Braces without a key add no level to the result, so it is enough to count them.
+        let mut open_groups = 0_usize;
         loop {
-            let item = lexer.next_item().map_err(|LexerError { line, began, reason }| {
-                if mode == Mode::Positions && self.hint.is_none() {
-                    let syntax = || hints::syntax(&reason, line, began);
-                    self.hint = source.unclosed(&reason).or_else(syntax);
+            token::skip_gap(&mut self.cursor);
+            if self.cursor.is_at_end() {
+                return Ok(());
+            }
+
+            if self.cursor.eat("{") {
+                open_groups += 1;
+            } else if open_groups > 0 && self.cursor.eat("}") {
+                open_groups -= 1;
+                if open_groups > 0 {
+                    self.inner_group_end()?;
                 }
-                LanguageError::new(format!("Parse error on line {line}: '{reason}'"), line)
-            })?;
-            if item.kind == ItemKind::End {
-                // A superfluous closing brace at the end of the file looks like a key.
-                if dangling.is_some_and(|key| key != b"}") {
-                    let Item { line, column, .. } = item;
-                    let text = format!("config is invalid ({file}:{line}:{column})");
-                    return Err(LanguageError::new(text, line));
-                }
-                return Ok(source.finish());
+            } else {
+                self.top_entry()?;
+                self.top_entry_end(open_groups > 0)?;
             }
-            dangling = (item.kind == ItemKind::Key).then(|| item.text.clone());
-            let line = item.line;
-            self.item(&mut source, item).map_err(|text| LanguageError::new(text, line))?;
         }
     }
 
-    fn item(&mut self, source: &mut Source<'_>, item: Item) -> Result<(), String> {
-        let text = String::from_utf8_lossy(&item.text);
-        match item.kind {
-            ItemKind::End => {}
-            ItemKind::Key => {
-                let position = source.position(&item);
-                source.keys.push((text.into_owned(), position));
-            }
-            ItemKind::TableStart => source.open(Frame::Table(Table::default()), &item)?,
-            ItemKind::ArrayStart => source.open(Frame::Array(Array::default()), &item)?,
-            ItemKind::TableEnd | ItemKind::ArrayEnd => source.close(&item)?,
-            ItemKind::String => {
-                let kind = Kind::String(item.text.as_slice().into());
-                source.add(&item, kind, None)?;
-            }
-            ItemKind::Bool => {
-                let on = [b"true".as_slice(), b"yes", b"on"]
-                    .iter()
-                    .any(|word| item.text.eq_ignore_ascii_case(word));
-                source.add_scalar(&item, Some(Kind::Bool(on)))?;
-            }
-            ItemKind::Integer => source.add_scalar(&item, integer(&text).map(Kind::Integer))?,
-            ItemKind::Float => source.add_scalar(&item, float(&text).map(Kind::Float))?,
-            ItemKind::Datetime => {
-                source.add_scalar(&item, Datetime::parse(&text).map(Kind::Datetime))?;
-            }
-            ItemKind::Variable => self.variable(source, &item)?,
-            ItemKind::Include => {
-                self.include(source, &text)?;
-                source.check_extent(item.line)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn variable(&mut self, source: &mut Source<'_>, item: &Item) -> Result<(), String> {
-        let name = String::from_utf8_lossy(&item.text);
-        // A password hash does not need quotes.
-        if ["2a$", "2b$", "2x$", "2y$"].iter().any(|kind| name.starts_with(kind)) {
-            return source.add(item, Kind::String(format!("${name}").as_bytes().into()), None);
-        }
-        if let Some(definition) = source.definition(&name) {
-            definition.used_as_variable = true;
-            let (kind, written) = (definition.kind.clone(), definition.written.clone());
-            return source.add(item, kind, written);
-        }
-        let line = item.line;
-        let found = self.environment_variable(&name).map_err(|error| {
-            self.unresolved = true;
-            format!("variable reference for '{name}' on line {line} could not be parsed: {error}")
-        })?;
-        let Some((kind, written)) = found else {
-            self.unresolved = true;
-            return Err(format!("variable reference for '{name}' on line {line} can not be found"));
+    fn top_entry(&mut self) -> Result<(), Stop> {
+        let key = match token::top_head(&mut self.cursor)? {
+            Head::Include(path) => return self.include(&path),
+            Head::Key(key) => key,
         };
-        source.add(item, kind, written)
+        self.waiting_keys.push(key);
+
+        self.cursor.take_while(char::is_whitespace);
+        if self.cursor.peek() == END {
+            return Err(self.end_after_key(self.cursor.location()));
+        }
+        self.cursor.eat("=:");
+        token::skip_blanks(&mut self.cursor);
+
+        let value = self.value(false)?;
+        self.assign(value)
     }
 
-    /// The value of an environment variable: parsed as the value of a key, or its text where that
-    /// is no value of the language, as passwords are.
-    fn environment_variable(&mut self, name: &str) -> Result<Option<Scalar>, String> {
-        if self.resolving.iter().any(|outer| outer == name) {
-            return Err(format!("variable reference cycle for '{name}'"));
-        }
-        self.environment_lookups += 1;
-        if self.environment_lookups > MAX_ENVIRONMENT_LOOKUPS
-            || self.resolving.len() >= MAX_INCLUDE_DEPTH
-        {
-            return Err("too many variables".to_owned());
-        }
-        let Some(value) = self.environment.variable(name) else {
-            return Ok(None);
+    fn top_entry_end(&mut self, in_group: bool) -> Result<(), Mistake> {
+        let had_comment = self.skip_to_separator(" \t/");
+        let has_ended = if in_group {
+            self.cursor.eat("\r\n,;") || self.cursor.peek() == '}'
+        } else {
+            had_comment || self.cursor.eat("\r\n,;}\0")
         };
-        self.resolving.push(name.to_owned());
-        let line = [b"pk=".as_slice(), &value].concat();
-        let parsed = self.parse(&line, "", Mode::Plain);
-        self.resolving.pop();
-        let text = value.trim_ascii();
-        let as_text = || (Kind::String(text.into()), None);
-        // Files are included by configurations, not by variables.
-        let includes = text.split(u8::is_ascii_whitespace).next() == Some(b"include");
-        let table = match parsed {
-            Err(error) if self.unresolved || includes => return Err(error.to_string()),
-            Err(_) => return Ok(Some(as_text())),
-            Ok(table) => table,
-        };
-        Ok(Some(match table.get("pk") {
-            Some(value) if table.len() == 1 && says_it_all(value, text) => {
-                (value.kind.clone(), value.written.clone())
-            }
-            _ => as_text(),
-        }))
-    }
-
-    fn include(&mut self, source: &mut Source<'_>, written: &str) -> Result<(), String> {
-        let path = text::join_path(source.directory, written);
-        let table = self
-            .included(&path, source.mode)
-            .map_err(|error| format!("error parsing include file '{written}', {error}"))?;
-        if let Some(Frame::Table(into)) = source.frames.last_mut() {
-            for (key, value) in table.iter() {
-                into.insert(key.to_owned(), value.clone());
-            }
-        }
-        Ok(())
-    }
-
-    fn included(&mut self, path: &str, mode: Mode) -> Result<Table, String> {
-        self.included_files += 1;
-        if self.included_files > MAX_INCLUDED_FILES {
-            return Err("too many included files".to_owned());
-        }
-        if self.include_depth >= MAX_INCLUDE_DEPTH {
-            return Err("includes are nested too deeply".to_owned());
-        }
-        let text = read(self.environment, path).map_err(|error| match mode {
-            Mode::Positions => error,
-            Mode::Plain => format!("error opening config file: {error}"),
-        })?;
-        self.include_depth += 1;
-        let parsed = self.parse(&text, path, mode);
-        self.include_depth -= 1;
-        parsed.map_err(|error| error.to_string())
-    }
-}
-
-impl Source<'_> {
-    fn position(&self, item: &Item) -> Option<Position> {
-        match self.mode {
-            Mode::Positions => Some(Position {
-                file: Arc::clone(&self.file),
-                line: item.line,
-                column: item.column,
-            }),
-            Mode::Plain => None,
-        }
-    }
-
-    fn open(&mut self, frame: Frame, item: &Item) -> Result<(), String> {
-        if self.frames.len() > MAX_DEPTH {
-            return Err(too_deep(item.line));
-        }
-        let (key, column) = match self.keys.last() {
-            Some((key, Some(position))) if position.line == item.line => {
-                (key.clone(), position.column)
-            }
-            _ => (String::new(), item.column),
-        };
-        let outer = self.opened.last().filter(|outer| outer.line == item.line);
-        self.opened.push(Opened {
-            bracket: if matches!(frame, Frame::Table(_)) { '{' } else { '[' },
-            key,
-            line: item.line,
-            column: outer.map_or(column, |outer| outer.column),
-        });
-        self.frames.push(frame);
-        Ok(())
-    }
-
-    /// Which bracket is not closed, if that is why reading ended.
-    fn unclosed(&self, reason: &str) -> Option<String> {
-        // A string that does not end is another matter.
-        if !reason.starts_with("Unexpected EOF processing") {
-            return None;
-        }
-        let Opened { bracket, key, line, .. } = self.misaligned.as_ref().or(self.opened.last())?;
-        let of = if key.is_empty() { String::new() } else { format!(" of \"{key}\"") };
-        Some(format!("The \"{bracket}\"{of} on line {line} is not closed"))
-    }
-
-    fn close(&mut self, item: &Item) -> Result<(), String> {
-        // The lexer closes only what it opened; the first frame stays.
-        if self.frames.len() < 2 {
+        if has_ended {
             return Ok(());
         }
-        if let Some(opened) = self.opened.pop()
-            && self.misaligned.is_none()
-            && item.line > opened.line
-            // The column is the one behind the bracket.
-            && item.column <= opened.column
-        {
-            self.misaligned = Some(opened);
-        }
-        let kind = match self.frames.pop() {
-            Some(Frame::Table(table)) => Kind::Table(Arc::new(table)),
-            Some(Frame::Array(array)) => Kind::Array(Arc::new(array)),
-            None => return Ok(()),
-        };
-        self.add(item, kind, None)
+
+        let level = if in_group { "block" } else { "top" };
+        Err(Mistake::AfterEntry(level, Found(self.cursor.take())))
     }
 
-    /// Puts a number, a time or a switch into the innermost container. What looks like one and is
-    /// none, such as a number beyond all limits, is a string.
-    fn add_scalar(&mut self, item: &Item, kind: Option<Kind>) -> Result<(), String> {
-        let text: Arc<[u8]> = item.text.as_slice().into();
-        match kind {
-            Some(kind) => self.add(item, kind, Some(text)),
-            None => self.add(item, Kind::String(text), None),
+    fn inner_group_end(&mut self) -> Result<(), Mistake> {
+        let had_comment = self.skip_to_separator(" \t\r\n/");
+        if had_comment || self.cursor.eat(",;") || self.cursor.peek() == '}' {
+            return Ok(());
         }
+        Err(Mistake::AfterGroup(Found(self.cursor.take())))
     }
 
-    /// Puts a value into the innermost container.
-    fn add(&mut self, item: &Item, kind: Kind, written: Option<Arc<[u8]>>) -> Result<(), String> {
-        let position = self.position(item);
-        let mut value = Value { kind, written, position, used_as_variable: false };
-        let extent = value.extent();
-        if extent.depth.saturating_add(self.frames.len()) > MAX_DEPTH {
-            return Err(too_deep(item.line));
-        }
-        match self.frames.last_mut() {
-            Some(Frame::Array(array)) => array.push(value),
-            Some(Frame::Table(table)) => {
-                let Some((key, position)) = self.keys.pop() else {
-                    let line = item.line;
-                    return Err(format!("Parse error on line {line}: 'Value without a key.'"));
-                };
-                value.position = position;
-                table.insert(key, value);
+    /// Skips characters of `padding` and then one comment. Says whether there was a comment.
+    fn skip_to_separator(&mut self, padding: &str) -> bool {
+        while !token::skip_comment(&mut self.cursor) {
+            if !self.cursor.eat(padding) {
+                return false;
             }
-            None => {}
         }
-        self.check_extent(item.line)
+        true
     }
 
-    fn check_extent(&self, line: usize) -> Result<(), String> {
-        let bytes = match self.frames.last() {
-            Some(Frame::Array(array)) => array.bytes(),
-            Some(Frame::Table(table)) => table.bytes(),
-            None => 0,
+    fn value(&mut self, in_array: bool) -> Result<Value, Stop> {
+        let rule = match self.cursor.peek() {
+            '{' => Self::map,
+            '[' => Self::array,
+            _ => return self.scalar(in_array),
         };
-        if bytes > MAX_EXPANDED_BYTES {
-            return Err(format!("Parse error on line {line}: 'Values expand to too much data.'"));
+        self.open_bracket()?;
+        let kind = rule(self);
+        self.loader.ascend();
+        kind.and_then(|kind| self.close_bracket(kind))
+    }
+
+    fn open_bracket(&mut self) -> Result<(), Mistake> {
+        let symbol = self.cursor.take();
+        let key = self.waiting_keys.last().map(|key| (key.name.as_str(), key.at));
+        self.brackets.open(symbol, self.cursor.location(), key);
+        self.loader.descend()
+    }
+
+    /// The value of the map or array whose closing bracket was just taken.
+    fn close_bracket(&mut self, kind: Kind) -> Result<Value, Stop> {
+        let at = self.cursor.location();
+        self.brackets.close(at);
+        self.located(Value::new(kind), at)
+    }
+
+    fn array(&mut self) -> Result<Kind, Stop> {
+        let mut array = Array::default();
+        while !self.is_closed_by("]") {
+            if self.cursor.eat(",/") {
+                return Err(Mistake::NoValueInArray.into());
+            }
+            array.push(self.value(true)?);
+            check_size(array.bytes())?;
+            self.separator("\r\n,/", ']').map_err(Mistake::AfterElement)?;
+        }
+        Ok(Kind::Array(Arc::new(array)))
+    }
+
+    fn map(&mut self) -> Result<Kind, Stop> {
+        self.enclosing.push(mem::take(&mut self.table));
+        let outcome = self.map_entries();
+        // Also on failure, because a truncated document keeps its complete entries.
+        let parent = self.enclosing.pop().expect("each map removes only the table that it added");
+        let table = mem::replace(&mut self.table, parent);
+        outcome.map(|()| Kind::Table(Arc::new(table)))
+    }
+
+    fn map_entries(&mut self) -> Result<(), Stop> {
+        while !self.is_closed_by("}") {
+            match token::map_head(&mut self.cursor)? {
+                Head::Include(path) => self.include(&path)?,
+                Head::Key(key) => self.map_entry(key)?,
+            }
+            self.separator("\r\n,;/", '}').map_err(Mistake::AfterMapEntry)?;
         }
         Ok(())
     }
 
-    /// The definition of a variable: the innermost table that has the key already.
-    fn definition(&mut self, name: &str) -> Option<&mut Value> {
-        self.frames.iter_mut().rev().find_map(|frame| match frame {
-            Frame::Table(table) => table.get_mut(name),
-            Frame::Array(_) => None,
-        })
-    }
+    fn map_entry(&mut self, key: Key) -> Result<(), Stop> {
+        self.waiting_keys.push(key);
+        self.cursor.take_while(char::is_whitespace);
+        self.cursor.eat("=:");
+        self.cursor.take_while(char::is_whitespace);
 
-    /// The outermost table. Containers that were not closed are dropped.
-    fn finish(self) -> Table {
-        match self.frames.into_iter().next() {
-            Some(Frame::Table(table)) => table,
-            _ => Table::default(),
+        match self.cursor.peek() {
+            ',' => Err(Mistake::NoValueInMap.into()),
+            // The key keeps waiting, and so gets the map that ends here, as in the Go server.
+            '}' => Ok(()),
+            _ => self.value(false).and_then(|value| self.assign(value)),
         }
     }
+
+    /// Moves to the next member of a map or an array, or past `bracket` if there is none.
+    fn is_closed_by(&mut self, bracket: &str) -> bool {
+        token::skip_gap(&mut self.cursor);
+        self.cursor.eat(bracket)
+    }
+
+    /// Takes one of `separators`, which may be left out before `bracket`.
+    fn separator(&mut self, separators: &str, bracket: char) -> Result<(), Found> {
+        self.skip_to_separator(" \t");
+        if self.cursor.eat(separators) || self.cursor.peek() == bracket {
+            return Ok(());
+        }
+        Err(Found(self.cursor.take()))
+    }
+
+    fn scalar(&mut self, in_array: bool) -> Result<Value, Stop> {
+        let (scalar, at) = match token::scalar(&mut self.cursor, in_array) {
+            Err(Stop::Truncated(at)) if !in_array => return Err(self.end_after_key(at)),
+            outcome => outcome?,
+        };
+        let value = match scalar {
+            Scalar::String(text) => Value::new(Kind::String(text.into())),
+            Scalar::Literal(kind, text) => Value { written: Some(text.into()), ..Value::new(kind) },
+            Scalar::Variable(name) => self.variable(&String::from_utf8_lossy(name))?,
+        };
+        self.located(value, at)
+    }
+
+    fn variable(&mut self, name: &str) -> Result<Value, LanguageError> {
+        // A bcrypt hash does not need quotes.
+        if ["2a$", "2b$", "2x$", "2y$"].iter().any(|version| name.starts_with(version)) {
+            return Ok(Value::new(Kind::String(format!("${name}").as_bytes().into())));
+        }
+
+        let scopes = self.enclosing.iter_mut().chain([&mut self.table]);
+        match scopes.rev().find_map(|table| table.get_mut(name)) {
+            Some(definition) => {
+                definition.used_as_variable = true;
+                Ok(definition.clone())
+            }
+            None => self.loader.variable(name, self.cursor.line()),
+        }
+    }
+
+    fn include(&mut self, path: &str) -> Result<(), Stop> {
+        let included = self.loader.include(path, &self.file, self.cursor.line())?;
+        for (key, value) in included.iter() {
+            self.table.insert(key.to_owned(), value.clone());
+        }
+        check_size(self.table.bytes())
+    }
+
+    /// Makes `value` one that stands at `at`, wherever it was defined.
+    fn located(&self, value: Value, at: Location) -> Result<Value, Stop> {
+        // A variable adds levels that have no brackets here.
+        if value.extent().depth + self.brackets.depth() >= MAX_DEPTH {
+            return Err(Mistake::TooDeep.into());
+        }
+        Ok(Value { position: self.position(at), used_as_variable: false, ..value })
+    }
+
+    fn assign(&mut self, mut value: Value) -> Result<(), Stop> {
+        let key = self.waiting_keys.pop().expect("an entry adds its key before it reads a value");
+        value.position = self.position(key.at);
+        self.table.insert(key.name, value);
+        check_size(self.table.bytes())
+    }
+
+    /// The verdict on a text that ends between a key and its value.
+    fn end_after_key(&self, at: Location) -> Stop {
+        // One closing brace too many reads as a key, and is forgiven.
+        if self.waiting_keys.last().is_some_and(|key| key.name == "}") {
+            return Stop::Truncated(at);
+        }
+        let text = format!("config is invalid ({}:{}:{})", self.file, at.line, at.column);
+        LanguageError::new(text, at.line).into()
+    }
+
+    fn position(&self, Location { line, column }: Location) -> Option<Position> {
+        if self.loader.is_in_variable() {
+            return None;
+        }
+        Some(Position { file: Arc::clone(&self.file), line, column })
+    }
 }
 
-/// Whether nothing of an environment variable's text is left out of the value read from it, but for
-/// quotes, escapes and comments. A password `a,b` would be cut to `a`.
-fn says_it_all(value: &Value, text: &[u8]) -> bool {
-    let written = match (&value.kind, &value.written) {
-        (_, Some(written)) | (Kind::String(written), None) => written,
-        _ => return true,
-    };
-    let quoted = matches!(text.first(), Some(b'"' | b'\'' | b'(' | b'$'));
-    quoted
-        || text.contains(&b'\\')
-        || text.strip_prefix(&**written).is_some_and(|rest| {
-            let comment = rest.trim_ascii_start();
-            rest.is_empty()
-                || comment.len() < rest.len()
-                    && (comment.starts_with(b"#") || comment.starts_with(b"//"))
-        })
-}
-
-fn too_deep(line: usize) -> String {
-    format!("Parse error on line {line}: 'Arrays and maps are nested too deeply.'")
-}
-
-/// A whole number with an optional size suffix.
-fn integer(text: &str) -> Option<i64> {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '-').unwrap_or(text.len());
-    let (digits, suffix) = text.split_at_checked(end)?;
-    let number: i64 = digits.parse().ok()?;
-    let suffix = suffix.to_ascii_lowercase();
-    let mut letters = suffix.chars();
-    let power = match letters.next() {
-        None => return Some(number),
-        Some('k') => 1,
-        Some('m') => 2,
-        Some('g') => 3,
-        Some('t') => 4,
-        Some('p') => 5,
-        Some('e') => 6,
-        Some(_) => return None,
-    };
-    let base: i64 = match letters.as_str() {
-        "" => 1000,
-        "b" | "i" | "ib" => 1024,
-        _ => return None,
-    };
-    // The reference multiplies without looking at overflow, and so do its configurations.
-    Some(number.wrapping_mul(base.wrapping_pow(power)))
-}
-
-fn float(text: &str) -> Option<f64> {
-    text.parse().ok().filter(|number: &f64| number.is_finite())
+fn check_size(bytes: u64) -> Result<(), Stop> {
+    if bytes > MAX_EXPANDED_BYTES { Err(Mistake::TooLarge.into()) } else { Ok(()) }
 }

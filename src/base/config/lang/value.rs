@@ -170,6 +170,10 @@ impl Table {
 }
 
 impl Value {
+    pub(super) fn new(kind: Kind) -> Value {
+        Value { kind, written: None, position: None, used_as_variable: false }
+    }
+
     pub(super) fn extent(&self) -> Extent {
         match &self.kind {
             Kind::String(text) => {
@@ -312,7 +316,7 @@ mod tests {
 
     #[test]
     fn values_print_as_in_error_texts() {
-        let value = |kind| Value { kind, written: None, position: None, used_as_variable: false };
+        let value = Value::new;
         let mut array = Array::default();
         array.push(value(Kind::Integer(1)));
         array.push(value(Kind::Bool(true)));
@@ -322,8 +326,8 @@ mod tests {
         let table = value(Kind::Table(Arc::new(table)));
         assert_eq!(table.to_string(), "map[a:[1 true] b:1.5]");
         assert_eq!(table.extent().depth, 2);
-        let time = Datetime::parse("2016-05-04T18:53:41Z").unwrap();
-        assert_eq!(value(Kind::Datetime(time)).to_string(), "2016-05-04 18:53:41 +0000 UTC");
+        let time = Datetime::parse("2031-10-27T06:15:09Z").unwrap();
+        assert_eq!(value(Kind::Datetime(time)).to_string(), "2031-10-27 06:15:09 +0000 UTC");
         assert_eq!(value(Kind::Bool(true)).quoted(), "%!q(bool=true)");
         assert_eq!(value(Kind::Integer(65)).quoted(), "'A'");
         assert_eq!(value(Kind::String(b"a\"".as_slice().into())).quoted(), r#""a\"""#);

@@ -1,0 +1,165 @@
+//! What can be wrong with a configuration text. Operators search for these messages, so they equal
+//! the Go server's; the hints are additions.
+
+use super::cursor::Location;
+use std::fmt;
+
+/// Why a text is not a configuration.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct LanguageError {
+    text: String,
+    line: Option<usize>,
+    hint: Option<String>,
+}
+
+impl LanguageError {
+    pub(super) fn new(text: String, line: usize) -> LanguageError {
+        LanguageError { text, line: Some(line), hint: None }
+    }
+
+    pub(super) fn without_line(text: String) -> LanguageError {
+        LanguageError { text, line: None, hint: None }
+    }
+
+    /// This error as the file sees it that includes `path` on `line`.
+    pub(super) fn in_include(self, path: &str, line: usize) -> LanguageError {
+        let text = format!("error parsing include file '{path}', {self}");
+        LanguageError { text, line: Some(line), hint: self.hint }
+    }
+
+    /// The line, counted from 1, on which reading stopped; `None` if a file could not be read.
+    #[must_use]
+    pub fn line(&self) -> Option<usize> {
+        self.line
+    }
+
+    /// What to do about it.
+    #[must_use]
+    pub fn hint(&self) -> Option<&str> {
+        self.hint.as_deref()
+    }
+}
+
+/// Why a rule of the grammar has no result.
+pub(super) enum Stop {
+    /// The text breaks the rule, on the line of the cursor.
+    Syntax(Mistake),
+    /// The text ends in an entry, at a point where the language drops the entry without an error.
+    Truncated(Location),
+    /// An error with a complete message, such as that of an included file.
+    Failed(Box<LanguageError>),
+}
+
+impl From<Mistake> for Stop {
+    fn from(mistake: Mistake) -> Stop {
+        Stop::Syntax(mistake)
+    }
+}
+
+impl From<LanguageError> for Stop {
+    fn from(error: LanguageError) -> Stop {
+        Stop::Failed(Box::new(error))
+    }
+}
+
+/// The syntax errors.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Mistake {
+    #[error("Unexpected EOF.")]
+    Unfinished { first_line: usize },
+    #[error("Unexpected EOF processing {0}.")]
+    EndInside(&'static str),
+    #[error("Unexpected EOF in {0} include")]
+    EndInPath(&'static str),
+
+    #[error("Unexpected key separator '{0}'")]
+    NoKey(char),
+    #[error("Unexpected key separator '{0}'.")]
+    NoKeyInMap(char),
+    #[error("Unexpected array end ']' processing map.")]
+    BracketInMap,
+    #[error("Expected value but found new line")]
+    NoValue,
+    #[error("Unexpected map value terminator \",\".")]
+    NoValueInMap,
+    #[error("Unexpected array value terminator ','.")]
+    NoValueInArray,
+    #[error("Expected include value but found {0}")]
+    NoPath(&'static str),
+
+    #[error(
+        "Expected a {0}-level value to end with a new line, comment or EOF, but got {1} instead."
+    )]
+    AfterEntry(&'static str, Found),
+    #[error("Expected a block-level to end with a '}}', but got {0} instead.")]
+    AfterGroup(Found),
+    #[error(
+        "Expected a map value terminator \",\" or a map terminator \"}}\", but got {0} instead."
+    )]
+    AfterMapEntry(Found),
+    #[error(
+        "Expected an array value terminator \",\" or an array terminator \"]\", but got {0} \
+         instead."
+    )]
+    AfterElement(Found),
+
+    #[error(
+        "Invalid escape character {0}. Only the following escape characters are allowed: \\xXX, \
+         \\t, \\n, \\r, \\\", \\\\."
+    )]
+    UnknownEscape(Found),
+    #[error("Expected two hexadecimal digits after '\\x', but hit end of line")]
+    ShortHex,
+    #[error("Expected two hexadecimal digits after '\\x', but got '{0}'")]
+    InvalidHex(String),
+
+    #[error("Floats must start with a digit")]
+    LeadingDot,
+    #[error("Floats must start with a digit, not '.'.")]
+    DotAfterMinus,
+    #[error("Expected a digit but got {0}.")]
+    LoneMinus(Found),
+    #[error("Floats must have a digit after the '.', but got {0} instead.")]
+    NoFraction(Found),
+
+    #[error("Arrays and maps are nested too deeply.")]
+    TooDeep,
+    #[error("Values expand to too much data.")]
+    TooLarge,
+}
+
+impl Mistake {
+    /// The error for this mistake on `line`. `unclosed` is the hint about an open bracket, if there
+    /// is one.
+    pub(super) fn report(&self, line: usize, unclosed: Option<String>) -> LanguageError {
+        let hint = match self {
+            Mistake::EndInside(_) => unclosed,
+            Mistake::Unfinished { first_line } if *first_line < line => {
+                Some(format!("What begins on line {first_line} does not end: is a quote missing?"))
+            }
+            Mistake::AfterEntry(..)
+            | Mistake::AfterGroup(_)
+            | Mistake::AfterMapEntry(_)
+            | Mistake::AfterElement(_) => {
+                Some("Text with spaces or punctuation needs quotes: \"like this\"".to_owned())
+            }
+            _ => None,
+        };
+        let text = format!("Parse error on line {line}: '{self}'");
+        LanguageError { text, line: Some(line), hint }
+    }
+}
+
+/// An unexpected character, as a message quotes it.
+#[derive(Debug)]
+pub(super) struct Found(pub char);
+
+impl fmt::Display for Found {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            '\n' => f.write_str("'\\n'"),
+            c => write!(f, "'{c}'"),
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! The texts that make up one configuration: its file, included files and environment variables.
+//!
+//! Variables and includes could make a small text arbitrarily large. The constants below bound
+//! what they expand to; a configuration made by hand does not come near them.
+
+use super::digest;
+use super::error::{LanguageError, Mistake};
+use super::parser::parse;
+use super::value::{Kind, Table, Value};
+use crate::base::config::environment::{Environment, read};
+use crate::base::config::text;
+
+/// Levels of arrays and maps, through all includes and variables. Values are parsed, printed and
+/// dropped recursively.
+pub(super) const MAX_DEPTH: usize = 500;
+/// Levels of includes; a file that includes itself ends here.
+const MAX_INCLUDE_DEPTH: usize = 64;
+/// Files read in all, as includes may double at each level.
+const MAX_INCLUDED_FILES: usize = 10_000;
+/// Bytes a configuration may have with its variables and includes expanded.
+pub(super) const MAX_EXPANDED_BYTES: u64 = 256 * 1024 * 1024;
+/// Variables looked up in the environment in all, as those may refer to each other.
+const MAX_ENVIRONMENT_LOOKUPS: usize = 100_000;
+
+/// Reads and parses a configuration file. Returns its table and the digest of its content.
+///
+/// # Errors
+/// [`LanguageError`] with the text operators know; a file that cannot be read is one.
+pub fn parse_file(
+    environment: &dyn Environment,
+    path: &str,
+) -> Result<(Table, String), LanguageError> {
+    let text = read(environment, path).map_err(LanguageError::without_line)?;
+    let table = parse(&mut Loader::new(environment), &text, path)?;
+    let digest = digest::of(&table);
+    Ok((table, digest))
+}
+
+/// Parses a configuration that comes from no file. Includes are relative to the working
+/// directory.
+///
+/// # Errors
+/// [`LanguageError`] with the text operators know.
+pub fn parse_text(environment: &dyn Environment, text: &[u8]) -> Result<Table, LanguageError> {
+    parse(&mut Loader::new(environment), text, "")
+}
+
+/// Fetches and parses what a text refers to, and keeps all texts together within the bounds.
+pub(super) struct Loader<'e> {
+    environment: &'e dyn Environment,
+    /// The arrays and maps that are open, in all texts.
+    depth: usize,
+    include_depth: usize,
+    included_files: usize,
+    environment_lookups: usize,
+    /// The environment variables that are being parsed, outermost first.
+    resolving: Vec<String>,
+    /// Whether an error has occurred that taking a variable as plain text would only hide.
+    has_failed: bool,
+}
+
+impl<'e> Loader<'e> {
+    fn new(environment: &'e dyn Environment) -> Loader<'e> {
+        Loader {
+            environment,
+            depth: 0,
+            include_depth: 0,
+            included_files: 0,
+            environment_lookups: 0,
+            resolving: Vec::new(),
+            has_failed: false,
+        }
+    }
+
+    /// Counts an array or a map as open until [`Loader::ascend`].
+    pub(super) fn descend(&mut self) -> Result<(), Mistake> {
+        if self.depth >= MAX_DEPTH {
+            self.has_failed = true;
+            return Err(Mistake::TooDeep);
+        }
+        self.depth += 1;
+        Ok(())
+    }
+
+    pub(super) fn ascend(&mut self) {
+        self.depth -= 1;
+    }
+
+    /// Whether the text that is being parsed was reached through an environment variable.
+    pub(super) fn is_in_variable(&self) -> bool {
+        !self.resolving.is_empty()
+    }
+
+    /// The entries of the file at `path`, which `line` of the file `from` includes.
+    pub(super) fn include(
+        &mut self,
+        path: &str,
+        from: &str,
+        line: usize,
+    ) -> Result<Table, LanguageError> {
+        let file = text::join_path(&text::directory_of(from), path);
+        let content = self.read_included(&file).map_err(LanguageError::without_line);
+
+        self.include_depth += 1;
+        let table = content.and_then(|content| parse(self, &content, &file));
+        self.include_depth -= 1;
+        table.map_err(|error| error.in_include(path, line))
+    }
+
+    /// The value of the environment variable that `line` refers to.
+    pub(super) fn variable(&mut self, name: &str, line: usize) -> Result<Value, LanguageError> {
+        let problem = match self.look_up(name) {
+            Ok(Some(value)) => return Ok(value),
+            Ok(None) => "can not be found".to_owned(),
+            Err(error) => format!("could not be parsed: {error}"),
+        };
+        self.has_failed = true;
+        let text = format!("variable reference for '{name}' on line {line} {problem}");
+        Err(LanguageError::new(text, line))
+    }
+
+    fn read_included(&mut self, file: &str) -> Result<Vec<u8>, String> {
+        self.included_files += 1;
+        if self.included_files > MAX_INCLUDED_FILES {
+            return Err("too many included files".to_owned());
+        }
+        if self.include_depth >= MAX_INCLUDE_DEPTH {
+            return Err("includes are nested too deeply".to_owned());
+        }
+
+        let prefix = if self.is_in_variable() { "error opening config file: " } else { "" };
+        read(self.environment, file).map_err(|error| format!("{prefix}{error}"))
+    }
+
+    /// Parses an environment variable as the value of an entry. If it is none, as with many
+    /// passwords, its text is the value.
+    fn look_up(&mut self, name: &str) -> Result<Option<Value>, String> {
+        if self.resolving.iter().any(|outer| outer == name) {
+            return Err(format!("variable reference cycle for '{name}'"));
+        }
+        self.environment_lookups += 1;
+        if self.environment_lookups > MAX_ENVIRONMENT_LOOKUPS
+            || self.resolving.len() >= MAX_INCLUDE_DEPTH
+        {
+            return Err("too many variables".to_owned());
+        }
+        let Some(content) = self.environment.variable(name) else {
+            return Ok(None);
+        };
+
+        // The key has a space, so that no variable in the content can refer to it.
+        let entry = [b"'the value'=".as_slice(), &content].concat();
+        self.resolving.push(name.to_owned());
+        let parsed = parse(self, &entry, "");
+        self.resolving.pop();
+
+        let text = content.trim_ascii();
+        // Files are included by configurations, not by variables.
+        let is_include = text.split(u8::is_ascii_whitespace).next() == Some(b"include");
+        let value = match parsed {
+            Err(error) if self.has_failed || is_include => return Err(error.to_string()),
+            Ok(table) if table.len() == 1 => table.get("the value").cloned(),
+            _ => None,
+        };
+        let value = value.filter(|value| covers(value, text));
+        Ok(Some(value.unwrap_or_else(|| Value::new(Kind::String(text.into())))))
+    }
+}
+
+/// Whether nothing of an environment variable's text is left out of the value read from it, but for
+/// quotes, escapes and comments. A password `a,b` would be cut to `a`.
+fn covers(value: &Value, text: &[u8]) -> bool {
+    let written = match (&value.kind, &value.written) {
+        (_, Some(written)) | (Kind::String(written), None) => written,
+        _ => return true,
+    };
+    let quoted = matches!(text.first(), Some(b'"' | b'\'' | b'(' | b'$'));
+    quoted
+        || text.contains(&b'\\')
+        || text.strip_prefix(&**written).is_some_and(|rest| {
+            let comment = rest.trim_ascii_start();
+            rest.is_empty()
+                || comment.len() < rest.len()
+                    && (comment.starts_with(b"#") || comment.starts_with(b"//"))
+        })
+}
