@@ -93,7 +93,7 @@ fn setter(name: &str) -> Option<Setter> {
 
 /// A line that names the flag that was probably meant.
 fn meant(name: &str) -> String {
-    let words = USAGE.split([' ', ',', '<', '\n']).filter_map(|word| word.strip_prefix("--"));
+    let words = USAGE.split([' ', ',', '=', '\n']).filter_map(|word| word.strip_prefix("--"));
     match nearest(name, words) {
         Some(flag) => format!("\n  Did you mean --{flag}?"),
         None => String::new(),

@@ -1,4 +1,4 @@
-//! The texts `nats-server` prints about itself. Scripts and documentation rely on their wording.
+//! The texts `nats-server` prints about itself.
 
 use super::PROGRAM;
 use crate::base::config::options::tls::{CipherSuite, Curve};
@@ -11,181 +11,182 @@ pub fn version() -> String {
 }
 
 /// The text printed by `-h`, and after an error in the flags.
-pub const USAGE: &str = "\n\
+pub const USAGE: &str = "\
 Usage: nats-server [options]
 
-Server Options:
-    -a, --addr, --net <host>         Bind to host address (default: 0.0.0.0)
-    -p, --port <port>                Use port for clients (default: 4222)
-    -n, --name
-        --server_name <server_name>  Server name (default: auto)
-    -P, --pid <file>                 File to store PID
-    -m, --http_port <port>           Use port for http monitoring
-    -ms,--https_port <port>          Use port for https monitoring
-    -c, --config <file>              Configuration file
-    -t                               Test configuration and exit
-        --migrate                    The same, and list what to know before replacing a Go server, or going back
-        --test_reload <file>         With -t, also test whether a reload can change to this file (status 3 if not)
-        --recover                    After a power loss, prepare the store directory for a Go server and exit
-    -sl,--signal <signal>[=<pid>]    Send signal to nats-server process (ldm, stop, quit, term, reopen, reload)
-                                     <pid> can be either a PID (e.g. 1) or the path to a PID file (e.g. /var/run/nats-server.pid)
-        --client_advertise <string>  Client URL to advertise to other servers
-        --ports_file_dir <dir>       Creates a ports file in the specified directory (<executable_name>_<pid>.ports).
+Runs a NATS server. Flags win over the configuration file, and take one dash or
+two. To turn a switch off, write it like --logtime=false.
 
-Logging Options:
-    -l, --log <file>                 File to redirect log output
-    -T, --logtime                    Timestamp log entries (default: true)
-    -s, --syslog                     Log to syslog or windows event log
-    -r, --remote_syslog <addr>       Syslog server addr (udp://localhost:514)
-    -D, --debug                      Enable debugging output
-    -V, --trace                      Trace the raw protocol
-    -VV                              Verbose trace (traces system account as well)
-    -DV                              Debug and trace
-    -DVV                             Debug and verbose trace (traces system account as well)
-        --log_size_limit <limit>     Logfile size limit (default: auto)
-        --max_traced_msg_len <len>   Maximum printable length for traced messages (default: unlimited)
+Run a server
+  -c, --config FILE              Read settings from FILE
+  -a, --addr, --net HOST         Accept clients on this interface [0.0.0.0]
+  -p, --port PORT                Accept clients on PORT; -1 picks one [4222]
+  -n, --name, --server_name NAME
+                                 Appear as NAME to peers and in monitoring
+  --client_advertise HOST:PORT   Give clients this address, as behind a NAT
 
-JetStream Options:
-    -js, --jetstream                 Enable JetStream functionality
-    -sd, --store_dir <dir>           Set the storage directory
+Keep messages
+  -js, --jetstream               Offer streams, key-value and object stores
+  -sd, --store_dir DIR           Keep them below DIR; without it, they may be
+                                 in a temporary directory
 
-Authorization Options:
-        --user <user>                User required for connections
-        --pass <password>            Password required for connections
-        --auth <token>               Authorization token required for connections
+Decide who connects
+  --user NAME, --pass PASSWORD   Admit only clients with this login
+  --auth TOKEN                   Admit only clients with this token
+  --tls                          Encrypt the connections of clients
+  --tlscert FILE, --tlskey FILE  Present this certificate, with its key (PEM)
+  --tlsverify                    Also demand a certificate from each client
+  --tlscacert FILE               Trust the authorities in FILE to issue those
 
-TLS Options:
-        --tls                        Enable TLS, do not verify clients (default: false)
-        --tlscert <file>             Server certificate file
-        --tlskey <file>              Private key for server certificate
-        --tlsverify                  Enable TLS, verify client certificates
-        --tlscacert <file>           Client certificate CA for verification
+Join a cluster
+  --cluster_name NAME            The name that all its servers share
+  --cluster, --cluster_listen URL
+                                 Accept other servers at nats://HOST:PORT
+  --routes URL,URL               Dial these servers, and learn of the rest
+  --cluster_advertise HOST:PORT  Give other servers this address to dial
+  --connect_retries COUNT        Redial a discovered server this often [0]
+  --no_advertise                 Keep the servers' addresses from clients
 
-Cluster Options:
-        --routes <rurl-1, rurl-2>    Routes to solicit and connect
-        --cluster <cluster-url>      Cluster URL for solicited routes
-        --cluster_name <string>      Cluster Name, if not set one will be dynamically generated
-        --no_advertise <bool>        Do not advertise known cluster information to clients
-        --cluster_advertise <string> Cluster URL to advertise to other servers
-        --connect_retries <number>   For implicit routes, number of connect retries
-        --cluster_listen <url>       Cluster url from which members can solicit routes
+Watch it
+  -m, --http_port PORT           Serve /healthz, /varz and more, with no login
+  -ms, --https_port PORT         Serve them over TLS instead
+  --profile PORT                 Serve profiles for flame graphs
+  -P, --pid FILE                 Write the process id to FILE
+  --ports_file_dir DIR           List the open ports in a file in DIR
 
-Profiling Options:
-        --profile <port>             Profiling HTTP port
+Choose what is logged, and where [standard error]
+  -l, --log FILE                 Append to FILE
+  --log_size_limit BYTES         Rotate that file at this size [never]
+  -s, --syslog                   Send to this machine's syslog
+  -r, --remote_syslog URL        Send to a syslog at udp://, tcp:// or unix://
+  -T, --logtime                  Put the time on each line [on]
+  --logtime_utc                  Give that time in UTC
+  -D, --debug                    Add details, such as each new connection
+  -V, --trace                    Add all traffic but the system account's
+  -VV                            Add all traffic
+  -DV, -DVV                      Short for -D -V and for -D -VV
+  --max_traced_msg_len BYTES     Cut logged payloads at this size [never]
 
-Common Options:
-    -h, --help                       Show this message
-    -v, --version                    Show version
-        --help_tls                   TLS help
+Control a running server
+  -sl, --signal ACTION[=PID]     PID is a number or a file that holds one, and
+                                 is needed if several servers run. ACTION is:
+                                   reload      apply the changed configuration
+                                   reopen      open the log file anew
+                                   ldm         move clients away, then exit
+                                   quit, term  shut down cleanly
+                                   stop        kill the process
+
+Check or prepare, then exit
+  -t                             Report mistakes in the file of -c
+  --test_reload FILE             With -t: exit with status 3 if a reload could
+                                 not change to FILE
+  --migrate                      List what to know before replacing a Go
+                                 server, or going back to one
+  --recover                      After a power loss, make the store directory
+                                 fit for a Go server
+  -v, --version                  Print the versions of NATS and of this program
+  -h, --help                     Print this page
+  --help_tls                     Explain TLS settings; list ciphers and curves
+
+Examples
+  One server with streams and monitoring:
+    nats-server -js -sd /var/lib/nats -m 8222
+  A member of a cluster:
+    nats-server --cluster_name eu --cluster nats://0.0.0.0:6222 \\
+                --routes nats://eu-1:6222,nats://eu-2:6222
+  Check an edited file, then apply it:
+    nats-server -t -c server.conf && nats-server --signal reload
 
 ";
 
-const TLS_HEAD: &str = r#"
-TLS configuration is specified in the tls section of a configuration file:
+const TLS_GUIDE: &str = r#"Encrypt connections
 
-e.g.
-
-    tls {
-        cert_file:      "./certs/server-cert.pem"
-        key_file:       "./certs/server-key.pem"
-        ca_file:        "./certs/ca.pem"
-        verify:         true
-        verify_and_map: true
-
-        cipher_suites: [
-            "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
-            "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
-        ]
-        curve_preferences: [
-            "CurveP256",
-            "CurveP384",
-            "CurveP521"
-        ]
-    }
-
-"#;
-
-const TLS_TAIL: &str = r#"
-For client, leaf spoke (remotes), and leaf hub connections, you may enable OCSP peer validation:
+  A tls block at the top of the configuration file is for clients. The blocks
+  cluster, gateway, leafnodes, websocket and mqtt each take their own.
 
     tls {
-        ...
-        # mTLS must be enabled (with exception of Leaf remotes)
-        verify: true
-        ...
-        # short form enables peer verify and takes option defaults
-        ocsp_peer: true
-
-        # long form includes settable options
-        ocsp_peer {
-           # Enable OCSP peer validation (default false)
-           verify: true
-
-           # OCSP responder timeout in seconds (may be fractional, default 2 seconds)
-           ca_timeout: 2
-
-           # Allowed skew between server and OCSP responder time in seconds (may be fractional, default 30 seconds)
-           allowed_clockskew: 30
-
-           # Warn-only and never reject connections (default false)
-           warn_only: false
-
-           # Treat response Unknown status as valid certificate (default false)
-           unknown_is_good: false
-
-           # Warn-only if no CA response can be obtained and no cached revocation exists (default false)
-           allow_when_ca_unreachable: false
-
-           # If response NextUpdate unset by CA, set a default cache TTL in seconds from ThisUpdate (default 1 hour)
-           cache_ttl_when_next_update_unset: 3600
-        }
-        ...
+      cert_file: "/etc/nats/chain.pem"
+      key_file: "/etc/nats/private.pem"
     }
 
-Note: OCSP validation for route and gateway connections is enabled using the 'ocsp' configuration option.
+Demand certificates from clients
 
-You may enable OCSP peer response cacheing at server configuration root level:
+  Add to the tls block:
 
-(If no TLS blocks are configured with OCSP peer verification, ocsp_cache is ignored.)
+    ca_file: "/etc/nats/issuers.pem"  # who may issue them
+    verify: true                      # or verify_and_map, to name the user too
 
-    ...
-    # short form enables with defaults
-    ocsp_cache: true
+Refuse revoked certificates
 
-    # if false or undefined and one or more TLS blocks are configured with OCSP peer verification, "none" is implied
+  With "ocsp_peer: true" in a tls block that verifies clients or leafnodes, the
+  server asks the issuer's OCSP responder about each. A block tunes the check;
+  times are seconds, and all values but the first are the defaults:
 
-    # long form includes settable options
+    ocsp_peer {
+      verify: true
+      warn_only: false                  # true logs a failure and admits anyway
+      allow_when_ca_unreachable: false  # true admits if no answer comes
+      unknown_is_good: false            # true admits if the answer is "unknown"
+      ca_timeout: 2                     # how long to wait for the answer
+      allowed_clockskew: 30             # how far the two clocks may differ
+      cache_ttl_when_next_update_unset: 3600  # life of an answer without an end
+    }
+
+  To remember answers, put "ocsp_cache: true" at the top of the file, or:
+
     ocsp_cache {
-
-        # Cache type <none, local> (default local)
-        type: local
-
-        # Cache file directory for local-type cache (default _rc_ in current working directory)
-        local_store: "_rc_"
-
-        # Ignore cache deletes if cached OCSP response is Revoked status (default false)
-        preserve_revoked: false
-
-        # For local store, interval to save in-memory cache to disk in seconds (default 300 seconds, minimum 1 second)
-        save_interval: 300
+      type: local              # none remembers nothing
+      local_store: "_rc_"      # the directory
+      save_interval: 300       # how often it is written
+      preserve_revoked: false  # true keeps revocations beyond their expiry
     }
-    ...
 
-Note: Cache of server's own OCSP response (staple) is enabled using the 'ocsp' configuration option.
+  The separate key "ocsp" staples the status of the server's own certificate.
+
+Restrict the algorithms
+
+  The tls block takes min_version ("1.2" or "1.3") and two lists. Some of their
+  names are accepted but never negotiated: see docs/compatibility.md.
 "#;
 
 /// The text printed by `--help_tls`.
 #[must_use]
 pub fn tls_help() -> String {
-    let mut text = String::from(TLS_HEAD);
-    text.push_str("Available cipher suites include:\n");
+    let mut text = String::from(TLS_GUIDE);
+
+    text.push_str("\n  Names for cipher_suites:\n");
     for suite in CipherSuite::ALL {
         text.push_str(&format!("    {}\n", suite.name));
     }
-    text.push_str("\nAvailable curve preferences include:\n");
+
+    text.push_str("\n  Names for curve_preferences:\n");
     for curve in Curve::ALL {
         text.push_str(&format!("    {}\n", curve.name()));
     }
-    text.push_str(TLS_TAIL);
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn the_help_names_exactly_the_flags_that_exist() {
+        let arms = include_str!("flags.rs").lines().filter(|line| line.contains("(|f, "));
+        let flags: BTreeSet<_> = arms.flat_map(|arm| arm.split('"').skip(1).step_by(2)).collect();
+
+        let lines = USAGE.lines().filter(|line| line.starts_with("  -"));
+        let columns = lines.filter_map(|line| line.trim_start().split("  ").next());
+        let words = columns.flat_map(|column| column.split([' ', ',']));
+        let named = words.filter(|word| word.starts_with('-')).map(|word| word.trim_matches('-'));
+        assert_eq!(named.collect::<BTreeSet<_>>(), flags);
+    }
+
+    #[test]
+    fn the_help_fits_a_terminal() {
+        for line in USAGE.lines().chain(tls_help().lines()) {
+            assert!(line.len() <= 80, "{line}");
+        }
+    }
 }
