@@ -18,6 +18,7 @@ RUN apt-get update \
  && apt-get install --no-install-recommends -y ca-certificates tzdata \
  && rm -rf /var/lib/apt/lists/*
 COPY --from=build /src/target/release/nats-server /usr/local/bin/nats-server
+COPY LICENSE NOTICE /usr/share/doc/nats-server-rs/
 COPY packaging/docker/nats-server.conf /etc/nats/nats-server.conf
 COPY packaging/docker/docker-entrypoint.sh /usr/local/bin/docker-entrypoint.sh
 # The smaller official image has both in the root: a configuration may be mounted at either place, and
