@@ -45,6 +45,19 @@ pub struct Attribute {
 }
 
 impl Attribute {
+    /// Reads `kind=value`. The kind is empty without an equals sign; of several, the last counts.
+    fn parse(symbols: &[Symbol]) -> Option<Attribute> {
+        // Such a value is encoded in BER, which is not supported.
+        if symbols.windows(2).any(|pair| pair == b"=#".map(Symbol::Plain)) {
+            return None;
+        }
+
+        let fields = symbols.split(|symbol| *symbol == Symbol::Plain(b'='));
+        let mut fields = fields.map(trimmed).collect::<Option<Vec<_>>>()?;
+        let value = fields.pop()?;
+        Some(Attribute { kind: fields.pop().unwrap_or_default(), value })
+    }
+
     fn matches(&self, other: &Attribute) -> bool {
         // The reference folds case by Unicode's simple rules; names are ASCII.
         self.kind.eq_ignore_ascii_case(&other.kind) && self.value == other.value
@@ -81,40 +94,22 @@ impl DistinguishedName {
     /// A name in the notation of RFC 4514. `None` if it is none.
     #[must_use]
     pub fn parse(name: &str) -> Option<DistinguishedName> {
-        let mut parser = Parser::default();
-        let mut bytes = name.bytes().peekable();
-        while let Some(byte) = bytes.next() {
-            match byte {
-                b'\\' => {
-                    let next = bytes.next()?;
-                    let byte = match next {
-                        b' ' | b'"' | b'#' | b'+' | b',' | b';' | b'<' | b'=' | b'>' | b'\\' => {
-                            next
-                        }
-                        _ => hex_digit(next)? << 4 | hex_digit(bytes.next()?)?,
-                    };
-                    parser.literal(byte);
-                }
-                b'=' => {
-                    parser.kind = Some(parser.text()?);
-                    // What follows would be encoded in BER.
-                    if bytes.peek() == Some(&b'#') {
-                        return None;
-                    }
-                }
-                b',' | b'+' => parser.end_attribute(byte == b',')?,
-                b' ' if parser.buffer.is_empty() => {}
-                b' ' => {
-                    parser.buffer.push(b' ');
-                    parser.trailing_blanks += 1;
-                }
-                _ => parser.literal(byte),
-            }
+        let symbols = symbols(name)?;
+        let mut parts = Vec::new();
+        for part in symbols.split(|symbol| *symbol == Symbol::Plain(b',')) {
+            let attributes = part.split(|symbol| *symbol == Symbol::Plain(b'+'));
+            parts.push(attributes.map(Attribute::parse).collect::<Option<Vec<_>>>()?);
         }
-        if !parser.buffer.is_empty() {
-            parser.end_attribute(true)?;
+
+        // A name that ends without a value loses its last part, as it does in the Go server.
+        let last = parts.last_mut()?.pop_if(|attribute| attribute.value.is_empty());
+        if parts.iter().flatten().any(|attribute| attribute.kind.is_empty()) {
+            return None;
         }
-        Some(DistinguishedName { parts: parser.parts })
+        if last.is_some() {
+            parts.pop();
+        }
+        Some(DistinguishedName { parts })
     }
 
     /// Whether both have the same parts in the same places.
@@ -149,39 +144,42 @@ fn hex_digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
-#[derive(Default)]
-struct Parser {
-    parts: Vec<Vec<Attribute>>,
-    part: Vec<Attribute>,
-    kind: Option<String>,
-    buffer: Vec<u8>,
-    trailing_blanks: usize,
+/// A byte of a written name. Only a plain one can be punctuation.
+#[derive(Clone, Copy, PartialEq)]
+enum Symbol {
+    Plain(u8),
+    Escaped(u8),
 }
 
-impl Parser {
-    fn literal(&mut self, byte: u8) {
-        self.buffer.push(byte);
-        self.trailing_blanks = 0;
+/// Decodes the escapes of a name. `None` if one is malformed.
+fn symbols(name: &str) -> Option<Vec<Symbol>> {
+    let mut symbols = Vec::new();
+    let mut rest = name.as_bytes();
+    loop {
+        let (symbol, tail) = match rest {
+            [] => return Some(symbols),
+            [b'\\', byte, tail @ ..] if b" \"#+,;<=>\\".contains(byte) => {
+                (Symbol::Escaped(*byte), tail)
+            }
+            [b'\\', high, low, tail @ ..] => {
+                (Symbol::Escaped(hex_digit(*high)? << 4 | hex_digit(*low)?), tail)
+            }
+            [b'\\', ..] => return None,
+            [byte, tail @ ..] => (Symbol::Plain(*byte), tail),
+        };
+        symbols.push(symbol);
+        rest = tail;
     }
+}
 
-    fn text(&mut self) -> Option<String> {
-        let length = self.buffer.len() - self.trailing_blanks;
-        self.trailing_blanks = 0;
-        let mut bytes = std::mem::take(&mut self.buffer);
-        bytes.truncate(length);
-        // Values of certificates are text: what is none matches nothing.
-        String::from_utf8(bytes).ok()
+/// The text without the plain spaces around it. `None` if it is not UTF-8, since it could then
+/// match no certificate.
+fn trimmed(mut symbols: &[Symbol]) -> Option<String> {
+    while let [Symbol::Plain(b' '), rest @ ..] | [rest @ .., Symbol::Plain(b' ')] = symbols {
+        symbols = rest;
     }
-
-    fn end_attribute(&mut self, end_part: bool) -> Option<()> {
-        let kind = self.kind.take().filter(|kind| !kind.is_empty())?;
-        let value = self.text()?;
-        self.part.push(Attribute { kind, value });
-        if end_part {
-            self.parts.push(std::mem::take(&mut self.part));
-        }
-        Some(())
-    }
+    let bytes = symbols.iter().map(|&(Symbol::Plain(byte) | Symbol::Escaped(byte))| byte);
+    String::from_utf8(bytes.collect()).ok()
 }
 
 /// The text of an attribute's value, if it is one of the kinds of text.
@@ -404,35 +402,32 @@ pub(crate) mod tests {
 
     #[test]
     fn names_are_equal_part_by_part() {
-        for (a, b, equal) in [
-            ("", "", true),
-            ("o=A", "o=A", true),
-            ("o=A", "o=B", false),
-            ("o=A,o=B", "o=A,o=B", true),
-            ("o=A,o=B", "o=A,o=C", false),
-            ("o=A+o=B", "o=A+o=B", true),
-            ("o=A+o=B", "o=A+o=C", false),
-            // Case matters in values only.
-            ("o=A", "O=A", true),
-            ("o=A,o=B", "o=A,O=B", true),
-            ("o=A+o=B", "o=A+O=B", true),
-            ("o=a", "O=A", false),
-            ("o=a,o=B", "o=A,O=B", false),
-            ("o=a+o=B", "o=A+O=B", false),
-            ("o=A+o=B", "O=B+o=A", true),
-            ("o=A+o=B", "O=B+o=A+O=B", false),
-            ("o=A+o=B", "O=B+o=A+O=C", false),
-            ("o=A+o=B+o=C", "O=B+o=A", false),
-            // So do blanks.
-            ("cn=John Doe, ou=People, dc=sun.com", "cn=John Doe,ou=People,dc=sun.com", true),
-            ("cn=John Doe, ou=People", "cn=John  Doe, ou=People", false),
-        ] {
-            assert_eq!(parsed(a).equals(&parsed(b)), equal, "{a} {b}");
-            assert_eq!(parsed(b).equals(&parsed(a)), equal, "{b} {a}");
+        // Two names are equal exactly if they are in the same row.
+        let rows: [&[&str]; 11] = [
+            &["", "  "],
+            &["CN=pump 4", "cn=pump 4", r" Cn = pump\204"],
+            &["CN=Pump 4"],
+            &["CN=pump  4"],
+            &["OU=pump 4"],
+            &["CN=pump 4,L=Oslo", "cn=pump 4 , l=Oslo"],
+            &["CN=pump 4,L=oslo"],
+            &["CN=pump 4+L=Oslo", "l=Oslo + cn=pump 4"],
+            &["CN=pump 4+L=oslo"],
+            &["CN=pump 4+L=Oslo+L=Oslo"],
+            &["CN=pump 4+L=Oslo+C=NO"],
+        ];
+        for row in rows {
+            for a in row {
+                for b in rows.concat() {
+                    assert_eq!(parsed(a).equals(&parsed(b)), row.contains(&b), "{a} and {b}");
+                }
+            }
         }
-        let twice = parsed("CN=Alice,CN=Alice,O=NATS");
-        let once = parsed("CN=Alice,O=NATS,OU=Users");
-        assert!(!twice.equals_in_any_order(&once) && !once.equals_in_any_order(&twice));
+
+        let repeated = parsed("L=Oslo,C=NO,L=Oslo");
+        let distinct = parsed("L=Oslo,C=NO,CN=pump 4");
+        assert!(!repeated.equals_in_any_order(&distinct));
+        assert!(!distinct.equals_in_any_order(&repeated));
     }
 
     #[test]
@@ -443,30 +438,13 @@ pub(crate) mod tests {
             parts.map(|part| part.into_iter().map(|a| (a.kind, a.value)).collect()).collect()
         };
         let table: &[Row] = &[
-            (
-                r"cn=Jim\2C \22Hasse Hö\22 Hansson!,dc=dummy,dc=com",
-                &[&[("cn", "Jim, \"Hasse Hö\" Hansson!")], &[("dc", "dummy")], &[("dc", "com")]],
-            ),
-            (
-                "UID=jsmith,DC=example,DC=net",
-                &[&[("UID", "jsmith")], &[("DC", "example")], &[("DC", "net")]],
-            ),
-            (
-                "OU=Sales+CN=J. Smith,DC=example,DC=net",
-                &[&[("OU", "Sales"), ("CN", "J. Smith")], &[("DC", "example")], &[("DC", "net")]],
-            ),
-            (r"CN=Lu\C4\8Di\C4\87", &[&[("CN", "Lučić")]]),
-            (r"  CN  =  Lu\C4\8Di\C4\87  ", &[&[("CN", "Lučić")]]),
-            ("   A   =   1   ,   B   =   2   ", &[&[("A", "1")], &[("B", "2")]]),
-            ("   A   =   1   +   B   =   2   ", &[&[("A", "1"), ("B", "2")]]),
-            (
-                r"   \ \ A\ \    =   \ \ 1\ \    ,   \ \ B\ \    =   \ \ 2\ \    ",
-                &[&[("  A  ", "  1  ")], &[("  B  ", "  2  ")]],
-            ),
-            (
-                r"   \ \ A\ \    =   \ \ 1\ \    +   \ \ B\ \    =   \ \ 2\ \    ",
-                &[&[("  A  ", "  1  "), ("  B  ", "  2  ")]],
-            ),
+            ("L=Tromsø+ST=Troms , C=NO", &[&[("L", "Tromsø"), ("ST", "Troms")], &[("C", "NO")]]),
+            (r" l = Troms\C3\b8 ", &[&[("l", "Tromsø")]]),
+            (r"O=Salt \2b Ice\, \22AS\22", &[&[("O", "Salt + Ice, \"AS\"")]]),
+            (r" \ x\= = \#7\  + y\20 =\ ", &[&[(" x=", "#7 "), ("y ", " ")]]),
+            ("OU=,badge=71", &[&[("OU", "")], &[("badge", "71")]]),
+            ("C=NO,", &[&[("C", "NO")]]),
+            ("C=NO,L=Oslo+OU=", &[&[("C", "NO")]]),
         ];
         for (text, parts) in table {
             let want: Vec<Vec<(String, String)>> = parts
@@ -475,14 +453,9 @@ pub(crate) mod tests {
                 .collect();
             assert_eq!(read(text), want, "{text}");
         }
-        for bad in [
-            "*",
-            r"cn=Jim\0Test",
-            r"cn=Jim\0",
-            "DC=example,=net",
-            "test,DC=example,DC=com",
-            "=test,DC=example,DC=com",
-        ] {
+        for bad in
+            ["ada@plant.test", r"L=\4z", r"L=Oslo\4", "L=Oslo+ =NO", "Oslo+C=NO", "=Oslo,C=NO"]
+        {
             assert_eq!(DistinguishedName::parse(bad), None, "{bad}");
         }
     }

@@ -449,65 +449,31 @@ fn a_subject_is_the_user_whose_name_has_its_parts() {
     use crate::base::tls::dn::tests::{C, CN, DC, L, O, OU, ST, subject};
     use x509_parser::prelude::FromDer;
     use x509_parser::x509::X509Name;
-    type Part<'a> = &'a [(&'a [u8], &'a str)];
-    let place: [Part<'_>; 3] = [&[(C, "US")], &[(ST, "CA")], &[(L, "Los Angeles")]];
-    let with_place = |parts: &[Part<'_>]| subject(&[&place[..], parts].concat());
-    let local: [Part<'_>; 3] = [&[(O, "NATS")], &[(OU, "NATS")], &[(CN, "localhost")]];
-    let a = with_place(&[&local[..], &[&[(DC, "foo1")], &[(DC, "foo2")]]].concat());
-    let b = with_place(&local);
-    let c = with_place(&[&local[..], &[&[(DC, "foo3")], &[(DC, "foo4")]]].concat());
-    let d = with_place(&[
-        &[(OU, "NATS")],
-        &[(O, "NATS")],
-        &[(CN, "*.example.com")],
-        &[(DC, "example")],
-        &[(DC, "com")],
-    ]);
-    let e = subject(&[
-        &[(CN, "John Doe")],
-        &[(CN, "123456")],
-        &[(CN, "jdoe")],
-        &[(OU, "Users")],
-        &[(OU, "Organic Units")],
-        &[(DC, "acme")],
-        &[(DC, "com")],
-    ]);
-    let f = subject(&[
-        &[(DC, "org")],
-        &[(DC, "OpenSSL")],
-        &[(DC, "DEV"), (O, "users")],
-        &[(CN, "John Doe")],
-    ]);
-    const PLACE: &str = "L=Los Angeles,ST=CA,C=US";
-    let domain_last = format!("CN=localhost,OU=NATS,O=NATS,{PLACE},DC=foo1,DC=foo2");
-    let domain_first = format!("DC=foo2,DC=foo1,CN=localhost,OU=NATS,O=NATS,{PLACE}");
-    let no_domain = format!("CN=localhost,OU=NATS,O=NATS,{PLACE}");
-    let blanks = domain_first.replace(',', ", ");
-    let example_first = format!("DC=com,DC=example,CN=*.example.com,O=NATS,OU=NATS,{PLACE}");
-    let example_blanks = example_first.replace(',', ", ");
-    let example_last = format!("CN=*.example.com,OU=NATS,O=NATS,{PLACE},DC=example,DC=com");
-    let example_no_domain = format!("CN=*.example.com,OU=NATS,O=NATS,{PLACE}");
-    let names = "DC=com,DC=acme,OU=Organic Units,OU=Users,CN=jdoe,CN=123456,CN=John Doe";
-    // subject, users, which of them it is
+
+    let pump = subject(&[&[(DC, "test")], &[(DC, "plant")], &[(CN, "*.pumps")], &[(O, "Salt AS")]]);
+    let as_issued = "O=Salt AS,CN=*.pumps,DC=plant,DC=test";
+    let regrouped = "CN=*.pumps,O=Salt AS,DC=test,DC=plant";
+    let no_domain = "CN=*.pumps,O=Salt AS";
+    let other_domain = "O=Salt AS,CN=*.pumps,DC=office,DC=test";
+    let plain = subject(&[&[(O, "Salt AS")], &[(CN, "*.pumps")]]);
+    let repeated = subject(&[&[(OU, "night")], &[(CN, "71")], &[(OU, "crew")], &[(CN, "ada")]]);
+    let joined = subject(&[&[(C, "NO")], &[(ST, "Troms"), (L, "Harstad")], &[(CN, "gate")]]);
+
+    // The subject, the users, and which of them it is.
     let table: &[(&[u8], &[&str], Option<usize>)] = &[
-        (&a, &[&domain_last], Some(0)),
-        (&a, &[&domain_first], Some(0)),
-        (&a, &[&blanks], Some(0)),
-        (&b, &[&domain_first, &domain_last, &no_domain], Some(2)),
-        // Its own domain is nobody's; without it, it is somebody.
-        (&c, &[&domain_first, &domain_last, &no_domain], Some(2)),
-        (&c, &[&domain_last, &domain_first], None),
-        (&d, &[&example_blanks], Some(0)),
-        (&d, &[&example_last], Some(0)),
         // The order of the certificate counts most.
-        (&d, &[&example_last, &example_first, &example_no_domain], Some(1)),
-        (&e, &[names], Some(0)),
-        (&f, &["CN=John Doe,DC=DEV+O=users,DC=OpenSSL,DC=org"], Some(0)),
-        (&f, &["CN=John Doe,O=users+DC=DEV,DC=OpenSSL,DC=org"], Some(0)),
-        (&f, &["CN=John Doe,DC=DEV,DC=OpenSSL,DC=org"], None),
-        (&f, &["DC=org,DC=OpenSSL,O=users+DC=DEV,CN=John Doe"], Some(0)),
-        (&f, &["DC=org,DC=OpenSSL,O=users,CN=John Doe"], None),
-        (&f, &["DC=OpenSSL, DC=org, O=users, CN=John Doe"], None),
+        (&pump, &[no_domain, regrouped, as_issued], Some(2)),
+        (&pump, &[other_domain, regrouped], Some(1)),
+        (&pump, &[other_domain, no_domain], Some(1)),
+        (&pump, &[other_domain], None),
+        (&pump, &["O = Salt AS, CN = *.pumps, DC = plant, DC = test"], Some(0)),
+        (&plain, &[as_issued, no_domain, regrouped], Some(1)),
+        (&repeated, &["CN=ada,OU=crew", "CN=ada,OU=crew,CN=71,OU=night"], Some(1)),
+        // A part with two attributes needs both, in any order.
+        (&joined, &["CN=gate,L=Harstad,C=NO", "C=NO, ST=Troms, CN=gate"], None),
+        (&joined, &["CN=gate,L=Harstad+ST=Troms,C=NO"], Some(0)),
+        (&joined, &["CN=gate,ST=Troms+L=Harstad,C=NO"], Some(0)),
+        (&joined, &["L=Harstad+ST=Troms,C=NO,CN=gate"], Some(0)),
     ];
     for (subject, users, expected) in table {
         let o = Options {
