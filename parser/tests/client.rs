@@ -248,19 +248,25 @@ fn commands_follow_each_other() {
 
 #[test]
 fn pub_arguments_are_split_on_any_run_of_blanks() {
-    let both: Vec<(&str, &str, &str, &str)> = vec![
-        ("a 2", "a", "", "2"),
-        (" foo 22 ", "foo", "", "22"),
-        ("foo   22", "foo", "", "22"),
-        ("foo bar 22", "foo", "bar", "22"),
-        ("  foo   bar  2222  ", "foo", "bar", "2222"),
-        ("a\t222", "a", "", "222"),
-        ("\tfoo\t\t\t22\t", "foo", "", "22"),
-        ("foo\t\tbar\t\t22", "foo", "bar", "22"),
-        ("\t \tfoo\t \t \tbar\t \t22\t \t", "foo", "bar", "22"),
-        ("\t \tfoo\t \t \t\t\t2222\t \t", "foo", "", "2222"),
-    ];
-    for (arg, subject, reply, digits) in both {
+    let mut cases = Vec::new();
+    for gap in [" ", "\t", "    ", " \t\t "] {
+        for (before, after) in [("", ""), (gap, ""), ("", gap), (gap, gap)] {
+            for (subject, reply, digits) in
+                [("q", "", "7"), ("job.new", "", "1500"), ("job", "r", "64")]
+            {
+                let fields: Vec<_> =
+                    [subject, reply, digits].into_iter().filter(|it| !it.is_empty()).collect();
+                cases.push((
+                    format!("{before}{}{after}", fields.join(gap)),
+                    subject,
+                    reply,
+                    digits,
+                ));
+            }
+        }
+    }
+
+    for (arg, subject, reply, digits) in cases {
         let payload = "x".repeat(digits.parse().expect("a size"));
         let reply = if reply.is_empty() { String::new() } else { format!(" reply={reply}") };
         let input = format!("PUB {arg}\r\n{payload}\r\n");

@@ -153,23 +153,23 @@ mod tests {
     #[test]
     fn host_ports_parse_by_the_table() {
         let table = [
-            ("addr:1234", "addr", 1234),
-            (" addr:1234 ", "addr", 1234),
-            (" addr : 1234 ", "addr", 1234),
-            ("addr", "addr", 5678),
-            (" addr ", "addr", 5678),
-            ("addr:-1", "addr", 5678),
-            (" addr : -1 ", "addr", 5678),
-            ("addr:0", "addr", 5678),
-            (" addr : 0 ", "addr", 5678),
-            ("[::1]:1234", "::1", 1234),
-            ("[::1]", "::1", 5678),
-            (":1234", "", 1234),
-            ("addr:70000", "addr", 70_000),
-            ("addr:-5", "addr", -5),
+            ("hub.test:80", "hub.test", 80),
+            ("  hub.test :  80 ", "hub.test", 80),
+            // No port, zero and -1 stand for the default.
+            ("hub", "hub", 4222),
+            ("  hub ", "hub", 4222),
+            ("hub:0", "hub", 4222),
+            ("hub: 0 ", "hub", 4222),
+            ("hub:-1", "hub", 4222),
+            ("hub : -1", "hub", 4222),
+            ("[::1]:80", "::1", 80),
+            ("[::1]", "::1", 4222),
+            (":80", "", 80),
+            ("hub:70000", "hub", 70_000),
+            ("hub:-5", "hub", -5),
         ];
         for (text, host, port) in table {
-            assert_eq!(parse_host_port(text, 5678), Ok((host.to_owned(), port)), "{text}");
+            assert_eq!(parse_host_port(text, 4222), Ok((host.to_owned(), port)), "{text}");
         }
     }
 
@@ -177,8 +177,8 @@ mod tests {
     fn bad_host_ports_are_refused_with_the_reference_text() {
         let table = [
             ("", "no hostport specified"),
-            ("addr:addr", r#"strconv.Atoi: parsing "addr": invalid syntax"#),
-            ("addr:::1234", "address addr:::1234: too many colons in address"),
+            ("hub:http", r#"strconv.Atoi: parsing "http": invalid syntax"#),
+            ("hub:80:81", "address hub:80:81: too many colons in address"),
             ("::1", "address ::1: too many colons in address"),
             ("[::1", "address [::1: missing ']' in address"),
             ("[::1]x:1", "address [::1]x:1:0: missing port in address"),

@@ -347,12 +347,12 @@ fn subjects(c: &mut Criterion) {
         ("short_mixed", "foo.baz.12345", "foo.*.>"),
         (
             "long_one_wildcard",
-            "foo.alpha.beta.gamma.delta.epsilon.zeta.12345",
-            "foo.alpha.beta.gamma.delta.epsilon.zeta.*",
+            "foo.plant.west.floor.press.sensors.heat.12345",
+            "foo.plant.west.floor.press.sensors.heat.*",
         ),
         (
             "long_late_mismatch",
-            "foo.alpha.beta.gamma.delta.epsilon.zeta.12345",
+            "foo.plant.west.floor.press.sensors.heat.12345",
             "foo.*.*.*.*.*.*.99999",
         ),
     ];

@@ -1,10 +1,31 @@
 //! JetStream of one account used from another, and by users with permissions.
 
-use crate::{api, client, create, request, start};
+use crate::{api, client, consumer, create, request, start};
+use serde_json::{Value, json};
 use support::{Wire, wait_until};
 
 pub(super) fn user(server: &support::Server, name: &str) -> Wire {
     client(server, &format!(r#""user":"{name}","pass":"pwd""#))
+}
+
+/// The `accounts` block for a JSON object of accounts. Each gets a user of its own name.
+pub(super) fn tenants(mut accounts: Value) -> String {
+    for (name, account) in accounts.as_object_mut().expect("accounts by name") {
+        account["users"] = json!([{"user": name, "password": "pwd"}]);
+    }
+    format!("accounts {accounts}")
+}
+
+/// An import of the `kind` "stream" or "service", which the importer sees as `to`.
+pub(super) fn import(kind: &str, account: &str, subject: &str, to: &str) -> Value {
+    json!({kind: {"account": account, "subject": subject}, "to": to})
+}
+
+/// One account with the users `owner` and `guest`, of whom the guest has these `publish` rules.
+fn with_guest(publish: &Value) -> String {
+    let guest = json!({"user": "guest", "password": "pwd", "permissions": {"publish": publish}});
+    let users = json!([{"user": "owner", "password": "pwd"}, guest]);
+    format!("accounts {{ hotel {{ jetstream: on, users: {users} }} }}")
 }
 
 /// The subject, the reply subject and the payload of the next message.
@@ -15,319 +36,263 @@ pub(super) fn delivered(wire: &mut Wire) -> (String, String, String) {
     (fields[1].to_owned(), reply.to_owned(), String::from_utf8_lossy(&body).into_owned())
 }
 
-fn messages(wire: &mut Wire, stream: &str) -> serde_json::Value {
+fn messages(wire: &mut Wire, stream: &str) -> Value {
     api(wire, &format!("STREAM.INFO.{stream}"), "")["state"]["messages"].clone()
 }
 
 #[test]
 fn import_of_a_deliver_subject_is_no_interest_until_somebody_listens() {
     let store = tempfile::tempdir().expect("a directory");
-    let server = start(
-        store.path(),
-        "",
-        "accounts { \
-         A { jetstream: enabled, users: [ {user: a, password: pwd} ], exports: [ {stream: \"_d_\"} ] }, \
-         B { users: [ {user: b, password: pwd} ], \
-             imports: [ {stream: {account: A, subject: \"_d_\"}, to: \"foo\"} ] } }",
-    );
-    let mut a = user(&server, "a");
-    create(&mut a, "TEST", r#","subjects":["foo"]"#);
-    for _ in 0..50 {
-        request(&mut a, "foo", "OK");
-    }
-    let config = r#"{"durable_name":"dlc","deliver_subject":"_d_"}"#;
-    let body = format!(r#"{{"stream_name":"TEST","config":{config}}}"#);
-    assert_eq!(api(&mut a, "CONSUMER.CREATE.TEST.dlc", &body)["name"], "dlc");
+    let accounts = tenants(json!({
+        "depot": {"jetstream": true, "exports": [{"stream": "outbox"}]},
+        "shop": {"imports": [import("stream", "depot", "outbox", "parcels")]},
+    }));
+    let server = start(store.path(), "", &accounts);
+    let mut depot = user(&server, "depot");
+    let progress = |depot: &mut Wire| {
+        let info = api(depot, "CONSUMER.INFO.parcels.courier", "");
+        json!([info["delivered"]["consumer_seq"], info["num_pending"]])
+    };
+
+    create(&mut depot, "parcels", "");
+    request(&mut depot, "parcels", "before");
+    consumer(&mut depot, "parcels", "courier", r#","deliver_subject":"outbox""#);
     // Publishing once more gives the consumer a reason to look.
-    request(&mut a, "foo", "OK");
-    let info = api(&mut a, "CONSUMER.INFO.TEST.dlc", "");
-    assert_eq!(info["num_pending"], 51);
-    assert_eq!(info["delivered"]["consumer_seq"], 0);
-    let mut b = user(&server, "b");
-    b.send("SUB foo 3\r\n");
-    for _ in 0..51 {
-        assert_eq!(delivered(&mut b).2, "OK");
-    }
-    let info = api(&mut a, "CONSUMER.INFO.TEST.dlc", "");
-    assert_eq!(info["num_pending"], 0);
-    assert_eq!(info["delivered"]["consumer_seq"], 51);
+    request(&mut depot, "parcels", "after");
+    assert_eq!(progress(&mut depot), json!([0, 2]));
+
+    let mut shop = user(&server, "shop");
+    shop.send("SUB parcels 3\r\n");
+    assert_eq!(delivered(&mut shop).2, "before");
+    assert_eq!(delivered(&mut shop).2, "after");
+    assert_eq!(progress(&mut depot), json!([2, 0]));
 }
 
 #[test]
 fn bucket_is_shared_through_imports() {
     let store = tempfile::tempdir().expect("a directory");
-    let server = start(
-        store.path(),
-        "",
-        "accounts { \
-         A { jetstream: enabled, users: [ {user: a, password: pwd} ], exports: [ \
-             {service: '$JS.API.>'}, {service: '$KV.>'}, {stream: 'accI.>'} ] }, \
-         I { users: [ {user: i, password: pwd} ], imports: [ \
-             {service: {account: A, subject: '$JS.API.>'}, to: 'fromA.>'}, \
-             {service: {account: A, subject: '$KV.>'}, to: 'fromA.$KV.>'}, \
-             {stream: {subject: 'accI.>', account: A}} ] } }",
-    );
-    let mut a = user(&server, "a");
-    let mut i = user(&server, "i");
-    let bucket = r#"{"name":"KV_Map","subjects":["$KV.Map.>"],"max_msgs_per_subject":10,
-        "allow_rollup_hdrs":true,"allow_direct":true,"discard":"new"}"#;
-    let created = request(&mut i, "fromA.STREAM.CREATE.KV_Map", bucket);
+    let accounts = tenants(json!({
+        "depot": {"jetstream": true, "exports": [
+            {"stream": "changes.shop"}, {"service": "$KV.stock.*"}, {"service": "$JS.API.>"},
+        ]},
+        "shop": {"imports": [
+            import("stream", "depot", "changes.shop", "changes.shop"),
+            import("service", "depot", "$KV.stock.*", "depot.$KV.stock.*"),
+            import("service", "depot", "$JS.API.>", "depot.>"),
+        ]},
+    }));
+    let server = start(store.path(), "", &accounts);
+    let mut depot = user(&server, "depot");
+    let mut shop = user(&server, "shop");
+    let bucket = json!({
+        "name": "KV_stock", "subjects": ["$KV.stock.>"], "max_msgs_per_subject": 5,
+        "allow_rollup_hdrs": true, "allow_direct": true, "discard": "new",
+    });
+    let created = request(&mut shop, "depot.STREAM.CREATE.KV_stock", &bucket.to_string());
     assert!(created.contains(r#""did_create":true"#), "{created}");
-    // Each account watches; the watcher of the other one delivers to what it imports.
-    a.send("SUB watch 8\r\n");
-    a.expect_nothing();
-    i.send("SUB accI.watch 8\r\n");
-    i.expect_nothing();
-    let watch = |deliver: &str| {
-        format!(
-            r#"{{"stream_name":"KV_Map","config":{{"deliver_subject":"{deliver}","ack_policy":"none","filter_subject":"$KV.Map.map","deliver_policy":"last_per_subject"}}}}"#
-        )
-    };
-    assert!(!request(&mut a, "$JS.API.CONSUMER.CREATE.KV_Map", &watch("watch")).contains("error"));
-    let created = request(&mut i, "fromA.CONSUMER.CREATE.KV_Map", &watch("accI.watch"));
-    assert!(!created.contains("error"), "{created}");
-    for value in ["value", "updated"] {
-        i.send(format!("PUB fromA.$KV.Map.map inbox {}\r\n{value}\r\n", value.len()));
+
+    let key = "$KV.stock.nails";
+    for (wire, api, name) in [(&mut depot, "$JS.API", "depot"), (&mut shop, "depot", "shop")] {
+        wire.send(format!("SUB changes.{name} 8\r\n"));
+        let watcher = json!({"stream_name": "KV_stock", "config": {
+            "deliver_subject": format!("changes.{name}"), "filter_subject": key,
+            "ack_policy": "none", "deliver_policy": "last_per_subject",
+        }});
+        let created =
+            request(wire, &format!("{api}.CONSUMER.CREATE.KV_stock"), &watcher.to_string());
+        assert!(!created.contains("error"), "{created}");
+    }
+
+    for count in ["900", "750", "120"] {
+        shop.send(format!("PUB depot.{key} inbox 3\r\n{count}\r\n"));
         // The acknowledgement and the update come in either order.
-        let mut got =
-            [delivered(&mut i), delivered(&mut i)].map(|(subject, _, body)| (subject, body));
+        let mut got = [delivered(&mut shop), delivered(&mut shop)];
         got.sort();
-        assert_eq!(got[0], ("$KV.Map.map".to_owned(), value.to_owned()));
-        assert!(got[1].1.contains(r#""stream":"KV_Map""#), "{got:?}");
-        assert_eq!(delivered(&mut a).2, value);
-        for (wire, subject) in [
-            (&mut a, "$JS.API.DIRECT.GET.KV_Map.$KV.Map.map"),
-            (&mut i, "fromA.DIRECT.GET.KV_Map.$KV.Map.map"),
-        ] {
-            let got = request(wire, subject, "");
-            assert!(got.ends_with(value), "{got}");
+        assert_eq!((got[0].0.as_str(), got[0].2.as_str()), (key, count));
+        assert!(got[1].2.contains(r#""stream":"KV_stock""#), "{got:?}");
+        assert_eq!(delivered(&mut depot).2, count);
+
+        for (wire, api) in [(&mut depot, "$JS.API"), (&mut shop, "depot")] {
+            let got = request(wire, &format!("{api}.DIRECT.GET.KV_stock.{key}"), "");
+            assert!(got.ends_with(count), "{got}");
         }
     }
-    let purged = request(&mut i, "fromA.STREAM.PURGE.KV_Map", r#"{"filter":"$KV.Map.map"}"#);
-    assert!(purged.contains(r#""purged":2"#), "{purged}");
-    assert_eq!(messages(&mut a, "KV_Map"), 0);
+
+    let filter = json!({"filter": key}).to_string();
+    let purged = request(&mut shop, "depot.STREAM.PURGE.KV_stock", &filter);
+    assert!(purged.contains(r#""purged":3"#), "{purged}");
+    assert_eq!(messages(&mut depot, "KV_stock"), 0);
 }
 
 #[test]
 fn removed_import_no_longer_fills_a_stream() {
     let store = tempfile::tempdir().expect("a directory");
-    let config = |export: &str, import: &str| {
-        format!(
-            "http: \"127.0.0.1:-1\"\njetstream {{ store_dir: \"{}\" }}\naccounts {{ \
-             account_a {{ users: [ {{user: a, password: pwd}} ] {export} }}, \
-             account_b {{ users: [ {{user: b, password: pwd}} ], jetstream: enabled {import} }} }}",
-            store.path().display()
-        )
-    };
-    let server = support::Server::start(&config(
-        ", exports: [ {stream: \"news.>\"} ]",
-        ", imports: [ {stream: {subject: \"news.>\", account: account_a}} ]",
-    ));
-    let mut a = user(&server, "a");
-    let mut b = user(&server, "b");
-    create(&mut b, "news", r#","subjects":["news.>"]"#);
-    a.send("PUB news.article 0\r\n\r\n");
-    wait_until("the message is stored", || (messages(&mut b, "news") == 1).then_some(()));
-    server.reload(&config("", "")).expect("reloads");
-    a.send("PUB news.article 0\r\n\r\n");
-    a.expect_nothing();
+    let config = |accounts| crate::config(store.path(), "", &tenants(accounts));
+    let server = support::Server::start(&config(json!({
+        "shop": {"exports": [{"stream": "sold.*"}]},
+        "depot": {"jetstream": true, "imports": [import("stream", "shop", "sold.*", "sold.*")]},
+    })));
+    let mut shop = user(&server, "shop");
+    let mut depot = user(&server, "depot");
+    create(&mut depot, "SALES", r#","subjects":["sold.*"]"#);
+    shop.send("PUB sold.nails 0\r\n\r\n");
+    wait_until("the message is stored", || (messages(&mut depot, "SALES") == 1).then_some(()));
+
+    server.reload(&config(json!({"shop": {}, "depot": {"jetstream": true}}))).expect("reloads");
+    shop.send("PUB sold.nails 0\r\n\r\n");
+    shop.expect_nothing();
     // What was published before this is stored before this.
-    request(&mut b, "news.own", "x");
-    assert_eq!(messages(&mut b, "news"), 2);
+    request(&mut depot, "sold.glue", "");
+    assert_eq!(messages(&mut depot, "SALES"), 2);
 }
 
 #[test]
 fn permissions_on_create_subjects_limit_what_a_consumer_gets() {
     let store = tempfile::tempdir().expect("a directory");
-    let server = start(
-        store.path(),
-        "",
-        "accounts { A { jetstream: enabled, users: [ { user: u, password: pwd, permissions { publish { \
-         allow: [ 'ID.>', '$JS.API.INFO', '$JS.API.STREAM.>', '$JS.API.CONSUMER.INFO.>', \
-                  '$JS.API.CONSUMER.CREATE.TEST.VIN-xxx.ID.foo.>' ], \
-         deny: [ '$JS.API.CONSUMER.CREATE.*', '$JS.API.CONSUMER.DURABLE.CREATE.*.*' ] } } } ] } }",
-    );
-    let mut wire = user(&server, "u");
-    create(&mut wire, "TEST", r#","subjects":["ID.*.*"]"#);
-    for n in 0..10 {
-        for name in ["foo", "bar", "baz"] {
-            request(&mut wire, &format!("ID.{name}.{n}"), "");
-        }
-    }
-    let body = |filter: &str| {
-        format!(
-            r#"{{"stream_name":"TEST","config":{{"filter_subject":"{filter}","deliver_policy":"last","ack_policy":"explicit"}}}}"#
-        )
-    };
-    let mut denied = |call: &str, filter: &str| {
-        let body = body(filter);
-        wire.send(format!("PUB $JS.API.CONSUMER.{call} inbox {}\r\n{body}\r\n", body.len()));
-        let text = format!("Permissions Violation for Publish to \"$JS.API.CONSUMER.{call}\"");
-        wire.expect_error(&text);
-    };
-    denied("CREATE.TEST", "ID.foo.*");
-    denied("DURABLE.CREATE.TEST.dlc", "ID.foo.*");
-    denied("CREATE.TEST.VIN-zzz.ID.foo.*", "ID.foo.*");
-    denied("CREATE.TEST.VIN-xxx.ID.bar.*", "ID.bar.*");
-    let created = api(&mut wire, "CONSUMER.CREATE.TEST.VIN-xxx.ID.foo.*", &body("ID.foo.*"));
-    assert_eq!(created["name"], "VIN-xxx", "{created}");
+    let accounts = with_guest(&json!({"allow": "$JS.API.CONSUMER.CREATE.ROOMS.panel.room.12.*"}));
+    let server = start(store.path(), "", &accounts);
+    create(&mut user(&server, "owner"), "ROOMS", r#","subjects":["room.>"]"#);
+    let mut guest = user(&server, "guest");
+    let body =
+        |filter| json!({"stream_name": "ROOMS", "config": {"filter_subject": filter}}).to_string();
+
+    let allowed = "CONSUMER.CREATE.ROOMS.panel.room.12.*";
+    let created = api(&mut guest, allowed, &body("room.12.*"));
+    assert_eq!(created["name"], "panel", "{created}");
     assert!(created["config"]["inactive_threshold"].as_u64() > Some(0));
     assert!(created["config"]["durable_name"].is_null());
-    let refused = api(&mut wire, "CONSUMER.CREATE.TEST.VIN-xxx.ID.foo.*", &body("ID.bar.*"));
+
+    // Neither the body nor another form of the call gets around the rule.
+    let refused = api(&mut guest, allowed, &body("room.14.*"));
     assert_eq!(refused["error"]["err_code"], 10131, "{refused}");
+    for (call, filter) in [
+        ("CREATE.ROOMS.panel.room.14.*", "room.14.*"),
+        ("CREATE.ROOMS.phone.room.12.*", "room.12.*"),
+        ("DURABLE.CREATE.ROOMS.panel", "room.12.*"),
+        ("CREATE.ROOMS", "room.12.*"),
+    ] {
+        let subject = format!("$JS.API.CONSUMER.{call}");
+        let body = body(filter);
+        guest.send(format!("PUB {subject} inbox {}\r\n{body}\r\n", body.len()));
+        guest.expect_error(&format!("Permissions Violation for Publish to {subject:?}"));
+    }
 }
 
 #[test]
 fn direct_gets_by_subject_obey_permissions_and_are_answered_by_mirrors_too() {
     let store = tempfile::tempdir().expect("a directory");
-    let server = start(
-        store.path(),
-        "",
-        "accounts { A { jetstream: enabled, users: [ {user: admin, password: pwd}, \
-         {user: user, password: pwd, permissions: { \
-            publish: {allow: \"$JS.API.DIRECT.GET.KV.vid.22.>\"} } } ] } }",
-    );
-    let mut admin = user(&server, "admin");
-    create(
-        &mut admin,
-        "KV",
-        r#","subjects":["vid.*.>"],"storage":"memory","max_msgs_per_subject":1,"allow_direct":true"#,
-    );
-    create(&mut admin, "M", r#","storage":"memory","mirror":{"name":"KV"},"mirror_direct":true"#);
-    request(&mut admin, "vid.22.speed", "100");
-    request(&mut admin, "vid.33.speed", "55");
-    let mut wire = user(&server, "user");
-    let got = request(&mut wire, "$JS.API.DIRECT.GET.KV.vid.22.speed", "");
-    assert!(got.ends_with("100"), "{got}");
-    wire.send("PUB $JS.API.DIRECT.GET.KV.vid.33.speed inbox 0\r\n\r\n");
-    wire.expect_error(
-        "Permissions Violation for Publish to \"$JS.API.DIRECT.GET.KV.vid.33.speed\"",
-    );
+    let get = |room: u8| format!("$JS.API.DIRECT.GET.ROOMS.door.{room}");
+    let accounts = with_guest(&json!({"allow": get(12)}));
+    let server = start(store.path(), "", &accounts);
+    let mut owner = user(&server, "owner");
+    create(&mut owner, "ROOMS", r#","subjects":["door.*"],"storage":"memory","allow_direct":true"#);
+    request(&mut owner, "door.12", "locked");
+    request(&mut owner, "door.14", "open");
+
+    let mut guest = user(&server, "guest");
+    guest.send(format!("PUB {} inbox 0\r\n\r\n", get(14)));
+    guest.expect_error(&format!("Permissions Violation for Publish to {:?}", get(14)));
+    let got = request(&mut guest, &get(12), "");
+    assert!(got.ends_with("locked"), "{got}");
+
+    // Connections of one account share their inbox, so each step takes a new one.
+    let mut owner = user(&server, "owner");
+    create(&mut owner, "COPY", r#","mirror":{"name":"ROOMS"},"mirror_direct":true"#);
+    wait_until("the mirror", || (messages(&mut owner, "COPY") == 2).then_some(()));
+
+    let mut guest = user(&server, "guest");
     wait_until("an answer of the mirror", || {
-        let got = request(&mut wire, "$JS.API.DIRECT.GET.KV.vid.22.speed", "");
-        assert!(got.ends_with("100"), "{got}");
-        got.contains("Nats-Stream: M\r\n").then_some(())
+        let got = request(&mut guest, &get(12), "");
+        assert!(got.ends_with("locked"), "{got}");
+        got.contains("Nats-Stream: COPY\r\n").then_some(())
     });
 }
 
 #[test]
 fn mirrors_follow_streams_of_another_account_with_filters_and_transforms() {
     let store = tempfile::tempdir().expect("a directory");
-    let exports: String = ["a", "b", "c"]
-        .map(|s| {
-            format!(
-                "{{service: \"$JS.API.CONSUMER.CREATE.S.*.public.{s}\", response_type: stream, \
-                 accounts: [\"INTERNAL\"]}}, "
-            )
-        })
-        .concat();
-    let imports: String = ["a", "b", "c"]
-        .map(|s| {
-            format!(
-                "{{service: {{account: PUBLIC, subject: \"$JS.API.CONSUMER.CREATE.S.*.public.{s}\"}}, \
-                 to: \"JS.PUBLIC.CONSUMER.CREATE.S.*.public.{s}\"}}, "
-            )
-        })
-        .concat();
-    let accounts = format!(
-        "accounts {{ \
-         PUBLIC {{ jetstream: enabled, users: [ {{user: public, password: pwd}} ], exports: [ {exports} \
-            {{service: \"$JS.FC.>\"}}, {{stream: \"shared.public.>\", accounts: [\"INTERNAL\"]}} ] }}, \
-         INTERNAL {{ jetstream: enabled, users: [ {{user: internal, password: pwd}} ], \
-            imports: [ {imports} \
-            {{service: {{account: PUBLIC, subject: \"$JS.FC.>\"}}, to: \"$JS.FC.>\"}}, \
-            {{stream: {{account: PUBLIC, subject: \"shared.public.>\"}}, to: \"shared.public.>\"}} ] }} }}"
-    );
-    let mut server = start(store.path(), "", &accounts);
-    let mut public = user(&server, "public");
-    let mut internal = user(&server, "internal");
-    create(&mut public, "S", r#","subjects":["public.>"]"#);
-    let external = r#""external":{"api":"JS.PUBLIC","deliver":"shared.public"}"#;
+    // Only the form of the call that ends in a filter is shared.
+    let call = "$JS.API.CONSUMER.CREATE.PRICES.*.price.*";
+    let accounts = tenants(json!({
+        "depot": {"jetstream": true, "exports": [
+            {"stream": "feed.>", "accounts": ["shop"]},
+            {"service": call, "accounts": ["shop"], "response_type": "stream"},
+            {"service": "$JS.FC.>"},
+        ]},
+        "shop": {"jetstream": true, "imports": [
+            import("stream", "depot", "feed.>", "feed.>"),
+            import("service", "depot", call, &call.replace("$JS.API", "depot")),
+            import("service", "depot", "$JS.FC.>", "$JS.FC.>"),
+        ]},
+    }));
     let mirrors = [
-        ("M1", "public.a", "public.a", r#""filter_subject":"public.a""#),
-        ("M2", "public.b", "public.b", r#""subject_transforms":[{"src":"public.b"}]"#),
-        (
-            "M3",
-            "public.c",
-            "public.d",
-            r#""subject_transforms":[{"src":"public.c","dest":"public.d"}]"#,
-        ),
+        ("glue", "cost", r#""subject_transforms":[{"src":"price.glue","dest":"cost"}]"#),
+        ("nails", "price.nails", r#""filter_subject":"price.nails""#),
+        ("rope", "price.rope", r#""subject_transforms":[{"src":"price.rope"}]"#),
     ];
-    for restarted in [false, true] {
-        for (name, subject, _, what) in mirrors {
-            if !restarted {
-                let rest = format!(r#","mirror":{{"name":"S",{what},{external}}}"#);
-                create(&mut internal, name, &rest);
-            }
-            request(&mut public, subject, "hello");
-        }
-        for (n, (name, _, stored, _)) in mirrors.into_iter().enumerate() {
-            let expected = 1 + u64::from(restarted);
-            wait_until("the mirror", || (messages(&mut internal, name) == expected).then_some(()));
-            for round in 0..expected {
-                let body = format!(r#"{{"seq":{}}}"#, n as u64 + 1 + 3 * round);
-                let got = api(&mut internal, &format!("STREAM.MSG.GET.{name}"), &body);
-                assert_eq!(got["message"]["subject"], stored, "{name}: {got}");
+
+    for run in 1..=2 {
+        let mut server = start(store.path(), "", &accounts);
+        let mut depot = user(&server, "depot");
+        let mut shop = user(&server, "shop");
+        if run == 1 {
+            create(&mut depot, "PRICES", r#","subjects":["price.*"]"#);
+            let origin = r#""name":"PRICES","external":{"api":"depot","deliver":"feed"}"#;
+            for (item, _, selection) in mirrors {
+                create(&mut shop, item, &format!(r#","mirror":{{{origin},{selection}}}"#));
             }
         }
-        if !restarted {
-            server.signal("TERM");
-            server.wait_for_exit();
-            server = start(store.path(), "", &accounts);
-            public = user(&server, "public");
-            internal = user(&server, "internal");
+
+        for (first, (item, stored, _)) in (1..).zip(mirrors) {
+            request(&mut depot, &format!("price.{item}"), "4.50");
+            wait_until("the mirror", || (messages(&mut shop, item) == run).then_some(()));
+            for earlier in 0..run {
+                let body = json!({"seq": first + 3 * earlier}).to_string();
+                let got = api(&mut shop, &format!("STREAM.MSG.GET.{item}"), &body);
+                assert_eq!(got["message"]["subject"], stored, "{item}: {got}");
+            }
         }
+        server.signal("TERM");
+        server.wait_for_exit();
     }
 }
 
 #[test]
 fn flow_control_of_sources_in_two_accounts_is_answered_to_each() {
     let store = tempfile::tempdir().expect("a directory");
-    let origin = |name: &str| {
-        format!(
-            "ACCT_{name} {{ jetstream: enabled, users: [ {{user: usr{name}, password: pwd}} ], \
-             exports: [ {{service: \"$JS.API.CONSUMER.>\"}}, {{stream: \"RI.DELIVER.{name}.>\"}}, \
-             {{service: \"$JS.FC.>\"}} ] }}"
-        )
-    };
-    let import = |name: &str| {
-        format!(
-            "{{service: {{account: ACCT_{name}, subject: \"$JS.API.CONSUMER.>\"}}, \
-             to: \"RI.JS.{name}.API.CONSUMER.>\"}}, \
-             {{stream: {{account: ACCT_{name}, subject: \"RI.DELIVER.{name}.>\"}}}}, \
-             {{service: {{account: ACCT_{name}, subject: \"$JS.FC.>\"}}}}"
-        )
-    };
-    let server = start(
-        store.path(),
-        "",
-        &format!(
-            "accounts {{ {}, {}, SOURCER {{ jetstream: enabled, \
-             users: [ {{user: src, password: pwd}} ], imports: [ {}, {} ] }} }}",
-            origin("A"),
-            origin("B"),
-            import("A"),
-            import("B")
-        ),
-    );
-    let payload = "X".repeat(256 * 1024);
-    for name in ["A", "B"] {
-        let mut owner = user(&server, &format!("usr{name}"));
-        create(&mut owner, "TEST", &format!(r#","subjects":["{name}"]"#));
-        // More than may be on its way before the first reply.
-        for _ in 0..10 {
-            request(&mut owner, name, &payload);
+    let sites = ["north", "south"];
+    let site = json!({"jetstream": true, "exports": [
+        {"service": "$JS.FC.>"}, {"service": "$JS.API.>"}, {"stream": "feed.>"},
+    ]});
+    let imports = sites.map(|site| {
+        let feed = format!("feed.{site}.>");
+        [
+            import("service", site, "$JS.FC.>", "$JS.FC.>"),
+            import("service", site, "$JS.API.>", &format!("{site}.>")),
+            import("stream", site, &feed, &feed),
+        ]
+    });
+    let office = json!({"jetstream": true, "imports": imports.concat()});
+    let accounts = tenants(json!({"north": site, "south": site, "office": office}));
+    let server = start(store.path(), "", &accounts);
+
+    // More than may be on its way before the first reply.
+    let photo = "p".repeat(400_000);
+    for site in sites {
+        let mut camera = user(&server, site);
+        create(&mut camera, "photos", "");
+        for _ in 0..8 {
+            request(&mut camera, "photos", &photo);
         }
     }
-    let source = |name: &str| {
-        format!(
-            r#"{{"name":"TEST","external":{{"api":"RI.JS.{name}.API","deliver":"RI.DELIVER.{name}"}}}}"#
-        )
-    };
-    let mut wire = user(&server, "src");
-    create(&mut wire, "DEST", &format!(r#","sources":[{},{}]"#, source("A"), source("B")));
-    wait_until("all messages", || (messages(&mut wire, "DEST") == 20).then_some(()));
-    let info = api(&mut wire, "STREAM.INFO.DEST", "");
+
+    let external = |site| json!({"api": site, "deliver": format!("feed.{site}")});
+    let sources = sites.map(|site| json!({"name": "photos", "external": external(site)}));
+    let mut office = user(&server, "office");
+    create(&mut office, "ALBUM", &format!(r#","sources":{}"#, json!(sources)));
+    wait_until("all messages", || (messages(&mut office, "ALBUM") == 16).then_some(()));
+
+    let info = api(&mut office, "STREAM.INFO.ALBUM", "");
     let sources = info["sources"].as_array().expect("sources");
     assert_eq!(sources.len(), 2);
     assert!(sources.iter().all(|source| source["lag"] == 0), "{info}");

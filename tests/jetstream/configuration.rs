@@ -49,20 +49,20 @@ fn limits_of_accounts_are_shown_to_them() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(
         store.path(),
-        "max_mem_store: 64GB, max_file_store: 10TB",
+        "max_mem_store: 8GB, max_file_store: 5TB",
         "accounts { \
          A { jetstream: enabled, users: [ {user: a, password: pwd} ] }, \
-         B { jetstream: {max_mem: 1GB, max_store: 1TB, max_streams: 10, max_consumers: 1k}, \
+         B { jetstream: {max_streams: 7, max_consumers: 2k, max_mem: 3GB, max_store: 2TB}, \
              users: [ {user: b, password: pwd} ] }, \
          C { users: [ {user: c, password: pwd} ] } }",
     );
     let mut b = client(&server, r#""user":"b","pass":"pwd""#);
     let limits = api(&mut b, "INFO", "")["limits"].clone();
     for (field, value) in [
-        ("max_streams", 10),
-        ("max_consumers", 1000),
-        ("max_memory", 1 << 30),
-        ("max_storage", 1_u64 << 40),
+        ("max_streams", 7),
+        ("max_consumers", 2000),
+        ("max_memory", 3 << 30),
+        ("max_storage", 2_u64 << 40),
     ] {
         assert_eq!(limits[field], value, "{field}");
     }

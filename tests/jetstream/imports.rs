@@ -1,7 +1,8 @@
 //! JetStream of one account used from another.
 
-use crate::accounts::{delivered, user};
+use crate::accounts::{delivered, import, tenants, user};
 use crate::{api, client, config, consumer, create, request, start};
+use serde_json::json;
 use support::{Server, Wire, wait_until};
 
 const ACCOUNTS: &str = "accounts {
@@ -55,128 +56,132 @@ fn mirrors_and_sources_follow_streams_of_another_account() {
 #[test]
 fn batches_are_published_fast_through_an_import() {
     let store = tempfile::tempdir().expect("a directory");
-    let accounts = "accounts {
-     A { jetstream: enabled, users: [ {user: a, password: x} ], exports: [ {service: foo} ] }
-     B { users: [ {user: b, password: x} ], imports: [ {service: {account: A, subject: foo}} ] } }";
-    let server = Server::start(&config(store.path(), "", accounts));
-    let user = |name: &str| client(&server, &format!("\"user\":\"{name}\",\"pass\":\"x\""));
-    create(&mut user("a"), "TEST", r#","subjects":["foo"],"allow_batched":true"#);
-    for (name, sequence) in [("a", 1), ("b", 2)] {
-        let mut wire = user(name);
-        wire.send("SUB batch.> 2\r\nPUB foo batch.uuid.0.fail.1.2.$FI 0\r\n\r\n");
-        let (_, ack) = wire.message();
-        let expected = format!(r#"{{"stream":"TEST","seq":{sequence},"batch":"uuid","count":1}}"#);
-        assert_eq!(String::from_utf8_lossy(&ack), expected, "{name}");
+    let accounts = tenants(json!({
+        "depot": {"jetstream": true, "exports": [{"service": "scans"}]},
+        "shop": {"imports": [import("service", "depot", "scans", "scans")]},
+    }));
+    let server = start(store.path(), "", &accounts);
+    create(&mut user(&server, "depot"), "scans", r#","allow_batched":true"#);
+
+    for (name, sequence) in [("shop", 1), ("depot", 2)] {
+        let mut wire = user(&server, name);
+        wire.send("SUB acks.> 2\r\nPUB scans acks.b7.0.fail.1.2.$FI 0\r\n\r\n");
+        let expected = format!(r#"{{"stream":"scans","seq":{sequence},"batch":"b7","count":1}}"#);
+        assert_eq!(delivered(&mut wire).2, expected, "{name}");
     }
 }
 
 #[test]
 fn account_takes_part_in_a_stream_of_another_one() {
     let store = tempfile::tempdir().expect("a directory");
-    let accounts = "accounts {
-     JS { jetstream: enabled, users: [ {user: dlc, password: pwd} ], exports: [
-        {service: \"ORDERS.*\"}, {service: \"$JS.API.CONSUMER.MSG.NEXT.*.*\"},
-        {stream: \"deliver.ORDERS\"},
-        {service: \"$JS.ACK.ORDERS.*.>\"}, {service: \"$JS.ACK.*.*.ORDERS.*.>\"} ] }
-     IU { users: [ {user: rip, password: pwd} ], imports: [
-        {service: {subject: \"ORDERS.*\", account: JS}, to: \"my.orders.$1\"},
-        {service: {subject: \"$JS.API.CONSUMER.MSG.NEXT.ORDERS.d\", account: JS}, to: \"nxt.msg\"},
-        {stream: {subject: \"deliver.ORDERS\", account: JS}, to: \"d\"},
-        {service: {subject: \"$JS.ACK.ORDERS.*.>\", account: JS}},
-        {service: {subject: \"$JS.ACK.*.*.ORDERS.*.>\", account: JS}} ] } }";
-    let server = start(store.path(), "", accounts);
-    let (mut own, mut other) = (user(&server, "dlc"), user(&server, "rip"));
-    create(&mut own, "ORDERS", r#","subjects":["ORDERS.*"]"#);
-    for (sequence, kind) in [(1, "foo"), (2, "bar")] {
-        let ack = request(&mut other, &format!("my.orders.{kind}"), &format!("ORDERS-{sequence}"));
-        assert_eq!(ack, format!(r#"{{"stream":"ORDERS","seq":{sequence}}}"#));
+    let accounts = tenants(json!({
+        "depot": {"jetstream": true, "exports": [
+            {"stream": "belt"}, {"service": "pack.*"}, {"service": "$JS.ACK.>"},
+            {"service": "$JS.API.CONSUMER.MSG.NEXT.JOBS.*"},
+        ]},
+        "shop": {"imports": [
+            import("stream", "depot", "belt", "depot.belt"),
+            import("service", "depot", "pack.*", "$1.wanted"),
+            import("service", "depot", "$JS.ACK.>", "$JS.ACK.>"),
+            import("service", "depot", "$JS.API.CONSUMER.MSG.NEXT.JOBS.pull", "depot.fetch"),
+        ]},
+    }));
+    let server = start(store.path(), "", &accounts);
+    let mut depot = user(&server, "depot");
+    let mut shop = user(&server, "shop");
+    create(&mut depot, "JOBS", r#","subjects":["pack.*"]"#);
+
+    let items = ["glue", "nails", "rope"];
+    for (sequence, item) in (1..).zip(items) {
+        let ack = request(&mut shop, &format!("{item}.wanted"), item);
+        assert_eq!(ack, format!(r#"{{"stream":"JOBS","seq":{sequence}}}"#));
     }
-    consumer(&mut own, "ORDERS", "d", "");
-    other.send("PUB nxt.msg inbox 0\r\n\r\n");
-    let (subject, ack, body) = delivered(&mut other);
-    assert_eq!((subject.as_str(), body.as_str()), ("ORDERS.foo", "ORDERS-1"));
-    assert_eq!(request(&mut other, &ack, "+ACK"), "");
-    let info = api(&mut own, "CONSUMER.INFO.ORDERS.d", "");
-    assert_eq!(info["ack_floor"]["stream_seq"], 1, "{info}");
-    consumer(&mut own, "ORDERS", "p", r#","deliver_subject":"deliver.ORDERS""#);
-    other.send("SUB d 7\r\n");
-    let messages = [delivered(&mut other), delivered(&mut other)];
-    let seen = messages.each_ref().map(|(subject, _, body)| (subject.as_str(), body.as_str()));
-    assert_eq!(seen, [("ORDERS.foo", "ORDERS-1"), ("ORDERS.bar", "ORDERS-2")]);
-    for (_, ack, _) in messages {
-        assert_eq!(request(&mut other, &ack, ""), "");
+
+    for (name, settings, command, count, ack) in [
+        ("push", r#","deliver_subject":"belt""#, "SUB depot.belt 7\r\n", 3, ""),
+        ("pull", "", "PUB depot.fetch inbox 0\r\n\r\n", 1, "+ACK"),
+    ] {
+        consumer(&mut depot, "JOBS", name, settings);
+        shop.send(command);
+        let messages: Vec<_> = (0..count).map(|_| delivered(&mut shop)).collect();
+        for ((subject, reply, body), item) in messages.into_iter().zip(items) {
+            assert_eq!((subject, body.as_str()), (format!("pack.{item}"), item));
+            assert_eq!(request(&mut shop, &reply, ack), "");
+        }
+        let info = api(&mut depot, &format!("CONSUMER.INFO.JOBS.{name}"), "");
+        assert_eq!(info["ack_floor"]["stream_seq"], count, "{info}");
     }
-    let info = api(&mut own, "CONSUMER.INFO.ORDERS.p", "");
-    assert_eq!(info["ack_floor"]["stream_seq"], 2, "{info}");
 }
 
 #[test]
 fn requests_through_imports_are_served_and_end_with_the_interest_of_who_asked() {
     let store = tempfile::tempdir().expect("a directory");
-    let accounts = "accounts {
-     JS { jetstream: enabled, users: [ {user: dlc, password: pwd} ],
-          exports: [ {service: \"$JS.API.CONSUMER.MSG.NEXT.>\", response: stream} ] }
-     IU { users: [ {user: near, password: pwd} ],
-          imports: [ {service: {subject: \"$JS.API.CONSUMER.MSG.NEXT.*.*\", account: JS}} ],
-          exports: [ {service: \"$JS.API.CONSUMER.MSG.NEXT.>\", response: stream} ] }
-     IU2 { users: [ {user: far, password: pwd} ],
-          imports: [ {service: {subject: \"$JS.API.CONSUMER.MSG.NEXT.*.*\", account: IU}} ] } }";
-    let server = start(store.path(), "", accounts);
-    let mut own = user(&server, "dlc");
-    create(&mut own, "PC", r#","subjects":["foo"]"#);
-    for name in ["near", "far"] {
+    let next = "$JS.API.CONSUMER.MSG.NEXT.jobs.*";
+    let exports = json!([{"service": next, "response": "stream"}]);
+    let accounts = tenants(json!({
+        "depot": {"jetstream": true, "exports": exports},
+        "shop": {"imports": [import("service", "depot", next, next)], "exports": exports},
+        "kiosk": {"imports": [import("service", "shop", next, next)]},
+    }));
+    let server = start(store.path(), "", &accounts);
+    let mut depot = user(&server, "depot");
+    create(&mut depot, "jobs", "");
+
+    for name in ["shop", "kiosk"] {
         // An empty message is no end of the reply.
-        for n in 0..10 {
-            request(&mut own, "foo", if n % 2 == 0 { "" } else { "OK" });
+        let bodies = ["", "glue", "", "", "rope"];
+        for body in bodies {
+            request(&mut depot, "jobs", body);
         }
-        consumer(&mut own, "PC", name, r#","inactive_threshold":300000000"#);
         let mut wire = user(&server, name);
-        let ask = format!("PUB $JS.API.CONSUMER.MSG.NEXT.PC.{name} xx 12\r\n{{\"batch\":10}}\r\n");
-        wire.send(format!("SUB xx 7\r\n{ask}"));
-        for n in 0..10 {
+        consumer(&mut depot, "jobs", name, r#","inactive_threshold":300000000"#);
+        let pull = format!("PUB {} work 11\r\n{{\"batch\":5}}\r\n", next.replace('*', name));
+        wire.send(format!("SUB work 7\r\n{pull}"));
+        for expected in bodies {
             let (subject, _, body) = delivered(&mut wire);
-            assert_eq!((subject.as_str(), body.is_empty()), ("foo", n % 2 == 0), "{name} {n}");
+            assert_eq!((subject.as_str(), body.as_str()), ("jobs", expected), "{name}");
         }
+
         // What waits for acknowledgements would keep the consumer.
-        api(&mut own, "STREAM.PURGE.PC", "");
-        wire.send(ask.repeat(10));
+        api(&mut depot, "STREAM.PURGE.jobs", "");
+        wire.send(pull.repeat(4));
         wire.expect_nothing();
-        let call = format!("CONSUMER.INFO.PC.{name}");
-        let waiting = |own: &mut Wire| api(own, &call, "")["num_waiting"].clone();
-        assert_eq!(waiting(&mut own), 10);
+        let mut info = || api(&mut depot, &format!("CONSUMER.INFO.jobs.{name}"), "");
+        assert_eq!(info()["num_waiting"], 4);
+
         wire.send("UNSUB 7\r\n");
-        wait_until("the requests end", || (waiting(&mut own) == 0).then_some(()));
-        wait_until("nobody uses the consumer", || {
-            (api(&mut own, &call, "")["error"]["err_code"] == 10014).then_some(())
-        });
+        wait_until("the requests end", || (info()["num_waiting"] == 0).then_some(()));
+        wait_until("the consumer ends", || (info()["error"]["err_code"] == 10014).then_some(()));
     }
 }
 
 #[test]
 fn messages_keep_their_subjects_when_they_are_delivered_to_an_imported_one() {
     let store = tempfile::tempdir().expect("a directory");
-    let accounts = "accounts {
-     JS { jetstream: enabled, users: [ {user: js, password: pwd} ],
-          exports: [ {stream: \"deliver.*\"}, {stream: \"foo.*\"} ] }
-     IM { users: [ {user: im, password: pwd} ], imports: [
-          {stream: {account: JS, subject: \"deliver.ORDERS\"}, to: \"d.*\"},
-          {stream: {account: JS, subject: \"foo.*\"}, to: \"bar.*\"} ] } }";
-    let server = start(store.path(), "", accounts);
-    let (mut own, mut other) = (user(&server, "js"), user(&server, "im"));
-    create(&mut own, "ORDERS", r#","subjects":["foo"],"storage":"memory""#);
-    request(&mut own, "foo", "OK");
-    let cases = [("deliver.ORDERS", "d.ORDERS"), ("foo.ORDERS", "bar.ORDERS")];
-    for (n, (there, here)) in cases.into_iter().enumerate() {
-        for group in ["", "queue"] {
-            let rest = format!(r#","deliver_subject":"{there}","deliver_group":"{group}""#);
-            let name = format!("c{n}{group}");
-            consumer(&mut own, "ORDERS", &name, &rest);
-            other.send(format!("SUB {here} {group} 7\r\n"));
-            let (subject, _, body) = delivered(&mut other);
-            assert_eq!((subject.as_str(), body.as_str()), ("foo", "OK"), "{there} {group}");
-            other.send("UNSUB 7\r\n");
-            other.expect_nothing();
-            api(&mut own, &format!("CONSUMER.DELETE.ORDERS.{name}"), "");
+    let accounts = tenants(json!({
+        "depot": {"jetstream": true, "exports": [{"stream": "out.>"}]},
+        "shop": {"imports": [
+            import("stream", "depot", "out.*.van", "ramp.*"),
+            import("stream", "depot", "out.bike", "door.*"),
+        ]},
+    }));
+    let server = start(store.path(), "", &accounts);
+    let mut depot = user(&server, "depot");
+    let mut shop = user(&server, "shop");
+    create(&mut depot, "parcels", r#","storage":"memory""#);
+    request(&mut depot, "parcels", "rope");
+
+    for (exported, imported) in [("out.3.van", "ramp.3"), ("out.bike", "door.bike")] {
+        for group in ["", "clerks"] {
+            let rest = format!(r#","deliver_subject":"{exported}","deliver_group":"{group}""#);
+            consumer(&mut depot, "parcels", "courier", &rest);
+            shop.send(format!("SUB {imported} {group} 7\r\n"));
+            let (subject, _, body) = delivered(&mut shop);
+            assert_eq!([subject, body], ["parcels", "rope"], "{exported} {group}");
+
+            shop.send("UNSUB 7\r\n");
+            shop.expect_nothing();
+            api(&mut depot, "CONSUMER.DELETE.parcels.courier", "");
         }
     }
 }
@@ -184,64 +189,60 @@ fn messages_keep_their_subjects_when_they_are_delivered_to_an_imported_one() {
 #[test]
 fn consumer_is_reset_through_an_import() {
     let store = tempfile::tempdir().expect("a directory");
-    let accounts = "accounts {
-     A { jetstream: enabled, users: [ {user: a, password: pwd} ],
-         exports: [ {service: \"$JS.API.CONSUMER.RESET.TEST.*\", accounts: [B]} ] }
-     B { jetstream: enabled, users: [ {user: b, password: pwd} ], imports: [
-         {service: {account: A, subject: \"$JS.API.CONSUMER.RESET.TEST.*\"},
-          to: \"$JS.REMOTE.API.CONSUMER.RESET.TEST.*\"} ] } }";
-    let server = start(store.path(), "", accounts);
-    let (mut own, mut other) = (user(&server, "a"), user(&server, "b"));
-    create(&mut own, "TEST", r#","subjects":["foo"]"#);
-    consumer(&mut own, "TEST", "CONSUMER", "");
+    let call = "$JS.API.CONSUMER.RESET.parcels.*";
+    let accounts = tenants(json!({
+        "depot": {"jetstream": true, "exports": [{"service": call, "accounts": ["shop"]}]},
+        "shop": {"jetstream": true, "imports": [import("service", "depot", call, "rewind.*")]},
+    }));
+    let server = start(store.path(), "", &accounts);
+    let mut depot = user(&server, "depot");
+    create(&mut depot, "parcels", "");
+    consumer(&mut depot, "parcels", "courier", "");
+
+    let mut shop = user(&server, "shop");
     let mut reset = |body: &str| -> serde_json::Value {
-        let response = request(&mut other, "$JS.REMOTE.API.CONSUMER.RESET.TEST.CONSUMER", body);
-        serde_json::from_str(&response).expect("JSON")
+        serde_json::from_str(&request(&mut shop, "rewind.courier", body)).expect("JSON")
     };
-    let done = reset("");
-    assert_eq!((&done["name"], &done["reset_seq"]), (&"CONSUMER".into(), &1.into()), "{done}");
-    assert_eq!(done["type"], "io.nats.jetstream.api.v1.consumer_reset_response");
     assert_eq!(reset("{")["error"]["err_code"], 10025);
+    let done = reset("");
+    assert_eq!((&done["name"], &done["reset_seq"]), (&json!("courier"), &json!(1)), "{done}");
+    assert_eq!(done["type"], "io.nats.jetstream.api.v1.consumer_reset_response");
 }
 
 #[test]
 fn advisories_of_an_account_are_collected_in_another_one() {
-    let as_service = "accounts {
-     JS { jetstream: enabled, users: [ {user: pp, password: pwd} ], imports: [
-          {service: {account: AGG, subject: \"$JS.EVENT.ADVISORY.ACC.JS.>\"},
-           to: \"$JS.EVENT.ADVISORY.>\"} ] }
-     AGG { users: [ {user: agg, password: pwd} ], exports: [
-          {service: \"$JS.EVENT.ADVISORY.ACC.*.>\", response: Singleton,
-           account_token_position: 5} ] } }";
-    let as_stream = "accounts {
-     JS { jetstream: enabled, users: [ {user: pp, password: pwd} ],
-          exports: [ {stream: \"$JS.EVENT.ADVISORY.>\"} ] }
-     AGG { users: [ {user: agg, password: pwd} ], imports: [
-          {stream: {account: JS, subject: \"$JS.EVENT.ADVISORY.>\"},
-           to: \"$JS.EVENT.ADVISORY.ACC.JS.>\"} ] } }";
+    let local = "$JS.EVENT.ADVISORY.>";
+    let central = "audit.shop.>";
+    let as_service = tenants(json!({
+        "office": {"exports": [{"service": "audit.*.>", "account_token_position": 2}]},
+        "shop": {"jetstream": true, "imports": [import("service", "office", central, local)]},
+    }));
+    let as_stream = tenants(json!({
+        "office": {"imports": [import("stream", "shop", local, central)]},
+        "shop": {"jetstream": true, "exports": [{"stream": local}]},
+    }));
+
     for accounts in [as_service, as_stream] {
         let store = tempfile::tempdir().expect("a directory");
-        let server = start(store.path(), "", accounts);
-        let (mut own, mut all) = (user(&server, "pp"), user(&server, "agg"));
+        let server = start(store.path(), "", &accounts);
+        let (mut own, mut all) = (user(&server, "shop"), user(&server, "office"));
         // The replies in this account are none of its business.
-        let mut listener = server.client(r#""headers":true,"user":"pp","pass":"pwd""#);
+        let mut listener = server.client(r#""headers":true,"user":"shop","pass":"pwd""#);
         listener.send("SUB $JS.EVENT.ADVISORY.> 7\r\n");
         listener.expect_nothing();
-        all.send("SUB $JS.EVENT.ADVISORY.ACC.JS.> 7\r\n");
+        all.send("SUB audit.shop.> 7\r\n");
         all.expect_nothing();
-        create(&mut own, "ORDERS", r#","subjects":["ORDERS.*"]"#);
-        for (wire, prefix) in
-            [(&mut listener, "$JS.EVENT.ADVISORY"), (&mut all, "$JS.EVENT.ADVISORY.ACC.JS")]
-        {
+        create(&mut own, "sales", "");
+        for (wire, prefix) in [(&mut listener, "$JS.EVENT.ADVISORY"), (&mut all, "audit.shop")] {
             let mut got =
                 [delivered(wire), delivered(wire)].map(|(subject, _, body)| (subject, body));
             got.sort();
             assert_eq!(got[0].0, format!("{prefix}.API"));
-            assert_eq!(got[1].0, format!("{prefix}.STREAM.CREATED.ORDERS"));
+            assert_eq!(got[1].0, format!("{prefix}.STREAM.CREATED.sales"));
             // What came through a service has a header.
             let body = got[0].1.rsplit("\r\n\r\n").next().expect("a payload");
             let audit: serde_json::Value = serde_json::from_str(body).expect("JSON");
-            assert_eq!(audit["client"]["user"], "pp", "{audit}");
+            assert_eq!(audit["client"]["user"], "shop", "{audit}");
             assert!(audit["client"]["host"].is_string(), "{audit}");
         }
     }
@@ -252,19 +253,16 @@ fn advisories_of_an_account_are_collected_in_another_one() {
 fn account_that_imports_the_api_has_one_answer() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = |imported: &str| {
-        format!(
-            "accounts {{
-             JS {{ jetstream: enabled, users: [ {{user: js, password: pwd}} ],
-                  exports: [ {{service: \"$JS.API.>\"}} ] }}
-             IM {{ users: [ {{user: im, password: pwd}} ],
-                  imports: [ {{service: {{account: JS, subject: \"{imported}\"}}}} ] }} }}"
-        )
+        tenants(json!({
+            "depot": {"jetstream": true, "exports": [{"service": "$JS.API.>"}]},
+            "shop": {"imports": [{"service": {"account": "depot", "subject": imported}}]},
+        }))
     };
     let config = |imported: &str| config(store.path(), "", &accounts(imported));
     let server = Server::start(&config("$JS.API.>"));
-    create(&mut user(&server, "js"), "S", "");
+    create(&mut user(&server, "depot"), "S", "");
     let mut wire =
-        client(&server, r#""no_responders":true,"headers":true,"user":"im","pass":"pwd""#);
+        client(&server, r#""no_responders":true,"headers":true,"user":"shop","pass":"pwd""#);
     wire.send("SUB answer 7\r\n");
     let mut ask = |call: &str| {
         wire.send(format!("PUB $JS.API.{call} answer 0\r\n\r\n"));

@@ -34,9 +34,8 @@ fn accounts_get_lose_and_change_what_they_may_use() {
         let limits = "max_mem_store: 64GB, max_file_store: 10TB";
         config(store.path(), limits, &format!("accounts {{ {all} }}"))
     };
-    let small = "jetstream: {max_mem: 1GB, max_store: 1TB, max_streams: 10, max_consumers: 1k},";
-    let large =
-        "jetstream: {max_mem: 32GB, max_store: 512GB, max_streams: 100, max_consumers: 4k},";
+    let small = "jetstream: {max_streams: 7, max_consumers: 2k, max_mem: 3GB, max_store: 2TB},";
+    let large = "jetstream: {max_streams: 90, max_consumers: 5k, max_mem: 20GB, max_store: 300GB},";
     let server = Server::start(&accounts("jetstream: enabled,", small, ""));
     let user = |name: &str| client(&server, &format!("\"user\":\"{name}\",\"pass\":\"x\""));
     let [mut a, mut b, mut c] = ["a", "b", "c"].map(user);
@@ -52,11 +51,11 @@ fn accounts_get_lose_and_change_what_they_may_use() {
             Some(code) => Err(code),
         }
     };
-    let of_small = Ok([Some(1), Some(1024), Some(10), Some(1000)]);
+    let of_small = Ok([Some(3), Some(2048), Some(7), Some(2000)]);
     assert_eq!((limits(&mut b), limits(&mut c)), (of_small, Err(10039)));
     assert_eq!(server.reload(&accounts("jetstream: disabled,", large, small)), Ok(()));
     assert_eq!(limits(&mut a), Err(10039));
-    assert_eq!(limits(&mut b), Ok([Some(32), Some(512), Some(100), Some(4000)]));
+    assert_eq!(limits(&mut b), Ok([Some(20), Some(300), Some(90), Some(5000)]));
     assert_eq!(limits(&mut c), of_small);
     assert_eq!(server.reload(&accounts("jetstream: enabled,", "", "")), Ok(()));
     assert_eq!(request(&mut a, "S", "x"), r#"{"stream":"S","seq":1}"#);

@@ -53,7 +53,7 @@ fn a_reload_closes_links_whose_certificate_is_not_pinned_any_more() {
         start B %2
         %3
         %5
-        reload A %1{tls { %cert, %ca, verify: true, pinned_certs: ["aaaaaaaa09fde09451411ba3b42c0f74727d61a974c69fd3cf5257f39c75f0e9"] }}
+        reload A %1{tls { %cert, %ca, verify: true, pinned_certs: ["cc6cf1c9a39f8e58b98c5a74793ace7a727f3673deeef0662e1234344aa90369"] }}
         %4
         reload A %1{tls { %cert, %ca, verify: true }}
         %3"#,

@@ -666,32 +666,28 @@ pub(crate) fn next_message_of_a_wildcard_behind_many_others(make: Maker<'_>) {
 
 pub(crate) fn next_message_of_a_literal_and_its_bounds(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
-    for (subject, count) in [
-        ("foo.bar.a", 1),
-        ("foo.baz.bar", 10),
-        ("foo.bar.b", 1),
-        ("foo.baz.bar", 10),
-        ("foo.baz.bar.no.match", 10),
-    ] {
+    for (subject, count) in
+        [("job.new", 6), ("log.start", 1), ("job.new", 14), ("log.stop", 2), ("job.new.retry", 9)]
+    {
         bench.put_many(subject, count);
     }
     for (filter, start, expected) in [
-        ("foo.bar.a", 0, Some(1)),
-        ("foo.bar.a", 2, None),
-        ("foo.baz.bar", 1, Some(2)),
-        ("foo.baz.bar", 11, Some(11)),
-        ("foo.baz.bar", 12, Some(13)),
-        ("foo.baz.bar", 22, Some(22)),
-        ("foo.baz.bar", 23, None),
-        ("foo.nope", 1, None),
-        ("foo.bar.*", 0, Some(1)),
-        ("foo.bar.*", 2, Some(12)),
-        ("foo.bar.*", 13, None),
-        ("foo.baz.*", 1, Some(2)),
-        ("foo.baz.*", 12, Some(13)),
-        ("foo.baz.*", 23, None),
-        ("foo.nope.*", 1, None),
-        ("foo.>", 32, Some(32)),
+        ("job.new", 0, Some(1)),
+        ("job.new", 6, Some(6)),
+        ("job.new", 7, Some(8)),
+        ("job.new", 21, Some(21)),
+        ("job.new", 22, None),
+        ("job.*", 1, Some(1)),
+        ("job.*", 7, Some(8)),
+        ("job.*", 22, None),
+        ("job.>", 32, Some(32)),
+        ("log.start", 0, Some(7)),
+        ("log.start", 8, None),
+        ("log.*", 0, Some(7)),
+        ("log.*", 8, Some(22)),
+        ("log.*", 24, None),
+        ("job.old", 1, None),
+        ("job.old.*", 1, None),
         ("", 33, None),
     ] {
         let found = bench.next(&SubjectFilter::new(filter), start);
@@ -757,28 +753,29 @@ pub(crate) fn subject_ends_follow_every_removal(make: Maker<'_>) {
 
 pub(crate) fn last_sequences_of_filters(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
-    for first in ["foo", "bar"] {
-        for _ in 0..33 {
-            for second in ["foo", "bar", "baz"] {
+    for first in ["eu", "us"] {
+        for _ in 0..40 {
+            for second in ["in", "out"] {
                 bench.put(&format!("{first}.{second}"));
             }
         }
     }
     for (filters, max, expected) in [
-        (&["foo.*"][..], 3, &[1, 2, 3][..]),
-        (&["foo.*"], 0, &[97, 98, 99]),
-        (&["bar.*"], 0, &[196, 197, 198]),
-        (&["bar.*"], 99, &[]),
-        (&["foo.foo", "foo.bar", "foo.baz"], 3, &[1, 2, 3]),
-        (&["foo.foo", "foo.bar", "foo.baz"], 0, &[97, 98, 99]),
-        (&["bar.foo", "bar.bar", "bar.baz"], 99, &[]),
-        (&["foo.foo"], 3, &[1]),
-        (&["foo.*", "foo.bar"], 3, &[1, 2, 3]),
-        (&["bar.>", "bar.bar", "bar.baz"], 0, &[196, 197, 198]),
-        (&[">"], 0, &[97, 98, 99, 196, 197, 198]),
-        (&[">"], 99, &[97, 98, 99]),
-        (&["foo.foo", "bar.baz"], 100, &[97]),
-        (&["foo.foo"], 95, &[94]),
+        (&[">"][..], 0, &[79, 80, 159, 160][..]),
+        (&[">"], 81, &[79, 80, 81]),
+        (&["eu.*"], 0, &[79, 80]),
+        (&["eu.*"], 2, &[1, 2]),
+        (&["us.*"], 0, &[159, 160]),
+        (&["us.*"], 80, &[]),
+        (&["eu.in"], 2, &[1]),
+        (&["eu.in"], 50, &[49]),
+        (&["eu.out", "eu.in"], 7, &[6, 7]),
+        (&["us.out", "us.in"], 0, &[159, 160]),
+        (&["us.out", "us.in"], 80, &[]),
+        (&["eu.in", "us.out"], 81, &[79]),
+        // Filters that overlap name a subject once.
+        (&["*.in", "eu.in"], 0, &[79, 159]),
+        (&["us.in", "us.>"], 100, &[99, 100]),
     ] {
         assert_eq!(bench.last_sequences(filters, max), expected, "{filters:?} up to {max}");
     }
@@ -786,10 +783,10 @@ pub(crate) fn last_sequences_of_filters(make: Maker<'_>) {
         .store
         .multi_last_sequences(&[SubjectFilter::All], StreamSequence::ZERO, 0)
         .expect("open");
-    assert_eq!(all, [97, 98, 99, 196, 197, 198].map(sequence));
-    bench.remove([97, 94, 2]);
-    assert_eq!(bench.last_sequences(&["foo.foo"], 0), [91]);
-    assert_eq!(bench.last_sequences(&["foo.foo"], 96), [91]);
+    assert_eq!(all, [79, 80, 159, 160].map(sequence));
+    bench.remove([79, 77, 2]);
+    assert_eq!(bench.last_sequences(&["eu.in"], 0), [75]);
+    assert_eq!(bench.last_sequences(&["eu.in"], 78), [75]);
     assert_eq!(bench.store.config().subjects, config().subjects, "filters leave these alone");
 }
 

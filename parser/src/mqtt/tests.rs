@@ -275,22 +275,19 @@ fn acknowledgements_are_read_as_they_are_written() {
 #[test]
 fn topics_and_subjects_stand_for_each_other() {
     let pairs = [
+        ("home/hall/lamp", "home.hall.lamp"),
+        ("/hall", "/.hall"),
+        ("hall/", "hall./"),
+        ("//hall//", "/./.hall././"),
+        ("home//lamp", "home./.lamp"),
+        ("home///7/", "home././.7./"),
         ("/", "/./"),
-        ("//", "/././"),
-        ("/foo", "/.foo"),
-        ("///foo/", "/././.foo./"),
-        ("///foo///", "/././.foo./././"),
-        ("//.foo.//", "/././/foo//././"),
-        ("foo/bar/baz", "foo.bar.baz"),
-        ("bar/", "bar./"),
-        ("bar//", "bar././"),
-        ("foo//bar", "foo./.bar"),
-        ("foo////bar", "foo./././.bar"),
+        ("///", "/./././"),
+        ("fw/1.4.2", "fw.1//4//2"),
+        ("../up", "////.up"),
+        ("/.cfg./", "/.//cfg//./"),
         (".", "//"),
-        (".//.", "//././/"),
-        ("././.", "//.//.//"),
-        ("foo../bar/", "foo////.bar./"),
-        ("foo.bar/baz", "foo//bar.baz"),
+        (".//..", "//././///"),
         ("größe/ü", "größe.ü"),
         ("foo*/bar", "foo*.bar"),
         ("z/Living room", "z.Living/%20room"),
@@ -311,14 +308,13 @@ fn topics_and_subjects_stand_for_each_other() {
 #[test]
 fn filters_have_the_wildcards_of_subjects() {
     let pairs = [
-        ("+", "*"),
-        ("/+", "/.*"),
-        ("+/", "*./"),
-        ("foo//+//bar", "foo./.*./.bar"),
         ("#", ">"),
-        ("/#", "/.>"),
-        ("foo/#", "foo.>"),
-        ("foo#", "foo>"),
+        ("+", "*"),
+        ("home/+/lamp/#", "home.*.lamp.>"),
+        ("/+/", "/.*./"),
+        ("+//+", "*./.*"),
+        ("//#", "/./.>"),
+        ("room#", "room>"),
     ];
     for (filter, subject) in pairs {
         assert_eq!(topic::filter_to_subject(filter).unwrap(), subject, "{filter}");

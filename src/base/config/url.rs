@@ -486,10 +486,10 @@ mod tests {
     #[test]
     fn passwords_are_redacted_and_nothing_else() {
         for (text, redacted) in [
-            ("nats://foo:bar@example.org", "nats://foo:xxxxx@example.org"),
-            ("nats://foo@example.org", "nats://foo@example.org"),
-            ("nats://example.org", "nats://example.org"),
-            ("nats://example.org/foo?bar=1", "nats://example.org/foo?bar=1"),
+            ("tls://edge:edge@hub:7422", "tls://edge:xxxxx@hub:7422"),
+            ("tls://edge@hub:7422", "tls://edge@hub:7422"),
+            ("wss://hub/leaf?pass=x", "wss://hub/leaf?pass=x"),
+            ("ws://hub", "ws://hub"),
         ] {
             assert_eq!(Url::parse(text).unwrap().redacted().to_string(), redacted);
         }
@@ -497,19 +497,12 @@ mod tests {
 
     #[test]
     fn urls_are_equal_when_credentials_and_host_are() {
-        for text in [
-            "nats://localhost:4222",
-            "nats://ivan:pwd@localhost:4222",
-            "nats://ivan@localhost:4222",
-            "nats://ivan:@localhost:4222",
-        ] {
-            assert_eq!(Url::parse(text), Url::parse(text));
-        }
-        for (one, other) in [
-            ("nats://host1:4222", "nats://host2:4222"),
-            ("nats://ivan:pwd@h:4222", "nats://ivan:other@h:4222"),
-        ] {
-            assert_ne!(Url::parse(one), Url::parse(other));
+        let texts = ["hub", "spoke", "edge@hub", "edge:one@hub", "edge:two@hub", "core:@hub"];
+        let url = |text| Url::parse(&format!("tls://{text}:7422")).unwrap();
+        for a in texts {
+            for b in texts {
+                assert_eq!(url(a) == url(b), a == b, "{a} and {b}");
+            }
         }
     }
 

@@ -361,18 +361,18 @@ mod tests {
 
     #[test]
     fn remote_urls_name_network_and_address() {
-        let udp = RemoteAddress::parse("udp://foo.com:1000");
-        assert_eq!(udp, Ok(RemoteAddress::Udp("foo.com:1000".into())));
-        let tcp = RemoteAddress::parse("TCP://foo.com:1000");
-        assert_eq!(tcp, Ok(RemoteAddress::Tcp("foo.com:1000".into())));
-        let unix = RemoteAddress::parse("unix:///foo.sock");
-        assert_eq!(unix, Ok(RemoteAddress::Unix("/foo.sock".into())));
+        let udp = RemoteAddress::parse("udp://logs.test:514");
+        assert_eq!(udp, Ok(RemoteAddress::Udp("logs.test:514".into())));
+        let tcp = RemoteAddress::parse("TCP://logs.test:514");
+        assert_eq!(tcp, Ok(RemoteAddress::Tcp("logs.test:514".into())));
+        let unix = RemoteAddress::parse("unix:///run/log");
+        assert_eq!(unix, Ok(RemoteAddress::Unix("/run/log".into())));
     }
 
     #[test]
     fn unusable_remote_urls_are_refused() {
         let table = [
-            ("http://foo.com:1000", r#"error invalid network type: "http""#),
+            ("http://logs.test:514", r#"error invalid network type: "http""#),
             ("localhost:514", r#"error invalid network type: "localhost""#),
             ("foo", r#"error invalid network type: """#),
             (
@@ -389,12 +389,10 @@ mod tests {
     #[test]
     fn tag_is_the_last_part_of_the_path() {
         let table = [
-            ("nats-server", "nats-server"),
-            ("./nats-server", "nats-server"),
-            ("/home/bin/nats-server", "nats-server"),
-            ("../../nats-server", "nats-server"),
-            ("nats-server.service1", "nats-server.service1"),
-            ("nats-server service1", "nats-server service1"),
+            ("/usr/sbin/nats-server", "nats-server"),
+            ("../target/broker-2.15", "broker-2.15"),
+            ("./edge broker", "edge broker"),
+            ("broker", "broker"),
         ];
         for (argv0, expected) in table {
             assert_eq!(tag_of(argv0), expected);

@@ -51,16 +51,15 @@ mod tests {
     #[test]
     fn versions_compare_part_by_part() {
         let table = [
-            ("2.0.0-beta", (1, 9, 9), true),
-            ("2.0.0", (1, 99, 9), true),
-            ("2.2.0", (2, 1, 9), true),
-            ("2.2.2", (2, 2, 2), true),
-            ("2.2.2", (2, 2, 3), false),
-            ("2.2.2", (2, 3, 2), false),
-            ("2.2.2", (3, 2, 2), false),
-            ("2.22.2", (3, 0, 0), false),
-            ("2.2.22", (2, 3, 0), false),
-            ("bad.version", (1, 2, 3), false),
+            ("2.10.7", (2, 10, 7), true),
+            ("2.10.7", (2, 10, 6), true),
+            ("2.10.7", (2, 10, 8), false),
+            ("2.10.7", (2, 9, 30), true),
+            ("2.10.7", (2, 11, 0), false),
+            ("2.10.7", (1, 40, 40), true),
+            ("2.10.7", (10, 0, 0), false),
+            ("2.10.7-RC.1", (2, 9, 0), true),
+            ("latest", (0, 0, 1), false),
             ("2.2.2+build.7-x", (2, 2, 2), true),
         ];
         for (version, (major, minor, patch), expected) in table {

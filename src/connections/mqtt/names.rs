@@ -122,8 +122,8 @@ mod tests {
     #[test]
     fn hashes_are_the_references() {
         assert_eq!(IdHash::of("sub").to_string().len(), 8);
-        // Two ids that the reference's tests know to collide.
-        assert_eq!(IdHash::of("cid-03579431"), IdHash::of("cid-09191235"));
+        // A search found these two ids, whose hashes collide.
+        assert_eq!(IdHash::of("dev-4c2270688888"), IdHash::of("dev-82a4e82bc51a"));
         assert_eq!(IdHash::parse(b"abcDEF12").unwrap().to_string(), "abcDEF12");
         assert_eq!(IdHash::parse(b"abc"), None);
         assert_eq!(IdHash::parse(b"abcdefg."), None);

@@ -157,24 +157,24 @@ mod tests {
 
     #[test]
     fn each_tracing_system_asks_in_its_own_way() {
-        let trace = "479fefe9525eddb:5adb976bfc1f95c1:479fefe9525eddb";
+        let trace = "b86821f508806d4:37cd90373af7fcfb:b86821f508806d4";
         let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7";
         let yes = [
             format!("Uber-Trace-Id: {trace}:1"),
             format!("uber-trace-id: {trace}:ff"),
-            "Uber-Trace-Id: 0:0:0:1".to_owned(),
-            "Uber-Trace-Id: 0:0:0:01".to_owned(),
-            "Uber-Trace-Id: 0:0:0:5".to_owned(),
+            "Uber-Trace-Id: 7a:3c:0:1".to_owned(),
+            "Uber-Trace-Id: 7a:3c:0:01".to_owned(),
+            "Uber-Trace-Id: 7a:3c:0:3".to_owned(),
             "X-B3-Sampled: 1".to_owned(),
             "x-b3-traceid: 80f198ee56343ba864fe8b2a57d3eff7".to_owned(),
             "B3: 80f198ee56343ba864fe8b2a57d3eff7-e457b5a2e4d86bd1-1-05e3ac9a4f6e3b90".to_owned(),
             "B3: 80f198ee56343ba864fe8b2a57d3eff7-e457b5a2e4d86bd1".to_owned(),
             "b3: 1".to_owned(),
-            "B3: 0-0-1-0".to_owned(),
-            "B3: 0-0-1".to_owned(),
-            "B3: 0-0-d".to_owned(),
+            "B3: 7a-3c-1-0".to_owned(),
+            "B3: 7a-3c-1".to_owned(),
+            "B3: 7a-3c-d".to_owned(),
             "X-B3-Sampled: 1\r\nX-B3-TraceId: 80f198ee56343ba8".to_owned(),
-            format!("Traceparent: {parent}-27"),
+            format!("Traceparent: {parent}-03"),
             format!("Traceparent: {parent}-01"),
         ];
         for line in yes {
@@ -189,13 +189,13 @@ mod tests {
             format!("Uber-Trace-Id: {trace}:+1"),
             format!("Uber-Trace-Id: {trace}"),
             "X-B3-Sampled: 0\r\nX-B3-TraceId: 80f198ee56343ba8".to_owned(),
-            "Uber-Trace-Id: 0:0:0:0".to_owned(),
-            "Uber-Trace-Id: 0:0:0:00".to_owned(),
+            "Uber-Trace-Id: 7a:3c:0:0".to_owned(),
+            "Uber-Trace-Id: 7a:3c:0:00".to_owned(),
             "X-B3-Sampled: 0".to_owned(),
             "B3: 0".to_owned(),
-            "B3: 0-0-0-0".to_owned(),
-            "B3: 0-0-0".to_owned(),
-            format!("Traceparent: {parent}-22"),
+            "B3: 7a-3c-0-0".to_owned(),
+            "B3: 7a-3c-0".to_owned(),
+            format!("Traceparent: {parent}-02"),
             "B3: 80f198ee56343ba864fe8b2a57d3eff7-e457b5a2e4d86bd1-0-05e3ac9a4f6e3b90".to_owned(),
             format!("Traceparent: {parent}-00"),
             format!("Traceparent: {parent}-81"),

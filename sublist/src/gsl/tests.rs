@@ -1,4 +1,4 @@
-//! Behaviour of the generic subject list, among it what the reference's own tests ask for.
+//! Behaviour of the generic subject list.
 
 use std::collections::BTreeSet;
 use std::sync::RwLock;
@@ -62,11 +62,11 @@ fn count_follows_inserts_and_removes() {
 #[test]
 fn literal_and_wildcard_subjects_match() {
     let cases: [(&[&str], &str, &[usize]); 9] = [
-        (&["foo"], "foo", &[0]),
-        (&["foo.bar.baz"], "foo.bar.baz", &[0]),
-        (&["a.b.c", "a.*.c"], "a.b.c", &[0, 1]),
-        (&["a.b.c", "a.b.*"], "a.b.c", &[0, 1]),
-        (&["a.b.c", "a.>"], "a.b.c", &[0, 1]),
+        (&["hall", "hall.fan.7"], "hall", &[0]),
+        (&["hall", "hall.fan.7"], "hall.fan.7", &[1]),
+        (&["*.fan.7", "hall.*.7", "hall.*.8"], "hall.fan.7", &[0, 1]),
+        (&["hall.*", "hall.fan", "*"], "hall.fan", &[0, 1]),
+        (&["yard.>", "hall.>", "hall.fan.7"], "hall.fan.7", &[1, 2]),
         // A wildcard in the subject that is asked for is an ordinary token.
         (&["a.b.c", "a.>"], "a.>", &[1]),
         (&["foo"], "foo.bar", &[]),
@@ -81,30 +81,30 @@ fn literal_and_wildcard_subjects_match() {
 
 #[test]
 fn remove_literal_ends_interest() {
-    let mut list = list_of(["a.b.c.d"]);
+    let mut list = list_of(["hall.fan.7"]);
     assert_eq!(list.count(), 1);
-    assert_eq!(matched(&list, "a.b.c.d"), [0]);
-    list.remove(b"a.b.c.d", &0).unwrap();
+    assert_eq!(matched(&list, "hall.fan.7"), [0]);
+    list.remove(b"hall.fan.7", &0).unwrap();
     assert_eq!(list.count(), 0);
-    assert!(matched(&list, "a.b.c.d").is_empty());
+    assert!(matched(&list, "hall.fan.7").is_empty());
 }
 
 #[test]
 fn remove_wildcards_one_by_one() {
-    let subjects = ["a.b.c.d", "a.b.*.d", "a.b.>"];
+    let subjects = ["hall.fan.7", "*.fan.*", "hall.>"];
     let mut list = list_of(subjects);
-    assert_eq!(matched(&list, "a.b.c.d"), [0, 1, 2]);
-    list.remove(b"a.b.*.d", &1).unwrap();
-    assert_eq!((list.count(), matched(&list, "a.b.c.d")), (2, vec![0, 2]));
-    list.remove(b"a.b.>", &2).unwrap();
-    assert_eq!((list.count(), matched(&list, "a.b.c.d")), (1, vec![0]));
-    list.remove(b"a.b.c.d", &0).unwrap();
-    assert_eq!((list.count(), matched(&list, "a.b.c.d")), (0, vec![]));
+    assert_eq!(matched(&list, "hall.fan.7"), [0, 1, 2]);
+    list.remove(b"*.fan.*", &1).unwrap();
+    assert_eq!((list.count(), matched(&list, "hall.fan.7")), (2, vec![0, 2]));
+    list.remove(b"hall.>", &2).unwrap();
+    assert_eq!((list.count(), matched(&list, "hall.fan.7")), (1, vec![0]));
+    list.remove(b"hall.fan.7", &0).unwrap();
+    assert_eq!((list.count(), matched(&list, "hall.fan.7")), (0, vec![]));
 }
 
 #[test]
 fn remove_prunes_empty_levels() {
-    for subject in ["a.b.c.d.e.f", "a.b.*.d.e.>"] {
+    for subject in ["eu.oslo.home.hall.fan.7", "*.oslo.*.*.fan.>"] {
         let mut list = GenericSublist::new();
         assert_eq!(levels(&list), 0);
         list.insert(subject.as_bytes(), ()).unwrap();
@@ -143,7 +143,7 @@ fn remove_of_unknown_subject_or_value_is_not_found() {
 
 #[test]
 fn wildcard_characters_inside_tokens_are_literals() {
-    for subject in ["foo.*-", "foo.>-"] {
+    for subject in ["foo.*r", "foo.>="] {
         let mut list = list_of([subject]);
         assert!(matched(&list, "foo.bar").is_empty());
         assert_eq!(matched(&list, subject), [0]);
@@ -166,12 +166,12 @@ fn subjects_with_empty_tokens_match_nothing() {
 fn interest_follows_each_kind_of_subject() {
     let mut list = GenericSublist::new();
     let cases: [(&str, &[&str], &[&str]); 6] = [
-        ("foo", &["foo"], &["bar", "foo.bar"]),
-        ("foo.*", &["foo.bar"], &["foo", "foo.bar.baz"]),
-        ("foo.>", &["foo.bar", "foo.bar.baz"], &["foo"]),
-        ("*.>", &["foo.bar", "foo.baz", "foo.bar.baz"], &["foo"]),
-        ("*.bar", &["foo.bar"], &["foo", "foo.baz", "foo.bar.baz"]),
-        ("*", &["foo"], &["foo.bar"]),
+        ("*", &["hall", "yard"], &["hall.fan"]),
+        ("*.fan", &["hall.fan", "yard.fan"], &["fan", "hall.lamp", "hall.fan.7"]),
+        ("*.>", &["hall.fan", "yard.lamp.7"], &["hall"]),
+        ("hall", &["hall"], &["yard", "hall.fan"]),
+        ("hall.*", &["hall.fan"], &["hall", "hall.fan.7"]),
+        ("hall.fan.>", &["hall.fan.7", "hall.fan.7.rpm"], &["hall.fan"]),
     ];
     for (subject, with, without) in cases {
         list.insert(subject.as_bytes(), 7).unwrap();
@@ -190,15 +190,15 @@ fn interest_follows_each_kind_of_subject() {
 
 #[test]
 fn shorter_wildcard_does_not_hide_longer_literal() {
-    let list = list_of(["stream.A.child", "stream.*"]);
-    assert!(list.has_interest(b"stream.A.child"));
-    assert!(list.has_interest(b"stream.A"));
-    assert!(!list.has_interest(b"stream.A.other"));
+    let list = list_of(["hall.fan.rpm", "hall.*"]);
+    assert!(list.has_interest(b"hall.fan.rpm"));
+    assert!(list.has_interest(b"hall.fan"));
+    assert!(!list.has_interest(b"hall.fan.amps"));
 }
 
 #[test]
 fn full_wildcard_is_seen_at_the_top_only() {
-    let mut list = list_of(["stream.A.child", "stream.*", "stream.>"]);
+    let mut list = list_of(["hall.fan.rpm", "hall.*", "hall.>"]);
     assert!(!list.matches_full_wildcard());
     list.insert(b">", 11).unwrap();
     assert!(list.matches_full_wildcard());
@@ -210,18 +210,18 @@ fn full_wildcard_is_seen_at_the_top_only() {
 fn single_filter_is_the_only_subject() {
     let mut list = GenericSublist::new();
     assert_eq!(list.matches_single_filter().as_deref(), None);
-    list.insert(b"stream.A.child", 11).unwrap();
-    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"stream.A.child"[..]));
-    list.insert(b"stream.A.child", 22).unwrap();
-    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"stream.A.child"[..]));
-    list.insert(b"stream.A.other", 22).unwrap();
+    list.insert(b"hall.fan.rpm", 11).unwrap();
+    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"hall.fan.rpm"[..]));
+    list.insert(b"hall.fan.rpm", 22).unwrap();
+    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"hall.fan.rpm"[..]));
+    list.insert(b"hall.fan.amps", 22).unwrap();
     assert_eq!(list.matches_single_filter().as_deref(), None);
-    list.insert(b"stream.*", 33).unwrap();
+    list.insert(b"hall.*", 33).unwrap();
     assert_eq!(list.matches_single_filter().as_deref(), None);
-    list.remove(b"stream.A.child", &11).unwrap();
-    list.remove(b"stream.A.child", &22).unwrap();
-    list.remove(b"stream.A.other", &22).unwrap();
-    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"stream.*"[..]));
+    list.remove(b"hall.fan.rpm", &11).unwrap();
+    list.remove(b"hall.fan.rpm", &22).unwrap();
+    list.remove(b"hall.fan.amps", &22).unwrap();
+    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"hall.*"[..]));
 
     assert_eq!(list_of(["foo", "foo.bar", "foo.baz"]).matches_single_filter().as_deref(), None);
     assert_eq!(list_of(["foo", "foo.bar"]).matches_single_filter().as_deref(), None);

@@ -148,7 +148,7 @@ fn published_wildcards_stand_for_themselves() {
 #[test]
 fn wildcard_bytes_inside_tokens_are_inserted_matched_and_removed_as_literals() {
     with_and_without_cache(|list| {
-        for subject in ["foo.*-", "foo.>-"] {
+        for subject in ["foo.*r", "foo.>="] {
             let sub = plain(subject);
             list.insert(Arc::clone(&sub)).unwrap();
             assert!(plain_matches(list, "foo.bar").is_empty());
@@ -633,13 +633,13 @@ fn absurd_weights_do_not_exhaust_memory_and_leave_everyone_a_slot() {
 fn interest_is_what_a_match_would_find() {
     // What is inserted, and which subjects of interest it makes.
     let table: [(&str, &[&str], &[&str]); 7] = [
-        ("foo", &["foo"], &["foo.bar", "bar"]),
-        ("foo.*", &["foo.bar"], &["foo", "foo.bar.baz"]),
-        ("foo.>", &["foo.bar", "foo.bar.baz"], &["foo"]),
-        ("*.>", &["foo.bar", "foo.baz", "foo.bar.baz"], &["foo"]),
-        ("*.bar", &["foo.bar"], &["foo", "foo.baz"]),
-        ("*", &["foo", "bar"], &["foo.bar"]),
-        ("stream.A.child", &["stream.A.child"], &["stream.A"]),
+        ("*", &["hall", "yard"], &["hall.fan"]),
+        ("*.fan", &["hall.fan", "yard.fan"], &["fan", "hall.lamp", "hall.fan.7"]),
+        ("*.>", &["hall.fan", "yard.lamp.7"], &["hall"]),
+        ("hall", &["hall"], &["yard", "hall.fan"]),
+        ("hall.*", &["hall.fan"], &["hall", "hall.fan.7"]),
+        ("hall.fan.>", &["hall.fan.7", "hall.fan.7.rpm"], &["hall.fan"]),
+        ("hall.fan.7", &["hall.fan.7"], &["hall.fan"]),
     ];
     with_and_without_cache(|list| {
         for (subject, matching, others) in table {
@@ -781,19 +781,17 @@ fn all_and_filtered_list_subscriptions_wherever_they_are() {
 #[test]
 fn reverse_match_finds_what_a_subject_covers() {
     with_and_without_cache(|list| {
-        insert_all(list, &["foo", "bar", "foo.bar", "foo.baz", "foo.bar.baz"]);
-        let table: [(&str, &[&str]); 11] = [
-            ("foo", &["foo"]),
-            ("bar", &["bar"]),
-            ("*", &["bar", "foo"]),
-            ("baz", &[]),
-            ("foo.*", &["foo.bar", "foo.baz"]),
-            ("*.*", &["foo.bar", "foo.baz"]),
-            ("*.bar", &["foo.bar"]),
-            ("*.baz", &["foo.baz"]),
-            ("bar.*", &[]),
-            ("*.bat", &[]),
-            ("foo.>", &["foo.bar", "foo.bar.baz", "foo.baz"]),
+        insert_all(list, &["hall", "hall.fan", "hall.fan.7", "yard.fan", "yard.gate"]);
+        let table: [(&str, &[&str]); 9] = [
+            ("hall", &["hall"]),
+            ("yard", &[]),
+            ("*", &["hall"]),
+            ("yard.*", &["yard.fan", "yard.gate"]),
+            ("*.fan", &["hall.fan", "yard.fan"]),
+            ("*.*", &["hall.fan", "yard.fan", "yard.gate"]),
+            ("hall.>", &["hall.fan", "hall.fan.7"]),
+            ("*.lamp", &[]),
+            ("yard.*.*", &[]),
         ];
         for (subject, expected) in table {
             let found = subjects_of(list.reverse_match(subject.as_bytes()).plain());
@@ -806,16 +804,16 @@ fn reverse_match_finds_what_a_subject_covers() {
 #[test]
 fn reverse_match_finds_wildcards_that_reach_into_a_subject() {
     with_and_without_cache(|list| {
-        insert_all(list, &["uplink.*.*.>"]);
-        for subject in ["uplink.1.*.*.>", "uplink.1.2.3.>", "uplink.1.2.3", ">", "*.>"] {
+        insert_all(list, &["meter.*.*.>"]);
+        for subject in ["meter.1.*.*.>", "meter.1.2.3.>", "meter.1.2.3", ">", "*.>"] {
             let found = subjects_of(list.reverse_match(subject.as_bytes()).plain());
-            assert_eq!(found, ["uplink.*.*.>"], "{subject}");
+            assert_eq!(found, ["meter.*.*.>"], "{subject}");
         }
-        for subject in ["uplink.1.2", "uplink.*.*", "downlink.>", "uplink"] {
+        for subject in ["meter.1.2", "meter.*.*", "valve.>", "meter"] {
             assert!(list.reverse_match(subject.as_bytes()).is_empty(), "{subject}");
         }
-        list.insert(member("uplink.*.x.y", "q")).unwrap();
-        assert_eq!(list.reverse_match(b"uplink.>").queues().len(), 1);
+        list.insert(member("meter.*.x.y", "q")).unwrap();
+        assert_eq!(list.reverse_match(b"meter.>").queues().len(), 1);
     });
 }
 
@@ -891,7 +889,7 @@ fn notification_tells_the_state_and_then_first_and_last_interest() {
     // Subjects above and below are other subjects.
     list.register_notification(b"test.node", Arc::clone(&watcher)).unwrap();
     assert_eq!(next(), Some(false));
-    let deeper = plain("test.node.already.exist");
+    let deeper = plain("hall.fan.7.rpm");
     list.insert(Arc::clone(&deeper)).unwrap();
     assert_eq!(next(), None);
     let exact = plain("test.node");

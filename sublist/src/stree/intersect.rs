@@ -155,15 +155,7 @@ mod tests {
         assert_eq!(shared(&small, &large), swapped);
     }
 
-    const SUBJECTS: [&str; 7] = [
-        "eight.nine",
-        "one.two.seven",
-        "one.two.six",
-        "one.two.three.five",
-        "one.two.three.four",
-        "stream.A",
-        "stream.A.child",
-    ];
+    const SUBJECTS: [&str; 7] = ["a.a.b", "a.b", "a.b.a", "a.b.a.b", "a.b.b", "b", "b.a"];
 
     fn list_of(subjects: &[&str]) -> GenericSublist<usize> {
         let mut list = GenericSublist::new();
@@ -175,61 +167,33 @@ mod tests {
 
     #[test]
     fn subjects_with_interest_are_visited_once() {
+        // Every filter of up to three tokens, and some longer ones.
+        let mut filters = vec!["a.*.*.b".to_owned(), "*.b.a.*".to_owned(), "a.b.a.>".to_owned()];
+        let heads = ["", "a.", "b.", "*."];
+        for first in heads {
+            for second in heads {
+                filters.extend(["a", "b", "*", ">"].map(|last| format!("{first}{second}{last}")));
+            }
+        }
+
+        let filters: Vec<&str> = filters.iter().map(String::as_str).collect();
+        let pairs = filters.iter().flat_map(|&a| filters.iter().map(move |&b| vec![a, b]));
+        let larger = filters.windows(7).map(<[_]>::to_vec);
         let tree = tree_of(&SUBJECTS.map(|subject| (subject, ())));
-        let cases: [(&[&str], &[&str]); 24] = [
-            (&["one.two.six", "eight.nine"], &["eight.nine", "one.two.six"]),
-            (&["one.two.*.*"], &["one.two.three.five", "one.two.three.four"]),
-            (&["one.two.*.four", "one.two.*.*"], &["one.two.three.five", "one.two.three.four"]),
-            (&["*.*", "*.*.*", "*.*.*.*"], &SUBJECTS),
-            (&["one.>"], &SUBJECTS[1..5]),
-            (&["one.two.three.four", "one.>", ">"], &SUBJECTS),
-            (&["stream.A.>", "stream.A"], &["stream.A", "stream.A.child"]),
-            (&["stream.*.child", "stream.A"], &["stream.A", "stream.A.child"]),
-            (
-                &[
-                    "stream.A.child",
-                    "*.A.child",
-                    "stream.*.child",
-                    "stream.A.*",
-                    "stream.*.*",
-                    "*.A.*",
-                    "*.*.child",
-                ],
-                &["stream.A.child"],
-            ),
-            (
-                &["stream.A.child", "*.A.child", "stream.A.*", "*.A.*", "*.*.child"],
-                &["stream.A.child"],
-            ),
-            (&["stream.A.child", "stream.*.*"], &["stream.A.child"]),
-            (&["stream.A.child", "stream.*.>"], &["stream.A.child"]),
-            (&["stream.A.child", "*.*"], &["eight.nine", "stream.A", "stream.A.child"]),
-            (&["stream.A.child", "stream.*"], &["stream.A", "stream.A.child"]),
-            (
-                &["stream.A", "*.*.*"],
-                &["one.two.seven", "one.two.six", "stream.A", "stream.A.child"],
-            ),
-            (&[">"], &SUBJECTS),
-            (&["one"], &[]),
-            (&["one", "eight", "ten"], &[]),
-            (&["stream.A.not-child", "stream.A.child.>"], &[]),
-            (&["one.*.six", "one.two.seven"], &["one.two.seven", "one.two.six"]),
-            (
-                &["one.*.*.four", "one.*.*.five", "one.*.three"],
-                &["one.two.three.five", "one.two.three.four"],
-            ),
-            (&["one.two.*.*", "*.two.three.four"], &["one.two.three.five", "one.two.three.four"]),
-            (&["one.*.four.five", "one.two.three.four"], &["one.two.three.four"]),
-            (&[], &[]),
-        ];
-        for (filters, expected) in cases {
+        for set in pairs.chain(larger).chain([vec![]]) {
             let mut found = Vec::new();
-            let completed = intersect_gsl(&tree, &list_of(filters), |subject, ()| {
+            assert!(intersect_gsl(&tree, &list_of(&set), |subject, ()| {
                 found.push(String::from_utf8_lossy(subject).into_owned());
                 true
+            }));
+
+            let mut expected = SUBJECTS.to_vec();
+            expected.retain(|subject| {
+                set.iter().any(|filter| {
+                    crate::subject::match_literal(subject.as_bytes(), filter.as_bytes())
+                })
             });
-            assert!(completed);
-            assert_eq!(found, expected, "{filters:?}");
+            assert_eq!(found, expected, "{set:?}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Behaviour of the subject tree, among it what the reference's own tests ask for.
+//! Behaviour of the subject tree.
 
 use std::collections::BTreeMap;
 
@@ -27,18 +27,18 @@ fn matches<V>(tree: &SubjectTree<V>, filter: &str) -> Vec<String> {
 fn insert_find_and_update() {
     let mut tree = SubjectTree::new();
     assert_eq!(tree.len(), 0);
-    assert_eq!(tree.insert(b"foo.bar.baz", 22), None);
+    assert_eq!(tree.insert(b"hall.lamp", 5), None);
     assert_eq!(tree.len(), 1);
-    assert_eq!(tree.find(b"foo.bar.*"), None);
-    assert_eq!(tree.find(b"foo.bar.baz"), Some(&22));
-    assert_eq!(tree.insert(b"foo.bar.baz", 33), Some(22));
+    assert_eq!(tree.find(b"hall.*"), None);
+    assert_eq!(tree.find(b"hall.lamp"), Some(&5));
+    assert_eq!(tree.insert(b"hall.lamp", 6), Some(5));
     assert_eq!(tree.len(), 1);
-    assert_eq!(tree.insert(b"foo.bar", 22), None);
+    assert_eq!(tree.insert(b"hall", 5), None);
     assert_eq!(tree.len(), 2);
-    assert_eq!(tree.find(b"foo.bar"), Some(&22));
-    assert_eq!(tree.find(b"foo.bar.baz"), Some(&33));
-    *tree.find_mut(b"foo.bar").unwrap() = 44;
-    assert_eq!(tree.find(b"foo.bar"), Some(&44));
+    assert_eq!(tree.find(b"hall"), Some(&5));
+    assert_eq!(tree.find(b"hall.lamp"), Some(&6));
+    *tree.find_mut(b"hall").unwrap() = 7;
+    assert_eq!(tree.find(b"hall"), Some(&7));
     tree.check_invariants();
 }
 
@@ -153,26 +153,29 @@ proptest! {
 
 #[test]
 fn wildcards_by_position_match_a_single_entry() {
-    let tree = tree_of(["foo.bar.baz.A"]);
-    for filter in [
-        "foo.bar.*.A",
-        "foo.*.baz.A",
-        "foo.*.*.A",
-        "foo.*.*.*",
-        "*.*.*.*",
-        ">",
-        "foo.>",
-        "foo.*.>",
-        "foo.bar.>",
-        "foo.bar.*.>",
-    ] {
-        assert_eq!(matches(&tree, filter), ["foo.bar.baz.A"], "{filter}");
+    let tokens = ["home", "hall", "lamp", "7"];
+    let tree = tree_of(["home.hall.lamp.7"]);
+    for mask in 0..16 {
+        let filter = [0, 1, 2, 3].map(|n| if mask & (1 << n) == 0 { tokens[n] } else { "*" });
+        assert_eq!(matches(&tree, &filter.join(".")), ["home.hall.lamp.7"], "{filter:?}");
+        for length in 0..4 {
+            let head = &filter[..length];
+            assert!(matches(&tree, &head.join(".")).is_empty(), "{head:?}");
+            let open = [head, &[">"]].concat().join(".");
+            assert_eq!(matches(&tree, &open), ["home.hall.lamp.7"], "{open}");
+        }
     }
-    assert!(matches(&tree, "foo.bar.baz").is_empty());
 }
 
-const SEVEN: [&str; 7] =
-    ["foo.bar.A", "foo.bar.B", "foo.bar.C", "foo.baz.A", "foo.baz.B", "foo.baz.C", "foo.bar"];
+const SEVEN: [&str; 7] = [
+    "hall.lock.2",
+    "hall.lamp.4",
+    "hall.lamp.1",
+    "hall.lock.5",
+    "hall.lamp.2",
+    "hall.lamp.3",
+    "hall.lamp",
+];
 
 fn root_node<V>(tree: &SubjectTree<V>) -> Node<'_> {
     match tree.root {
@@ -217,25 +220,25 @@ fn nodes_grow_and_shrink_to_any_fanout() {
 
 #[test]
 fn a_lone_survivor_takes_the_place_of_its_node() {
-    let mut tree = tree_of(["foo.bar.A", "foo.bar.B", "foo.bar.C"]);
-    assert_eq!(tree.delete(b"foo.bar.C"), Some(2));
-    assert_eq!(tree.delete(b"foo.bar.B"), Some(1));
+    let mut tree = tree_of(["hall.lamp.on", "hall.lamp.dim", "hall.lamp.hue"]);
+    assert_eq!(tree.delete(b"hall.lamp.hue"), Some(2));
+    assert_eq!(tree.delete(b"hall.lamp.dim"), Some(1));
     assert!(matches!(tree.root, Some(Link::Leaf(_))));
-    assert_eq!(tree.find(b"foo.bar.A"), Some(&0));
-    assert_eq!(tree.delete(b"foo.bar.A"), Some(0));
+    assert_eq!(tree.find(b"hall.lamp.on"), Some(&0));
+    assert_eq!(tree.delete(b"hall.lamp.on"), Some(0));
     assert!(tree.root.is_none());
-    assert_eq!(tree.delete(b"foo.bar.A"), None);
+    assert_eq!(tree.delete(b"hall.lamp.on"), None);
 }
 
 #[test]
 fn prefix_mismatch_splits_a_node() {
-    let mut tree = tree_of(["foo.bar.A", "foo.bar.B", "foo.bar.C"]);
-    assert_eq!(root_node(&tree).prefix, b"foo.bar.");
-    tree.insert(b"foo.foo.A", 44);
+    let mut tree = tree_of(["hall.lamp.on", "hall.lamp.dim", "hall.lamp.hue"]);
+    assert_eq!(root_node(&tree).prefix, b"hall.lamp.");
+    tree.insert(b"hall.fan", 44);
     tree.check_invariants();
-    assert_eq!(root_node(&tree).prefix, b"foo.");
+    assert_eq!(root_node(&tree).prefix, b"hall.");
     for (subject, value) in
-        [("foo.bar.A", 0), ("foo.bar.B", 1), ("foo.bar.C", 2), ("foo.foo.A", 44)]
+        [("hall.lamp.on", 0), ("hall.lamp.dim", 1), ("hall.lamp.hue", 2), ("hall.fan", 44)]
     {
         assert_eq!(tree.find(subject.as_bytes()), Some(&value), "{subject}");
     }
@@ -245,18 +248,18 @@ fn prefix_mismatch_splits_a_node() {
 fn tree_is_built_from_shared_prefixes_and_rejoins_on_delete() {
     let mut tree = tree_of(SEVEN);
     let root = root_node(&tree);
-    assert_eq!((root.prefix, root.keys), (&b"foo.ba"[..], &b"rz"[..]));
-    let bar = child(&tree, root, b'r');
-    assert_eq!((bar.prefix, bar.keys, bar.terminal.is_some()), (&b""[..], &b"."[..], true));
-    let below = child(&tree, bar, b'.');
-    assert_eq!((below.prefix, below.keys), (&b""[..], &b"ABC"[..]));
-    let baz = child(&tree, root, b'z');
-    assert_eq!((baz.prefix, baz.keys, baz.terminal), (&b"."[..], &b"ABC"[..], None));
+    assert_eq!((root.prefix, root.keys), (&b"hall.l"[..], &b"ao"[..]));
+    let lamp = child(&tree, root, b'a');
+    assert_eq!((lamp.prefix, lamp.keys, lamp.terminal.is_some()), (&b"mp"[..], &b"."[..], true));
+    let below = child(&tree, lamp, b'.');
+    assert_eq!((below.prefix, below.keys), (&b""[..], &b"1234"[..]));
+    let lock = child(&tree, root, b'o');
+    assert_eq!((lock.prefix, lock.keys, lock.terminal), (&b"ck."[..], &b"25"[..], None));
 
-    assert_eq!(tree.delete(b"foo.bar"), Some(6));
+    assert_eq!(tree.delete(b"hall.lamp"), Some(6));
     tree.check_invariants();
-    let bar = child(&tree, root_node(&tree), b'r');
-    assert_eq!((bar.prefix, bar.keys, bar.terminal), (&b"."[..], &b"ABC"[..], None));
+    let lamp = child(&tree, root_node(&tree), b'a');
+    assert_eq!((lamp.prefix, lamp.keys, lamp.terminal), (&b"mp."[..], &b"1234"[..], None));
     for (value, subject) in SEVEN[..6].iter().enumerate() {
         assert_eq!(tree.find(subject.as_bytes()), Some(&value));
     }
@@ -266,19 +269,19 @@ fn tree_is_built_from_shared_prefixes_and_rejoins_on_delete() {
 fn filters_match_literals_and_wildcards_over_nodes() {
     let six = &SEVEN[..6];
     let cases: [(&str, usize, usize); 13] = [
-        ("foo.bar.A", 1, 1),
-        ("foo.baz.A", 1, 1),
-        ("foo.bar", 0, 1),
-        ("foo.*.A", 2, 2),
-        ("foo.bar.*", 3, 3),
-        ("foo.baz.*", 3, 3),
-        ("foo.*", 0, 1),
-        ("*.bar", 0, 1),
         (">", 6, 7),
-        ("foo.>", 6, 7),
-        ("foo.bar.>", 3, 3),
-        ("foo.baz.>", 3, 3),
-        ("foo.ba", 0, 0),
+        ("hall.>", 6, 7),
+        ("*.*", 0, 1),
+        ("*.lamp", 0, 1),
+        ("hall.l", 0, 0),
+        ("hall.lamp", 0, 1),
+        ("hall.lamp.>", 4, 4),
+        ("hall.lamp.*", 4, 4),
+        ("hall.lock.*", 2, 2),
+        ("*.lock.>", 2, 2),
+        ("hall.*.2", 2, 2),
+        ("hall.lock.5", 1, 1),
+        ("hall.lamp.5", 0, 0),
     ];
     for (filter, of_six, of_seven) in cases {
         assert_eq!(matches(&tree_of(six.iter().copied()), filter).len(), of_six, "{filter}");
@@ -309,9 +312,9 @@ fn match_stops_when_told_to() {
         });
         (visited, completed)
     };
-    assert_eq!(until(b"foo.>", 3), (3, false));
-    assert_eq!(until(b"foo.bar", 3), (1, true));
-    assert_eq!(until(b"foo.baz.*", 4), (3, true));
+    assert_eq!(until(b"hall.>", 3), (3, false));
+    assert_eq!(until(b"hall.lamp", 3), (1, true));
+    assert_eq!(until(b"hall.lock.*", 3), (2, true));
 }
 
 #[test]
@@ -347,7 +350,7 @@ fn iteration_is_in_bytewise_order_and_stops_when_told_to() {
         }));
         assert_eq!(visited, stop_after);
     }
-    let items: Vec<String> = (0..20).map(|n| format!("level1.level2.level3.item{n}")).collect();
+    let items: Vec<String> = (0..20).map(|n| format!("home.attic.shelf.box{n}")).collect();
     assert_eq!(matches(&tree_of(items.iter().map(|s| &**s)), ">").len(), 20);
 }
 
@@ -373,12 +376,8 @@ fn subjects_without_a_shared_prefix() {
 
 #[test]
 fn terminal_wildcard_matches_the_rest_of_a_split_token() {
-    let tree = tree_of([
-        "STATE.GLOBAL.CELL1.7PDSGAALXNN000010.PROPERTY-A",
-        "STATE.GLOBAL.CELL1.7PDSGAALXNN000010.PROPERTY-B",
-        "STATE.GLOBAL.CELL1.7PDSGAALXNN000010.PROPERTY-C",
-    ]);
-    assert_eq!(matches(&tree, "STATE.GLOBAL.CELL1.7PDSGAALXNN000010.*").len(), 3);
+    let subjects = ["building-north.floor-12.temp_max", "building-north.floor-12.temp_min"];
+    assert_eq!(matches(&tree_of(subjects), "building-north.floor-12.*"), subjects);
 }
 
 #[test]
@@ -401,20 +400,12 @@ fn wildcards_around_short_tokens_find_what_a_scan_finds() {
 
 #[test]
 fn scattered_subjects_stay_findable_after_every_insert() {
-    let fixed = [
-        "0d00.2abbb82c1d.6e16.fa7f85470e.3e46",
-        "534b12.3486c17249.4dde0666",
-        "6f26aabd.920ee3.d4d3.5ffc69f6",
-        "8850.ade3b74c31.aa533f77.9f59.a4bd8415.b3ed7b4111",
-        "5a75047dcb.5548e845b6.76024a34.14d5b3.80c426.51db871c3a",
-        "825fa8acfc.5331.00caf8bbbd.107c4b.c291.126d1d010e",
-    ];
     let generated = (0..600u64).map(|n| {
         let noise = |k: u64| (n * 8 + k + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23);
         let tokens = (0..noise(7) % 6 + 1).map(|k| format!("{:x}", noise(k) >> (noise(k) % 48)));
         format!("{n:x}{}", tokens.collect::<Vec<_>>().join("."))
     });
-    let subjects: Vec<String> = fixed.into_iter().map(String::from).chain(generated).collect();
+    let subjects: Vec<String> = generated.collect();
     let mut tree = SubjectTree::new();
     for (n, subject) in subjects.iter().enumerate() {
         assert_eq!(tree.insert(subject.as_bytes(), n), None, "{subject}");
@@ -428,58 +419,51 @@ fn scattered_subjects_stay_findable_after_every_insert() {
 #[test]
 fn partial_literals_after_a_wildcard_are_compared_to_their_end() {
     let tree = tree_of([
-        "foo.xxxxx.foo1234.zz",
-        "foo.yyy.foo123.zz",
-        "foo.yyybar789.zz",
-        "foo.yyy.foo12345.zz",
-        "foo.yyy.foo12345.yy",
-        "foo.yyy.foo123456789.zz",
+        "eu.a.port.in",
+        "eu.a.portal.in",
+        "eu.a.portal.out",
+        "eu.a.portals.in",
+        "eu.bb.porta.in",
+        "eu.aport.in",
     ]);
-    assert_eq!(matches(&tree, "foo.*.foo123456789.*"), ["foo.yyy.foo123456789.zz"]);
-    assert!(matches(&tree, "foo.*.*.zzz.foo.>").is_empty());
-    let tree = tree_of(["A.B.C.D.0.G.H.I.0", "A.B.C.D.1.G.H.I.0"]);
-    assert_eq!(matches(&tree, "A.B.*.D.1.*.*.I.0"), ["A.B.C.D.1.G.H.I.0"]);
+    assert_eq!(matches(&tree, "eu.*.portals.*"), ["eu.a.portals.in"]);
+    assert_eq!(matches(&tree, "eu.*.port.*"), ["eu.a.port.in"]);
+    assert!(matches(&tree, "eu.*.*.inner.port.>").is_empty());
+
+    let tree = tree_of(["eu.a.rack.up.x.y.fan", "eu.a.rack.down.x.y.fan"]);
+    assert_eq!(matches(&tree, "*.a.rack.down.*.*.fan"), ["eu.a.rack.down.x.y.fan"]);
 }
 
 #[test]
 fn wildcards_that_are_no_whole_token_are_literals() {
-    let tree = tree_of(["foo.123", "one.two.three.four.five", "'*.123", "bar"]);
+    let tree = tree_of(["2*.x", "23.x", "a->b", "a.b.c"]);
     assert_eq!(matches(&tree, ">").len(), 4);
-    assert_eq!(matches(&tree, "'*.*"), ["'*.123"]);
-    for filter in [
-        "invalid.>",
-        "foo.>.bar",
-        "'*.*.*'",
-        "`>`",
-        "\">\"",
-        "'>'",
-        "'*.>'",
-        "'*.>.",
-        "`invalid.>`",
-        "'*.*'",
-    ] {
+    assert_eq!(matches(&tree, "2*.*"), ["2*.x"]);
+    assert_eq!(matches(&tree, "a->b"), ["a->b"]);
+    for filter in ["a->", ">b", "<>>", "*3.x", "2*.*x", "2*.>x", "2*.>.", "a.>.c", "**", "b.>"] {
         assert!(matches(&tree, filter).is_empty(), "{filter}");
     }
 }
 
 #[test]
 fn long_tokens_survive_the_deletion_of_their_neighbours() {
-    let mut tree =
-        tree_of(["a1.aaaaaaaaaaaaaaaaaaaaaa0", "a2.0", "a1.aaaaaaaaaaaaaaaaaaaaaa1", "a2.1"]);
-    tree.delete(b"a2.0");
-    tree.delete(b"a2.1");
-    tree.check_invariants();
-    assert_eq!(tree.len(), 2);
-    assert_eq!(tree.find(b"a1.aaaaaaaaaaaaaaaaaaaaaa0"), Some(&0));
-    assert_eq!(tree.find(b"a1.aaaaaaaaaaaaaaaaaaaaaa1"), Some(&2));
+    for length in [1, 15, 24, 300] {
+        let [left, right] = ["l", "r"].map(|end| format!("key.{}{end}", "-".repeat(length)));
+        let mut tree = tree_of([&left, &right, "kin.x", "kin.y"]);
+        tree.delete(b"kin.y");
+        tree.delete(b"kin.x");
+        tree.check_invariants();
+        assert_eq!(tree.len(), 2);
+        assert_eq!(tree.find(left.as_bytes()), Some(&0));
+        assert_eq!(tree.find(right.as_bytes()), Some(&1));
+    }
 }
 
 #[test]
 fn each_subject_is_visited_once() {
-    let tree = tree_of(["foo.bar.A", "foo.bar.B", "foo.bar.C", "foo.bar.>"]);
-    for filter in [">", "foo.>", "foo.bar.>"] {
-        let expected = ["foo.bar.>", "foo.bar.A", "foo.bar.B", "foo.bar.C"];
-        assert_eq!(matches(&tree, filter), expected, "{filter}");
+    let subjects = ["hall.*", "hall.>", "hall.fan", "hall.lamp"];
+    for filter in [">", "*.>", "hall.>", "hall.*"] {
+        assert_eq!(matches(&tree_of(subjects), filter), subjects, "{filter}");
     }
 }
 

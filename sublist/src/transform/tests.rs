@@ -1,4 +1,4 @@
-//! Behaviour of transforms and mappings, among it what the reference's own tests ask for.
+//! Behaviour of transforms and mappings.
 
 use proptest::prelude::*;
 
@@ -29,7 +29,7 @@ fn apply(source: &str, destination: &str, subject: &str) -> Result<String, Trans
 
 #[test]
 fn destination_tokens_are_read_with_their_arguments() {
-    let wildcards = vec![1, 2, 3];
+    let wildcards = vec![4, 1];
     let cut = |wildcard, cut| Placeholder::Cut { wildcard, cut };
     for (token, expected) in [
         ("$1", Placeholder::Wildcard(1)),
@@ -39,22 +39,22 @@ fn destination_tokens_are_read_with_their_arguments() {
         ("{{}}", Placeholder::Literal),
         ("bar", Placeholder::Literal),
         (
-            "{{partition(10,1,2,3)}}",
-            Placeholder::Partition { buckets: 10, wildcards: wildcards.clone() },
+            "{{partition(64,4,1)}}",
+            Placeholder::Partition { buckets: 64, wildcards: wildcards.clone() },
         ),
         (
-            "{{ Partition (10,1,2,3) }}",
-            Placeholder::Partition { buckets: 10, wildcards: wildcards.clone() },
+            "{{ Partition (64,4,1) }}",
+            Placeholder::Partition { buckets: 64, wildcards: wildcards.clone() },
         ),
-        ("{{partition( 10 ,\t1 , 2,3 )}}", Placeholder::Partition { buckets: 10, wildcards }),
+        ("{{partition( 64 ,\t4, 1 )}}", Placeholder::Partition { buckets: 64, wildcards }),
         ("{{wildcard(2)}}", Placeholder::Wildcard(2)),
         ("{{Wildcard( 2 )}}", Placeholder::Wildcard(2)),
-        ("{{SplitFromLeft(2,1)}}", cut(2, Cut::SplitFromLeft(1))),
-        ("{{splitfromleft(2,1)}}", cut(2, Cut::SplitFromLeft(1))),
-        ("{{SplitFromRight(3,2)}}", cut(3, Cut::SplitFromRight(2))),
-        ("{{SliceFromLeft(2,2)}}", cut(2, Cut::SliceFromLeft(2))),
-        ("{{sliceFromRight(2,2)}}", cut(2, Cut::SliceFromRight(2))),
-        ("{{Left(3,2)}}", cut(3, Cut::Left(2))),
+        ("{{SplitFromLeft(2,7)}}", cut(2, Cut::SplitFromLeft(7))),
+        ("{{splitfromleft(2,7)}}", cut(2, Cut::SplitFromLeft(7))),
+        ("{{SplitFromRight(3,5)}}", cut(3, Cut::SplitFromRight(5))),
+        ("{{SliceFromLeft(2,5)}}", cut(2, Cut::SliceFromLeft(5))),
+        ("{{sliceFromRight(2,5)}}", cut(2, Cut::SliceFromRight(5))),
+        ("{{Left(3,5)}}", cut(3, Cut::Left(5))),
         ("{{Right(3,-2)}}", cut(3, Cut::Right(-2))),
         ("{{split(1, -)}}", cut(1, Cut::Split(b"-".to_vec()))),
         ("{{random(6)}}", Placeholder::Random { ceiling: 6 }),
@@ -71,13 +71,13 @@ fn wrong_destination_tokens_are_named_with_the_reason() {
     const MANY: &str = "too many arguments passed to the function";
     const WRONG: &str = "function argument is invalid or in the wrong format";
     for (token, what) in [
-        ("{{unimplemented(1)}}", UNKNOWN),
+        ("{{upper(1)}}", UNKNOWN),
         ("{{WILDCARD(1)}}", UNKNOWN),
-        ("{{ wildcard5) }}", UNKNOWN),
-        ("{{splitLeft(2,2}}", UNKNOWN),
+        ("{{random 4)}}", UNKNOWN),
+        ("{{left(1,4}}", UNKNOWN),
         ("{{wildcard()}}", FEW),
         ("{{wildcard(1,2)}}", MANY),
-        ("{{wildcard(foo)}}", WRONG),
+        ("{{wildcard(one)}}", WRONG),
         ("{{wildcard( )}}", WRONG),
         ("{{partition()}}", WRONG),
         ("{{partition(10,x)}}", WRONG),
@@ -102,12 +102,13 @@ fn wrong_destination_tokens_are_named_with_the_reason() {
 #[test]
 fn source_and_destination_must_fit_each_other() {
     for (source, destination) in [
-        ("foo..", "bar"),
-        ("foo", "bar..baz"),
-        ("foo.*", "bar.*"),
-        ("foo.*", "bar.$1.>"),
-        ("foo.>", "bar.baz"),
-        ("foo.>.bar", "baz"),
+        ("log.>", "archive"),
+        ("log", "archive.>"),
+        ("log.*", "$1.>"),
+        ("log.*", "*"),
+        (">.log", "archive"),
+        (".log", "archive"),
+        ("log", "archive."),
     ] {
         assert_eq!(
             refusal(source, destination, false),
@@ -125,8 +126,8 @@ fn source_and_destination_must_fit_each_other() {
         range("{{partition(9,1,3)}}: [3]")
     );
     assert_eq!(refusal("foo.>", "bar.$1.>", false), range("$1: [1]"));
-    assert_eq!(refusal("foo", "bla.{{wildcard(1)}}", false), range("{{wildcard(1)}}"));
-    assert_eq!(refusal("foo", "bla.{{left(1,1)}}", false), range("{{left(1,1)}}"));
+    assert_eq!(refusal("foo", "to.{{wildcard(1)}}", false), range("{{wildcard(1)}}"));
+    assert_eq!(refusal("foo", "to.{{left(1,1)}}", false), range("{{left(1,1)}}"));
 }
 
 #[test]
@@ -147,75 +148,64 @@ fn strict_transforms_use_all_wildcards_and_no_other_function() {
 
 #[test]
 fn accepted_transforms() {
-    for (source, destination) in [
-        ("foo.*.*", "bar.$2"),
-        ("foo.*.*", "bar.{{wildcard(1)}}"),
-        ("foo.*.*", "bar.{{partition(1)}}"),
-        ("foo.*.*", "bar.{{random(5)}}"),
-        ("foo", "bar"),
-        ("foo.*.bar.*.baz", "req.$2.$1"),
-        ("baz.>", "mybaz.>"),
-        ("*", "{{splitfromleft(1,1)}}"),
-        ("", "prefix.>"),
-        ("*.*", "{{partition(10,1,2)}}"),
-        ("foo.*.*", "foo.{{wildcard(1)}}.{{wildcard(2)}}.{{partition(5,1,2)}}"),
-        ("foo.*", "foo.{{partition(2147483647)}}"),
-        ("foo.*", "foo.{{random(2147483647)}}"),
-        ("foo.bar", "foo.{{random(2147483647)}}"),
-        ("foo.bar", "baz.{{partition(10)}}"),
-    ] {
-        make(source, destination);
+    // Functions of the whole subject need no wildcard, and no wildcard has to be used.
+    for source in ["log", "log.*", "*.log.*"] {
+        make(source, "archive");
+        for function in ["partition", "random"] {
+            for count in [1, 64, i32::MAX] {
+                make(source, &format!("{{{{{function}({count})}}}}.archive"));
+            }
+        }
     }
-    assert!(SubjectTransform::new(b"foo", b"").unwrap().is_none());
+    for destination in ["$3", "$3.$1.$3", "{{partition(8,3,1)}}.{{wildcard(2)}}", "{{left(2,9)}}"] {
+        make("*.*.log.*", destination);
+        make("*.*.*.>", &format!("{destination}.>"));
+    }
+    make("", "archive.>");
+    assert!(SubjectTransform::new(b"log", b"").unwrap().is_none());
 }
 
 #[test]
 fn transforms_of_matching_subjects() {
     for (source, destination, subject, expected) in [
-        ("", "prefix.>", "foo", "prefix.foo"),
-        ("foo", "bar", "foo", "bar"),
-        ("foo.*.bar.*.baz", "req.$2.$1", "foo.A.bar.B.baz", "req.B.A"),
-        ("foo.*.bar.*.baz", "req.{{wildcard(2)}}.{{wildcard(1)}}", "foo.A.bar.B.baz", "req.B.A"),
-        ("baz.>", "my.pre.>", "baz.1.2.3", "my.pre.1.2.3"),
-        ("baz.>", "foo.bar.>", "baz.1.2.3", "foo.bar.1.2.3"),
-        ("a.*.>", "b.$1.x.>", "a.1.2.3", "b.1.x.2.3"),
+        ("log", "archive", "log", "archive"),
+        ("", "old.>", "log.eu", "old.log.eu"),
         (">", ">", "any.thing", "any.thing"),
-        ("*", "foo.bar.$1", "foo", "foo.bar.foo"),
-        ("*", "foo.$0.$-1", "foo", "foo.foo.foo"),
-        ("*", "{{splitfromleft(1,3)}}", "12345", "123.45"),
-        ("*", "{{splitfromleft(1,5)}}", "12345", "12345"),
-        ("*", "{{SplitFromRight(1,3)}}", "12345", "12.345"),
-        ("*", "{{SplitFromRight(1,0)}}", "12345", "12345"),
-        ("*", "{{SliceFromLeft(1,3)}}", "1234567890", "123.456.789.0"),
-        ("*", "{{SliceFromLeft(1,5)}}", "1234567890", "12345.67890"),
-        ("*", "{{SliceFromRight(1,3)}}", "1234567890", "1.234.567.890"),
-        ("*", "{{SliceFromRight(1,5)}}", "1234567890", "12345.67890"),
-        ("*", "{{SliceFromRight(1,-1)}}", "123", "123"),
-        ("*", "{{split(1,-)}}", "-abc-def--ghi-", "abc.def.ghi"),
-        ("*", "{{split(1,-)}}", "abc-def--ghi-", "abc.def.ghi"),
+        ("log.eu.>", "eu.>", "log.eu.db.warn", "eu.db.warn"),
+        ("a.*.>", "b.$1.x.>", "a.1.2.3", "b.1.x.2.3"),
+        ("*.to.*", "$2.from.$1", "oslo.to.rome", "rome.from.oslo"),
+        ("*.to.*", "{{wildcard(2)}}.$1", "oslo.to.rome", "rome.oslo"),
+        ("*", "at.$0.$-1", "oslo", "at.oslo.oslo"),
+        // Cuts by position. One outside the token leaves it whole.
+        ("*", "{{left(1,4)}}", "20311027", "2031"),
+        ("*", "{{left(1,1)}}", "20311027", "2"),
+        ("*", "{{left(1,9)}}", "20311027", "20311027"),
+        ("*", "{{right(1,2)}}", "20311027", "27"),
+        ("*", "{{right(1,7)}}", "20311027", "0311027"),
+        ("*", "{{right(1,9)}}", "20311027", "20311027"),
+        ("*", "{{splitfromleft(1,6)}}", "20311027", "203110.27"),
+        ("*", "{{splitfromleft(1,8)}}", "20311027", "20311027"),
+        ("*", "{{SplitFromRight(1,6)}}", "20311027", "20.311027"),
+        ("*", "{{SplitFromRight(1,0)}}", "20311027", "20311027"),
+        ("*", "{{SliceFromLeft(1,2)}}", "c0ffee", "c0.ff.ee"),
+        ("*", "{{SliceFromLeft(1,2)}}", "decaf", "de.ca.f"),
+        ("*", "{{SliceFromRight(1,2)}}", "c0ffee", "c0.ff.ee"),
+        ("*", "{{SliceFromRight(1,2)}}", "decaf", "d.ec.af"),
+        ("*", "{{SliceFromRight(1,-1)}}", "decaf", "decaf"),
+        // Cuts at a delimiter.
+        ("*", "{{split(1,/)}}", "/var/log/", "var.log"),
+        ("*", "{{split(1,:)}}", "fe80::1:2", "fe80.1.2"),
         ("*", "{{split(1,)}}", "abé", "a.b.é"),
         ("*", "{{split(1,ab)}}", "1ab2aab3", "1.2a.3"),
-        (
-            "*.*",
-            "{{split(2,-)}}.{{splitfromleft(1,2)}}",
-            "foo.-abc-def--ghij-",
-            "abc.def.ghij.fo.o",
-        ),
-        ("*", "{{right(1,1)}}", "1234", "4"),
-        ("*", "{{right(1,3)}}", "1234", "234"),
-        ("*", "{{right(1,6)}}", "1234", "1234"),
-        ("*", "{{left(1,1)}}", "1234", "1"),
-        ("*", "{{left(1,3)}}", "1234", "123"),
-        ("*", "{{left(1,6)}}", "1234", "1234"),
-        ("*", "bar.{{partition(0)}}", "baz", "bar.0"),
-        ("*", "bar.{{partition(10, 0)}}", "foo", "bar.3"),
-        ("*", "bar.{{partition(10)}}", "foo", "bar.3"),
-        ("*", "bar.{{partition(10)}}", "baz", "bar.0"),
-        ("*", "bar.{{partition(10)}}", "qux", "bar.9"),
-        ("*.*", "bar.{{partition(10)}}", "foo.bar", "bar.6"),
-        ("foo.bar", "baz.{{partition(10)}}", "foo.bar", "baz.6"),
-        ("foo.baz", "qux.{{partition(10)}}", "foo.baz", "qux.4"),
-        ("test.subject", "result.{{partition(5)}}", "test.subject", "result.0"),
+        ("*.*", "{{left(2,4)}}.{{split(1,/)}}", "var/log.203110", "2031.var.log"),
+        // The 32-bit FNV-1a hash of the subject, modulo the count.
+        ("*", "p.{{partition(0)}}", "oslo", "p.0"),
+        ("*", "p.{{partition(64)}}", "oslo", "p.10"),
+        ("*", "p.{{partition(64, 0)}}", "oslo", "p.10"),
+        ("*", "p.{{partition(64)}}", "rome", "p.52"),
+        ("*", "p.{{partition(997)}}", "rome", "p.398"),
+        ("*.*", "p.{{partition(997)}}", "log.eu", "p.599"),
+        ("log.eu", "p.{{partition(997)}}", "log.eu", "p.599"),
     ] {
         let result = apply(source, destination, subject);
         assert_eq!(result.as_deref(), Ok(expected), "{source} {destination} {subject}");
@@ -259,7 +249,7 @@ fn random_stays_below_its_ceiling() {
 
 #[test]
 fn tokens_that_a_subject_lacks_are_empty() {
-    assert_eq!(make("foo.*", "one.two.{{wildcard(1)}}").transform(b"foo", || 0), b"one.two.");
+    assert_eq!(make("foo.*", "id.{{wildcard(1)}}").transform(b"foo", || 0), b"id.");
     assert_eq!(make("foo.*", "a.{{left(1,2)}}.b").transform(b"foo", || 0), b"a..b");
     assert_eq!(make("foo.*.>", "a.$1.>").transform(b"foo", || 0), b"a..");
 }
@@ -271,20 +261,21 @@ fn destinations_turn_into_filters_and_back() {
         let texts = placeholders.into_iter().map(|p| String::from_utf8(p).unwrap());
         (String::from_utf8(filter).unwrap(), texts.collect::<Vec<_>>())
     };
-    assert_eq!(untokenized("bar"), ("bar".into(), vec![]));
-    assert_eq!(untokenized("foo.$2.$1"), ("foo.*.*".into(), vec!["$2".into(), "$1".into()]));
+
     assert_eq!(
-        untokenized("foo.{{wildcard(2)}}.{{wildcard(1)}}"),
-        ("foo.*.*".into(), vec!["{{wildcard(2)}}".into(), "{{wildcard(1)}}".into()])
+        untokenized("$3.to.{{wildcard(1)}}.$2"),
+        ("*.to.*.*".into(), vec!["$3".into(), "{{wildcard(1)}}".into(), "$2".into()])
     );
-    assert_eq!(untokenized("foo.$0.{{wildcard()}}"), ("foo.$0.{{wildcard()}}".into(), vec![]));
-    assert_eq!(transform_tokenize(b"foo.*.bar.*.>"), b"foo.$1.bar.$2.>");
+    for literal in ["log", "log.$0.{{wildcard()}}"] {
+        assert_eq!(untokenized(literal), (literal.into(), vec![]));
+    }
+    assert_eq!(transform_tokenize(b"*.to.*.>"), b"$1.to.$2.>");
 }
 
 #[test]
 fn reverse_leads_back() {
     for (source, destination, subject) in [
-        ("foo.*.*", "bar.$2.{{Wildcard(1)}}", "foo.b.a"),
+        ("*.to.*", "{{Wildcard(2)}}.from.$1", "oslo.to.rome"),
         ("foo.*.*.*", "bar.$2.$3.$1", "foo.a.b.c"),
         ("foo", "bar.baz", "foo"),
         ("foo.*.>", "bar.x.$1.>", "foo.a.b.c"),
@@ -318,17 +309,11 @@ fn mapping_destinations_are_validated_more_narrowly() {
     assert_eq!(check("bar.$3"), fail("wildcard index out of range in $3: [3]"));
     assert_eq!(check("bar.*"), Err("invalid subject".into()));
     for (source, destination) in [
-        ("bar", "foo"),
-        ("foo", "foo.bar"),
-        ("*", "{{wildcard(1)}}"),
-        ("foo.>", ">"),
-        ("foo.>", "bar.>"),
-        ("foo.*.>", "bar.{{wildcard(1)}}.>"),
-        ("foo.*.bar", "bar.{{wildcard(1)}}.foo"),
-        ("*", "foo.{{ wildcard( 1 ) }}"),
-        ("*", "foo.{{partition(2,1)}}"),
-        ("*.*", "foo.{{SplitFromLeft(2,1)}}"),
-        ("*.*", "foo.{{SplitFromRight(2,1)}}"),
+        ("log", "log.old"),
+        ("log.>", ">"),
+        ("*.log.>", "{{ wildcard( 1 ) }}.>"),
+        ("log.*.*", "{{wildcard(2)}}.by.{{partition(8,1)}}"),
+        ("*.*", "{{SplitFromRight(1,4)}}.{{SplitFromLeft(2,4)}}"),
     ] {
         let checked = validate_mapping(source.as_bytes(), destination.as_bytes());
         assert!(checked.is_ok(), "{source} {destination}: {checked:?}");

@@ -225,8 +225,8 @@ fn wrong_arguments_close_without_an_error_line() {
         ("PUB foo -1\r\n", r#"processPub Bad or Missing Size: "foo -1""#),
         ("PUB foo 1234567890\r\n", r#"processPub Bad or Missing Size: "foo 1234567890""#),
         (
-            "PUB foo 18446744073709551615123\r\n",
-            r#"processPub Bad or Missing Size: "foo 18446744073709551615123""#,
+            "PUB foo 70000000000000000000007\r\n",
+            r#"processPub Bad or Missing Size: "foo 70000000000000000000007""#,
         ),
         ("HPUB foo 2\r\n", r#"processHeaderPub Parse Error: "foo 2""#),
         ("HPUB a b c 1 2\r\n", r#"processHeaderPub Parse Error: "a b c 1 2""#),

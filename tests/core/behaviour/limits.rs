@@ -118,7 +118,7 @@ fn payloads_above_the_limit_are_refused_at_their_control_line() {
     client.expect_close();
     // A size that is no size is another error.
     let mut client = server.client("");
-    client.send("PUB foo 18446744073709551615123\r\n");
+    client.send("PUB foo 70000000000000000000007\r\n");
     client.expect_close();
 }
 

@@ -484,53 +484,53 @@ fn a_stream_is_traced_into_other_accounts_where_the_import_allows_it() {
     let accounts = |allow: bool| {
         format!(
             "listen: \"127.0.0.1:-1\"\naccounts {{
-                A {{ users: [{{user: a, password: x}}], exports: [{{stream: \"info.*.*.>\"}}] }}
+                A {{ users: [{{user: a, password: x}}], exports: [{{stream: \"trip.*.*.>\"}}] }}
                 B {{ users: [{{user: b, password: x}}], imports: [
-                    {{stream: {{account: A, subject: \"info.*.*.>\"}},
-                      to: \"B.info.$2.$1.>\", allow_trace: {allow}}}] }}
+                    {{stream: {{account: A, subject: \"trip.*.*.>\"}},
+                      to: \"B.trip.$2.$1.>\", allow_trace: {allow}}}] }}
                 C {{ users: [{{user: c, password: x}}], imports: [
-                    {{stream: {{account: A, subject: \"info.*.*.>\"}},
-                      to: \"C.info.$1.$2.>\", allow_trace: {allow}}}] }}
+                    {{stream: {{account: A, subject: \"trip.*.*.>\"}},
+                      to: \"C.trip.$1.$2.>\", allow_trace: {allow}}}] }}
             }}"
         )
     };
     let server = Server::start(&accounts(false));
     let mut publisher = tracer(&server, &user("a"));
     let mut b = client(&server, &format!("{},\"name\":\"one\"", user("b")));
-    b.send("SUB B.info.*.*.> 1\r\n");
+    b.send("SUB B.trip.*.*.> 1\r\n");
     b.expect_nothing();
     let mut c = client(&server, &format!("{},\"name\":\"two\"", user("c")));
-    c.send("SUB C.info.> group 1\r\n");
+    c.send("SUB C.trip.> group 1\r\n");
     c.expect_nothing();
     for allow in [false, true, false] {
         server.reload(&accounts(allow)).expect("a reload");
         for only in [true, false] {
-            publisher.send(traced("info.11.22.bar", only));
+            publisher.send(traced("trip.oslo.rome.late", only));
             let trace = next_trace(&mut publisher);
             if !only {
-                assert!(b.message().0.starts_with("HMSG B.info.22.11.bar "));
-                assert!(c.message().0.starts_with("HMSG C.info.11.22.bar "));
+                assert!(b.message().0.starts_with("HMSG B.trip.rome.oslo.late "));
+                assert!(c.message().0.starts_with("HMSG C.trip.oslo.rome.late "));
             }
             b.expect_nothing();
             c.expect_nothing();
             let came = &events(&trace, "in")[0];
-            assert_eq!((&came["acc"], &came["subj"]), (&json!("A"), &json!("info.11.22.bar")));
+            assert_eq!((&came["acc"], &came["subj"]), (&json!("A"), &json!("trip.oslo.rome.late")));
             let mut crossed = events(&trace, "se");
             crossed.sort_by_key(|e| e["acc"].to_string());
             assert_eq!(
                 crossed,
                 [
-                    json!({"type": "se", "acc": "B", "to": "B.info.22.11.bar"}),
-                    json!({"type": "se", "acc": "C", "to": "C.info.11.22.bar"}),
+                    json!({"type": "se", "acc": "B", "to": "B.trip.rome.oslo.late"}),
+                    json!({"type": "se", "acc": "C", "to": "C.trip.oslo.rome.late"}),
                 ]
             );
             let mut out = events(&trace, "eg");
             out.sort_by_key(|e| e["acc"].to_string());
             let expected = [
                 json!({"type": "eg", "kind": 0, "cid": cid(&b), "name": "one", "acc": "B",
-                       "sub": "info.*.*.>"}),
+                       "sub": "trip.*.*.>"}),
                 json!({"type": "eg", "kind": 0, "cid": cid(&c), "name": "two", "acc": "C",
-                       "sub": "info.*.*.>", "queue": "group"}),
+                       "sub": "trip.*.*.>", "queue": "group"}),
             ];
             assert_eq!(out, if allow { expected.to_vec() } else { vec![] }, "{trace}");
             publisher.expect_nothing();

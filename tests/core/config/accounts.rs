@@ -5,9 +5,9 @@ use nats_server::base::config::options::account::{ResponseType, ServiceLatency};
 use nats_server::base::config::options::auth::{ConnectionType, ResponsePermission};
 use std::time::Duration;
 
-const USER_KEY: &str = "UBRYMDSRTC6AVJL6USKKS3FIOE466GMEU67PZDGOWYSYHWA7GSKO42VW";
-const OTHER_USER_KEY: &str = "UCNGL4W5QX66CFX6A6DCBVDH5VOHMI7B2UZZU7TXAUQQSI2JPHULCKBR";
-const ACCOUNT_KEY: &str = "AB5UKNPVHDWBP5WODG742274I3OGY5FM3CBIFCYI4OFEH7Y23GNZPXFE";
+const USER_KEY: &str = "UAHZLHEHK6ACVG6JM5RXLPZOO7MOYCL4JIOHIYGGYAFXOTO6JCX77DH6";
+const OTHER_USER_KEY: &str = "UALFFGUVXWUAFRMRYUXBMVRSTY3W5376YSTS4EC2EN3NAVDV37ZJKZM7";
+const ACCOUNT_KEY: &str = "AB5TV3PJ5YF6FQ5NWDPCMM5NE5WEIZGMMN6OZFAPOPDLRTO5BTNHLLPS";
 
 #[test]
 fn users_and_their_permissions_are_read() {
@@ -313,9 +313,9 @@ fn authorization_callout_needs_issuer_and_users() {
 
 #[test]
 fn accounts_are_names_or_maps() {
-    let options = load("accounts = [synadia, nats.io, cncf]");
+    let options = load("accounts = [shop, depot.eu, office]");
     let names: Vec<&str> = options.accounts.iter().map(|a| a.name.as_str()).collect();
-    assert_eq!(names, ["synadia", "nats.io", "cncf"]);
+    assert_eq!(names, ["shop", "depot.eu", "office"]);
     check_problems(&[
         ("accounts = [a, \"$G\"]", ":1:16: \"$G\" is a Reserved Account"),
         ("accounts = [a, a]", ":1:15: Duplicate Account Entry: a"),
@@ -704,7 +704,7 @@ fn message_traces_have_destination_and_sampling() {
 
 #[test]
 fn accounts_with_everything_they_share_are_read() {
-    let other = "ADMHMDX2LEUJRZQHGVSVRWZEJ2CPNHYO6TB4ZCZ37LXAX5SYNEW252GF";
+    let other = "AC5RQQT3Y5JAZT7DL4QCE7S2RG65NPEIRJSTPV3CQPDMWAVNBPRWNRDC";
     let options = load(&format!(
         "accounts {{
            maker {{

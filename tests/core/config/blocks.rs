@@ -517,7 +517,7 @@ fn ocsp_and_proxies_are_read() {
     );
     let cache = load("ocsp_cache { type: none, save_interval: 0.5 }").ocsp_cache.unwrap();
     assert_eq!((cache.local, cache.save_interval), (false, SECOND));
-    let key = "UBRYMDSRTC6AVJL6USKKS3FIOE466GMEU67PZDGOWYSYHWA7GSKO42VW";
+    let key = "UAHZLHEHK6ACVG6JM5RXLPZOO7MOYCL4JIOHIYGGYAFXOTO6JCX77DH6";
     assert_eq!(
         load(&format!("proxies {{ trusted [ {{ key: {key} }} ] }}")).proxies.unwrap().trusted,
         [key]

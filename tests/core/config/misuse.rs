@@ -3,7 +3,7 @@
 
 use crate::config::helpers::{check_problems, load, printed, problems};
 
-const USER_KEY: &str = "UBRYMDSRTC6AVJL6USKKS3FIOE466GMEU67PZDGOWYSYHWA7GSKO42VW";
+const USER_KEY: &str = "UAHZLHEHK6ACVG6JM5RXLPZOO7MOYCL4JIOHIYGGYAFXOTO6JCX77DH6";
 
 #[test]
 fn misuse_of_authorization_is_reported() {
@@ -68,7 +68,7 @@ fn misuse_of_authorization_is_reported() {
 fn misuse_of_accounts_is_reported() {
     check_problems(&[
         (
-            "accounts { A { users: [ {\nnkey: SCARKS2E3KVB7YORL2DG34XLT7PUCOL2SVM7YXV6ETHLW6Z46UUJ2VZ3} ] } }",
+            "accounts { A { users: [ {\nnkey: SCQYFYEJISS3YTRXXOO4DA4P5ANDCXFY7B3EHCCZDQPPHSKLROG3CW56} ] } }",
             ":2:1: Not a valid public nkey for a user",
         ),
         ("accounts { P {\npublish: a }\nA {} }", ":2:1: unknown field \"publish\""),

@@ -242,7 +242,7 @@ fn jetstream_requirements_are_checked() {
     ]);
 }
 
-const SYSTEM_KEY: &str = "AB5UKNPVHDWBP5WODG742274I3OGY5FM3CBIFCYI4OFEH7Y23GNZPXFE";
+const SYSTEM_KEY: &str = "AB5TV3PJ5YF6FQ5NWDPCMM5NE5WEIZGMMN6OZFAPOPDLRTO5BTNHLLPS";
 
 #[test]
 fn operators_bring_their_system_account_and_resolver() {
@@ -293,7 +293,7 @@ fn operators_must_agree_with_the_rest_of_the_configuration() {
     };
     assert_eq!(check("", SYSTEM_KEY, &[]), Ok(()));
     assert_eq!(
-        check("", "ADXJJCDCSRSMCOV25FXQW7R4QOG7R763TVEXBNWJHLBMBGWOJYG5XZBG", &[]),
+        check("", "AAXKIPGT57T2PZZMXUO73EWWGQKOJNQ3IDSAOSO3CURH62XFR6E4GYDG", &[]),
         Err("system_account in config and operator JWT must be identical".to_owned())
     );
     assert_eq!(check("1.2.3", SYSTEM_KEY, &[]), Ok(()));
@@ -306,7 +306,7 @@ fn operators_must_agree_with_the_rest_of_the_configuration() {
 
 #[test]
 fn trusted_keys_of_proxies_are_checked() {
-    const KEY: &str = "UBRYMDSRTC6AVJL6USKKS3FIOE466GMEU67PZDGOWYSYHWA7GSKO42VW";
+    const KEY: &str = "UAHZLHEHK6ACVG6JM5RXLPZOO7MOYCL4JIOHIYGGYAFXOTO6JCX77DH6";
     let check = |keys: &[&str]| {
         let trusted = keys.iter().map(|&key| key.to_owned()).collect();
         let proxies = Some(ProxiesOptions { trusted });

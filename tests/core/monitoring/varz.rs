@@ -329,7 +329,7 @@ fn other_servers_of_the_configuration_are_shown_without_credentials() {
 
 #[test]
 fn every_setting_of_mqtt_and_websocket_is_shown() {
-    let pin = "7f83b1657ff1fc53b92dc18148a1d65dfc2d4b1fa3d677284addd200126d9069";
+    let pin = "74bc629b69e6ffbf2974de8fe2ba3e1b7e6fbb224a64f3b5b83eaed0fea355da";
     let tls = TlsOptions {
         verify_and_map: true,
         pinned_certs: BTreeSet::from([pin.to_owned()]),

@@ -254,24 +254,24 @@ fn an_account_counts_its_subscribers_by_queue_group() {
     let server = counting();
     let mut requester = PendingRequest::new(&server, "f");
     let mut clients = Vec::new();
-    for (group, of_baz, size) in [("QG.11", "QG.33", 10), ("QG.22", "QG.22", 23)] {
+    for (group, of_all, size) in [("day", "spare", 3), ("night", "night", 5)] {
         for n in 1..=size {
             let mut client = server.client(&crate::system::user("f"));
-            client.send(format!("SUB foo.bar.{n} {group} 1\r\nSUB foo.baz {of_baz} 2\r\n"));
+            client.send(format!("SUB job.line.{n} {group} 1\r\nSUB job.all {of_all} 2\r\n"));
             client.sync();
             clients.push(client);
         }
     }
     for (what, expected) in [
-        ("foo.bar.*", 33),
-        ("foo.bar.22 QG.22", 1),
-        ("foo.bar.2", 2),
-        ("foo.baz", 33),
-        ("foo.baz QG.22", 23),
-        ("foo.bar.> QG.11", 10),
-        ("*.baz QG.22", 23),
-        ("foo.*.22 QG.22", 1),
-        ("foo.baz QG.11", 0),
+        ("job.line.*", 8),
+        ("job.line.4 night", 1),
+        ("job.line.2", 2),
+        ("job.all", 8),
+        ("job.all night", 5),
+        ("job.line.> day", 3),
+        ("*.all night", 5),
+        ("job.*.4 night", 1),
+        ("job.all day", 0),
     ] {
         assert_eq!(count(&mut requester, what), expected, "{what}");
     }

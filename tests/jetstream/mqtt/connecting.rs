@@ -92,7 +92,7 @@ fn users_are_checked_as_on_other_ports() {
         r#"accounts { A { jetstream: enabled, users: [
             { user: alice, password: secret },
             { user: "nats-only", password: secret, allowed_connection_types: [STANDARD] },
-            { user: hashed, password: "$2a$04$P/.bd.7unw9Ew7yWJqXsl.f4oNRLQGvadEL2YnqQXbbb.IVQajRdK" }
+            { user: hashed, password: "$2a$04$yICZk7hWtUfGgm9wJVGqfuypGHd2Ax/6wcSguZRaY2sZfwqDhXo/G" }
         ] } }"#,
     );
     let code = |name: &str, password: &str| {
@@ -212,13 +212,13 @@ fn the_answer_to_connect_comes_first() {
 #[test]
 fn a_client_id_with_the_hash_of_another_is_refused() {
     let server = start("", "");
-    let mut victim = Device::connect(&server, &Hello::new("cid-03579431"));
+    let mut victim = Device::connect(&server, &Hello::new("dev-4c2270688888"));
     victim.subscribe(&[("foo", 1)]);
     victim.leave();
     let mut other = Device::open(&server);
-    assert_eq!(other.hello(&Hello::new("cid-09191235")), 2);
+    assert_eq!(other.hello(&Hello::new("dev-82a4e82bc51a")), 2);
     other.expect_end();
-    let mut victim = Device::connect(&server, &Hello::new("cid-03579431"));
+    let mut victim = Device::connect(&server, &Hello::new("dev-4c2270688888"));
     assert!(victim.present);
     server.client("").send("PUB foo 3\r\nmsg\r\n");
     assert_eq!(victim.message().brief(), ("foo", "msg", 0));

@@ -567,18 +567,18 @@ fn readers_of_headers_and_of_everything_do_not_disturb_each_other() {
         let delete = [("KV-Operation", "DEL")];
         let purge = [("KV-Operation", "PURGE"), ("Nats-Rollup", "sub")];
         let steps: [(&str, Fields<'_>, &str); 12] = [
-            ("key1", &[], "aaa"),
-            ("key1", &[], "aab"),
-            ("key2", &[], "zza"),
-            ("key2", &[], "zzb"),
-            ("key1", &delete, ""),
-            ("key2", &delete, ""),
-            ("key1", &[], "aac"),
-            ("key2", &[], "zzc"),
-            ("key1", &delete, ""),
-            ("key2", &delete, ""),
-            ("key1", &purge, ""),
-            ("key2", &purge, ""),
+            ("door", &[], "open"),
+            ("door", &delete, ""),
+            ("lamp", &[], "on"),
+            ("door", &[], "locked"),
+            ("lamp", &[], "dimmed"),
+            ("lamp", &purge, ""),
+            ("lamp", &[], "off"),
+            ("door", &delete, ""),
+            ("door", &delete, ""),
+            ("door", &purge, ""),
+            ("fan", &purge, ""),
+            ("lamp", &delete, ""),
         ];
         for (key, fields, value) in steps {
             let ack = server.publish_with(&format!("$KV.bucket.{key}"), fields, value);
@@ -601,31 +601,31 @@ fn readers_of_headers_and_of_everything_do_not_disturb_each_other() {
 #[test]
 fn several_filters_deliver_in_the_order_of_the_stream() {
     both(|server, storage| {
-        let subjects = json!(["events", "data", "other"]);
+        let subjects = json!(["paid", "placed", "viewed"]);
         server.stream(json!({"name": "deliver", "subjects": subjects, "storage": storage}));
         let inbox = server.subscribe("push");
         server.consumer(
             "deliver",
             json!({
-                "durable_name": "push", "filter_subjects": ["events", "data"],
+                "durable_name": "push", "filter_subjects": ["paid", "placed"],
                 "deliver_subject": "push"
             }),
         );
         server.consumer(
             "deliver",
             json!({
-                "durable_name": "pull", "filter_subjects": ["events", "data"], "ack_policy": "none"
+                "durable_name": "pull", "filter_subjects": ["paid", "placed"], "ack_policy": "none"
             }),
         );
         for (subject, body) in [
-            ("other", "10"),
-            ("events", "0"),
-            ("data", "1"),
-            ("events", "2"),
-            ("events", "3"),
-            ("other", "10"),
-            ("data", "4"),
-            ("data", "5"),
+            ("placed", "0"),
+            ("placed", "1"),
+            ("viewed", "-"),
+            ("paid", "2"),
+            ("viewed", "-"),
+            ("placed", "3"),
+            ("paid", "4"),
+            ("paid", "5"),
         ] {
             server.publish(subject, body);
         }

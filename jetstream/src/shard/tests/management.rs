@@ -33,18 +33,18 @@ fn subjects_of_streams_must_be_valid() {
 fn streams_of_an_account_share_no_subjects() {
     let mut server = TestServer::new();
     let config = json!({
-        "name": "ok", "storage": "memory", "subjects": ["foo", "bar", "baz.*", "foo.bar.baz.>"]
+        "name": "ok", "storage": "memory", "subjects": ["log.eu.>", "job.*", "alarm"]
     });
     server.stream(config.clone());
     server.stream(config);
     for (name, subjects) in [
-        ("foo", json!(null)),
-        ("a", json!(["baz", "bar"])),
+        ("alarm", json!(null)),
+        ("a", json!(["free", "alarm"])),
         ("b", json!([">"])),
-        ("c", json!(["baz.33"])),
-        ("d", json!(["*.33"])),
+        ("c", json!(["job.new"])),
+        ("d", json!(["*.new"])),
         ("e", json!(["*.>"])),
-        ("f", json!(["foo.bar", "*.bar.>"])),
+        ("f", json!(["log.eu", "*.*.db"])),
     ] {
         let refused = server.create(json!({"name": name, "subjects": subjects, "no_ack": true}));
         assert_eq!(code(&refused), 10065, "{name}: {refused}");
@@ -55,9 +55,9 @@ fn streams_of_an_account_share_no_subjects() {
     }
     // An update may not take another's subjects either.
     server.stream(json!({"name": "other", "subjects": ["mine"]}));
-    let refused = server.try_change("other", &json!({"subjects": ["mine", "baz.22"]}));
+    let refused = server.try_change("other", &json!({"subjects": ["mine", "job.old"]}));
     assert_eq!(code(&refused), 10065);
-    server.change("other", &json!({"subjects": ["mine", "baz"]}));
+    server.change("other", &json!({"subjects": ["mine", "job"]}));
 }
 
 #[test]

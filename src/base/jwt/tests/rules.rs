@@ -15,26 +15,26 @@ fn lists(allow: &[&str], deny: &[&str]) -> SubjectLists {
     SubjectLists { allow: texts(allow), deny: texts(deny) }
 }
 
-/// Fills a template for the user `myname` with tags, of the account `accname` with tags.
+/// Fills a template for the user `ada` with tags, of the account `shop` with tags.
 fn fill(publish: SubjectLists, subscribe: SubjectLists) -> Result<UserPermissions, String> {
     let mut user = UserClaims::new("UKEY");
-    user.base.name = "myname".to_owned();
+    user.base.name = "ada".to_owned();
     user.issuer_account = "AKEY".to_owned();
-    user.tags = ["foo:foo1", "foo:foo2", "bar:bar1", "bar:bar2", "bar:bar3", "bucket:a"]
+    user.tags = ["site:oslo", "site:rome", "floor:1", "floor:2", "floor:3", "bucket:a"]
         .map(str::to_owned)
         .to_vec();
-    let tags = ["acc:acc1", "acc:acc2"].map(str::to_owned);
+    let tags = ["plan:free", "plan:paid"].map(str::to_owned);
     let permissions = Permissions { publish, subscribe, ..Permissions::default() };
     let template = UserPermissions { permissions, ..UserPermissions::default() };
-    template::expand(&template, &user, AccountSpec { name: "accname", tags: &tags })
+    template::expand(&template, &user, AccountSpec { name: "shop", tags: &tags })
 }
 
 #[test]
 fn every_list_of_a_template_is_filled() {
     let publish =
-        lists(&["{{tag(foo)}}.none.{{tag(bar)}}"], &["{{tag(foo)}}.{{account-tag(acc)}}"]);
-    let who = "foo.{{name()}}.{{subject()}}.{{account-name()}}.{{account-subject()}}.bar";
-    let subscribe = lists(&["{{tag(NOT_THERE)}}"], &[who]);
+        lists(&["{{tag(site)}}.floor.{{tag(floor)}}"], &["{{tag(site)}}.{{account-tag(plan)}}"]);
+    let who = "{{account-subject()}}.{{account-name()}}.user.{{subject()}}.{{name()}}";
+    let subscribe = lists(&["{{tag(absent)}}"], &[who]);
     let filled = fill(publish.clone(), subscribe.clone()).unwrap().permissions;
     let sorted = |list: Option<Vec<String>>| {
         let mut list = list.unwrap_or_default();
@@ -44,14 +44,14 @@ fn every_list_of_a_template_is_filled() {
     let all = |first: [&str; 2], then: &[&str]| -> Vec<String> {
         first.iter().flat_map(|a| then.iter().map(move |b| format!("{a}.{b}"))).collect()
     };
-    let both = ["foo1", "foo2"];
-    assert_eq!(sorted(filled.publish.allow), all(both, &["none.bar1", "none.bar2", "none.bar3"]));
-    assert_eq!(sorted(filled.publish.deny), all(both, &["acc1", "acc2"]));
+    let both = ["oslo", "rome"];
+    assert_eq!(sorted(filled.publish.allow), all(both, &["floor.1", "floor.2", "floor.3"]));
+    assert_eq!(sorted(filled.publish.deny), all(both, &["free", "paid"]));
     assert_eq!(filled.subscribe.allow.unwrap_or_default(), Vec::<String>::new());
     // A list of which nothing is left must not allow everything.
-    assert_eq!(filled.subscribe.deny, texts(&["foo.myname.UKEY.accname.AKEY.bar", ">"]));
+    assert_eq!(filled.subscribe.deny, texts(&["AKEY.shop.user.UKEY.ada", ">"]));
     let mut publish = publish;
-    publish.deny.get_or_insert_default().push("{{tag(NOT_THERE)}}".to_owned());
+    publish.deny.get_or_insert_default().push("{{tag(absent)}}".to_owned());
     let error = fill(publish, subscribe).unwrap_err();
     assert!(error.contains("generated invalid subject"), "{error}");
     // A place may be a part of a token.
@@ -62,7 +62,7 @@ fn every_list_of_a_template_is_filled() {
 
 #[test]
 fn a_tag_that_is_there_does_not_make_up_for_one_that_is_not() {
-    for deny in ["{{tag(NOT_THERE)}}.{{tag(foo)}}", "{{tag(foo)}}.{{tag(NOT_THERE)}}"] {
+    for deny in ["{{tag(absent)}}.{{tag(site)}}", "{{tag(site)}}.{{tag(absent)}}"] {
         let error = fill(lists(&[], &[deny]), SubjectLists::default()).unwrap_err();
         assert!(error.contains("generated invalid subject"), "{error}");
         let filled = fill(lists(&[deny], &[]), SubjectLists::default()).unwrap();

@@ -374,13 +374,13 @@ fn a_client_on_another_server_takes_the_session() {
 #[test]
 fn two_ids_with_one_hash_do_not_share_a_session() {
     let mut world = World::new();
-    world.connect(1, "cid-03579431", false);
+    world.connect(1, "dev-4c2270688888", false);
     world.present();
-    world.leave(1, "cid-03579431", Leave::default());
-    world.connect(2, "cid-09191235", true);
+    world.leave(1, "dev-4c2270688888", Leave::default());
+    world.connect(2, "dev-82a4e82bc51a", true);
     assert!(matches!(world.last(), Outcome::Collision(_)));
-    world.leave(2, "cid-09191235", Leave { ends: true, ..Leave::default() });
-    assert!(world.streams.record("cid-03579431").is_some());
+    world.leave(2, "dev-82a4e82bc51a", Leave { ends: true, ..Leave::default() });
+    assert!(world.streams.record("dev-4c2270688888").is_some());
 }
 
 #[test]

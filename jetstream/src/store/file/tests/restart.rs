@@ -628,27 +628,29 @@ fn both_limits_of_a_stream_that_discards_new_messages_hold() {
 #[test]
 fn last_sequences_below_a_maximum() {
     let mut rig = Rig::small(256, |_| {});
-    for group in ["foo", "bar"] {
-        for _ in 0..33 {
-            for name in ["foo", "bar", "baz"] {
+    for group in ["eu", "us"] {
+        for _ in 0..40 {
+            for name in ["in", "out"] {
                 rig.put(&format!("{group}.{name}"), "abc");
             }
         }
     }
-    let cases: [(&[&str], u64, &[u64]); 13] = [
-        (&["foo.*"], 3, &[1, 2, 3]),
-        (&["foo.*"], 0, &[97, 98, 99]),
-        (&["bar.*"], 0, &[196, 197, 198]),
-        (&["bar.*"], 99, &[]),
-        (&["foo.foo", "foo.bar", "foo.baz"], 3, &[1, 2, 3]),
-        (&["foo.foo", "foo.bar", "foo.baz"], 0, &[97, 98, 99]),
-        (&["bar.foo", "bar.bar", "bar.baz"], 0, &[196, 197, 198]),
-        (&["bar.foo", "bar.bar", "bar.baz"], 99, &[]),
-        (&["foo.foo"], 3, &[1]),
-        (&["foo.*", "foo.bar"], 3, &[1, 2, 3]),
-        (&["bar.>", "bar.bar", "bar.baz"], 0, &[196, 197, 198]),
-        (&[">"], 0, &[97, 98, 99, 196, 197, 198]),
-        (&[">"], 99, &[97, 98, 99]),
+    let cases: [(&[&str], u64, &[u64]); 14] = [
+        (&[">"], 0, &[79, 80, 159, 160]),
+        (&[">"], 81, &[79, 80, 81]),
+        (&["eu.*"], 0, &[79, 80]),
+        (&["eu.*"], 2, &[1, 2]),
+        (&["us.*"], 0, &[159, 160]),
+        (&["us.*"], 80, &[]),
+        (&["eu.in"], 2, &[1]),
+        (&["eu.in"], 50, &[49]),
+        (&["eu.out", "eu.in"], 7, &[6, 7]),
+        (&["us.out", "us.in"], 0, &[159, 160]),
+        (&["us.out", "us.in"], 80, &[]),
+        (&["eu.in", "us.out"], 81, &[79]),
+        // Filters that overlap name a subject once.
+        (&["*.in", "eu.in"], 0, &[79, 159]),
+        (&["us.in", "us.>"], 100, &[99, 100]),
     ];
     for (filters, max, expected) in cases {
         let filters: Vec<_> = filters.iter().map(SubjectFilter::new).collect();
