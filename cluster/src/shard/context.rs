@@ -22,8 +22,10 @@ use bytes::Bytes;
 use jetstream::api::error::ErrorKind;
 use jetstream::api::responses::{EmptyBody, Response};
 use jetstream::api::subjects::Call;
+use jetstream::disk::FileName;
 use jetstream::shard::{
-    AssetId, ClientId, GroupId, Host, Level, Outgoing, Shard, ShardContext, ShardId, StreamEntry,
+    AssetId, ClientId, ConsumerId, GroupId, Host, Level, Outgoing, Shard, ShardContext, ShardId,
+    StreamEntry,
 };
 use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::util::random::Random;
@@ -225,6 +227,22 @@ impl ClusterContext<'_> {
         self.out.send_system(&format!("$NRG.P.{}", meta::NAME), &op.encode());
     }
 
+    /// Asks the meta leader to delete an inactive consumer, which repeats that if it stays unused.
+    pub(crate) fn request_deletion(&mut self, id: ConsumerId) {
+        let Some((entry, consumer)) = self.engine.entry(id).zip(self.engine.consumer(id)) else {
+            return;
+        };
+        let stream = entry.key();
+        let found =
+            self.meta.assignments().consumer(&stream.account, &stream.name, consumer.name());
+        // A newer consumer of that name may be assigned, and not run yet.
+        if let Some(found) = found.filter(|it| it.created.to_timestamp() == consumer.created()) {
+            let mut assignment = (**found).clone();
+            assignment.reply.clear();
+            self.forward_proposal(Op::RemoveConsumer(assignment));
+        }
+    }
+
     /// Sends a reply in the system account, if there is a reply subject.
     pub(crate) fn send_response(&mut self, reply: &[u8], json: &[u8]) {
         if !reply.is_empty() {
@@ -246,6 +264,11 @@ impl ClusterContext<'_> {
     /// The directory of the RAFT logs.
     pub(crate) fn logs_dir(&self) -> PathBuf {
         self.settings.logs_dir(self.engine)
+    }
+
+    /// The directory of a group's log. The name may come from a peer.
+    pub(crate) fn log_dir(&self, group: &str) -> PathBuf {
+        self.logs_dir().join(FileName::of(group))
     }
 
     /// Sends a request in the system account. Returns whether anybody receives it.
@@ -277,7 +300,7 @@ impl ClusterContext<'_> {
 
     /// Leaves a group, and removes its log.
     pub(crate) fn close_group(&mut self, id: GroupId, name: &str) {
-        let dir = self.logs_dir().join(name);
+        let dir = self.log_dir(name);
         self.groups.leave(id, self.engine.disk().clone(), dir, self.out);
     }
 }

@@ -4,7 +4,7 @@
 //! rolled back.
 
 use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
-use super::slow_read::MAX_SEARCHED_PER_TURN;
+use super::slow_read::{MAX_SEARCHED_PER_TURN, Reading};
 use super::wait_queue::Served;
 use super::{Consumer, ConsumerEffect, Delivery, Mode, Turn};
 use crate::config::AckPolicy;
@@ -19,7 +19,10 @@ use crate::types::{ConsumerSequence, StreamSequence};
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
 use bytes::{Bytes, BytesMut};
+use std::time::Duration;
 
+/// How often a consumer checks a receiver that is backed up.
+const RECEIVER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const PIN_ID: &str = "Nats-Pin-Id";
 /// Room for the reply subjects of the messages of one call: so many share one allocation.
 const REPLY_BUFFER_LEN: usize = 2048;
@@ -106,6 +109,8 @@ enum Stall {
     NotDurable,
     /// The search for the next message goes on in the next call.
     Searching,
+    /// The stream could not be read. A timer tries again.
+    Unreadable,
 }
 
 impl Consumer {
@@ -117,6 +122,11 @@ impl Consumer {
         if !self.is_ready() {
             return delivered;
         }
+        if self.next_receiver().is_some_and(|subject| turn.interest.is_backed_up(subject)) {
+            self.wait_for_receiver(turn);
+            return delivered;
+        }
+
         let mut replies = BytesMut::new();
         let mut allowance = Allowance {
             search: MAX_SEARCHED_PER_TURN,
@@ -141,6 +151,25 @@ impl Consumer {
         delivered
     }
 
+    /// The deliver subject, or the reply subject of the pull request that is served next.
+    fn next_receiver(&self) -> Option<&[u8]> {
+        match &self.mode {
+            Mode::Push(push) => Some(&push.subject),
+            Mode::Pull(pull) => pull.waiting.front().map(|request| &request.reply[..]),
+        }
+    }
+
+    /// Leaves the messages in the stream for a moment, where they cost no memory.
+    fn wait_for_receiver(&mut self, turn: &mut Turn<'_>) {
+        self.ready = false;
+        self.receiver_deadline.get_or_insert(turn.now.saturating_add(RECEIVER_CHECK_INTERVAL));
+        // The deadline of a paced message would stay due.
+        if let Some(pacing) = &mut self.pacing {
+            pacing.let_go();
+        }
+        self.publish_dead_letters(turn);
+    }
+
     /// Whether somebody could get a message now.
     pub(super) fn can_deliver(&self) -> bool {
         if self.pause_deadline.is_some() {
@@ -162,6 +191,9 @@ impl Consumer {
     ) -> Result<usize, Stall> {
         if !self.can_deliver() {
             return Err(Stall::Idle);
+        }
+        if self.reading.deadline().is_some() {
+            return Err(Stall::Unreadable);
         }
         let candidate = self.next_candidate(turn, allowance)?;
         let sequence = candidate.message.sequence();
@@ -323,8 +355,10 @@ impl Consumer {
         }
         while let Some(sequence) = self.subject_order.as_ref().and_then(|o| o.next_released()) {
             match self.load(turn, sequence, allowance)? {
-                Ok(message) => return Ok(Candidate { message, count: 1, origin: Origin::Held }),
-                Err(error) if is_gone(&error) => {
+                Ok(Some(message)) => {
+                    return Ok(Candidate { message, count: 1, origin: Origin::Held });
+                }
+                Ok(None) => {
                     self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
                     allowance.pass()?;
                 }
@@ -335,20 +369,15 @@ impl Consumer {
             self.skip_list.as_ref().and_then(|list| list.sequences.keys().next().copied())
         {
             match self.load(turn, sequence, allowance)? {
-                Ok(message) => {
+                Ok(Some(message)) => {
                     return Ok(Candidate { message, count: 1, origin: Origin::SkipList });
                 }
-                Err(error) => {
-                    if turn.store.lost().is_some() {
-                        return Err(Stall::NotDurable);
-                    }
+                Ok(None) => {
                     // It was removed since; the others are still there.
                     self.skip(sequence);
-                    if !is_gone(&error) {
-                        return Err(self.lookup_failed(&error, turn.store));
-                    }
                     allowance.pass()?;
                 }
+                Err(error) => return Err(self.lookup_failed(&error, turn.store)),
             }
         }
         let (filter, start) = (&self.filter, self.progress.next_stream);
@@ -379,9 +408,10 @@ impl Consumer {
         turn: &mut Turn<'_>,
         sequence: StreamSequence,
         allowance: &mut Allowance,
-    ) -> Result<StoreResult<StoredMessage>, Stall> {
+    ) -> Result<StoreResult<Option<StoredMessage>>, Stall> {
         let (wanted, left) = ((&SubjectFilter::All, sequence), &mut allowance.quick);
-        let found = self.reading.look_up(turn.store, left, wanted, |store| store.load(sequence));
+        let found =
+            self.reading.look_up(turn.store, left, wanted, |store| load_known(store, sequence));
         found.ok_or(Stall::Searching)
     }
 
@@ -426,15 +456,16 @@ impl Consumer {
                 continue;
             }
             match self.load(turn, sequence, allowance)? {
-                Ok(message) => {
+                Ok(Some(message)) => {
                     return Ok(Some(Candidate { message, count, origin: Origin::Redelivery }));
                 }
                 Err(error) => {
+                    // It stays pending, and is tried again when it expires.
                     self.redelivery.pop();
-                    if !is_gone(&error) {
-                        // It stays pending, and is tried again when it expires.
-                        return Err(self.lookup_failed(&error, turn.store));
-                    }
+                    return Err(self.lookup_failed(&error, turn.store));
+                }
+                Ok(None) => {
+                    self.redelivery.pop();
                     self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
                     allowance.pass()?;
                 }
@@ -453,7 +484,8 @@ impl Consumer {
             self.label()
         );
         self.effect(ConsumerEffect::Error(text));
-        Stall::Idle
+        self.reading = Reading::Failed;
+        Stall::Unreadable
     }
 
     /// Stops delivering until the cause of the stall changes.
@@ -466,7 +498,7 @@ impl Consumer {
             return;
         }
         self.ready = false;
-        if stall == Stall::Paced {
+        if matches!(stall, Stall::Paced | Stall::Unreadable) {
             return;
         }
         if let Some(pacing) = &mut self.pacing {
@@ -501,7 +533,14 @@ fn ack_reply(prefix: &str, info: &super::subjects::AckInfo, buffer: &mut BytesMu
     buffer.split().freeze()
 }
 
-/// Whether a message is simply not there any more.
-pub(super) fn is_gone(error: &StoreError) -> bool {
-    matches!(error, StoreError::MessageNotFound | StoreError::DeletedMessage)
+/// Loads a message that the stream once had; `None` if it is gone for good.
+pub(super) fn load_known(
+    store: &mut dyn Store,
+    sequence: StreamSequence,
+) -> StoreResult<Option<StoredMessage>> {
+    match store.load_unless_lost(sequence)? {
+        // This server's replica of the stream is behind.
+        None if sequence > store.fast_state().last_seq => Err(StoreError::Eof),
+        found => Ok(found),
+    }
 }

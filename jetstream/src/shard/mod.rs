@@ -70,7 +70,7 @@ pub use monitor::{
     Totals, Unhealthy,
 };
 pub use outbox::{ClusterOutbox, Removed, ShardEvent};
-pub use recovery::files::Files;
+pub use recovery::files::{Files, Unusable};
 pub use recovery::inventory::StoredStreams;
 pub use recovery::open::{AccountOpener, OpenedAccount, Openings};
 pub use scheduler::job::Job;
@@ -247,6 +247,11 @@ impl Shard {
     /// Whether the [`outbox`](Shard::outbox) has anything.
     pub fn has_events_for_cluster(&self) -> bool {
         !self.for_cluster.is_empty()
+    }
+
+    /// Whether an error of the disk has stopped a stream until the next start.
+    pub fn needs_restart(&self) -> bool {
+        self.commits.has_broken()
     }
 
     /// Why the shard takes no more input, if it has failed.

@@ -107,12 +107,20 @@ impl Disk for TimedDisk {
         self.disk.remove_dir_all(path)
     }
 
+    fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
+        self.disk.is_mount_point(path)
+    }
+
     fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
         self.disk.sync_file_system(dir)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         measured(&self.syncs, || self.disk.sync_dir(dir))
+    }
+
+    fn cache_id(&self, dir: &Path) -> Option<String> {
+        self.disk.cache_id(dir)
     }
 
     fn free_bytes(&self, path: &Path) -> Option<u64> {

@@ -37,6 +37,8 @@ pub(super) struct Entries {
     location: Arc<LogLocation>,
     /// `None` while nobody uses it: a store takes several times the memory of everything else.
     store: Option<Stored>,
+    /// The entries up to this one may hold an erased message.
+    erased_through: Index,
     warnings: Vec<String>,
 }
 
@@ -89,7 +91,12 @@ impl Entries {
         now: Timestamp,
     ) -> StoreResult<Entries> {
         let store = Some(open_store(location, metadata, now)?);
-        let mut entries = Entries { location: location.clone(), store, warnings: Vec::new() };
+        let mut entries = Entries {
+            location: location.clone(),
+            store,
+            erased_through: Index(0),
+            warnings: Vec::new(),
+        };
         entries.drain();
         Ok(entries)
     }
@@ -154,23 +161,23 @@ impl Entries {
         let (first, last) = self.bounds(now)?;
         let is_headless = first <= last && first > start.index.next();
         let follows = if start.index < last {
-            let next = self.read(start.index.next(), now);
+            let next = self.read(start.index.next(), now)?;
             next.is_some_and(|next| next.entry.previous == start)
         } else {
-            let held = if first <= last { self.read(last, now) } else { None };
+            let held = if first <= last { self.read(last, now)? } else { None };
             let is_other = held.is_some_and(|held| held.entry.position() != start);
             start.index == last && !is_other
         };
         while follows
             && log.last().index < last
-            && let Some(next) = self.read(log.last().index.next(), now)
+            && let Some(next) = self.read(log.last().index.next(), now)?
             && log.push(&next.entry)
         {}
         let end = log.last().index;
         // A crash while a leader's snapshot was installed leaves entries of another history.
-        let is_obsolete = !follows && self.read(end.next(), now).is_some();
+        let is_obsolete = !follows && self.read(end.next(), now)?.is_some();
         let is_incomplete = end < last && !is_obsolete;
-        let last = if is_headless { self.read(last, now) } else { None };
+        let last = if is_headless { self.read(last, now)? } else { None };
         let headless = last.map(|last| last.entry.position()).unwrap_or_default();
         Ok(FoundEntries { log, follows, headless, is_incomplete })
     }
@@ -191,18 +198,19 @@ impl Entries {
     }
 
     /// Reads an entry; `None` if it is not there, or damaged.
-    pub(super) fn read(&mut self, index: Index, now: Timestamp) -> Option<Record> {
-        let message = self.call(now, |store| store.load(sequence(index))).ok()?;
+    pub(super) fn read(&mut self, index: Index, now: Timestamp) -> StoreResult<Option<Record>> {
+        let message = self.call(now, |store| store.load_unless_lost(sequence(index)))?;
+        let Some(message) = message else { return Ok(None) };
         // The lengths of subject and header are not covered by the record's checksum.
         let is_entry = message.sequence() == sequence(index)
             && message.subject().is_empty()
             && message.header().is_empty();
         if !is_entry {
-            return None;
+            return Ok(None);
         }
         // A slice would keep alive the piece of the file that was read.
-        let record = Record::decode(Bytes::copy_from_slice(message.payload())).ok()?;
-        (record.entry.previous.index.next() == index).then_some(record)
+        let record = Record::decode(Bytes::copy_from_slice(message.payload())).ok();
+        Ok(record.filter(|record| record.entry.previous.index.next() == index))
     }
 
     /// Appends an entry.
@@ -240,17 +248,23 @@ impl Entries {
         Ok(())
     }
 
+    /// Records that the entries up to `last` may hold an erased message.
+    pub(super) fn mark_erased(&mut self, last: Index) {
+        self.erased_through = last;
+    }
+
     /// Drops entries up to `last`, which a snapshot covers. A file store removes only whole blocks,
     /// to keep entries for lagging members, unless the snapshot covers the whole log and it exceeds
-    /// `MAX_STALE`.
+    /// `MAX_STALE` or holds an erased message.
     pub(super) fn compact(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
-        let end = self.bounds(now)?.1;
+        let (first, end) = self.bounds(now)?;
+        let holds_erased = first.max(Index(1)) <= self.erased_through;
         let behind = sequence(last.next());
         let upto = match self.store(now)? {
             Stored::Memory(_) => behind,
             Stored::File(store) => {
                 let held = store.utilization().map_or(0, |(raw, _)| raw);
-                if last >= end && held > MAX_STALE {
+                if last >= end && (held > MAX_STALE || holds_erased) {
                     behind
                 } else {
                     store.start_of_block(behind.min(sequence(end)))
@@ -281,12 +295,16 @@ impl Entries {
         }
     }
 
-    /// Makes everything durable.
+    /// Makes everything durable, and removes the files of entries that a snapshot has replaced.
     pub(super) fn sync(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.store.is_none() {
             return Ok(());
         }
-        self.call(now, |store| store.sync()).map(|_| ())
+        self.call(now, |store| store.sync())?;
+        if let Some(Stored::File(store)) = &mut self.store {
+            store.unlink_purged();
+        }
+        Ok(())
     }
 
     /// Releases open files and cached durable data until the next use.
@@ -325,6 +343,7 @@ fn open_store(location: &LogLocation, metadata: Metadata, now: Timestamp) -> Sto
     options.cache_bytes = CACHE;
     options.keeps_damage_as_gap = true;
     options.encryption = super::encryption(location.keys.as_ref(), &location.group);
-    let store = FileStore::open(options, config, now)?;
+    let mut store = FileStore::open(options, config, now)?;
+    store.unlink_purged();
     Ok(Stored::File(Box::new(store)))
 }

@@ -10,10 +10,11 @@ use crate::api::requests::{CreateConsumerRequest, PageRequest, PauseRequest, Unp
 use crate::api::responses::{
     ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Paused, Success,
 };
+use crate::config::StorageType;
 use crate::consumer::config::admission;
 use crate::consumer::reset::sequence_of;
 use crate::consumer::{Consumer, ConsumerInfo, Counted};
-use crate::disk::remove_dir_if_exists;
+use crate::disk::{FileName, remove_dir_if_exists};
 use crate::headers;
 use crate::shard::assets::consumer_builder::ConsumerBuilder;
 use crate::shard::assets::offline::{Listed, MixedPage};
@@ -24,13 +25,16 @@ use crate::shard::entry::store_jobs::Cost;
 use crate::shard::recovery::files::has_files;
 use crate::shard::scheduler::dispatch::resume_first;
 use crate::shard::scheduler::store_queue::size;
-use crate::shard::{ConsumerId, Incoming, Level, ShardContext, StreamEntry};
+use crate::shard::{ConsumerId, Incoming, Level, ShardContext, StreamEntry, Unusable};
 use crate::store::Store;
 use crate::store::error::StoreError;
 use std::collections::BTreeMap;
 
 /// The consumer that a request names.
 fn named(entry: &StreamEntry, request: &Request<'_>) -> ApiResult<ConsumerId> {
+    if let Some(reason) = entry.consumers.offline().get(request.call.consumer()) {
+        return Err(ErrorKind::ConsumerOfflineReason.with(reason));
+    }
     Ok(entry.consumers.id_of(request.call.consumer()).ok_or(ErrorKind::ConsumerNotFound)?)
 }
 
@@ -57,8 +61,11 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
     /// Creates or updates a consumer.
     pub(super) fn create(self, requested: CreateConsumerRequest) -> Served {
         let ConsumerApi { entry, request, cx } = self;
-        let identity = requested.config.is_internal().then(|| entry.stream.identity());
-        identity.as_ref().map_or(Ok(()), |identity| check_identity(identity, request.header))?;
+        let mut header = Vec::new();
+        if requested.config.is_internal() {
+            check_identity(&entry.stream.identity(), request.header)?;
+            header = entry.stream.origin_header();
+        }
         let mut config = match entry.plan_requested_consumer(&requested, cx)? {
             ConsumerPlan::Create(config) => config,
             ConsumerPlan::Update(id, config) => {
@@ -76,7 +83,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                     move |entry, request, counted, cx| {
                         entry.update_consumer(id, config, requested.action, counted, cx)?;
                         let info = entry.consumer_info(id, true, cx);
-                        changed(request, info, SyncTarget::Consumer(id), identity)
+                        changed(request, info, SyncTarget::Consumer(id), header)
                     },
                 );
             }
@@ -88,6 +95,10 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         if config.name.is_empty() && config.is_durable() {
             config.name.clone_from(&name);
         }
+        // A damaged consumer may be replaced, but not one whose state may be intact.
+        if let Some(reason @ Unusable::Unreadable(_)) = entry.consumers.offline().get(&name) {
+            return Err(ErrorKind::ConsumerOfflineReason.with(reason));
+        }
         let waits = has_files(entry.stream.config().storage, &config);
         let cost = if waits { Cost::Waits } else { Cost::Trivial };
         let cost =
@@ -98,8 +109,11 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let builder = builder.map_err(|_| ErrorKind::NotEnabledForAccount)?;
         let create = move |messages: &mut dyn Store| {
             // Remove the leftovers of an interrupted creation.
-            remove_dir_if_exists(disk.as_ref(), &files.directory.path.join(&files.name))
-                .map_err(|error| StoreError::Io(error.to_string()))?;
+            if files.storage == StorageType::File {
+                let dir = files.directory.path.join(FileName::of(&files.name));
+                remove_dir_if_exists(disk.as_ref(), &dir)
+                    .map_err(|error| StoreError::Io(error.to_string()))?;
+            }
             builder.build(messages, files.open()?, None)
         };
         request.on_store(entry, cost, create, cx, move |entry, request, mut made, cx| {
@@ -119,7 +133,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                 not_created(&format!("{} > {} > {name}", entry.account, entry.name), &error, cx.out)
             })?;
             let id = entry.add_consumer(made, Handover::None, cx);
-            changed(request, entry.consumer_info(id, true, cx), SyncTarget::Creation(id), identity)
+            changed(request, entry.consumer_info(id, true, cx), SyncTarget::Creation(id), header)
         })
     }
 
@@ -130,6 +144,9 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
     }
 
     pub(super) fn delete(self) -> Served {
+        if self.entry.consumers.offline().contains_key(self.request.call.consumer()) {
+            return self.delete_offline();
+        }
         let ConsumerApi { entry, request, cx } = self;
         let id = named(entry, request)?;
         // An ephemeral consumer needs no sync: if it reappears, it soon expires.
@@ -141,6 +158,17 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
         let awaited = outlives.then(|| cx.keep_removed(&entry.account, dir));
         Ok(Some(request.response(Success { success: true }).once_durable(awaited)))
+    }
+
+    fn delete_offline(self) -> Served {
+        let ConsumerApi { entry, request, cx } = self;
+        let name = request.call.consumer();
+        let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
+        remove_dir_if_exists(cx.files.disk().as_ref(), &dir.join(FileName::of(name)))
+            .map_err(|error| ErrorKind::StreamGeneral.with(error))?;
+        entry.set_consumer_offline(name, None, cx);
+        let awaited = cx.keep_removed(&entry.account, dir);
+        Ok(Some(request.response(Success { success: true }).once_durable(Some(awaited))))
     }
 
     pub(super) fn pause(self, body: &PauseRequest) -> Served {
@@ -176,25 +204,28 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
     }
 }
 
-/// The reply for a consumer that was created or updated. `identity` is the stream's.
+/// The reply for a consumer that was created or updated.
 fn changed(
     request: &Request<'_>,
     info: Option<ConsumerInfo>,
     awaited: SyncTarget,
-    identity: Option<String>,
+    header: Vec<u8>,
 ) -> Served {
     let response =
         request.response(info.ok_or(ErrorKind::ConsumerNotFound)?).once_durable(Some(awaited));
-    Ok(Some(match identity {
-        Some(identity) => response.with_field(headers::STREAM_IDENTITY, &identity),
-        None => response,
-    }))
+    Ok(Some(response.with_header(header)))
 }
 
 /// A stream's consumers by name, except those of mirrors and sources.
 fn listed(entry: &StreamEntry) -> Listed<ConsumerId> {
     let (all, direct) = (entry.consumers.by_name().iter(), entry.consumers.direct());
-    all.filter(|(_, id)| !direct.contains(id)).map(|(name, id)| (name.clone(), Ok(*id))).collect()
+    let running = all.filter(|(_, id)| !direct.contains(id));
+    let mut listed: Listed<ConsumerId> =
+        running.map(|(name, id)| (name.clone(), Ok(*id))).collect();
+    let offline = entry.consumers.offline().iter();
+    listed.extend(offline.map(|(name, reason)| (name.clone(), Err(reason.to_string()))));
+    listed.sort_by(|(a, _), (b, _)| a.cmp(b));
+    listed
 }
 
 pub(crate) fn names<Id>(request: &Request<'_>, page: &PageRequest, all: &Listed<Id>) -> Served {
@@ -222,9 +253,9 @@ pub(super) fn reset(
     let Some((count, time)) = slow else { return end_reset(entry, id, &message, None, cx) };
     let prepare = move |store: &mut dyn Store| {
         let counted = count.of(store);
-        // The reset repeats this lookup, and finds its block loaded.
+        // The reset repeats this lookup, and finds its block loaded or meets the error.
         if let Some(time) = time {
-            store.sequence_from_time(time);
+            let _ = store.sequence_from_time(time);
         }
         counted
     };
@@ -251,10 +282,10 @@ fn end_reset(
         it.consumer.with_count(counted, |it| it.reply_to_reset(turn, header, payload))
     });
     let Some((json, is_done)) = response.filter(|_| !reply.is_empty()) else { return };
-    let mut identity = Vec::new();
-    if is_done && headers::value(header, headers::STREAM_IDENTITY).is_some() {
-        headers::append(&mut identity, headers::STREAM_IDENTITY, &entry.stream.identity());
-    }
+    // A mirror does not ask for the identity, but must learn of a restore.
+    let is_wanted = headers::value(header, headers::STREAM_IDENTITY).is_some()
+        || entry.stream.restore_point().is_some();
+    let identity = if is_done && is_wanted { entry.stream.origin_header() } else { Vec::new() };
     let account = cx.settings.replies_in(&entry.account);
     let response = PendingReply::to_reset(account, reply.clone(), json).with_header(identity);
     match entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut()) {

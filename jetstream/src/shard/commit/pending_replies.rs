@@ -139,7 +139,9 @@ impl PendingReply {
         let (header, json) = match failed {
             None => (self.header, self.json),
             Some(error) => {
-                let error = Some(self.failure.with(error));
+                // The change is made, and only its sync has failed.
+                let text = format!("{error}; the change may have taken effect");
+                let error = Some(self.failure.with(text));
                 (Vec::new(), Response { kind: self.kind, error, body: EmptyBody {} }.to_json())
             }
         };
@@ -415,7 +417,7 @@ impl ShardContext<'_> {
 
     /// Has a job remove a temporary directory, if it exists.
     pub(crate) fn remove_temporary(&mut self, account: &str, dir: PathBuf) {
-        if self.files.disk().exists(&dir) {
+        if self.files.exists(&dir) != Ok(false) {
             let mut removal = DiskJob::default();
             removal.remove_dir(self.files.disk().clone(), dir);
             self.start_removal(account, Arc::new(removal));

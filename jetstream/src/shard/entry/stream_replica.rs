@@ -173,7 +173,8 @@ impl StreamEntry {
     pub fn set_replica_status(&mut self, replica_status: ReplicaStatus, cx: &mut ShardContext<'_>) {
         let before = self.stream.replica_status();
         self.stream.set_replica_status(replica_status);
-        if before.is_current != replica_status.is_current {
+        if before.is_current != replica_status.is_current || before.is_new != replica_status.is_new
+        {
             self.subscriptions.update_direct(&self.stream, cx.out);
         }
         if replica_status.is_consistent && !before.is_consistent {
@@ -250,7 +251,10 @@ impl StreamEntry {
             Err(error) if error.is_passing() || matches!(error, StoreError::Io(_)) => {
                 Err(stream.removal_failed(error))
             }
-            removed => Ok(stream.end_delete(sequence, removed, now).map(|()| 1)),
+            removed => {
+                stream.end_removal(sequence);
+                Ok(stream.end_delete(sequence, removed, now).map(|()| 1))
+            }
         };
         let cost = if erase { self.cost_of_erasure() } else { self.cost_by_size() };
         self.change_store((is_stored && waits, cost), remove, finish, ShardEvent::Removed, cx)

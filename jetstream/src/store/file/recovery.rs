@@ -9,9 +9,10 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::block::{Block, Mark, PriorTombstones};
+use super::block::{Block, Mark};
+use super::compression;
 use super::encryption::EncryptionError;
-use super::files::{Paths, disk_error, numbered};
+use super::files::{MAX_BLOCK_CONTENT, Paths, disk_error, numbered};
 use super::index_db::{IndexError, IndexFile};
 use super::readahead::Windows;
 use super::rebuild::BlockKey;
@@ -22,7 +23,7 @@ use super::{
 };
 use crate::config::{StorageType, StreamConfig};
 use crate::disk::{
-    DiskJob, OpenMode, is_exhausted, is_full, read_full_at, remove_dir_if_exists,
+    DiskJob, OpenMode, is_exhausted, is_full, missing_levels, read_full_at, remove_dir_if_exists,
     remove_file_if_exists,
 };
 use crate::schedules::Schedules;
@@ -58,6 +59,9 @@ fn not_created(what: &str, error: &std::io::Error) -> StoreError {
 pub(super) fn checked_config(mut config: StreamConfig) -> StoreResult<StreamConfig> {
     if config.name.is_empty() {
         return Err(StoreError::NameRequired);
+    }
+    if !crate::disk::is_file_name(&config.name) {
+        return Err(StoreError::Other("no directory can have this name".to_owned()));
     }
     if config.storage != StorageType::File {
         return Err(StoreError::FileStorageRequired);
@@ -130,11 +134,12 @@ impl FileStore {
             access: 0,
             now: now.nanos(),
             maintenance: super::maintenance::Maintenance::new(1),
+            reclaimer: Default::default(),
             expiry: Default::default(),
             snapshots: Default::default(),
             spare: Default::default(),
         };
-        let is_new = !store.disk.exists(&store.paths.dir);
+        let is_new = !store.has_file(&store.paths.dir)?;
         let changed = store.prepare_directories(options.unsynced_parents)?;
         if is_new {
             if let Err(error) = store.write_new_meta() {
@@ -160,7 +165,11 @@ impl FileStore {
             }
             store.recover_from_blocks(prior.as_deref(), &options.spread)?;
         }
-        if store.config.num_replicas > 1 && !store.lost.sequences.is_empty() {
+        let has_new_losses = !store.lost.sequences.is_empty();
+        if !is_new {
+            store.recall_lost()?;
+        }
+        if store.config.num_replicas > 1 && has_new_losses {
             // Recovery has removed the damage, so the lost sequences must be persisted now: the
             // next open could not detect them.
             store.expect_repairs(true);
@@ -187,7 +196,7 @@ impl FileStore {
         }
         // `msgs` and the store's own directory. An interrupted creation may also have added to
         // `streams` or `_js_`, to the account's directory and to the one above.
-        let levels = if self.meta_is_missing() { 5 } else { 2 };
+        let levels = if self.meta_is_missing()? { 5 } else { 2 };
         for dir in self.paths.msgs.ancestors().take(levels) {
             if !dir.as_os_str().is_empty() {
                 job.sync_dir(self.disk.clone(), dir.to_owned());
@@ -201,11 +210,13 @@ impl FileStore {
     fn prepare_directories(&mut self, unsynced_parents: usize) -> StoreResult<Vec<PathBuf>> {
         let dir = self.paths.dir.clone();
         let is_unsynced = |level: usize| unsynced_parents > 0 && level <= unsynced_parents;
+        let absent = missing_levels(self.disk.as_ref(), &dir)
+            .map_err(|error| not_created("storage", &error))?;
         let missing: Vec<PathBuf> = dir
             .ancestors()
             .enumerate()
             .take_while(|(level, above)| {
-                !above.as_os_str().is_empty() && (is_unsynced(*level) || !self.disk.exists(above))
+                !above.as_os_str().is_empty() && (is_unsynced(*level) || *level < absent)
             })
             .map(|(_, above)| above)
             .filter(|above| above.parent().is_some())
@@ -231,14 +242,14 @@ impl FileStore {
             }
         }
         let staging = self.paths.new_msgs();
-        if !self.disk.exists(&self.paths.msgs) && !self.disk.exists(&staging) {
+        if !self.has_file(&self.paths.msgs)? && !self.has_file(&staging)? {
             self.disk
                 .create_dir_all(&self.paths.msgs)
                 .map_err(|error| not_created("message storage", &error))?;
             self.names = Names::Changed;
         }
         let consumers = self.paths.consumers();
-        let has_consumers = self.disk.exists(&consumers);
+        let has_consumers = self.has_file(&consumers)?;
         if !has_consumers {
             self.disk
                 .create_dir_all(&consumers)
@@ -254,18 +265,15 @@ impl FileStore {
     fn finish_purge(&mut self) -> StoreResult<()> {
         let staging = self.paths.new_msgs();
         let failed = |path: &Path, error: io::Error| disk_error("recover", path, &error);
-        if let Ok(entries) = self.disk.list(&staging) {
+        if self.has_file(&staging)? {
+            let entries = self.list_files(&staging)?;
             // An empty staged block means that its content never reached the disk. If the old
             // message directory is still in place, the purge did not happen.
-            let old_moved = !self.disk.exists(&self.paths.msgs);
-            let complete = entries.iter().any(|entry| {
-                numbered(&entry.name, ".blk").is_some()
-                    && (old_moved
-                        || self
-                            .disk
-                            .metadata(&staging.join(&entry.name))
-                            .is_ok_and(|found| found.len > 0))
-            });
+            let old_moved = !self.has_file(&self.paths.msgs)?;
+            let mut complete = false;
+            for entry in entries.iter().filter(|entry| numbered(&entry.name, ".blk").is_some()) {
+                complete |= old_moved || self.file_len(&staging.join(&entry.name))? > 0;
+            }
             if complete {
                 let msgs = self.paths.msgs.clone();
                 remove_dir_if_exists(self.disk.as_ref(), &msgs)
@@ -285,8 +293,8 @@ impl FileStore {
             self.disk.sync_dir(&self.paths.dir).map_err(|error| failed(&self.paths.dir, error))?;
         }
         let old = self.paths.purged();
-        if !self.disk.exists(&self.paths.msgs) {
-            if self.disk.exists(&old) {
+        if !self.has_file(&self.paths.msgs)? {
+            if self.has_file(&old)? {
                 // The purge stopped after its first rename and the staged directory is missing, so
                 // restore the old messages.
                 self.disk.rename(&old, &self.paths.msgs).map_err(|error| failed(&old, error))?;
@@ -297,15 +305,14 @@ impl FileStore {
             }
             self.disk.sync_dir(&self.paths.dir).map_err(|error| failed(&self.paths.dir, error))?;
         }
-        if self.disk.exists(&old) {
+        if self.has_file(&old)? {
             self.maintenance.trash = true;
         }
         Ok(())
     }
 
     pub(super) fn block_numbers(&self) -> StoreResult<Vec<u32>> {
-        let entries =
-            self.disk.list(&self.paths.msgs).map_err(|_| StoreError::DirectoryNotReadable)?;
+        let entries = self.list_files(&self.paths.msgs)?;
         let mut numbers: Vec<u32> =
             entries.iter().filter_map(|entry| numbered(&entry.name, ".blk")).collect();
         numbers.sort_unstable();
@@ -322,6 +329,8 @@ impl FileStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(None),
             Err(error) => {
                 self.warn(format!("Could not read stream state file: {error}"));
+                // The blocks say as much. The file must go, or it would be trusted when outdated.
+                self.index.found();
                 return Err(None);
             }
         };
@@ -380,7 +389,6 @@ impl FileStore {
             block.deleted = listed.deleted.clone();
             block.ttls = listed.ttls;
             block.schedules = listed.schedules;
-            block.prior_tombstones = PriorTombstones::Unknown;
             block.file_first = 1;
             if block.messages == 0 {
                 block.set_empty();
@@ -402,6 +410,13 @@ impl FileStore {
             previous = block.last.seq;
         }
         self.check_last_block(index)?;
+        if let Some(short) = self.blocks.iter().find(|block| block.raw_len < block.bytes) {
+            let index = short.index;
+            return Err(format!("Stream state lists more than block {index} holds, will rebuild"));
+        }
+        for block in &self.blocks {
+            self.reclaimer.mark_unread(block);
+        }
         self.totals = Totals {
             messages: index.messages,
             bytes: index.bytes,
@@ -452,9 +467,9 @@ impl FileStore {
             return Err(outdated());
         }
         block.last_checksum = checksum;
-        let mut start = [0u8; 5];
+        let mut start = [0u8; compression::MAX_HEADER_LEN];
         for block in &mut self.blocks {
-            if block.raw_len < start.len() as u64 {
+            if block.raw_len == 0 {
                 continue;
             }
             let path = self.paths.block(block.index);
@@ -463,8 +478,10 @@ impl FileStore {
             if let Some(key) = &block.key {
                 key.apply_keystream(&mut start, 0);
             }
-            if got == start.len() && super::compression::is_compressed(&start) {
-                block.sealed = true;
+            block.sealed = compression::is_compressed(&start[..got]);
+            if let Some(len) = compression::stated_len(&start[..got]) {
+                block.raw_len = len.min(MAX_BLOCK_CONTENT);
+                block.written = block.raw_len;
             }
         }
         Ok(())
@@ -487,7 +504,7 @@ impl FileStore {
             self.start_block_without_file(error)?;
         }
         self.recover_timers(now)?;
-        self.recover_sources();
+        self.recover_sources()?;
         let counted: u64 = self.subjects.values().map(|info| info.total).sum();
         if !self.subjects.is_empty() && counted > self.totals.messages {
             self.warn(format!(
@@ -508,13 +525,14 @@ impl FileStore {
         if self.config.first_seq > 0 && self.totals.last.seq == 0 {
             self.compact_to(self.config.first_seq)?;
         }
-        if convert_key || (self.meta_is_missing() && !self.has_staged_meta()) {
+        if convert_key || (self.meta_is_missing()? && !self.has_staged_meta()) {
             self.write_meta(convert_key)?;
             if convert_key {
                 self.drop_index_file()?;
             }
         }
-        self.remove_legacy_files();
+        self.remove_leftovers();
+        self.look_for_garbage();
         Ok(())
     }
 
@@ -565,7 +583,7 @@ impl FileStore {
     }
 
     /// The timers saved at `path`, and the first sequence that they do not cover. A file that is
-    /// missing, damaged or ahead of the store covers nothing.
+    /// missing, unreadable, damaged or ahead of the store covers nothing: the blocks are scanned.
     fn read_timers<T: Default, E: Display>(
         &mut self,
         path: &Path,
@@ -588,7 +606,9 @@ impl FileStore {
     fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.config.max_age > 0 && self.config.subject_delete_marker_ttl <= 0 {
             let mut all = usize::MAX;
-            self.expire_by_age(now, &mut all)?;
+            // A replica may have to leave the latest ones to its log.
+            let overdue = now.saturating_sub(crate::store::ttl::MAX_OVERDUE);
+            self.expire_by_age(if self.config.num_replicas > 1 { overdue } else { now }, &mut all)?;
         }
         Ok(())
     }

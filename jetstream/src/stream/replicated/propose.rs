@@ -8,17 +8,18 @@
 use super::{BatchPlace, Change, ReplicatedMessage, StoreRules, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::DiscardPolicy;
-use crate::store::Access;
 use crate::store::error::StoreError;
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::limits::{Limits, limit};
+use crate::store::{Access, Cause};
 use crate::stream::apply::{Member, Place};
 use crate::stream::batch::FastReply;
 use crate::stream::check::Proposal;
-use crate::stream::message::{Inbound, Origin, Published, SubscriptionId};
-use crate::stream::publish_headers::{PublishHeaders, given};
+use crate::stream::message::{Inbound, Published, SubscriptionId};
+use crate::stream::publish_headers::{PublishHeaders, expected_sequence, given};
 use crate::stream::{Stream, rules};
 use crate::types::StreamSequence;
+use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
@@ -58,6 +59,8 @@ impl Default for QueueLimits {
 pub(in crate::stream) struct Queued {
     pub message: Inbound,
     pub link: Option<SubscriptionId>,
+    /// Set for a marker or a scheduled message.
+    pub cause: Option<Box<Cause>>,
 }
 
 impl Queued {
@@ -75,6 +78,8 @@ pub(super) struct Leader {
     proposed_bytes: u64,
     in_flight: VecDeque<InFlight>,
     bytes_in_flight: u64,
+    /// Shows `bytes_in_flight` to the account's other leaders on this server, which share its limit.
+    charge: Charge,
     /// The subjects of the first `indexed` proposals in flight. Few checks ask for them, so the
     /// others are added only when one does.
     subjects: HashMap<Bytes, SubjectInFlight, ahash::RandomState>,
@@ -118,8 +123,8 @@ struct SubjectInFlight {
 }
 
 impl Leader {
-    pub(super) fn new(latest: Timestamp, limits: Limits) -> Leader {
-        Leader { latest, limits, ..Leader::default() }
+    pub(super) fn new(latest: Timestamp, limits: Limits, charge: Charge) -> Leader {
+        Leader { latest, limits, charge, ..Leader::default() }
     }
 
     /// Forgets the proposals that are applied, which are those before `next`.
@@ -128,6 +133,7 @@ impl Leader {
             && let Some(applied) = self.in_flight.pop_front()
         {
             self.bytes_in_flight = self.bytes_in_flight.saturating_sub(applied.bytes);
+            self.charge.set_rounded(self.bytes_in_flight);
             self.rollups -= usize::from(applied.rolls_up);
             if !applied.id.is_empty() {
                 self.ids.remove(&applied.id);
@@ -152,6 +158,15 @@ impl Leader {
 
     pub(super) fn removal_applied(&mut self, sequence: StreamSequence) {
         self.removals.remove(&sequence);
+    }
+
+    /// Whether the removal of the message that `header` expects on its subject is in flight.
+    fn removes_expected(&self, header: &[u8]) -> bool {
+        if self.removals.is_empty() || header.is_empty() {
+            return false;
+        }
+        expected_sequence(PublishHeaders::parse(header).expected_last_subject_sequence)
+            .is_some_and(|expected| self.removals.contains(&StreamSequence::new(expected)))
     }
 
     pub(super) fn purge_applied(&mut self) {
@@ -183,6 +198,7 @@ impl Leader {
 
     fn push(&mut self, proposal: InFlight, change: Change) {
         self.bytes_in_flight += proposal.bytes;
+        self.charge.set_rounded(self.bytes_in_flight);
         self.proposed_bytes += proposal.bytes;
         self.rollups += usize::from(proposal.rolls_up);
         if !proposal.id.is_empty() {
@@ -242,6 +258,13 @@ impl Stream {
         }
     }
 
+    /// The driver has proposed to delete a message. Publishes that expect it wait for that.
+    pub fn removal_proposed(&mut self, sequence: StreamSequence) {
+        if let Some(leader) = self.leader_mut() {
+            leader.removals.insert(sequence);
+        }
+    }
+
     /// Handles a message at the leader, or queues it. A follower drops it; one that has not read
     /// its log yet refuses it.
     pub(in crate::stream) fn admit(&mut self, queued: Queued, now: Timestamp) -> Published {
@@ -260,7 +283,7 @@ impl Stream {
         let is_full = leader.queue.len() as u64 >= limits.messages
             || leader.queued_bytes.saturating_add(queued.size()) > limits.bytes;
         // The store asks only once for a marker or a scheduled message.
-        if is_full && queued.message.from != Origin::Internal {
+        if is_full && queued.cause.is_none() {
             // A mirror or source notices the gap, and asks its origin again.
             if queued.link.is_none() {
                 self.dropped(&queued.message.reply);
@@ -273,13 +296,13 @@ impl Stream {
     }
 
     fn take_in_queued(&mut self, queued: Queued, now: Timestamp) -> Published {
-        match (queued.link, queued.message.from) {
+        match (queued.link, queued.cause) {
             (Some(link), _) => {
                 self.take_from_origin(link, queued.message, now);
                 Published::Handled
             }
-            (None, Origin::Internal) => self.publish_single(queued.message, now),
-            (None, _) => self.take_in(queued.message, now),
+            (None, Some(cause)) => self.publish_timed(queued.message, &cause, now),
+            (None, None) => self.take_in(queued.message, now),
         }
     }
 
@@ -331,8 +354,13 @@ impl Stream {
     /// Whether the window is full, or the outcome of a message's check depends on a proposal in
     /// flight.
     fn must_wait(&mut self, queued: &Queued) -> bool {
+        if let Some(cause) = &queued.cause
+            && (self.has_rollup() || self.is_in_flight(&cause.subject))
+        {
+            return true;
+        }
         let Some(leader) = self.leader() else { return false };
-        if leader.purges > 0 {
+        if leader.purges > 0 || leader.removes_expected(&queued.message.header) {
             return true;
         }
         if leader.in_flight.is_empty() {
@@ -375,8 +403,8 @@ impl Stream {
     }
 
     fn is_in_flight(&mut self, subject: &[u8]) -> bool {
-        subject_has_wildcard(subject)
-            || self.leader_mut().is_some_and(|leader| leader.subject(subject).is_some())
+        let leader = self.leader_mut().filter(|leader| !leader.in_flight.is_empty());
+        leader.is_some_and(|it| subject_has_wildcard(subject) || it.subject(subject).is_some())
     }
 
     /// Whether the message and those in flight may reach the limits of a stream that discards new
@@ -556,7 +584,8 @@ impl Stream {
             return Err(ErrorKind::InsufficientResources.into());
         }
         let size = self.stored_size(proposal);
-        let in_flight = self.leader().map_or(0, |leader| leader.bytes_in_flight);
+        let in_flight =
+            self.leader().map_or(0, |leader| leader.bytes_in_flight + leader.charge.others());
         self.context.resources.account_allows(storage, replicas, size + in_flight)?;
         let fields = PublishHeaders::parse(&proposal.header);
         rules::ttl(&fields)?;
@@ -565,7 +594,10 @@ impl Stream {
         }
         let full = |error: StoreError| Err(ErrorKind::StreamStoreFailed.with(error));
         if let Some(max) = limit(self.config.max_msgs_per_subject) {
-            let totals = self.store.subjects_totals(&proposal.subject).unwrap_or_default();
+            let totals = self
+                .store
+                .subjects_totals(&proposal.subject)
+                .map_err(|error| ErrorKind::StreamStoreFailed.with(error))?;
             if totals.iter().any(|(_, messages)| *messages >= max) {
                 let is_refused = self.config.discard_new_per_subject && fields.rollup.is_none();
                 // Otherwise it replaces a message, and needs no room of its own.

@@ -1,7 +1,6 @@
 //! Space that is given back: compaction, compression, blocks that go.
 
 use super::*;
-use crate::store::error::StoreError;
 use crate::store::file::maintenance::file_is_compressed;
 
 /// Which blocks are compressed in their files.
@@ -83,7 +82,7 @@ fn compact_of_the_head_of_a_large_compressed_block_keeps_the_tail() {
                 }
                 assert_eq!(rig.shape(), (6, 45, 50));
                 for number in 45..=50 {
-                    let message = rig.store().load(seq(number)).unwrap();
+                    let message = rig.store().load(seq(number)).unwrap().unwrap();
                     assert_eq!(message.payload(), payloads[number as usize - 1]);
                 }
             }
@@ -267,8 +266,8 @@ fn empty_block_stays_for_its_tombstones_until_nobody_needs_them() {
                     rig.lose_index();
                 }
                 assert_eq!((rig.shape(), rig.state().deleted), ((1, 1, 3), vec![2, 3]));
-                assert_eq!(rig.store().load(seq(2)), Err(StoreError::DeletedMessage));
-                assert_eq!(rig.store().load(seq(3)), Err(StoreError::MessageNotFound));
+                assert_eq!(rig.store().load(seq(2)), Ok(None));
+                assert_eq!(rig.store().load(seq(3)), Ok(None));
             }
             assert_eq!(rig.put("foo", ""), 4);
             assert!(rig.store().blocks.len() > 1);
@@ -348,8 +347,8 @@ fn erase_keeps_the_tombstones_beside_it() {
                     rig.lose_index();
                 }
                 assert_eq!((rig.shape(), rig.state().deleted), ((2, 1, 4), vec![2, 3]));
-                assert_eq!(rig.store().load(seq(2)), Err(StoreError::DeletedMessage));
-                assert_eq!(rig.store().load(seq(3)), Err(StoreError::DeletedMessage));
+                assert_eq!(rig.store().load(seq(2)), Ok(None));
+                assert_eq!(rig.store().load(seq(3)), Ok(None));
             }
         },
     );
@@ -377,8 +376,8 @@ fn erase_of_the_last_message_of_a_block_keeps_its_tombstones_for_others() {
                     rig.lose_index();
                 }
                 assert_eq!((rig.shape(), rig.state().deleted), ((1, 1, 3), vec![2, 3]));
-                assert_eq!(rig.store().load(seq(2)), Err(StoreError::DeletedMessage));
-                assert_eq!(rig.store().load(seq(3)), Err(StoreError::MessageNotFound));
+                assert_eq!(rig.store().load(seq(2)), Ok(None));
+                assert_eq!(rig.store().load(seq(3)), Ok(None));
             }
         },
     );
@@ -524,7 +523,7 @@ fn block_of_tombstones_that_are_needed_is_compacted_once() {
     let spans = rig.spans();
     // Too few for the first blocks to be compacted: what is removed stays in their files.
     for (first, _) in &spans[..2] {
-        for number in first + 1..first + 11 {
+        for number in first + 1..first + 9 {
             assert!(rig.remove(number));
         }
     }
@@ -537,9 +536,8 @@ fn block_of_tombstones_that_are_needed_is_compacted_once() {
     rig.maintenance();
     let block = &rig.store().blocks[tombstones];
     assert!(block.bytes * 2 < block.raw_len, "{} of {}", block.bytes, block.raw_len);
-    assert_eq!(block.compacted_at, Some(block.bytes));
-    rig.store().find_compactable();
-    assert!(rig.store().maintenance.compact.is_empty(), "it would only be written again");
+    rig.store().look_for_garbage();
+    assert_eq!(rig.store().reclaimer.next_pass(0), None, "it would only be written again");
     assert_recovers(&mut rig);
 }
 

@@ -184,7 +184,7 @@ fn check_live(rig: &mut Rig, model: &Model, context: &str) {
     assert_eq!(found, totals, "{context}");
     for (subject, _) in found {
         let which = SubjectFilter::new(&subject);
-        let last = rig.store().load_last(&which).unwrap().sequence().get();
+        let last = rig.store().load_last(&which).unwrap().unwrap().sequence().get();
         let of = |(number, (s, _)): (&u64, &Message)| (s.as_bytes() == subject).then_some(*number);
         assert_eq!(model.messages.iter().rev().find_map(of), Some(last), "{context}");
         let first = rig.store().filtered_state(StreamSequence::ZERO, &which).unwrap().first.get();
@@ -194,6 +194,14 @@ fn check_live(rig: &mut Rig, model: &Model, context: &str) {
         let expected = model.messages.range(middle..).filter_map(of).count() as u64;
         assert_eq!(pending, expected, "{context}: from {middle}");
     }
+}
+
+/// Checks that the space of removed messages comes back, and that the messages do not.
+fn check_at_rest(rig: &mut Rig, model: &Model, context: &str) {
+    rig.assert_bounded_at_rest(context);
+    rig.lose_index();
+    check_live(rig, model, context);
+    rig.assert_nothing_stays(context);
 }
 
 /// Checks a recovered stream against the history; it is the model from then on.
@@ -464,6 +472,7 @@ fn store_behaves_like_its_model() {
         check_live(&mut rig, &model, &format!("seed {seed} without index"));
         rig.reopen();
         check_live(&mut rig, &model, &format!("seed {seed} with index"));
+        check_at_rest(&mut rig, &model, &format!("seed {seed} at rest"));
     }
 }
 
@@ -511,5 +520,6 @@ fn crash_often(seeds: &[u64], splits: bool, has_journal: bool) {
             model = check_recovered(&mut rig, &history, &context);
             history.synced(&model);
         }
+        check_at_rest(&mut rig, &model, &format!("seed {seed} at rest"));
     }
 }
