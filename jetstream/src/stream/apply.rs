@@ -8,7 +8,7 @@ use super::outbox::OnFailure;
 use super::publish_headers::{PublishHeaders, Rollup, given, number};
 use super::{Stream, counter, rules};
 use crate::api::error::{ApiError, ErrorKind};
-use crate::guarantees::{Commit, Guarantees, ReadConsistency};
+use crate::guarantees::{Commit, ReadConsistency};
 use crate::headers;
 use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
@@ -294,7 +294,8 @@ impl Stream {
     /// Whether the reply to a strong read must wait, because it may show a message that a power
     /// loss would take back. A store that has failed is read as it is.
     pub(crate) fn reads_await_sync(&self) -> bool {
-        self.guarantees == Guarantees { commit: Commit::Durable, reads: ReadConsistency::Strong }
+        self.guarantees.commit == Commit::Durable
+            && self.guarantees.reads == ReadConsistency::Strong
             && !self.is_replicated()
             && self.write_error().is_none()
             && (self.last_sequence > self.outbox.durable() || self.outbox.held() > 0)

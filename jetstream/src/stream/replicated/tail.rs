@@ -29,8 +29,8 @@ impl StoreTail {
         let (mut messages, mut bytes) = (Vec::<ReplicatedMessage>::new(), 0);
         for sequence in (position.saturating_add(1)..=store.fast_state().last_seq.get()).rev() {
             let stored = match store.load(sequence.into()) {
-                Ok(stored) => stored,
-                Err(StoreError::MessageNotFound | StoreError::DeletedMessage) => continue,
+                Ok(Some(stored)) => stored,
+                Ok(None) => continue,
                 Err(StoreError::CorruptMessage { .. }) => {
                     // A mirror or source must fetch everything from the hole on again.
                     let is_sourced =
