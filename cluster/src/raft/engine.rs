@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::effects::{Effects, Event, Incoming, Input, Notice, Outgoing, Time};
 use super::election::Candidate;
 use super::error::RaftError;
+use super::fitness::Fitness;
 use super::follower::Follower;
 use super::leader::Leader;
 use super::log_view::LogView;
@@ -43,6 +44,8 @@ pub struct Raft {
     pub(super) managed: bool,
     /// See [`Raft::set_extensions`].
     pub(super) has_extensions: bool,
+    /// See [`Raft::set_loss_notice`].
+    pub(super) loss_notice: Option<&'static [u8]>,
     /// See [`Config::shard`].
     pub(super) shard: u64,
     pub(super) parameters: Parameters,
@@ -91,6 +94,7 @@ pub struct Raft {
     pub(super) admitted: std::collections::BTreeSet<PeerId>,
     /// Too many committed entries are not applied yet, so the member accepts no new ones.
     pub(super) overrun: bool,
+    pub(super) fitness: Fitness,
     pub(super) vote_inbox: Inbox,
     pub(super) append_inbox: Inbox,
 }
@@ -138,6 +142,7 @@ impl Raft {
             group: config.group,
             managed: config.managed,
             has_extensions: config.has_extensions,
+            loss_notice: None,
             shard: config.shard,
             parameters: config.parameters,
             random,
@@ -165,6 +170,7 @@ impl Raft {
             removed: BTreeMap::new(),
             admitted: std::collections::BTreeSet::new(),
             overrun: false,
+            fitness: Fitness::default(),
             vote_inbox,
             append_inbox,
         };
@@ -197,6 +203,7 @@ impl Raft {
             Input::Time => self.on_time(now, effects),
             Input::Message(message) => self.on_message(message, now, effects),
             Input::Log(LogEvent::Synced(write)) => {
+                self.fitness.record_sync();
                 let landed = self.log.synced(write);
                 for (inbox, last) in landed.responses {
                     self.confirm(inbox, last, now, effects);
@@ -218,6 +225,7 @@ impl Raft {
             }
             Input::Unreachable(peer) => self.on_unreachable(peer, now, effects),
         }
+        self.watch_disk(now, effects);
         self.check_in_debug_builds();
     }
 
@@ -267,6 +275,13 @@ impl Raft {
     /// Sets whether the group may use [`Extension`]s: no member is known to be a Go server.
     pub fn set_extensions(&mut self, has_extensions: bool) {
         self.has_extensions = has_extensions;
+    }
+
+    /// Sets an operation that a leader adds to its first entry if no majority of sound members has
+    /// elected it: committed entries may then be lost. Members are sound again once they have that
+    /// entry, so only the log can tell the next leader. A group with a Go member gets no notice.
+    pub fn set_loss_notice(&mut self, operation: Option<&'static [u8]>) {
+        self.loss_notice = operation;
     }
 
     /// Sets whether the member is an observer, which never campaigns.
@@ -485,7 +500,7 @@ impl Raft {
             self.inquire(now, effects);
         }
         match message.kind {
-            ExtensionKind::PreVote => self.on_pre_vote(reply, now, effects),
+            ExtensionKind::PreVote => self.on_pre_vote(message.from, reply, now, effects),
             ExtensionKind::PreVoteGrant => self.on_pre_vote_grant(message, now, effects),
             ExtensionKind::Probe => self.on_probe(message, reply, effects),
             ExtensionKind::ProbeReply => self.on_probe_reply(message, effects),
@@ -493,7 +508,10 @@ impl Raft {
             ExtensionKind::ReadReply => self.confirm_reads(message.id, message.index),
             ExtensionKind::Quiesce => self.on_quiesce(message, reply, shard, now, effects),
             ExtensionKind::Quiesced => self.on_quiesced(message, shard, now),
-            ExtensionKind::Wake => self.on_wake(now, effects),
+            ExtensionKind::Wake => {
+                self.on_wake(now, effects);
+                self.on_offer(message, now, effects);
+            }
         }
     }
 

@@ -65,7 +65,7 @@ const IN_BLOCKS: &str = "\
     ttl type unique_tag unknown_is_good url urls user user_cookie username users verify \
     verify_and_map verify_cert_and_check_known_urls warn_only websocket_no_masking weight \
     write_deadline write_timeout ws_no_masking xkey allowed_origins audience bytes jwks_file \
-    jwks_url match msgs oidc rate_limit read_consistency refresh rules user_claim";
+    jwks_url match msgs oidc rate_limit read_consistency refresh rules user_claim allow_sync_override";
 
 /// About a key that nobody knows where it stands.
 pub(super) fn unknown_field(key: &str) -> Option<String> {
@@ -94,16 +94,6 @@ pub(super) fn wrong_type(value: &Value, expected: &str) -> Option<String> {
         _ => return None,
     };
     Some(hint.to_owned())
-}
-
-/// About a text that is not in the configuration language; `reason` is the lexer's, `began` the
-/// line on which it began to read what it could not end.
-pub(super) fn syntax(reason: &str, line: usize, began: usize) -> Option<String> {
-    if reason == "Unexpected EOF." && began < line {
-        return Some(format!("What begins on line {began} does not end: is a quote missing?"));
-    }
-    let after_value = reason.starts_with("Expected a") && reason.ends_with("instead.");
-    after_value.then(|| "Text with spaces or punctuation needs quotes: \"like this\"".to_owned())
 }
 
 #[cfg(test)]

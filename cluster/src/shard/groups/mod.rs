@@ -199,7 +199,7 @@ impl Groups {
             Ok(opened) => opened,
             Err(error) => {
                 let text = format!("Could not open the RAFT log '{}': {error}", unopened.name);
-                if error.is_passing() {
+                if error.is_io() {
                     self.opening.insert(id, unopened);
                     return self.failed.retry_later(id, &text, now, out);
                 }
@@ -272,6 +272,11 @@ impl Groups {
         self.opening.insert(id, Unopened { name, account, config, options });
         out.unsubscribe_all(Target::Group(id));
         self.events.push_back((id, GroupEvent::Leader(None)));
+    }
+
+    /// Whether an error of the disk has stopped a log until the next start.
+    pub(crate) fn needs_restart(&self) -> bool {
+        self.failed.has_broken()
     }
 
     /// Whether a group's log has failed. Its member cannot tell whether the others have a leader.
@@ -435,6 +440,13 @@ impl Groups {
         is_change
     }
 
+    /// See [`Raft::set_loss_notice`].
+    pub(crate) fn set_loss_notice(&mut self, id: GroupId, operation: Option<&'static [u8]>) {
+        if let Some(group) = self.groups.get_mut(&id) {
+            group.raft.set_loss_notice(operation);
+        }
+    }
+
     /// The entries of a group that are not committed yet.
     pub(crate) fn uncommitted(&self, id: GroupId) -> u64 {
         self.raft(id).map_or(0, |raft| raft.last().index.0.saturating_sub(raft.progress().0.0))
@@ -457,6 +469,13 @@ impl Groups {
         let (applied, start) = (group.raft.progress().1, group.raft.log_start().index);
         let is_exact = applied == group.unapplied.handed_over();
         (is_exact && applied > start).then(|| (applied, applied.0 - start.0))
+    }
+
+    /// See [`GroupLog::mark_erased`].
+    pub(crate) fn mark_erased(&mut self, id: GroupId) {
+        if let Some(group) = self.groups.get_mut(&id) {
+            group.log.mark_erased();
+        }
     }
 
     /// The account that carries the messages of a group.
@@ -908,6 +927,11 @@ impl Groups {
                 return self.close_for_now(id, out);
             }
             Event::Closed(reason) => {
+                if let Some(StoreError::Io(_) | StoreError::PermissionDenied(_)) =
+                    group.log.failure()
+                {
+                    self.failed.set_broken(id);
+                }
                 self.failed.give_up(id);
                 GroupEvent::Failed(reason)
             }

@@ -84,6 +84,8 @@ struct Router {
     /// Those that jobs have encoded.
     large_shares: usize,
     subscriptions: Vec<Subscription>,
+    /// The shards that get what finds no consumer, by server and the consumer's address.
+    fallbacks: BTreeMap<(usize, String), usize>,
     queue: VecDeque<Sent>,
     arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
     /// Where consumers deliver, and whether they know of somebody there.
@@ -138,6 +140,13 @@ impl Router {
             }
         }
         plain.extend(groups.values().map(|members| members[self.turn % members.len()]));
+        if sent.from.is_none()
+            && plain.iter().all(|(_, to)| matches!(to, To::Client(_)))
+            && let Some(address) = jetstream::consumer::subjects::address(sent.to.as_bytes())
+            && let Some(shard) = self.fallbacks.get(&(sent.server, text(address)))
+        {
+            plain.push((sent.server, To::Engine(*shard, ClientId::API, Target::Fallback)));
+        }
         plain
     }
 }
@@ -211,6 +220,23 @@ impl Host for Port<'_> {
                 && self.router.reaches(self.server, s.server)
                 && match_literal(subject, s.subject.as_bytes())
         })
+    }
+
+    fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {
+        self.router.subscriptions.iter().any(|s| {
+            s.subject.as_bytes() == subject
+                && s.account == account
+                && self.router.reaches(self.server, s.server)
+        })
+    }
+
+    fn set_fallback(&mut self, _: &str, address: &str, is_wanted: bool) {
+        let key = (self.server, address.to_owned());
+        if is_wanted {
+            self.router.fallbacks.insert(key, self.shard);
+        } else {
+            self.router.fallbacks.remove(&key);
+        }
     }
 
     fn subscribe(
@@ -297,6 +323,8 @@ pub(crate) struct TestCluster {
     is_healthy: Cell<bool>,
     router: Router,
     pub now: Timestamp,
+    /// How far the clocks of some servers are ahead of `now`.
+    pub clocks_ahead: BTreeMap<usize, Duration>,
     clients: usize,
     starts: u64,
     told: Timestamp,
@@ -345,7 +373,8 @@ impl TestCluster {
         TestCluster::started(vec![profile], Settings::default(), 0)
     }
 
-    fn started(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
+    /// Servers that have only just started.
+    pub(crate) fn started(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
         let servers = profiles.len();
         let now = Timestamp::from_seconds(1_700_000_000);
         let mut cluster = TestCluster {
@@ -356,6 +385,7 @@ impl TestCluster {
             woken: BTreeSet::new(),
             router: Router::default(),
             now,
+            clocks_ahead: BTreeMap::new(),
             clients: 0,
             starts: seed,
             old_servers: Vec::new(),
@@ -476,6 +506,7 @@ impl TestCluster {
         self.woken.retain(|(other, _)| *other != server);
         self.router.transit.take_all(server);
         self.router.subscriptions.retain(|s| s.server != server || matches!(s.to, To::Client(_)));
+        self.router.fallbacks.retain(|(other, _), _| *other != server);
         self.router.watched.retain(|(other, ..), _| *other != server);
         if power {
             self.disks[server].power_loss();
@@ -542,6 +573,17 @@ impl TestCluster {
         &self.members[server][self.holder(server, "S")]
     }
 
+    /// The time on a server's clock.
+    pub(crate) fn clock(&self, server: usize) -> Timestamp {
+        self.now.saturating_add(self.clocks_ahead.get(&server).copied().unwrap_or_default())
+    }
+
+    /// The earliest deadline of a server's shards, in the time of `now`.
+    fn deadline_of(&self, server: usize) -> Option<Timestamp> {
+        let own = self.members[server].iter().filter_map(|member| member.next_deadline()).min()?;
+        Some(own.saturating_sub(self.clock(server).saturating_since(self.now)))
+    }
+
     /// Calls a shard.
     fn drive<T>(
         &mut self,
@@ -550,16 +592,17 @@ impl TestCluster {
         call: impl FnOnce(&mut ServerShard, Timestamp, &mut Port<'_>) -> T,
     ) -> T {
         self.woken.insert((server, shard));
+        let now = self.clock(server);
         let member = self.members[server].get_mut(shard).expect("it runs");
         let before = self.disks[server].sync_counts();
-        let result = call(member, self.now, &mut Port { router: &mut self.router, server, shard });
+        let result = call(member, now, &mut Port { router: &mut self.router, server, shard });
         let after = self.disks[server].sync_counts();
         let syncs = (after.files - before.files) + (after.directories - before.directories);
         member.debug_check();
         // These wait for the disk: the meta shard's removal of orphaned logs, and leaving the
         // cluster's JetStream.
         let is_excused = || {
-            (shard == META_SHARD && self.disks[server].exists("/js/.orphans".as_ref()))
+            (shard == META_SHARD && self.disks[server].exists("/js/$SYS/.orphans".as_ref()))
                 || self.meta_shard(server).disabled_reason().is_some()
         };
         let is_fine = syncs == 0 || !self.is_healthy.get() || is_excused();
@@ -806,9 +849,10 @@ impl TestCluster {
     /// Lets a shard do what follows from its input. Returns whether there was anything.
     fn pass(&mut self, server: usize, shard: usize) -> bool {
         let mut is_busy = false;
+        let clock = self.clock(server);
         self.drive(server, shard, |member, now, port| member.start_commit(now, port));
         while (self.saturated != Some(server) || shard == META_SHARD)
-            && let Some(work) = self.members[server][shard].next_job(self.now)
+            && let Some(work) = self.members[server][shard].next_job(clock)
         {
             is_busy = true;
             if let Some(job) =
@@ -893,7 +937,10 @@ impl TestCluster {
     fn tick(&mut self) {
         for server in 0..self.members.len() {
             for shard in 0..self.members[server].len() {
-                if self.members[server][shard].next_deadline().is_some_and(|at| at <= self.now) {
+                if self.members[server][shard]
+                    .next_deadline()
+                    .is_some_and(|at| at <= self.clock(server))
+                {
                     self.drive(server, shard, |member, now, port| member.tick(now, port));
                 }
             }
@@ -908,8 +955,7 @@ impl TestCluster {
         let end = self.now.saturating_add(time);
         self.settle();
         while self.now < end {
-            let deadlines =
-                self.members.iter().flatten().filter_map(|member| member.next_deadline());
+            let deadlines = (0..self.servers()).filter_map(|server| self.deadline_of(server));
             let next =
                 deadlines.chain(self.router.transit.next_deadline()).min().unwrap_or(end).min(end);
             let least = self.now.saturating_add(Duration::from_millis(1));

@@ -19,9 +19,6 @@ const MAX_SUBSCRIBED_PER_TURN: usize = 100;
 /// The cost of a subscription, in subject comparisons.
 const STEPS_OF_A_SUBSCRIPTION: usize = 20;
 
-/// The prefix of the deliver subjects of consumers that MQTT sessions create.
-const MQTT_DELIVERY_PREFIX: &str = "$MQTT.";
-
 /// What a stream is subscribed to.
 ///
 /// Invariant: the host and the catalog's index have `subjects` once `changes` are applied.
@@ -94,11 +91,12 @@ impl Subscriptions {
     /// Subscribes to direct gets as the configuration says. A replica serves them only while it is
     /// current.
     pub(crate) fn update_direct(&mut self, stream: &Stream, out: &mut dyn Host) {
-        let (config, is_current) = (stream.config(), stream.replica_status().is_current);
+        let (config, status) = (stream.config(), stream.replica_status());
+        let serves = status.is_current && (stream.leads() || !status.is_new);
         let own = config.allow_direct.then_some(self.stream.name.as_str());
         // The leader of a mirror waits until it has caught up with the origin.
         let origin = origin_of(config).filter(|_| !stream.leads());
-        let names = own.into_iter().chain(origin).filter(|_| is_current);
+        let names = own.into_iter().chain(origin).filter(|_| serves);
         let wanted: Vec<_> = names.flat_map(|name| direct_subjects(name, self.id)).collect();
         for (subject, target) in self.direct.extract_if(.., |present| !wanted.contains(present)) {
             out.unsubscribe(&self.stream.account, &subject, target);
@@ -168,9 +166,7 @@ impl Subscriptions {
                 self.subscribe(&subject, None, Target::FlowControl(id), cx.out);
             }
         }
-        // A pull request to a push consumer gets an error. Nobody pulls from the consumers of MQTT
-        // sessions, and there may be one for every device, so they do without this subscription.
-        if !config.deliver_subject.starts_with(MQTT_DELIVERY_PREFIX) {
+        if config.answers_pulls() {
             self.subscribe(&next_subscription(stream, name), None, Target::Next(id), cx.out);
         }
     }

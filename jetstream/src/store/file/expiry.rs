@@ -2,14 +2,13 @@
 
 use std::collections::HashMap;
 
-use bytes::Bytes;
-
 use super::FileStore;
 use super::remove::Removal;
 use crate::config::StreamConfig;
 use crate::schedules::{ScheduleSource, Schedules};
-use crate::store::error::StoreResult;
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
+use crate::store::markers::marker_for;
 use crate::store::message::StoredMessage;
 use crate::store::timewheel::TimeWheel;
 use crate::store::ttl;
@@ -38,6 +37,8 @@ struct Proposal {
 pub(super) struct Expiry {
     pub ttls: Option<TimeWheel>,
     pub schedules: Option<Schedules>,
+    /// See [`Store::set_proposes_expiry`](crate::store::Store::set_proposes_expiry).
+    pub proposes: bool,
     deadline: Option<i64>,
     /// Proposed removals that have not been applied yet, with their subjects.
     proposed: HashMap<u64, (Box<[u8]>, Proposal)>,
@@ -168,12 +169,12 @@ impl Expiry {
 struct StoreSource<'a>(&'a mut FileStore);
 
 impl ScheduleSource for StoreSource<'_> {
-    fn message(&mut self, sequence: u64) -> Option<StoredMessage> {
-        self.0.load_message(sequence).ok()
+    fn message(&mut self, sequence: u64) -> StoreResult<Option<StoredMessage>> {
+        crate::store::Store::load_unless_lost(self.0, sequence.into())
     }
 
-    fn last_message(&mut self, subject: &[u8]) -> Option<StoredMessage> {
-        self.0.last_message(&SubjectFilter::new(subject)).ok()
+    fn last_message(&mut self, subject: &[u8]) -> StoreResult<Option<StoredMessage>> {
+        self.0.last_message(&SubjectFilter::new(subject))
     }
 }
 
@@ -181,7 +182,15 @@ impl FileStore {
     /// Runs the expiries and schedules that are due by `now`.
     pub(super) fn run_timers(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.expiry.deadline.is_some_and(|due| due <= now.nanos()) {
-            self.expire(now)?;
+            let expired = self.expire(now);
+            if let Err(error) = expired {
+                self.expiry.deadline = Some(now.nanos().saturating_add(PROPOSAL_INTERVAL));
+                if self.failed.is_some() || !matches!(error, StoreError::Io(_)) {
+                    return Err(error);
+                }
+                // A failed read leaves the store as it was, and need not stop its writes.
+                self.warn(format!("Could not expire messages: {error}"));
+            }
         }
         let fires = self.expiry.schedules.as_ref().and_then(Schedules::next_deadline);
         if fires.is_some_and(|due| due <= now) {
@@ -195,11 +204,7 @@ impl FileStore {
         let messages = schedules.fire(now, &mut StoreSource(self));
         self.expiry.schedules = Some(schedules);
         for message in messages {
-            self.effects.push_back(StoreEffect::Publish {
-                subject: message.target,
-                header: message.header,
-                payload: message.payload,
-            });
+            self.effects.push_back(message.into_effect(self.totals.last.seq.into()));
         }
     }
 
@@ -211,7 +216,6 @@ impl FileStore {
         now: Timestamp,
         left: &mut usize,
     ) -> StoreResult<(Option<i64>, bool)> {
-        let markers = self.config.subject_delete_marker_ttl > 0;
         let mut waiting = false;
         if self.config.max_age <= 0 {
             return Ok((None, false));
@@ -226,8 +230,12 @@ impl FileStore {
             if seq == first.seq && first.timestamp != 0 && first.timestamp > cutoff {
                 return Ok((Some(first.timestamp - cutoff), waiting));
             }
-            // Reading a damaged message already accounts for it as lost.
-            let Ok(message) = self.read_message(seq, position) else { continue };
+            let message = match self.read_message(seq, position) {
+                Ok(message) => message,
+                Err(error) if error.is_io() => return Ok((Some(PROPOSAL_INTERVAL), waiting)),
+                // Reading a damaged message already accounts for it as lost.
+                Err(_) => continue,
+            };
             let age_left = message.timestamp().nanos().saturating_sub(cutoff);
             if age_left > 0 {
                 return Ok((Some(age_left), waiting));
@@ -237,7 +245,8 @@ impl FileStore {
             {
                 continue;
             }
-            if markers {
+            let expiry = Timestamp::from_nanos(now.nanos().saturating_add(age_left));
+            if self.leaves_to_stream(expiry, now) {
                 waiting = true;
                 *left -= usize::from(self.propose_removal(&message, now));
             } else {
@@ -248,10 +257,24 @@ impl FileStore {
         Ok((None, waiting))
     }
 
+    /// Whether the stream decides about a message that has expired at `expiry`.
+    fn leaves_to_stream(&self, expiry: Timestamp, now: Timestamp) -> bool {
+        self.config.subject_delete_marker_ttl > 0
+            || (self.expiry.proposes && now.saturating_since(expiry) < ttl::MAX_OVERDUE)
+    }
+
+    /// A message that went with its whole block would go on counting as proposed, and make another
+    /// one look like the last of its subject.
+    fn forget_proposals_of_absent(&mut self) {
+        let proposed = self.expiry.proposed.keys().copied();
+        let absent: Vec<u64> = proposed.filter(|seq| self.position_of(*seq).is_none()).collect();
+        absent.into_iter().for_each(|seq| self.expiry.forget_proposal(seq));
+    }
+
     /// The age and time-to-live pass.
     pub(super) fn expire(&mut self, now: Timestamp) -> StoreResult<()> {
         self.expiry.disarm();
-        let markers = self.config.subject_delete_marker_ttl > 0;
+        self.forget_proposals_of_absent();
         let mut left = MAX_PER_PASS;
         let (mut oldest, mut waiting) = self.expire_by_age(now, &mut left)?;
         let mut due: Vec<(u64, Timestamp)> = match &self.expiry.ttls {
@@ -269,11 +292,11 @@ impl FileStore {
                 }
                 continue;
             };
-            if !markers {
+            if !self.leaves_to_stream(expiry, now) {
+                self.remove_message(seq)?;
                 if let Some(wheel) = &mut self.expiry.ttls {
                     wheel.remove(seq, expiry);
                 }
-                self.remove_message(seq)?;
                 left -= 1;
                 continue;
             }
@@ -324,12 +347,9 @@ impl FileStore {
                 last
             }
         };
-        if last && !ttl::is_delete_marker(message.header()) {
-            self.effects.push_back(StoreEffect::Publish {
-                subject: message.subject_bytes(),
-                header: Bytes::from(ttl::max_age_marker(self.config.subject_delete_marker_ttl)),
-                payload: Bytes::new(),
-            });
+        let marker_ttl = self.config.subject_delete_marker_ttl;
+        if last && marker_ttl > 0 && !ttl::is_delete_marker(message.header()) {
+            self.effects.push_back(marker_for(seq, subject, self.totals.last.seq, marker_ttl));
         } else {
             self.effects
                 .push_back(StoreEffect::ProposeRemoval { sequence: StreamSequence::new(seq) });

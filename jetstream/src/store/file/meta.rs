@@ -74,7 +74,7 @@ impl FileStore {
         let opened = encryption
             .open_key_file(&self.config.name, &file)
             .map_err(super::recovery::encryption_error);
-        if opened.is_err() && self.meta_is_missing() {
+        if opened.is_err() && self.meta_is_missing()? {
             // Left over from an interrupted creation: `meta.inf` is renamed last.
             return Ok(false);
         }
@@ -163,15 +163,18 @@ impl FileStore {
     }
 
     /// Whether `meta.inf` has to be written at open: it is missing or empty.
-    pub(super) fn meta_is_missing(&self) -> bool {
-        self.disk.metadata(&self.paths.meta()).map_or(true, |found| found.len == 0)
+    pub(super) fn meta_is_missing(&self) -> StoreResult<bool> {
+        Ok(self.file_len(&self.paths.meta())? == 0)
     }
 
-    /// Removes what servers before 2.10 left.
-    pub(super) fn remove_legacy_files(&self) {
+    /// Removes what servers before 2.10 left, and the staged files of interrupted rewrites.
+    pub(super) fn remove_leftovers(&self) {
         let Ok(entries) = self.disk.list(&self.paths.msgs) else { return };
         for entry in entries {
-            if entry.name.ends_with(".idx") || entry.name.ends_with(".fss") {
+            let is_unfinished_rewrite = super::files::numbered(&entry.name, ".blk.tmp")
+                .is_some_and(|index| self.position_of_block(index).is_some());
+            if is_unfinished_rewrite || entry.name.ends_with(".idx") || entry.name.ends_with(".fss")
+            {
                 let _ =
                     remove_file_if_exists(self.disk.as_ref(), &self.paths.msgs.join(entry.name));
             }

@@ -72,6 +72,8 @@ pub struct MemoryStore {
     wheel: Option<TimeWheel>,
     schedules: Option<Schedules>,
     markers: MarkerProposals,
+    /// See [`Store::set_proposes_expiry`].
+    proposes_expiry: bool,
     /// When to look for expired messages next.
     age_deadline: Option<Timestamp>,
     /// Whether a message with a caller-supplied timestamp (a replicated one, for example) was
@@ -122,6 +124,7 @@ impl MemoryStore {
             schedules: config.allow_msg_schedules.then(Schedules::new),
             markers: MarkerProposals::new(),
             age_deadline: None,
+            proposes_expiry: false,
             received_any: false,
             effects: VecDeque::new(),
             scratch: Vec::new(),
@@ -459,7 +462,7 @@ impl Store for MemoryStore {
         &self.meter
     }
 
-    fn load(&mut self, sequence: StreamSequence) -> StoreResult<StoredMessage> {
+    fn load(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>> {
         self.load_at(sequence.get())
     }
 
@@ -477,17 +480,20 @@ impl Store for MemoryStore {
         Ok(self.find_previous(filter, start.get()))
     }
 
-    fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<StoredMessage> {
-        self.find_last(filter).ok_or(StoreError::MessageNotFound)
+    fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<Option<StoredMessage>> {
+        self.check_open()?;
+        Ok(self.find_last(filter))
     }
 
-    fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Bytes> {
-        let slot = self.slots.get(sequence.get()).ok_or(StoreError::MessageNotFound)?;
-        Ok(Bytes::copy_from_slice(Record(&slot.record).subject()))
+    fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Option<Bytes>> {
+        self.check_open()?;
+        let slot = self.slots.get(sequence.get());
+        Ok(slot.map(|slot| Bytes::copy_from_slice(Record(&slot.record).subject())))
     }
 
-    fn sequence_from_time(&mut self, time: Timestamp) -> StreamSequence {
-        self.first_at_or_after(time).into()
+    fn sequence_from_time(&mut self, time: Timestamp) -> StoreResult<StreamSequence> {
+        self.check_open()?;
+        Ok(self.first_at_or_after(time).into())
     }
 
     fn filtered_state(
@@ -753,6 +759,10 @@ impl Store for MemoryStore {
 
     fn set_consumers(&mut self, count: u64) {
         self.consumers = count;
+    }
+
+    fn set_proposes_expiry(&mut self, proposes: bool) {
+        self.proposes_expiry = proposes;
     }
 
     fn reset_proposals(&mut self) {

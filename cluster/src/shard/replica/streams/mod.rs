@@ -10,6 +10,7 @@
 
 mod apply;
 pub(super) mod catchup;
+mod power_loss;
 pub(crate) mod repair;
 
 use super::checks;
@@ -29,11 +30,16 @@ use jetstream::shard::{GroupId, Level, StreamEntry, StreamId, Target};
 use jetstream::store::limits::Limits;
 use jetstream::stream::{Change, ReplicaStatus, Stream};
 use jetstream::types::StreamState;
+use power_loss::LossRecovery;
 use std::collections::BTreeMap;
 
 /// How long a replica still counts as current: a busy follower is often an entry behind, and a
 /// change of leader takes a moment.
 const CURRENT_FOR: Time = Time::from_millis(750);
+
+/// How long a new follower leaves direct gets to its leader, as one on a Go server does. Programs
+/// create a bucket, write a key and read it at once, before followers know of the commit.
+pub(super) const NEW_FOR: Time = Time::from_secs(2);
 
 /// This server's replica of a stream.
 #[derive(Default)]
@@ -53,6 +59,9 @@ pub(crate) struct StreamReplica {
     /// The error that stopped this replica from applying entries.
     failure: Option<String>,
     snapshot: PendingSnapshot,
+    loss: LossRecovery,
+    /// The end of [`NEW_FOR`].
+    new_until: Time,
 }
 
 impl StreamReplica {
@@ -60,6 +69,7 @@ impl StreamReplica {
         id: GroupId,
         stream: StreamId,
         assignment: &StreamAssignment,
+        new_until: Time,
     ) -> StreamReplica {
         StreamReplica {
             id,
@@ -68,6 +78,7 @@ impl StreamReplica {
             name: assignment.name().to_owned(),
             group: assignment.group.name.clone(),
             sync: assignment.sync.clone(),
+            new_until,
             ..StreamReplica::default()
         }
     }
@@ -128,12 +139,13 @@ impl StreamReplica {
         }
     }
 
-    /// Whether a consumer's leader should leave this server: the replica has failed, catches up, or
-    /// has not been current for `limit`, counted from `since` at the earliest.
+    /// Whether a consumer's leader should leave this server: the replica has failed, catches up, has
+    /// a stalled disk, or has not been current for `limit`, counted from `since` at the earliest.
     pub(super) fn is_behind(&self, since: Time, limit: Time, cx: &ClusterContext<'_>) -> bool {
         let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
         self.failure.is_some()
             || (self.is_catching_up() && has_leader)
+            || cx.groups.raft(self.id).is_some_and(|raft| raft.has_stalled_disk(cx.time))
             || self.progress.current_at.unwrap_or_default().max(since) + limit < cx.time
     }
 
@@ -149,6 +161,7 @@ impl StreamReplica {
 
     /// Follows up on a run of records that it has applied.
     pub(super) fn applied(&mut self, cx: &mut ClusterContext<'_>) {
+        self.recover_from_loss(cx);
         self.compact_if_long(cx);
         if self.progress.current_at.is_none() {
             // Readers wait for this.
@@ -193,15 +206,21 @@ impl StreamReplica {
                 self.progress.is_open = true;
                 self.progress.replayed_through =
                     cx.groups.raft(self.id).map(|raft| raft.last().index).unwrap_or_default();
+                self.prepare_for_loss(cx);
                 if let Some(snapshot) = snapshot {
                     self.restore(&snapshot.data, cx);
                 }
                 self.update_status(cx);
             }
-            GroupEvent::Restore(snapshot) => self.restore(&snapshot.data, cx),
+            GroupEvent::Restore(snapshot) => {
+                self.loss.log_replaced();
+                self.restore(&snapshot.data, cx);
+            }
             GroupEvent::Leads(term) => {
                 (self.leads, self.leader) = (Some(term), Some(cx.own));
                 self.progress.elected_at = cx.time;
+                // Somebody must answer direct gets if it steps down at once.
+                self.new_until = Time::ZERO;
                 self.start_leading(term, cx);
                 cx.out.subscribe(system, self.id.client(), &self.sync, None, Target::Cluster);
                 let text = format!("JetStream cluster new stream leader for {}", self.label());
@@ -232,10 +251,21 @@ impl StreamReplica {
     /// stream was unreplicated, or restored), a snapshot in the log tells the followers to fetch
     /// them.
     fn start_leading(&mut self, term: Term, cx: &mut ClusterContext<'_>) {
-        let stream = self.stream;
+        if self.loss.is_open() {
+            return self.recover_from_loss(cx);
+        }
+        if cx.engine.stream(self.stream).is_some_and(Stream::is_ahead_of_log) {
+            self.propose_state(term, cx);
+        }
+        cx.with_stream(self.stream, |it, cx| it.lead_stream(true, cx));
+        self.update_status(cx);
+    }
+
+    /// Proposes a snapshot of the store as an entry.
+    fn propose_state(&self, term: Term, cx: &mut ClusterContext<'_>) {
         let with_sources = cx.engine.settings().snapshot_sources;
-        let ahead = cx.engine.replica(stream).filter(|replica| replica.is_ahead_of_log());
-        if let Some(Ok(state)) = ahead.map(|replica| replica.committed_state(with_sources)) {
+        let replica = cx.engine.replica(self.stream);
+        if let Some(Ok(state)) = replica.map(|replica| replica.committed_state(with_sources)) {
             let entry = Entry { kind: EntryKind::Snapshot, data: state.into() };
             cx.with_raft(self.id, |raft, time, effects| {
                 // If the leadership has ended already, followers notice the gap before the next
@@ -243,8 +273,6 @@ impl StreamReplica {
                 let _refused = raft.propose(term, [entry], time, effects);
             });
         }
-        cx.with_stream(stream, |it, cx| it.lead_stream(true, cx));
-        self.update_status(cx);
     }
 
     /// Returns whether the replica is complete and up to date.
@@ -270,6 +298,7 @@ impl StreamReplica {
         {
             cx.step_down(self.id, Some(successor));
         }
+        self.check_loss(cx);
         self.repair_if_damaged(cx);
         self.follow_limits(is_settling, cx);
         self.update_status(cx);
@@ -334,6 +363,7 @@ impl StreamReplica {
         let has_applied = |raft: &Raft| raft.progress().1 >= progress.fetched_at;
         let is_whole = progress.is_replayed
             && (self.leads.is_some() || cx.groups.raft(self.id).is_none_or(has_applied))
+            && !self.loss.is_open()
             && progress.snapshot.is_none()
             && progress.catch_up.is_none()
             && stream.lost().is_none();
@@ -361,8 +391,9 @@ impl StreamReplica {
         let is_online = |peer| cx.nodes.is_online(peer);
         let lacks_space =
             cx.work.full_servers.are_needed_by(cx.groups.peers(self.id), is_online, cx.time);
+        let is_new = cx.time < self.new_until;
         let replica_status =
-            ReplicaStatus { is_consistent, is_current, knows_consumers, lacks_space };
+            ReplicaStatus { is_consistent, is_current, is_new, knows_consumers, lacks_space };
         let before = stream.replica_status();
         cx.with_stream(self.stream, |it, cx| it.set_replica_status(replica_status, cx));
         if (is_consistent && !before.is_consistent) || (is_current && !before.is_current) {
@@ -427,6 +458,7 @@ impl StreamReplica {
     pub(super) fn compact(&mut self, cx: &mut ClusterContext<'_>) {
         let Some((index, _)) = cx.groups.compactable(self.id) else { return };
         if self.snapshot.is_waiting()
+            || self.loss.is_open()
             || !self.can_apply(cx.engine)
             || !cx.engine.stream(self.stream).is_some_and(|stream| stream.matches_log())
         {
@@ -472,6 +504,8 @@ mod tests {
             progress: Progress::default(),
             failure: None,
             snapshot: PendingSnapshot::default(),
+            loss: LossRecovery::default(),
+            new_until: Time::ZERO,
         };
         let serves = |it: &StreamReplica| (it.serves("sync", ""), it.serves(repair::PREFIX, "G"));
         assert_eq!(serves(&replica), (false, false));

@@ -218,9 +218,9 @@ fn skipping_many_needs_the_next_sequence_and_is_counted() {
         assert_eq!(rig.store().fast_state().num_deleted, 10);
         assert_eq!(rig.put("foo", ""), 12);
         for number in 1..=12 {
-            let found = rig.store().load(seq(number)).map(|_| ());
+            let found = rig.store().load(seq(number)).unwrap();
             let skipped = (2..12).contains(&number);
-            assert_eq!(found, if skipped { Err(StoreError::DeletedMessage) } else { Ok(()) });
+            assert_eq!(found.is_none(), skipped);
         }
     }
 }
@@ -391,7 +391,7 @@ fn index_with_a_spoilt_subject_is_not_believed() {
     rig.write_file("index.db", &file);
     rig.open();
     for (subject, payload) in [("foo.bar", "ABC"), ("foo.baz", "XYZ")] {
-        let found = rig.store().load_last(&filter(subject)).unwrap();
+        let found = rig.store().load_last(&filter(subject)).unwrap().unwrap();
         assert_eq!(found.payload(), payload.as_bytes());
     }
 }
@@ -435,7 +435,7 @@ fn records_out_of_order_and_doubled_ones_are_passed_over() {
             assert_eq!(rig.sequences(), live, "{numbers:?}");
             assert_eq!(rig.state().deleted, deleted, "{numbers:?}");
             for number in deleted {
-                assert_eq!(rig.store().load(seq(*number)), Err(StoreError::DeletedMessage));
+                assert_eq!(rig.store().load(seq(*number)), Ok(None));
             }
         }
     }
@@ -510,9 +510,9 @@ fn encrypted_stream_emptied_by_age_goes_on() {
             }
             rig.unload();
             let last = seq(10 * round + 10);
-            assert_eq!(rig.store().load(last).unwrap().payload(), b"Hello World");
+            assert_eq!(rig.store().load(last).unwrap().unwrap().payload(), b"Hello World");
             rig.reopen();
-            assert_eq!(rig.store().load(last).unwrap().payload(), b"Hello World");
+            assert_eq!(rig.store().load(last).unwrap().unwrap().payload(), b"Hello World");
             rig.tick_after(1.5);
             rig.lose_index();
             assert_eq!(rig.shape(), (0, 10 * round + 11, 10 * round + 10));
@@ -628,27 +628,29 @@ fn both_limits_of_a_stream_that_discards_new_messages_hold() {
 #[test]
 fn last_sequences_below_a_maximum() {
     let mut rig = Rig::small(256, |_| {});
-    for group in ["foo", "bar"] {
-        for _ in 0..33 {
-            for name in ["foo", "bar", "baz"] {
+    for group in ["eu", "us"] {
+        for _ in 0..40 {
+            for name in ["in", "out"] {
                 rig.put(&format!("{group}.{name}"), "abc");
             }
         }
     }
-    let cases: [(&[&str], u64, &[u64]); 13] = [
-        (&["foo.*"], 3, &[1, 2, 3]),
-        (&["foo.*"], 0, &[97, 98, 99]),
-        (&["bar.*"], 0, &[196, 197, 198]),
-        (&["bar.*"], 99, &[]),
-        (&["foo.foo", "foo.bar", "foo.baz"], 3, &[1, 2, 3]),
-        (&["foo.foo", "foo.bar", "foo.baz"], 0, &[97, 98, 99]),
-        (&["bar.foo", "bar.bar", "bar.baz"], 0, &[196, 197, 198]),
-        (&["bar.foo", "bar.bar", "bar.baz"], 99, &[]),
-        (&["foo.foo"], 3, &[1]),
-        (&["foo.*", "foo.bar"], 3, &[1, 2, 3]),
-        (&["bar.>", "bar.bar", "bar.baz"], 0, &[196, 197, 198]),
-        (&[">"], 0, &[97, 98, 99, 196, 197, 198]),
-        (&[">"], 99, &[97, 98, 99]),
+    let cases: [(&[&str], u64, &[u64]); 14] = [
+        (&[">"], 0, &[79, 80, 159, 160]),
+        (&[">"], 81, &[79, 80, 81]),
+        (&["eu.*"], 0, &[79, 80]),
+        (&["eu.*"], 2, &[1, 2]),
+        (&["us.*"], 0, &[159, 160]),
+        (&["us.*"], 80, &[]),
+        (&["eu.in"], 2, &[1]),
+        (&["eu.in"], 50, &[49]),
+        (&["eu.out", "eu.in"], 7, &[6, 7]),
+        (&["us.out", "us.in"], 0, &[159, 160]),
+        (&["us.out", "us.in"], 80, &[]),
+        (&["eu.in", "us.out"], 81, &[79]),
+        // Filters that overlap name a subject once.
+        (&["*.in", "eu.in"], 0, &[79, 159]),
+        (&["us.in", "us.>"], 100, &[99, 100]),
     ];
     for (filters, max, expected) in cases {
         let filters: Vec<_> = filters.iter().map(SubjectFilter::new).collect();
