@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::format::{Record, frame, put_record, read_segment};
-use super::replay::{is_there, retain_in_force};
+use super::replay::retain_in_force;
 use super::writer::Segment;
 use crate::disk::{
     Durability, OpenMode, SCRATCH_DIR, SharedDisk, remove_dir_if_exists, remove_file_if_exists,
@@ -65,7 +65,7 @@ impl Directory {
     /// were discarded because another server has run since they were written.
     pub(super) fn adopt_old(&self) -> io::Result<bool> {
         let (disk, old) = (&*self.disk, self.root.join(OLD_JOURNAL_DIR));
-        if !is_there(disk, &old)? {
+        if !disk.try_exists(&old)? {
             return Ok(false);
         }
 
@@ -75,7 +75,7 @@ impl Directory {
             disk.sync_dir(&scratch)?;
         }
 
-        if is_there(disk, &self.root.join(OLD_WITNESS))? {
+        if disk.try_exists(&self.root.join(OLD_WITNESS))? {
             disk.rename(&old, &self.path())?;
             disk.sync_dir(&scratch)?;
         } else {
@@ -152,9 +152,9 @@ impl Directory {
         let (disk, dir) = (&*self.disk, self.path());
         let number = self.last_number.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
 
-        if !self.is_durable.load(Ordering::Relaxed) || !is_there(disk, &dir)? {
+        if !self.is_durable.load(Ordering::Relaxed) || !disk.try_exists(&dir)? {
             self.is_durable.store(false, Ordering::Relaxed);
-            let is_missing = |it: &&Path| matches!(is_there(disk, it), Ok(false));
+            let is_missing = |it: &&Path| matches!(disk.try_exists(it), Ok(false));
             let missing = self.root.ancestors().take_while(is_missing).count();
             disk.create_dir_all(&dir)?;
             let changed = dir.ancestors().skip(1).take(missing + 2);

@@ -142,7 +142,7 @@ impl Disk for JournaledDisk {
         drop(live);
 
         // What is still there could not be removed. Its errors are not those of its neighbours, so
-        // it is left to a checkpoint.
+        // it is left to a checkpoint. In doubt it is settled: replay must not undo a removal.
         with_records.retain(|(path, _)| self.0.disk.metadata(path).is_err());
         let paths: Vec<&Path> = with_records.iter().map(|(path, _)| path.as_path()).collect();
         if paths.is_empty() && !is_young {

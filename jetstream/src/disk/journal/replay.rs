@@ -129,14 +129,6 @@ impl Change {
     }
 }
 
-/// Unlike [`Disk::exists`], it does not take an error for a removal: that would drop the path's
-/// records.
-pub(super) fn is_there(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
-    disk.metadata(path)
-        .map(|_| true)
-        .or_else(|error| if super::is_gone(&error) { Ok(false) } else { Err(error) })
-}
-
 struct Replay<'a> {
     disk: &'a dyn Disk,
     /// No frame is lost. A lost one may have replaced or voided any other record.
@@ -148,10 +140,10 @@ impl Replay<'_> {
     /// Returns whether anything had to be changed.
     fn apply(&mut self, path: &Path, change: &Change) -> io::Result<bool> {
         let (disk, kind) = (self.disk, change.kind);
-        let exists = is_there(disk, path)?;
+        let exists = disk.try_exists(path)?;
         // What is missing otherwise was removed after the record was written.
         let creates = matches!(kind, Kind::Dir | Kind::Create | Kind::Put)
-            && is_there(disk, path.parent().unwrap_or(path))?;
+            && disk.try_exists(path.parent().unwrap_or(path))?;
         if kind == Kind::Dir && creates && !exists {
             return disk.create_dir_all(path).map(|()| true);
         } else if kind == Kind::Dir || !(exists || creates) {
