@@ -284,6 +284,11 @@ impl Raft {
         self.loss_notice = operation;
     }
 
+    /// The operation that [`Raft::set_loss_notice`] has set.
+    pub fn loss_notice(&self) -> Option<&'static [u8]> {
+        self.loss_notice
+    }
+
     /// Sets whether the member is an observer, which never campaigns.
     pub fn set_observer(&mut self, observer: bool, now: Time) {
         if self.observer && !observer {

@@ -230,6 +230,7 @@ impl Groups {
                 if raft.is_observer() != earlier.raft.is_observer() {
                     raft.set_observer(earlier.raft.is_observer(), now);
                 }
+                raft.set_loss_notice(earlier.raft.loss_notice());
                 Unapplied::after(earlier.unapplied.handed_over())
             }
             None => {

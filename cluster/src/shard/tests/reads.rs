@@ -194,6 +194,8 @@ fn a_lock_expires_by_the_clock_of_the_leader_alone() {
         let mut cluster = TestCluster::with_stream(merged(config("strong"), lock));
         let (leader, ahead) = (cluster.leading("S"), cluster.followers("S")[0]);
         cluster.clocks_ahead.insert(ahead, Duration::from_secs(1));
+        // New followers answer no gets.
+        cluster.seconds(3);
         put(&mut cluster, leader, "held");
         for (millis, expected) in [(2_500, "held"), (1_000, "404")] {
             cluster.run_for(Duration::from_millis(millis));

@@ -151,6 +151,12 @@ impl StreamReplica {
             Phase::Open { since, .. } if !follows => *since = cx.time,
             Phase::Open { since, .. } if *since + MAX_WAIT < cx.time => {
                 self.loss.phase = Phase::Idle;
+                let text = format!(
+                    "JetStream stream {} may differ from its leader, which has sent no state \
+                     since a power loss",
+                    self.label()
+                );
+                cx.out.log(Level::Warn, &text);
             }
             Phase::Idle
                 if self.progress.current_at.is_some()
