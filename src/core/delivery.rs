@@ -550,7 +550,7 @@ impl Fanout {
         if !links.is_empty() {
             any |= self.forward(stager, account, origin, message, &mut links, &mut *share);
         }
-        if message.subject.starts_with(b"$JS.A") {
+        if message.routed_by().starts_with(b"$JS.A") {
             any |= self.serve_fallback(stager, account, matched, origin, message, share);
         }
         Delivered { any }

@@ -23,7 +23,7 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        let Some(address) = address(message.subject) else { return false };
+        let Some(address) = address(message.routed_by()) else { return false };
         let mut plain = matched.plain().iter();
         let misses_leader = match origin.kind {
             Kind::Client | Kind::Leaf => !plain.any(|it| it.subject().starts_with(address)),
@@ -32,7 +32,7 @@ impl Fanout {
             }
             Kind::System | Kind::JetStream | Kind::Account => false,
         };
-        if !misses_leader || message.route.is_some() || self.tracer.is_some() {
+        if !misses_leader || message.is_delivery() || self.tracer.is_some() {
             return false;
         }
 

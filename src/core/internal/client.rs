@@ -214,7 +214,7 @@ impl Endpoint {
 
     /// Whether it belongs to a stream whose shard has not kept up with senders that are not paused.
     pub(crate) fn is_backed_up(&self) -> bool {
-        self.options.stores && self.client.inbox.unpaused_bytes() > INBOX_HOLD_BYTES
+        self.stores() && self.client.inbox.unpaused_bytes() > INBOX_HOLD_BYTES
     }
 
     /// Whether a stream stores the subscription's messages.
@@ -230,7 +230,10 @@ impl Endpoint {
     fn would_forge(&self, ShownSubject(shown): ShownSubject<'_>, header: &[u8]) -> bool {
         let mut matches = Matches::new();
         self.client.account.sublist().match_into(shown, &mut matches);
-        let is_own = |found: &Arc<Subscription>| matches!(&found.to, Destination::Internal(to) if to.client.id == self.client.id);
+        let is_own = |found: &Arc<Subscription>| match &found.to {
+            Destination::Internal(endpoint) => endpoint.client.id == self.client.id,
+            _ => false,
+        };
         matches.plain().iter().any(is_own) || headers::has_value(header, headers::REQUEST_INFO)
     }
 

@@ -136,6 +136,7 @@ fn taken_by(target: Target) -> Takes {
         | Target::SnapshotAck(_)
         | Target::Restore(_)
         | Target::Group(_)
+        | Target::Fallback
         | Target::Cluster => Takes::Routed,
     }
 }
