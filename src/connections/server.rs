@@ -301,7 +301,7 @@ impl ServerConnections {
             Some(_) if !self.core().options().cluster.no_advertise => {
                 self.websocket_urls_of_others()
             }
-            _ => Vec::new(),
+            _ => return Vec::new(),
         };
         // Clients ignore an empty list, and would keep the address of the last peer that left.
         let had_others = self.cluster().is_some_and(|cluster| cluster.had_websocket_peers());

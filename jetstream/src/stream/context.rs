@@ -46,7 +46,8 @@ pub trait Resources: Send + Sync {
 pub struct Overhead {
     message_ids: [Meter; 2],
     staged: [Meter; 2],
-    proposed: [Meter; 2],
+    /// By storage, and by the number of replicas from one to five.
+    proposed: [[Meter; 5]; 2],
 }
 
 impl Overhead {
@@ -55,12 +56,14 @@ impl Overhead {
         &self.message_ids[usize::from(storage == StorageType::File)]
     }
 
-    /// The messages that leaders with this kind of storage have proposed and not stored yet.
-    pub(super) fn proposed(&self, storage: StorageType) -> &Meter {
-        &self.proposed[usize::from(storage == StorageType::File)]
+    /// The messages that leaders have proposed and not stored yet, for the streams with the storage
+    /// and the replica count of `config`, which share a tier.
+    pub(super) fn proposed(&self, config: &StreamConfig) -> &Meter {
+        let by_replicas = &self.proposed[usize::from(config.storage == StorageType::File)];
+        &by_replicas[config.num_replicas.clamp(1, 5) as usize - 1]
     }
 
-    /// Their open atomic batches.
+    /// The open atomic batches of the streams with this kind of storage.
     pub(super) fn staged(&self, storage: StorageType) -> &Meter {
         &self.staged[usize::from(storage == StorageType::File)]
     }

@@ -651,8 +651,10 @@ impl Connection {
     }
 
     fn takeover_timer(&mut self, io: &mut Io<'_>) {
+        // A connection that waits for JetStream is not read, which is no silence.
+        let is_unread = self.stage == Stage::Open && self.is_waiting();
         if let Some(draining) = &mut self.draining
-            && std::mem::take(&mut draining.has_input)
+            && (std::mem::take(&mut draining.has_input) || is_unread)
             && draining.checks < MAX_TAKEOVER_CHECKS
         {
             draining.checks += 1;

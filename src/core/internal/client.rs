@@ -214,7 +214,11 @@ impl Endpoint {
 
     /// Whether it belongs to a stream whose shard has not kept up with senders that are not paused.
     pub(crate) fn is_backed_up(&self) -> bool {
-        self.stores() && self.client.inbox.unpaused_bytes() > INBOX_HOLD_BYTES
+        let Client { inbox, account, .. } = &*self.client;
+        // Another account may keep the inbox full for ever.
+        self.stores()
+            && inbox.unpaused_bytes() > INBOX_HOLD_BYTES
+            && inbox.pending_bytes_of(account) > 0
     }
 
     /// Whether a stream stores the subscription's messages.

@@ -228,7 +228,7 @@ impl Stream {
             replica.follows_reference = false;
             let (latest, limits) =
                 (self.store.fast_state().last_time, Limits::of(self.store.config()));
-            let charge = self.context.overhead.proposed(self.config.storage).charge(0);
+            let charge = self.context.overhead.proposed(&self.config).charge(0);
             replica.leader = Some(Box::new(Leader::new(latest, limits, charge)));
             self.choose_expiry();
             // The store asks for these again.
