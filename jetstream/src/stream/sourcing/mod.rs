@@ -341,7 +341,10 @@ impl Stream {
     /// Answers flow control, and uses heartbeats to detect lost deliveries.
     fn control(&mut self, number: usize, message: &Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
-        if is_flow_control_reply(&message.reply) {
+        if !message.reply.is_empty() {
+            if !is_flow_control_reply(&message.reply) {
+                return;
+            }
             // The reply acknowledges what is stored, so it must not leave before that is durable.
             let mut header = b"NATS/1.0\r\n".to_vec();
             super::republish::put(&mut header, headers::LAST_CONSUMER, link.delivered);
