@@ -5,6 +5,7 @@ pub mod cpu_yield;
 pub mod meter;
 pub(crate) mod parallel;
 pub mod random;
+pub mod seeds;
 pub mod time;
 pub mod varint;
 pub(crate) mod work_counter;

@@ -549,18 +549,11 @@ mod tests {
     use super::*;
 
     /// `LINK_SEEDS=1000..2000` chooses others, `LINK_LOG=1` prints every step.
-    fn seeds() -> std::ops::Range<u64> {
-        let chosen = std::env::var("LINK_SEEDS").ok();
-        let chosen = chosen.as_deref().and_then(|text| text.split_once(".."));
-        let number = |text: &str| text.parse().expect("a number");
-        chosen.map_or(0..120, |(from, to)| number(from)..number(to))
-    }
-
     #[test]
     fn servers_find_each_other_whatever_happens() {
         let log = std::env::var("LINK_LOG").is_ok();
         let mut failed = Vec::new();
-        for seed in seeds() {
+        for seed in jetstream::util::seeds::chosen("LINK_SEEDS", 0..120) {
             let servers = 2 + (seed / 5 % 4) as usize;
             let faults = (seed % 7) as usize * 3;
             let mut run = || {

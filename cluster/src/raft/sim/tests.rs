@@ -4,10 +4,8 @@ use std::ops::Range;
 
 use super::*;
 
-fn seeds(default: Range<u64>) -> Range<u64> {
-    let Ok(chosen) = std::env::var("RAFT_SEEDS") else { return default };
-    let (from, to) = chosen.split_once("..").expect("RAFT_SEEDS is like 1000..2000");
-    from.parse().expect("a number")..to.parse().expect("a number")
+fn seeds(usual: Range<u64>) -> Vec<u64> {
+    jetstream::util::seeds::chosen("RAFT_SEEDS", usual)
 }
 
 /// `RAFT_WITHOUT=LostVotesAreInquired` takes out this safeguard only.
@@ -103,7 +101,7 @@ fn safeguards_are_missed_when_they_are_taken_out() {
     let mut unnoticed = Vec::new();
     for safeguard in chosen {
         let without = |seed| Options { without: Some(safeguard), ..Options::new(seed) };
-        match seeds(0..20).find_map(|seed| attempt(&without(seed)).err()) {
+        match seeds(0..20).into_iter().find_map(|seed| attempt(&without(seed)).err()) {
             Some(failure) => println!("{safeguard:?}: {}", failure.lines().next().unwrap_or("")),
             None => unnoticed.push(safeguard),
         }

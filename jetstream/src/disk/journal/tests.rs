@@ -193,12 +193,12 @@ fn is_between(found: &Files, before: &Files, after: &Files) -> bool {
     })
 }
 
-/// `JOURNAL_SEEDS=10000` runs more.
+/// `JOURNAL_SEEDS=0..10000` runs more.
 #[test]
 fn every_durable_change_survives_a_crash_at_any_call_also_of_checkpoint_and_replay() {
-    let seeds = std::env::var("JOURNAL_SEEDS").map_or(150, |it| it.parse().expect("a number"));
+    let seeds = crate::util::seeds::chosen("JOURNAL_SEEDS", 0..150);
     let mut restored = 0;
-    for seed in 0..seeds {
+    for &seed in &seeds {
         let (mut store, mut random) = (Store::new(seed), Random::new(seed));
         let (sim, names) = (store.sim.clone(), ["A", "B"]);
         let mut model = [Files::new(), Files::new()];
@@ -247,7 +247,7 @@ fn every_durable_change_survives_a_crash_at_any_call_also_of_checkpoint_and_repl
             model[at] = store.files(names[at]);
         }
     }
-    assert!(restored as u64 > seeds, "the journal was needed for only {restored} files");
+    assert!(restored > seeds.len(), "the journal was needed for only {restored} files");
 }
 
 #[test]

@@ -56,7 +56,7 @@ fn assert_progress(cluster: &mut TestCluster) {
 
 #[test]
 fn work_goes_on_while_the_disk_of_a_leader_hangs() {
-    run_seeds("LIVENESS_SEEDS", "0..6", |seed, _| {
+    run_seeds("LIVENESS_SEEDS", 0..6, |seed, _| {
         let mut cluster = prepare(seed);
         let until = cluster.now.saturating_add(Duration::from_secs(60));
         cluster.transit().hung_until.insert(0, until);
@@ -73,7 +73,7 @@ fn work_goes_on_while_the_disk_of_a_leader_hangs() {
 
 #[test]
 fn work_goes_on_at_every_server_while_one_route_is_broken() {
-    run_seeds("LIVENESS_SEEDS", "0..6", |seed, _| {
+    run_seeds("LIVENESS_SEEDS", 0..6, |seed, _| {
         let mut cluster = prepare(seed);
         cluster.transit().cuts.insert((0, 2));
         cluster.seconds(MAX_PAUSE);

@@ -202,23 +202,25 @@ fn explaining(seed: u64, cluster: &mut TestCluster, checks: impl FnOnce(&mut Tes
 }
 
 /// Runs the seeds that a variable names; returns their number and their coverage.
-fn run_seeds(variable: &str, usual: &str, run: impl Fn(u64, &mut Coverage)) -> (usize, Coverage) {
-    let seeds = std::env::var(variable).unwrap_or_else(|_| usual.to_owned());
-    let (first, end) = seeds.split_once("..").expect("a range of seeds");
-    let seeds = first.parse::<u64>().expect("a seed")..end.parse().expect("a seed");
+fn run_seeds(
+    variable: &str,
+    usual: std::ops::Range<u64>,
+    run: impl Fn(u64, &mut Coverage),
+) -> (usize, Coverage) {
+    let seeds = jetstream::util::seeds::chosen(variable, usual);
     let mut coverage = Coverage::new();
     let mut fails =
         |seed: &u64| catch_unwind(AssertUnwindSafe(|| run(*seed, &mut coverage))).is_err();
-    let failed: Vec<u64> = seeds.clone().filter(&mut fails).take(5).collect();
+    let failed: Vec<u64> = seeds.iter().copied().filter(&mut fails).take(5).collect();
     println!("{coverage:#?}");
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
-    (seeds.count(), coverage)
+    (seeds.len(), coverage)
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_or_doubled_while_streams_move() {
     let (count, coverage) =
-        run_seeds("MOVING_SEEDS", "0..12", |seed, seen| _ = run(seed, true, seen));
+        run_seeds("MOVING_SEEDS", 0..12, |seed, seen| _ = run(seed, true, seen));
     assert!(count < 12 || faults::MOVES.iter().all(|name| coverage.contains_key(name)));
     assert!(count < 12 || coverage[CHANGING] > u64::from(ROUNDS), "too few moves were under way");
 }
@@ -226,7 +228,7 @@ fn nothing_acknowledged_is_lost_or_doubled_while_streams_move() {
 #[test]
 fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
     let (count, coverage) =
-        run_seeds("SIMULATION_SEEDS", "0..100", |seed, seen| _ = run(seed, false, seen));
+        run_seeds("SIMULATION_SEEDS", 0..100, |seed, seen| _ = run(seed, false, seen));
     if count >= 100 {
         let expected = RARE_PATHS.iter().chain(&faults::NAMES).chain(&clients::OUTCOMES);
         let unseen: Vec<_> =

@@ -298,13 +298,12 @@ fn seeds_with_a_failed_reset_and_with_two_lowered_limits_end_equal() {
 
 #[test]
 fn replay_is_never_seen_and_gives_the_same_state() {
-    let seeds = std::env::var("REPLAY_SEEDS").unwrap_or_else(|_| "0..60".to_owned());
-    let (first, end) = seeds.split_once("..").expect("a range of seeds");
-    let seeds = first.parse::<u64>().expect("a seed")..end.parse().expect("a seed");
+    let seeds = jetstream::util::seeds::chosen("REPLAY_SEEDS", 0..60);
     let mut coverage = Coverage::new();
-    let failed: Vec<u64> = seeds.clone().filter(|seed| !run(*seed, &mut coverage)).collect();
+    let failed: Vec<u64> =
+        seeds.iter().copied().filter(|seed| !run(*seed, &mut coverage)).collect();
     println!("{coverage:#?}");
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
     let outcomes = ["update", "key list", "job in order"];
-    assert!(seeds.count() < 60 || outcomes.iter().all(|name| coverage.contains_key(name)));
+    assert!(seeds.len() < 60 || outcomes.iter().all(|name| coverage.contains_key(name)));
 }

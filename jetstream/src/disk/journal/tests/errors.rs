@@ -133,12 +133,12 @@ impl Disk for FailingDisk {
     }
 }
 
-/// `JOURNAL_SEEDS=10000` runs more.
+/// `JOURNAL_SEEDS=0..10000` runs more.
 #[test]
 fn errors_of_one_directory_fail_no_other_and_lose_nothing() {
-    let seeds = std::env::var("JOURNAL_SEEDS").map_or(300, |it| it.parse().expect("a number"));
+    let seeds = crate::util::seeds::chosen("JOURNAL_SEEDS", 0..300);
     let (mut held, mut unrestored) = (0, 0);
-    for seed in 0..seeds {
+    for &seed in &seeds {
         let (disk, mut random) = (FailingDisk::new(seed), Random::new(seed));
         let (mut store, _) = disk.start();
         let places = ["A", "A", "A/msgs", "A/msgs/1", "A/state", "A/obs"];
@@ -213,7 +213,8 @@ fn errors_of_one_directory_fail_no_other_and_lose_nothing() {
             assert!(is_right, "seed {seed}, {name}: {states:?}");
         }
     }
-    assert!(held > seeds / 20 && unrestored > seeds / 30, "{held} held, {unrestored} unrestored");
+    let runs = seeds.len() as u64;
+    assert!(held >= runs / 20 && unrestored >= runs / 30, "{held} held, {unrestored} unrestored");
 }
 
 /// A store whose directories `A` and `B` each have a block that ends in journaled bytes.

@@ -4,8 +4,7 @@
 //! recovered stream must be explained by them: nothing is served that was not stored, nothing is
 //! missing that was durable and not removed since, nothing comes back that was durably removed.
 //!
-//! `FILESTORE_MODEL_SEEDS` in the environment runs other seeds than the constant tells: a count, or
-//! a range as `120..500`.
+//! `FILESTORE_MODEL_SEEDS=120..500` runs other seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,14 +35,7 @@ const FOUND: [u64; 4] = [1974, 60138, 82011, 107083];
 const FOUND_BESIDE_SYNCS: [u64; 3] = [3003029, 5068461, 20003039];
 
 fn seeds(count: u64, found: &[u64]) -> Vec<u64> {
-    let Ok(requested) = std::env::var("FILESTORE_MODEL_SEEDS") else {
-        return (0..count).chain(found.iter().copied()).collect();
-    };
-    let number = |text: &str| text.parse().expect("FILESTORE_MODEL_SEEDS is a count or a range");
-    match requested.split_once("..") {
-        Some((first, end)) => (number(first)..number(end)).collect(),
-        None => (0..number(&requested)).collect(),
-    }
+    crate::util::seeds::chosen("FILESTORE_MODEL_SEEDS", (0..count).chain(found.iter().copied()))
 }
 
 type Message = (String, String);

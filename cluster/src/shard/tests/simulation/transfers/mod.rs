@@ -79,12 +79,8 @@ fn run<W: Workload>(seed: u64) -> bool {
     outcome.is_ok()
 }
 
-fn run_seeds<W: Workload>(variable: &str, usual: &str) {
-    let seeds = std::env::var(variable).unwrap_or_else(|_| usual.to_owned());
-    let seeds = seeds.split(',').flat_map(|range| {
-        let (first, end) = range.split_once("..").expect("a range of seeds");
-        first.parse::<u64>().expect("a seed")..end.parse().expect("a seed")
-    });
+fn run_seeds<W: Workload>(variable: &str, usual: impl IntoIterator<Item = u64>) {
+    let seeds = jetstream::util::seeds::chosen(variable, usual).into_iter();
     let failed: Vec<u64> = seeds.filter(|seed| !run::<W>(*seed)).collect();
     assert!(failed.is_empty(), "failed {variable}: {failed:?}");
 }
@@ -92,15 +88,15 @@ fn run_seeds<W: Workload>(variable: &str, usual: &str) {
 #[test]
 fn mirrors_and_sources_store_every_message_once() {
     // 2274: replay truncated a replica, and its next start forgot its position in a source.
-    run_seeds::<sources::Sources>("SOURCE_SEEDS", "0..4,2274..2275");
+    run_seeds::<sources::Sources>("SOURCE_SEEDS", (0..4).chain([2274]));
 }
 
 #[test]
 fn a_backup_is_complete_or_fails() {
-    run_seeds::<backups::Backups>("BACKUP_SEEDS", "0..2");
+    run_seeds::<backups::Backups>("BACKUP_SEEDS", 0..2);
 }
 
 #[test]
 fn changes_of_replicas_keep_messages_and_acknowledgements() {
-    run_seeds::<queues::Queues>("QUEUE_SEEDS", "0..4");
+    run_seeds::<queues::Queues>("QUEUE_SEEDS", 0..4);
 }
