@@ -82,7 +82,7 @@ fn consumers_that_deliver_into_a_stream_wait_for_it() {
     let server = start(store.path(), "shards: 1", "");
     let mut wire = client(&server, "");
     create(&mut wire, "S", r#","storage":"memory""#);
-    create(&mut wire, "T", r#","max_msgs":2"#);
+    create(&mut wire, "T", r#","storage":"memory","max_msgs":2"#);
     for name in ["a", "b", "c", "d"] {
         consumer(&mut wire, "S", name, r#","deliver_subject":"T","ack_wait":1"#);
     }
@@ -91,11 +91,11 @@ fn consumers_that_deliver_into_a_stream_wait_for_it() {
     for _ in 0..4 {
         request(&mut wire, "S", &"x".repeat(500_000));
     }
-    support::wait_until("100 MB of deliveries", || {
+    support::wait_until("800 MB of deliveries", || {
         let info = api(&mut wire, "CONSUMER.INFO.S.a", "");
-        info["delivered"]["consumer_seq"].as_u64().filter(|count| *count > 50)
+        info["delivered"]["consumer_seq"].as_u64().filter(|count| *count > 400)
     });
 
     let grown = server.peak_resident_bytes() - before;
-    assert!(grown < 80 << 20, "{grown} bytes");
+    assert!(grown < 64 << 20, "{grown} bytes");
 }

@@ -65,10 +65,9 @@ impl Consumer {
         step.shift(self.last_delivery.iter_mut().chain(&mut self.last_ack));
         step.shift(&mut self.pending_deadline);
         self.inactivity.clock_stepped(step);
-        if let Reading::RetryAt(at) = &mut self.reading {
+        if let Reading::RetryAt(at) | Reading::BackedUpUntil(at) = &mut self.reading {
             step.shift([at]);
         }
-        step.shift(&mut self.receiver_deadline);
         if let Some(pacing) = &mut self.pacing {
             pacing.clock_stepped(step);
         }

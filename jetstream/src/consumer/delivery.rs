@@ -109,7 +109,7 @@ enum Stall {
     NotDurable,
     /// The search for the next message goes on in the next call.
     Searching,
-    /// The stream could not be read. A timer tries again.
+    /// The stream could not be read, or the receiver was backed up. A timer tries again.
     Unreadable,
 }
 
@@ -162,7 +162,9 @@ impl Consumer {
     /// Leaves the messages in the stream for a moment, where they cost no memory.
     fn wait_for_receiver(&mut self, turn: &mut Turn<'_>) {
         self.ready = false;
-        self.receiver_deadline.get_or_insert(turn.now.saturating_add(RECEIVER_CHECK_INTERVAL));
+        if self.reading.deadline().is_none() {
+            self.reading = Reading::BackedUpUntil(turn.now.saturating_add(RECEIVER_CHECK_INTERVAL));
+        }
         // The deadline of a paced message would stay due.
         if let Some(pacing) = &mut self.pacing {
             pacing.let_go();

@@ -213,8 +213,6 @@ pub struct Consumer {
     inactivity: inactivity::InactivityTimer,
     /// When the pause ends.
     pause_deadline: Option<Timestamp>,
-    /// When to check again whether a receiver is still backed up.
-    receiver_deadline: Option<Timestamp>,
     /// The next message is not durable yet.
     awaits_commit: bool,
     reading: Reading,
@@ -302,7 +300,6 @@ impl Consumer {
             passes: ThinVec::new(),
             inactivity: Default::default(),
             pause_deadline: None,
-            receiver_deadline: None,
             awaits_commit: false,
             reading: Reading::Quick,
             confirmations: Confirmations::default(),
@@ -450,7 +447,6 @@ impl Consumer {
             self.inactivity.deadline(),
             self.reading.deadline(),
             self.pause_deadline,
-            self.receiver_deadline,
             self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
             self.dead_letters.as_ref().and_then(|letters| letters.deadline()),
             self.store.next_deadline(),
@@ -467,10 +463,6 @@ impl Consumer {
         let is_due = |deadline: Option<Timestamp>| deadline.is_some_and(|at| at <= now);
         if self.closed || self.is_asleep() {
             return;
-        }
-        if is_due(self.receiver_deadline) {
-            self.receiver_deadline = None;
-            self.ready = true;
         }
         if is_due(self.pause_deadline) {
             self.pause_deadline = None;

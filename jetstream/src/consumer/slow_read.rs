@@ -30,6 +30,8 @@ pub(super) enum Reading {
     Failed,
     /// Nothing is delivered before the retry at this time.
     RetryAt(Timestamp),
+    /// The receiver has too much waiting. Nothing is delivered before the next check at this time.
+    BackedUpUntil(Timestamp),
 }
 
 /// The search for the first message at or after `start` that matches `filter`.
@@ -57,11 +59,11 @@ impl SlowRead {
 }
 
 impl Reading {
-    /// When [`Consumer::retry_reading`] is due, if a read has failed.
+    /// When [`Consumer::retry_reading`] is due, if reading has stopped.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         match self {
             Reading::Failed => Some(Timestamp::ZERO),
-            Reading::RetryAt(at) => Some(*at),
+            Reading::RetryAt(at) | Reading::BackedUpUntil(at) => Some(*at),
             Reading::Quick | Reading::Wanted(_) | Reading::Prepared => None,
         }
     }
@@ -108,14 +110,16 @@ impl Reading {
 }
 
 impl Consumer {
-    /// Schedules or makes the next attempt after a failed read.
+    /// Schedules or makes the next attempt after a failed read or a backed-up receiver.
     pub(super) fn retry_reading(&mut self, turn: &mut Turn<'_>) {
         if matches!(self.reading, Reading::Failed) {
             self.reading = Reading::RetryAt(turn.now.saturating_add(RETRY_INTERVAL));
             return;
         }
-        self.reading = Reading::Quick;
         self.ready = true;
+        if let Reading::BackedUpUntil(_) = std::mem::take(&mut self.reading) {
+            return;
+        }
         self.recount(turn);
         if self.index_state == IndexState::Failed {
             self.index_subjects(turn);
