@@ -15,7 +15,7 @@ use crate::base::config::secret::Secret;
 use crate::base::config::validate::validate;
 use crate::base::identity::node_hash;
 use crate::base::jwt::{VerifiedClaims, decode_operator};
-use crate::base::logging::{AfterFatal, LogOptions, Logger};
+use crate::base::logging::{LogOptions, Logger};
 use crate::base::process::signals::{ServerSignal, SignalThread};
 use crate::base::process::{banner, limits, notify, panic, pid_file};
 use crate::core::server::ServerCore;
@@ -193,8 +193,7 @@ fn refused(why: &str, options: &Options) -> Exit {
 
 /// Logs why startup failed, and returns an exit without a further message.
 fn fatal(log: &Logger, text: &str) -> Exit {
-    // A failed start ends the process, whatever the log's destination.
-    let (AfterFatal::Exit | AfterFatal::Continue) = log.fatalf(format_args!("{text}"));
+    log.fatalf(format_args!("{text}"));
     Exit { code: 1, ..Exit::default() }
 }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use nats_server::base::logging::rate_limit::TICK;
 use nats_server::base::logging::{
-    AfterFatal, ConnectIdentity, ConnectionKind, ConnectionLabel, Level, LogOptions, Logger,
+    ConnectIdentity, ConnectionKind, ConnectionLabel, Level, LogOptions, Logger,
 };
 
 /// A destination whose content can be looked at.
@@ -73,7 +73,7 @@ fn every_level_reaches_the_destination_with_its_label() {
     logger.errorf(format_args!("This is an Error"));
     logger.debugf(format_args!("This is a Debug"));
     logger.tracef(format_args!("This is a Trace"));
-    let _ = logger.fatalf(format_args!("This is a Fatal"));
+    logger.fatalf(format_args!("This is a Fatal"));
     let expected = "[INF] This is a Notice\n[WRN] This is a Warning\n[ERR] This is an Error\n\
                     [DBG] This is a Debug\n[TRC] This is a Trace\n[FTL] This is a Fatal\n";
     assert_eq!(out.take(), expected);
@@ -312,16 +312,6 @@ fn a_file_that_cannot_be_reopened_leaves_the_old_one_in_use() {
     assert!(read(&moved.join("nats.log")).ends_with("[INF] still here\n"));
 }
 
-#[test]
-fn fatal_ends_the_process_unless_it_is_ending_already() {
-    let (logger, out) = captured();
-    assert_eq!(logger.fatalf(format_args!("cannot go on")), AfterFatal::Exit);
-    assert_eq!(out.take(), "[FTL] cannot go on\n");
-    logger.begin_shutdown();
-    assert_eq!(logger.fatalf(format_args!("cannot go on")), AfterFatal::Continue);
-    assert_eq!(out.take(), "[ERR] cannot go on\n");
-}
-
 /// A UDP syslog daemon, and a logger configured to send to it.
 fn with_remote_syslog(debug: bool, trace: bool) -> (UdpSocket, Logger) {
     let daemon = UdpSocket::bind("127.0.0.1:0").expect("a loopback port");
@@ -358,7 +348,7 @@ fn remote_syslog_gets_every_level_with_its_priority() {
     assert_eq!(receive(&daemon), ("<7".into(), "foo qux\n".into()));
     logger.tracef(format_args!("foo {}", "quux"));
     assert_eq!(receive(&daemon), ("<5".into(), "foo quux\n".into()));
-    assert_eq!(logger.fatalf(format_args!("fatal")), AfterFatal::Continue);
+    logger.fatalf(format_args!("fatal"));
     assert_eq!(receive(&daemon), ("<2".into(), "fatal\n".into()));
 }
 
@@ -398,7 +388,7 @@ fn a_bad_remote_syslog_is_refused_and_the_log_stays_as_it_was() {
 fn no_log_drops_everything() {
     let logger = configured(&LogOptions { no_log: true, ..LogOptions::default() });
     logger.noticef(format_args!("nowhere"));
-    assert_eq!(logger.fatalf(format_args!("nowhere")), AfterFatal::Continue);
+    logger.fatalf(format_args!("nowhere"));
 }
 
 #[test]

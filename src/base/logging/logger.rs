@@ -60,16 +60,6 @@ pub enum LogError {
     Syslog(String),
 }
 
-/// What the caller of [`Logger::fatalf`] has to do next.
-#[must_use]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AfterFatal {
-    /// End the process with status 1.
-    Exit,
-    /// Go on: a shutdown is under way, or the line went to syslog, which never ends the process.
-    Continue,
-}
-
 /// Takes the messages of a server that a program embeds.
 pub type LogSink = Box<dyn Fn(Level, &str) + Send + Sync>;
 
@@ -98,7 +88,6 @@ pub struct Logger {
     debug: AtomicBool,
     trace: AtomicBool,
     trace_verbose: AtomicBool,
-    shutting_down: AtomicBool,
     limiter: StatementLimiter,
     destination: Mutex<Destination>,
     /// Replaces every configured destination.
@@ -230,11 +219,6 @@ impl Logger {
         self.trace_verbose.load(Ordering::Relaxed)
     }
 
-    /// From here on fatal lines are logged as errors and end nothing.
-    pub fn begin_shutdown(&self) {
-        self.shutting_down.store(true, Ordering::Relaxed);
-    }
-
     /// Logs a notice (`INF`).
     pub fn noticef(&self, message: fmt::Arguments<'_>) {
         self.write(Level::Notice, message);
@@ -250,17 +234,9 @@ impl Logger {
         self.write(Level::Error, message);
     }
 
-    /// Logs what the server cannot survive and tells the caller whether to end the process.
-    pub fn fatalf(&self, message: fmt::Arguments<'_>) -> AfterFatal {
-        if self.shutting_down.load(Ordering::Relaxed) {
-            self.write(Level::Error, message);
-            return AfterFatal::Continue;
-        }
+    /// Logs what the server cannot survive. The caller ends the process.
+    pub fn fatalf(&self, message: fmt::Arguments<'_>) {
         self.write(Level::Fatal, message);
-        match self.destination.lock().sink {
-            Some(Sink::Syslog(_)) | None => AfterFatal::Continue,
-            Some(_) => AfterFatal::Exit,
-        }
     }
 
     /// Logs a debug line if the switch is on.

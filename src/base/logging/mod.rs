@@ -23,5 +23,5 @@ pub(crate) mod trace;
 
 pub use label::{ConnectIdentity, ConnectionKind, ConnectionLabel};
 pub use line::{About, Level};
-pub use logger::{AfterFatal, LogError, LogOptions, LogSink, Logger, OpenedLog};
+pub use logger::{LogError, LogOptions, LogSink, Logger, OpenedLog};
 pub use rate_limit::StatementLimiter;

@@ -25,8 +25,10 @@ pub(crate) fn exit_on_panic(log: Arc<Logger>) {
         let (log, (done, logged)) = (log.clone(), mpsc::channel());
         // This thread may hold the log's lock. If the other one fails, standard error has the
         // report.
-        let _ = std::thread::Builder::new()
-            .spawn(move || done.send(log.fatalf(format_args!("{text}"))));
+        let _ = std::thread::Builder::new().spawn(move || {
+            log.fatalf(format_args!("{text}"));
+            done.send(())
+        });
         let _ = logged.recv_timeout(LOG_TIMEOUT);
         std::process::exit(EXIT_STATUS);
     }));

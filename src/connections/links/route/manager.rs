@@ -110,9 +110,14 @@ fn own_connect_urls(server: &ServerCore, options: &Options) -> Vec<String> {
     let port = server.address().map_or(0, |address| address.port());
     let interfaces = interface_addresses();
     // The advertised address was validated at startup.
-    connect_urls(&options.client_advertise, &options.host, port, &interfaces)
-        .map(|found| found.urls)
-        .unwrap_or_default()
+    let Ok(found) = connect_urls(&options.client_advertise, &options.host, port, &interfaces)
+    else {
+        return Vec::new();
+    };
+    if found.is_unresolved {
+        server.log.errorf(format_args!("Address {:?} can not be resolved properly", options.host));
+    }
+    found.urls
 }
 
 /// Builds the route engine's settings from the options.
