@@ -29,6 +29,7 @@ use crate::store::{DiscardNewCheck, NewMessage, Store};
 use crate::stream::config::is_valid_asset_name;
 use crate::types::{MessageTtl, StreamSequence};
 use crate::util::time::{DateTime, Timestamp};
+use parser::line::has_no_separator;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -314,7 +315,7 @@ impl StreamBuilder {
     ) -> Result<(), ApiError> {
         let BackupMessage { subject, timestamp, sequence, header, payload } = message;
         // A stream also stores subjects with wildcards, but none that would break a protocol line.
-        if subject.is_empty() || subject.iter().any(|byte| b" \t\r\n".contains(byte)) {
+        if subject.is_empty() || !has_no_separator(subject) {
             return Err(failed(format!("message sequence {sequence} has an invalid subject")));
         }
         if (header.len() + payload.len()) as u64 > plan.max_message_bytes() {
