@@ -426,6 +426,10 @@ impl StreamBuilder {
             self.skip_to(self.last, now)?;
             self.store_next(NewMessage { subject: b"_", ..NewMessage::default() }, time, now)?;
             self.filled.store().remove(self.last)?;
+        } else if self.stored_bytes == 0 && self.last >= self.next {
+            // Unlike a skip, this gives no time to a stream that never had a message.
+            self.next = self.last.next();
+            self.filled.store().compact(self.next)?;
         }
         Ok(())
     }
