@@ -69,8 +69,9 @@ fn the_last_message_of_a_route_arrives_although_writes_to_it_fail() {
     peer.send("INFO {\"server_id\":\"P\",\"server_name\":\"P\",\"cluster\":\"C\"}\r\n");
     peer.sync();
 
+    let burst = "PING\r\n".to_owned() + &"RMSG $G all 0\r\n\r\n".repeat(50);
     server.signal("STOP");
-    peer.send("PING\r\nRMSG $G all 0\r\n\r\n".repeat(1_000) + "RMSG $G last 3\r\nbye\r\n");
+    peer.send(burst.repeat(30) + "RMSG $G last 3\r\nbye\r\n");
     drop(peer);
     server.signal("CONT");
     assert_eq!(client.message().1, b"bye");
