@@ -50,7 +50,7 @@ const REGRESSIONS: &[&str] = &[
     "next/batch=-2^63;",
     "tar/consumer/Name=consumer-path;",
     "memory-names/stream=nul;",
-    "index/bytes=2^62-1;",
+    "index/bytes=2^32;",
     "inflating/is_compressed=true;",
     "unfinished/file=state.json;",
 ];

@@ -243,7 +243,8 @@ impl Tenant {
 
     fn restore_in_small_account(&mut self, archive: &[u8]) {
         let request = json!({ "config": self.plain_stream(), "state": {} });
-        self.in_both_domains("small", |tenant| tenant.restore(&request, archive));
+        // The stream stays unread: a read would make a server correct what it has believed.
+        self.in_both_domains("small", |tenant| _ = tenant.upload(&request, archive));
     }
 
     /// Starts many restores on one server, and stops each in the midst of a huge file.
@@ -267,15 +268,22 @@ impl Tenant {
     }
 
     pub fn restore(&mut self, request: &Value, archive: &[u8]) {
+        if self.upload(request, archive) {
+            self.use_stream(&request["config"]);
+        }
+    }
+
+    /// Returns whether the server has accepted the request, and so has got the archive.
+    fn upload(&mut self, request: &Value, archive: &[u8]) -> bool {
         let config = self.target.place(&request["config"]);
         let request = json!({ "config": config, "state": request["state"] });
         let call = format!("STREAM.RESTORE.{}", token(&config["name"]));
-        let Some(started) = self.api(&call, &request) else { return };
+        let Some(started) = self.api(&call, &request) else { return false };
         for chunk in [archive, &[]] {
             let reply = self.client.request(&text(&started["deliver_subject"]), "", chunk);
             println!("  chunk {:.160}", reply.unwrap_or_default().text());
         }
-        self.use_stream(&config);
+        true
     }
 
     pub fn create_consumer(&mut self, request: &Value) {
