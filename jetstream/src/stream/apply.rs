@@ -228,6 +228,23 @@ impl Stream {
         }
     }
 
+    /// Removes the schedule that the last message has ended, if an error or a crash has left it. It
+    /// would fire again.
+    pub(super) fn end_fired_schedule(&mut self) -> Result<(), StoreError> {
+        if !self.config.allow_msg_schedules || !self.allows_rollup() || self.is_replicated() {
+            return Ok(());
+        }
+        let Some(last) = self.store.load_unless_lost(self.last_sequence)? else { return Ok(()) };
+        let fields = PublishHeaders::parse(last.header());
+        let Some(schedule) = PostStoreActions::of(&fields).ended_schedule else { return Ok(()) };
+
+        let filter = SubjectFilter::new(schedule);
+        if self.store.load_last(&filter)?.is_none() {
+            return Ok(());
+        }
+        self.replace(PurgeRequest { filter, below: StreamSequence::ZERO, keep: 0 })
+    }
+
     pub(super) fn allows_rollup(&self) -> bool {
         self.config.allow_rollup_hdrs && !self.config.deny_purge
     }

@@ -199,6 +199,9 @@ impl Stream {
     /// mirror and sources.
     pub fn start(&mut self, now: Timestamp) {
         self.start_id_recovery(now);
+        if let Err(error) = self.end_fired_schedule() {
+            self.store_failed(error);
+        }
         self.start_sourcing(now);
         self.settle(now);
     }
