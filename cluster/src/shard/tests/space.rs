@@ -129,7 +129,6 @@ fn allocations_after(mut cluster: TestCluster, rounds: usize) -> i64 {
 
     let end_servers = || (0..replicas).for_each(|server| cluster.kill(server, false));
     let measured = allocation_counter::measure(end_servers);
-    println!("{rounds}: {measured:?}");
     -measured.count_current
 }
 
