@@ -191,7 +191,7 @@ impl Stream {
 
     /// Checks that a message id is new, and that the account has room to remember it.
     pub(super) fn check_message_id(&mut self, id: &[u8], now: Timestamp) -> Result<(), Refusal> {
-        self.recover_ids(now).map_err(unreadable)?;
+        self.recover_ids(now).map_err(|error| unreadable(error, &*self.store))?;
         if let Some(sequence) = self.dedupe.find(id, now) {
             return Err(Refusal::Duplicate(sequence));
         }
@@ -215,7 +215,7 @@ impl Stream {
             Some(known) => known,
             None => last_sequence_of(&mut *self.store, &SubjectFilter::new(subject)),
         };
-        let actual = actual.map_err(unreadable)?.get();
+        let actual = actual.map_err(|error| unreadable(error, &*self.store))?.get();
         if actual == expected {
             Ok(())
         } else {
@@ -230,7 +230,7 @@ impl Stream {
         now: Timestamp,
     ) -> Result<(), ApiError> {
         let Some(expected) = given(fields.expected_last_message_id) else { return Ok(()) };
-        self.recover_ids(now).map_err(unreadable)?;
+        self.recover_ids(now).map_err(|error| unreadable(error, &*self.store))?;
         if expected != &self.last_message_id[..] {
             let last = String::from_utf8_lossy(&self.last_message_id);
             return Err(ErrorKind::StreamWrongLastMsgId.with(last));
@@ -243,7 +243,8 @@ impl Stream {
         if let Some((header, payload)) = self.counter_in_flight(subject) {
             return Counter::of_message(&header, &payload);
         }
-        match self.store.load_last(&SubjectFilter::new(subject)).map_err(unreadable)? {
+        let last = self.store.load_last(&SubjectFilter::new(subject));
+        match last.map_err(|error| unreadable(error, &*self.store))? {
             Some(last) => Counter::of_message(last.header(), last.payload()),
             None => Ok(Counter::default()),
         }
@@ -289,7 +290,11 @@ impl Stream {
 }
 
 /// The refusal of a message whose check needs something that the store cannot read.
-pub(super) fn unreadable(error: StoreError) -> ApiError {
+pub(super) fn unreadable(error: StoreError, store: &dyn Store) -> ApiError {
+    if store.lost().is_some() {
+        // Another replica takes over.
+        return ErrorKind::ClusterNotAvail.into();
+    }
     ErrorKind::StreamStoreFailed.with(error)
 }
 
@@ -303,7 +308,8 @@ pub(crate) fn last_sequence_of(
 
 /// Whether a subject has a last message that is not a schedule.
 pub(super) fn is_no_schedule(store: &mut dyn Store, subject: &[u8]) -> Result<bool, ApiError> {
-    let last = store.load_last(&SubjectFilter::new(subject)).map_err(unreadable)?;
+    let last = store.load_last(&SubjectFilter::new(subject));
+    let last = last.map_err(|error| unreadable(error, &*store))?;
     Ok(last.is_some_and(|last| !headers::has_value(last.header(), headers::SCHEDULE)))
 }
 

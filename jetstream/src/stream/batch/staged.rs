@@ -200,7 +200,8 @@ impl Stream {
             return full(StoreError::MaxBytes);
         }
         if self.config.discard_new_per_subject && !has_rollup {
-            let totals = self.store.subjects_totals(&proposal.subject).map_err(unreadable)?;
+            let totals = self.store.subjects_totals(&proposal.subject);
+            let totals = totals.map_err(|error| unreadable(error, &*self.store))?;
             let held = totals
                 .iter()
                 .find(|(subject, _)| **subject == *proposal.subject)
