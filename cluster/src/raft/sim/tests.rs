@@ -103,7 +103,7 @@ fn safeguards_are_missed_when_they_are_taken_out() {
     let mut unnoticed = Vec::new();
     for safeguard in chosen {
         let without = |seed| Options { without: Some(safeguard), ..Options::new(seed) };
-        match seeds(0..20).find_map(|seed| attempt(&without(seed)).err()) {
+        match seeds(0..100).find_map(|seed| attempt(&without(seed)).err()) {
             Some(failure) => println!("{safeguard:?}: {}", failure.lines().next().unwrap_or("")),
             None => unnoticed.push(safeguard),
         }
