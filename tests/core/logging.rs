@@ -386,9 +386,12 @@ fn a_bad_remote_syslog_is_refused_and_the_log_stays_as_it_was() {
 
 #[test]
 fn no_log_drops_everything() {
-    let logger = configured(&LogOptions { no_log: true, ..LogOptions::default() });
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("nats.log");
+    let logger = configured(&LogOptions { no_log: true, ..to_file(&path) });
     logger.noticef(format_args!("nowhere"));
     logger.fatalf(format_args!("nowhere"));
+    assert!(!path.exists());
 }
 
 #[test]
