@@ -78,12 +78,15 @@ fn streams_that_would_not_be_served_are_problems() {
     write("A/streams/THREE/meta.inf", r#"{"num_replicas":3}"#);
     write("A/streams/.DELETED/meta.inf", "");
     write(".journal/1", "entries");
+    // Unlike a mode, a loop stops root too.
+    std::os::unix::fs::symlink("B", store.path().join("jetstream/B")).expect("linked");
     let (code, lines) = checked(&config(store.path(), "", ""));
     assert_eq!(code, Some(1), "{lines:#?}");
     expect(
         &lines,
         &[
             ("store", "streams: 4,"),
+            ("problem", "B/streams cannot be read"),
             ("problem", "A > NEW needs a newer server"),
             ("problem", "meta.inf of A > CUT cannot be read"),
             ("problem", "1 streams are encrypted, and no key"),
@@ -100,12 +103,13 @@ fn settings_are_named_with_their_places() {
     let (cert, key) = authority.write("old", &expired);
     let (code, lines) = checked(&format!(
         "log_format: json\n\
-         authorization {{ users: [{{ user: a, password: plain }}] }}\n\
+         authorization {{ users: [{{ user: a, password: plain, connection_types: [HTTP] }}] }}\n\
          max_connections: 2000000000\n\
          tls {{ cert_file: {cert:?}, key_file: {key:?}, \
                 cipher_suites: [TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA] }}"
     ));
     assert_eq!(code, Some(0), "{lines:#?}");
+    expect(&lines, &[("way back", "connection type `HTTP`")]);
     for (kind, text, place) in [
         ("way back", "`log_format`", "server.conf:1:"),
         ("unwise", "plain text", "server.conf:2:"),

@@ -5,6 +5,7 @@
 use super::{check, has_plaintext_password};
 use crate::base::config::cli::{Exit, Startup};
 use crate::base::config::options::Options;
+use crate::base::config::options::auth::ConnectionType;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::report::Places;
 use crate::base::logging::Logger;
@@ -153,6 +154,11 @@ fn configuration(options: &Options, notes: &mut Notes) {
     for setting in &options.without_effect {
         notes.add(Kind::Differs, setting.key, &setting.to_string());
     }
+    let users = options.users.iter().map(|user| user.allowed_connection_types);
+    let nkeys = options.nkeys.iter().map(|user| user.allowed_connection_types);
+    if users.chain(nkeys).any(|types| !types.is_empty() && types.allows(ConnectionType::Http)) {
+        notes.add(Kind::WayBack, "", "a Go server does not start with the connection type `HTTP`");
+    }
     for key in OWN_KEYS {
         if notes.places.find(key).is_some() {
             let name = key.rsplit('.').next().unwrap_or(key);
@@ -230,6 +236,9 @@ fn jetstream(options: &Options, notes: &mut Notes) {
 }
 
 fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
+    for (dir, error) in &survey.unreadable {
+        notes.add(Kind::Problem, "", &format!("{} cannot be read: {error}", dir.display()));
+    }
     let dir = survey.dir.display();
     let temporary = std::env::temp_dir();
     let mut temporary = TEMPORARY.iter().map(Path::new).chain([temporary.as_path()]);

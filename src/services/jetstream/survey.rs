@@ -8,7 +8,7 @@ use jetstream::disk::{JOURNAL_DIR, OLD_JOURNAL_DIR};
 use jetstream::metadata::Metadata;
 use serde::Deserialize;
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 /// The most that is read of one `meta.inf`.
@@ -28,6 +28,8 @@ pub struct Survey {
     pub has_journal: bool,
     /// The streams, by account and name.
     pub streams: Vec<StoredStream>,
+    /// The directories that could not be listed, and why. The other fields lack their contents.
+    pub unreadable: Vec<(PathBuf, io::Error)>,
 }
 
 /// A stream in files.
@@ -71,29 +73,53 @@ impl Survey {
     /// Looks at the directory that a server with these options uses. It need not exist.
     pub fn of(options: &Options) -> Survey {
         let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = settings::store_dir(options);
-        let accounts = children(&dir);
         let free = dir.ancestors().find_map(settings::free_disk);
-        Survey {
+        let mut survey = Survey {
             used_by: store_lock::user(&dir),
             stored_bytes: u64::try_from(settings::stored_bytes(&dir)).unwrap_or(0),
             free_bytes: free.and_then(|bytes| u64::try_from(bytes).ok()),
-            has_journal: [JOURNAL_DIR, OLD_JOURNAL_DIR]
-                .iter()
-                .any(|it| !children(&dir.join(it)).is_empty()),
-            streams: accounts.iter().flat_map(|account| streams(account)).collect(),
-            dir,
+            has_journal: false,
+            streams: Vec::new(),
+            unreadable: Vec::new(),
+            dir: dir.clone(),
+        };
+
+        for journal in [JOURNAL_DIR, OLD_JOURNAL_DIR] {
+            survey.has_journal |= !survey.children(&dir.join(journal)).is_empty();
+        }
+        // The file system's own directory is closed to all but root.
+        for account in survey.children(&dir).iter().filter(|it| !it.ends_with("lost+found")) {
+            survey.add_streams(account);
+        }
+        survey
+    }
+
+    fn add_streams(&mut self, account: &Path) {
+        for dir in self.children(&account.join("streams")) {
+            let Some(stream) = asset(&name_of(account), &dir) else { continue };
+            let consumers = self.children(&dir.join("obs"));
+            let consumers = consumers.iter().filter_map(|dir| asset(&stream.name, dir)).collect();
+            self.streams.push(StoredStream { asset: stream, consumers });
         }
     }
-}
 
-fn streams(account: &Path) -> Vec<StoredStream> {
-    let stream = |dir: &PathBuf| {
-        let stream = asset(&name_of(account), dir)?;
-        let consumers = children(&dir.join("obs"));
-        let consumers = consumers.iter().filter_map(|dir| asset(&stream.name, dir)).collect();
-        Some(StoredStream { asset: stream, consumers })
-    };
-    children(&account.join("streams")).iter().filter_map(stream).collect()
+    /// The entries of a directory by name; none if it is missing, or is noted as unreadable.
+    fn children(&mut self, dir: &Path) -> Vec<PathBuf> {
+        let listed: io::Result<Vec<PathBuf>> =
+            fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+        match listed {
+            Ok(mut paths) => {
+                paths.sort();
+                paths
+            }
+            Err(error) => {
+                if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) {
+                    self.unreadable.push((dir.to_owned(), error));
+                }
+                Vec::new()
+            }
+        }
+    }
 }
 
 /// `None` for what neither server takes for an asset: files, and directories that are being
@@ -120,12 +146,4 @@ fn fields(path: &Path) -> Result<Fields, String> {
 
 fn name_of(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
-}
-
-/// The entries of a directory by name; none if it cannot be read.
-fn children(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-    paths.sort();
-    paths
 }
