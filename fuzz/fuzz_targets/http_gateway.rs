@@ -50,7 +50,9 @@ fuzz_target!(|data: &[u8]| {
     let Ok(Some((head, len))) = Head::parse(data) else { return };
     let mut words = vec![&head.inbox_prefix];
     match &head.action {
-        Action::Publish(subject) | Action::Request(subject) => words.push(subject),
+        Action::Publish(subject) | Action::Request(subject) | Action::WriteKey(subject) => {
+            words.push(subject)
+        }
         Action::ReadKey { bucket, key } => words.extend([bucket, key]),
         Action::Subscribe { subject, queue } => words.extend(queue.iter().chain([subject])),
         Action::Preflight(names) => assert!(!names.contains(['\r', '\n'])),

@@ -278,6 +278,10 @@ impl Connection {
                 publish(&mut commands, subject, &self.inbox(head)?, &head.header, body);
                 Awaited::Reply
             }
+            Action::WriteKey(subject) => {
+                publish(&mut commands, subject, &self.inbox(head)?, &head.header, body);
+                Awaited::Stored
+            }
             Action::ReadKey { bucket, key } => {
                 let (inbox, subject) = (self.inbox(head)?, format!("$KV.{bucket}.{key}"));
                 // Every bucket supports a message get, but many users are only allowed a direct

@@ -10,6 +10,7 @@ use crate::base::http::head::Headers;
 use crate::base::http::query::{Query, percent_decode};
 use ::sublist::subject::{is_valid_publish_subject, is_valid_subject};
 use data_encoding::BASE64;
+use jetstream::headers::{EXPECTED_LAST_SUBJECT_SEQUENCE, KV_OPERATION};
 use std::time::Duration;
 
 /// The longest head; it has room for a large token.
@@ -65,6 +66,9 @@ pub enum Action {
         /// The key.
         key: String,
     },
+    /// `PUT` or `DELETE /kv/BUCKET/KEY`, with the key's subject. [`Head::header`] has the operation
+    /// and the expected revision.
+    WriteKey(String),
     /// `GET /sub/SUBJECT`.
     Subscribe {
         /// The subject, which may have wildcards.
@@ -162,11 +166,27 @@ impl Head {
         let closes = field("Connection")?.is_some_and(|options| options.split(',').any(is_close));
         let expects_continue =
             field("Expect")?.is_some_and(|e| e.eq_ignore_ascii_case("100-continue"));
+
+        let mut header = message_header(request.headers);
+        if let Action::WriteKey(_) = action {
+            if request.method == Some("DELETE") {
+                jetstream::headers::set(&mut header, KV_OPERATION, "DEL");
+            }
+            if let Some(revision) = expected_revision(field("If-Match")?, field("If-None-Match")?)?
+            {
+                jetstream::headers::set(
+                    &mut header,
+                    EXPECTED_LAST_SUBJECT_SEQUENCE,
+                    &revision.to_string(),
+                );
+            }
+        }
+
         Ok(Head {
             action,
             credentials: credentials(field("Authorization")?, query.get("access_token"))?,
             origin: field("Origin")?.map(str::to_owned),
-            header: message_header(request.headers),
+            header,
             timeout,
             inbox_prefix,
             keep_alive: is_http11 && !closes,
@@ -177,8 +197,8 @@ impl Head {
 }
 
 fn action(method: &str, path: &str, query: &Query) -> Result<Action, Failure> {
-    let endpoints =
-        "use POST /pub/SUBJECT, POST /req/SUBJECT, GET /kv/BUCKET/KEY or GET /sub/SUBJECT";
+    let endpoints = "use POST /pub/SUBJECT, POST /req/SUBJECT, GET /sub/SUBJECT, \
+                     or GET, PUT or DELETE /kv/BUCKET/KEY";
     let (endpoint, rest) =
         path.strip_prefix('/').and_then(|p| p.split_once('/')).unwrap_or_default();
     let Some(rest) = percent_decode(rest, false) else {
@@ -192,17 +212,35 @@ fn action(method: &str, path: &str, query: &Query) -> Result<Action, Failure> {
             let queue = queue.map(|queue| subject(queue, is_valid_publish_subject)).transpose()?;
             Action::Subscribe { subject: subject(&rest, is_valid_subject)?, queue }
         }
-        ("GET", "kv") => {
+        ("GET" | "PUT" | "DELETE", "kv") => {
             let (bucket, key) = rest.split_once('/').unwrap_or_default();
             let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
             if !(1..=255).contains(&bucket.len()) || !bucket.bytes().all(is_of_name) {
                 return bad("invalid bucket");
             }
-            Action::ReadKey { bucket: bucket.into(), key: subject(key, is_valid_publish_subject)? }
+            let key = subject(key, is_valid_publish_subject)?;
+            match method {
+                "GET" => Action::ReadKey { bucket: bucket.into(), key },
+                _ => Action::WriteKey(format!("$KV.{bucket}.{key}")),
+            }
         }
         (_, "pub" | "req" | "sub" | "kv") => return Err(Failure::new(405, endpoints)),
         _ => return Err(Failure::new(404, endpoints)),
     })
+}
+
+/// The revision that a write requires (RFC 9110, section 13.1). A stream can check only that one
+/// condition, and ignoring another would overwrite what the client meant to keep.
+fn expected_revision(
+    if_match: Option<&str>,
+    if_none_match: Option<&str>,
+) -> Result<Option<u64>, Failure> {
+    let revision = |tag: &str| tag.strip_prefix('"')?.strip_suffix('"')?.parse().ok();
+    match (if_match.map(revision), if_none_match) {
+        (None, None) => Ok(None),
+        (Some(Some(revision)), None) => Ok(Some(revision)),
+        _ => bad(r#"the only condition is If-Match with one revision, such as "7""#),
+    }
 }
 
 fn subject(text: &str, is_valid: fn(&[u8]) -> bool) -> Result<String, Failure> {

@@ -8,11 +8,15 @@
 use super::request::{Failure, HEADER_PREFIX, strip_prefix};
 use data_encoding::BASE64;
 use eventloop::{Chunk, CloseReason, Decoded, Layer, Staged};
+use jetstream::api::error::{ApiError, ErrorKind};
 use parking_lot::Mutex;
 use parser::headers;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::io::Write;
 use std::sync::Arc;
+
+const NOT_JETSTREAM: &str = "not a reply of JetStream";
 
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +27,8 @@ pub enum Awaited {
     Published,
     /// A reply.
     Reply,
+    /// A stream's acknowledgement.
+    Stored,
     /// The reply to a direct get.
     DirectGet,
     /// The reply to a message get.
@@ -73,7 +79,8 @@ impl Responder {
     /// Answers a CORS preflight.
     pub fn allow(&mut self, headers: &str) {
         let fields = format!(
-            "Access-Control-Allow-Methods: GET, POST\r\nAccess-Control-Allow-Headers: {headers}\r\n\
+            "Access-Control-Allow-Methods: GET, POST, PUT, DELETE\r\n\
+             Access-Control-Allow-Headers: {headers}\r\n\
              Access-Control-Max-Age: 600\r\n"
         );
         self.respond(204, fields.as_bytes(), b"");
@@ -86,7 +93,7 @@ impl Responder {
         let json = json!({"error": {"code": failure.status, "description": failure.text}});
         let extra = match failure.status {
             401 => "WWW-Authenticate: Basic realm=\"nats\", Bearer\r\n",
-            405 => "Allow: GET, POST\r\n",
+            405 => "Allow: GET, POST, PUT, DELETE\r\n",
             _ => "",
         };
         match self.awaited {
@@ -105,7 +112,10 @@ impl Responder {
     /// Answers a request whose reply has not come. A publish is confirmed by its PONG, however
     /// late.
     pub fn time_out(&mut self) {
-        if matches!(self.awaited, Some(Awaited::Reply | Awaited::DirectGet | Awaited::MessageGet)) {
+        if matches!(
+            self.awaited,
+            Some(Awaited::Reply | Awaited::Stored | Awaited::DirectGet | Awaited::MessageGet)
+        ) {
             self.fail(&Failure::new(504, "no reply in time"), false);
         }
     }
@@ -198,7 +208,15 @@ impl Responder {
             (Some(Awaited::Events(_)), _) => self.event(subject, reply, header, body),
             (None | Some(Awaited::Commands | Awaited::Published), _) => {}
             (Some(_), Some(failure)) => self.fail(&failure, false),
-            (Some(Awaited::Reply), None) => self.reply(header, body),
+            (Some(Awaited::Reply), None) => match acknowledgement(body) {
+                Some(Err(refusal)) => self.fail(&refusal, false),
+                Some(Ok(_)) | None => self.reply(None, header, body),
+            },
+            (Some(Awaited::Stored), None) => match acknowledgement(body) {
+                Some(Ok(revision)) => self.respond(204, etag(revision).as_bytes(), b""),
+                Some(Err(refusal)) => self.fail(&refusal, false),
+                None => self.fail(&Failure::new(502, NOT_JETSTREAM), false),
+            },
             (Some(Awaited::DirectGet), None) => self.value(header, body),
             (Some(Awaited::MessageGet), None) => match stored_message(body) {
                 Ok((header, body)) => self.value(&header, &body),
@@ -215,13 +233,18 @@ impl Responder {
         if markers.iter().any(is_marker) {
             return self.fail(&Failure::new(404, "key was deleted"), false);
         }
-        self.reply(header, body);
+        let sequence = headers::get(header, jetstream::headers::SEQUENCE.as_bytes());
+        let revision = sequence.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
+        self.reply(revision, header, body);
     }
 
     /// Responds with a message. Publishers control its header and body, so header names get a
     /// prefix that no browser or proxy acts on, and the body is never served as a web page.
-    fn reply(&mut self, header: &[u8], body: &[u8]) {
+    fn reply(&mut self, revision: Option<u64>, header: &[u8], body: &[u8]) {
         let mut fields = b"Content-Type: application/octet-stream\r\n".to_vec();
+        if let Some(revision) = revision {
+            fields.extend_from_slice(etag(revision).as_bytes());
+        }
         let is_of_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
         for (name, value) in headers::fields(header) {
             if name.iter().all(is_of_name) && !value.iter().any(u8::is_ascii_control) {
@@ -290,8 +313,10 @@ impl Responder {
             404 => "Not Found",
             405 => "Method Not Allowed",
             408 => "Request Timeout",
+            412 => "Precondition Failed",
             413 => "Content Too Large",
             414 => "URI Too Long",
+            429 => "Too Many Requests",
             431 => "Request Header Fields Too Large",
             502 => "Bad Gateway",
             504 => "Gateway Timeout",
@@ -313,13 +338,41 @@ impl Responder {
     }
 }
 
+fn etag(revision: u64) -> String {
+    format!("ETag: \"{revision}\"\r\n")
+}
+
+/// The sequence at which a stream has stored a publish, or its refusal. `None` for any other reply.
+fn acknowledgement(json: &[u8]) -> Option<Result<u64, Failure>> {
+    #[derive(Deserialize)]
+    struct PubAck {
+        stream: String,
+        seq: u64,
+        error: Option<ApiError>,
+    }
+
+    let ack = serde_json::from_slice::<PubAck>(json).ok().filter(|ack| !ack.stream.is_empty())?;
+    let Some(refusal) = ack.error else { return Some(Ok(ack.seq)) };
+    let status = match refusal.kind() {
+        Some(
+            ErrorKind::StreamWrongLastSequence
+            | ErrorKind::StreamWrongLastSequenceConstant
+            | ErrorKind::StreamWrongLastMsgId,
+        ) => 412,
+        Some(ErrorKind::StreamMessageExceedsMaximum) => 413,
+        _ if matches!(refusal.code, 400 | 429 | 503) => refusal.code,
+        _ => 502,
+    };
+    Some(Err(Failure::new(status, refusal.description)))
+}
+
 /// Extracts header and payload from a message get response, adding the fields that a direct get
 /// would have.
 fn stored_message(json: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     let response: Value = serde_json::from_slice(json).unwrap_or_default();
     let (error, message) = (&response["error"], &response["message"]);
     if !message.is_object() {
-        let text = error["description"].as_str().unwrap_or("not an answer of JetStream");
+        let text = error["description"].as_str().unwrap_or(NOT_JETSTREAM);
         let status = match error["code"].as_u64() {
             Some(404) => 404,
             Some(503) => 503,

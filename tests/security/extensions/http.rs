@@ -193,6 +193,54 @@ fn a_key_is_read_with_the_rights_of_the_user() {
 }
 
 #[test]
+fn a_key_is_written_and_deleted_only_at_the_expected_revision() {
+    let (server, _store) = start();
+    let bucket = r#"{"name":"KV_b","subjects":["$KV.b.>"]}"#;
+    admin_request(&mut user(&server, "admin"), "$JS.API.STREAM.CREATE.KV_b", bucket);
+
+    for (method, condition, body, status, revision) in [
+        ("PUT", "If-Match: \"0\"\r\n", "one", 204, Some("\"1\"")),
+        ("PUT", "If-Match: \"0\"\r\n", "late", 412, None),
+        ("PUT", "", "two", 204, Some("\"2\"")),
+        ("PUT", "If-Match: *\r\n", "any", 400, None),
+        ("PUT", "If-None-Match: *\r\n", "none", 400, None),
+        ("DELETE", "If-Match: \"1\"\r\n", "", 412, None),
+        ("GET", "", "", 200, Some("\"2\"")),
+        ("DELETE", "If-Match: \"2\"\r\n", "", 204, Some("\"3\"")),
+        ("GET", "", "", 404, None),
+    ] {
+        let mut wire = connect(&server);
+        wire.send(request(&format!("{method} /kv/b/k"), &(basic("admin") + condition), body));
+        let (got, head, value) = response(&mut wire);
+        let etag = head.lines().find_map(|line| line.strip_prefix("ETag: "));
+        assert_eq!((got, etag), (status, revision), "{method} {condition}: {value}");
+        assert!(status != 200 || value == "two", "{value}");
+    }
+    assert_eq!(ask(&server, "ann", "PUT /kv/b/ann?inbox_prefix=own").0, 403);
+    assert_eq!(ask(&server, "admin", "PUT /kv/none/k").0, 503);
+}
+
+#[test]
+fn a_publish_that_its_stream_refuses_is_no_success() {
+    let (server, _store) = start();
+    let stream = r#"{"name":"S","max_msgs":1,"discard":"new","max_msg_size":100}"#;
+    admin_request(&mut user(&server, "admin"), "$JS.API.STREAM.CREATE.S", stream);
+
+    let mut wire = connect(&server);
+    for (fields, length, status, text) in [
+        ("", 101, 413, "exceeds maximum"),
+        ("Nats-Expected-Last-Sequence: 5\r\n", 1, 412, "wrong last sequence"),
+        ("Nats-Expected-Stream: T\r\n", 1, 400, "does not match"),
+        ("", 1, 200, "\"seq\":1"),
+        ("", 1, 503, "maximum messages"),
+    ] {
+        wire.send(request("POST /req/S", &(basic("admin") + fields), &"x".repeat(length)));
+        let (got, _, body) = response(&mut wire);
+        assert!(got == status && body.contains(text), "{got}, not {status}: {body}");
+    }
+}
+
+#[test]
 fn events_follow_a_subject_until_the_permission_goes() {
     let (server, store) = start();
     assert_eq!(ask(&server, "ann", "GET /sub/>").0, 403);
