@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(place.fast_state().messages, 1, "as it was");
         assert_eq!(place.config().name, "S");
         release.send(()).expect("the worker waits");
-        assert!(place.load(1.into()).is_err(), "what needs the store comes after the purge");
+        assert_eq!(place.load(1.into()), Ok(None), "what needs the store comes after the purge");
         assert_eq!(worker.join().expect("no panic"), Some(1));
     }
 
