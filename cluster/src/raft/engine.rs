@@ -203,7 +203,7 @@ impl Raft {
             Input::Time => self.on_time(now, effects),
             Input::Message(message) => self.on_message(message, now, effects),
             Input::Log(LogEvent::Synced(write)) => {
-                self.fitness.record_sync();
+                self.fitness.record_sync(now);
                 let landed = self.log.synced(write);
                 for (inbox, last) in landed.responses {
                     self.confirm(inbox, last, now, effects);

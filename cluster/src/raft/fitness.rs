@@ -2,7 +2,7 @@
 //! so they ask the layer above to hand over.
 //!
 //! - The leader's disk hangs. Its followers commit without it, but it cannot apply for long. Only a
-//!   comparison shows that: where all disks are slow, nothing is committed ahead of the leader.
+//!   comparison shows that: the slower the disks are known to be, the longer the leader waits.
 //! - A member has no route to the leader, and neither have its clients. It keeps asking for
 //!   pre-votes. A follower that hears both offers to lead.
 //!
@@ -14,6 +14,10 @@ use super::types::{Extension, ExtensionKind, Index, PeerId, Term};
 
 /// Heartbeats without a finished write, while a quorum is ahead, after which a disk is stalled.
 const STALLED_AFTER: u32 = 5;
+/// That time grows by a multiple of what writes take, up to so many heartbeats. Among slow disks,
+/// chance alone puts one seconds behind the others.
+const WRITE_TIME_FACTOR: u32 = 10;
+const MAX_STALLED_AFTER: u32 = 30;
 /// Heartbeats for which a leader that did not reach a member makes no offers itself. Otherwise a
 /// member that nobody reaches would keep the leadership moving.
 const NO_OFFERS_FOR: u32 = 300;
@@ -23,6 +27,10 @@ const NO_OFFERS_FOR: u32 = 300;
 pub(super) struct Fitness {
     /// Since when the disk has lacked committed entries without finishing a write.
     behind_since: Option<Time>,
+    /// Since when the disk has had entries to write without finishing a write.
+    writing_since: Option<Time>,
+    /// The longest of the disk's recent writes. Each further write halves it.
+    write_time: Time,
     /// The first and the latest of a run of offers that this leader has got.
     offers: Option<(Time, Time)>,
     no_offers_until: Time,
@@ -32,7 +40,9 @@ pub(super) struct Fitness {
 
 impl Fitness {
     /// Records that the log has finished a write.
-    pub(super) fn record_sync(&mut self) {
+    pub(super) fn record_sync(&mut self, now: Time) {
+        let took = self.writing_since.take().map_or(Time::ZERO, |since| now.saturating_sub(since));
+        self.write_time = took.max(self.write_time / 2);
         self.behind_since = None;
     }
 }
@@ -40,13 +50,27 @@ impl Fitness {
 impl Raft {
     /// Whether this member's disk has finished nothing for seconds, while those of a quorum have.
     pub fn has_stalled_disk(&self, now: Time) -> bool {
-        let limit = STALLED_AFTER * self.parameters.heartbeat;
-        self.fitness.behind_since.is_some_and(|since| since + limit <= now)
+        let Some((writing, behind)) = self.fitness.writing_since.zip(self.fitness.behind_since)
+        else {
+            return false;
+        };
+        let quorum_time = behind.saturating_sub(writing);
+        let allowance = WRITE_TIME_FACTOR * quorum_time.max(self.fitness.write_time);
+        let heartbeat = self.parameters.heartbeat;
+        let limit = (STALLED_AFTER * heartbeat + allowance).min(MAX_STALLED_AFTER * heartbeat);
+        behind + limit <= now
     }
 
     /// Compares the disk with the commit index, after each step.
     pub(super) fn watch_disk(&mut self, now: Time, effects: &mut Effects) {
-        if self.log.durable_last().get().index >= self.commit {
+        let durable = self.log.durable_last().get().index;
+        if durable < self.log.last().index {
+            self.fitness.writing_since.get_or_insert(now);
+        } else {
+            self.fitness.writing_since = None;
+        }
+
+        if durable >= self.commit {
             self.fitness.behind_since = None;
             return;
         }

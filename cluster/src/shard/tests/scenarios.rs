@@ -172,7 +172,7 @@ fn only_current_replicas_answer_direct_gets() {
         cluster.run_for(Duration::from_millis(20));
         cluster.take(inbox).pop().map(|response| text(&response.payload))
     };
-    cluster.seconds(1);
+    cluster.seconds(3);
     cluster.cut_off(away, true);
     assert_eq!(read(&mut cluster, away).as_deref(), Some("old"), "a follower answers");
     cluster.seconds(4);
