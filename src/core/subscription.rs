@@ -109,17 +109,17 @@ impl Subscription {
 
     /// Whether so much is queued for its receiver that JetStream's consumers wait for it.
     ///
-    /// That applies to receivers that cannot slow a consumer down themselves: a stream, and an MQTT
-    /// device. A NATS client has pull requests and flow control for that.
+    /// That applies to receivers that cannot slow a consumer down themselves: a stream, an MQTT
+    /// device, and a link, which other accounts share. A NATS client has pull requests and flow
+    /// control for that.
     pub fn is_backed_up(&self) -> bool {
         match &self.to {
             Destination::Internal(endpoint) => endpoint.is_backed_up(),
             Destination::Mqtt(receiver) => receiver.is_backed_up(),
             Destination::Shadow(shadow) => shadow.parent.is_backed_up(),
-            Destination::Client(_)
-            | Destination::Link(_)
-            | Destination::Service(_)
-            | Destination::Responses(_) => false,
+            // The same limit holds clients back. With a lower one, they would starve consumers.
+            Destination::Link(remote) => remote.link.egress.is_gated(),
+            Destination::Client(_) | Destination::Service(_) | Destination::Responses(_) => false,
         }
     }
 

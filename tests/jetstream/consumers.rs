@@ -99,3 +99,65 @@ fn consumers_that_deliver_into_a_stream_wait_for_it() {
     let grown = server.peak_resident_bytes() - before;
     assert!(grown < 64 << 20, "{grown} bytes");
 }
+
+#[test]
+fn a_consumer_waits_for_a_link_instead_of_closing_it() {
+    let store = tempfile::tempdir().expect("a directory");
+    let server =
+        start(store.path(), "", "write_deadline: \"1m\"\nleafnodes { listen: \"127.0.0.1:-1\" }");
+    let port = server.monitor("/varz")["leaf"]["port"].clone();
+    let mut deaf = support::Wire::raw(format!("127.0.0.1:{port}").parse().expect("an address"));
+    deaf.line();
+    deaf.send("CONNECT {\"name\":\"L\",\"server_id\":\"L\",\"headers\":true}\r\nLS+ out\r\n");
+    let mut wire = client(&server, "");
+    create(&mut wire, "S", r#","storage":"memory""#);
+    for _ in 0..4 {
+        request(&mut wire, "S", &"x".repeat(500_000));
+    }
+
+    consumer(&mut wire, "S", "c", r#","deliver_subject":"out","ack_wait":1"#);
+    let mut before = 0;
+    support::wait_until("deliveries that stop after 48 MiB", || {
+        let infos = (0..100).map(|_| api(&mut wire, "CONSUMER.INFO.S.c", ""));
+        let count = infos.filter_map(|info| info["delivered"]["consumer_seq"].as_u64()).max()?;
+        (count > 100 && count == std::mem::replace(&mut before, count)).then_some(())
+    });
+
+    assert_eq!(server.monitor("/leafz")["leafnodes"], 1);
+}
+
+#[test]
+fn a_delivery_through_a_service_import_forges_no_subject_and_no_acknowledgement() {
+    let accounts = r#"accounts {
+        A { jetstream: true, users: [{ user: a, password: p }], exports: [{ service: "$JS.ACK.>" }]
+            imports: [{ service: { account: V, subject: in.A } }] }
+        V { jetstream: true, users: [{ user: v, password: p }], exports: [{ service: in.A }]
+            imports: [{ service: { account: A, subject: "$JS.ACK.>" } }] }
+    }"#;
+    let store = tempfile::tempdir().expect("a directory");
+    let server = start(store.path(), "", accounts);
+    let login = |name| client(&server, &format!(r#""user":"{name}","pass":"p""#));
+    let (mut sender, mut receiver) = (login("a"), login("v"));
+    create(&mut receiver, "BOTH", "");
+    consumer(&mut receiver, "BOTH", "c", "");
+    receiver.send("SUB in.* 2\r\n");
+    receiver.expect_nothing();
+    let mut deliver = |stream: &str, subject: &str| {
+        create(&mut sender, stream, &format!(r#","subjects":["{subject}"]"#));
+        request(&mut sender, subject, "job");
+        consumer(&mut sender, stream, "c", "");
+        sender.send(format!("PUB $JS.API.CONSUMER.MSG.NEXT.{stream}.c in.A 1\r\n1\r\n"));
+        receiver.message().0
+    };
+
+    let line = deliver("HONEST", "jobs");
+    assert!(line.contains("MSG jobs 2 $JS.ACK.HONEST.c."), "{line}");
+
+    let mut exact = login("v");
+    exact.send("SUB in.A 2\r\n");
+    exact.expect_nothing();
+    for (stream, subject) in [("FORGED", "in.B"), ("BOTH", "other")] {
+        let line = deliver(stream, subject);
+        assert!(line.contains("MSG in.A 2 ") && !line.contains("$JS.ACK"), "{stream}: {line}");
+    }
+}

@@ -175,7 +175,7 @@ impl Fanout {
 
         let published;
         let message = if !message.is_delivery()
-            || expects_delivery(exporter, &importer, &message.routed_to(&subject))
+            || expects_delivery(import, &importer, &message.routed_to(&subject))
         {
             message
         } else if subject.starts_with(b"$JS.") || subject.starts_with(b"$SYS.") {

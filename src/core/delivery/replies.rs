@@ -136,7 +136,7 @@ impl Fanout {
     }
 
     /// Whether a subscription that matches `subject`, or every member of a queue group,
-    /// [is backed up](Subscription::is_backed_up).
+    /// [is backed up](Subscription::is_backed_up), also behind one service import.
     pub fn is_backed_up(&self, account: &Account, subject: &[u8]) -> bool {
         let mut uncached = Matches::new();
         let matches = self.cached_matches(account, subject).unwrap_or_else(|| {
@@ -144,9 +144,12 @@ impl Fanout {
             &uncached
         });
 
-        let is_backed_up = |sub: &Arc<Subscription>| sub.is_backed_up();
-        matches.plain().iter().any(is_backed_up)
-            || matches.queues().iter().any(|group| group.members().iter().all(is_backed_up))
+        any_receiver(matches, |sub| {
+            let Destination::Service(import) = &sub.to else { return sub.is_backed_up() };
+            let mut exported = Matches::new();
+            import.exporter.sublist().match_into(&import.target(subject), &mut exported);
+            any_receiver(&exported, Subscription::is_backed_up)
+        })
     }
 
     /// The matches of `subject`, if one of the two caches has them.
@@ -166,4 +169,13 @@ impl Fanout {
         let cached = self.cache.get(slot(subject))?.as_ref()?;
         cached.is_for(account, subject).then(|| cached.matches())
     }
+}
+
+/// Whether `test` holds for a plain subscription, or for every member of a queue group.
+fn any_receiver(
+    matches: &Matches<Arc<Subscription>>,
+    test: impl Fn(&Subscription) -> bool,
+) -> bool {
+    matches.plain().iter().any(|sub| test(sub))
+        || matches.queues().iter().any(|group| group.members().iter().all(|sub| test(sub)))
 }

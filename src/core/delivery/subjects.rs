@@ -5,10 +5,11 @@
 //! only if it expects deliveries; for all others the delivery is a publish on the routed subject.
 
 use super::Message;
-use crate::core::account::Account;
+use crate::core::account::{Account, ServiceImport};
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::subject::{match_literal, subject_has_wildcard};
 use ::sublist::{Matches, Subscription as _};
+use jetstream::consumer::subjects::address;
 use jetstream::reserved::Sender;
 use std::sync::Arc;
 
@@ -95,22 +96,44 @@ fn imports_service(importer: &Account, exporter: &Account, subject: &[u8]) -> bo
     })
 }
 
-/// Whether an account expects a delivery of `sender` that comes through its service export.
+/// Whether the exporter of a service expects a delivery of `sender` that comes through `import`.
 ///
-/// It does if it imports the acknowledgement from `sender`, and subscribes to exactly that subject.
-/// The receiver may be on another server, so no more than its subscription is known here.
+/// It does if its acknowledgement goes to `sender` and to no consumer of its own, and if no receiver
+/// can take the shown subject for a publish that the import does not cover. A receiver may be on
+/// another server, so no more than its subscription is known here.
 pub(super) fn expects_delivery(
-    account: &Account,
+    import: &ServiceImport,
     sender: &Account,
     delivery: &Message<'_>,
 ) -> bool {
-    let subject = delivery.routed_by();
-    if subject_has_wildcard(subject) || !imports_service(account, sender, delivery.reply) {
+    let (account, subject) = (&import.exporter, delivery.routed_by());
+    if subject_has_wildcard(subject)
+        || !imports_service(account, sender, delivery.reply)
+        || reaches_own_consumer(account, delivery.reply)
+    {
         return false;
     }
 
     let mut matches: Matches<Arc<Subscription>> = Matches::new();
     account.sublist().match_into(subject, &mut matches);
     let members = matches.queues().iter().flat_map(|group| group.members());
-    matches.plain().iter().chain(members).any(|found| found.subject() == subject)
+    // Watching all subjects must not change what the receivers get.
+    let subscribed = matches.plain().iter().chain(members).map(|found| found.subject());
+    let mut receivers = subscribed.filter(|subject| *subject != b">").peekable();
+
+    let shown = delivery.shown_as();
+    let is_covered = shown == subject || match_literal(shown, &import.to);
+    receivers.peek().is_some() && (is_covered || !receivers.any(|it| match_literal(shown, it)))
+}
+
+/// Whether a consumer of the account takes acknowledgements on `reply`.
+fn reaches_own_consumer(account: &Account, reply: &[u8]) -> bool {
+    let Some(address) = address(reply) else { return false };
+    let mut matches: Matches<Arc<Subscription>> = Matches::new();
+    account.sublist().match_into(reply, &mut matches);
+
+    let is_consumer = |found: &Arc<Subscription>| {
+        matches!(found.to, Destination::Internal(_)) && found.subject().starts_with(address)
+    };
+    matches.plain().iter().any(is_consumer) || account.fallbacks.get(address).is_some()
 }
