@@ -441,6 +441,7 @@ impl TestCluster {
         for (level, text) in lines {
             self.drive(server, META_SHARD, |_, _, port| port.log(level, &text));
         }
+        self.drive(server, META_SHARD, |it, _, port| it.engine().files().remove_hidden(port));
         for (name, limits, is_system) in
             [(SYSTEM, None, true), (ACCOUNT, profile.account_limits(), false)]
         {
