@@ -178,9 +178,9 @@ fn a_replica_of_a_consumer_whose_log_is_cut_short_gets_its_state_back() {
 fn every_replica_answers_direct_gets_after_a_scale_up() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1, "allow_direct": true }));
     flood(&mut cluster, 100, |n| format!("s.{n}"));
-    // Only the leader answers for a new stream.
-    cluster.seconds(3);
     cluster.edit("S", json!({ "num_replicas": 3 }));
+    // New followers leave direct gets to their leader at first.
+    cluster.seconds(3);
     for server in 0..3 {
         cluster.cut_off(server, true);
         assert_eq!(cluster.ask(server, "$JS.API.DIRECT.GET.S.s.99", ""), Some(json!(99)));
