@@ -377,7 +377,7 @@ pub trait Store: Send {
         true
     }
 
-    /// Hands everything appended to the operating system.
+    /// Hands everything appended to the operating system, so that it survives a kill of the process.
     fn flush(&mut self) -> StoreResult<()>;
 
     /// Makes everything appended so far survive a power loss; returns the last sequence that

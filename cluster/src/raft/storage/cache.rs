@@ -23,6 +23,12 @@ pub(super) fn record(location: &LogLocation) {
     }
 }
 
+/// Withdraws the record: after an I/O error, a cache can show bytes that it will never write.
+pub(super) fn forget(location: &LogLocation) {
+    // A disk that fails this too has to be mounted again, which gives its cache another name.
+    let _ = location.disk.remove_file(&location.dir.join(FILE));
+}
+
 /// Whether the recorded cache is still the present one.
 pub(super) fn has_survived(location: &LogLocation) -> bool {
     let recorded = location.disk.read(&location.dir.join(FILE));

@@ -290,7 +290,10 @@ impl Entries {
     pub(super) fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
         self.call(now, |store| store.flush())?;
         match self.store(now)? {
-            Stored::File(store) => store.unlink_compacted(),
+            Stored::File(store) => {
+                store.unlink_purged();
+                store.unlink_compacted()
+            }
             Stored::Memory(_) => Ok(()),
         }
     }

@@ -195,6 +195,13 @@ impl GroupFiles {
         self.start_sync(now)
     }
 
+    /// Has the next start count the unsynced entries as lost, also if only the process has ended.
+    pub(super) fn distrust_cache(&self) {
+        if self.promised.has_unsynced {
+            cache::forget(&self.location);
+        }
+    }
+
     /// See [`GroupLog::mark_erased`](super::GroupLog::mark_erased).
     pub(super) fn mark_erased(&mut self) {
         // The entry may still be among the writes of this job.

@@ -414,6 +414,9 @@ impl LogJob {
             self.written = self.files.settle(self.now);
         }
         if let Err(error) = &self.written {
+            if !error.is_passing() {
+                self.files.distrust_cache();
+            }
             self.events.push(LogEvent::Failed(error.to_string()));
             return;
         }

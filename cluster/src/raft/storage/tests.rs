@@ -236,6 +236,42 @@ fn a_log_with_a_sync_interval_removes_compacted_blocks_without_syncing_them() {
     assert!(found.snapshot == Position::new(1, 3) && found.condition != Condition::Sound);
 }
 
+/// A log with a `sync_interval` and one unsynced entry, which is large enough to be compacted away.
+fn unsynced_log(disk: &SimDisk) -> GroupLog {
+    let (mut log, _) = GroupLog::open(options(disk, GROUP), at(0)).expect("opened");
+    log.set_sync_interval(Some(Duration::from_secs(120)), at(0));
+    let vote = LogWrite::HardState(HardState { term: Term(1), vote: None });
+    let append = LogWrite::Append(entry(Position::START, 1, "x".repeat(300_000).leak()));
+    assert!(write(&mut log, &[vote], at(0)) && write(&mut log, &[append], at(0)));
+    log
+}
+
+#[test]
+fn unsynced_entries_behind_a_snapshot_of_the_whole_log_survive_a_kill() {
+    let (disk, first) = (SimDisk::new(1), Position::new(1, 1));
+    let mut log = unsynced_log(&disk);
+    assert!(write(&mut log, &[LogWrite::Compact(snapshot(first))], at(0)));
+    assert!(write(&mut log, &[LogWrite::Append(entry(first, 1, "confirmed"))], at(0)));
+
+    disk.kill_process();
+
+    let (_, found) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
+    assert_eq!((found.log.last(), found.condition), (Position::new(1, 2), Condition::Sound));
+}
+
+#[test]
+fn unsynced_entries_count_as_lost_after_an_io_error() {
+    let disk = SimDisk::new(1);
+    let mut log = unsynced_log(&disk);
+    disk.set_fault(disk.calls(), jetstream::disk::Fault::Fail);
+    assert!(!write(&mut log, &[LogWrite::Append(entry(Position::new(1, 1), 1, "late"))], at(0)));
+
+    disk.kill_process();
+
+    let (_, found) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
+    assert_ne!(found.condition, Condition::Sound);
+}
+
 #[test]
 fn a_log_with_a_sync_interval_syncs_before_it_exceeds_the_unsynced_operations() {
     let disk = SimDisk::new(1);

@@ -33,7 +33,7 @@ impl JournaledDisk {
     /// Fails if a call on `path` `touches` what replay could not restore.
     fn check_restored(&self, path: &Path, touches: fn(&Subtrees, &Path) -> bool) -> io::Result<()> {
         if self.0.unrestored.get().is_some_and(|unrestored| touches(unrestored, path)) {
-            return Err(io::Error::other("not restored from the journal"));
+            return Err(io::Error::other("not restored from the journal; a restart tries again"));
         }
         Ok(())
     }

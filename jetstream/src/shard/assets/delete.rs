@@ -37,6 +37,10 @@ impl Shard {
         };
         let removed = self.context(now, out).discard_dir(account, &offline.dir);
         self.catalog.assignments().unassign(account, name);
+        if removed.as_ref().is_err_and(|error| error.kind() != std::io::ErrorKind::NotFound) {
+            // Its files are still there, and the next start would find them.
+            self.offline.insert(account, offline, &self.catalog);
+        }
         then(
             self,
             removed.map(Some).map_err(|error| ErrorKind::StreamDelete.with(error)),

@@ -93,6 +93,8 @@ impl Store for FileStore {
     }
 
     fn flush(&mut self) -> StoreResult<()> {
+        // Until then the last block is a temporary file, which recovery discards.
+        self.settle_purge()?;
         self.mark_removed()?;
         self.writable()?;
         self.flush_last()
