@@ -205,7 +205,12 @@ impl FileStore {
         let InFlightSync { last, unlinks, indexes_gone, purges, .. } = under_way;
         self.durable = self.durable.max(last);
         self.index.forget(indexes_gone);
-        self.maintenance.trash |= purges;
+        if purges {
+            self.maintenance.trash = true;
+            // The journal knows an open file by the name under which it was opened. Through the
+            // temporary one, it would miss a truncation or an erasure, and replay would undo that.
+            self.blocks.iter_mut().for_each(|block| block.file = None);
+        }
         // Files kept open for the sync are closed once they are idle.
         self.maintenance.record_cache_use(self.now, self.cache_expire);
         if unlinks {

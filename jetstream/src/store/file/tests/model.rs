@@ -34,6 +34,9 @@ const FOUND: [u64; 4] = [1974, 60138, 82011, 107083];
 /// * 5068461: a skip with the sequence of an earlier message was lost, which it may be.
 const FOUND_BESIDE_SYNCS: [u64; 3] = [3003029, 5068461, 20003039];
 
+/// Seeds that once failed with a journal: replay undid a truncation of the first block after a purge.
+const FOUND_WITH_JOURNAL: [u64; 3] = [1129, 2234, 910008];
+
 fn seeds(count: u64, found: &[u64]) -> Vec<u64> {
     crate::util::seeds::chosen("FILESTORE_MODEL_SEEDS", (0..count).chain(found.iter().copied()))
 }
@@ -481,7 +484,7 @@ fn store_survives_a_crash_with_a_sync_under_way() {
 #[test]
 fn store_survives_a_crash_with_a_journal() {
     for splits in [false, true] {
-        crash_often(&seeds(SEEDS / 2, &[]), splits, true);
+        crash_often(&seeds(SEEDS / 2, &FOUND_WITH_JOURNAL), splits, true);
     }
 }
 
