@@ -44,6 +44,7 @@ fn eleven_clusters_take_little_memory() {
 
 #[test]
 fn a_configured_gateway_is_dialed_for_ever_and_a_discovered_one_is_given_up() {
+    // B tries once more if its first attempt fails before it has seen A's connection close.
     for_each(
         &["", "%tls"],
         r#"start B gateway=B{%1}
@@ -54,7 +55,10 @@ fn a_configured_gateway_is_dialed_for_ever_and_a_discovered_one_is_given_up() {
         restart B
         gateways A,B=1/1
         kill A
-        log B Error connecting to implicit gateway "A"
+        log B Connecting to implicit gateway "A"
+        gateways B=0/0
+        start CLOCK gateway=X:Y/Z {debug: true}
+        log CLOCK (attempt 3)
         start A gateway=A{%1}
         start C gateway=C:B{%1}
         gateways B,C=1/1 A=0/0"#,
