@@ -324,6 +324,11 @@ impl Egress {
         self.pending.load(Ordering::Relaxed)
     }
 
+    /// Bytes written since the start, wrapping. It takes the queue's lock.
+    pub fn written_bytes(&self) -> usize {
+        self.queue.lock().written
+    }
+
     /// Whether more than three quarters of the pending limit is used.
     pub fn is_gated(&self) -> bool {
         self.gated.load(Ordering::Relaxed)
@@ -750,6 +755,7 @@ impl Egress {
     /// The transport has written `bytes` of what [`Egress::take`] gave it.
     pub fn settle(&self, bytes: usize) {
         let mut q = self.queue.lock();
+        q.written = q.written.wrapping_add(bytes);
         let pending = self.pending.fetch_sub(bytes, Ordering::Relaxed) - bytes;
         if pending <= Self::gate_above(self.max_pending.load(Ordering::Relaxed)) {
             self.gated.store(false, Ordering::Relaxed);

@@ -340,3 +340,59 @@ fn dates_and_sequences_at_the_end_of_their_range_stop_no_group() {
     assert_eq!(client.api_ok("CONSUMER.INFO.S.c", Value::Null)["paused"], true);
     client.api_until("STREAM.INFO.END", |info| info["state"]["last_seq"] == LAST);
 }
+
+#[test]
+fn a_consumer_leaves_room_on_a_route_for_other_accounts() {
+    let (mut cluster, _port) = start(&[3]);
+    let _watcher = watcher(&cluster, "a");
+    let mut tenant = cluster.client(0);
+    tenant.create_stream(
+        json!({ "name": "S", "storage": "memory", "placement": { "tags": ["n0"] } }),
+    );
+    let eager =
+        json!({ "name": "c", "deliver_subject": "out", "ack_policy": "explicit", "ack_wait": 1 });
+    tenant.create_consumer("S", eager);
+
+    cluster.pause(1);
+    tenant.publish("S", &"x".repeat(500_000));
+    let queued = || {
+        let routez = cluster[0].monitor("/routez");
+        let routes = routez["routes"].as_array().expect("routes").iter();
+        routes.filter_map(|route| route["pending_size"].as_u64()).sum::<u64>() >> 20
+    };
+    let mebibytes = support::wait_until("a queue that has stopped growing", || {
+        let before = queued();
+        (before >= 2 && (0..100).all(|_| queued() == before)).then_some(before)
+    });
+    assert!(mebibytes <= 8, "{mebibytes}");
+}
+
+#[test]
+fn a_restored_message_does_not_choose_a_trace_destination() {
+    use jetstream::backup::{EntryHeader, MAGIC};
+    use jetstream::store::file::compression::StreamEncoder;
+    let state = r#"{"messages":1,"first_seq":1,"last_seq":1}"#;
+    let traced = "NATS/1.0\r\nNats-Trace-Dest: injected\r\n\r\n";
+    let mut plain = MAGIC.to_vec();
+    for (name, sequence, header, payload) in [("state.json", 0, "", state), ("S", 1, traced, "")] {
+        let (header_len, payload_len) = (header.len() as u64, payload.len() as u64);
+        EntryHeader { name: name.into(), timestamp: 1, sequence, header_len, payload_len }
+            .encode(&mut plain);
+        plain.extend([header, payload].concat().bytes());
+    }
+    EntryHeader::default().encode(&mut plain);
+    let (mut encoder, mut backup) = (StreamEncoder::default(), Vec::new());
+    encoder.write(&plain, &mut backup);
+    encoder.finish(&mut backup);
+
+    let (cluster, _port) = start(&[2]);
+    let mut tenant = cluster.client(0);
+    let config = json!({ "name": "S", "placement": { "tags": ["n0"] } });
+    let restore = tenant.api_ok("STREAM.RESTORE.S", json!({ "config": config, "state": {} }));
+    for chunk in [&backup[..], b""] {
+        tenant.ask(restore["deliver_subject"].as_str().expect("a subject"), &[], chunk);
+    }
+
+    tenant.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+    assert_eq!(cluster.client(1).fetch("S", "c").value("Nats-Trace-Dest"), "trace disabled");
+}

@@ -97,7 +97,7 @@ struct Candidate {
 
 /// Why nothing can be delivered now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stall {
+pub(super) enum Stall {
     /// There is no message, or no receiver.
     Idle,
     /// Too many messages are not acknowledged.
@@ -111,6 +111,8 @@ enum Stall {
     Searching,
     /// The stream could not be read, or the receiver was backed up. A timer tries again.
     Unreadable,
+    /// The receiver of the next pull request is backed up.
+    BackedUp,
 }
 
 impl Consumer {
@@ -246,9 +248,7 @@ impl Consumer {
             Mode::Push(push) => push.subject.clone(),
             Mode::Pull(_) => {
                 let min_pending = left.saturating_add(1);
-                let Some(taker) = self.next_taker(turn, size, min_pending) else {
-                    return Err(Stall::Idle);
-                };
+                let taker = self.next_taker(turn, size, min_pending)?;
                 if let Some(id) = taker.pin_id {
                     let stored = header.as_deref().unwrap_or(candidate.message.header());
                     let mut pinned = stored.to_vec();
@@ -494,6 +494,9 @@ impl Consumer {
     fn stall(&mut self, turn: &mut Turn<'_>, stall: Stall) {
         if stall == Stall::Searching {
             return;
+        }
+        if stall == Stall::BackedUp {
+            return self.wait_for_receiver(turn);
         }
         if stall == Stall::NotDurable {
             self.awaits_commit = true;

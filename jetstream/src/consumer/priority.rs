@@ -1,6 +1,7 @@
 //! Choosing the pull request that gets a message, with priority groups.
 
 use super::advisory::Event;
+use super::delivery::Stall;
 use super::wait_queue::Served;
 use super::{Consumer, Mode, Turn};
 use crate::config::PriorityPolicy;
@@ -34,6 +35,8 @@ pub(super) struct SelectedRequest {
 /// What is to happen to the request at the front.
 enum Verdict {
     Serve,
+    /// It keeps its turn until its receiver has room.
+    Wait,
     /// It waits for another message.
     Rotate,
     /// It ends, with this status and its remaining counts.
@@ -50,23 +53,24 @@ impl Consumer {
         turn: &mut Turn<'_>,
         size: usize,
         min_pending: u64,
-    ) -> Option<SelectedRequest> {
+    ) -> Result<SelectedRequest, Stall> {
         let size = i64::try_from(size).unwrap_or(i64::MAX);
         let mut rotated = 0;
         loop {
-            match self.validate_front(turn, size, min_pending)? {
-                Verdict::Serve => return self.serve_front(size, turn.now),
+            match self.validate_front(turn, size, min_pending).ok_or(Stall::Idle)? {
+                Verdict::Serve => return self.serve_front(size, turn.now).ok_or(Stall::Idle),
+                Verdict::Wait => return Err(Stall::BackedUp),
                 Verdict::Rotate => {
-                    let Mode::Pull(pull) = &mut self.mode else { return None };
+                    let Mode::Pull(pull) = &mut self.mode else { return Err(Stall::Idle) };
                     pull.waiting.rotate();
                     rotated += 1;
                     if rotated >= pull.waiting.len() {
-                        return None;
+                        return Err(Stall::Idle);
                     }
                 }
                 Verdict::End(status) => {
-                    let Mode::Pull(pull) = &mut self.mode else { return None };
-                    let request = pull.waiting.remove_front()?;
+                    let Mode::Pull(pull) = &mut self.mode else { return Err(Stall::Idle) };
+                    let request = pull.waiting.remove_front().ok_or(Stall::Idle)?;
                     if let Some(status) = status {
                         self.end_request(&request, status);
                     }
@@ -118,6 +122,10 @@ impl Consumer {
         }
         if !turn.interest.has_interest(&request.reply) {
             return Some(Verdict::End(None));
+        }
+        // A lone request is at the front, which each turn checks at its start.
+        if pull.waiting.len() > 1 && turn.interest.is_backed_up(&request.reply) {
+            return Some(Verdict::Wait);
         }
         if pins_it {
             self.pin_front(now);

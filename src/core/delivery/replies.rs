@@ -136,8 +136,13 @@ impl Fanout {
     }
 
     /// Whether a subscription that matches `subject`, or every member of a queue group,
-    /// [is backed up](Subscription::is_backed_up), also behind one service import.
-    pub fn is_backed_up(&self, account: &Account, subject: &[u8]) -> bool {
+    /// passes `test`, also behind one service import.
+    pub fn any_receiver(
+        &self,
+        account: &Account,
+        subject: &[u8],
+        test: impl Fn(&Subscription) -> bool,
+    ) -> bool {
         let mut uncached = Matches::new();
         let matches = self.cached_matches(account, subject).unwrap_or_else(|| {
             account.sublist().match_into(subject, &mut uncached);
@@ -145,10 +150,10 @@ impl Fanout {
         });
 
         any_receiver(matches, |sub| {
-            let Destination::Service(import) = &sub.to else { return sub.is_backed_up() };
+            let Destination::Service(import) = &sub.to else { return test(sub) };
             let mut exported = Matches::new();
             import.exporter.sublist().match_into(&import.target(subject), &mut exported);
-            any_receiver(&exported, Subscription::is_backed_up)
+            any_receiver(&exported, &test)
         })
     }
 

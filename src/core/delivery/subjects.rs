@@ -82,11 +82,16 @@ impl<'a> Message<'a> {
 }
 
 /// Whether a reply that the importer of a stream publishes goes to the exporter.
+///
+/// The importer may export its own events too, which the exporter must not be able to forge. So of
+/// an exported stream only inboxes count.
 fn leads_back(shadow: &Shadow, reply: &[u8]) -> bool {
     let (importer, exporter) = (&shadow.importer, &shadow.import.exporter);
     let streams = exporter.stream_imports();
-    streams.iter().any(|back| back.exporter.id == importer.id && match_literal(reply, &back.from))
-        || imports_service(importer, exporter, reply)
+    let is_exported_back = streams
+        .iter()
+        .any(|back| back.exporter.id == importer.id && match_literal(reply, &back.from));
+    (is_exported_back && reply.starts_with(b"_INBOX")) || imports_service(importer, exporter, reply)
 }
 
 fn imports_service(importer: &Account, exporter: &Account, subject: &[u8]) -> bool {

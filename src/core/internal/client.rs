@@ -280,7 +280,7 @@ impl Endpoint {
         if own || subscription.is_closed() {
             return Err(NotTaken::Unwanted);
         }
-        inbox.takes(origin.kind, self.stores())?;
+        inbox.takes(origin.kind, &client.account, self.stores())?;
         let batch = stager.batch(inbox);
         let Some(batch) = batch.downcast_mut::<super::Batch>() else {
             return Err(NotTaken::Unwanted);

@@ -25,6 +25,9 @@ const INBOX_RESUME_BYTES: usize = 4 * 1024 * 1024;
 /// from routes and gateways. It is the reference's limit for the queue of a stream, and leaves room
 /// for acknowledgements, requests and the server's own threads during such a flood.
 pub const INBOX_REFUSE_LINKS_BYTES: usize = 128 * 1024 * 1024;
+/// The limit of such publishes for an account that has no more than [`INBOX_HOLD_BYTES`] queued:
+/// the flood is another's.
+const INBOX_REFUSE_BYSTANDERS_BYTES: usize = 192 * 1024 * 1024;
 /// When they have queued this much, it refuses all their messages.
 pub const INBOX_REFUSE_BYTES: usize = 256 * 1024 * 1024;
 /// The number of empty batches that an inbox keeps for reuse.
@@ -142,7 +145,12 @@ impl Inbox {
     /// Checks whether it accepts a message from that kind of sender; `stores` says that it is for a
     /// stream. It refuses a sender that it pauses only after it is closed.
     #[inline]
-    pub(crate) fn takes(&self, sender: Kind, stores: bool) -> Result<(), NotTaken> {
+    pub(crate) fn takes(
+        &self,
+        sender: Kind,
+        account: &Account,
+        stores: bool,
+    ) -> Result<(), NotTaken> {
         if self.closed.load(Ordering::Relaxed) {
             return Err(NotTaken::Unwanted);
         }
@@ -152,7 +160,13 @@ impl Inbox {
             Kind::Router | Kind::Gateway if stores => INBOX_REFUSE_LINKS_BYTES,
             _ => INBOX_REFUSE_BYTES,
         };
-        if self.unpaused_bytes.load(Ordering::Relaxed) > limit {
+
+        let queued = self.unpaused_bytes();
+        let is_bystander = || {
+            queued <= INBOX_REFUSE_BYSTANDERS_BYTES
+                && self.pending_bytes_of(account) <= INBOX_HOLD_BYTES
+        };
+        if queued > limit && !is_bystander() {
             self.refused.fetch_add(1, Ordering::Relaxed);
             return Err(NotTaken::InboxFull);
         }

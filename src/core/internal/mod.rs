@@ -22,6 +22,7 @@
 mod batch;
 mod client;
 mod inbox;
+mod link_shares;
 mod publisher;
 mod service;
 

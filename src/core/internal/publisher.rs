@@ -1,14 +1,17 @@
 //! The delivery context of a thread that is not a reactor.
 
 use super::client::Client;
+use super::link_shares::{LinkShares, Queue, SHARE_BYTES};
 use crate::base::logging::Level;
 use crate::core::account::{Account, TrafficBatch};
-use crate::core::delivery::{Fanout, Message, Origin, SHARE_ABOVE_BYTES, ShownSubject};
+use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, ShownSubject};
+use crate::core::peers::link::Link;
 use crate::core::server::ServerCore;
 use bytes::Bytes;
 use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
 use jetstream::reserved::Sender;
 use parser::line::has_no_separator;
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -41,6 +44,7 @@ pub struct Publisher {
     traffic: Vec<(Arc<Account>, TrafficBatch)>,
     elsewhere: TrafficBatch,
     heavy: Vec<Arc<Egress>>,
+    link_shares: RefCell<LinkShares>,
 }
 
 impl Publisher {
@@ -56,6 +60,7 @@ impl Publisher {
             traffic: Vec::new(),
             elsewhere: TrafficBatch::default(),
             heavy: Vec::new(),
+            link_shares: RefCell::default(),
         }
     }
 
@@ -127,6 +132,8 @@ impl Publisher {
         }
 
         let size = header.len() + body.len();
+        self.link_shares.get_mut().charge(account.id, subject.len() + reply.len() + size);
+
         // Written in place: moving freshly written digits stalls the processor.
         let (mut of_size, mut of_header) = (itoa::Buffer::new(), itoa::Buffer::new());
         let size_digits = of_size.format(size);
@@ -190,9 +197,26 @@ impl Publisher {
         self.fanout.knows_listener(account, subject)
     }
 
-    /// See [`Fanout::is_backed_up`].
+    /// Whether deliveries to `subject` must wait, because too much is queued for a receiver or on
+    /// the way to it.
     pub fn is_backed_up(&self, account: &Account, subject: &[u8]) -> bool {
-        self.fanout.is_backed_up(account, subject)
+        self.fanout.any_receiver(account, subject, |receiver| {
+            receiver.is_backed_up()
+                || receiver.link().is_some_and(|link| self.has_used_share(account, link))
+        })
+    }
+
+    fn has_used_share(&self, account: &Account, link: &Link) -> bool {
+        let mut shares = self.link_shares.borrow_mut();
+        let pending = link.egress.pending_bytes();
+        // A leafnode connection carries one account.
+        if pending <= SHARE_BYTES || link.kind == Kind::Leaf {
+            shares.release(account.id, link.id);
+            return false;
+        }
+
+        let written = link.egress.written_bytes();
+        shares.is_used_up(account.id, link.id, Queue { pending, written })
     }
 
     /// Hands over everything that was published.

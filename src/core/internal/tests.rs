@@ -494,3 +494,26 @@ fn a_cached_match_is_used_without_writing_the_shared_reference_count() {
     assert_eq!(Arc::strong_count(&shared), references);
     assert!(Arc::ptr_eq(&first, &second), "a hit allocates nothing");
 }
+
+#[test]
+fn a_flood_over_a_route_is_refused_before_the_publishes_of_other_accounts() {
+    let options = Arc::new(Options::with_defaults());
+    let server = ServerCore::new(options, Arc::new(Logger::new())).expect("a server");
+    let flooder = server.global_account();
+    let bystander = server.account("$SYS").expect("the default system account");
+    let inbox = Inbox::with_priority();
+    let to = Client::new(&server, Kind::JetStream, flooder, &inbox);
+    to.subscribe(b"orders.new", None, 1).expect("subscribes");
+
+    let large = Bytes::from(vec![0; 16 << 20]);
+    let message = Message::plain(b"orders.new", &large);
+    let route = Origin::link(Kind::Router, 99, &[]);
+    let (mut fanout, mut stager) = (Fanout::new(1, false), Stager::new(None));
+    for _ in 0..=inbox::INBOX_REFUSE_LINKS_BYTES / large.len() {
+        fanout.deliver(&mut stager, flooder, &route, &message, &mut || large.clone());
+        stager.hand_over(0, None, |_, _| {});
+    }
+
+    assert!(inbox.takes(Kind::Router, flooder, true).is_err());
+    assert!(inbox.takes(Kind::Router, &bystander, true).is_ok());
+}

@@ -34,6 +34,14 @@ pub(crate) const HOP: &str = "Nats-Trace-Hop";
 /// The value of the destination header that stops further tracing.
 pub(crate) const DISABLED: &str = "trace disabled";
 
+/// Returns the header block with tracing disabled, if it names a destination.
+#[inline]
+pub(crate) fn disabled_in(header: &[u8]) -> Option<Vec<u8>> {
+    let key = DESTINATION.as_bytes();
+    parser::headers::key_index(header, key)?;
+    Some(parser::headers::set_unique(header, key, DISABLED.as_bytes()))
+}
+
 /// An account's trace destination, for messages with an external trace header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccountDestination {

@@ -9,6 +9,7 @@ use crate::core::delivery::Kind;
 use crate::core::internal::{
     Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Takes, Watch,
 };
+use crate::core::message_trace;
 use crate::core::server::ServerCore;
 use crate::core::subscription::Subscription;
 use ::sublist::Matches;
@@ -304,10 +305,14 @@ impl Host for Driver<'_> {
         let Some(client) = self.subscriptions.client(self.publisher.server(), account, from) else {
             return false;
         };
+
+        // A backup or another account's origin may have written the header, and the next server
+        // would publish a trace where that says.
+        let untraced = message_trace::disabled_in(message.header);
         let sent = Message {
             subject: message.subject,
             reply: message.reply,
-            header: message.header,
+            header: untraced.as_deref().unwrap_or(message.header),
             body: message.payload,
         };
         if message.to == message.subject {

@@ -39,6 +39,10 @@ impl ReplyInterest for Deaf {
     fn has_interest(&self, subject: &[u8]) -> bool {
         !self.0.borrow().contains(subject)
     }
+
+    fn is_backed_up(&self, subject: &[u8]) -> bool {
+        subject == b"backed.up"
+    }
 }
 
 /// A message as a client sees it.

@@ -253,3 +253,14 @@ fn pin_ends_although_a_request_still_waits() {
     fixture.advance_millis(180_000);
     assert_eq!(statuses(&mut fixture), ["one: 408 Request Timeout"]);
 }
+
+#[test]
+fn a_request_that_is_never_served_does_not_hide_a_receiver_that_is_backed_up() {
+    let mut fixture = grouped(PriorityPolicy::Overflow);
+    fixture.pull("never", r#"{"batch":5,"group":"A","min_pending":99}"#);
+    fixture.pull("backed.up", r#"{"batch":5,"group":"A"}"#);
+    fixture.publish_many(1);
+    fixture.advance_millis(50);
+    assert_eq!(fixture.take_got(), []);
+    assert_eq!(fixture.info().num_waiting, 2);
+}

@@ -227,9 +227,12 @@ impl StreamBuilder {
     }
 
     /// The bytes of all messages that were stored. Those that a limit has displaced since count
-    /// too, because they stay on the disk until the stream is complete.
+    /// too, because they stay on the disk until the stream is complete. So do nearly empty blocks.
     pub(super) fn stored_bytes(&self) -> u64 {
-        self.stored_bytes
+        match &self.filled {
+            Filled::Files(store) => self.stored_bytes + store.surcharge_bytes(),
+            Filled::Memory(_) => self.stored_bytes,
+        }
     }
 
     /// About how much memory the consumers and the gaps between the messages take.

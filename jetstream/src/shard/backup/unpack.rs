@@ -207,8 +207,11 @@ impl Unpacker {
                 CONSUMER_COST
             }
             (BackupItem::Message(message), Some(builder)) => {
+                let before = builder.stored_bytes();
                 builder.add_message(plan, &message, now)?;
-                ITEM_COST + message.header.len() + message.payload.len()
+                // A message behind a long gap takes a block of its own.
+                let stored = builder.stored_bytes().saturating_sub(before) as usize;
+                stored.max(ITEM_COST + message.header.len() + message.payload.len())
             }
             (BackupItem::End, Some(_)) => ITEM_COST,
         };

@@ -453,3 +453,30 @@ fn a_backup_finds_room_or_is_refused() {
     let response = bench.restore("M", r#"{"config":{"name":"M","storage":"memory"}}"#, &archive);
     assert_eq!(code(&response), 10028, "{response}");
 }
+
+#[test]
+fn the_blocks_of_a_sparse_backup_count_for_as_long_as_they_exist() {
+    const MESSAGES: u64 = 400;
+    const GAP: u64 = 100_000;
+    let limits = AccountLimits { max_storage: 4 << 20, ..AccountLimits::UNLIMITED };
+    let disk = Arc::new(SimDisk::new(1));
+    let start = || Bench::with(disk.clone(), settings(), &[("$G", tiers(limits))]);
+    let used = |bench: &mut Bench| bench.api("INFO", "")["storage"].as_u64().expect("bytes");
+
+    let state = state(MESSAGES, GAP, MESSAGES * GAP, "");
+    let mut entries = vec![("state.json", 0, "", state.as_str())];
+    entries.extend((1..=MESSAGES).map(|n| ("s", n * GAP, "", "")));
+    let archive = backup(&entries, true);
+
+    let mut bench = start();
+    assert_eq!(code(&bench.restore("S", r#"{"config":{"name":"S"}}"#, &archive)), 0);
+    let charged = used(&mut bench);
+    assert!(charged > MESSAGES * 4096, "{charged}");
+    assert_eq!(code(&bench.restore("T", r#"{"config":{"name":"T"}}"#, &archive)), 10047);
+
+    drop(bench);
+    let mut bench = start();
+    assert_eq!(used(&mut bench), charged);
+    bench.api("STREAM.PURGE.S", "");
+    assert_eq!(used(&mut bench), 0);
+}

@@ -64,6 +64,7 @@ mod sources;
 mod store;
 mod subject_index;
 mod subject_totals;
+mod surcharge;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -281,6 +282,7 @@ pub struct FileStore {
     index: index_state::IndexState,
 
     effects: VecDeque<StoreEffect>,
+    surcharge: surcharge::Surcharge,
     access: u64,
     /// The latest time passed to any call.
     now: i64,

@@ -131,6 +131,7 @@ impl FileStore {
             durable: 0,
             index: Default::default(),
             effects: Default::default(),
+            surcharge: Default::default(),
             access: 0,
             now: now.nanos(),
             maintenance: super::maintenance::Maintenance::new(1),

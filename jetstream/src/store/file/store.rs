@@ -395,7 +395,11 @@ impl Store for FileStore {
     }
 
     fn poll_effect(&mut self) -> Option<StoreEffect> {
-        self.effects.pop_front()
+        self.effects.pop_front().or_else(|| {
+            let blocks = if self.closed { 0 } else { self.blocks.len() };
+            let bytes = self.surcharge.update(blocks, self.block_size, self.totals.bytes)?;
+            Some(StoreEffect::Usage { bytes })
+        })
     }
 
     fn freeze(&mut self, place: &Path) -> StoreResult<Frozen> {
@@ -442,6 +446,11 @@ impl Store for FileStore {
 }
 
 impl FileStore {
+    /// The bytes that its effects have reported for nearly empty blocks, besides its messages.
+    pub(crate) fn surcharge_bytes(&self) -> u64 {
+        self.surcharge.bytes()
+    }
+
     fn close(&mut self) {
         if self.closed {
             return;

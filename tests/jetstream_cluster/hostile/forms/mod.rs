@@ -71,10 +71,13 @@ fn show_other_subjects(servers: &mut Servers, victim: &mut Client) {
 /// Asks for a stream's acknowledgement, a trace and a mirror's flow control on subjects of `V`.
 fn choose_subjects_of_answers(servers: &Servers, victim: &mut Client) {
     let mut tenant = servers.login(1, "a");
-    let mut receipts = servers.watch("A", &["receipts.>"]);
+    let mut receipts = servers.watch("A", &["_INBOX_A.1", "receipts.>"]);
     tenant.publish("shared.A", "private.ack", "", b"");
-    tenant.publish("shared.A", "receipts.1", "", b"");
-    assert_eq!(receipts.next_message().json()["stream"], "IN");
+    tenant.publish("shared.A", "private.event", "", b"");
+    for reply in ["receipts.1", "_INBOX_A.1"] {
+        tenant.publish("shared.A", reply, "", b"");
+        assert_eq!(receipts.next_message().json()["stream"], "IN");
+    }
 
     let hidden = "NATS/1.0\r\nA: b\nNats-Trace-Dest: private.trace\r\n\r\n";
     tenant.publish("in.A", "", hidden, b"traced");

@@ -16,7 +16,7 @@ const ACCOUNTS: &str = r#"accounts {
   SYS { users: [{ user: sys, password: p }] }
   V {
     jetstream: enabled, users: [{ user: v, password: p }]
-    exports: [{ service: in.A }, { service: pushed.c }]
+    exports: [{ service: in.A }, { service: pushed.c }, { stream: private.event }, { stream: _INBOX_A.1 }]
     imports: [
       { stream: { account: A, subject: shared.A } }
       { stream: { account: A, subject: "sync.>" } }
@@ -35,6 +35,8 @@ const ACCOUNTS: &str = r#"accounts {
     imports: [
       { service: { account: V, subject: in.A } }
       { service: { account: V, subject: pushed.c } }
+      { stream: { account: V, subject: private.event } }
+      { stream: { account: V, subject: _INBOX_A.1 } }
       { stream: { account: B, subject: "stream.>" }, to: "$NRG.>" }
     ]
     users: [

@@ -1,0 +1,83 @@
+//! Each account's share of a congested route or gateway, for the deliveries of its consumers.
+//!
+//! A link is one queue for many accounts and their RAFT groups, and a consumer can fill it without
+//! any client's effort. A low limit on the queue itself would let publishers starve all consumers.
+//! So an account may add [`SHARE_BYTES`] while the link writes what was queued before.
+
+use std::collections::BTreeMap;
+
+/// A link with more bytes queued is congested. It is also what an account may add then.
+pub(super) const SHARE_BYTES: usize = 2 << 20;
+/// Nothing reports a closed link here, so shares are forgotten when there are this many.
+const MAX_SHARES: usize = 1024;
+
+/// The state of a link's output, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Queue {
+    pub pending: usize,
+    /// Since the link's start, wrapping.
+    pub written: usize,
+}
+
+#[derive(Debug)]
+struct Share {
+    began: Queue,
+    used_bytes: usize,
+}
+
+/// The shares that one thread's deliveries have, by the ids of account and link.
+#[derive(Debug, Default)]
+pub(super) struct LinkShares(BTreeMap<(u32, u64), Share>);
+
+impl LinkShares {
+    /// Whether the account's consumers must wait for a congested link.
+    pub(super) fn is_used_up(&mut self, account: u32, link: u64, now: Queue) -> bool {
+        if let Some(share) = self.0.get(&(account, link))
+            && now.written.wrapping_sub(share.began.written) < share.began.pending
+        {
+            return share.used_bytes >= SHARE_BYTES;
+        }
+
+        if self.0.len() >= MAX_SHARES {
+            self.0.clear();
+        }
+        self.0.insert((account, link), Share { began: now, used_bytes: 0 });
+        false
+    }
+
+    /// Forgets the account's share of a link that is not congested.
+    pub(super) fn release(&mut self, account: u32, link: u64) {
+        self.0.remove(&(account, link));
+    }
+
+    /// Counts a message against all shares of its account. Counting too much leaves no link idle:
+    /// a congested one has enough to write.
+    #[inline]
+    pub(super) fn charge(&mut self, account: u32, bytes: usize) {
+        if self.0.is_empty() {
+            return;
+        }
+        for (_, share) in self.0.range_mut((account, 0)..=(account, u64::MAX)) {
+            share.used_bytes = share.used_bytes.saturating_add(bytes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_account_waits_for_the_bytes_ahead_of_its_share_and_holds_up_no_other() {
+        let pending = 10 * SHARE_BYTES;
+        let after = |bytes| Queue { pending, written: usize::MAX.wrapping_add(bytes) };
+        let mut shares = LinkShares::default();
+        assert!(!shares.is_used_up(1, 7, after(0)));
+        assert!(!shares.is_used_up(2, 7, after(0)));
+
+        shares.charge(1, SHARE_BYTES);
+        assert!(shares.is_used_up(1, 7, after(pending - 1)));
+        assert!(!shares.is_used_up(2, 7, after(pending - 1)));
+        assert!(!shares.is_used_up(1, 7, after(pending)), "publishers keep the queue long");
+    }
+}
