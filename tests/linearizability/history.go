@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/anishathalye/porcupine"
+	"rig"
 )
 
 // The time to check a key grows with its operations, and doubles with each write that stays open. So a key that has
@@ -181,7 +182,7 @@ func (h *history) byKey(wanted func(operation) bool) map[string][]porcupine.Oper
 // judge returns the first key that is not known to be linearizable.
 func judge(keys map[string][]porcupine.Operation) (string, porcupine.CheckResult, porcupine.LinearizationInfo) {
 	for _, key := range slices.Sorted(maps.Keys(keys)) {
-		if verdict, info := porcupine.CheckOperationsVerbose(register, keys[key], stepTime); verdict != porcupine.Ok {
+		if verdict, info := porcupine.CheckOperationsVerbose(register, keys[key], rig.StepTime); verdict != porcupine.Ok {
 			return key, verdict, info
 		}
 	}

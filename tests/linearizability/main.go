@@ -14,11 +14,10 @@ import (
 	"time"
 
 	"github.com/anishathalye/porcupine"
+	"rig"
 )
 
 const (
-	// How long one thing that must happen may take, with a debug build on a busy machine.
-	stepTime = 60 * time.Second
 	// How long a case may go on beyond its time, to get the operations or the rejection that it needs.
 	extraTime = 120 * time.Second
 	// Of each outcome. A server that refuses all reads would be linearizable too.
@@ -72,9 +71,17 @@ func runCase(files string, metadata map[string]string, check func(*nemesis) erro
 	if err := errors.Join(os.RemoveAll(files), os.MkdirAll(files, 0o755)); err != nil {
 		return err
 	}
-	servers := &cluster{directory: files}
-	defer func() { err = errors.Join(err, servers.close()) }()
-	if err := servers.start(); err != nil {
+	servers := &rig.Cluster{Directory: files}
+	defer func() { err = errors.Join(err, servers.Close()) }()
+	for _, name := range []string{"n0", "n1", "n2"} {
+		if _, err := servers.Add(name, *binary); err != nil {
+			return err
+		}
+	}
+	if err := servers.Mesh(); err != nil {
+		return err
+	}
+	if err := servers.Start(); err != nil {
 		return err
 	}
 	load := &workload{history: newHistory()}
@@ -98,7 +105,7 @@ func mustBeLinearizable(n *nemesis) error {
 	if err := n.load.readAllKeys(); err != nil {
 		return err
 	}
-	if err := requireLinearizable(history.byKey(everything), n.servers.directory); err != nil {
+	if err := requireLinearizable(history.byKey(everything), n.servers.Directory); err != nil {
 		// This tells a fault of the reads from one of the replication.
 		_, verdict, _ := judge(history.byKey(isWrite))
 		return fmt.Errorf("%w; without the reads the verdict is %s", err, verdict)
@@ -119,10 +126,10 @@ func mustBeRejected(n *nemesis) error {
 		n.load.pause()
 		switch key, verdict, _ := judge(history.byKey(everything)); verdict {
 		case porcupine.Unknown:
-			return fmt.Errorf("no verdict on key %s in %v", key, stepTime)
+			return fmt.Errorf("no verdict on key %s in %v", key, rig.StepTime)
 		case porcupine.Illegal:
 			// Writes need no setting. Were they rejected too, the rejection would say nothing about reads.
-			if err := requireLinearizable(history.byKey(isWrite), n.servers.directory); err != nil {
+			if err := requireLinearizable(history.byKey(isWrite), n.servers.Directory); err != nil {
 				return fmt.Errorf("even without the reads: %w", err)
 			}
 			return nil
@@ -130,13 +137,4 @@ func mustBeRejected(n *nemesis) error {
 		n.load.resume()
 	}
 	return errors.New("the history was never rejected, so this workload does not find stale reads")
-}
-
-// eventually polls until there is no error, and returns the last one if that takes too long.
-func eventually(limit time.Duration, attempt func() error) error {
-	for began := time.Now(); ; time.Sleep(20 * time.Millisecond) {
-		if err := attempt(); err == nil || time.Since(began) > limit {
-			return err
-		}
-	}
 }

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"syscall"
 	"time"
+
+	"rig"
 )
 
 const (
@@ -19,23 +21,31 @@ const (
 // Each fault returns what ends it.
 var faults = []struct {
 	name  string
-	begin func(*node) (end func() error)
+	begin func(*rig.Cluster, *rig.Node) (end func() error)
 }{
-	{"black-hole the routes of", func(n *node) func() error { return n.partition(stalled) }},
-	{"close the routes of", func(n *node) func() error { return n.partition(cut) }},
-	{"pause", func(n *node) func() error {
-		n.process.Signal(syscall.SIGSTOP)
-		return func() error { return n.process.Signal(syscall.SIGCONT) }
+	{"black-hole the routes of", partition(rig.Stalled)},
+	{"close the routes of", partition(rig.Cut)},
+	{"pause", func(_ *rig.Cluster, n *rig.Node) func() error {
+		n.Signal(syscall.SIGSTOP)
+		return func() error { return n.Signal(syscall.SIGCONT) }
 	}},
-	{"kill", func(n *node) func() error {
-		err := n.kill()
-		return func() error { return errors.Join(err, n.start()) }
+	{"kill", func(_ *rig.Cluster, n *rig.Node) func() error {
+		err := n.Kill()
+		return func() error { return errors.Join(err, n.Start()) }
 	}},
+}
+
+// partition separates the server from the others, but not from its clients.
+func partition(how rig.Mode) func(*rig.Cluster, *rig.Node) func() error {
+	return func(c *rig.Cluster, n *rig.Node) func() error {
+		c.SetRoutes(n, how, how)
+		return func() error { c.SetRoutes(n, rig.Forwarding, rig.Forwarding); return nil }
+	}
 }
 
 // nemesis goes through all faults, round after round, each time in another order.
 type nemesis struct {
-	servers *cluster
+	servers *rig.Cluster
 	load    *workload
 	random  *rand.Rand
 	order   []int
@@ -54,15 +64,15 @@ func (n *nemesis) step() error {
 	// Some calm, so that faults also meet a cluster that is in order.
 	n.sleepUpTo(time.Second)
 	var leader string
-	if err := eventually(stepTime, func() (err error) { leader, err = n.load.leader(); return }); err != nil {
+	if err := rig.Eventually(rig.StepTime, func() (err error) { leader, err = n.load.leader(); return }); err != nil {
 		return fmt.Errorf("no leader although there is no fault: %w", err)
 	}
-	index := slices.IndexFunc(n.servers.nodes, func(it *node) bool { return it.name == leader })
+	index := slices.IndexFunc(n.servers.Nodes, func(it *rig.Node) bool { return it.Name == leader })
 	role, offset := "the leader", max(0, n.random.IntN(8)-5)
 	if offset > 0 {
 		role = "the follower"
 	}
-	victim := n.servers.nodes[(index+offset)%len(n.servers.nodes)]
+	victim := n.servers.Nodes[(index+offset)%len(n.servers.Nodes)]
 
 	// Once in a round, the fault meets a group that sleeps.
 	afterIdling := turn == 1
@@ -71,8 +81,8 @@ func (n *nemesis) step() error {
 		n.say("idle")
 		time.Sleep(idleTime)
 	}
-	n.say(fault.name, role, victim.name)
-	end := fault.begin(victim)
+	n.say(fault.name, role, victim.Name)
+	end := fault.begin(n.servers, victim)
 	if afterIdling {
 		n.load.resume()
 	}
@@ -87,13 +97,13 @@ func (n *nemesis) step() error {
 		return err
 	}
 	// The next fault must not take the majority away.
-	return errors.Join(victim.waitUntilHealthy(), n.waitForWrites(stepTime))
+	return errors.Join(victim.WaitUntilHealthy(rig.MetaOnly), n.waitForWrites(rig.StepTime))
 }
 
 func (n *nemesis) waitForWrites(limit time.Duration) error {
 	// More than can have been under way before.
 	wanted := n.load.history.count(put, succeeded) + len(n.load.clients)
-	return eventually(limit, func() error {
+	return rig.Eventually(limit, func() error {
 		if n.load.history.count(put, succeeded) < wanted {
 			return errors.New("the bucket takes no writes")
 		}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
+	"rig"
 )
 
 const (
@@ -53,14 +54,14 @@ type entry struct {
 	revision uint64
 }
 
-func (w *workload) start(servers *cluster, metadata map[string]string) error {
+func (w *workload) start(servers *rig.Cluster, metadata map[string]string) error {
 	config := jetstream.KeyValueConfig{Bucket: bucket, Replicas: *replicas, Metadata: metadata}
-	for id := range len(servers.nodes) * len(mixes) {
+	for id := range len(servers.Nodes) * len(mixes) {
 		c := &client{id: id, mix: mixes[id%len(mixes)], history: w.history, seen: map[string]entry{}}
 		c.random = rand.New(rand.NewPCG(*seed, uint64(id)+1))
 		w.clients = append(w.clients, c)
-		url := "nats://" + servers.nodes[id/len(mixes)].clientAddress
-		if err := eventually(stepTime, func() error { return c.open(url, config) }); err != nil {
+		url := "nats://" + servers.Nodes[id/len(mixes)].ClientAddress
+		if err := rig.Eventually(rig.StepTime, func() error { return c.open(url, config) }); err != nil {
 			return fmt.Errorf("no bucket: %w", err)
 		}
 	}
@@ -120,7 +121,7 @@ func (w *workload) readAllKeys() error {
 	for key := range w.history.byKey(everything) {
 		turn++
 		c := w.clients[turn%len(w.clients)]
-		if err := eventually(stepTime, func() error { return c.perform(directGet, key) }); err != nil {
+		if err := rig.Eventually(rig.StepTime, func() error { return c.perform(directGet, key) }); err != nil {
 			return fmt.Errorf("key %s cannot be read after the faults: %w", key, err)
 		}
 	}

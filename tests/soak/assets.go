@@ -1,0 +1,245 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+	"rig"
+)
+
+const (
+	eventStream  = "SOAK_EVENTS"
+	jobStream    = "SOAK_JOBS"
+	mirrorStream = "SOAK_MIRROR"
+	bucket       = "SOAK"
+	// What the streams hold is constant from this age on, so whatever still grows then is a leak.
+	maxAge = 10 * time.Minute
+)
+
+var (
+	streams       = []string{eventStream, jobStream, "KV_" + bucket, "OBJ_" + bucket}
+	objectContent = bytes.Repeat([]byte("0123456789"), 1000)
+)
+
+// assets is the operator's view of the streams and consumers that the workloads use.
+type assets struct{ js jetstream.JetStream }
+
+// retry repeats a step of the operator. A request to the API may get no reply during an election.
+func retry(what string, attempt func(context.Context) error) error {
+	err := rig.Eventually(*patience, func() error {
+		ctx, cancel := context.WithTimeout(background, 3*time.Second)
+		defer cancel()
+		return attempt(ctx)
+	})
+	if err != nil {
+		return fmt.Errorf("%s: %w", what, err)
+	}
+	return nil
+}
+
+// inParallel runs the step for all items at once.
+func inParallel[T any](items []T, step func(T) error) (err error) {
+	results := make(chan error)
+	for _, item := range items {
+		go func() { results <- step(item) }()
+	}
+	for range items {
+		err = errors.Join(err, <-results)
+	}
+	return err
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+func (a assets) create(placement *jetstream.Placement) error {
+	withWorkers := func(prefix string, config jetstream.StreamConfig) func(context.Context) error {
+		config.Subjects, config.Replicas, config.Placement = []string{prefix + "*"}, 3, placement
+		return func(ctx context.Context) error {
+			stream, err := a.js.CreateStream(ctx, config)
+			if err != nil {
+				return err
+			}
+			return inParallel(languages, func(name string) error {
+				return errorOf(stream.CreateConsumer(ctx, jetstream.ConsumerConfig{Durable: name, FilterSubject: prefix + name}))
+			})
+		}
+	}
+	steps := []func(context.Context) error{
+		withWorkers("soak.events.", jetstream.StreamConfig{Name: eventStream, MaxAge: maxAge}),
+		withWorkers("soak.jobs.", jetstream.StreamConfig{Name: jobStream, Retention: jetstream.WorkQueuePolicy}),
+		func(ctx context.Context) error {
+			return errorOf(a.js.CreateKeyValue(ctx, jetstream.KeyValueConfig{Bucket: bucket, Replicas: 3, Placement: placement}))
+		},
+		func(ctx context.Context) error {
+			objects, err := a.js.CreateObjectStore(ctx, jetstream.ObjectStoreConfig{Bucket: bucket, Replicas: 3, Placement: placement})
+			if err != nil {
+				return err
+			}
+			return errorOf(objects.PutBytes(ctx, "constant", objectContent))
+		},
+	}
+	return inParallel(steps, func(step func(context.Context) error) error { return retry("creating the streams", step) })
+}
+
+func createMirror(leaf *nats.Conn) error {
+	defer leaf.Close()
+	js := must(jetstream.New(leaf))
+	origin := &jetstream.StreamSource{Name: eventStream, External: &jetstream.ExternalStream{APIPrefix: "$JS.hub.API"}}
+	return retry("creating the mirror", func(ctx context.Context) error {
+		return errorOf(js.CreateStream(ctx, jetstream.StreamConfig{Name: mirrorStream, Mirror: origin, MaxAge: maxAge}))
+	})
+}
+
+// group is a stream or a consumer, as the subjects of the API name it.
+type group struct{ kind, name string }
+
+func workerGroups() (groups []group) {
+	for _, name := range languages {
+		groups = append(groups, group{"CONSUMER", eventStream + "." + name}, group{"CONSUMER", jobStream + "." + name})
+	}
+	return groups
+}
+
+func allGroups() []group {
+	groups := workerGroups()
+	for _, name := range streams {
+		groups = append(groups, group{"STREAM", name})
+	}
+	return groups
+}
+
+// reply has what the soak needs of any reply of the API.
+type reply struct {
+	Error   *jetstream.APIError
+	Cluster struct {
+		Leader   string
+		Replicas []jetstream.PeerInfo
+		Desired  any
+	}
+	Delivered jetstream.SequenceInfo
+	AckFloor  jetstream.SequenceInfo `json:"ack_floor"`
+	Unacked   int                    `json:"num_ack_pending"`
+	Consumers []jetstream.ConsumerInfo
+}
+
+func call(ctx context.Context, conn *nats.Conn, subject, body string) (r reply, err error) {
+	message, err := conn.RequestWithContext(ctx, "$JS.API."+subject, []byte(body))
+	if err == nil {
+		err = json.Unmarshal(message.Data, &r)
+	}
+	if r.Error != nil {
+		err = r.Error
+	}
+	return r, err
+}
+
+func (a assets) info(ctx context.Context, g group) (reply, error) {
+	return call(ctx, a.js.Conn(), g.kind+".INFO."+g.name, "")
+}
+
+func preferring(server string) string { return fmt.Sprintf(`{"placement":{"preferred":%q}}`, server) }
+
+// lead makes the server the leader of each of the groups in which it has a replica.
+func (a assets) lead(server string, groups []group) error {
+	return inParallel(groups, func(g group) error {
+		var asked time.Time
+		return retry("the leader of "+g.name, func(ctx context.Context) error {
+			info, err := a.info(ctx, g)
+			if err != nil {
+				return err
+			}
+			if info.Cluster.Leader == "" {
+				return errors.New("there is none")
+			}
+			if !slices.ContainsFunc(info.Cluster.Replicas, func(peer jetstream.PeerInfo) bool { return peer.Name == server }) {
+				return nil
+			}
+			if time.Since(asked) > 2*time.Second {
+				asked = time.Now()
+				_, err = call(ctx, a.js.Conn(), g.kind+".LEADER.STEPDOWN."+g.name, preferring(server))
+			}
+			return errors.Join(err, fmt.Errorf("it is still %s", info.Cluster.Leader))
+		})
+	})
+}
+
+// place updates all streams, and returns when they and their workers have so many current replicas, none on `without`.
+func (a assets) place(replicas int, tag, without string) error {
+	err := inParallel(streams, func(name string) error {
+		return retry("updating "+name, func(ctx context.Context) error {
+			stream, err := a.js.Stream(ctx, name)
+			if err != nil {
+				return err
+			}
+			config := stream.CachedInfo().Config
+			if config.Replicas == replicas && config.Placement != nil && slices.Contains(config.Placement.Tags, tag) {
+				return nil
+			}
+			config.Replicas, config.Placement = replicas, &jetstream.Placement{Tags: []string{tag}}
+			return errorOf(a.js.UpdateStream(ctx, config))
+		})
+	})
+	if err != nil {
+		return err
+	}
+
+	isWrong := func(peer jetstream.PeerInfo) bool { return peer.Name == "" || peer.Name == without || !peer.Current }
+	for _, g := range allGroups() {
+		err := retry("the replicas of "+g.name, func(ctx context.Context) error {
+			info, err := a.info(ctx, g)
+			peers := append(info.Cluster.Replicas, jetstream.PeerInfo{Name: info.Cluster.Leader, Current: true})
+			if err == nil && (len(peers) != replicas || info.Cluster.Desired != nil || slices.ContainsFunc(peers, isWrong)) {
+				return fmt.Errorf("%+v", info.Cluster)
+			}
+			return err
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// waitForAcks returns when all that the workers were sent so far is acknowledged. So the redelivery after a lost
+// acknowledgement counts for the event that lost it.
+func (a assets) waitForAcks() error {
+	return inParallel(workerGroups(), func(g group) error {
+		var wanted uint64
+		return retry("the acknowledgements of "+g.name, func(ctx context.Context) error {
+			info, err := a.info(ctx, g)
+			if wanted == 0 {
+				wanted = info.Delivered.Stream
+			}
+			if info.Unacked > 0 && info.AckFloor.Stream < wanted {
+				return fmt.Errorf("the floor is %d, not %d", info.AckFloor.Stream, wanted)
+			}
+			return err
+		})
+	})
+}
+
+// hostOfReader returns the server of the newest ordered consumer or watcher of a language.
+func (a assets) hostOfReader(language, workload string) (host string, err error) {
+	stream, subject := eventStream, "soak.events."+language
+	if workload == "watcher" {
+		stream, subject = "KV_"+bucket, "$KV."+bucket+"."+language
+	}
+	ctx, cancel := context.WithTimeout(background, 10*time.Second)
+	defer cancel()
+	list, err := call(ctx, a.js.Conn(), "CONSUMER.LIST."+stream, "")
+	var latest time.Time
+	for _, c := range list.Consumers {
+		isReader := c.Config.Durable == "" && slices.Contains(append(c.Config.FilterSubjects, c.Config.FilterSubject), subject)
+		if isReader && c.Cluster != nil && c.Created.After(latest) {
+			host, latest = c.Cluster.Leader, c.Created
+		}
+	}
+	return host, err
+}

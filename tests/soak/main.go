@@ -1,0 +1,298 @@
+// Runs applications on the official Go, JavaScript and Python clients against real servers, does to the servers what
+// operators and accidents do, and reports what the applications felt.
+//
+// Order and counts are judged; times are only reported. A run goes on after a finding.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"log"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+	"rig"
+)
+
+var (
+	binaries   = flag.String("servers", "", "the binaries of n0 to n3 and the leafnode, with commas; a shorter list repeats")
+	processors = flag.String("processors", "0", "how many processors each server sees, as a list like --servers; 0 is the real number")
+	upgrade    = flag.String("upgrade", "", "the binary with which a server returns after it has stopped")
+	urls       = flag.String("urls", "", "run only the workloads, against this cluster: nats://[user:password@]host:port, with commas")
+	directory  = flag.String("directory", "", "where the report and the servers' files go")
+	events     = flag.String("events", strings.Join(scenarioNames(), ","), "what happens, in this order; also step-down")
+	duration   = flag.Duration("duration", 0, "repeat the events for so long; SIGINT and SIGTERM end a run early, with its report")
+	every      = flag.Duration("every", 0, "the least time from one of --events to the next")
+	interval   = flag.Duration("interval", 250*time.Millisecond, "the rest between two operations of a workload")
+	patience   = flag.Duration("patience", 100*time.Second, "how long the workloads may take to catch up after an event")
+	roaming    = flag.Bool("roaming", false, "connect the clients and the leafnode to the victims, not to a server that stays")
+)
+
+// soak is one run. With --urls it has no servers of its own.
+type soak struct {
+	cluster     rig.Cluster
+	hub         []*rig.Node
+	leaf        *rig.Node
+	system      *nats.Conn
+	assets      assets
+	environment []string
+	clients     map[string]*client
+	ledger      ledger
+	resources   resources
+	report      report
+}
+
+// The clients die with the thread that has started them, so that must be one that lasts.
+func init() { runtime.LockOSThread() }
+
+func main() {
+	flag.Parse()
+	if flag.Arg(0) == "application" {
+		runApplication()
+		return
+	}
+	for name := range strings.SplitSeq(*events, ",") {
+		if name != stepDown.name && !slices.Contains(scenarioNames(), name) {
+			log.Fatalf("no such event: %q", name)
+		}
+	}
+	if flag.NArg() > 0 || *interval < time.Millisecond {
+		log.Fatal("there are only options, and --interval is at least 1ms")
+	}
+	if err := emptyDirectory(); err != nil {
+		log.Fatal(err)
+	}
+
+	s := &soak{cluster: rig.Cluster{Directory: *directory}, clients: map[string]*client{}, report: report{Arguments: os.Args[1:]}}
+	s.ledger.tracks = map[string]*track{}
+	s.ledger.log = must(os.Create(filepath.Join(*directory, "errors.log")))
+	s.resources.samples = map[string][]sample{}
+	err := s.start()
+	if err == nil {
+		err = s.run()
+	}
+	s.note("the run", err)
+	s.finish()
+	if len(s.report.Findings) > 0 {
+		os.Exit(1)
+	}
+}
+
+func scenarioNames() (names []string) {
+	for _, scenario := range scenarios {
+		names = append(names, scenario[0].name)
+	}
+	return names
+}
+
+// emptyDirectory removes the files of an earlier run, and refuses a directory that has others.
+func emptyDirectory() error {
+	remove := os.Remove
+	if errorOf(os.Stat(filepath.Join(*directory, "errors.log"))) == nil && errorOf(os.Stat(filepath.Join(*directory, "report.txt"))) == nil {
+		remove = os.RemoveAll
+	}
+	if err := remove(*directory); err != nil && !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	return os.MkdirAll(*directory, 0o755)
+}
+
+func (s *soak) start() (err error) {
+	s.save()
+	names := languages
+	if *urls != "" {
+		s.environment = []string{"SOAK_HOME=" + *urls, "SOAK_SERVERS=" + *urls}
+		s.assets.js = must(jetstream.New(connect(*urls)))
+		err = s.assets.create(nil)
+	} else {
+		if err := s.startServers(); err != nil {
+			return err
+		}
+		go s.resources.follow(s.cluster.Nodes, must(os.Create(filepath.Join(*directory, "samples.csv"))))
+		names = append(names, "mqtt")
+		s.system = connect("nats://sys:p@" + s.hub[0].ClientAddress)
+		s.assets.js = must(jetstream.New(connect(urlsOf(s.hub[0]))))
+		err = errors.Join(s.assets.create(&jetstream.Placement{Tags: []string{tagWithout(spare)}}), createMirror(connect(urlsOf(s.leaf))))
+	}
+	if err != nil {
+		return err
+	}
+	stalled, err := s.startClients(names)
+	if len(stalled) > 0 {
+		return errors.New("the workloads do not start")
+	}
+	return err
+}
+
+// startClients starts or replaces client processes, and waits for their workloads.
+func (s *soak) startClients(names []string) (stalled []string, err error) {
+	for _, name := range names {
+		if old := s.clients[name]; old != nil {
+			old.kill()
+		}
+		started, err := startClient(name, s.environment, &s.ledger)
+		if err != nil {
+			return nil, err
+		}
+		s.clients[name] = started
+	}
+	stalled = s.catchUp("starting clients")
+	s.turnPage("starting clients", stalled, false)
+	return stalled, nil
+}
+
+func (s *soak) run() error {
+	interrupted, release := signal.NotifyContext(background, syscall.SIGINT, syscall.SIGTERM)
+	defer release()
+	// A second signal ends the program at once.
+	context.AfterFunc(interrupted, release)
+	fmt.Println("the workloads run")
+	end := time.Now().Add(*duration)
+	if *urls != "" {
+		for isFirst := true; isFirst || interrupted.Err() == nil && time.Now().Before(end); isFirst = false {
+			s.observe(event{"load", false, 5 * time.Second, calm.act}, nil, 0)
+		}
+		return nil
+	}
+
+	s.observe(calm, nil, 0)
+	count := strings.Count(*events, ",") + 1
+	for turn := 0; interrupted.Err() == nil && (turn < count || time.Now().Before(end)); turn++ {
+		next := time.Now().Add(*every)
+		if err := s.play(inTurn(*events, turn), s.hub[1+turn%2]); err != nil {
+			return err
+		}
+		if time.Now().Before(next) {
+			select {
+			case <-interrupted.Done():
+			case <-time.After(time.Until(next)):
+			}
+			s.observe(calm, nil, 0)
+		}
+	}
+	return nil
+}
+
+// play runs one scenario, and replaces the clients that it has left stuck.
+func (s *soak) play(name string, victim *rig.Node) error {
+	stalled := s.observe(stepDown, victim, 0)
+	if at := slices.Index(scenarioNames(), name); at >= 0 {
+		readers, err := s.gatherReaders(victim)
+		s.note("reopening readers", err)
+		s.turnPage("reopening readers", nil, true)
+		for _, e := range scenarios[at] {
+			stalled = s.observe(e, victim, readers)
+		}
+	}
+	s.note("after "+name, inParallel(s.hub, func(n *rig.Node) error { return n.WaitUntilHealthy(rig.Readiness) }))
+
+	if len(stalled) == 0 {
+		return nil
+	}
+	var stuck []string
+	for _, track := range stalled {
+		stuck = append(stuck, strings.Fields(track)[0])
+	}
+	return errorOf(s.startClients(slices.Compact(stuck)))
+}
+
+// observe makes an event happen and watches until all workloads have caught up. It returns those that have not.
+func (s *soak) observe(e event, victim *rig.Node, readers int) (stalled []string) {
+	o := outcome{Name: e.name, ReadersOnVictim: readers}
+	if victim != nil {
+		o.Victim = victim.Name
+	}
+	began := time.Now()
+	fmt.Fprintln(s.ledger.log, began.Format(time.StampMilli), "===", e.name, o.Victim)
+	finishHealth := watchHealth(s.hub)
+	s.note(e.name, e.act(s, victim))
+	time.Sleep(e.hold)
+	stalled = s.catchUp(e.name)
+
+	o.Health = finishHealth()
+	o.Felt = s.turnPage(e.name, stalled, e.isPlanned)
+	fmt.Println(began.Format(time.TimeOnly), o)
+	s.report.Events = append(s.report.Events, o)
+	s.save()
+	return stalled
+}
+
+// catchUp gives each idle worker a job, and waits until all workloads work and have got what was confirmed so far.
+func (s *soak) catchUp(during string) (stalled []string) {
+	deadline := time.Now().Add(*patience)
+	job := fmt.Sprint(time.Now().UnixMilli())
+	s.note(during, inParallel(languages, func(language string) error {
+		return retry("a job for "+language, func(ctx context.Context) error {
+			_, err := s.assets.js.Publish(ctx, "soak.jobs."+language, []byte(job), jetstream.WithMsgID(language+job))
+			if err == nil {
+				s.ledger.record(language, "jobs ok "+job, time.Now())
+			}
+			return err
+		})
+	}))
+
+	mark := time.Now()
+	if mark.Add(*patience / 10).After(deadline) {
+		deadline = mark.Add(*patience / 10)
+	}
+	for stalled = s.ledger.behind(mark); len(stalled) > 0 && time.Now().Before(deadline); stalled = s.ledger.behind(mark) {
+		time.Sleep(100 * time.Millisecond)
+	}
+	if len(stalled) == 0 {
+		s.note(during, s.assets.waitForAcks())
+	}
+	return stalled
+}
+
+func (s *soak) turnPage(during string, stalled []string, isPlanned bool) map[string]felt {
+	// A client whose own server stops loses what is on its way.
+	page, findings := s.ledger.turnPage(stalled, isPlanned && !*roaming, time.Now())
+	for _, finding := range findings {
+		s.note(during, errors.New(finding))
+	}
+	return page
+}
+
+// note makes a finding of an error.
+func (s *soak) note(during string, err error) {
+	if err != nil {
+		finding := fmt.Sprintf("%s %s: %s", time.Now().Format(time.TimeOnly), during, strings.ReplaceAll(err.Error(), "\n", "; "))
+		fmt.Println("not ok", finding)
+		s.report.Findings = append(s.report.Findings, finding)
+	}
+}
+
+func (s *soak) save() {
+	s.report.Trends = nil
+	for _, n := range s.cluster.Nodes {
+		s.report.Trends = append(s.report.Trends, s.resources.trends(n.Name)...)
+	}
+	s.note("saving the report", s.report.save())
+}
+
+func (s *soak) finish() {
+	for _, c := range s.clients {
+		c.kill()
+	}
+	s.note("the end", s.cluster.Close())
+	s.save()
+	for _, t := range s.report.Trends {
+		if t.Verdict == grows {
+			s.note("the end", fmt.Errorf("%s of %s grows: %.1f", t.Resource, t.Server, t.Thirds))
+		}
+	}
+	s.report.IsComplete = true
+	s.save()
+	fmt.Println("see", filepath.Join(*directory, "report.txt"))
+	fmt.Println(s.report.sum())
+}

@@ -1,0 +1,113 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"rig"
+)
+
+const sampleInterval = 10 * time.Second
+
+// A resource grows if it gains more than a tenth and more than its slack. That of the disk is one block of a stream.
+var resourceKinds = [...]struct {
+	name  string
+	slack float64
+}{{"memory (MiB)", 2}, {"descriptors", 8}, {"threads", 4}, {"disk (MiB)", 8}}
+
+type sample [len(resourceKinds)]float64
+
+// resources follows what the servers use.
+type resources struct {
+	lock    sync.Mutex
+	samples map[string][]sample
+}
+
+// follow takes samples for as long as the program runs, and writes each at once.
+func (r *resources) follow(nodes []*rig.Node, csv io.Writer) {
+	fmt.Fprintln(csv, "seconds,server,pid,memory_mib,descriptors,threads,disk_mib")
+	for began := time.Now(); ; time.Sleep(sampleInterval) {
+		for _, n := range nodes {
+			pid, runs := n.Pid()
+			if !runs {
+				continue
+			}
+			// A server may end, and a directory go, while it is measured.
+			if s, err := takeSample(pid, n.Store); err == nil {
+				fmt.Fprintf(csv, "%.0f,%s,%d,%.1f,%.0f,%.0f,%.1f\n", time.Since(began).Seconds(), n.Name, pid, s[0], s[1], s[2], s[3])
+				r.lock.Lock()
+				r.samples[n.Name] = append(r.samples[n.Name], s)
+				r.lock.Unlock()
+			}
+		}
+	}
+}
+
+func takeSample(pid int, store string) (sample, error) {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	field := func(name string) (value float64) {
+		_, rest, _ := strings.Cut(string(status), "\n"+name+":")
+		err = errors.Join(err, errorOf(fmt.Sscan(rest, &value)))
+		return value
+	}
+	memory, threads := field("RssAnon")/1024, field("Threads")
+	descriptors, listError := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
+
+	var sectors int64
+	walkError := filepath.Walk(store, func(_ string, info fs.FileInfo, err error) error {
+		if err == nil {
+			sectors += info.Sys().(*syscall.Stat_t).Blocks
+		} else if errors.Is(err, fs.ErrNotExist) {
+			return nil
+		}
+		return err
+	})
+	return sample{memory, float64(len(descriptors)), threads, float64(sectors) / 2048}, errors.Join(err, listError, walkError)
+}
+
+// trend is the median of one resource of one server in each third of the run. The first third is for warming up.
+type trend struct {
+	Server, Resource string
+	Thirds           [3]float64
+	Peak             float64
+	Verdict          string
+}
+
+const grows = "grows"
+
+func (r *resources) trends(server string) (trends []trend) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	samples := r.samples[server]
+	if len(samples) < 3 {
+		return nil
+	}
+	for kind, resource := range resourceKinds {
+		t := trend{Server: server, Resource: resource.name, Verdict: "level"}
+		for third := range t.Thirds {
+			var values []float64
+			for _, s := range samples[third*len(samples)/3 : (third+1)*len(samples)/3] {
+				values = append(values, s[kind])
+			}
+			slices.Sort(values)
+			t.Thirds[third] = values[len(values)/2]
+			t.Peak = max(t.Peak, slices.Max(values))
+		}
+		if time.Duration(len(samples)/3)*sampleInterval < 2*maxAge {
+			t.Verdict = "too short to tell"
+		} else if t.Thirds[2]-t.Thirds[1] > max(t.Thirds[1]/10, resource.slack) {
+			t.Verdict = grows
+		}
+		trends = append(trends, t)
+	}
+	return trends
+}
