@@ -24,7 +24,7 @@ const LINKS: [(&str, &str); 13] = [
 
 const PAGE: &str = include_str!("status.html");
 const STYLE: &str = include_str!("status.css");
-const SCRIPT: &str = include_str!("status.js");
+const SCRIPT: &str = concat!(include_str!("status-views.js"), include_str!("status.js"));
 
 /// The page. `base_path` is normalized: `/`, or a path without a slash at its end.
 pub(crate) fn page(base_path: &str) -> Vec<u8> {
