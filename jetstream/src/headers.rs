@@ -85,6 +85,10 @@ pub const CONSUMER_STALLED: &str = "Nats-Consumer-Stalled";
 /// With `create`, a request for a stream's info gets the response type of a creation.
 pub const RESPONSE_TYPE: &str = "Nats-Response-Type";
 
+/// The whole header with which a stream's leader ends the consumer of a mirror or source when it
+/// steps down. The Go server takes it for a heartbeat without news.
+pub(crate) const ORIGIN_STEPS_DOWN: &str = "NATS/1.0 100 Leadership Change\r\n\r\n";
+
 /// The only fields of a client's request that enter the system account. Servers there act on other
 /// fields, such as a trace destination, with the rights of that account.
 pub const RELAYED_TO_SYSTEM: [&str; 4] =

@@ -75,6 +75,13 @@ impl Consumer {
         self.restart_heartbeat(now);
     }
 
+    /// Tells the mirror or source that reads this consumer to ask the stream's next leader.
+    pub(crate) fn announce_step_down(&mut self) {
+        if let Mode::Push(push) = &self.mode {
+            self.send_status(push.subject.clone(), headers::ORIGIN_STEPS_DOWN.to_owned());
+        }
+    }
+
     /// Asks the client to confirm that it keeps up.
     pub(super) fn send_flow_control(&mut self) {
         let mut reply = self.context.flow_control_prefix(self.stream(), self.name());

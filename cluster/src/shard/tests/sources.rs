@@ -70,6 +70,21 @@ fn an_interest_stream_keeps_messages_for_a_mirror_over_changes_of_leader() {
     }
 }
 
+/// The origin's leader once dropped the consumer in silence, which takes 3.5 s to notice.
+#[test]
+fn a_copy_goes_on_at_once_when_the_leader_of_its_origin_steps_down() {
+    for config in both(json!({})) {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_stream(config);
+        cluster.seconds(3);
+        cluster.fill(0..2);
+        cluster.step_down("S");
+        cluster.fill(2..4);
+        assert_eq!(cluster.info_of("T")["state"]["messages"], 4);
+        assert_eq!(cluster.content("T"), numbers(0..4));
+    }
+}
+
 #[test]
 fn a_source_starts_over_with_a_recreated_work_queue() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));

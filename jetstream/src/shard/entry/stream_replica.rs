@@ -86,6 +86,7 @@ impl StreamEntry {
         } else {
             // Mirrors and sources ask the next leader for new consumers.
             for consumer in self.consumers.direct().clone() {
+                self.with_consumer(consumer, cx, |entry, _| entry.consumer.announce_step_down());
                 self.remove_consumer(consumer, cx);
             }
         }

@@ -361,7 +361,8 @@ impl Stream {
         let delivered = delivered.and_then(super::publish_headers::number).unwrap_or(0);
         // A consumer that was provided may have been made anew, under the same name and subject.
         let starts_anew = delivered == 0 && link.source.consumer.is_some();
-        if (delivered > 0 || starts_anew) && delivered != link.delivered {
+        let has_ended = message.header == headers::ORIGIN_STEPS_DOWN;
+        if has_ended || ((delivered > 0 || starts_anew) && delivered != link.delivered) {
             link.next_sequence = link.origin_sequence.saturating_add(1);
             self.retry(number, now);
         } else if let Some(reply) = wanted.filter(|reply| is_flow_control_reply(reply)) {
