@@ -176,7 +176,7 @@ func (a *application) lock(int) (uint64, error) {
 		}
 		return 0, err
 	}
-	if !isConflict(err) {
+	if !isConflict(err) && !errors.Is(err, jetstream.ErrKeyExists) {
 		return 0, err
 	}
 

@@ -93,6 +93,10 @@ func createMirror(leaf *nats.Conn) error {
 	js := must(jetstream.New(leaf))
 	origin := &jetstream.StreamSource{Name: eventStream, External: &jetstream.ExternalStream{APIPrefix: "$JS.hub.API"}}
 	return retry("creating the mirror", func(ctx context.Context) error {
+		// The Go server waits long before it tries again to reach an origin.
+		if _, err := leaf.RequestWithContext(ctx, "$JS.hub.API.INFO", nil); err != nil {
+			return err
+		}
 		return errorOf(js.CreateStream(ctx, jetstream.StreamConfig{Name: mirrorStream, Mirror: origin, MaxAge: maxAge}))
 	})
 }

@@ -33,7 +33,7 @@ var (
 	events     = flag.String("events", strings.Join(scenarioNames(), ","), "what happens, in this order; also step-down")
 	duration   = flag.Duration("duration", 0, "repeat the events for so long; SIGINT and SIGTERM end a run early, with its report")
 	every      = flag.Duration("every", 0, "the least time from one of --events to the next")
-	interval   = flag.Duration("interval", 250*time.Millisecond, "the rest between two operations of a workload")
+	interval   = flag.Duration("interval", 500*time.Millisecond, "the rest between two operations of a workload")
 	patience   = flag.Duration("patience", 100*time.Second, "how long the workloads may take to catch up after an event")
 	roaming    = flag.Bool("roaming", false, "connect the clients and the leafnode to the victims, not to a server that stays")
 )
@@ -183,19 +183,25 @@ func (s *soak) run() error {
 	return nil
 }
 
-// play runs one scenario, and replaces the clients that it has left stuck.
+// play runs one scenario.
 func (s *soak) play(name string, victim *rig.Node) error {
-	stalled := s.observe(stepDown, victim, 0)
-	if at := slices.Index(scenarioNames(), name); at >= 0 {
-		readers, err := s.gatherReaders(victim)
-		s.note("reopening readers", err)
-		s.turnPage("reopening readers", nil, true)
-		for _, e := range scenarios[at] {
-			stalled = s.observe(e, victim, readers)
-		}
+	if err := s.replaceClients(s.observe(stepDown, victim, 0)); err != nil || name == stepDown.name {
+		return err
+	}
+	readers, err := s.gatherReaders(victim)
+	s.note("reopening readers", err)
+	s.turnPage("reopening readers", nil, true)
+
+	var stalled []string
+	for _, e := range scenarios[slices.Index(scenarioNames(), name)] {
+		stalled = s.observe(e, victim, readers)
 	}
 	s.note("after "+name, inParallel(s.hub, func(n *rig.Node) error { return n.WaitUntilHealthy(rig.Readiness) }))
+	return s.replaceClients(stalled)
+}
 
+// replaceClients restarts the clients of stalled workloads, so that the next event is not blamed for them.
+func (s *soak) replaceClients(stalled []string) error {
 	if len(stalled) == 0 {
 		return nil
 	}
@@ -242,6 +248,7 @@ func (s *soak) catchUp(during string) (stalled []string) {
 	}))
 
 	mark := time.Now()
+	// The jobs may have taken all the time.
 	if mark.Add(*patience / 10).After(deadline) {
 		deadline = mark.Add(*patience / 10)
 	}

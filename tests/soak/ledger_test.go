@@ -1,0 +1,66 @@
+package main
+
+import (
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+// replay gives a new ledger one line of a client in each second. It returns the time of the last.
+func replay(lines string) (*ledger, time.Time) {
+	now := time.Unix(1000, 0)
+	book := &ledger{tracks: map[string]*track{}, log: io.Discard}
+	book.expect("go", 1, false, now)
+	for line := range strings.SplitSeq(lines, "; ") {
+		now = now.Add(time.Second)
+		book.record("go", line, now)
+	}
+	return book, now
+}
+
+func TestEachBrokenPromiseIsAFinding(t *testing.T) {
+	for lines, wanted := range map[string]string{
+		"ordered ok 1 7; ordered ok 2 7; ordered ok 9 8": "",
+		"watcher ok 1 7; watcher ok 5 7":                 "",
+		"worker ok 2 1; worker ok 1 1":                   "",
+		"ordered ok 1 7; ordered ok 3 7":                 "3 came after 1",
+		"watcher ok 5 7; watcher ok 5 7":                 "5 came after 5",
+		"worker ok 1 1; worker ok 1 2":                   "1 redeliveries, 0 deliveries",
+		"worker ok 1 2":                                  "1 deliveries counted but not sent",
+		"idle-worker heartbeat":                          "1 missed heartbeats",
+		"lock wrong twice":                               "twice",
+	} {
+		book, now := replay(lines)
+		_, findings := book.turnPage(nil, true, now)
+		if got := strings.Join(findings, ""); !strings.Contains(got, wanted) || wanted == "" && got != "" {
+			t.Errorf("%s: %q", lines, got)
+		}
+	}
+}
+
+func TestAMessageThatOthersOvertakeIsWaitedFor(t *testing.T) {
+	book, now := replay("publisher ok 1; worker ok 2 1; publisher ok 2; worker ok 3 1; worker ok 4 1")
+	mark := now.Add(-time.Second)
+	if !slices.Contains(book.behind(mark), "go worker") {
+		t.Error("message 1 is not missed")
+	}
+	book.record("go", "worker ok 1 1", now)
+	if page, _ := book.turnPage(nil, true, now); page["go worker"].Pause != 4 || slices.Contains(book.behind(mark), "go worker") {
+		t.Error(page["go worker"], book.behind(mark))
+	}
+}
+
+func TestOnlyLastingGrowthIsALeak(t *testing.T) {
+	r := resources{samples: map[string][]sample{}}
+	for at := range 720 {
+		leak, warmUp, sawTooth := 20+at/50, min(at, 200), at%100
+		r.samples["n0"] = append(r.samples["n0"], sample{float64(leak), float64(warmUp), 30, float64(sawTooth)})
+	}
+	for kind, found := range r.trends("n0") {
+		if (found.Verdict == grows) != (kind == 0) {
+			t.Error(found)
+		}
+	}
+}
