@@ -483,7 +483,7 @@ impl Service for Worker {
     fn timer(&mut self, conn: &mut Connection, io: &mut Io<'_>, kind: u8) {
         match conn {
             Connection::Client(c) => c.timer(io, kind),
-            Connection::Mqtt(connection) => connection.timer(io, kind),
+            Connection::Mqtt(connection) => connection.timer(&mut self.tools(), io, kind),
             Connection::Http(connection) => connection.timer(io, kind),
             Connection::Opening(opening) => opening.timer(io, kind),
             Connection::Route(route) => route.timer(io, kind),

@@ -3,8 +3,9 @@
 //! One reactor owns the connection. It owns a [`Client`] for everything it shares with other
 //! clients: TLS, login, account, permissions and monitoring. When it needs JetStream (for its
 //! session after CONNECT, for SUBSCRIBE and for UNSUBSCRIBE), it pauses ([`Io::pause`]) until an
-//! [`Event`] arrives. Publishing does not pause it ([`publishing`](super::publish)).
+//! [`Event`] arrives. [Publishing](super::publish) pauses it while a stream has no leader.
 
+use super::held_requests::HeldRequests;
 use super::names::IdHash;
 use super::publish::{Lazy, Staged, Target};
 use super::record::is_shared_ack;
@@ -38,6 +39,7 @@ const TIMER_CONFIRMATIONS: u8 = 21;
 pub(super) const TIMER_RETAINED: u8 = 22;
 pub(super) const TIMER_WRITES: u8 = 23;
 const TIMER_TAKEOVER: u8 = 24;
+pub(super) const TIMER_HELD: u8 = 25;
 
 /// A connection whose session is taken over closes once it has been silent for this long.
 const TAKEOVER_SILENCE_MS: u64 = 5;
@@ -150,6 +152,7 @@ pub struct Connection {
     /// The subject that was published to last.
     pub(super) target: Lazy<Target>,
     pub(super) staged: Lazy<Staged>,
+    pub(super) held: Option<Box<HeldRequests>>,
     pub(super) subscribing: Option<Box<Subscribing>>,
     /// The session has consumers.
     pub(super) has_consumers: bool,
@@ -160,9 +163,9 @@ pub struct Connection {
     /// Live messages of finished SUBSCRIBEs are held back behind retained ones that wait for the
     /// window.
     pub(super) holds_live: bool,
-    /// The count of JetStream confirmations at the last timer check; `None` if the timer is not
-    /// armed.
-    confirmed: Option<u32>,
+    /// The request that JetStream must have confirmed at the next timer check; `None` if the timer
+    /// is not armed.
+    awaited: Option<u32>,
     draining: Option<Draining>,
     /// The client has sent DISCONNECT.
     has_disconnected: bool,
@@ -190,12 +193,13 @@ impl Connection {
             last_input: io.now,
             target: Lazy::default(),
             staged: Lazy::default(),
+            held: None,
             subscribing: None,
             has_consumers: false,
             has_releases: false,
             has_no_local: false,
             holds_live: false,
-            confirmed: None,
+            awaited: None,
             draining: None,
             has_disconnected: false,
             trace: false,
@@ -279,6 +283,7 @@ impl Connection {
     pub(super) fn is_waiting(&self) -> bool {
         !matches!(self.stage, Stage::Greets | Stage::Open)
             || self.staged.is_full()
+|| self.held.is_some()
             || self.subscribing.as_ref().is_some_and(|subscribing| subscribing.holds_packets())
     }
 
@@ -350,7 +355,7 @@ impl Connection {
                 break;
             }
         }
-        if self.staged.is_full() {
+        if self.staged.is_full() || self.held.is_some() {
             io.pause();
         }
         let at = io.stager.wall_nanos;
@@ -664,12 +669,13 @@ impl Connection {
     }
 
     /// Handles an expired timer.
-    pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
+    pub fn timer(&mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>, kind: u8) {
         match kind {
             TIMER_KEEP_ALIVE => self.keep_alive_timer(io),
             TIMER_CONFIRMATIONS => self.confirmations_timer(io),
             TIMER_RETAINED => self.more_retained(io),
             TIMER_WRITES => self.request_subscription(io),
+            TIMER_HELD => self.retry_held(tools, io),
             TIMER_TAKEOVER => self.takeover_timer(io),
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
         }
@@ -706,26 +712,25 @@ impl Connection {
     /// Arms the timeout for JetStream's confirmation of a publish, unless it is already armed.
     pub(super) fn await_confirmation(&mut self, io: &mut Io<'_>) {
         if let Some(session) = &self.session
-            && self.confirmed.is_none()
+            && self.awaited.is_none()
+            && let Some(oldest) = session.oldest_unconfirmed()
         {
-            self.confirmed = Some(session.progress().0);
+            self.awaited = Some(oldest);
             io.arm(TIMER_CONFIRMATIONS, self.hub.api_timeout_ms);
         }
     }
 
+    /// Fails the connection if a request was lost, also if later ones are confirmed: a client sends
+    /// a packet again only after it has reconnected.
     fn confirmations_timer(&mut self, io: &mut Io<'_>) {
-        let Some(session) = &self.session else { return };
-        let (confirmed, all) = session.progress();
-        if all {
-            self.confirmed = None;
-        } else if self.confirmed == Some(confirmed) {
+        let (Some(session), Some(awaited)) = (&self.session, self.awaited.take()) else { return };
+        if session.oldest_unconfirmed() == Some(awaited) {
             let seconds = self.hub.api_timeout_ms as f64 / 1e3;
             let text = format!("timeout after {seconds}s: request type \"MS\"");
             let reason = Reason::ServerUnavailable;
             self.fail(io, ClosedState::ProtocolViolation, reason, &text);
         } else {
-            self.confirmed = Some(confirmed);
-            io.arm(TIMER_CONFIRMATIONS, self.hub.api_timeout_ms);
+            self.await_confirmation(io);
         }
     }
 
@@ -752,6 +757,8 @@ impl Connection {
         let account = self.client.account().clone();
         let shared = self.shared().clone();
         let replaced = shared.wanted_end() == Some(ClosedState::DuplicateClientId);
+        // Held requests were never acknowledged, and the will must not queue behind them.
+        self.held = None;
         let mut leave = Leave::default();
         if let Some(session) = &self.session {
             self.hub.publishers.remove(shared.cid);

@@ -12,6 +12,7 @@
 pub(crate) mod api;
 pub(crate) mod connection;
 pub mod deliveries;
+mod held_requests;
 pub(crate) mod message;
 pub mod names;
 mod publish;

@@ -7,7 +7,8 @@
 //! stored copy.
 
 use super::api::{self, ApiResponse, code};
-use super::connection::{Connection, ReactorContext, Will};
+use super::connection::{Connection, ReactorContext, TIMER_HELD, Will};
+use super::held_requests::{HeldRequest, HeldRequests, Retried};
 use super::message::{self, MessageProperties, Published};
 use super::names::{
     IdHash, MESSAGES_PREFIX, RETAINED_PREFIX, STAGED as STAGED_STREAM, staging_prefix,
@@ -38,6 +39,9 @@ use std::borrow::Cow;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Instant;
+
+/// How often a request that found no responder is sent again.
+const RETRY_MS: u64 = 50;
 
 /// The topic that was published to last, and its subjects.
 #[derive(Default)]
@@ -461,15 +465,18 @@ impl Connection {
             };
             let (account, origin) = (self.client.account(), Origin::client(0, true));
             let stored = &self.target.stored;
-            let taken = emit(tools, io, account, &origin, stored, &response, header_len);
+            let may_send = self.held.is_none() || id.is_none();
+            let taken = may_send && emit(tools, io, account, &origin, stored, &response, header_len);
             if !taken && id.is_some() {
-                self.cannot_store(io, "no responders available for request");
+                let (subject, reply) = (stored[..].into(), response[..].into());
+                let message = tools.message[..].into();
+                self.hold(io, HeldRequest { subject, reply, message, header_len });
             }
         }
         true
     }
 
-    /// Sends a request to JetStream; the connection fails if nobody receives it.
+    /// Sends a request to JetStream, or holds it until somebody receives it.
     fn request(
         &mut self,
         tools: &mut ReactorContext<'_>,
@@ -479,8 +486,43 @@ impl Connection {
         header: &[u8],
         body: &[u8],
     ) {
-        if !send(tools, io, self.client.account(), subject, reply, header, body) {
-            self.cannot_store(io, "no responders available for request");
+        let account = self.client.account();
+        if self.held.is_some() || !send(tools, io, account, subject, reply, header, body) {
+            let (subject, reply) = (subject.into(), reply.into());
+            let message = [header, body, b"\r\n"].concat().into();
+            self.hold(io, HeldRequest { subject, reply, message, header_len: header.len() });
+        }
+    }
+
+    /// Keeps a request for [`Connection::retry_held`]. The client's next packets wait behind it.
+    #[cold]
+    fn hold(&mut self, io: &mut Io<'_>, request: HeldRequest) {
+        if self.held.is_none() {
+            io.arm(TIMER_HELD, RETRY_MS);
+        }
+        let deadline = io.now.saturating_add(self.hub.api_timeout_ms);
+        self.held.get_or_insert_with(|| Box::new(HeldRequests::until(deadline))).push(request);
+    }
+
+    /// Sends the held requests again. The connection fails if nobody receives them in time.
+    pub(super) fn retry_held(&mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>) {
+        let Some(held) = self.held.as_mut().filter(|_| !io.is_closing()) else { return };
+        let (account, origin) = (self.client.account(), Origin::client(0, true));
+        let retried = held.retry(io.now, |HeldRequest { subject, reply, message, header_len }| {
+            tools.message.clear();
+            tools.message.extend_from_slice(message);
+            emit(tools, io, account, &origin, subject, reply, *header_len)
+        });
+
+        match retried {
+            Retried::Waiting => io.arm(TIMER_HELD, RETRY_MS),
+            Retried::TimedOut => self.cannot_store(io, "no responders available for request"),
+            Retried::AllSent => {
+                self.held = None;
+                if !self.is_waiting() {
+                    io.resume();
+                }
+            }
         }
     }
 
@@ -528,7 +570,7 @@ impl Connection {
             let names = self.peer.as_ref().map(|peer| peer.names.clone());
             let reply = names.map_or(String::new(), |names| self.hub.removal_reply(&names));
             self.begin_retained_write(account, reply.as_bytes());
-            send(tools, io, account, stored.as_bytes(), reply.as_bytes(), &header, b"");
+            self.request(tools, io, stored.as_bytes(), reply.as_bytes(), &header, b"");
             return false;
         }
         let waits = published.qos == QoS::AtLeastOnce && id.is_some();
@@ -543,7 +585,7 @@ impl Connection {
                 false => Reply::new(),
             };
         self.begin_retained_write(account, &reply);
-        send(tools, io, account, stored.as_bytes(), &reply, &header, payload);
+        self.request(tools, io, stored.as_bytes(), &reply, &header, payload);
         waits
     }
 

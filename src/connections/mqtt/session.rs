@@ -29,7 +29,6 @@ struct Held {
 struct Requests {
     last: u32,
     unconfirmed: BTreeSet<u32>,
-    confirmed: u32,
 }
 
 /// A connected client's session.
@@ -162,16 +161,15 @@ impl Session {
 
     /// Records a reply to the request of this number. Returns whether it is the first.
     pub fn confirm(&self, number: u32) -> bool {
-        let mut requests = self.requests.lock();
-        let is_first = requests.unconfirmed.remove(&number);
-        requests.confirmed = requests.confirmed.wrapping_add(u32::from(is_first));
-        is_first
+        self.requests.lock().unconfirmed.remove(&number)
     }
 
-    /// Returns the number of confirmations, and whether all requests are confirmed.
-    pub fn progress(&self) -> (u32, bool) {
+    /// Returns the number of the oldest request that is not confirmed.
+    pub fn oldest_unconfirmed(&self) -> Option<u32> {
         let requests = self.requests.lock();
-        (requests.confirmed, requests.unconfirmed.is_empty())
+        // Numbers above the last one are from before they wrapped around.
+        let mut older = requests.unconfirmed.range(requests.last.wrapping_add(1)..);
+        older.next().or(requests.unconfirmed.first()).copied()
     }
 
     /// Records that this packet is stored twice and may be acknowledged only after both

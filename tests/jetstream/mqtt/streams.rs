@@ -198,6 +198,68 @@ fn a_retained_message_is_not_acknowledged_if_its_stream_is_overloaded() {
     device.expect_end();
 }
 
+/// Deletes one of MQTT's streams, so that the returned client can answer in its place.
+fn without_stream(server: &Server, name: &str) -> Wire {
+    let mut nats = server.client("");
+    let subject = format!("$JS.API.STREAM.DELETE.$MQTT_{name}");
+    assert_eq!(ask(&mut nats, &subject, &Value::Null)["success"], true);
+    nats
+}
+
+/// Confirms the next message as a stream does, and returns its subject.
+fn confirm_next(nats: &mut Wire) -> String {
+    let (line, _) = nats.message();
+    let words: Vec<&str> = line.split(' ').collect();
+    nats.send(format!("PUB {} 9\r\n{{\"seq\":1}}\r\n", words[3]));
+    words[1].to_owned()
+}
+
+/// A publish between two leaders of a stream once closed the connection.
+#[test]
+fn publishes_wait_in_order_until_their_stream_listens_again() {
+    for (stream, flags) in [("msgs", 2), ("rmsgs", 3)] {
+        let server = start("js_api_timeout: 60s", "");
+        let mut device = Device::connect(&server, &Hello::clean("device"));
+        let mut nats = without_stream(&server, stream);
+        nats.send("SUB a 1\r\n");
+        nats.sync();
+        device.send(device.publish_packet("a", flags, 1, &[], b"x"));
+        device.send(device.publish_packet("b", flags, 2, &[], b"x"));
+        // Subscribers get a message in the turn that tries to store it.
+        nats.message();
+
+        nats.send(format!("SUB $MQTT.{stream}.> 2\r\n"));
+        for (id, topic) in [(1, "a"), (2, "b")] {
+            assert_eq!(confirm_next(&mut nats), format!("$MQTT.{stream}.{topic}"));
+            assert_eq!(device.expect(0x40), [0, id]);
+        }
+    }
+}
+
+#[test]
+fn a_publish_that_no_stream_takes_ends_the_connection() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    without_stream(&server, "rmsgs");
+    device.send(device.publish_packet("a", 1, 0, &[], b""));
+    device.expect_end();
+}
+
+/// The timeout once began anew with each confirmation, so a busy client never sent the packet again.
+#[test]
+fn a_lost_publish_ends_the_connection_although_later_ones_are_confirmed() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    let mut nats = without_stream(&server, "rmsgs");
+    nats.send("SUB $MQTT.rmsgs.> 1\r\n");
+    nats.sync();
+    device.send(device.publish_packet("lost", 3, 1, &[], b"x"));
+    wait_until("the end of the connection", || {
+        device.send(device.publish_packet("later", 2, 2, &[], b"x"));
+        device.packet().is_none()
+    });
+}
+
 #[test]
 fn new_consumers_follow_the_options() {
     let block = |members: &str| format!("{members}\nack_wait: 5s\nmax_ack_pending: 7");
