@@ -14,6 +14,7 @@ pub mod guarantees;
 pub mod headers;
 pub mod metadata;
 mod overlaps;
+pub mod problem;
 pub mod rate_limit;
 pub mod reserved;
 pub mod schedules;

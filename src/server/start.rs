@@ -9,6 +9,7 @@ use crate::base::process::{banner, limits};
 use crate::base::tls::ServerTls;
 use crate::connections::server::Listener;
 use crate::connections::worker::Worker;
+use crate::services::monitor::problems;
 use crate::services::monitor::varz::totals;
 use crate::services::monitor::{history, service as monitoring};
 use crate::services::operator::loader;
@@ -138,6 +139,8 @@ impl Server {
         }
         let server = self.clone();
         self.core().lifetime.spawn("upkeep", move || server.look_around())?;
+        let server = self.clone();
+        self.core().lifetime.spawn("problems", move || problems::watch(server.services()))?;
         if self.connections().tls_rate().is_some() {
             let server = self.clone();
             self.core().lifetime.spawn("tls-rate", move || server.report_tls_rejections())?;
@@ -205,7 +208,7 @@ impl Server {
         }
     }
 
-    /// Runs the `maintenance` thread: samples traffic for the status page, and picks up renewed
+    /// Runs the `upkeep` thread: samples traffic for the status page, and picks up renewed
     /// certificates.
     fn look_around(self: &Arc<Server>) {
         let mut certificates = CertificateFiles::default();

@@ -77,7 +77,7 @@ export async function checkCluster({ check, ensure, start, browser, dir, deadlin
     await page.goto(origin);
     await shows("#consumers tbody tr", /^billing\|ORDERS\|Stalled.*\|s\d\|5,000\|/);
     await shows("#streams tbody tr", new RegExp(`^<i&a=.*\\|OK\\|${NAMES[lost]}\\|0\\|.*\\|${MANY}$`, "m"));
-    await shows("#servers tbody tr", /^(s\d.*\|OK\|.*\|[\d.]+ [MGT]iB\|[\d.]+ m?s\n?){3}$/);
+    await shows("#servers tbody tr", /^(s\dRust \d.*\|OK\|.*\|[\d.]+ [MGT]iB\|[\d.]+ m?s\n?){3}$/);
     await shows("#links tbody tr", /^edge.*\|leafnode\|OK\|s0\|/);
     await shows("#state", /^Healthy$/);
   });
@@ -114,10 +114,21 @@ export async function checkCluster({ check, ensure, start, browser, dir, deadlin
     await shows("#missing", /no such stream/);
   });
 
+  await check("a mirror without its origin is a problem that leads to the mirror's view", async () => {
+    await api("STREAM.CREATE.COPY", { name: "COPY", mirror: { name: "GONE" } });
+    await page.goto(`${origin}/#/`);
+    await shows("#problems li", /^Origin is unreachableCOPY.*stream not found.*runbook.md#origin_unreachable$/);
+    await shows("#state", /^Degraded$/);
+    await shows("#streams tbody tr", /^COPYmirror of GONE\|\$G\|DegradedOrigin is unreachable\|/);
+    await click("#problems a", "COPY");
+    await shows("#origins tbody tr", /^GONE\|never\|unknown$/);
+    await api("STREAM.DELETE.COPY", {});
+  });
+
   await check("with one server down the page says what is lost, and has no figures for it", async () => {
     await page.goto(`${origin}/#/`);
     servers[lost].server.kill("SIGKILL");
-    await shows("#alerts a", /^1 stream is unavailable\n60 consumers are unavailable\n/);
+    await shows("#problems li > div", /^Stream is unavailable<i&a=.*\nServer is offlines\d.*\nStream lacks a replicaORDERS.*$/);
     await shows("#state", /^Critical$/);
     await shows("#servers tbody tr", new RegExp(`^${NAMES[lost]}\\|Unavailablecannot be reached(\\|unknown){8}$`, "m"));
     await shows("#streams tbody tr", /^<i&a=.*\|Unavailableno leader; s\d offline\|s\d(\|unknown){4}\nORDERS\|\$G\|Degradeds\d offline\|s0s1s2\|5,000\|/);

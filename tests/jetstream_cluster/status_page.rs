@@ -26,7 +26,7 @@ fn every_server_shows_the_leaders_figures_or_none() {
     for n in 0..3 {
         let alone = json!({ "name": "ALONE", "state": "ok", "leader": "S2", "figures": { "consumers": 1 } });
         let expected = json!({
-            "server": format!("S{n}"), "level": "ok", "alerts": [],
+            "server": format!("S{n}"), "level": "ok", "problems": { "total": 0 },
             "totals": { "servers_reporting": 3, "messages": 500, "consumers_behind": 1 },
             "streams": { "rows": [{ "name": "S", "settings": { "subjects": ["s"] } }, alone] },
             "consumers": { "rows": [late, { "name": "idle", "state": "ok" }] },
@@ -61,19 +61,17 @@ fn every_server_shows_the_leaders_figures_or_none() {
     assert!(refusal.contains("streams have no column \"colour\""), "{refusal}");
 
     cluster.kill(2);
-    let alerts = [
-        "1 stream is unavailable",
-        "1 consumer is unavailable",
-        "S2 cannot be reached",
-        "1 stream is short of a replica",
-        "1 consumer is short of a replica",
-    ];
+    let problems = json!([
+        { "kind": "stream_unavailable", "stream": "ALONE" },
+        { "kind": "server_offline", "item": "S2" },
+        { "kind": "stream_degraded", "stream": "S" },
+    ]);
     let lost = json!({ "state": "unavailable", "leader": null, "figures": null });
     let replicas = json!([{}, {}, { "name": "S2", "role": "offline" }]);
     let degraded = json!({ "state": "degraded", "reason": "S2 offline", "replicas": replicas });
     for n in 0..2 {
         let expected = json!({
-            "level": "critical", "alerts": alerts.map(|text| json!({ "text": text })),
+            "level": "critical", "problems": { "total": 3, "rows": problems },
             "totals": { "servers": 3, "servers_reporting": 2, "streams": 2, "streams_reporting": 1 },
             "servers": { "rows": [{ "state": "ok" }, { "state": "ok" }, lost] },
             "streams": { "rows": [lost, degraded] },

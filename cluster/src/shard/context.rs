@@ -23,6 +23,7 @@ use jetstream::api::error::ErrorKind;
 use jetstream::api::responses::{EmptyBody, Response};
 use jetstream::api::subjects::Call;
 use jetstream::disk::FileName;
+use jetstream::problem;
 use jetstream::shard::{
     AssetId, ClientId, ConsumerId, GroupId, Host, Level, Outgoing, Shard, ShardContext, ShardId,
     StreamEntry,
@@ -203,6 +204,13 @@ impl ClusterContext<'_> {
             return;
         }
         self.meta.record_proposals(ops, (before + 1..=last(self.groups)).map(Index));
+    }
+
+    /// Has a stream report a loss or a difference as a problem.
+    pub(crate) fn record_damage(&mut self, id: StreamId, kind: problem::Kind, cause: String) {
+        if let Some(stream) = self.engine.replica(id) {
+            stream.record_damage(kind, cause);
+        }
     }
 
     /// Reports operations that validation has let through although servers could not apply them.

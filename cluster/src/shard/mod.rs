@@ -63,6 +63,7 @@ use meta::membership::Servers;
 use meta::reconcile::Reconciler;
 pub use meta::snapshots::MetaCompaction;
 use meta::snapshots::MetaSnapshots;
+pub use monitor::findings::Availability;
 pub use monitor::health::HealthCheck;
 use monitor::info::ClusterView;
 use monitor::log::ClusterLog;

@@ -78,6 +78,7 @@ pub(super) struct DeadLetters {
     stored: u64,
     failed_attempts: u64,
     last_error: String,
+    last_failure: Option<Timestamp>,
     last_warning: Option<Timestamp>,
 }
 
@@ -119,6 +120,7 @@ impl DeadLetters {
 
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.in_flight.iter_mut().map(|attempt| &mut attempt.retry_at));
+        step.shift(&mut self.last_failure);
         step.shift(&mut self.last_warning);
     }
 
@@ -133,6 +135,12 @@ impl DeadLetters {
     pub(super) fn clear(&mut self) {
         self.unsettled.clear();
         (self.new, self.repeated, self.in_flight) = Default::default();
+    }
+
+    /// Whether dead letters wait, and attempts to store them keep failing.
+    pub(super) fn are_stuck(&self, now: Timestamp) -> bool {
+        let is_recent = |at| now.saturating_since(at) < 3 * RETRY_AFTER;
+        !self.unsettled.is_empty() && self.last_failure.is_some_and(is_recent)
     }
 
     pub(super) fn info(&self) -> DeadLetterInfo {
@@ -408,6 +416,7 @@ impl Consumer {
     fn record_failed_attempt(&mut self, error: &str, now: Timestamp) {
         let Some(letters) = &mut self.dead_letters else { return };
         letters.failed_attempts += 1;
+        letters.last_failure = Some(now);
         letters.last_error = shortened(error);
         if letters.last_warning.is_some_and(|last| now.saturating_since(last) < WARN_INTERVAL) {
             return;

@@ -39,6 +39,7 @@ mod ack_replies;
 mod acks;
 mod dead_letters;
 mod delivery;
+mod findings;
 mod flow_control;
 mod inactivity;
 mod lifetime;

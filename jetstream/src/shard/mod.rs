@@ -36,6 +36,7 @@ mod entry;
 mod exchange;
 mod host;
 mod ids;
+mod inspection;
 mod monitor;
 mod outbox;
 mod recovery;
@@ -65,6 +66,7 @@ pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Target};
 pub use ids::{
     AssetId, ConsumerId, GroupId, JobId, RestoreId, SnapshotId, StreamId, StreamKey, Watcher,
 };
+pub use inspection::{Inspection, TopConsumers};
 pub use monitor::{
     AccountDetail, AccountsInUse, ConsumerRaftGroup, DetailCursor, DetailOptions, StreamDetail,
     Totals, Unhealthy,

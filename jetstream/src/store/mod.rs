@@ -246,6 +246,16 @@ pub enum StoreEffect {
         /// Why it is due.
         cause: Cause,
     },
+    /// The store has found damage. Only its owner knows whether another copy exists. The figures
+    /// cover all that was found since the store was opened.
+    Unreadable {
+        /// How many messages it cannot read; 0 if it cannot tell what the damaged bytes held.
+        messages: u64,
+        /// The lowest of their sequences.
+        first: u64,
+        /// The highest of their sequences.
+        last: u64,
+    },
     /// A warning for the log.
     Warn {
         /// The text, without a prefix.

@@ -325,6 +325,7 @@ impl Stream {
 
     /// Sends the publisher an error response.
     pub(super) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
+        self.incidents.refused(&error, self.last_sequence);
         if self.responses(reply) {
             let response = Outbound::plain(reply.clone(), self.ack.error(&error));
             let is_read = [ErrorKind::StreamWrongLastSequence, ErrorKind::StreamWrongLastMsgId]
@@ -423,7 +424,13 @@ impl Stream {
                     let message = Inbound { subject, reply, header, payload, from };
                     self.internal.push_back((message, cause));
                 }
-                StoreEffect::Warn { text } => self.warn(text),
+                StoreEffect::Unreadable { messages, first, last } => {
+                    self.record_unreadable(messages, first, last);
+                }
+                StoreEffect::Warn { text } => {
+                    let (account, name) = (&self.context.account, &self.config.name);
+                    self.warn(format!("JetStream stream '{account} > {name}': {text}"));
+                }
             }
         }
     }

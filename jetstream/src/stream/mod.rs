@@ -32,6 +32,7 @@ mod dedupe;
 mod direct_get;
 mod full_disk;
 mod id_log;
+mod incidents;
 mod message;
 mod outbox;
 mod publish_headers;
@@ -82,6 +83,7 @@ use batch::{AtomicBatches, FastBatches, FastReply};
 use bytes::Bytes;
 pub(crate) use dedupe::RecentIds;
 use dedupe::{Dedupe, IdRecovery};
+use incidents::Incidents;
 use outbox::Outbox;
 use publish_headers::{PublishHeaders, given};
 use replicated::{Queued, Replica};
@@ -136,6 +138,7 @@ pub struct Stream {
     /// The lookup of a wildcard subject's last sequence, for the message being checked.
     last_of: Option<LastOf>,
     failure: WriteFailure,
+    incidents: Incidents,
     /// Set if the stream has replicas on other servers.
     replica: Option<Box<Replica>>,
 }
@@ -188,6 +191,7 @@ impl Stream {
             tracing: None,
             last_of: None,
             failure: WriteFailure::default(),
+            incidents: Incidents::default(),
             replica: None,
             config,
             context,

@@ -24,6 +24,7 @@ impl Stream {
         self.guarantees = self.context.guarantees.of_stream(&config);
         self.choose_expiry();
         let old = std::mem::replace(&mut self.config, config);
+        self.incidents.updated(&old, &self.config);
         if let Some(replica) = &mut self.replica {
             replica.has_new_limits |=
                 Limits::of(&old) != Limits::of(&self.config) || old.max_age != self.config.max_age;

@@ -42,10 +42,7 @@ impl CertificateFiles {
 }
 
 fn blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
-    [&options.tls, &options.websocket.tls, &options.mqtt.tls, &options.http_gateway.tls]
-        .into_iter()
-        .flatten()
-        .chain(link_blocks(options))
+    options.tls_blocks().map(|(_, tls)| tls)
 }
 
 fn link_blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {

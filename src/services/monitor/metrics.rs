@@ -16,6 +16,7 @@
 mod families;
 mod help;
 mod jetstream;
+mod problems;
 mod raft;
 
 use super::accountz::accountz;
@@ -26,7 +27,6 @@ use super::links::{GatewayzOptions, gatewayz, routez};
 use super::parameters;
 use super::parameters::Subscriptions;
 use super::response::Status;
-use super::statusz::certificate_days;
 use super::subsz::{SubszOptions, subsz};
 use super::varz::varz;
 use crate::base::config::text::parse_duration;
@@ -139,6 +139,7 @@ pub(crate) fn metrics(
     let leafnodes = server.core().links.count(Kind::Leaf);
     figures.gauge("leafz_conn_nodes_total", leafnodes);
     health(&mut figures, server);
+    problems::all(&mut figures, &server.monitor.problems.latest());
     accounts(&mut figures, server);
     if details {
         each_account(&mut figures, server);
@@ -163,7 +164,11 @@ pub(crate) fn metrics(
 fn general(figures: &mut Figures, server: &ServerServices) {
     let fields = fields(&varz(server));
     figures.numbers("varz", &fields);
-    figures.texts("varz", &fields, &["server_id", "server_name", "version"]);
+    figures.texts(
+        "varz",
+        &fields,
+        &["server_id", "server_name", "version", "implementation_version"],
+    );
     for key in ["start", "config_load_time"] {
         if let Some(at) = fields.get(key).and_then(Value::as_str).and_then(milliseconds) {
             figures.gauge(&format!("varz_{key}"), at);
@@ -171,9 +176,9 @@ fn general(figures: &mut Figures, server: &ServerServices) {
     }
 }
 
-/// Adds the days until the client port's certificate expires, for alerts.
+/// Adds the days until the first certificate expires.
 fn certificate(figures: &mut Figures, server: &ServerServices) {
-    if let Some(days) = certificate_days(server.connections()) {
+    if let Some(days) = server.monitor.certificates.days_left(&server.core().options()) {
         figures.gauge("tls_certificate_days_left", days);
     }
 }

@@ -13,8 +13,8 @@
 //! Documents, each a plain structure with the fields of the reference in its order, built from a
 //! snapshot of the server: [`varz`], [`connz`], [`subsz`], [`accountz`], [`accstatz`], [`healthz`],
 //! [`jsz`], [`raftz`], [`links`] (routes, gateways, leafnodes), [`queues`], [`debug`] and the page
-//! in [`root`]. The reference does not have [`statusz`], which feeds that page, or [`metrics`]. For
-//! a disabled subsystem, the documents show what the reference shows.
+//! in [`root`]. The reference does not have [`statusz`], which feeds that page, [`metrics`] or
+//! [`problems`]. For a disabled subsystem, the documents show what the reference shows.
 //!
 //! Invariant: nothing here holds a lock of the server for longer than a few microseconds at a time,
 //! whatever the number of connections, nor one that a message on its way needs.
@@ -32,6 +32,7 @@ pub mod jsz;
 pub mod links;
 pub(crate) mod metrics;
 pub mod parameters;
+pub(crate) mod problems;
 pub(crate) mod queues;
 pub(crate) mod raftz;
 pub(crate) mod render_threads;
@@ -84,6 +85,10 @@ pub struct Monitor {
     pub history: history::History,
     /// The figures of the status page.
     pub status: statusz::Status,
+    /// What is wrong on this server.
+    pub(crate) problems: problems::Problems,
+    /// When its certificates expire.
+    pub(crate) certificates: problems::certificates::Certificates,
     /// The port, once it is served.
     pub port: OnceLock<service::Port>,
 }

@@ -93,6 +93,7 @@ const STATES = {
   stalled: ["Stalled", "bad"],
   unknown: ["Unknown", ""],
   degraded: ["Degraded", "warn"],
+  failing: ["Failing", "bad"],
   unavailable: ["Unavailable", "bad"],
 };
 export const LEVELS = { ok: ["Healthy", "good"], warning: ["Degraded", "warn"], critical: ["Critical", "bad"] };
@@ -115,8 +116,7 @@ export function mergeProblems(problems) {
   const isMild = (problem) => problem.severity !== "critical";
   const merged = new Map();
   for (const problem of [...problems].sort((a, b) => isMild(a) - isMild(b) || Date.parse(a.since) - Date.parse(b.since))) {
-    const key = JSON.stringify([problem.kind, problem.account ?? problem.server, problem.stream, problem.consumer, problem.item]);
-    if (!merged.has(key)) merged.set(key, problem);
+    if (!merged.has(problem.id)) merged.set(problem.id, problem);
   }
   return [...merged.values()];
 }
@@ -138,6 +138,11 @@ export function problemList(problems, hrefOf = () => null) {
   return html("ul", { class: "problems" }, problems.map(entry));
 }
 
+function problemAddress({ kind, server, account, stream, consumer, item }) {
+  if (account) return address(consumer ? "consumer" : stream ? "stream" : "streams", { account, stream, consumer });
+  return address("server", { server: (["server_offline", "figures_missing"].includes(kind) && item) || server });
+}
+
 // Tables. A column is its title, its name for sorting, its cell, and whether that is a number.
 
 const figure = (title, sort, read, show) => [title, sort, (row) => known(read(row), show), true];
@@ -145,9 +150,13 @@ const figure = (title, sort, read, show) => [title, sort, (row) => known(read(ro
 const storage = (row, read, show) => (row.figures && !row.storage ? "\u2013" : known(row.storage && read(row.storage), show));
 const syncTime = (row) => storage(row, (s) => s.sync_seconds, duration);
 
+const copies = ({ mirror, source_count: sources }) => (mirror ? "mirror of " + mirror : sources > 0 && many(sources, "source"));
+
 const TABLES = {
+  problems: ["Problems"],
   servers: ["Servers", (status) => [
-    ["Server", "name", (row) => [serverLink(row.name), note(row.name === status.meta_leader && "meta leader")]],
+    ["Server", "name", (row) => [serverLink(row.name), note(row.figures?.implementation.replace(/ \(.*/, "")),
+      note(row.name === status.meta_leader && "meta leader")]],
     ["State", "state", state],
     figure("Connections", "connections", (row) => row.figures?.connections, count),
     figure("Messages in", "in", (row) => row.figures?.rates?.[0], rate),
@@ -159,7 +168,7 @@ const TABLES = {
     status.jetstream && ["Sync time", "sync", syncTime, true],
   ]],
   streams: ["Streams", (status) => [
-    ["Stream", "name", streamLink],
+    ["Stream", "name", (row) => [streamLink(row), note(row.settings && copies(row.settings))]],
     ["Account", "account", (row) => row.account_name],
     ["State", "state", state],
     status.cluster && ["Replicas", "leader", replicas],
@@ -222,7 +231,8 @@ function listing(status, list) {
     offset > 0 && turn("Previous", Math.max(offset - size, 0)),
     offset + size < total && (isNamed ? turn("Next", offset + size) : turn("More", 0)));
   const none = html("p", {}, parameters.q ? "Nothing matches the search." : "None.");
-  return section(list, title, pages, rows.length ? table(columns(status), rows, header) : none);
+  if (!rows.length) return section(list, title, pages, none);
+  return section(list, title, pages, columns ? table(columns(status), rows, header) : problemList(rows, problemAddress));
 }
 
 function clients(status) {
@@ -282,6 +292,16 @@ function replicaTable(row) {
   return section("replicas", "Replicas", null, table(columns, row.replicas));
 }
 
+function originTable({ figures, settings }) {
+  const columns = [
+    ["Origin", "", ({ name }) => name],
+    ["Last heard from", "", ({ active }) => ago(active < 0 ? null : active / 1e9)],
+    figure("Messages behind then", "", ({ active, lag }) => (active < 0 ? null : lag), count),
+  ];
+  const more = settings?.source_count > figures.origins.length && note(`the first of ${count(settings.source_count)}`);
+  return section("origins", settings?.mirror ? "Mirror of" : "Sources", more, table(columns, figures.origins));
+}
+
 function subjects({ subjects: first, subject_count: total }, none) {
   return (first.join(", ") || none) + (total > first.length ? ` and ${count(total - first.length)} more` : "");
 }
@@ -321,12 +341,13 @@ function serverView(status) {
     heading("Server", row.name, row),
     split(summary, chart(status.traffic, 1)),
     figures && facts("facts", "Process", [
-      ["Version", figures.version],
+      ["Version", `${figures.implementation}, speaks NATS ${figures.version}`],
       ["Uptime", figures.uptime],
       figures.cluster && ["Cluster", figures.cluster + (row.name === status.meta_leader ? " (meta leader)" : "")],
       ["CPU", `${percent(figures.cpu)} of one core; it has ${figures.cores}`],
       ["Memory", bytes(figures.memory)],
       figures.certificate_days != null && ["Certificate", many(figures.certificate_days, "day") + " left"],
+      ["Slow consumers", count(figures.slow_consumers) + " since its start"],
       ["Id", figures.id],
     ]),
     ["streams", "consumers", "links"].filter((list) => status[list].total).map((list) => listing(status, list)),
@@ -358,6 +379,7 @@ function streamView(status) {
         ] : []),
       ]),
       replicaTable(row)),
+    figures?.origins.length > 0 && originTable(row),
     listing(status, "consumers"),
   ];
 }
@@ -407,10 +429,12 @@ export function drawTabs(element, status) {
 }
 
 export function drawStatus(element, status) {
-  const alert = ({ level, text, list }) =>
-    html("a", { class: level === "ok" ? "plain" : LEVELS[level][1], href: address(list, { sort: "state", desc: "1" }) }, text);
-  const alerts = status.alerts.length > 0 && html("div", { class: "alerts", id: "alerts" }, status.alerts.map(alert));
-  update(element, [alerts, VIEWS[route().view](status)].flat(2).filter(Boolean));
+  const { view } = route();
+  const showsProblems = status.problems.total > 0 && !Object.hasOwn(TABLES, view);
+  const parts = VIEWS[view](status);
+  // Below the heading of one thing, and at the top of the overview.
+  if (showsProblems) parts.splice(view ? 1 : 0, 0, listing(status, "problems"));
+  update(element, parts.flat(2).filter(Boolean));
 }
 
 // Puts a search into the address. From the view of one thing, it looks through everything.

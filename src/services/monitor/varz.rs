@@ -74,6 +74,8 @@ document! {
         #[serde(skip_serializing_if = "str::is_empty")]
         git_commit: &'static str = info.git_commit,
         go: &'static str = info.go,
+        // The Go server lacks this field, and `version` is the same for both.
+        implementation_version: String = crate::base::info::own_version(),
         host: String = info.host.clone(),
         port: i64 = info.port,
         #[serde(skip_serializing_if = "is_default")]

@@ -7,6 +7,7 @@
 //! * [`requests`]: decoding and filtering of requests;
 //! * [`services`]: the replies, most of them the documents of [`crate::services::monitor`];
 //! * [`stats`]: the server's own statistics, and when they are sent;
+//! * [`status`]: requests for the document of the status page;
 //! * [`thread`]: the thread that owns all of this;
 //! * [`tracing`]: protocol traces of the system client.
 //!
@@ -25,6 +26,7 @@ mod remote_servers;
 pub(crate) mod requests;
 pub(crate) mod services;
 pub(crate) mod stats;
+mod status;
 mod subscribers;
 mod thread;
 mod tracing;
@@ -89,6 +91,8 @@ pub(crate) enum Command {
     LameDuck,
     /// A profile is done.
     Profiled(Box<Profiled>),
+    /// A document of the status page is done.
+    Status(Box<status::StatusReply>),
     /// Send a request to another server.
     Request(Box<OutgoingRequest>),
     /// Announce the end; the sender is dropped when that is done.
@@ -177,7 +181,8 @@ impl System {
         }
         {
             let mut waiting = self.waiting.lock();
-            if waiting.len() >= MAX_WAITING {
+            // Status replies have a bound of their own, which counts on their arrival.
+            if waiting.len() >= MAX_WAITING && !matches!(command, Command::Status(_)) {
                 self.dropped.fetch_add(1, Ordering::Relaxed);
                 return;
             }

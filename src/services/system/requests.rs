@@ -226,8 +226,16 @@ pub(crate) const IPQUEUESZ: [Field; 2] =
 pub(crate) const RAFTZ: [Field; 2] =
     [("RaftzOptions.account", Kind::Text), ("RaftzOptions.group", Kind::Text)];
 
+/// Options of `PROBLEMZ`.
+pub(crate) const PROBLEMZ: [Field; 1] = [("account", Kind::Text)];
+
+/// Options of `STATUSZ`.
+pub(crate) const STATUSZ: [Field; 1] = [("query", Kind::Text)];
+
 /// Options of an account's `STATZ`.
-pub(crate) const STATZ: [Field; 2] = [
+pub(crate) const STATZ: [Field; 3] = [
+    // The Go server ignores this one.
+    ("problems", Kind::Bool),
     ("AccountStatzOptions.accounts", Kind::Texts),
     ("AccountStatzOptions.include_unused", Kind::Bool),
 ];

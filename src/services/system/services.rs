@@ -3,6 +3,7 @@
 use super::Profiled;
 use super::events::{ConnectionsEvent, server_subject};
 use super::requests::{self, Field, Options};
+use super::status::{StatusReply, StatusRequest};
 use super::subscribers;
 use super::thread::SystemThread;
 use super::tracing;
@@ -52,6 +53,8 @@ enum Service {
     Expvarz,
     Ipqueuesz,
     Raftz,
+    Problemz,
+    Statusz,
     AccountSubsz,
     AccountConnz,
     AccountLeafz,
@@ -149,11 +152,15 @@ fn subscriptions(server: &ServerCore) -> Vec<(String, Service)> {
         (format!("$SYS.REQ.SERVER.{id}.RELOAD"), Service::Reload),
         (format!("$SYS.REQ.SERVER.{id}.KICK"), Service::Kick),
         (format!("$SYS.REQ.SERVER.{id}.LDM"), Service::Ldm),
+        (format!("$SYS.REQ.SERVER.{id}.PROBLEMZ"), Service::Problemz),
+        ("$SYS.REQ.SERVER.PING.PROBLEMZ".to_owned(), Service::Problemz),
+        // It has no ping, for which every server would ask all others.
+        (format!("$SYS.REQ.SERVER.{id}.STATUSZ"), Service::Statusz),
     ]);
     all
 }
 
-const SERVICES: [Service; 36] = [
+const SERVICES: [Service; 38] = [
     Service::Idz,
     Service::Statsz,
     Service::Varz,
@@ -169,6 +176,8 @@ const SERVICES: [Service; 36] = [
     Service::Expvarz,
     Service::Ipqueuesz,
     Service::Raftz,
+    Service::Problemz,
+    Service::Statusz,
     Service::AccountSubsz,
     Service::AccountConnz,
     Service::AccountLeafz,
@@ -366,6 +375,11 @@ impl Request<'_> {
 
     fn account_statz(&self, account: Option<String>) -> Outcome {
         self.with("AccountStatzEventOptions", &requests::STATZ, |o| {
+            // An option, because every account imports this service, also on a Go server.
+            if let Some(account) = account.as_deref().filter(|_| o.switch("problems")) {
+                return data(&self.server.monitor.problems.latest().for_tenant(account));
+            }
+
             let unused = o.switch("include_unused");
             let names = match account {
                 Some(account) => vec![account],
@@ -488,6 +502,9 @@ impl Request<'_> {
                     &raftz::raftz(server, &o.text("account"), &o.text("group")).unwrap_or_default(),
                 )
             }),
+            Service::Problemz => self.with("ProblemzEventOptions", &requests::PROBLEMZ, |o| {
+                data(&server.monitor.problems.latest().for_operator(&o.text("account")))
+            }),
             Service::AccountSubsz => self.subsz(Some(self.account())),
             Service::AccountConnz => self.connz(Some(self.account())),
             Service::AccountLeafz => self.leafz(Some(self.account())),
@@ -520,6 +537,7 @@ impl Request<'_> {
             Service::Idz
             | Service::Statsz
             | Service::Profilez
+            | Service::Statusz
             | Service::AccountConns
             | Service::DebugSubscribers
             | Service::Nsubs
@@ -584,6 +602,7 @@ pub(super) fn serve(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
             speaker.event(message.reply, &id);
         }
         Service::DebugSubscribers => subscribers::serve_debug(speaker, message),
+        Service::Statusz => serve_status(speaker, &request),
         Service::Profilez => serve_profile(speaker, &request),
         _ => respond(speaker, message.reply, message.header, request.outcome(service)),
     }
@@ -669,6 +688,29 @@ fn serve_claims(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
         let body = updates::encode(speaker.stamp(), &outcome);
         speaker.send(message.reply, &body);
     }
+}
+
+fn serve_status(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
+    let (reply, header) = (request.message.reply, request.message.header);
+    let outcome = request.with("StatuszEventOptions", &requests::STATUSZ, |o| {
+        let query = o.text("query");
+        let queued = StatusRequest { reply: reply.to_vec(), header: header.to_vec(), query };
+        match speaker.status.submit(queued) {
+            Ok(()) => Outcome::Silent,
+            Err(text) => Outcome::Failed { text, null: false },
+        }
+    });
+    respond(speaker, reply, header, outcome);
+}
+
+/// Answers a request for the document of the status page.
+pub(super) fn reply_with_status(speaker: &mut SystemThread<'_>, done: StatusReply) {
+    let outcome = match done.document {
+        Ok(Some(json)) => Outcome::Data(json),
+        Ok(None) => Outcome::Failed { text: statusz::NOT_READY.to_owned(), null: false },
+        Err(text) => Outcome::BadRequest(text),
+    };
+    respond(speaker, &done.request.reply, &done.request.header, outcome);
 }
 
 /// A profile, or why there is none.

@@ -11,6 +11,7 @@ use super::outgoing::{self, OutgoingRequests};
 use super::remote_servers::RemoteServers;
 use super::services;
 use super::stats::{Schedule, StatszMessage};
+use super::status::StatusRequests;
 use super::tracing;
 use super::{Command, Profiled, System};
 use crate::base::identity::nuid::Nuid;
@@ -41,6 +42,8 @@ pub(super) struct SystemThread<'a> {
     pub others: RemoteServers,
     /// The requests of other threads that wait for replies.
     pub requests: OutgoingRequests,
+    /// The requests for the document of the status page.
+    pub status: StatusRequests,
     /// This server has announced lame duck mode or its shutdown.
     leaving: bool,
 }
@@ -213,6 +216,10 @@ impl SystemThread<'_> {
             }
             Command::Statsz => self.broadcast_stats(),
             Command::Profiled(done) => services::reply_with_profile(self, &done),
+            Command::Status(done) => {
+                self.status.answered();
+                services::reply_with_status(self, *done);
+            }
             Command::Request(request) => {
                 let inbox = reply_subject(self.server.core());
                 let (subject, body) = (request.subject.as_bytes(), request.body.as_bytes());
@@ -269,6 +276,7 @@ pub(super) fn run(
         schedule: Schedule::new(now),
         others: RemoteServers::new(now),
         requests: OutgoingRequests::default(),
+        status: StatusRequests::new(server.clone(), system.clone()),
         leaving: false,
     };
     let mut heartbeat = Heartbeat::new(now);

@@ -22,12 +22,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Every field of a server that has nothing configured, in the order of the reference.
-const FIELDS: [&str; 58] = [
+const FIELDS: [&str; 59] = [
     "server_id",
     "server_name",
     "version",
     "proto",
     "go",
+    // The only one that the Go server lacks.
+    "implementation_version",
     "host",
     "port",
     "max_connections",

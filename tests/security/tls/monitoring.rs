@@ -76,7 +76,7 @@ fn another_certificate_serves_after_a_reload() {
 
 #[test]
 fn the_days_a_certificate_has_left_are_told() {
-    const DAYS: u64 = 20;
+    const DAYS: u64 = 10;
     let authority = Authority::new();
     let certificate = authority.issue(|params| {
         let end = SystemTime::now() + Duration::from_secs(DAYS * 86_400 + 3600);
@@ -86,9 +86,12 @@ fn the_days_a_certificate_has_left_are_told() {
     let server = Server::start(&format!(
         "http: \"127.0.0.1:-1\"\ntls {{ cert_file: {cert:?}, key_file: {key:?} }}"
     ));
-    let status = server.monitor("/statusz");
+    let status = server.wait_for_monitor("/statusz", |status| status["level"] == "warning");
     assert_eq!(status["servers"]["rows"][0]["figures"]["certificate_days"], DAYS);
-    assert!(status["alerts"][0]["text"].to_string().contains("expires in 20 d"), "{status}");
+    assert!(
+        status["problems"]["rows"][0]["cause"].to_string().contains("expires in 10 d"),
+        "{status}"
+    );
     let line = server.wait_for_log("Starting http monitor on ");
     let mut monitor = open(line.rsplit(' ').next().and_then(|a| a.parse().ok()).unwrap());
     monitor.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();

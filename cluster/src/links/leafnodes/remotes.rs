@@ -35,8 +35,8 @@ pub struct Dial {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Waits(Time),
-    /// It is being dialed, or connected.
-    Busy,
+    Dialing,
+    Connected,
 }
 
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl Remotes {
         match self.remotes.get_mut(number) {
             Some(remote) => {
                 (remote.urls, remote.place, remote.failures) = (urls, place, 0);
-                if remote.state != State::Busy {
+                if matches!(remote.state, State::Waits(_)) {
                     remote.state = State::Waits(now);
                 }
             }
@@ -89,6 +89,12 @@ impl Remotes {
                 self.remotes.push(Remote { place, urls, state, failures: 0, was_connected: false });
             }
         }
+    }
+
+    /// Whether the remote at index `number` has an established connection.
+    #[must_use]
+    pub fn is_connected(&self, number: usize) -> bool {
+        self.remotes.get(number).is_some_and(|remote| remote.state == State::Connected)
     }
 
     /// Changes the time between two attempts.
@@ -121,7 +127,7 @@ impl Remotes {
         let waiting = self.remotes.iter().filter(|remote| !remote.place.disabled);
         let times = waiting.filter_map(|remote| match remote.state {
             State::Waits(until) => Some(until),
-            State::Busy => None,
+            State::Dialing | State::Connected => None,
         });
         times.min().filter(|_| !self.stopped)
     }
@@ -140,7 +146,7 @@ impl Remotes {
             let Some(endpoint) = remote.urls.first().cloned() else { continue };
             // The next attempt is for the next server.
             remote.urls.rotate_left(1);
-            remote.state = State::Busy;
+            remote.state = State::Dialing;
             due.push(Dial {
                 place,
                 endpoint,
@@ -166,6 +172,7 @@ impl Remotes {
         if let Some(remote) = self.remotes.get_mut(place) {
             remote.failures = 0;
             remote.was_connected = true;
+            remote.state = State::Connected;
         }
     }
 

@@ -30,6 +30,7 @@ use crate::shard::monitor::log::ClusterLog;
 use crate::shard::replica::reads::{Reads, is_strong};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
+use jetstream::problem;
 use jetstream::shard::{
     AssetId, ConsumerEntry, ConsumerId, Level, ShardEvent, StreamEntry, StreamId, StreamKey,
     Unusable,
@@ -391,6 +392,14 @@ impl Hosting {
             match hosted {
                 Ok(id) => {
                     self.accounts.insert(account.to_owned());
+                    // Between the assignments of two snapshots, the stream may have moved.
+                    if let Some(old) = old.filter(|_| attempt.origin == Origin::Log)
+                        && !old.group.peers.iter().any(|peer| new.group.has(*peer))
+                    {
+                        let removed = cx.nodes.names(&old.group.peers);
+                        let cause = format!("Its messages were only on {removed}.");
+                        cx.record_damage(id, problem::Kind::StreamEmptied, cause);
+                    }
                     assets.assignment_hosted(stream, id.into(), reply, cx);
                 }
                 Err(error) => {
@@ -447,6 +456,12 @@ impl Hosting {
                 let is_restart = attempt.is_starting && created.to_timestamp() < cx.since;
                 if is_new && !is_replica && is_restart {
                     ClusterLog::new(cx.nodes, cx.out).recreated(new, &cx.settings.server_name);
+                    // A stream in memory is expected to start empty.
+                    if new.stream.config.storage == StorageType::File {
+                        let cause =
+                            format!("Its files were missing on {}.", cx.settings.server_name);
+                        cx.record_damage(id, problem::Kind::StreamEmptied, cause);
+                    }
                 }
                 if !is_new && !is_replica {
                     let assigned = cx.meta.assignments().stream(account, new.name());

@@ -32,6 +32,11 @@ impl Failures {
         self.reasons.get(asset).map(String::as_str)
     }
 
+    /// Returns each asset that could not be run, with the reason.
+    pub(crate) fn reasons(&self) -> &BTreeMap<Asset, String> {
+        &self.reasons
+    }
+
     pub(crate) fn record(&mut self, asset: Asset, reason: String) {
         self.reasons.insert(asset, reason);
     }

@@ -376,7 +376,7 @@ impl ClusterView<'_> {
         })
     }
 
-    fn degraded(&self, stream: &StreamAssignment) -> Option<DegradedStream> {
+    pub(super) fn degraded(&self, stream: &StreamAssignment) -> Option<DegradedStream> {
         let (group, replicas) = (&stream.group, stream.replicas());
         let offline = self.offline_peers(group);
         let local = self.engine.hosted(stream.account(), stream.name());

@@ -3,6 +3,7 @@
 use super::script::SECOND;
 use super::test_cluster::TestCluster;
 use crate::shard::{RepairCounts, Scrub, Settings};
+use jetstream::problem::Kind;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -41,6 +42,17 @@ fn a_follower_that_lacks_a_message_in_a_later_part_says_so_once() {
     assert!(cluster.log().contains("differs from its leader between sequences 3 and 5"));
     assert!(counts(&cluster, follower).mismatched > 1);
     assert_eq!(counts(&cluster, (follower + 1) % 3).mismatched, 0);
+    assert_eq!(cluster.findings(follower), [Kind::ReplicaDiffers]);
+
+    // With one replica only the leader's stays, and the others are then copied from it.
+    for replicas in [1, 3] {
+        let mut config = cluster.info("S")["config"].clone();
+        config["num_replicas"] = replicas.into();
+        cluster.call_ok("STREAM.UPDATE.S", config);
+        cluster.seconds(10);
+    }
+    assert_eq!(cluster.hosts("S").len(), 3);
+    assert_eq!(cluster.findings(follower), []);
 }
 
 #[test]

@@ -495,10 +495,11 @@ impl FileStore {
         let (low, high) = (missing.sequences.first(), missing.sequences.last());
         self.warn(format!(
             "Message block {index}.blk is damaged: {count} messages ({bytes} bytes) between \
-             sequences {} and {} are lost",
+             sequences {} and {} cannot be read",
             low.copied().unwrap_or_default(),
             high.copied().unwrap_or_default()
         ));
+        self.report_unreadable();
         self.effects.push_back(StoreEffect::RemovedMany { messages: count, bytes });
         // Which subjects the lost messages had is not known: the totals are counted anew.
         self.rebuild_subjects();

@@ -187,8 +187,9 @@ impl FileStore {
         if restore_last {
             self.append_tombstone(last.seq, last.timestamp)?;
         }
-        self.report_lost(&findings, prior);
+        self.record_lost(&findings, prior);
         self.apply_tombstones(&mut findings.tombstones)?;
+        self.report_lost(&findings, prior);
         for repeated in &findings.repeated {
             let block = self.position_of(repeated.seq).and_then(|at| self.blocks.get(at));
             if !block.is_some_and(|block| block.is_live(repeated.seq)) {
@@ -472,7 +473,7 @@ impl FileStore {
         }
     }
 
-    fn report_lost(&mut self, findings: &Findings, prior: Option<&IndexFile>) {
+    fn record_lost(&mut self, findings: &Findings, prior: Option<&IndexFile>) {
         self.lost.bytes += findings.lost_bytes;
         for (first, last) in &findings.lost_ranges {
             let mut seq = *first;
@@ -485,12 +486,15 @@ impl FileStore {
                 seq += 1;
             }
         }
-        if !self.lost.is_empty() {
-            self.warn(format!(
-                "Recovery lost {} messages ({} bytes)",
-                self.lost.sequences.len(),
-                self.lost.bytes
-            ));
+    }
+
+    /// Reports the damage, unless it is known to have hit only removed messages.
+    fn report_lost(&mut self, findings: &Findings, prior: Option<&IndexFile>) {
+        let (messages, bytes) = (self.lost.sequences.len(), self.lost.bytes);
+        let is_unexplained = bytes > 0 && findings.lost_ranges.is_empty() && prior.is_none();
+        if messages > 0 || is_unexplained {
+            self.warn(format!("Recovery could not read {messages} messages ({bytes} bytes)"));
+            self.report_unreadable();
         }
     }
 

@@ -549,7 +549,9 @@ impl FileStore {
         self.expiry.disarm();
         self.arm_after_open(now);
         // The caller gets the total usage, not the individual changes made during recovery.
-        self.effects.retain(|effect| matches!(effect, StoreEffect::Warn { .. }));
+        self.effects.retain(|effect| {
+            matches!(effect, StoreEffect::Warn { .. } | StoreEffect::Unreadable { .. })
+        });
         if self.totals.bytes > 0 {
             let bytes = i64::try_from(self.totals.bytes).unwrap_or(i64::MAX);
             self.effects.push_back(StoreEffect::Usage { bytes });

@@ -42,6 +42,14 @@ impl FileStore {
         }
     }
 
+    /// Tells the store's owner which messages cannot be read.
+    pub(super) fn report_unreadable(&mut self) {
+        let lost = &self.lost.sequences;
+        let [first, last] = [lost.first(), lost.last()].map(|seq| seq.copied().unwrap_or(0));
+        let messages = lost.len() as u64;
+        self.effects.push_back(StoreEffect::Unreadable { messages, first, last });
+    }
+
     /// Reads which messages an earlier run has lost.
     pub(super) fn recall_lost(&mut self) -> StoreResult<()> {
         let path = self.paths.lost_db();

@@ -407,6 +407,7 @@ impl Stream {
                 (ErrorKind::AtomicPublishContainsDuplicateMessage.into(), Some(sequence))
             }
         };
+        self.incidents.refused(&error, self.last_sequence);
         let published = match duplicate {
             Some(sequence) => Published::Duplicate(sequence),
             None => Published::Refused(error.clone()),

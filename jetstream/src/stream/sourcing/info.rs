@@ -1,12 +1,16 @@
 //! The status of mirrors and sources in API responses.
 
-use super::link::Link;
+use super::link::{Link, Phase};
 use super::request::Kind;
 use crate::api::error::ApiError;
 use crate::config::{ExternalStream, SubjectTransformConfig};
+use crate::problem::{self, Finding};
 use crate::stream::Stream;
 use crate::util::time::Timestamp;
 use serde::Serialize;
+
+/// The most origins of one stream that are reported as problems.
+const MAX_FINDINGS: usize = 10;
 
 /// The status of a mirror or source.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -49,7 +53,31 @@ fn info_of(link: &Link, now: Timestamp) -> StreamSourceInfo {
     }
 }
 
+fn finding_of(link: &Link) -> Option<Finding> {
+    let origin = &link.source.name;
+    let unreachable = |why: &str| {
+        let cause = format!("It receives nothing from {origin}: {why}.");
+        Finding::new(problem::Kind::OriginUnreachable, cause)
+    };
+    let finding = match (&link.phase, &link.error) {
+        (Phase::Idle, _) => return None,
+        (_, Some(error)) => unreachable(&error.description),
+        (Phase::Waiting { .. } | Phase::Asking { .. }, None) => unreachable("no reply"),
+        (Phase::Receiving { .. }, None) => {
+            let cause = format!("It follows {origin}: {}.", link.divergence.as_ref()?.description);
+            Finding::new(problem::Kind::MirrorDiverged, cause)
+        }
+    };
+    Some(finding.with_item(origin))
+}
+
 impl Stream {
+    /// Returns what is wrong with the mirror or the sources, without the stream's name.
+    pub(crate) fn origin_findings(&self) -> impl Iterator<Item = Finding> {
+        let links = self.sourcing.mirror().into_iter().chain(self.sourcing.sources());
+        links.filter_map(finding_of).take(MAX_FINDINGS)
+    }
+
     /// How the mirror is doing; `None` when the stream is none.
     pub fn mirror_info(&self, now: Timestamp) -> Option<StreamSourceInfo> {
         self.sourcing.mirror().map(|link| info_of(link, now))

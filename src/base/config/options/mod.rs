@@ -265,6 +265,23 @@ pub enum LogFormat {
 }
 
 impl Options {
+    /// Returns the `tls {}` blocks of all ports and remotes, each with whom it is for.
+    pub(crate) fn tls_blocks(&self) -> impl Iterator<Item = (&'static str, &TlsOptions)> {
+        let ports = [
+            ("clients", &self.tls),
+            ("WebSocket", &self.websocket.tls),
+            ("MQTT", &self.mqtt.tls),
+            ("HTTP", &self.http_gateway.tls),
+            ("routes", &self.cluster.tls),
+            ("gateways", &self.gateway.tls),
+            ("leafnodes", &self.leafnode.tls),
+        ];
+        let gateways = self.gateway.remotes.iter().map(|remote| ("gateways", &remote.tls));
+        let hubs = self.leafnode.remotes.iter().map(|remote| ("leafnodes", &remote.tls));
+        let all = ports.into_iter().chain(gateways).chain(hubs);
+        all.filter_map(|(name, tls)| Some((name, tls.as_ref()?)))
+    }
+
     /// Options with every default applied, as a server without configuration has them.
     #[must_use]
     pub fn with_defaults() -> Options {

@@ -211,6 +211,11 @@ impl Gateways {
         true
     }
 
+    /// Whether there is an outbound connection to that cluster.
+    pub fn is_connected(&self, name: &str) -> bool {
+        self.state.lock().outbound.contains_key(name)
+    }
+
     /// Reports a closed outbound connection to the engine.
     pub fn ended(&self, name: &str, id: u64) {
         let now = self.started.elapsed();

@@ -275,6 +275,14 @@ impl Leafnodes {
         self.remotes.read().iter().find(|remote| remote.place == place).cloned()
     }
 
+    /// Returns the enabled remotes that have no established connection.
+    pub fn unconnected(&self) -> Vec<Arc<Remote>> {
+        let mut remotes = self.remotes.read().clone();
+        let engine = self.engine.lock();
+        remotes.retain(|it| !it.options.disabled && !engine.remotes.is_connected(it.place));
+        remotes
+    }
+
     /// Records the reactor and token of a remote's connection. Returns `false` if a reload has
     /// removed or changed the remote.
     pub fn place(&self, remote: &Remote, reactor: usize, token: Token) -> bool {

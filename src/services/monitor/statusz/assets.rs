@@ -6,7 +6,7 @@
 
 use super::State;
 use super::gather::Gathered;
-use super::reports::{self, Clock, Group, Replica};
+use super::reports::{self, Clock, Group, Origin, Replica};
 use super::servers::ServerRow;
 use crate::services::monitor::history::per_second;
 use jetstream::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
@@ -26,6 +26,8 @@ const BEHIND: (u64, u64) = (100, 3_000_000_000);
 const NEW: Duration = Duration::from_secs(5);
 /// The most subjects of one row, and the most characters of each.
 const MAX_SUBJECTS: (usize, usize) = (10, 200);
+/// The most origins of one row.
+const MAX_ORIGINS: usize = 10;
 
 /// A stream (`F` is [`StreamFigures`]) or a consumer ([`ConsumerFigures`]).
 #[derive(Serialize)]
@@ -86,6 +88,9 @@ enum KindSettings {
         max_messages: i64,
         max_bytes: i64,
         max_age: i64,
+        /// The name of the stream that it mirrors.
+        mirror: Option<String>,
+        source_count: usize,
     },
     Consumer {
         durable: bool,
@@ -103,6 +108,8 @@ pub(super) struct StreamFigures {
     first_sequence: u64,
     last_sequence: u64,
     pub consumers: usize,
+    /// Its mirror, or its first sources.
+    origins: Vec<Origin>,
     /// Messages stored per second.
     pub rate: Option<f64>,
     /// Seconds since the last message.
@@ -141,6 +148,8 @@ impl Settings {
             max_messages: config.max_msgs,
             max_bytes: config.max_bytes,
             max_age: config.max_age,
+            mirror: config.mirror.as_ref().map(|origin| origin.name.clone()),
+            source_count: config.sources.len(),
         };
         Settings::new(&config.subjects, of_kind)
     }
@@ -158,6 +167,11 @@ impl Settings {
         } else {
             Settings::new(std::slice::from_ref(&config.filter_subject), of_kind)
         }
+    }
+
+    fn max_ack_pending(&self) -> Option<u64> {
+        let KindSettings::Consumer { max_ack_pending, .. } = self.of_kind else { return None };
+        u64::try_from(max_ack_pending).ok().filter(|limit| *limit > 0)
     }
 
     fn new(subjects: &[String], of_kind: KindSettings) -> Settings {
@@ -364,7 +378,9 @@ impl<'a> Assets<'a> {
             let (state, at) = (&leader.info.state, leader.at);
             let stream = (row.account.as_str(), row.stream.as_str());
             let later = self.consumers.range((stream.0, stream.1, "")..);
+            let origins = leader.info.mirror.iter().chain(&leader.info.sources);
             StreamFigures {
+                origins: origins.take(MAX_ORIGINS).cloned().collect(),
                 messages: state.messages,
                 bytes: state.bytes,
                 first_sequence: state.first_seq,
@@ -388,12 +404,11 @@ impl<'a> Assets<'a> {
     ) -> Vec<ConsumerRow> {
         let mut rows = self.rows(&self.consumers, servers, previous, |row, leader, before| {
             let figures = ConsumerFigures::new(leader.info, leader.at, before);
-            // The backlog says more than a missing replica, which the stream's row shows too.
-            let backlog = figures.backlog(leader.info).filter(|_| row.state != State::Unavailable);
-            if let Some((state, reason)) = backlog {
-                let reasons = [reason, &row.reason];
-                let reasons: Vec<&str> = reasons.into_iter().filter(|it| !it.is_empty()).collect();
-                (row.state, row.reason) = (state, reasons.join("; "));
+            // A missing replica is not the reason for a backlog, and the stream's row shows it.
+            let backlog = figures.backlog(leader.info, row.settings.as_ref());
+            if let Some((state, reason)) = backlog.filter(|_| row.state != State::Unavailable) {
+                row.state = state;
+                row.reason = reason.to_owned();
             }
             figures
         });
@@ -452,13 +467,6 @@ impl<F> AssetRow<F> {
     pub(super) fn is_behind(&self) -> bool {
         matches!(self.state, State::Behind | State::Stalled)
     }
-
-    /// Whether it works, and has a replica that is offline or behind, or too few of them.
-    pub(super) fn is_degraded(&self) -> bool {
-        let lacks = |replica: &ReplicaRow| matches!(replica.role, Role::Offline | Role::Behind);
-        let has_backlog = self.is_behind() || self.state == State::Paused;
-        self.state == State::Degraded || (has_backlog && self.replicas.iter().any(lacks))
-    }
 }
 
 impl ConsumerFigures {
@@ -485,11 +493,20 @@ impl ConsumerFigures {
     }
 
     /// The state of a consumer that does not keep up, and why.
-    fn backlog(&self, info: &reports::Consumer) -> Option<(State, &'static str)> {
+    fn backlog(
+        &self,
+        info: &reports::Consumer,
+        settings: Option<&Settings>,
+    ) -> Option<(State, &'static str)> {
+        const AT_LIMIT: &str = "at max_ack_pending";
+        let limit = settings.and_then(Settings::max_ack_pending);
+        let is_at_limit = limit.is_some_and(|limit| self.unacknowledged >= limit);
         let is_asked = info.push_bound || info.num_waiting > 0;
         match self.rate {
             _ if info.paused => Some((State::Paused, "")),
             rate if self.pending as f64 <= rate.unwrap_or(0.0) * KEEPS_UP_SECONDS => None,
+            Some(0.0) if is_at_limit => Some((State::Stalled, AT_LIMIT)),
+            _ if is_at_limit => Some((State::Behind, AT_LIMIT)),
             Some(0.0) if !is_asked => Some((State::Stalled, "no client asks for messages")),
             _ => Some((State::Behind, "")),
         }

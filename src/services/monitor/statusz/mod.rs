@@ -2,7 +2,7 @@
 //!
 //! * [`gather`] asks the servers for their monitoring documents, of which [`reports`] reads a part;
 //! * [`snapshot`] joins them into rows of [`servers`], [`assets`] (streams and consumers) and
-//!   [`links`], and adds this server's [`clients`];
+//!   [`links`], and adds this server's [`clients`] and the [`problems`] of all;
 //! * [`selection`] filters, sorts and cuts the rows for one request.
 //!
 //! The port has no login, so requests never decide how much work the cluster does: all of them are
@@ -14,6 +14,7 @@ mod assets;
 mod clients;
 mod gather;
 mod links;
+mod problems;
 mod reports;
 mod selection;
 mod servers;
@@ -23,7 +24,6 @@ pub(crate) use reports::extended_varz;
 
 use super::response::{self, Response};
 use crate::base::http::query::Query;
-use crate::connections::server::ServerConnections;
 use crate::services::server::ServerServices;
 use parking_lot::{Condvar, Mutex};
 use parser::compat::json_write;
@@ -31,7 +31,7 @@ use selection::Selection;
 use serde::Serialize;
 use snapshot::Snapshot;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 /// The shortest pause between two gatherings.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
@@ -73,12 +73,14 @@ enum State {
     Paused,
     /// A consumer has more pending messages than it delivers within a few seconds.
     Behind,
-    /// A consumer has pending messages, and no client asks for them.
+    /// A consumer has pending messages, and no client asks for them or acknowledges.
     Stalled,
     /// The server that knows has not reported.
     Unknown,
-    /// A replica is missing or behind, or a server fails its health check.
+    /// A replica is missing or behind, a server fails its health check, or a problem is a warning.
     Degraded,
+    /// It runs, and has a critical problem.
+    Failing,
     /// A stream or consumer has no leader or no quorum, or a server or link cannot be reached.
     Unavailable,
 }
@@ -137,31 +139,33 @@ fn renew(server: &ServerServices, previous: Option<&Snapshot>) {
     status.gathered.notify_all();
 }
 
-/// Answers a request; see `docs/monitoring-a-cluster.md` for its parameters.
+/// Why there is no document yet.
+pub(crate) const NOT_READY: &str = "The figures are still being gathered";
+
+/// Returns the JSON for a query, or `None` if the first snapshot is not ready in time. See
+/// `docs/monitoring-a-cluster.md` for the parameters. It waits for the thread `system`.
+///
+/// # Errors
+/// The text of the 400 answer.
+pub(crate) fn document(
+    server: &Arc<ServerServices>,
+    query: &Query,
+) -> Result<Option<Vec<u8>>, String> {
+    let selection = Selection::from_query(query)?;
+    let Some(snapshot) = server.monitor.status.snapshot(server) else { return Ok(None) };
+    // A structure in memory always serialises.
+    Ok(Some(json_write::to_vec(&selection.document(&snapshot)?).unwrap_or_default()))
+}
+
+/// Answers a request over HTTP.
 ///
 /// # Errors
 /// The text of the 400 answer.
 pub(crate) fn statusz(server: &Arc<ServerServices>, query: &Query) -> Result<Response, String> {
-    let selection = Selection::from_query(query)?;
-    let Some(snapshot) = server.monitor.status.snapshot(server) else {
-        let text = "The figures are still being gathered";
-        return Ok(Response::error(response::Status::ServiceUnavailable, text));
-    };
-    // A structure in memory always serialises.
-    let body = json_write::to_vec(&selection.document(&snapshot)?).unwrap_or_default();
-    Ok(Response::json(response::Status::Ok, body))
-}
-
-/// Days until the certificate for clients expires, rounded down; `None` without one.
-pub(crate) fn certificate_days(server: &ServerConnections) -> Option<i64> {
-    const DAY: i64 = 86_400;
-    let end = server.tls()?.not_after?;
-    let seconds = |d: Duration| i64::try_from(d.as_secs()).unwrap_or(i64::MAX);
-    let left = match end.duration_since(SystemTime::now()) {
-        Ok(left) => seconds(left),
-        Err(over) => -seconds(over.duration()) - 1,
-    };
-    Some(left.div_euclid(DAY))
+    Ok(match document(server, query)? {
+        Some(body) => Response::json(response::Status::Ok, body),
+        None => Response::error(response::Status::ServiceUnavailable, NOT_READY),
+    })
 }
 
 #[cfg(test)]

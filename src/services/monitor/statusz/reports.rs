@@ -2,8 +2,8 @@
 //! same documents, without [`Extension`].
 
 use super::assets::Settings;
-use super::certificate_days;
 use crate::services::monitor::jetstream::{free_disk, running};
+use crate::services::monitor::problems::ProblemList;
 use crate::services::monitor::varz;
 use crate::services::server::ServerServices;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,8 @@ pub(crate) fn extended_varz(server: &ServerServices) -> impl Serialize + use<> {
     let status_page = Extension {
         free_disk: jetstream.and_then(|handle| free_disk(&handle)),
         syncs: syncs.map_or((0, 0), |syncs| (syncs.count, syncs.sum)),
-        certificate_days: certificate_days(server.connections()),
+        certificate_days: server.monitor.certificates.days_left(&server.core().options()),
+        problems: Some(server.monitor.problems.latest().for_operator("")),
         traffic: server.monitor.history.rates(),
     };
     Extended { varz: varz::varz(server), status_page }
@@ -37,6 +38,8 @@ pub(super) struct Extension {
     /// The number of syncs since the start, and their total time in nanoseconds.
     pub syncs: (u64, u64),
     pub certificate_days: Option<i64>,
+    /// `None` from a server that keeps no such list.
+    pub problems: Option<ProblemList>,
     /// See [`History::rates`](crate::services::monitor::history::History::rates).
     pub traffic: Vec<[f64; 4]>,
 }
@@ -68,6 +71,9 @@ impl Clock {
 pub(super) struct Varz {
     pub server_id: String,
     pub version: String,
+    /// The runtime.
+    pub go: String,
+    pub implementation_version: String,
     pub now: Clock,
     pub uptime: String,
     pub mem: u64,
@@ -188,9 +194,21 @@ pub(super) struct Stream {
     pub cluster: Option<Group>,
     pub state: StreamState,
     pub consumer_detail: Vec<Consumer>,
+    pub mirror: Option<Origin>,
+    pub sources: Vec<Origin>,
     /// Set only by a single server, for itself.
     #[serde(skip)]
     pub settings: Option<Settings>,
+}
+
+/// The origin of a mirror or source.
+#[derive(Clone, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Origin {
+    name: String,
+    lag: u64,
+    /// Nanoseconds since it was heard from; negative if it never was.
+    active: i64,
 }
 
 #[derive(Default, Deserialize)]

@@ -11,6 +11,7 @@ use super::snapshot::{Snapshot, Summary, add};
 use crate::base::http::query::Query;
 use crate::services::monitor::history::INTERVAL;
 use crate::services::monitor::parameters;
+use crate::services::monitor::problems::Problem;
 use parser::compat::quote::quoted;
 use serde::Serialize;
 use std::cmp::Ordering;
@@ -39,6 +40,7 @@ pub(super) struct Document<'a> {
     summary: &'a Summary,
     /// Seconds since the gathering of these figures started.
     age: f64,
+    problems: Page<'a, Problem>,
     servers: Page<'a, ServerRow>,
     streams: Page<'a, StreamRow>,
     consumers: Page<'a, ConsumerRow>,
@@ -138,7 +140,7 @@ impl<'a> Selection<'a> {
     pub(super) fn from_query(query: &'a Query) -> Result<Selection<'a>, String> {
         const MAX_WORDS: usize = 8;
         let list = query.get("list");
-        if !["", "servers", "streams", "consumers", "links"].contains(&list) {
+        if !["", "problems", "servers", "streams", "consumers", "links"].contains(&list) {
             return Err(format!("unknown list {}", quoted(list)));
         }
         let words: Vec<String> = query.get("q").split_whitespace().map(str::to_lowercase).collect();
@@ -173,9 +175,11 @@ impl<'a> Selection<'a> {
             let names = [row.kind, &row.name, &row.server, &row.account];
             is_on_server(&row.server) && self.finds(names.into_iter())
         });
+        let problems = snapshot.problems.iter().filter(|problem| self.selects_problem(problem));
         Ok(Document {
             summary: &snapshot.summary,
             age: snapshot.at.elapsed().as_secs_f64(),
+            problems: self.page("problems", problems.collect(), &[])?,
             servers: self.page("servers", servers.collect(), &SERVER_COLUMNS)?,
             streams: self.page("streams", streams.collect(), &STREAM_COLUMNS)?,
             consumers: self.page("consumers", consumers.collect(), &CONSUMER_COLUMNS)?,
@@ -183,6 +187,17 @@ impl<'a> Selection<'a> {
             clients: &snapshot.clients.busiest,
             traffic,
         })
+    }
+
+    fn selects_problem(&self, problem: &Problem) -> bool {
+        let Problem { kind, title, server, place, .. } = problem;
+        let texts =
+            [kind, title, server, &place.account, &place.stream, &place.consumer, &place.item];
+        passes(self.account, &place.account)
+            && passes(self.stream, &place.stream)
+            && passes(self.consumer, &place.consumer)
+            && (passes(self.server, server) || self.server == place.item)
+            && self.finds(texts.into_iter().map(String::as_str))
     }
 
     fn selects<F>(&self, row: &AssetRow<F>) -> bool {

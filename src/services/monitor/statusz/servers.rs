@@ -26,7 +26,10 @@ pub(super) struct ServerRow {
 #[derive(Serialize)]
 pub(super) struct Figures {
     id: String,
+    /// The version of NATS that it speaks.
     version: String,
+    /// `Go 2.15.3`, or `Rust` with the version of this implementation.
+    implementation: String,
     pub cluster: String,
     uptime: String,
     /// Percent of one core.
@@ -35,9 +38,9 @@ pub(super) struct Figures {
     pub memory: u64,
     pub connections: u64,
     subscriptions: u64,
-    pub slow_consumers: u64,
-    /// Days until its certificate for clients expires; negative once it has.
-    pub certificate_days: Option<i64>,
+    slow_consumers: u64,
+    /// Days until its first certificate expires; negative once it has.
+    certificate_days: Option<i64>,
     /// Per second: messages and bytes from clients, messages and bytes to clients.
     pub rates: Option<[f64; 4]>,
     #[serde(skip)]
@@ -136,6 +139,11 @@ impl Figures {
         Figures {
             id: varz.server_id.clone(),
             version: varz.version.clone(),
+            implementation: if varz.go.starts_with("rust") {
+                format!("Rust {}", varz.implementation_version)
+            } else {
+                format!("Go {}", varz.version)
+            },
             cluster: varz.cluster.name.clone(),
             uptime: varz.uptime.clone(),
             cpu: varz.cpu,

@@ -17,6 +17,7 @@ use crate::entries::stream::StreamOp;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use bytes::Bytes;
+use jetstream::problem::Kind;
 use jetstream::shard::{ClientId, Level, Outgoing};
 use jetstream::stream::{Repairs, Stream};
 use jetstream::types::StreamSequence;
@@ -160,6 +161,8 @@ impl StreamReplica {
                 "JetStream stream {label} has lost {unrecoverable} messages on all its replicas"
             );
             cx.out.log(Level::Error, &text);
+            let cause = format!("Messages that are damaged on all replicas: {unrecoverable}.");
+            cx.record_damage(self.stream, Kind::MessagesLost, cause);
         }
         cx.work.repairs.restored += restored;
         cx.work.repairs.unrecoverable += unrecoverable;
@@ -184,6 +187,9 @@ impl StreamReplica {
              {first} and {last}"
         );
         cx.out.log(Level::Error, &text);
+        let own = &cx.settings.server_name;
+        let cause = format!("{own} differs from its leader between sequences {first} and {last}.");
+        cx.record_damage(self.stream, Kind::ReplicaDiffers, cause);
         let facts = json!({ "first_seq": first, "last_seq": last });
         self.advise_repair("REPLICA_DIVERGED", facts, cx);
     }
@@ -270,6 +276,7 @@ mod tests {
             cluster.log()
         );
         assert!(cluster.log().contains("has lost 1 messages on all its replicas"));
+        assert!((0..3).any(|server| cluster.findings(server) == [super::Kind::MessagesLost]));
     }
 
     #[test]

@@ -1,0 +1,173 @@
+//! The problems of a cluster: those that follow from the assignments and from which servers are
+//! online, and those that only a replica knows.
+//!
+//! Invariant: the consumers of a stream without a quorum are not reported besides it.
+
+use super::info::ClusterView;
+use crate::meta::Assignments;
+use crate::meta::assignments::Stream;
+use crate::meta::group::Group;
+use crate::meta::nodes::Nodes;
+use crate::raft::types::PeerId;
+use crate::shard::ServerShard;
+use jetstream::problem::{Finding, Kind};
+use jetstream::shard::{Inspection, StreamId};
+use jetstream::util::time::Timestamp;
+
+/// A copy of the meta group's state, which any thread can search without holding a shard.
+pub struct Availability {
+    assignments: Assignments,
+    nodes: Nodes,
+    members: Vec<PeerId>,
+    has_leader: bool,
+    quorum: usize,
+}
+
+impl Availability {
+    /// Returns the servers that are offline, and what suffers from that in the whole cluster.
+    pub fn findings(&self) -> Vec<Finding> {
+        let offline = self.offline(&self.members);
+        let unreachable = |peer: &PeerId| {
+            let name = self.nodes.names(&[*peer]);
+            Finding::new(Kind::ServerOffline, "It cannot be reached.").with_item(name)
+        };
+        let mut findings: Vec<Finding> = offline.iter().map(unreachable).collect();
+
+        if !self.has_leader || self.members.len() - offline.len() < self.quorum {
+            let cause = "Streams and consumers cannot be created or changed.";
+            findings.push(Finding::new(Kind::NoMetaLeader, cause));
+        }
+        for stream in self.assignments.all() {
+            self.add_stream(stream, &mut findings);
+        }
+        findings
+    }
+
+    fn add_stream(&self, stream: &Stream, findings: &mut Vec<Finding>) {
+        let assignment = &stream.assignment;
+        let (group, replicas) = (&assignment.group, assignment.replicas());
+        let mut add = |kind, consumer: &str, cause: String| {
+            let names = [assignment.account(), assignment.name(), consumer];
+            findings.push(Finding::new(kind, cause).of(names));
+        };
+        let unsupported = stream.offline_reason().map(|why| format!("It is offline: {why}."));
+        if let Some(cause) = unsupported.or_else(|| self.lack_of_quorum(group)) {
+            return add(Kind::StreamUnavailable, "", cause);
+        }
+
+        let offline = self.offline(&group.peers);
+        let placed = group.target(replicas).len();
+        if !offline.is_empty() {
+            add(Kind::StreamDegraded, "", format!("Offline: {}.", self.nodes.names(&offline)));
+            // A consumer's peers are among those of its stream.
+            for consumer in stream.consumers.values() {
+                if let Some(cause) = self.lack_of_quorum(&consumer.group) {
+                    add(Kind::ConsumerUnavailable, &consumer.name, cause);
+                }
+            }
+        } else if placed < replicas {
+            add(Kind::StreamDegraded, "", format!("{placed} of {replicas} replicas are placed."));
+        }
+    }
+
+    fn lack_of_quorum(&self, group: &Group) -> Option<String> {
+        let offline = self.offline(&group.peers);
+        (2 * offline.len() >= group.peers.len()).then(|| {
+            format!("Too few of its servers run. Offline: {}.", self.nodes.names(&offline))
+        })
+    }
+
+    fn offline(&self, peers: &[PeerId]) -> Vec<PeerId> {
+        peers.iter().copied().filter(|peer| !self.nodes.is_online(*peer)).collect()
+    }
+}
+
+impl ServerShard {
+    /// The state of the meta group; `None` on any shard but the meta shard.
+    pub fn availability(&self, now: Timestamp) -> Option<Availability> {
+        let (assignments, nodes, members) = self.meta_state()?;
+        let report = self.meta_report(now)?;
+        let has_leader = !report.peer.is_empty();
+        Some(Availability { assignments, nodes, members, has_leader, quorum: report.quorum_needed })
+    }
+
+    /// Takes one [step](Inspection::step), and adds what the replicas know.
+    pub fn inspect(&mut self, inspection: &mut Inspection, now: Timestamp) {
+        let is_first = inspection.is_between_shards();
+        let streams = inspection.step(&mut self.engine, now);
+        let Some(cluster) = self.cluster.as_deref() else { return };
+
+        if is_first {
+            for (asset, reason) in cluster.state.hosting.failures().reasons() {
+                let consumer = asset.consumer.as_deref().unwrap_or_default();
+                let finding = Finding::new(Kind::StoreFailed, "One of its servers cannot run it.");
+                let finding = finding.of([&asset.account, &asset.stream, consumer]);
+                inspection.add(finding.with_detail(reason));
+            }
+        }
+
+        let view = cluster.view(&self.engine, now);
+        for finding in streams.into_iter().filter_map(|id| replica_finding(view, id)) {
+            inspection.add(finding);
+        }
+    }
+}
+
+fn replica_finding(view: ClusterView<'_>, id: StreamId) -> Option<Finding> {
+    let replicas = view.assets.replicas();
+    let replica = replicas.stream(replicas.group_id(id)?)?;
+    let stream = view.engine.stream(id)?;
+    let (account, name) = (stream.account(), stream.config().name.as_str());
+    let own = &view.settings.server_name;
+
+    let finding = if let Some(error) = replica.failure() {
+        Finding::new(Kind::StreamDegraded, format!("Stopped: {own}.")).with_detail(error)
+    } else if stream.lost().is_some() {
+        Finding::new(Kind::StreamDegraded, format!("Repairing damaged messages: {own}."))
+    } else {
+        let degraded = view.degraded(&view.meta.assignments().stream(account, name)?.assignment)?;
+        if degraded.unavailable {
+            Finding::new(Kind::StreamUnavailable, "It has no leader.")
+        } else if degraded.behind.is_empty() {
+            return None;
+        } else {
+            Finding::new(Kind::StreamDegraded, format!("Behind: {}.", degraded.behind.join(", ")))
+        }
+    };
+    Some(finding.of([account, name, ""]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+
+    impl TestCluster {
+        /// The kinds of all that a server finds.
+        pub(crate) fn findings(&mut self, server: usize) -> Vec<Kind> {
+            let (mut inspection, mut findings) = (Inspection::default(), Vec::new());
+            self.drive_all(server, |shard, now, _| {
+                findings.extend(shard.availability(now).iter().flat_map(Availability::findings));
+                shard.inspect(&mut inspection, now);
+                assert!(inspection.is_between_shards());
+            });
+            findings.extend(inspection.finish().0);
+            findings.iter().map(|finding| finding.kind).collect()
+        }
+    }
+
+    #[test]
+    fn a_search_wakes_no_group_and_finds_what_an_offline_server_takes_away() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let (leader, follower) = (cluster.leading("S"), cluster.followers("S")[0]);
+        // In the simulation only the meta leader notices that a server has gone.
+        cluster.make_meta_leader(leader);
+        cluster.wait_until("quiescence", |cluster| cluster.awake_members() == 0);
+        assert_eq!(cluster.findings(leader), []);
+        assert_eq!(cluster.awake_members(), 0);
+
+        cluster.take_down(follower);
+        assert_eq!(cluster.findings(leader), [Kind::ServerOffline, Kind::StreamDegraded]);
+    }
+}

@@ -1,0 +1,244 @@
+//! The kinds of problems that a server reports, and what its parts find of them.
+//!
+//! Each kind has a section of its name in docs/runbook.md.
+
+use serde::{Deserialize, Serialize};
+use std::fmt::{self, Display};
+use std::time::Duration;
+
+/// The characters of a text that are kept. Clients and other servers choose parts of them.
+const MAX_TEXT_CHARS: usize = 400;
+
+/// How bad a problem is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Work is delayed, or one more failure would stop it.
+    Warning,
+    /// Work fails, or data is lost.
+    Critical,
+}
+
+/// Who can mend a problem.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Owner {
+    /// Whoever runs the servers.
+    Operator,
+    /// The users of the account. Such a problem fails no probe.
+    Account,
+}
+
+/// What all problems of one kind have in common.
+#[derive(Clone, Copy, Debug)]
+pub struct Description {
+    /// The name in documents, labels and the runbook.
+    pub name: &'static str,
+    /// How bad it is.
+    pub severity: Severity,
+    /// Who can mend it.
+    pub owner: Owner,
+    /// How long a finding must last to be a problem. An election or a reconnect is none.
+    pub grace: Duration,
+    /// A few words for people.
+    pub title: &'static str,
+    /// What to do.
+    pub action: &'static str,
+}
+
+macro_rules! kinds {
+    ($(
+        $(#[$doc:meta])*
+        $kind:ident = $name:literal, $severity:ident, $owner:ident, $grace_seconds:literal,
+        $title:literal, $action:literal;
+    )*) => {
+        /// What is wrong.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Kind {
+            $($(#[$doc])* $kind,)*
+        }
+
+        impl Kind {
+            /// Every kind, the critical ones first.
+            pub const ALL: &[Kind] = &[$(Kind::$kind,)*];
+
+            /// Returns what all problems of this kind have in common.
+            pub fn description(self) -> Description {
+                match self {
+                    $(Kind::$kind => Description {
+                        name: $name,
+                        severity: Severity::$severity,
+                        owner: Owner::$owner,
+                        grace: Duration::from_secs($grace_seconds),
+                        title: $title,
+                        action: $action,
+                    },)*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// JetStream is configured, and does not run or does not answer.
+    JetStreamStopped = "jetstream_stopped", Critical, Operator, 4, "JetStream has stopped",
+        "Mend the cause that the server's log names, and restart the server.";
+    /// The meta group has no leader, or no quorum.
+    NoMetaLeader = "no_meta_leader", Critical, Operator, 4, "No meta leader",
+        "Start the missing servers.";
+    /// The disk of a store has no room.
+    DiskFull = "disk_full", Critical, Operator, 0, "Disk is full",
+        "Make room on the disk, or purge streams.";
+    /// A stream or consumer cannot open or write its files.
+    StoreFailed = "store_failed", Critical, Operator, 0, "Store has failed",
+        "Mend the disk or the file, and restart the server if the problem stays.";
+    /// Messages are damaged, and no replica has them.
+    MessagesLost = "messages_lost", Critical, Operator, 0, "Messages are lost",
+        "Check the disk. Restore a backup, or accept the loss.";
+    /// A stream has started again without its messages.
+    StreamEmptied = "stream_emptied", Critical, Operator, 0, "Stream was re-created empty",
+        "Restore a backup, or accept the loss.";
+    /// A follower's messages differ from its leader's.
+    ReplicaDiffers = "replica_differs", Critical, Operator, 0, "Replica differs",
+        "Remove the wrong replica, so that it is copied again.";
+    /// A stream has no leader or no quorum, or needs a newer server.
+    StreamUnavailable = "stream_unavailable", Critical, Operator, 4, "Stream is unavailable",
+        "Start its missing servers.";
+    /// A consumer of an available stream has no quorum.
+    ConsumerUnavailable = "consumer_unavailable", Critical, Operator, 4, "Consumer is unavailable",
+        "Start its missing servers.";
+    /// A certificate of a port or remote has expired.
+    CertificateExpired = "certificate_expired", Critical, Operator, 0, "Certificate has expired",
+        "Replace its files; the server loads them by itself.";
+    /// A stream refuses messages at the storage limit of a server.
+    ServerLimit = "server_limit", Critical, Operator, 0, "Server is at its limit",
+        "Purge streams, or raise max_file_store or max_memory_store.";
+    /// A stream refuses messages at a limit of its account.
+    AccountLimit = "account_limit", Critical, Account, 0, "Account is at its limit",
+        "Purge streams, or have the account's limit raised.";
+    /// A stream refuses messages at its `max_msgs` or `max_bytes`.
+    StreamLimit = "stream_limit", Critical, Account, 0, "Stream is at its limit",
+        "Raise its limit, or consume or purge its messages.";
+    /// A member of the meta group cannot be reached.
+    ServerOffline = "server_offline", Warning, Operator, 4, "Server is offline",
+        "Start it or mend its routes. If it is lost for good, remove it.";
+    /// A server fails its readiness probe.
+    ServerUnhealthy = "server_unhealthy", Warning, Operator, 10, "Server is not ready",
+        "Read its /healthz?details=true. Restart no other server meanwhile.";
+    /// A replica of a stream is offline, behind or not placed.
+    StreamDegraded = "stream_degraded", Warning, Operator, 4, "Stream lacks a replica",
+        "Start or add a server. Restart no other server meanwhile.";
+    /// A configured gateway or leafnode remote is not connected.
+    LinkDown = "link_down", Warning, Operator, 4, "Link is down",
+        "Start the other side, or mend what the server's log names.";
+    /// A certificate of a port or remote expires soon.
+    CertificateExpiring = "certificate_expiring", Warning, Operator, 0, "Certificate expires soon",
+        "Replace its files; the server loads them by itself.";
+    /// A mirror or source receives nothing from its origin.
+    OriginUnreachable = "origin_unreachable", Warning, Account, 4, "Origin is unreachable",
+        "Bring the origin back, or mend the link or import that leads to it.";
+    /// A mirror has other messages than its restored origin.
+    MirrorDiverged = "mirror_diverged", Warning, Account, 0, "Mirror differs from its origin",
+        "Delete the mirror, and create it again.";
+    /// No stream stores a consumer's dead letters.
+    DeadLettersStuck = "dead_letters_stuck", Warning, Account, 0, "Dead letters are stuck",
+        "Create a stream for the dead-letter subject, or make room in it.";
+    /// A consumer is at its `max_ack_pending`, and acknowledgements are overdue.
+    AckPendingFull = "ack_pending_full", Warning, Account, 4, "Consumer waits for acknowledgements",
+        "Have its clients acknowledge or terminate the messages, or raise max_ack_pending.";
+    /// A consumer has many pending messages, and delivers none.
+    ConsumerBacklog = "consumer_backlog", Warning, Account, 4, "Consumer is not read",
+        "Start its clients, or pause or delete it.";
+    /// The status page lacks figures of a server. Only the page finds this.
+    FiguresMissing = "figures_missing", Warning, Operator, 0, "Figures are missing",
+        "Check that the server runs, and ask its own monitoring port.";
+}
+
+/// What a problem is about. Without any name, that is the server itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Place {
+    /// The account, whose users may see the problem.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub account: String,
+    /// A stream of the account.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stream: String,
+    /// A consumer of the stream.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub consumer: String,
+    /// An origin, server, link or certificate.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub item: String,
+}
+
+impl Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Place { account, stream, consumer, item } = self;
+        match [account, stream, consumer, item].map(String::as_str) {
+            ["", _, _, ""] => f.write_str("this server"),
+            ["", ..] => write!(f, "'{item}'"),
+            [_, "", ..] => write!(f, "account '{account}'"),
+            [_, _, "", _] => write!(f, "stream '{account} > {stream}'"),
+            _ => write!(f, "consumer '{account} > {stream} > {consumer}'"),
+        }
+    }
+}
+
+/// Something that is wrong at this moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// What is wrong.
+    pub kind: Kind,
+    /// What it is about.
+    pub place: Place,
+    /// A sentence that the users of the account may read.
+    pub cause: String,
+    /// What only the operator may read, such as an error with a path.
+    pub detail: String,
+}
+
+impl Finding {
+    /// A finding about the server itself.
+    pub fn new(kind: Kind, cause: impl Display) -> Finding {
+        Finding { kind, place: Place::default(), cause: one_line(cause), detail: String::new() }
+    }
+
+    /// Makes it a finding about an account, stream or consumer. The last names may be empty.
+    #[must_use]
+    pub fn of(mut self, names: [&str; 3]) -> Finding {
+        let [account, stream, consumer] = names.map(str::to_owned);
+        self.place = Place { account, stream, consumer, item: self.place.item };
+        self
+    }
+
+    /// Names the origin, server, link or certificate.
+    #[must_use]
+    pub fn with_item(mut self, item: impl Display) -> Finding {
+        self.place.item = one_line(item);
+        self
+    }
+
+    /// Adds what only the operator may read.
+    #[must_use]
+    pub fn with_detail(mut self, detail: impl Display) -> Finding {
+        self.detail = one_line(detail);
+        self
+    }
+}
+
+fn one_line(text: impl Display) -> String {
+    let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
+    text.to_string().chars().take(MAX_TEXT_CHARS).map(printable).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_foreign_text_is_cut_and_cannot_forge_a_log_line() {
+        let cause = Finding::new(Kind::OriginUnreachable, "a\r\n".repeat(1000)).cause;
+        assert_eq!((cause.len(), cause.lines().count()), (MAX_TEXT_CHARS, 1));
+    }
+}

@@ -1,0 +1,163 @@
+//! The search for problems among the streams and consumers of a server's shards.
+//!
+//! Invariant: the steps on a shard together visit each asset that exists throughout, and one step
+//! visits a bounded number. None reads a store or wakes a RAFT group.
+
+use super::{ConsumerId, Shard, StreamId};
+use crate::problem::{Finding, Kind};
+use crate::util::time::Timestamp;
+use std::sync::atomic::Ordering;
+
+/// The most streams and consumers that one step visits.
+const MAX_VISITED_PER_STEP: usize = 256;
+/// How many consumers a [`TopConsumers`] holds.
+const TOP_CONSUMERS: usize = 20;
+
+/// The consumers with the highest values of one figure.
+#[derive(Clone, Debug, Default)]
+pub struct TopConsumers(Vec<(u64, [String; 3])>);
+
+impl TopConsumers {
+    /// Returns each value with the names of account, stream and consumer, the highest first.
+    pub fn entries(&self) -> &[(u64, [String; 3])] {
+        &self.0
+    }
+
+    fn offer(&mut self, value: u64, names: [&str; 3]) {
+        let rank = self.0.partition_point(|(other, _)| *other >= value);
+        if rank < TOP_CONSUMERS {
+            self.0.insert(rank, (value, names.map(str::to_owned)));
+            self.0.truncate(TOP_CONSUMERS);
+        }
+    }
+}
+
+/// One search. Its driver calls [`Inspection::step`] with one shard after the other, with each
+/// until [`Inspection::is_between_shards`].
+#[derive(Default)]
+pub struct Inspection {
+    /// What is still to be visited on the current shard.
+    streams: Vec<StreamId>,
+    consumers: Vec<ConsumerId>,
+    visited: usize,
+    findings: Vec<Finding>,
+    top: [TopConsumers; 3],
+}
+
+impl Inspection {
+    /// Whether no shard is partly visited.
+    pub fn is_between_shards(&self) -> bool {
+        self.streams.is_empty() && self.consumers.is_empty()
+    }
+
+    /// Visits the next assets of a shard. Returns the streams among them.
+    pub fn step(&mut self, shard: &mut Shard, now: Timestamp) -> Vec<StreamId> {
+        if self.is_between_shards() {
+            self.begin(shard);
+        }
+
+        let mut streams = Vec::new();
+        for _ in 0..MAX_VISITED_PER_STEP {
+            if let Some(id) = self.consumers.pop() {
+                self.visit_consumer(shard, id, now);
+            } else if let Some(id) = self.streams.pop() {
+                self.visit_stream(shard, id, now);
+                streams.push(id);
+            } else {
+                break;
+            }
+            self.visited += 1;
+        }
+        streams
+    }
+
+    /// Adds what the cluster knows of a visited asset.
+    pub fn add(&mut self, finding: Finding) {
+        self.findings.push(finding);
+    }
+
+    /// How many streams and consumers were visited.
+    pub fn visited(&self) -> usize {
+        self.visited
+    }
+
+    /// Returns the findings, and the consumers with the most pending, unacknowledged and
+    /// redelivered messages.
+    pub fn finish(self) -> (Vec<Finding>, [TopConsumers; 3]) {
+        (self.findings, self.top)
+    }
+
+    fn begin(&mut self, shard: &Shard) {
+        self.streams = shard.accounts.stream_ids();
+        if shard.usage().is_disk_full.load(Ordering::Relaxed) {
+            self.add(Finding::new(Kind::DiskFull, "Only the reserve for RAFT logs is left."));
+        }
+
+        for key in shard.offline.keys() {
+            let Some(offline) = shard.offline.get(&key.account, &key.name) else { continue };
+            let finding = if offline.has_failed {
+                unopened()
+            } else {
+                Finding::new(Kind::StreamUnavailable, "It needs a newer server.")
+            };
+            self.add(finding.of([&key.account, &key.name, ""]).with_detail(&offline.reason));
+        }
+        for (account, _) in shard.accounts.iter() {
+            if let Some(reason) = shard.offline.unlisted(account) {
+                self.add(unopened().of([account, "", ""]).with_detail(reason));
+            }
+        }
+    }
+
+    fn visit_stream(&mut self, shard: &mut Shard, id: StreamId, now: Timestamp) {
+        let Some(entry) = shard.entry_mut(id) else { return };
+        self.findings.extend(entry.stream.findings(now));
+        self.consumers.extend(entry.consumers.ids());
+        for (consumer, reason) in entry.consumers.offline() {
+            self.add(unopened().of([&entry.account, &entry.name, consumer]).with_detail(reason));
+        }
+    }
+
+    fn visit_consumer(&mut self, shard: &Shard, id: ConsumerId, now: Timestamp) {
+        let Some((stream, entry)) = shard.entry(id).zip(shard.consumer(id)) else { return };
+        let Some(backlog) = entry.consumer.backlog() else { return };
+        let names: [&str; 3] = [&stream.account, &stream.name, entry.name()];
+        self.findings.extend(entry.consumer.finding(now).map(|finding| finding.of(names)));
+        for (top, value) in self.top.iter_mut().zip(backlog) {
+            top.offer(value, names);
+        }
+    }
+}
+
+fn unopened() -> Finding {
+    Finding::new(Kind::StoreFailed, "Its files cannot be opened.")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Inspection, MAX_VISITED_PER_STEP, TOP_CONSUMERS};
+    use crate::shard::tests::*;
+
+    #[test]
+    fn many_consumers_are_visited_in_steps_and_the_largest_backlog_is_kept() {
+        let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
+        for stream in ["S", "T"] {
+            bench.create(stream, r#","storage":"memory""#);
+        }
+        bench.consumer("S", "late", "");
+        bench.request("S", "hello");
+        for number in 0..MAX_VISITED_PER_STEP {
+            bench.consumer("T", &format!("c{number}"), "");
+        }
+
+        let mut inspection = Inspection::default();
+        for is_last in [false, true] {
+            inspection.step(&mut bench.engine, bench.now);
+            assert_eq!(inspection.is_between_shards(), is_last);
+        }
+        assert_eq!(inspection.visited(), MAX_VISITED_PER_STEP + 3);
+        let (findings, [pending, ..]) = inspection.finish();
+        assert_eq!((findings.len(), pending.entries().len()), (0, TOP_CONSUMERS));
+        assert_eq!(pending.entries()[0], (1, ["$G", "S", "late"].map(str::to_owned)));
+    }
+}

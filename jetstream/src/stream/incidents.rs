@@ -1,0 +1,176 @@
+//! What is wrong with a stream: the state that shows it, and the refusals and losses that leave no
+//! state behind.
+//!
+//! Invariant: a stream remembers at most one incident of each kind, and none for ever.
+
+use super::Stream;
+use crate::api::error::{ApiError, ErrorKind};
+use crate::config::StreamConfig;
+use crate::problem::{Finding, Kind};
+use crate::store::error::StoreError;
+use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
+use std::time::Duration;
+
+/// How long a refusal counts if no other message is published.
+const REFUSAL_KEPT: Duration = Duration::from_secs(10 * 60);
+/// How long damage counts: over a weekend, and until replicas have been compared again.
+const DAMAGE_KEPT: Duration = Duration::from_secs(3 * 24 * 3600);
+/// A new value for this key in a stream's metadata ends the reports of its losses.
+const LOSS_ACCEPTED: &str = "loss_accepted";
+
+/// The recent refusals and losses of one stream on this server.
+#[derive(Default)]
+pub(super) struct Incidents {
+    latest: Vec<Incident>,
+}
+
+struct Incident {
+    kind: Kind,
+    cause: String,
+    /// For a refusal, the stream's last sequence at that time.
+    refused_after: Option<StreamSequence>,
+    /// When it was first reported. Each incident is reported at least once.
+    reported: Option<Timestamp>,
+}
+
+impl Incidents {
+    fn insert(&mut self, kind: Kind, cause: String, refused_after: Option<StreamSequence>) {
+        self.latest.retain(|incident| incident.kind != kind);
+        self.latest.push(Incident { kind, cause, refused_after, reported: None });
+    }
+
+    /// Records that a message was refused, if a limit was the reason.
+    pub(super) fn refused(&mut self, error: &ApiError, last: StreamSequence) {
+        if let Some(kind) = limit_of(error) {
+            self.insert(kind, format!("It refuses messages: {}.", error.description), Some(last));
+        }
+    }
+
+    /// Forgets what an update of the configuration has dealt with.
+    pub(super) fn updated(&mut self, old: &StreamConfig, new: &StreamConfig) {
+        let limits = |config: &StreamConfig| (config.max_msgs, config.max_bytes, config.discard);
+        let accepted = new.metadata.get(LOSS_ACCEPTED);
+        let is_accepted = accepted.is_some() && accepted != old.metadata.get(LOSS_ACCEPTED);
+        self.latest.retain(|incident| match incident.kind {
+            Kind::StreamLimit => limits(old) == limits(new),
+            Kind::MessagesLost | Kind::StreamEmptied => !is_accepted,
+            _ => true,
+        });
+    }
+
+    /// Returns the incidents that still count, given the stream's `last` sequence.
+    fn report(&mut self, last: StreamSequence, now: Timestamp) -> Vec<Finding> {
+        self.latest.retain_mut(|incident| {
+            let Some(reported) = incident.reported else {
+                incident.reported = Some(now);
+                return true;
+            };
+            let age = now.saturating_since(reported);
+            match incident.refused_after {
+                Some(before) => before == last && age < REFUSAL_KEPT,
+                None => age < DAMAGE_KEPT,
+            }
+        });
+        self.latest.iter().map(|incident| Finding::new(incident.kind, &incident.cause)).collect()
+    }
+}
+
+/// The limit that an error names. That of a subject is left out: locks are built on its refusals.
+fn limit_of(error: &ApiError) -> Option<Kind> {
+    let is = |limit: StoreError| *error == ErrorKind::StreamStoreFailed.with(limit);
+    if error.is(ErrorKind::InsufficientResources) {
+        Some(Kind::ServerLimit)
+    } else if error.is(ErrorKind::AccountResourcesExceeded) || error.is(ErrorKind::NoLimits) {
+        Some(Kind::AccountLimit)
+    } else if error.is(ErrorKind::StreamStoreFailed) {
+        (is(StoreError::MaxMessages) || is(StoreError::MaxBytes)).then_some(Kind::StreamLimit)
+    } else {
+        None
+    }
+}
+
+impl Stream {
+    /// Records a loss or a difference, which [`Stream::findings`] then reports for some days.
+    pub fn record_damage(&mut self, kind: Kind, cause: String) {
+        self.incidents.insert(kind, cause, None);
+    }
+
+    /// Records what the store cannot read as lost, unless other replicas may have it.
+    pub(super) fn record_unreadable(&mut self, messages: u64, first: u64, last: u64) {
+        // A replica's store is opened before the stream joins its group.
+        if self.is_replicated() || self.config.num_replicas > 1 {
+            return;
+        }
+        let cause = match messages {
+            0 => {
+                "A damaged part of its files was dropped, which may have held messages.".to_owned()
+            }
+            _ => format!("Damaged messages between sequences {first} and {last}: {messages}."),
+        };
+        self.record_damage(Kind::MessagesLost, cause);
+    }
+
+    /// Returns what is wrong with the stream on this server. It does not use the store.
+    pub fn findings(&mut self, now: Timestamp) -> Vec<Finding> {
+        let mut findings = self.incidents.report(self.last_sequence, now);
+        findings.extend(self.disk_finding());
+        findings.extend(self.origin_findings());
+
+        let names = [self.account(), self.config.name.as_str(), ""];
+        findings.into_iter().map(|finding| finding.of(names)).collect()
+    }
+
+    fn disk_finding(&self) -> Option<Finding> {
+        let full = || Finding::new(Kind::DiskFull, "It has no room for messages.");
+        match self.trouble() {
+            Some(error @ StoreError::NoSpace(_)) => Some(full().with_detail(error)),
+            Some(error) => {
+                Some(Finding::new(Kind::StoreFailed, "It cannot write.").with_detail(error))
+            }
+            None => (self.leads() && self.check_disk_space().is_err()).then(full),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kinds(incidents: &mut Incidents, last: u64, after: Duration) -> Vec<Kind> {
+        let now = Timestamp::from_seconds(1).saturating_add(after);
+        incidents.report(last.into(), now).iter().map(|finding| finding.kind).collect()
+    }
+
+    #[test]
+    fn a_refusal_counts_until_a_message_is_stored_or_publishers_have_given_up() {
+        let full = ErrorKind::StreamStoreFailed.with(StoreError::MaxBytes);
+        for (last, after, remaining) in
+            [(7, REFUSAL_KEPT / 2, 1), (8, Duration::ZERO, 0), (7, REFUSAL_KEPT, 0)]
+        {
+            let mut incidents = Incidents::default();
+            incidents.refused(&full, 7.into());
+            incidents.refused(&full, 7.into());
+            assert_eq!(kinds(&mut incidents, last, Duration::ZERO), [Kind::StreamLimit]);
+            assert_eq!(kinds(&mut incidents, last, after).len(), remaining);
+        }
+    }
+
+    #[test]
+    fn a_lost_race_for_a_key_is_no_incident() {
+        let taken = ErrorKind::StreamStoreFailed.with(StoreError::MaxMessagesPerSubject);
+        assert_eq!(limit_of(&taken), None);
+        assert_eq!(limit_of(&ErrorKind::StreamWrongLastSequence.with(5)), None);
+    }
+
+    #[test]
+    fn a_loss_outlasts_new_messages_and_updates_but_not_its_time() {
+        let mut incidents = Incidents::default();
+        incidents.insert(Kind::MessagesLost, String::new(), None);
+        kinds(&mut incidents, 1, Duration::ZERO);
+        let old = StreamConfig::default();
+        incidents.updated(&old, &StreamConfig { max_msgs: 5, ..old.clone() });
+        assert_eq!(kinds(&mut incidents, 2, REFUSAL_KEPT), [Kind::MessagesLost]);
+        assert_eq!(kinds(&mut incidents, 2, DAMAGE_KEPT), []);
+    }
+}

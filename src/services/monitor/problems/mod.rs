@@ -1,0 +1,182 @@
+//! The one list of this server's problems, which the status page, the system account, the metrics
+//! and the log all show (docs/runbook.md).
+//!
+//! The thread `problems` makes a [`survey`] every few seconds, and its [`tracker`] turns the
+//! findings that last into problems. Readers get the latest list, so no request gives a shard work.
+
+pub(crate) mod certificates;
+mod survey;
+mod tracker;
+
+use crate::services::server::ServerServices;
+use jetstream::problem::{Finding, Kind, Owner, Place, Severity};
+use jetstream::shard::TopConsumers;
+use jetstream::util::time::Timestamp;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use survey::Survey;
+use tracker::Tracker;
+
+/// The pause between two surveys grows with the streams and consumers, between these bounds.
+const PAUSE_PER_ASSET: Duration = Duration::from_millis(1);
+const MIN_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// The most problems in one reply.
+const MAX_LISTED: usize = 200;
+
+/// A problem as documents show it. It has its own texts, so that a server can show a kind that only
+/// a newer one knows.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Problem {
+    /// Equal in the reports of all servers that see the same problem.
+    pub id: String,
+    pub kind: String,
+    pub severity: Severity,
+    pub owner: Owner,
+    /// The server that reports it.
+    pub server: String,
+    #[serde(flatten)]
+    pub place: Place,
+    pub title: String,
+    pub cause: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    detail: String,
+    pub since: Timestamp,
+    action: String,
+    runbook: String,
+}
+
+impl Problem {
+    pub(crate) fn new(finding: Finding, server: &str, since: Timestamp) -> Problem {
+        let Finding { kind, place, cause, detail } = finding;
+        let description = kind.description();
+        let Place { account, stream, consumer, item } = &place;
+        let is_shared = match kind {
+            Kind::NoMetaLeader | Kind::ServerOffline => true,
+            Kind::ReplicaDiffers | Kind::StoreFailed => false,
+            _ => !account.is_empty(),
+        };
+        let reporter = if is_shared { "" } else { server };
+
+        Problem {
+            id: format!("{}>{reporter}>{account}>{stream}>{consumer}>{item}", description.name),
+            kind: description.name.to_owned(),
+            severity: description.severity,
+            owner: description.owner,
+            server: server.to_owned(),
+            place,
+            title: description.title.to_owned(),
+            cause,
+            detail,
+            since,
+            action: description.action.to_owned(),
+            runbook: format!("docs/runbook.md#{}", description.name),
+        }
+    }
+
+    pub(crate) fn is(&self, kind: Kind) -> bool {
+        self.kind == kind.description().name
+    }
+}
+
+/// The reply to a request for problems.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct ProblemList {
+    /// Also counts those that are not listed.
+    pub total: usize,
+    /// The worst first.
+    pub problems: Vec<Problem>,
+}
+
+/// The result of one survey.
+#[derive(Default)]
+pub(crate) struct Report {
+    /// In the order of [`Tracker::problems`].
+    pub problems: Vec<Problem>,
+    /// The consumers with the most pending, unacknowledged and redelivered messages.
+    pub top: [TopConsumers; 3],
+}
+
+impl Report {
+    /// The list for the operator: of one account, or everything if the name is empty.
+    pub(crate) fn for_operator(&self, account: &str) -> ProblemList {
+        self.list(|place| account.is_empty() || place.account == account)
+    }
+
+    /// The list for the users of an account: only its own problems, without their details.
+    pub(crate) fn for_tenant(&self, account: &str) -> ProblemList {
+        let mut list = self.list(|place| !account.is_empty() && place.account == account);
+        for problem in &mut list.problems {
+            problem.detail.clear();
+        }
+        list
+    }
+
+    fn list(&self, is_wanted: impl Fn(&Place) -> bool) -> ProblemList {
+        let mut wanted = self.problems.iter().filter(|problem| is_wanted(&problem.place));
+        let mut problems: Vec<Problem> = wanted.by_ref().take(MAX_LISTED).cloned().collect();
+        problems.sort_by_key(|problem| Reverse(problem.severity));
+        ProblemList { total: problems.len() + wanted.count(), problems }
+    }
+}
+
+/// Hands the latest report to other threads.
+#[derive(Default)]
+pub(crate) struct Problems(Mutex<Arc<Report>>);
+
+impl Problems {
+    pub(crate) fn latest(&self) -> Arc<Report> {
+        self.0.lock().clone()
+    }
+}
+
+/// Runs the thread `problems` until the server stops.
+pub(crate) fn watch(server: &ServerServices) {
+    let core = server.core();
+    let mut tracker = Tracker::new(core.info().server_name.clone());
+    let mut pause = MIN_PAUSE;
+    while !core.lifetime.sleep_unless_stopped(pause) {
+        let Survey { findings, top, assets, is_complete } = Survey::of(server);
+        if core.lifetime.is_shutting_down() {
+            // The survey has seen parts that were stopped on purpose.
+            return;
+        }
+
+        core.log.lines(tracker.update(findings, is_complete, Instant::now(), wall_clock()));
+        let report = Arc::new(Report { problems: tracker.problems(), top });
+        // The previous report may be large, and is freed after the lock is released.
+        let _previous = std::mem::replace(&mut *server.monitor.problems.0.lock(), report);
+
+        let assets = u32::try_from(assets).unwrap_or(u32::MAX);
+        pause = PAUSE_PER_ASSET.saturating_mul(assets).clamp(MIN_PAUSE, MAX_PAUSE);
+    }
+}
+
+/// The current time, in whole seconds.
+fn wall_clock() -> Timestamp {
+    Timestamp::from_seconds(jiff::Timestamp::now().as_second())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenant_sees_only_its_own_problems_and_no_details() {
+        let failed = |account| {
+            let finding = Finding::new(Kind::StoreFailed, "").of([account, "", ""]);
+            Problem::new(finding.with_detail("/secret"), "n1", Timestamp::ZERO)
+        };
+        let report = Report { problems: ["", "A", "B"].map(failed).into(), ..Report::default() };
+        let shown = |list: ProblemList| {
+            (list.total, serde_json::to_string(&list).unwrap().contains("/secret"))
+        };
+        assert_eq!(shown(report.for_operator("")), (3, true));
+        assert_eq!(shown(report.for_operator("A")), (1, true));
+        assert_eq!(shown(report.for_tenant("A")), (1, false));
+        assert_eq!(shown(report.for_tenant("")), (0, false));
+    }
+}

@@ -1,0 +1,96 @@
+//! One look at all parts of the server.
+
+use crate::services::jetstream::Handle;
+use crate::services::monitor::healthz::{HealthzOptions, healthz};
+use crate::services::monitor::jetstream::running;
+use crate::services::server::ServerServices;
+use jetstream::problem::{Finding, Kind};
+use jetstream::shard::{Inspection, TopConsumers};
+
+/// What is wrong at one moment.
+#[derive(Default)]
+pub(super) struct Survey {
+    pub findings: Vec<Finding>,
+    pub top: [TopConsumers; 3],
+    /// How many streams and consumers were visited.
+    pub assets: usize,
+    /// False if a shard has not answered.
+    pub is_complete: bool,
+}
+
+impl Survey {
+    pub(super) fn of(server: &ServerServices) -> Survey {
+        let findings = server.monitor.certificates.findings(&server.core().options());
+        let mut survey = Survey { findings, is_complete: true, ..Survey::default() };
+        survey.add_links(server);
+        if !server.core().options().jetstream.enabled {
+            return survey;
+        }
+
+        let stopped = |cause| Finding::new(Kind::JetStreamStopped, cause);
+        let Some(handle) = running(server) else {
+            survey.findings.push(stopped("It was disabled after an error or a removal."));
+            return survey;
+        };
+        survey.is_complete = survey.add_jetstream(&handle).is_some();
+        if !survey.is_complete {
+            survey.findings.push(stopped("A shard does not answer."));
+            return survey;
+        }
+
+        // Whatever fails the probe is on the list, also if it has no kind of its own.
+        let (_, health) = healthz(server, &HealthzOptions::default());
+        if !health.error.is_empty() && !server.core().lifetime.is_lame_duck() {
+            let finding = Finding::new(Kind::ServerUnhealthy, "It fails /healthz.");
+            survey.findings.push(finding.with_detail(health.error));
+        }
+        survey
+    }
+
+    fn add_links(&mut self, server: &ServerServices) {
+        let down =
+            |link: String| Finding::new(Kind::LinkDown, "It is not connected.").with_item(link);
+        if let Some(gateways) = server.connections().gateways() {
+            let options = server.core().options();
+            let names = options.gateway.remotes.iter().map(|remote| &remote.name);
+            let missing =
+                names.filter(|it| **it != options.gateway.name && !gateways.is_connected(it));
+            self.findings.extend(missing.map(|name| down(format!("gateway {name}"))));
+        }
+
+        let Some(leafnodes) = server.connections().leafnodes() else { return };
+        for remote in leafnodes.unconnected() {
+            // A whole URL may have a password.
+            let hosts: Vec<&str> =
+                remote.options.urls.iter().map(|url| url.host.as_str()).collect();
+            let account = &remote.options.local_account;
+            self.findings.push(down(format!("leafnode {} for {account}", hosts.join(", "))));
+        }
+    }
+
+    /// Returns `None` if a shard does not answer in time.
+    fn add_jetstream(&mut self, handle: &Handle) -> Option<()> {
+        if let Some(availability) = handle.ask(|shard, now, _| shard.availability(now))? {
+            self.findings.extend(availability.findings());
+        }
+
+        let mut inspection = Inspection::default();
+        for index in 0..handle.shard_count() {
+            loop {
+                inspection = handle.call_shard(index, move |shard, now, _| {
+                    shard.inspect(&mut inspection, now);
+                    inspection
+                })?;
+                if inspection.is_between_shards() {
+                    break;
+                }
+            }
+        }
+
+        self.assets = inspection.visited();
+        let (findings, top) = inspection.finish();
+        self.findings.extend(findings);
+        self.top = top;
+        Some(())
+    }
+}

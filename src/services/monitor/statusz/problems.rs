@@ -1,0 +1,193 @@
+//! The problems of the whole cluster: the lists of its servers, joined.
+//!
+//! Go servers keep no list, and ours wait a moment before they report an outage. So the page adds
+//! what its rows show, and marks the rows that have problems.
+//!
+//! Invariant: a problem is listed once, however many servers report it.
+
+use super::State;
+use super::assets::{AssetRow, ConsumerRow, StreamRow};
+use super::gather::{Gathered, Report};
+use super::links::LinkRow;
+use super::servers::ServerRow;
+use crate::services::monitor::problems::{Problem, ProblemList};
+use jetstream::problem::{Finding, Kind, Severity};
+use jetstream::util::time::Timestamp;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+/// The problems of one gathering.
+pub(super) struct ClusterProblems<'a> {
+    gathered: &'a Gathered,
+    /// The name of this server.
+    own: &'a str,
+    /// When the problems of the previous gathering began, by id.
+    began: HashMap<&'a str, Timestamp>,
+    by_id: BTreeMap<String, Problem>,
+}
+
+fn list_of(report: &Report) -> Option<&ProblemList> {
+    report.varz.as_ref()?.status_page.problems.as_ref()
+}
+
+impl<'a> ClusterProblems<'a> {
+    /// Joins the servers' lists. Of several reports of a problem, the oldest counts.
+    pub(super) fn new(gathered: &'a Gathered, own: &'a str, previous: &'a [Problem]) -> Self {
+        let mut by_id = BTreeMap::<String, Problem>::new();
+        for problem in gathered.servers.values().filter_map(list_of).flat_map(|it| &it.problems) {
+            if by_id.get(&problem.id).is_none_or(|known| problem.since < known.since) {
+                by_id.insert(problem.id.clone(), problem.clone());
+            }
+        }
+        let began = previous.iter().map(|problem| (problem.id.as_str(), problem.since)).collect();
+        ClusterProblems { gathered, own, began, by_id }
+    }
+
+    /// Adds a finding in the name of `server`, unless it is listed.
+    pub(super) fn add(&mut self, server: &str, finding: Finding) {
+        let mut problem = Problem::new(finding, server, self.gathered.clock);
+        if let Some(since) = self.began.get(problem.id.as_str()) {
+            problem.since = *since;
+        }
+        self.by_id.entry(problem.id.clone()).or_insert(problem);
+    }
+
+    pub(super) fn add_servers(&mut self, rows: &[ServerRow]) {
+        for ServerRow { name, state, reason, .. } in rows {
+            let finding = |kind, what: &str| Finding::new(kind, format!("It {what}."));
+            match state {
+                State::Ok => {}
+                State::Degraded => self.add(name, finding(Kind::ServerUnhealthy, reason)),
+                State::Unavailable => {
+                    self.add(self.own, finding(Kind::ServerOffline, reason).with_item(name));
+                }
+                _ => self.add(self.own, finding(Kind::FiguresMissing, reason).with_item(name)),
+            }
+            if let Some(gap) = self.gathered.servers.get(name).and_then(gap_in) {
+                self.add(self.own, finding(Kind::FiguresMissing, gap).with_item(name));
+            }
+        }
+    }
+
+    pub(super) fn add_assets(&mut self, streams: &[StreamRow], consumers: &[ConsumerRow]) {
+        let finding = |kind, reason: &str| Finding::new(kind, format!("Its state: {reason}."));
+        let mut unavailable = HashSet::new();
+        for row in streams {
+            let kind = match row.state {
+                State::Unavailable => {
+                    unavailable.insert((&row.account, &row.stream));
+                    Kind::StreamUnavailable
+                }
+                State::Degraded => Kind::StreamDegraded,
+                _ => continue,
+            };
+            self.add(self.own, finding(kind, &row.reason).of([&row.account, &row.stream, ""]));
+        }
+
+        for row in consumers.iter().filter(|row| row.state == State::Unavailable) {
+            if !unavailable.contains(&(&row.account, &row.stream)) {
+                let finding = finding(Kind::ConsumerUnavailable, &row.reason);
+                self.add(self.own, finding.of([&row.account, &row.stream, &row.name]));
+            }
+        }
+
+        let states = streams.iter().map(|it| it.state).chain(consumers.iter().map(|it| it.state));
+        let unknown = states.filter(|state| *state == State::Unknown).count();
+        if unknown > 0 {
+            let cause =
+                format!("Streams and consumers whose leaders have not reported: {unknown}.");
+            self.add(self.own, Finding::new(Kind::FiguresMissing, cause));
+        }
+    }
+
+    /// Adds the missing links of servers without a list. The others know theirs more exactly.
+    pub(super) fn add_links(&mut self, rows: &[LinkRow]) {
+        for row in rows.iter().filter(|row| row.state == State::Unavailable) {
+            if self.gathered.servers.get(&row.server).and_then(list_of).is_none() {
+                let finding = Finding::new(Kind::LinkDown, "It is not connected.");
+                self.add(&row.server, finding.with_item(format!("{} {}", row.kind, row.name)));
+            }
+        }
+    }
+
+    /// Returns the problems: the worst first, and of those the servers' own, which cause others.
+    pub(super) fn finish(self) -> Vec<Problem> {
+        let mut problems: Vec<Problem> = self.by_id.into_values().collect();
+        problems.sort_by_key(|it| (Reverse(it.severity), !it.place.account.is_empty()));
+        problems
+    }
+}
+
+/// What the report of a server that answers lacks.
+fn gap_in(report: &Report) -> Option<&'static str> {
+    report.varz.as_ref()?;
+    let has_streams = report.totals.as_ref().is_none_or(|totals| totals.streams > 0);
+    if report.is_cut {
+        Some("has more streams, consumers or leafnodes than this page gathers")
+    } else if has_streams && report.details.is_none() {
+        Some("has not reported its streams")
+    } else {
+        let is_cut = list_of(report).is_some_and(|list| list.total > list.problems.len());
+        is_cut.then_some("has more problems than this page gathers; its metrics count all")
+    }
+}
+
+/// Shows the worst problem of each server, stream and consumer in its row. `problems` has the worst
+/// first.
+pub(super) fn mark_rows(
+    problems: &[Problem],
+    servers: &mut [ServerRow],
+    streams: &mut [StreamRow],
+    consumers: &mut [ConsumerRow],
+) {
+    // The rows have newer figures on these.
+    const OF_ROWS: [Kind; 8] = [
+        Kind::NoMetaLeader,
+        Kind::ServerOffline,
+        Kind::ServerUnhealthy,
+        Kind::FiguresMissing,
+        Kind::StreamUnavailable,
+        Kind::StreamDegraded,
+        Kind::ConsumerUnavailable,
+        Kind::ConsumerBacklog,
+    ];
+    let mut of_assets = HashMap::new();
+    for problem in problems.iter().filter(|it| !OF_ROWS.iter().any(|kind| it.is(*kind))) {
+        let place = &problem.place;
+        if !place.account.is_empty() {
+            let names = [&place.account, &place.stream, &place.consumer].map(String::as_str);
+            of_assets.entry(names).or_insert(problem);
+        } else if let Some(row) = servers.iter_mut().find(|row| row.name == problem.server)
+            && row.state < state_of(problem)
+        {
+            row.state = state_of(problem);
+            row.reason.clone_from(&problem.title);
+        }
+    }
+
+    for row in streams.iter_mut() {
+        let problem = of_assets.get(&[row.account.as_str(), row.stream.as_str(), ""]).copied();
+        mark_asset(row, problem);
+    }
+    streams.sort_by_key(|row| Reverse(row.state));
+    for row in consumers {
+        let names = [&row.account, &row.stream, &row.name].map(String::as_str);
+        let problem = of_assets.get(&names).copied();
+        mark_asset(row, problem);
+    }
+}
+
+fn mark_asset<F>(row: &mut AssetRow<F>, problem: Option<&Problem>) {
+    let Some(problem) = problem.filter(|_| row.state != State::Unavailable) else { return };
+    if !row.is_behind() {
+        row.state = state_of(problem);
+    }
+    row.reason.clone_from(&problem.title);
+}
+
+fn state_of(problem: &Problem) -> State {
+    match problem.severity {
+        Severity::Warning => State::Degraded,
+        Severity::Critical => State::Failing,
+    }
+}
