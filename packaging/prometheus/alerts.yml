@@ -1,5 +1,6 @@
 # Alert rules for the metrics at /metrics; see docs/metrics.md. tests/prometheus/run checks them.
 groups:
+  # What a server cannot report itself, and early warnings whose thresholds are yours to set.
   - name: nats
     rules:
       - alert: NatsServerDown
@@ -11,75 +12,14 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: "Start the server. If it is lost for good, remove it from the cluster."
 
-      - alert: NatsServerUnhealthy
-        expr: gnatsd_healthz_status == 1
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.server_id }} fails /healthz"
-          description: "Its /healthz?details=true lists the problems. A server that has restarted fails until it has caught up."
-
-      - alert: NatsNoMetaLeader
-        expr: jetstream_raft_has_leader{raft_group="_meta_"} == 0
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: "{{ $labels.server_name }} knows no meta leader"
-          description: "Streams and consumers cannot be created or changed. Its log names the missing servers."
-
-      - alert: NatsPeerOffline
-        expr: max without (instance, server_name) (jetstream_cluster_servers_offline) > 0
-        for: 2m
-        labels:
-          severity: warning
-        annotations:
-          summary: "Members of the meta group that are offline: {{ $value }}"
-          description: "A server is down, or its routes are cut. The status page names it."
-
-      - alert: NatsStreamsUnavailable
-        expr: max without (instance, server_name) (jetstream_cluster_streams_unavailable) > 0
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: "Streams without a leader: {{ $value }}"
-          description: "They accept no messages. The status page names them and their missing servers."
-
-      - alert: NatsStreamsDegraded
-        expr: max without (instance, server_name) (jetstream_cluster_streams_degraded) > 0
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: "Streams with a replica that is offline, behind or not placed: {{ $value }}"
-          description: "Another failure may stop them. Do not restart further servers."
-
       - alert: NatsConsumerBacklog
-        expr: max by (job, cluster, account, stream_name, consumer_name) (jetstream_consumer_num_pending{is_consumer_leader="true"}) > 10000
+        expr: max without (instance, server_name) (jetstream_top_consumer_num_pending) > 10000
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.stream_name }} > {{ $labels.consumer_name }} has {{ $value }} pending messages"
           description: "Its clients are missing or too slow. Set the threshold to suit your traffic."
-
-      - alert: NatsReplicasDiffer
-        expr: increase(jetstream_digest_mismatches_total[1h]) > 0
-        labels:
-          severity: critical
-        annotations:
-          summary: "A replica on {{ $labels.server_name }} differs from its leader"
-          description: "The log of that server names the stream and the sequences."
-
-      - alert: NatsMessagesLost
-        expr: increase(jetstream_repair_unrecoverable_messages_total[1h]) > 0
-        labels:
-          severity: critical
-        annotations:
-          summary: "{{ $labels.server_name }} found damaged messages that no replica has"
-          description: "The log of that server names the stream. Check the disks."
 
       - alert: NatsDiskLow
         expr: jetstream_server_disk_free_bytes < 2 * 1024 ^ 3
@@ -134,11 +74,206 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
           description: "Raise the limit of open files of the process."
 
-      - alert: NatsCertificateExpires
-        expr: gnatsd_tls_certificate_days_left < 14
-        for: 1h
-        labels:
-          severity: warning
+  # One rule for each kind in the servers' list of problems. Route `owner: account` to the account's team.
+  - name: nats-problems
+    rules:
+      - alert: NatsJetStreamStopped
+        expr: gnatsd_problems{kind="jetstream_stopped"} > 0
+        for: 1m
+        labels: { severity: critical, owner: operator }
         annotations:
-          summary: "The certificate of {{ $labels.server_id }} expires in {{ $value }} days"
+          summary: "JetStream has stopped: {{ $labels.server_name }}"
+          description: "Mend the cause that the server's log names, and restart the server."
+          runbook: docs/runbook.md#jetstream_stopped
+
+      - alert: NatsNoMetaLeader
+        expr: gnatsd_problems{kind="no_meta_leader"} > 0
+        for: 1m
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "No meta leader: {{ $labels.server_name }}"
+          description: "Start the missing servers."
+          runbook: docs/runbook.md#no_meta_leader
+
+      - alert: NatsDiskFull
+        expr: gnatsd_problems{kind="disk_full"} > 0
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Disk is full: {{ $labels.server_name }}"
+          description: "Make room on the disk, or purge streams."
+          runbook: docs/runbook.md#disk_full
+
+      - alert: NatsStoreFailed
+        expr: gnatsd_problem_start_time_seconds{kind="store_failed"}
+        for: 1m
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Store has failed: {{ $labels.account }} > {{ $labels.stream_name }} on {{ $labels.server_name }}"
+          description: "Mend the disk or the file, and restart the server if the problem stays."
+          runbook: docs/runbook.md#store_failed
+
+      - alert: NatsMessagesLost
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="messages_lost"})
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Messages are lost: {{ $labels.account }} > {{ $labels.stream_name }}"
+          description: "Check the disk. Restore a backup, or accept the loss."
+          runbook: docs/runbook.md#messages_lost
+
+      - alert: NatsStreamEmptied
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="stream_emptied"})
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Stream was re-created empty: {{ $labels.account }} > {{ $labels.stream_name }}"
+          description: "Restore a backup, or accept the loss."
+          runbook: docs/runbook.md#stream_emptied
+
+      - alert: NatsReplicasDiffer
+        expr: gnatsd_problem_start_time_seconds{kind="replica_differs"}
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Replica differs: {{ $labels.account }} > {{ $labels.stream_name }} on {{ $labels.server_name }}"
+          description: "Remove the wrong replica, so that it is copied again."
+          runbook: docs/runbook.md#replica_differs
+
+      - alert: NatsStreamsUnavailable
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="stream_unavailable"})
+        for: 1m
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Stream is unavailable: {{ $labels.account }} > {{ $labels.stream_name }}"
+          description: "Start its missing servers."
+          runbook: docs/runbook.md#stream_unavailable
+
+      - alert: NatsConsumerUnavailable
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="consumer_unavailable"})
+        for: 1m
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Consumer is unavailable: {{ $labels.account }} > {{ $labels.stream_name }} > {{ $labels.consumer_name }}"
+          description: "Start its missing servers."
+          runbook: docs/runbook.md#consumer_unavailable
+
+      - alert: NatsCertificateExpired
+        expr: gnatsd_problem_start_time_seconds{kind="certificate_expired"}
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Certificate has expired: {{ $labels.item }} on {{ $labels.server_name }}"
           description: "Replace its files; the server loads them by itself."
+          runbook: docs/runbook.md#certificate_expired
+
+      - alert: NatsServerAtLimit
+        expr: gnatsd_problems{kind="server_limit"} > 0
+        for: 1m
+        labels: { severity: critical, owner: operator }
+        annotations:
+          summary: "Server is at its limit: {{ $labels.server_name }}"
+          description: "Purge streams, or raise max_file_store or max_memory_store."
+          runbook: docs/runbook.md#server_limit
+
+      - alert: NatsAccountAtLimit
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="account_limit"})
+        for: 1m
+        labels: { severity: critical, owner: account }
+        annotations:
+          summary: "Account is at its limit: {{ $labels.account }} > {{ $labels.stream_name }}"
+          description: "Purge streams, or have the account's limit raised."
+          runbook: docs/runbook.md#account_limit
+
+      - alert: NatsStreamAtLimit
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="stream_limit"})
+        for: 1m
+        labels: { severity: critical, owner: account }
+        annotations:
+          summary: "Stream is at its limit: {{ $labels.account }} > {{ $labels.stream_name }}"
+          description: "Raise its limit, or consume or purge its messages."
+          runbook: docs/runbook.md#stream_limit
+
+      - alert: NatsPeerOffline
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="server_offline"})
+        for: 2m
+        labels: { severity: warning, owner: operator }
+        annotations:
+          summary: "Server is offline: {{ $labels.item }}"
+          description: "Start it or mend its routes. If it is lost for good, remove it."
+          runbook: docs/runbook.md#server_offline
+
+      - alert: NatsServerUnhealthy
+        expr: gnatsd_problems{kind="server_unhealthy"} > 0
+        for: 10m
+        labels: { severity: warning, owner: operator }
+        annotations:
+          summary: "Server is not ready: {{ $labels.server_name }}"
+          description: "Read its /healthz?details=true. Restart no other server meanwhile."
+          runbook: docs/runbook.md#server_unhealthy
+
+      - alert: NatsStreamsDegraded
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="stream_degraded"})
+        for: 10m
+        labels: { severity: warning, owner: operator }
+        annotations:
+          summary: "Stream lacks a replica: {{ $labels.account }} > {{ $labels.stream_name }}"
+          description: "Start or add a server. Restart no other server meanwhile."
+          runbook: docs/runbook.md#stream_degraded
+
+      - alert: NatsLinkDown
+        expr: gnatsd_problem_start_time_seconds{kind="link_down"}
+        for: 2m
+        labels: { severity: warning, owner: operator }
+        annotations:
+          summary: "Link is down: {{ $labels.item }} on {{ $labels.server_name }}"
+          description: "Start the other side, or mend what the server's log names."
+          runbook: docs/runbook.md#link_down
+
+      - alert: NatsCertificateExpires
+        expr: gnatsd_problem_start_time_seconds{kind="certificate_expiring"}
+        for: 1h
+        labels: { severity: warning, owner: operator }
+        annotations:
+          summary: "Certificate expires soon: {{ $labels.item }} on {{ $labels.server_name }}"
+          description: "Replace its files; the server loads them by itself."
+          runbook: docs/runbook.md#certificate_expiring
+
+      - alert: NatsOriginUnreachable
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="origin_unreachable"})
+        for: 2m
+        labels: { severity: warning, owner: account }
+        annotations:
+          summary: "Origin is unreachable: {{ $labels.account }} > {{ $labels.stream_name }}"
+          description: "Bring the origin back, or mend the link or import that leads to it."
+          runbook: docs/runbook.md#origin_unreachable
+
+      - alert: NatsMirrorDiverged
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="mirror_diverged"})
+        labels: { severity: warning, owner: account }
+        annotations:
+          summary: "Mirror differs from its origin: {{ $labels.account }} > {{ $labels.stream_name }}"
+          description: "Delete the mirror, and create it again."
+          runbook: docs/runbook.md#mirror_diverged
+
+      - alert: NatsDeadLettersStuck
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="dead_letters_stuck"})
+        for: 2m
+        labels: { severity: warning, owner: account }
+        annotations:
+          summary: "Dead letters are stuck: {{ $labels.account }} > {{ $labels.stream_name }} > {{ $labels.consumer_name }}"
+          description: "Create a stream for the dead-letter subject, or make room in it."
+          runbook: docs/runbook.md#dead_letters_stuck
+
+      - alert: NatsAckPendingFull
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="ack_pending_full"})
+        for: 5m
+        labels: { severity: warning, owner: account }
+        annotations:
+          summary: "Consumer waits for acknowledgements: {{ $labels.account }} > {{ $labels.stream_name }} > {{ $labels.consumer_name }}"
+          description: "Have its clients acknowledge or terminate the messages, or raise max_ack_pending."
+          runbook: docs/runbook.md#ack_pending_full
+
+      - alert: NatsConsumerNotRead
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="consumer_backlog"})
+        for: 15m
+        labels: { severity: warning, owner: account }
+        annotations:
+          summary: "Consumer is not read: {{ $labels.account }} > {{ $labels.stream_name }} > {{ $labels.consumer_name }}"
+          description: "Start its clients, or pause or delete it."
+          runbook: docs/runbook.md#consumer_backlog

@@ -9,8 +9,7 @@ rule_files:
 scrape_configs:
   # NatsServerDown in alerts.yml needs this name.
   - job_name: nats
-    params:
-      # About 25 series for each replica of a consumer. Leave it out where consumers are many or short-lived.
-      consumers: ["true"]
+    # The rules and the dashboard do not need this. It adds about 25 series, or 5 kB, for each replica of a consumer.
+    # params: { consumers: ["true"] }
     static_configs:
       - targets: ["nats-0:8222", "nats-1:8222", "nats-2:8222"]

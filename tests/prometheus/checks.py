@@ -20,24 +20,11 @@ RULES = PACKAGING / "prometheus/alerts.yml"
 DEADLINE_SECONDS = 60
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
-# For each alert: series as promtool writes them, with values on which it must stay silent and values on which it
+# For each alert with a threshold: series as promtool writes them, with values on which it must stay silent and values on which it
 # must fire. "A+Bx90" starts at A and grows by B each minute.
 ALERTS = {
     "NatsServerDown": [('up{job="nats"}', "1", "0")],
-    "NatsServerUnhealthy": [("gnatsd_healthz_status", "0", "1")],
-    "NatsNoMetaLeader": [
-        ('jetstream_raft_has_leader{raft_group="_meta_"}', "1", "0"),
-        ('jetstream_raft_has_leader{raft_group="S-R3F-x"}', "0", "0"),
-    ],
-    "NatsPeerOffline": [("jetstream_cluster_servers_offline", "0", "1")],
-    "NatsStreamsUnavailable": [("jetstream_cluster_streams_unavailable", "0", "1")],
-    "NatsStreamsDegraded": [("jetstream_cluster_streams_degraded", "0", "1")],
-    "NatsConsumerBacklog": [
-        ('jetstream_consumer_num_pending{is_consumer_leader="true"}', "9000", "11000"),
-        ('jetstream_consumer_num_pending{is_consumer_leader="false"}', "0", "0"),
-    ],
-    "NatsReplicasDiffer": [("jetstream_digest_mismatches_total", "3", "3+1")],
-    "NatsMessagesLost": [("jetstream_repair_unrecoverable_messages_total", "3", "3+1")],
+    "NatsConsumerBacklog": [("jetstream_top_consumer_num_pending", "9000", "11000")],
     "NatsDiskLow": [("jetstream_server_disk_free_bytes", "3000000000", "2000000000")],
     "NatsStorageNearLimit": [
         ("gnatsd_varz_jetstream_stats_storage", "89", "91"),
@@ -54,7 +41,6 @@ ALERTS = {
         ("process_max_fds", "100", "100"),
         ("gnatsd_varz_connections", "1", "1"),
     ],
-    "NatsCertificateExpires": [("gnatsd_tls_certificate_days_left", "14", "13")],
 }
 # These depend on the machine that runs the checks.
 OF_THE_MACHINE = {"NatsDiskLow", "NatsSlowSyncs"}
@@ -200,7 +186,8 @@ def promtool_accepts_the_configuration_and_the_rules(_):
 
 
 def each_alert_fires_beyond_its_threshold_and_not_before(deployment):
-    assert set(re.findall(r"alert: (\w+)", RULES.read_text())) == set(ALERTS)
+    # drills.py has the other group.
+    assert set(re.findall(r"alert: (\w+)", RULES.read_text().split("name: nats-problems")[0])) == set(ALERTS)
     tests = []
     for alert, series in ALERTS.items():
         for fires in (0, 1):
@@ -229,7 +216,9 @@ def a_healthy_cluster_raises_no_alert(deployment):
     deployment.wait_for_value('sum(up{job="nats"})', 3)
     deployment.wait_for_value("sum(gnatsd_mqtt_sessions_connected)", 1)
     deployment.wait_for_value('jetstream_mqtt_sessions_stored{is_stream_leader="true"}', 1)
-    deployment.wait_for_value('jetstream_consumer_num_pending{stream_name="SHARED", is_consumer_leader="true"}', 1)
+    deployment.wait_for_value('jetstream_top_consumer_num_pending{stream_name="SHARED"}', 1)
+    deployment.wait_for_value("absent(jetstream_consumer_num_pending)", 1)
+    deployment.wait_for_value('count(gnatsd_varz_implementation_version{value=~"[0-9].+"})', 3)
 
     def evaluated():
         rules = deployment.prometheus("rules")["groups"][0]["rules"]
@@ -240,7 +229,9 @@ def a_healthy_cluster_raises_no_alert(deployment):
 
 
 def every_metric_of_the_rules_exists_and_every_panel_has_data(deployment):
-    names = set(re.findall(r"\b(?:gnatsd|jetstream|process)_\w+", RULES.read_text()))
+    names = set(re.findall(r"\b(?:gnatsd|jetstream|process)_\w+", re.sub(r'kind="\w+"|runbook: .*', "", RULES.read_text())))
+    # It has series only while there are problems.
+    names.remove("gnatsd_problem_start_time_seconds")
     queries = dashboard_queries()
     assert names and queries
 

@@ -26,7 +26,7 @@ use jetstream::disk::FileName;
 use jetstream::problem;
 use jetstream::shard::{
     AssetId, ClientId, ConsumerId, GroupId, Host, Level, Outgoing, Shard, ShardContext, ShardId,
-    StreamEntry,
+    StreamEntry, StreamId,
 };
 use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::util::random::Random;

@@ -22,7 +22,7 @@ use super::remove::Removal;
 use super::scan::{last_before_damage, scan_verified};
 use super::subject_totals::SubjectTotals;
 use super::sync::Names;
-use crate::config::PersistMode;
+use crate::config::{PersistMode, RetentionPolicy};
 use crate::disk::{
     Disk, Durability, OpenMode, if_exists, remove_file_if_exists, staging_path, written_len,
 };
@@ -172,7 +172,8 @@ impl FileStore {
                 last = Mark { seq: prior.last_seq, timestamp: prior.last_time };
                 restore_last = true;
             }
-            missing_from(prior, &numbers, findings.last.seq, restore_last, &mut findings);
+            let first = self.first_expected_block(prior, &numbers, findings.last.seq);
+            missing_from(prior, first, &numbers, findings.last.seq, restore_last, &mut findings);
             self.find_shortened(prior, &mut findings);
         }
         self.totals.last = last;
@@ -200,6 +201,20 @@ impl FileStore {
         }
         self.index.mark_stale();
         Ok(())
+    }
+
+    /// Returns the first block of an index whose absence is a loss. The Go server keeps an outdated
+    /// index while limits or retention remove the oldest blocks. A replica can ask its peers.
+    fn first_expected_block(&self, prior: &IndexFile, numbers: &[u32], last: u64) -> u32 {
+        let config = &self.config;
+        let limits =
+            [config.max_msgs, config.max_bytes, config.max_age, config.max_msgs_per_subject];
+        let removes =
+            limits.iter().any(|limit| *limit > 0) || config.retention != RetentionPolicy::Limits;
+        match numbers.first() {
+            Some(first) if removes && last > prior.last_seq && config.num_replicas <= 1 => *first,
+            _ => 0,
+        }
     }
 
     /// Finds blocks that are too short for the messages that an up-to-date index lists. An outdated
@@ -534,13 +549,14 @@ fn was_dead(prior: &IndexFile, seq: u64) -> bool {
 /// sequence found.
 fn missing_from(
     prior: &IndexFile,
+    first_block: u32,
     numbers: &[u32],
     last: u64,
     behind: bool,
     findings: &mut Findings,
 ) {
     for listed in &prior.blocks {
-        if listed.messages() == 0 {
+        if listed.messages() == 0 || listed.index < first_block {
             continue;
         }
         let absent = numbers.binary_search(&listed.index).is_err();

@@ -290,6 +290,21 @@ fn dropped_blocks_are_not_taken_for_lost() {
     assert_eq!(rig.state().lost, None);
 }
 
+/// A killed Go server leaves such an index.
+#[test]
+fn blocks_that_a_limit_has_dropped_since_an_outdated_index_are_not_lost() {
+    let mut rig = Rig::small(250, |config| config.max_msgs = 5);
+    rig.put_many("foo", 20);
+    rig.reopen();
+    let outdated = rig.read_file("index.db");
+    rig.put_many("foo", 20);
+    rig.store().sync().unwrap();
+    rig.close_roughly();
+    rig.write_file("index.db", &outdated);
+    rig.open();
+    assert_eq!((rig.shape(), rig.state().lost), ((5, 36, 40), None));
+}
+
 #[test]
 fn garbage_block_is_set_aside_not_destroyed() {
     let (mut rig, all) = sample(|_| {});

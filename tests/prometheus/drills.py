@@ -1,0 +1,635 @@
+"""Provokes each kind of problem on real servers, and follows docs/runbook.md to end it.
+
+    drills.py [DRILL]...
+
+Each problem must appear on the status page, in both system requests, in the log and as an alert in a real Prometheus, and
+leave them all again. The drills mostly wait, so they run side by side, each with its own servers. RUNBOOK_SLOW=1 adds the
+one that waits ten minutes for the first comparison of replicas. RUNBOOK_AT_ONCE=4 is for a busy machine.
+"""
+
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+from checks import PACKAGING, RULES, eventually, get
+
+INTRODUCTION, *PARTS = re.split(r"(?m)^## (\w+)$", (PACKAGING.parent / "docs/runbook.md").read_text())
+SECTIONS = dict(zip(PARTS[::2], PARTS[1::2]))
+ACCOUNTS = """
+    accounts {
+      SYS { users: [{ user: admin, password: secret }] }
+      A { jetstream: { max_file: -1 }, users: [{ user: a, password: secret }] }
+      B { jetstream: enabled, users: [{ user: b, password: secret }] }
+    }
+    system_account: SYS, no_auth_user: a
+"""
+# Runs a command with a small disk of its own at the directory in its first argument.
+ON_SMALL_DISK = ["unshare", "-rm", "sh", "-c", 'mkdir -p "$0" && mount -t tmpfs -o size=48m disk "$0" && exec "$@"']
+
+
+class Skipped(Exception):
+    pass
+
+
+def reserve_port(stack):
+    holder = stack.enter_context(socket.socket())
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    return holder.getsockname()[1]
+
+
+class Server:
+    def __init__(self, site, name):
+        self.name, self.directory, self.process, self.wrapper = name, site.directory, None, []
+        self.client, self.http, self.link = (reserve_port(site.stack) for _ in range(3))
+        self.store, self.config, self.log = (site.directory / f"{name}{end}" for end in ("", ".conf", ".log"))
+        self.config.write_text(f"""
+            server_name: {name}, server_tags: [{name}], listen: "127.0.0.1:{self.client}", http: "127.0.0.1:{self.http}"
+            jetstream {{ store_dir: "{self.store}", max_file_store: 1GB, shards: 2 }}
+            {ACCOUNTS}""")
+        site.stack.callback(self.kill)
+
+    def edit(self, old, new):
+        assert old in self.config.read_text()
+        self.config.write_text(self.config.read_text().replace(old, new))
+
+    def add(self, text):
+        self.config.write_text(f"{self.config.read_text()}\n{text}\n")
+
+    def stream_directory(self, stream="S"):
+        return self.store / "jetstream/A/streams" / stream
+
+    def start(self):
+        if not self.process or self.process.poll() is not None:
+            command = [*self.wrapper, os.environ["NATS_SERVER_BIN"], "-c", self.config, "-l", self.log]
+            self.process = subprocess.Popen(command, cwd=self.directory)
+        eventually(f"{self.name} to start", lambda: get(self.http, "/healthz?js-server-only=true"))
+
+    def stop(self):
+        # As systemd does.
+        self.process.terminate()
+        self.process.send_signal(signal.SIGCONT)
+        self.process.wait(60)
+
+    def restart(self):
+        self.stop()
+        self.start()
+
+    def reload(self):
+        self.process.send_signal(signal.SIGHUP)
+
+    def kill(self):
+        if self.process:
+            self.process.kill()
+            self.process.wait()
+
+    def request(self, subject, body="", user="a", before=""):
+        body = body if isinstance(body, str) else json.dumps(body)
+        login = json.dumps({"verbose": False, "user": user, "pass": "secret"})
+        inbox = f"_INBOX.{os.urandom(8).hex()}"
+        with socket.create_connection(("127.0.0.1", self.client), timeout=30 if before else 5) as connection:
+            text = f"CONNECT {login}\r\nSUB {inbox} 1\r\n{before}PUB {subject} {inbox} {len(body)}\r\n{body}\r\n"
+            connection.sendall(text.encode())
+            lines = connection.makefile()
+            assert any(line.startswith("MSG") for line in lines), "the connection has closed"
+            return json.loads(next(lines))
+
+    def succeed(self, subject, body="", **options):
+        def attempt():
+            reply = self.request(subject, body, **options)
+            assert "error" not in reply, reply
+            return reply
+
+        return eventually(subject, attempt)
+
+    def create(self, name="S", **config):
+        return self.succeed(f"$JS.API.STREAM.CREATE.{name}", {"name": name, **config})
+
+    def create_consumer(self, **config):
+        config = {"durable_name": "C", "ack_policy": "explicit", **config}
+        return self.succeed("$JS.API.CONSUMER.CREATE.S.C", {"stream_name": "S", "config": config})
+
+    def publish(self, count, body="1"):
+        self.succeed("S", body, before=f"PUB S {len(body)}\r\n{body}\r\n" * (count - 1))
+
+    def publish_until_refused(self, size):
+        assert any("error" in self.succeed_or_refuse("1" * size) for _ in range(1000)), "nothing is refused"
+
+    def succeed_or_refuse(self, body):
+        return eventually("a reply to a publish", lambda: self.request("S", body))
+
+    def wait_for_messages(self, stream, count):
+        def attempt():
+            assert self.succeed(f"$JS.API.STREAM.INFO.{stream}")["state"]["messages"] == count
+
+        eventually(f"{count} messages in {stream}", attempt)
+
+    def problems(self, user):
+        subject = "$SYS.REQ.SERVER.PING.PROBLEMZ" if user == "admin" else "$SYS.REQ.ACCOUNT.PING.STATZ"
+        return self.succeed(subject, {"problems": True, "server_name": self.name}, user=user)["data"]["problems"]
+
+    def page(self):
+        return json.loads(get(self.http, "/statusz?list=problems"))
+
+
+class Site:
+    """The servers of one drill. `viewer` is the one that is asked for problems, and that `nats` connects to."""
+
+    def __init__(self, stack, directory, prometheus):
+        self.stack, self.directory, self.prometheus = stack, directory, prometheus
+        self.servers, self.viewer, self.seen, self.followed = [], None, {}, set()
+        directory.mkdir()
+
+    def plan(self, count, clustered):
+        self.servers = [Server(self, f"n{n}") for n in range(count)]
+        self.viewer = self.servers[0]
+        routes = json.dumps([f"nats://127.0.0.1:{server.link}" for server in self.servers])
+        for server in self.servers if clustered else []:
+            server.add(f'cluster {{ name: c, listen: "127.0.0.1:{server.link}", routes: {routes} }}')
+
+    def start(self):
+        for server in self.servers:
+            server.start()
+        self.wait_until_ready()
+
+    def wait_until_ready(self):
+        for server in self.servers:
+            eventually(f"{server.name} to be ready", lambda: get(server.http, "/healthz"))
+
+    def run(self, command, **variables):
+        environment = {
+            "PATH": f"{Path(os.environ['NATS_CLI_BIN']).parent}:{os.environ['PATH']}", "HOME": str(self.directory),
+            "NATS_URL": f"127.0.0.1:{self.viewer.client}", "NATS_TIMEOUT": "20s", "MONITOR": f"127.0.0.1:{self.viewer.http}",
+            "BACKUP": "backup", "KEY_FILE": "key.pem", **variables,
+        }
+        done = subprocess.run(
+            ["bash", "-euo", "pipefail", "-c", command], cwd=self.directory, env=environment, timeout=60,
+            stdin=subprocess.DEVNULL, capture_output=True, text=True,
+        )
+        assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+        return done.stdout
+
+    def follow(self, kind, *servers):
+        """Runs the commands of a section; those of systemctl on these servers."""
+        fields = {name.upper(): self.seen[kind].get(name, "") for name in ("stream", "consumer", "item")}
+        for command in commands(SECTIONS[kind]):
+            if verb := re.fullmatch(r"systemctl (\w+) nats-server", command):
+                for server in servers or [self.viewer]:
+                    getattr(server, verb[1])()
+            else:
+                self.run(command, **fields)
+        self.followed.add(kind)
+
+    def alerts(self):
+        alerts = json.loads(get(self.prometheus, "/api/v1/alerts"))["data"]["alerts"]
+        own = [it for it in alerts if it["labels"].get("drill") == self.directory.name and it["state"] == "firing"]
+        return [it["labels"] | it["annotations"] for it in own]
+
+    def wait_for(self, where, read, is_listed, **fields):
+        def attempt():
+            listed = read()
+            found = [it for it in listed if fields.items() <= it.items()]
+            if bool(found) != is_listed:
+                # Many drills poll at the same time.
+                time.sleep(0.5)
+                raise AssertionError(listed)
+            return found and found[0]
+
+        return eventually(f"{fields} to {'appear in' if is_listed else 'leave'} {where}", attempt)
+
+    def wait_for_page(self, is_listed, **fields):
+        return self.wait_for("the page", lambda: self.viewer.page()["problems"]["rows"], is_listed, **fields)
+
+    def expect(self, kind, **fields):
+        """Waits until a problem is shown everywhere, and to no other account."""
+        server = self.viewer
+        problem = self.wait_for("PROBLEMZ", lambda: server.problems("admin"), True, kind=kind, **fields)
+        self.seen[kind] = problem
+        self.wait_for_page(True, id=problem["id"])
+        assert server.page()["level"] in (problem["severity"], "critical")
+        assert f"Problem {kind} of " in server.log.read_text()
+
+        alert = self.wait_for("the alerts", self.alerts, True, kind=kind)
+        assert all(alert[name] == problem[name] for name in ("severity", "owner", "runbook")), alert
+        assert alert["description"] == problem["action"] and f"`{alert['alertname']}`" in SECTIONS[kind], alert
+
+        own = server.problems("a")
+        assert (problem["id"] in [it["id"] for it in own]) == ("account" in problem), own
+        assert not any("detail" in it or "streams/" in str(it) or str(self.directory) in str(it) for it in own), own
+        assert server.problems("b") == []
+        if problem["owner"] == "account":
+            get(server.http, "/healthz")
+        return problem
+
+    def expect_end(self, kind):
+        self.wait_for("PROBLEMZ", lambda: self.viewer.problems("admin"), False, kind=kind)
+        self.wait_for_page(False, kind=kind)
+        self.wait_for("the alerts", self.alerts, False, kind=kind)
+
+
+def commands(text):
+    return "".join(re.findall(r"(?s)```sh\n(.*?)```", text)).splitlines()
+
+
+DRILLS = {}
+
+
+def drill(*kinds, servers=1, clustered=False):
+    """Registers a function that provokes these kinds, or that of its own name, and follows their sections."""
+
+    def register(function):
+        DRILLS[function.__name__] = (function, set(kinds or [function.__name__]), servers, clustered)
+
+    return register
+
+
+@drill()
+def stream_limit(site, server):
+    site.start()
+    server.create(max_msgs=2, discard="new")
+    server.publish_until_refused(1)
+    site.expect("stream_limit", stream="S")
+    for command in commands(INTRODUCTION):
+        assert "stream_limit" in site.run(command, NATS_TIMEOUT="5s")
+    subject = f"$SYS.REQ.SERVER.{json.loads(get(server.http, '/varz'))['server_id']}.STATUSZ"
+    assert server.succeed(subject, {"query": "stream=S"}, user="admin")["data"]["streams"]["rows"][0]["state"] == "failing"
+    assert server.request(subject, {"query": "list=none"}, user="admin")["error"]["code"] == 400
+
+    site.follow("stream_limit")
+    site.expect_end("stream_limit")
+    assert "Problem stream_limit of stream 'A > S' has ended" in server.log.read_text()
+    server.publish(1)
+
+
+@drill()
+def account_limit(site, server):
+    server.edit("max_file: -1", "max_file: 1MB")
+    site.start()
+    server.create()
+    server.publish_until_refused(200_000)
+    site.expect("account_limit", stream="S")
+    site.follow("account_limit")
+    server.publish(1, "1" * 200_000)
+
+
+@drill()
+def server_limit(site, server):
+    server.edit("1GB", "1MB")
+    site.start()
+    server.create()
+    server.publish_until_refused(200_000)
+    site.expect("server_limit", stream="S")
+    server.edit("1MB", "1GB")
+    site.follow("server_limit")
+    server.publish(1)
+
+
+def fill_disks(site, *servers):
+    if subprocess.run([*ON_SMALL_DISK, site.directory / "trial", "true"], capture_output=True).returncode:
+        raise Skipped("this user cannot mount a small disk")
+    for server in servers:
+        server.wrapper = [*ON_SMALL_DISK, server.store]
+    site.start()
+    leader = site.viewer.create(num_replicas=len(servers)).get("cluster", {}).get("leader", "n0")
+    site.viewer = servers[int(leader[1:])]
+    site.viewer.publish_until_refused(100_000)
+    site.expect("disk_full", stream="S")
+    site.follow("disk_full")
+    site.viewer.publish(1, "1" * 100_000)
+
+
+@drill("disk_full")
+def one_full_disk(site, server):
+    fill_disks(site, server)
+
+
+@drill("disk_full", servers=3, clustered=True)
+def three_full_disks(site, *servers):
+    fill_disks(site, *servers)
+
+
+@drill()
+def store_failed(site, server):
+    site.start()
+    server.create()
+    server.publish(3)
+    server.stop()
+    # Unlike a wrong mode, this also stops root.
+    file = server.stream_directory() / "meta.inf"
+    saved = file.rename(site.directory / "saved")
+    file.mkdir()
+    server.start()
+    assert "meta.inf" in site.expect("store_failed", stream="S")["detail"]
+
+    file.rmdir()
+    saved.rename(file)
+    site.follow("store_failed")
+    server.wait_for_messages("S", 3)
+
+
+def zero_a_page(server):
+    with open(server.stream_directory() / "msgs/1.blk", "r+b") as block:
+        block.seek(8192)
+        block.write(bytes(4096))
+
+
+@drill()
+def messages_lost(site, server):
+    site.start()
+    server.create()
+    server.publish(50, "1" * 1000)
+    site.run("nats backup stream S backup")
+    server.stop()
+    zero_a_page(server)
+    server.start()
+    assert "error" in server.request("$JS.API.STREAM.MSG.GET.S", {"seq": 10})
+    site.expect("messages_lost", stream="S", cause="Damaged messages between sequences 8 and 12: 5.")
+    assert "stream 'A > S': Message block 1.blk is damaged" in server.log.read_text()
+    site.follow("messages_lost")
+    server.wait_for_messages("S", 50)
+
+
+@drill(servers=3, clustered=True)
+def stream_emptied(site, server, *_):
+    """The replica that the same server finds damaged is no loss."""
+    site.start()
+    server.create("ALONE", placement={"tags": [server.name]})
+    server.create(num_replicas=3)
+    server.publish(50, "1" * 1000)
+
+    def is_stored():
+        assert json.loads(get(server.http, "/jsz"))["messages"] == 50
+
+    eventually("a current replica", is_stored)
+    server.stop()
+    shutil.rmtree(server.stream_directory("ALONE"))
+    zero_a_page(server)
+    (server.stream_directory() / "msgs/index.db").unlink()
+    server.start()
+    site.expect("stream_emptied", stream="ALONE")
+    eventually("a repaired replica", is_stored)
+    assert not re.search("Recovery lost|are lost$|messages_lost", server.log.read_text(), re.M)
+    site.follow("stream_emptied")
+
+
+@drill("jetstream_stopped", "stream_emptied", servers=3, clustered=True)
+def a_running_server_is_removed(site, heir, _, removed):
+    heir.edit("[n0]", "[n0, n2]")
+    site.start()
+    host = heir.create(placement={"tags": ["n2"]})["cluster"]["leader"]
+    if host == heir.name:
+        heir, removed = removed, heir
+    heir.succeed("$JS.API.SERVER.REMOVE", {"peer": host}, user="admin")
+    site.viewer = removed
+    site.expect("jetstream_stopped")
+    site.viewer = heir
+    site.expect("stream_emptied", cause=f"Its messages were only on {host}.")
+    site.follow("stream_emptied")
+    site.follow("jetstream_stopped", removed)
+    get(removed.http, "/healthz?js-enabled-only=true")
+
+
+@drill(servers=3, clustered=True)
+def replica_differs(site, *servers):
+    if os.environ.get("RUNBOOK_SLOW") != "1":
+        raise Skipped("it needs RUNBOOK_SLOW=1")
+    other = Server(site, "other")
+    other.start()
+    site.start()
+    for server, body in [(other, "2"), (site.viewer, "1")]:
+        server.create(num_replicas=1 if server is other else 3)
+        server.publish(5, body)
+        site.wait_until_ready()
+        server.stop()
+    shutil.rmtree(site.viewer.stream_directory() / "msgs")
+    shutil.copytree(other.stream_directory() / "msgs", site.viewer.stream_directory() / "msgs")
+    servers[1].publish(1)
+    site.viewer.start()
+    time.sleep(590)
+    # Leaders spread after a restart, so the server with the wrong copy might lead.
+    assert servers[1].succeed("$JS.API.STREAM.INFO.S")["cluster"]["leader"] != site.viewer.name
+    site.expect("replica_differs", stream="S")
+    site.follow("replica_differs")
+    eventually("a new leader", lambda: site.run("nats stream cluster step-down S --preferred n0 --force"))
+    assert site.viewer.succeed("$JS.API.STREAM.MSG.GET.S", {"seq": 1})["message"]["data"] == "MQ=="
+
+
+@drill("server_offline", "stream_degraded", "stream_unavailable", "consumer_unavailable", servers=3, clustered=True)
+def one_server_is_killed(site, *servers):
+    site.start()
+    site.viewer.create(num_replicas=3)
+    host = int(site.viewer.create_consumer(num_replicas=1)["cluster"]["leader"][1:])
+    killed, site.viewer = servers[host], servers[host - 1]
+    killed.create("ALONE", placement={"tags": [killed.name]})
+    killed.kill()
+    site.expect("server_offline", item=killed.name)
+    site.expect("stream_degraded", stream="S")
+    site.expect("stream_unavailable", stream="ALONE")
+    site.expect("consumer_unavailable", consumer="C")
+    for kind in site.seen:
+        site.follow(kind, killed)
+
+
+@drill(servers=2, clustered=True)
+def no_meta_leader(site, server, other):
+    site.start()
+    other.kill()
+    site.expect("no_meta_leader")
+    site.follow("no_meta_leader", other)
+    server.create()
+
+
+@drill(servers=2, clustered=True)
+def figures_missing(site, server, other):
+    for each in site.servers:
+        each.edit("jetstream { store_dir", "# jetstream { store_dir")
+    site.start()
+    site.wait_for("the servers", lambda: server.page()["servers"]["rows"], True, name=other.name, state="ok")
+    other.process.send_signal(signal.SIGSTOP)
+    site.seen["figures_missing"] = site.wait_for_page(True, kind="figures_missing", item=other.name)
+    site.wait_for("the alerts", site.alerts, True, alertname="NatsServerDown")
+    site.follow("figures_missing", other)
+
+
+@drill()
+def server_unhealthy(site, server):
+    (server.store / "jetstream/FORGOTTEN/streams").mkdir(parents=True)
+    server.start()
+    assert "could not be resolved" in site.expect("server_unhealthy")["detail"]
+    server.edit("accounts {", "accounts {\nFORGOTTEN { jetstream: enabled }")
+    site.follow("server_unhealthy")
+
+
+@drill(servers=2)
+def link_down(site, server, other):
+    hub = reserve_port(site.stack)
+    for each, peer in [(server, other), (other, server)]:
+        each.edit("jetstream { store_dir", "# jetstream { store_dir")
+        remote = f'{{ name: {peer.name}, url: "nats://127.0.0.1:{peer.link}" }}'
+        each.add(f'gateway {{ name: {each.name}, listen: "127.0.0.1:{each.link}", gateways: [{remote}] }}')
+    server.add(f'leafnodes {{ remotes: [{{ url: "nats://b:secret@127.0.0.1:{hub}", account: A }}] }}')
+    other.add(f'leafnodes {{ listen: "127.0.0.1:{hub}" }}')
+    server.start()
+    site.expect("link_down", item="gateway n1")
+    site.expect("link_down", item=f"leafnode 127.0.0.1:{hub} for A")
+    site.follow("link_down", other)
+
+
+def renew_route_certificate(site, server, kind, days):
+    for prefix, valid in [("", days), ("new-", 90)]:
+        site.run(
+            f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=n0 -keyout {prefix}key.pem -out any.pem\n"
+            f"openssl x509 -in any.pem -signkey {prefix}key.pem -days {valid} -out {prefix}cert.pem"
+        )
+    server.edit("jetstream { store_dir", "# jetstream { store_dir")
+    server.add('cluster { name: c, listen: "127.0.0.1:-1", tls { cert_file: cert.pem, key_file: key.pem, ca_file: new-cert.pem } }')
+    site.start()
+    assert "for routes" in site.expect(kind, item="cert.pem")["cause"]
+    site.follow(kind)
+
+
+@drill()
+def certificate_expiring(site, server):
+    renew_route_certificate(site, server, "certificate_expiring", 1)
+
+
+@drill()
+def certificate_expired(site, server):
+    renew_route_certificate(site, server, "certificate_expired", 0)
+
+
+@drill()
+def origin_unreachable(site, server):
+    site.start()
+    server.create()
+    server.publish(3)
+    site.run("nats backup stream S backup; nats stream rm S --force")
+    server.create("COPY", mirror={"name": "S"})
+    site.expect("origin_unreachable", stream="COPY", item="S")
+    site.follow("origin_unreachable")
+    server.wait_for_messages("COPY", 3)
+
+
+@drill()
+def mirror_diverged(site, server):
+    site.start()
+    server.create()
+    server.create("COPY", mirror={"name": "S"})
+    server.publish(3)
+    site.run("nats backup stream S backup")
+    server.publish(2)
+    server.wait_for_messages("COPY", 5)
+    site.run("nats stream rm S --force; nats backup restore stream backup")
+    site.expect("mirror_diverged", stream="COPY")
+    site.follow("mirror_diverged")
+    server.wait_for_messages("COPY", 3)
+
+
+@drill()
+def dead_letters_stuck(site, server):
+    site.start()
+    server.create()
+    server.create_consumer(max_deliver=1, ack_wait=10**8, metadata={"dead_letter_subject": "dead.orders"})
+    server.publish(1)
+    server.request("$JS.API.CONSUMER.MSG.NEXT.S.C")
+    site.expect("dead_letters_stuck", consumer="C")
+    site.follow("dead_letters_stuck")
+    server.wait_for_messages("DEAD", 1)
+
+
+@drill(servers=3, clustered=True)
+def ack_pending_full(site, *servers):
+    """The page blamed a server that was offline at the same time."""
+    site.start()
+    site.viewer.create(num_replicas=3)
+    leader = int(site.viewer.create_consumer(max_ack_pending=1, ack_wait=10**9)["cluster"]["leader"][1:])
+    site.viewer = server = servers[leader]
+    server.publish(3)
+    server.request("$JS.API.CONSUMER.MSG.NEXT.S.C")
+    servers[leader - 1].stop()
+    problem = site.expect("ack_pending_full", consumer="C")
+    site.wait_for("the consumers", lambda: server.page()["consumers"]["rows"], True, state="stalled", reason=problem["title"])
+    site.follow("ack_pending_full")
+
+
+@drill()
+def consumer_backlog(site, server):
+    site.start()
+    server.create(storage="memory")
+    server.create_consumer()
+    server.publish(10_001)
+    site.expect("consumer_backlog", consumer="C")
+    site.wait_for("the alerts", site.alerts, True, alertname="NatsConsumerBacklog")
+    site.follow("consumer_backlog")
+
+    kinds = set(re.findall(r'gnatsd_problems\{kind="(\w+)"', get(server.http, "/metrics")))
+    assert kinds == set(SECTIONS) == set().union(*(kinds for _, kinds, *_ in DRILLS.values())), "a kind lacks a section or a drill"
+
+
+def start_prometheus(stack, directory, port, sites):
+    """With the shipped rules, but without the minutes that alerts wait before they fire."""
+    targets = [
+        {"targets": [f"127.0.0.1:{server.http}" for server in site.servers], "labels": {"drill": name}}
+        for name, site in sites.items()
+    ]
+    (directory / "alerts.yml").write_text(re.sub(r"(?m)^ *for: .*\n", "", RULES.read_text()))
+    (directory / "prometheus.yml").write_text(json.dumps({
+        "global": {"scrape_interval": "3s", "evaluation_interval": "1s"},
+        "rule_files": ["alerts.yml"],
+        "scrape_configs": [{"job_name": "nats", "static_configs": targets}],
+    }))
+    process = subprocess.Popen(["prometheus", f"--web.listen-address=127.0.0.1:{port}", "--log.level=error"], cwd=directory)
+    stack.callback(process.wait)
+    stack.callback(process.kill)
+
+
+def run(name, site):
+    """Returns "ok", "skip" or "FAIL"."""
+    function, kinds, *_ = DRILLS[name]
+    began = time.monotonic()
+    try:
+        function(site, *site.servers)
+        assert site.followed == kinds
+        for kind in kinds:
+            site.expect_end(kind)
+        result, text = "ok", f"{time.monotonic() - began:.0f} s"
+    except Skipped as reason:
+        result, text = "skip", reason
+    except Exception:
+        logs = [f"--- {log.name}\n{log.read_text()[-1500:]}" for log in sorted(site.directory.glob("*.log"))]
+        result, text = "FAIL", "\n".join([traceback.format_exc(), *logs])
+
+    for server in site.servers:
+        server.kill()
+    print(f"{result:4} {name}: {text}", flush=True)
+    return result
+
+
+def main():
+    # `timeout` sends this, and the servers must still be stopped.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("timed out"))
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        port = reserve_port(stack)
+        sites = {name: Site(stack, Path(directory) / name, port) for name in sys.argv[1:] or DRILLS}
+        for name, site in sites.items():
+            site.plan(*DRILLS[name][2:])
+        start_prometheus(stack, Path(directory), port, sites)
+        with ThreadPoolExecutor(int(os.environ.get("RUNBOOK_AT_ONCE", len(sites)))) as threads:
+            results = list(threads.map(run, sites, sites.values()))
+    print(f"{results.count('ok')} passed, {results.count('FAIL')} failed, {results.count('skip')} skipped")
+    return int("FAIL" in results)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
