@@ -468,8 +468,10 @@ impl Raft {
             let voters: Vec<PeerId> = candidate.votes.granted().collect();
             self.campaigns_unapplied = false;
             effects.events.push(Event::Leader(Some(self.id)));
-            let may_lack_entries = candidate.votes.full() < self.members.majority()
-                && self.log.last() != Position::START;
+            let members = self.members.current().cluster_size as usize;
+            let may_lack_entries =
+                candidate.votes.may_lack_entries(self.members.majority(), members)
+                    && self.log.last() != Position::START;
             self.become_leader(&voters, may_lack_entries, now, effects);
         }
     }

@@ -48,9 +48,11 @@ impl Tally {
         if refused > 0 && full + open < majority { Outcome::Lost } else { Outcome::Open }
     }
 
-    /// The number of yes votes from members that have all that they ever confirmed.
-    pub(super) fn full(&self) -> usize {
-        self.0.values().filter(|vote| **vote == Vote::Full).count()
+    /// Whether the winner may lack committed entries: the members without a full vote are a
+    /// majority, which may have committed them alone.
+    pub(super) fn may_lack_entries(&self, majority: usize, members: usize) -> bool {
+        let full = self.0.values().filter(|vote| **vote == Vote::Full).count();
+        members.saturating_sub(full) >= majority
     }
 
     /// Yes votes of either kind.

@@ -561,8 +561,8 @@ impl ClusterState {
 
     /// The router, and the parts that it passes requests to.
     fn api(&mut self) -> (&mut Router, Handlers<'_>) {
-        let ClusterState { router, assets, reconciler, usage, .. } = self;
-        (router, Handlers { assets, reconciler, usage })
+        let ClusterState { router, assets, reconciler, usage, hosting, .. } = self;
+        (router, Handlers { assets, failures: hosting.failures(), reconciler, usage })
     }
 
     fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {

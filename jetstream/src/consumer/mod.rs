@@ -628,14 +628,14 @@ impl Consumer {
         self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header });
     }
 
-    /// Confirms an acknowledgement if it has a reply subject. If publishes are synced before they
-    /// are acknowledged, the confirmation likewise waits for the state to be written.
+    /// Confirms an acknowledgement if it has a reply subject. The confirmation waits for the state
+    /// to be written, also with a `sync_interval`: a killed process must lose nothing.
     fn confirm(&mut self, reply: &[u8]) {
         if reply.is_empty() {
             return;
         }
         let subject = Bytes::copy_from_slice(reply);
-        if self.store.is_synced() && !self.store.is_written() {
+        if self.store.is_in_files() && !self.store.is_written() {
             self.confirmations.hold(subject);
             self.store.hurry();
         } else {

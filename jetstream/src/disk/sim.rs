@@ -29,6 +29,8 @@ pub enum Fault {
     Fail,
     /// This call and all later mutating calls fail with an I/O error.
     FailFromNow,
+    /// This call finds the disk full, as even a sync can on some file systems.
+    NoSpace,
     /// The process ends: this call may be partly done, and every later call fails until
     /// [`SimDisk::power_loss`] or [`SimDisk::kill_process`].
     Crash,
@@ -300,6 +302,7 @@ impl State {
             Some((at, fault)) if at == call => {
                 match fault {
                     Fault::Fail => {}
+                    Fault::NoSpace => return Err(io::ErrorKind::StorageFull.into()),
                     Fault::FailFromNow => self.failing = true,
                     Fault::Crash => self.crashed = true,
                 }

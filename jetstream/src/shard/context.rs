@@ -70,19 +70,14 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Handles a failed store. Other stores keep running, and deletions free space. JetStream stops
-    /// entirely only if it may not write at all.
-    pub(super) fn store_failed(&mut self, stream: &str, error: StoreError) {
+    /// Handles a failed store. Other stores keep running, and deletions free space.
+    pub(super) fn store_failed(&mut self, stream: &str, error: &StoreError) {
         self.out.log(
             Level::Error,
             &format!("JetStream failed to store messages of '{stream}': {error}"),
         );
-        match error {
-            StoreError::NoSpace(_) => self.advise_out_of_space(stream),
-            StoreError::PermissionDenied(_) => {
-                self.ready.push_call(move |shard, now, out| shard.shut_down(&error, now, out))
-            }
-            _ => {}
+        if matches!(error, StoreError::NoSpace(_)) {
+            self.advise_out_of_space(stream);
         }
     }
 
@@ -112,7 +107,6 @@ impl ShardContext<'_> {
 #[cfg(test)]
 mod tests {
     use crate::disk::Fault;
-    use crate::shard::tests::sharding::Server;
     use crate::shard::tests::*;
 
     #[test]
@@ -125,7 +119,6 @@ mod tests {
         disk.set_fault(disk.calls(), Fault::FailFromNow);
         assert_eq!(bench.api_error("S", "lost")["err_code"], 10077);
         disk.clear_faults();
-        assert!(bench.engine.failed().is_none());
         assert_eq!(bench.api_error("S", "refused")["err_code"], 10077);
         assert!(bench.request("T", "stored").contains("\"seq\":1"));
         let wrong = bench.engine.check_health("", "", "").expect_err("it is told");
@@ -137,15 +130,33 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_may_not_write_ends_all_of_them() {
-        let mut server = Server::new();
-        let (engine, world) = &mut server.shards[1];
-        engine
-            .context(server.now, world)
-            .store_failed("S", StoreError::PermissionDenied("read-only".to_owned()));
-        server.settle();
-        for (engine, world) in &server.shards {
-            assert!(engine.failed().is_some() && world.subscriptions.is_empty());
-        }
+    fn a_denied_write_stops_one_stream_only() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        bench.create("S", "");
+        bench.create("T", "");
+        disk.set_read_only(true);
+        assert!(bench.request("S", "refused").contains("permission denied"));
+        disk.set_read_only(false);
+        assert!(bench.request("T", "stored").contains("\"seq\":1"));
+        assert!(bench.engine.needs_restart());
+    }
+
+    /// A sync that has found the disk full cannot be repeated, but counted as a passing error.
+    #[test]
+    fn a_stream_heals_or_asks_for_a_restart_whichever_call_finds_the_disk_full() {
+        let needs_restart = |call: u64| {
+            let disk = Arc::new(SimDisk::new(1));
+            let mut bench = Bench::on(disk.clone());
+            bench.create("S", "");
+            disk.set_fault(disk.calls() + call, Fault::NoSpace);
+            bench.request("S", "in doubt");
+            disk.clear_faults();
+            bench.after(3);
+            let has_healed = !bench.request("S", "next").contains("error");
+            assert_ne!(has_healed, bench.engine.needs_restart(), "call {call}");
+            !has_healed
+        };
+        assert!((0..4).filter(|call| needs_restart(*call)).count() > 0);
     }
 }

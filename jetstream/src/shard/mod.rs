@@ -54,6 +54,7 @@ pub use accounts::usage::Tiers;
 pub use api::announce::{Announcement, ReplyTo};
 pub use api::info::StreamView;
 pub use api::request::{CompletedRequest, NoRequester, Requester};
+pub use assets::saved_tail::SavedTail;
 pub use catalog::validate::{CatalogView, Planned, PlannedConsumer};
 pub use consumer_set::{ConsumerEntry, ConsumerSet};
 pub use context::ShardContext;
@@ -119,8 +120,6 @@ pub struct Shard {
     openings: Openings,
     restores: Restores,
     exchange: Exchange,
-    /// Why the shard takes no more input.
-    failed: Option<String>,
     /// Calls of [`Shard::debug_check`] since its last check.
     unchecked: Cell<usize>,
 
@@ -180,7 +179,6 @@ impl Shard {
             openings: Openings::default(),
             restores: Restores::default(),
             exchange: Exchange::new(shard),
-            failed: None,
             unchecked: Cell::new(0),
             accounts: Accounts::new(shard, catalog.clone(), files.settings().clone()),
             catalog,
@@ -249,14 +247,9 @@ impl Shard {
         !self.for_cluster.is_empty()
     }
 
-    /// Whether an error of the disk has stopped a stream until the next start.
+    /// Whether an error of the disk keeps a stream or a file unusable until the next start.
     pub fn needs_restart(&self) -> bool {
-        self.commits.has_broken()
-    }
-
-    /// Why the shard takes no more input, if it has failed.
-    pub fn failed(&self) -> Option<&str> {
-        self.failed.as_deref()
+        self.commits.has_broken() || self.disk().journal().is_some_and(|it| !it.is_restored())
     }
 
     /// A new id, from the same sequence as those of streams and consumers.

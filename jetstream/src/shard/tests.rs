@@ -351,8 +351,9 @@ fn lazy_commits_are_made_durable_by_the_interval() {
     let settings = lazy_settings(interval);
     let mut bench = Bench::with(disk.clone(), settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
     bench.create("S", "");
+    bench.request("S", "reserves sequences");
     let before = disk.sync_counts().files;
-    assert_eq!(bench.request("S", "x"), r#"{"stream":"S","seq":1}"#);
+    assert_eq!(bench.request("S", "x"), r#"{"stream":"S","seq":2}"#);
     assert_eq!(disk.sync_counts().files, before, "acknowledged without a sync");
     bench.after(121);
     assert_ne!(disk.sync_counts().files, before);
@@ -517,7 +518,7 @@ fn a_damaged_stream_is_told_of_and_left_alone() {
     let sum = std::path::Path::new("/js/$G/streams/S/meta.sum");
     disk.write_atomic(sum, b"0000000000000000", crate::disk::Durability::Synced).expect("writes");
     let mut bench = Bench::on(disk);
-    assert_eq!(bench.api("STREAM.NAMES", "")["streams"], serde_json::json!(["T"]));
+    assert_eq!(bench.api("STREAM.NAMES", "")["streams"], serde_json::json!(["S", "T"]));
     assert!(bench.world.log.iter().any(|line| line.contains("checksums do not match")));
     assert_eq!(
         bench.engine.check_health("", "", ""),

@@ -12,7 +12,6 @@ use super::{
     Host, Incoming, Job, Level, Requester, Shard, ShardMessage, StreamEntry, Target, Trace, Watcher,
 };
 use crate::disk::Journal;
-use crate::store::error::StoreError;
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 
@@ -32,9 +31,6 @@ impl Shard {
         out: &mut dyn Host,
     ) {
         self.debug_check();
-        if self.failed.is_some() {
-            return;
-        }
         let input = |message| Input::message(target, account, message, requester);
         if target == Target::Api
             && let Some(name) = self.backlog.blocked_name(account, &message.subject)
@@ -87,7 +83,7 @@ impl Shard {
         out: &mut dyn Host,
     ) {
         self.debug_check();
-        if let (Target::Publish(id), None) = (target, &self.failed) {
+        if let Target::Publish(id) = target {
             trace.exclude_deliveries(&mut message);
             let trace = Some(trace);
             self.with_stream(id, now, out, |it, cx| match it.queue.is_open() {
@@ -322,18 +318,6 @@ impl Shard {
             out.log(Level::Warn, &format!("Could not close the journal: {error}"));
         }
         self.leave(now, out);
-    }
-
-    /// Stops JetStream on all shards because nothing can be stored. Clients get no responders.
-    pub(super) fn shut_down(&mut self, error: &StoreError, now: Timestamp, out: &mut dyn Host) {
-        for to in 0..self.shard.count {
-            let reason = error.to_string();
-            self.exchange.send(to, |shard, now, out| {
-                shard.failed = Some(reason);
-                shard.leave(now, out);
-            });
-        }
-        self.run_exchange(now, out);
     }
 
     /// Ends all subscriptions.

@@ -132,7 +132,21 @@ pub enum StoreError {
 impl StoreError {
     /// Whether a call of the operating system has failed, which says nothing about what is stored.
     pub fn is_io(&self) -> bool {
-        self.is_passing() || matches!(self, StoreError::Io(_) | StoreError::PermissionDenied(_))
+        self.is_passing() || self.needs_restart()
+    }
+
+    /// Whether the disk has failed in a way that no retry is made for. Whoever stops an asset for
+    /// such an error must fail the liveness probe.
+    pub fn needs_restart(&self) -> bool {
+        matches!(self, StoreError::Io(_) | StoreError::PermissionDenied(_))
+    }
+
+    /// This error for a call that cannot be repeated, such as a sync that has found the disk full.
+    pub(crate) fn into_lasting(self) -> StoreError {
+        match self {
+            StoreError::NoSpace(text) | StoreError::Exhausted(text) => StoreError::Io(text),
+            lasting => lasting,
+        }
     }
 
     /// Whether the same call may succeed soon: only room on the disk, a descriptor or memory

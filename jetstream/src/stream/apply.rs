@@ -73,7 +73,14 @@ impl Stream {
         if self.lacks_interest(&proposal.subject) {
             return self.skip(proposal, &what_follows, member, now);
         }
-        let republish = self.republish_destination(&proposal.subject);
+        let republish = match self.republish_destination(&proposal.subject) {
+            Ok(republish) => republish,
+            Err(error) if is_single && !proposal.trusted => {
+                return self.refuse(&proposal.reply, ErrorKind::StreamStoreFailed.with(error));
+            }
+            // No client would send this message again.
+            Err(_) => None,
+        };
         let size = self.stored_size(proposal);
         let replicas = self.config.num_replicas;
         if is_single

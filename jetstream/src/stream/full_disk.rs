@@ -55,8 +55,8 @@ impl Stream {
         let (has_failed, size) =
             (self.write_error().is_some(), self.failure.refusal().map(|it| it.1));
         Some(move |store: &mut dyn Store| {
-            if has_failed && store.try_again().is_err_and(|error| error.is_passing()) {
-                return false;
+            if let Err(error) = store.try_again() {
+                return !error.is_passing();
             }
             // Smaller messages may fit again.
             size.is_none_or(|size| store.has_room(size)) || has_failed
@@ -71,15 +71,15 @@ impl Stream {
     /// Resumes accepting messages if the store has recovered.
     pub(super) fn resume(&mut self, now: Timestamp) {
         self.failure.retry_later(now);
-        if self.write_error().is_some() {
-            if let Err(error) = self.store.try_again() {
-                if matches!(error, StoreError::Io(_)) {
-                    // No retry helps any more, which the shard has to know.
-                    self.failure = Default::default();
-                    self.store_failed(error);
-                }
-                return;
+        if let Err(error) = self.store.try_again() {
+            if error.needs_restart() {
+                // No retry helps any more, which the shard has to know.
+                self.failure = Default::default();
+                self.store_failed(error);
             }
+            return;
+        }
+        if self.write_error().is_some() {
             self.failure.set_error(None);
             self.outbox.resume();
             if let Err(error) = self.record_last_message().and_then(|()| self.end_batch(now)) {

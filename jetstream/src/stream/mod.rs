@@ -206,6 +206,22 @@ impl Stream {
         self.settle(now);
     }
 
+    /// Leaves out the sequences up to `last`, whose messages a power loss may have taken.
+    pub(crate) fn skip_lost(&mut self, last: StreamSequence, now: Timestamp) {
+        let stored = self.last_sequence;
+        if last <= stored || self.write_error().is_some() {
+            return;
+        }
+        self.warn(format!(
+            "JetStream stream '{} > {}' may have lost unsynced messages after sequence {stored}, \
+             and goes on after {last}",
+            self.context.account, self.config.name
+        ));
+        if let Err(error) = self.skip_to(last, now) {
+            self.store_failed(error.into_lasting());
+        }
+    }
+
     /// Reads the ids of recent messages, and reports a failure.
     fn start_id_recovery(&mut self, now: Timestamp) {
         if let Err(error) = self.recover_ids(now) {

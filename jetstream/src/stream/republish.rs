@@ -8,6 +8,7 @@ use crate::headers;
 use crate::quote::quote;
 use crate::reserved::Sender;
 use crate::store::Stored;
+use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
 use crate::types::StreamSequence;
 use bytes::Bytes;
@@ -32,12 +33,25 @@ impl Republish {
 }
 
 impl Stream {
-    /// The republish subject for a message, and the previous last sequence of its original subject
-    /// if that can be read.
+    /// The republish subject for a message, and the previous last sequence of its original subject.
+    ///
+    /// # Errors
+    /// That sequence cannot be read, which is logged. A message that is stored all the same is not
+    /// republished: subscribers see that gap in the next message's header.
     pub(super) fn republish_destination(
         &mut self,
         subject: &[u8],
-    ) -> Option<(Bytes, Option<StreamSequence>)> {
+    ) -> StoreResult<Option<(Bytes, StreamSequence)>> {
+        let Some(destination) = self.republish_subject(subject) else { return Ok(None) };
+        let last = super::last_sequence_of(&mut *self.store, &SubjectFilter::new(subject));
+        if let Err(error) = &last {
+            let (account, name) = (&self.context.account, &self.config.name);
+            self.warn(format!("Stream '{account} > {name}' cannot republish: {error}"));
+        }
+        Ok(Some((destination, last?)))
+    }
+
+    fn republish_subject(&mut self, subject: &[u8]) -> Option<Bytes> {
         let republish = self.republish.as_ref()?;
         let random = &mut self.random;
         let destination = match republish.transform.match_subject(subject, || random.bits()) {
@@ -57,15 +71,14 @@ impl Stream {
             ));
             return None;
         }
-        let last = super::last_sequence_of(&mut *self.store, &SubjectFilter::new(subject)).ok();
-        Some((destination.into(), last))
+        Some(destination.into())
     }
 
     /// The message to publish.
     pub(super) fn republished(
         &self,
         destination: Bytes,
-        last: Option<StreamSequence>,
+        last: StreamSequence,
         proposal: &Proposal,
         stored_header: &Bytes,
         stored: &Stored,
@@ -75,9 +88,7 @@ impl Stream {
         put_bytes(&mut header, headers::SUBJECT, &proposal.subject);
         put(&mut header, headers::SEQUENCE, stored.sequence);
         put(&mut header, headers::TIME_STAMP, stored.timestamp);
-        if let Some(last) = last {
-            put(&mut header, headers::LAST_SEQUENCE, last);
-        }
+        put(&mut header, headers::LAST_SEQUENCE, last);
         let payload = if self.republish.as_ref().is_some_and(|republish| republish.headers_only) {
             put(&mut header, headers::MESSAGE_SIZE, proposal.payload.len());
             Bytes::new()

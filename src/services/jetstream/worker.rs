@@ -687,7 +687,7 @@ impl Worker {
         let needs_restart = &self.handle.shards[self.shard].needs_restart;
         needs_restart.store(self.engine.needs_restart(), Ordering::Relaxed);
         if self.handle.is_enabled()
-            && let Some(error) = self.engine.engine().failed().or(self.engine.disabled_reason())
+            && let Some(error) = self.engine.disabled_reason()
             && self.handle.disable(error)
         {
             let server = self.publisher.server();

@@ -23,6 +23,7 @@ use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::raft::types::Index;
 use crate::shard::assets::Assets;
+use crate::shard::assets::failures::Failures;
 use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
 use crate::shard::groups::partners::Suspicion;
@@ -139,6 +140,7 @@ fn consumer_to_reset(request: &Request<'_>) -> Option<Asset> {
 /// The parts of a shard that requests are passed to.
 pub(crate) struct Handlers<'a> {
     pub assets: &'a mut Assets,
+    pub failures: &'a Failures,
     pub reconciler: &'a mut Reconciler,
     pub usage: &'a Usage,
 }
@@ -338,7 +340,7 @@ impl Router {
         if cx.shards.is_meta_shard() {
             self.serve_on_meta_shard(request, may_wait, to, cx);
         } else {
-            self.serve_on_stream_shard(request, may_wait, to.assets, cx);
+            self.serve_on_stream_shard(request, may_wait, to.assets, to.failures, cx);
         }
     }
 
@@ -444,6 +446,7 @@ impl Router {
         request: &Request<'_>,
         may_wait: bool,
         assets: &mut Assets,
+        failures: &Failures,
         cx: &mut ClusterContext<'_>,
     ) {
         let Some(call) = Call::parse(request.subject) else {
@@ -455,6 +458,9 @@ impl Router {
             return;
         };
         let Some(asset) = asset_of(&call, &request.account) else { return };
+        if let Some(error) = failures.offline_error(&asset, cx) {
+            return request.refuse(&call, error, cx);
+        }
         if let Some(id) = assets.replicas().group_of(&asset, cx.engine) {
             cx.groups.wake(id, Suspicion::Orphaned, cx.time, cx.out);
         }

@@ -327,10 +327,7 @@ impl Hosting {
                 followed
             }
             Change::NoStream(gone, reply) => {
-                if attempt.origin == Origin::Recovery {
-                    ready!(orphans::set_aside_missing(gone, assets, cx));
-                }
-                follow_stream_removal(gone, reply, assets, cx)
+                follow_stream_removal(gone, reply, attempt.origin, assets, cx)
             }
             Change::Consumer(new, old) => {
                 self.follow_consumer(new, old.as_deref(), attempt, assets, cx)
@@ -464,12 +461,15 @@ impl Hosting {
         if !group.is_replicated() && assets.replicas().group_id(id).is_some() {
             // The log is about to be deleted.
             let synced = cx.engine.replica(id).map(Stream::sync).transpose();
-            synced.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
+            let cleared = synced.and_then(|_| ScaleDownMarker::of(&stream, cx.engine).clear());
+            cleared.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
             cx.with_stream(id, StreamEntry::release_replica);
         }
         let has_left = assets.leave_replaced_group(id.into(), group, cx);
-        if has_left || attempt.keeps_log(group) {
-            ScaleDownMarker::of(&stream, cx.engine).clear();
+        if (has_left || attempt.keeps_log(group))
+            && let Err(error) = ScaleDownMarker::of(&stream, cx.engine).clear()
+        {
+            cx.out.log(Level::Warn, &format!("JetStream cluster {stream}: {error}"));
         }
         if assets.replicas().group_id(id).is_none() {
             // A replica may have led the group that it has left.
@@ -521,6 +521,7 @@ impl Hosting {
         }
         if consumers.is_empty() {
             cx.with_stream(stream, StreamEntry::begin_stream);
+            cx.with_stream(stream, StreamEntry::skip_lost_sequences);
         } else {
             cx.changes.push_reopening(stream, consumers);
         }
@@ -546,15 +547,11 @@ impl Hosting {
                 assets.stop_group(number, Files::Keep, cx);
                 retired = Some(log);
             } else if attempt.keeps_log(group) {
-                file.remove();
+                file.remove().map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
             }
         }
         let Some(log) = retired else { return Poll::Ready(Ok(())) };
-        let clear = move || {
-            file.clear();
-            Ok(())
-        };
-        let saved = convert_consumer(id, false, clear, cx)?;
+        let saved = convert_consumer(id, false, move || file.clear(), cx)?;
         if saved.is_ready() {
             let dir = cx.log_dir(&log);
             cx.groups.remove_dir(cx.engine.disk().clone(), dir);
@@ -794,10 +791,8 @@ fn sync_first(
         && cx.engine.stream(id).is_some_and(|it| it.config().storage == StorageType::File);
     let key = StreamKey::new(new.account(), new.name());
     let sync = move |store: &mut dyn Store| {
-        // The store keeps an error.
-        if store.sync().is_ok() {
-            file.clear();
-        }
+        // The change repeats both steps, and so meets their errors.
+        let _ = store.sync().and_then(|_| file.clear());
         Some(ShardEvent::Ready(key))
     };
     let is_frozen = is_needed && cx.with_stream(id, |it, cx| it.spawn_job(sync, cx)) == Some(true);
@@ -814,9 +809,15 @@ fn thaw(stream: &Asset, assets: &mut Assets, cx: &ClusterContext<'_>) -> bool {
 fn follow_stream_removal(
     gone: &StreamAssignment,
     reply: &str,
+    origin: Origin,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
 ) -> Poll<()> {
+    let keeps_files = origin == Origin::Recovery;
+    if keeps_files {
+        ready!(orphans::set_aside_missing(gone, assets, cx));
+    }
+
     let stream = asset(gone.account(), gone.name(), None);
     let is_offline = gone.stream.unsupported().is_some();
     let replies = assets.replies_to_removal(&stream, &gone.group, is_offline, cx);
@@ -828,7 +829,9 @@ fn follow_stream_removal(
         return Poll::Ready(());
     }
     if hosted.is_none() && gone.group.has(cx.own) {
-        orphans::remove_stored_stream(gone, cx);
+        if !keeps_files {
+            orphans::remove_stored_stream(gone, cx);
+        }
         orphans::remove_unopened_log(&stream, &gone.group, cx);
     }
     assets.remove_local_stream(&stream, reply, cx)

@@ -4,12 +4,13 @@
 //! Invariant: a failure stays until its assignment is tried again or removed, and the waits between
 //! tries grow while any is left.
 
+use super::local_id;
 use super::replies::Reply;
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
-use jetstream::api::error::ApiError;
+use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::shard::{Announcement, Level};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,23 @@ impl Failures {
     /// Why an assignment could not be carried out.
     pub(crate) fn get(&self, asset: &Asset) -> Option<&str> {
         self.reasons.get(asset).map(String::as_str)
+    }
+
+    /// The error for a request about an asset that cannot run here, and has no other server.
+    pub(crate) fn offline_error(
+        &self,
+        wanted: &Asset,
+        cx: &ClusterContext<'_>,
+    ) -> Option<ApiError> {
+        if self.reasons.is_empty() || local_id(wanted, cx.engine).is_some() {
+            return None;
+        }
+        cx.meta.assigned_group(wanted, cx.nodes).filter(|(group, _)| group.peers == [cx.own])?;
+
+        match self.get(&asset(&wanted.account, &wanted.stream, None)) {
+            Some(reason) => Some(ErrorKind::StreamOfflineReason.with(reason)),
+            None => Some(ErrorKind::ConsumerOfflineReason.with(self.get(wanted)?)),
+        }
     }
 
     pub(crate) fn record(&mut self, asset: Asset, reason: String) {

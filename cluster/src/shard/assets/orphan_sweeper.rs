@@ -124,8 +124,13 @@ impl OrphanSweeper {
         self.next_sweep = Some(cx.time + SWEEP_INTERVAL);
         let (dir, disk) = (cx.logs_dir().with_file_name(ORPHANS_DIR), cx.engine.disk());
         let is_low = disk.free_bytes(&dir).is_some_and(|free| free < LOW_SPACE_BYTES);
-        // What cannot be listed now waits for the next sweep.
-        for entry in disk.list(&dir).unwrap_or_default() {
+        let entries = match cx.engine.files().list(&dir) {
+            Ok(entries) => entries,
+            Err(error) => {
+                return cx.out.warn_rate_limited(&format!("JetStream keeps its orphans: {error}"));
+            }
+        };
+        for entry in entries {
             let since = entry.name.split('.').next().and_then(|since| since.parse::<i64>().ok());
             if since.is_some_and(|since| {
                 is_low || since.saturating_add(KEPT_SECONDS) <= cx.now.seconds()

@@ -344,18 +344,27 @@ fn adopt_stream(
 }
 
 /// Sets aside a stream whose assignment went while this server was down. It may only be missing
-/// from a snapshot, which does not show that anybody deleted it.
+/// from a snapshot, which does not show that anybody deleted it. Files that cannot be moved stay
+/// for the check for orphans; the stream does not run any more.
 pub(crate) fn set_aside_missing(
     gone: &StreamAssignment,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
 ) -> Poll<()> {
-    // Files whose owner is unknown are left to the check for orphans.
-    let stored = cx.engine.stored_stream(gone.account(), gone.name()).ok().flatten();
-    let is_here =
-        gone.group.has(cx.own) && stored.is_some_and(|stored| is_removed_by(stored.created, gone));
-    if is_here {
-        set_aside(gone.account(), gone.name(), false, assets, cx)
+    let (account, name) = (gone.account(), gone.name());
+    let is_here = match cx.engine.hosted(account, name).and_then(|id| cx.engine.stream(id)) {
+        Some(running) => {
+            running.config().storage == StorageType::File
+                && is_removed_by(running.created().to_date_time(), gone)
+        }
+        None => match cx.engine.stored_stream(account, name) {
+            Ok(stored) => stored.is_some_and(|stored| is_removed_by(stored.created, gone)),
+            // Files whose owner is unknown may be those of a successor.
+            Err(_) => cx.meta.assignments().stream(account, name).is_none(),
+        },
+    };
+    if is_here && gone.group.has(cx.own) {
+        set_aside(account, name, false, assets, cx)
     } else {
         Poll::Ready(())
     }
@@ -517,5 +526,31 @@ mod tests {
         assert!(cluster.disk(server).exists(
             &cluster.running(server).engine().files().stream_dir("A", "S").join("meta.inf")
         ));
+    }
+
+    /// A read error counted as "not here", a failed move as done, and the deletion went on.
+    #[test]
+    fn a_stream_that_a_snapshot_lacks_is_kept_whichever_call_fails() {
+        for denied in ["/js/A/streams/S/meta.inf", "/js/$SYS/.orphans"] {
+            let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+            cluster.fill(0..10);
+            let host = cluster.leading("S");
+            cluster.outdate_log("");
+            cluster.take_down(host);
+            cluster.ask(cluster.any(), "$JS.API.STREAM.DELETE.S", "");
+            cluster.outdate_log("");
+
+            cluster.cut_off(host, true);
+            cluster.start(host);
+            cluster.seconds(2);
+            cluster.disk(host).deny(denied);
+            cluster.cut_off(host, false);
+            cluster.seconds(10);
+
+            assert!(cluster.running(host).engine().hosted("A", "S").is_none(), "{denied}");
+            let files = cluster.disk(host).file_paths();
+            let is_kept = files.iter().any(|it| it.to_string_lossy().ends_with("S/msgs/1.blk"));
+            assert!(is_kept, "{denied}: {files:?}");
+        }
     }
 }

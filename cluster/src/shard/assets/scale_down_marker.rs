@@ -11,6 +11,7 @@ use crate::meta::convergence::Asset;
 use jetstream::disk::{Durability, SharedDisk, remove_file_if_exists};
 use jetstream::shard::{Shard, Unusable};
 use jetstream::store::error::{StoreError, StoreResult};
+use jetstream::store::file::disk_error;
 use std::path::PathBuf;
 
 const FILE: &str = "last-log";
@@ -51,17 +52,23 @@ impl ScaleDownMarker {
 
     /// Removes the record without waiting for the disk, which is enough while its log stays in use.
     /// Returns whether there was one.
-    pub(crate) fn remove(&self) -> bool {
-        remove_file_if_exists(self.disk.as_ref(), &self.dir.join(FILE)).unwrap_or_default()
+    pub(crate) fn remove(&self) -> StoreResult<bool> {
+        let path = self.dir.join(FILE);
+        // A read-only file system refuses to remove even a file that it does not have.
+        let removed = self
+            .disk
+            .try_exists(&path)
+            .and_then(|exists| Ok(exists && remove_file_if_exists(self.disk.as_ref(), &path)?));
+        removed.map_err(|error| disk_error("remove", &path, &error))
     }
 
     /// Removes the record, and waits for the disk if there was one: if it reappeared after a power
     /// loss, the remains of a deleted log would be replayed.
-    pub(crate) fn clear(&self) {
-        if self.remove() {
-            // The next sync meets the error too.
-            let _ = self.disk.sync_dir(&self.dir);
+    pub(crate) fn clear(&self) -> StoreResult<()> {
+        if self.remove()? {
+            self.disk.sync_dir(&self.dir).map_err(|error| disk_error("sync", &self.dir, &error))?;
         }
+        Ok(())
     }
 }
 
@@ -85,7 +92,10 @@ mod tests {
             marker.write("log").expect("a marker");
             disk.power_loss();
             assert_eq!(marker.read().expect("readable").as_deref(), Some("log"));
-            marker.clear();
+            disk.deny(&marker.dir);
+            assert!(marker.clear().is_err());
+            disk.end_outage();
+            marker.clear().expect("removed");
             disk.power_loss();
             assert_eq!(marker.read().expect("readable"), None);
         }

@@ -275,7 +275,12 @@ impl Groups {
         self.events.push_back((id, GroupEvent::Leader(None)));
     }
 
-    /// Whether an error of the disk has stopped a log until the next start.
+    /// Records that an error of the disk has stopped the replica which applies a group's log.
+    pub(crate) fn set_broken(&mut self, id: GroupId) {
+        self.failed.set_broken(id);
+    }
+
+    /// Whether an error of the disk has stopped a group until the next start.
     pub(crate) fn needs_restart(&self) -> bool {
         self.failed.has_broken()
     }
@@ -928,9 +933,7 @@ impl Groups {
                 return self.close_for_now(id, out);
             }
             Event::Closed(reason) => {
-                if let Some(StoreError::Io(_) | StoreError::PermissionDenied(_)) =
-                    group.log.failure()
-                {
+                if group.log.failure().is_some_and(StoreError::needs_restart) {
                     self.failed.set_broken(id);
                 }
                 self.failed.give_up(id);

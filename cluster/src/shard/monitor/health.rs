@@ -229,6 +229,10 @@ impl Check<'_> {
         if replica.is_catching_up() || replica.awaits_snapshot() {
             return Some("stream catching up".to_owned());
         }
+        if replica.recovers_from_loss() {
+            let problem = self.group_problem(id, &assignment.group, replica.leads());
+            return problem.or_else(|| Some("stream catching up".to_owned()));
+        }
         let is_stalled = self.cluster.groups.raft(id).is_some_and(|it| it.has_stalled_disk(time));
         if !is_stalled && replica.current_at().is_some_and(|at| time < at + RECENTLY) {
             return None;

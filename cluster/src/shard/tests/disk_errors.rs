@@ -107,6 +107,10 @@ fn an_unreplicated_stream_with_damaged_metadata_can_be_deleted_and_created_again
     cluster.start(server);
     cluster.seconds(8);
     assert!(cluster.health_problem(server).is_some() && has_block(cluster.disk(server)));
+    for call in ["STREAM.INFO.S", "CONSUMER.INFO.S.c"] {
+        let error = cluster.api((server + 1) % 3, call, "")["error"].to_string();
+        assert!(error.contains("offline") && error.contains("meta.inf"), "{error}");
+    }
 
     cluster.ask(server, "$JS.API.STREAM.DELETE.S", "");
     cluster.add_stream(json!({}));
@@ -130,5 +134,20 @@ fn a_leader_does_not_take_a_damaged_message_for_absent() {
             assert!(is_right || reply["error"]["code"].as_u64() >= Some(500), "{reply}");
         }
         assert_eq!(cluster.content("S").len(), 20);
+    }
+}
+
+#[test]
+fn a_file_that_the_journal_cannot_restore_calls_for_a_restart() {
+    let mut server = TestCluster::standalone();
+    server.api(0, "STREAM.CREATE.S", r#"{"name":"S"}"#);
+    server.ask(0, "S", "text");
+    server.kill(0, false);
+    server.disk(0).deny(DIR);
+    for needs_restart in [true, false] {
+        server.start(0);
+        server.disk(0).end_outage();
+        assert_eq!(server.shards(0).iter().any(|shard| shard.needs_restart()), needs_restart);
+        server.kill(0, false);
     }
 }

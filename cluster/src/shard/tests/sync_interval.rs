@@ -1,7 +1,8 @@
 //! Replicated streams that acknowledge before they sync.
 
-use super::script::numbers;
+use super::script::{numbers, text};
 use super::test_cluster::TestCluster;
+use crate::shard::HealthCheck;
 use jetstream::disk::{Disk, OpenMode};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -192,4 +193,86 @@ fn stores_that_have_kept_more_than_the_logs_lose_no_synced_key() {
             assert_eq!(cluster.content("S").len(), 21, "{ahead:?}");
         }
     }
+}
+
+/// Servers that start after a power loss, with 20 keys whose new values only the stores have kept.
+fn with_overwritten_keys() -> TestCluster {
+    let mut stream = config("10m");
+    stream["max_msgs_per_subject"] = json!(1);
+    let mut cluster = TestCluster::with_stream(stream);
+    (0..20).for_each(|key| drop(cluster.ask(0, &format!("s.{key}"), "old")));
+    cluster.compact_logs();
+    (0..20).for_each(|key| drop(cluster.ask(0, &format!("s.{key}"), "new")));
+    for server in 0..3 {
+        cluster.write_back(server, &["S"], |path| path.contains("/streams/"));
+        cluster.kill(server, true);
+    }
+    (0..3).for_each(|server| cluster.start(server));
+    cluster
+}
+
+/// Whether a server has cut its store back, and has not got the new values again.
+fn lacks_keys(cluster: &TestCluster, server: usize) -> bool {
+    let engine = cluster.running(server).engine();
+    let stream = engine.hosted("A", "S").and_then(|id| engine.stream(id));
+    stream.is_some_and(|it| it.last_sequence().get() < 40)
+}
+
+#[test]
+fn a_second_crash_after_the_stores_were_cut_loses_no_key() {
+    for power in [false, true] {
+        let mut cluster = with_overwritten_keys();
+        cluster.run_until(|cluster| (0..3).all(|server| lacks_keys(cluster, server)));
+        cluster.restart_all(power);
+        cluster.converge();
+        assert_eq!(cluster.content("S"), ["new"; 20], "{power}");
+        cluster.seconds(2);
+        let saved = Path::new("/js/A/streams/S/batches/tail");
+        assert!((0..3).all(|server| !cluster.disk(server).exists(saved)));
+    }
+}
+
+#[test]
+fn a_replica_is_not_healthy_before_it_has_recovered_from_a_power_loss() {
+    let mut cluster = with_overwritten_keys();
+    let is_healthy = |cluster: &TestCluster, server| {
+        let (shard, mut check) = (cluster.running(server), HealthCheck::default());
+        shard.check_assets(["A", "S", ""], &Default::default(), &mut check, cluster.now);
+        assert!(!(check.problems.is_empty() && lacks_keys(cluster, server)));
+        check.problems.is_empty()
+    };
+    cluster.run_until(|cluster| (0..3).any(|server| lacks_keys(cluster, server)));
+    cluster.run_until(|cluster| (0..3).filter(|server| is_healthy(cluster, *server)).count() == 3);
+}
+
+#[test]
+fn a_power_loss_of_one_of_two_replicas_leaves_no_gap() {
+    let mut stream = config("2m");
+    stream["num_replicas"] = json!(2);
+    let mut cluster = TestCluster::with_stream(stream);
+    cluster.fill(0..3);
+    let leader = cluster.leading("S");
+    cluster.kill(leader, true);
+    cluster.start(leader);
+    cluster.converge();
+    assert_eq!(cluster.send("s.a", "", "3")["seq"], 4);
+}
+
+#[test]
+fn a_killed_unreplicated_consumer_keeps_what_it_has_confirmed() {
+    let mut stream = config("2m");
+    stream["num_replicas"] = json!(1);
+    let mut cluster = TestCluster::with_stream(stream);
+    cluster.add_consumer(json!({}));
+    cluster.fill(0..2);
+    let (server, inbox) = (cluster.leading("S"), cluster.subscribe(0, "confirmed"));
+    for message in cluster.fetch("c", 2) {
+        cluster.publish(0, &text(&message.reply), "confirmed", "", "+ACK");
+        cluster.run_for(std::time::Duration::from_millis(5));
+    }
+    assert_eq!(cluster.take(inbox).len(), 2);
+    cluster.kill(server, false);
+    cluster.start(server);
+    cluster.converge();
+    assert_eq!(cluster.info_of("S.c")["ack_floor"]["stream_seq"], 2);
 }

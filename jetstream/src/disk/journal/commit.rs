@@ -127,6 +127,6 @@ impl<'a> Commit<'a> {
 
     /// Puts staged content in place, after [`Commit::sync`].
     pub(crate) fn rename_staged(&self, path: &Path) -> io::Result<()> {
-        self.journal.disk.rename(&staging_path(path), path)
+        self.journal.rename(&staging_path(path), path)
     }
 }

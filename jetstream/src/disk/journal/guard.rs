@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::failures::{Subtrees, earlier_failure};
+use super::open_files::FileId;
 use super::{CheckpointNeed, Journal, is_staged};
 use crate::disk::{DirEntry, Disk, DiskFile, Metadata, OpenMode, SharedDisk};
 
@@ -69,7 +70,8 @@ impl Disk for JournaledDisk {
             }
         }
         let (file, journal) = (self.0.disk.open(path, mode)?, self.0.clone());
-        Ok(Box::new(GuardedFile { file, journal, path: path.into(), end: u64::MAX.into() }))
+        let id = journal.open_files().open(path);
+        Ok(Box::new(GuardedFile { file, journal, id, end: u64::MAX.into() }))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -93,7 +95,7 @@ impl Disk for JournaledDisk {
         for path in [from, to] {
             self.0.settle_if(path, |live| live.covers(path))?;
         }
-        let renamed = self.0.disk.rename(from, to);
+        let renamed = self.0.rename(from, to);
         if !is_staged(from) {
             self.0.add_removal(from);
         }
@@ -102,7 +104,8 @@ impl Disk for JournaledDisk {
 
     fn discard(&self, dir: &Path, to: &Path) -> io::Result<()> {
         self.check_restored(dir, Subtrees::overlaps)?;
-        let renamed = self.0.disk.discard(dir, to);
+        let renamed =
+            self.0.disk.discard(dir, to).inspect(|()| self.0.open_files().renamed(dir, to));
         self.0.add_removal(dir);
         self.after_removing(dir, renamed)
     }
@@ -182,14 +185,26 @@ impl Disk for JournaledDisk {
 struct GuardedFile {
     file: Box<dyn DiskFile>,
     journal: Arc<Journal>,
-    path: Box<Path>,
+    id: FileId,
     /// Where the last write has ended. A write that goes on there takes no lock.
     end: AtomicU64,
 }
 
 impl GuardedFile {
+    /// The name that the file has now.
+    fn path(&self) -> Arc<Path> {
+        self.journal.open_files().path(self.id)
+    }
+
     fn before_changing(&self, offset: u64) -> io::Result<()> {
-        self.journal.settle_if(&self.path, |live| live.has_bytes_from(&self.path, offset))
+        let path = self.path();
+        self.journal.settle_if(&path, |live| live.has_bytes_from(&path, offset))
+    }
+}
+
+impl Drop for GuardedFile {
+    fn drop(&mut self) {
+        self.journal.open_files().close(self.id);
     }
 }
 
@@ -220,7 +235,7 @@ impl DiskFile for GuardedFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let (journal, path) = (&self.journal, &*self.path);
+        let (journal, path) = (&self.journal, &*self.path());
         journal.settle_if(path, |live| live.is_young(path) || live.failures.is_suspect(path))?;
         let synced = self.file.sync_data();
 

@@ -21,6 +21,7 @@ mod failures;
 mod format;
 mod guard;
 mod live;
+mod open_files;
 mod replay;
 #[cfg(test)]
 mod tests;
@@ -39,6 +40,7 @@ use self::failures::{PathErrors, Subtrees, earlier_failure};
 use self::format::{FIRST_SECRET_NUMBER, Kind, put_record};
 pub use self::guard::JournaledDisk;
 use self::live::{LivePaths, Unsynced};
+use self::open_files::OpenFiles;
 pub use self::replay::Replayed;
 use self::writer::Writer;
 use super::mounts::sync_mounts;
@@ -85,6 +87,8 @@ pub struct Journal {
     directory: Directory,
     writer: Writer,
     live: Mutex<LivePaths>,
+    /// No other lock is taken under this one.
+    open_files: Mutex<OpenFiles>,
     /// Shared by commits; exclusive to end an epoch. Taken before `live`.
     epoch: RwLock<()>,
     /// Shared to settle paths; exclusive to write records to their files again, which must stay
@@ -116,6 +120,7 @@ impl Journal {
             root,
             writer: Writer::default(),
             live: Mutex::default(),
+            open_files: Mutex::default(),
             epoch: RwLock::default(),
             voiding: RwLock::default(),
             checkpointing: Mutex::default(),
@@ -343,6 +348,15 @@ impl Journal {
 
     fn live(&self) -> MutexGuard<'_, LivePaths> {
         self.live.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn open_files(&self) -> MutexGuard<'_, OpenFiles> {
+        self.open_files.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Renames on the disk below, and lets open files follow.
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.disk.rename(from, to).inspect(|()| self.open_files().renamed(from, to))
     }
 
     fn add_removal(&self, path: &Path) {

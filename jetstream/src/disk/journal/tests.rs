@@ -424,3 +424,20 @@ fn jobs_sync_their_own_files_while_checkpoints_are_far_behind() {
     store.journal().checkpoint().expect("synced");
     assert!(store.journal().begin().is_some());
 }
+
+/// An open file was known by its first name, so replay undid its truncation.
+#[test]
+fn an_open_file_is_guarded_under_its_new_name() {
+    for (from, to, moved) in [("msgs/1", "msgs/2", "msgs/2"), ("msgs", "new", "new/1")] {
+        let (store, block) = Store::with_old_files();
+        let [from, to, moved] = [from, to, moved].map(|name| dir("S").join(name));
+        let before = store.disk.read(&block).expect("a block");
+        let file = store.disk.open(&block, OpenMode::ReadWrite).expect("a block");
+        store.disk.rename(&from, &to).expect("renamed");
+        store.journal().checkpoint().expect("synced");
+
+        run(&store.append(&moved, b"more").expect("written")).expect("synced");
+        file.set_len(before.len() as u64).and_then(|()| file.sync_data()).expect("cut");
+        assert_eq!(store.after_power_loss().0.disk.read(&moved).expect("a block"), before);
+    }
+}

@@ -10,6 +10,7 @@ use crate::shard::Unusable;
 use crate::shard::accounts::usage::StreamResources;
 use crate::shard::api::info::InfoOptions;
 use crate::shard::api::request::{ApiResult, PendingRequest, Request, Served};
+use crate::shard::assets::offline::OfflineStream;
 use crate::shard::assets::staging::FileStaging;
 use crate::shard::catalog::Existing;
 use crate::shard::catalog::validate::Planned;
@@ -63,6 +64,8 @@ struct Creation {
     created: Timestamp,
     requester: PendingRequest,
     store: Arc<PendingStore>,
+    /// The stream without metadata whose files it takes over.
+    replaced: Option<OfflineStream>,
     _charge: Charge,
 }
 
@@ -89,17 +92,25 @@ impl Shard {
             self.backlog.push_by_name(name, self.backlog.admit(input));
             return Ok(None);
         }
+        let replaced = self.offline.take_for_creation(account, requested, &self.catalog);
         let running = self.hosted(account, &requested.name);
         let existing = match running.and_then(|id| self.stream(id)) {
             Some(stream) => Existing::Running(stream.config()),
             None if self.is_taken(account, &requested.name) => Existing::Unavailable,
             None => Existing::Nothing,
         };
-        let config =
-            match self.catalog.planner(account).assign_new(existing, requested, pedantic)? {
-                Planned::New(config) => config,
-                Planned::There(_) => return self.creation_response(request, running, now, out),
-            };
+        let planned = self.catalog.planner(account).assign_new(existing, requested, pedantic);
+        let config = match planned {
+            Ok(Planned::New(config)) => config,
+            Ok(Planned::There(_)) => return self.creation_response(request, running, now, out),
+            Err(error) => {
+                if let Some(replaced) = replaced {
+                    self.offline.insert(account, replaced, &self.catalog);
+                }
+                return Err(error);
+            }
+        };
+
         let new = NewStream { account, config, created: now, is_replica: false };
         let create = self.store_creator(&new, now);
         if new.config.storage == StorageType::Memory {
@@ -109,8 +120,14 @@ impl Shard {
         let store = Arc::new(PendingStore::new(Box::new(|| Mutex::new(Some(create())))));
         let requester = PendingRequest::new(request);
         let _charge = self.backlog.charge(requester.bytes());
-        let creation =
-            Creation { config: new.config, created: now, requester, store: store.clone(), _charge };
+        let creation = Creation {
+            config: new.config,
+            created: now,
+            requester,
+            store: store.clone(),
+            replaced,
+            _charge,
+        };
         self.creations.0.insert(name.clone(), creation);
         self.backlog.block_name(name.clone(), Default::default());
         let create = move || _ = LazyLock::force(&store);
@@ -123,7 +140,7 @@ impl Shard {
     /// Adds a stream whose files a job was to create, and answers. Waits for the files if the job
     /// has not finished.
     pub(crate) fn end_creation(&mut self, name: StreamKey, now: Timestamp, out: &mut dyn Host) {
-        let Some(Creation { config, created, requester, store, .. }) =
+        let Some(Creation { config, created, requester, store, replaced, .. }) =
             self.creations.0.remove(&name)
         else {
             return;
@@ -132,6 +149,10 @@ impl Shard {
         let store = store.unwrap_or(Err(StoreError::Closed));
         let new = NewStream { account: &name.account, config, created, is_replica: false };
         let added = self.add_new_stream(new, store, now, out);
+        if let Some(replaced) = replaced.filter(|_| added.is_err()) {
+            self.offline.insert(&name.account, replaced, &self.catalog);
+        }
+
         let (request, id) = (requester.request(), added.as_ref().ok().copied());
         let served = added.and_then(|_| self.creation_response(&request, id, now, out));
         let (entry, mut cx) = self.split(id, now, out);

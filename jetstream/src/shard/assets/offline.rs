@@ -11,7 +11,7 @@ use crate::api::level::{API_LEVEL, REQUIRED_LEVEL};
 use crate::api::responses::{LIST_LIMIT, List, Page};
 use crate::api::subjects::Call;
 use crate::api::{level, shapes};
-use crate::config::{ConsumerMeta, StreamConfig};
+use crate::config::{ConsumerMeta, StorageType, StreamConfig};
 use crate::disk::FileName;
 use crate::disk::{Disk, remove_dir_if_exists};
 use crate::metadata::Metadata;
@@ -36,6 +36,8 @@ pub(crate) struct OfflineStream {
     pub consumers: BTreeMap<String, Option<String>>,
     /// Its files could not be read, so its consumers are unknown and the server is not healthy.
     pub has_failed: bool,
+    /// Its metadata is damaged or missing. Creating it again finds its messages.
+    pub lacks_metadata: bool,
 }
 
 /// A stored consumer, and its offline reason, if it has one.
@@ -78,7 +80,14 @@ pub(crate) fn consumer_reason(json: &[u8], meta: &ConsumerMeta) -> Option<String
 impl OfflineStream {
     /// A stream whose files could not be read.
     pub(crate) fn failed(config: StreamConfig, dir: PathBuf, reason: String) -> OfflineStream {
-        OfflineStream { config, reason, dir, consumers: BTreeMap::new(), has_failed: true }
+        OfflineStream {
+            config,
+            reason,
+            dir,
+            consumers: BTreeMap::new(),
+            has_failed: true,
+            lacks_metadata: false,
+        }
     }
 
     pub(crate) fn error(&self) -> ApiError {
@@ -168,6 +177,22 @@ impl OfflineStreams {
     /// The caller unassigns the stream, once its directory is hidden.
     pub(crate) fn remove(&mut self, account: &str, name: &str) -> Option<OfflineStream> {
         self.streams.remove(&StreamKey::new(account, name))
+    }
+
+    /// Frees the name of a stream that lacks its metadata, if a stream with `config` would find its
+    /// messages. The caller inserts it again if that creation fails.
+    pub(crate) fn take_for_creation(
+        &mut self,
+        account: &str,
+        config: &StreamConfig,
+        catalog: &Catalog,
+    ) -> Option<OfflineStream> {
+        let stream = self.get(account, &config.name)?;
+        if !stream.lacks_metadata || config.storage == StorageType::Memory {
+            return None;
+        }
+        catalog.assignments().unassign(account, &config.name);
+        self.remove(account, &config.name)
     }
 
     pub(crate) fn remove_account(&mut self, account: &str, catalog: &Catalog) {

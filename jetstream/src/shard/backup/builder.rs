@@ -4,8 +4,8 @@
 //! streams unless it is a memory stream. The engine does not know it until it is complete: nothing
 //! is delivered or scheduled.
 //!
-//! Invariant: until it is placed, the stream writes only in its own directory, and all its files
-//! are written by this server's stores.
+//! Invariant: until it is placed, the stream writes only in its own directory, and no file
+//! is copied from the backup.
 
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
@@ -27,6 +27,7 @@ use crate::store::memory::MemoryStore;
 use crate::store::source_positions::ExportedPositions;
 use crate::store::{DiscardNewCheck, NewMessage, Store};
 use crate::stream::config::is_valid_asset_name;
+use crate::stream::sourcing::RestorePoint;
 use crate::types::{MessageTtl, StreamSequence};
 use crate::util::time::{DateTime, Timestamp};
 use parser::line::has_no_separator;
@@ -88,6 +89,7 @@ pub(super) struct Placed {
 pub(super) struct Contents {
     /// When the stream of the backup was created, if the backup says so; else when it was read.
     pub created: DateTime,
+    pub restore_point: RestorePoint,
     /// The stream has another configuration than it had before.
     pub is_updated: bool,
     pub consumers: Vec<StoredConsumer>,
@@ -126,6 +128,8 @@ impl Filled {
 pub(super) struct StreamBuilder {
     filled: Filled,
     created: DateTime,
+    /// Whether `created` comes from the backup.
+    knows_creation: bool,
     is_updated: bool,
     /// Whether a malformed TTL fails the restore. The Go server takes a tar with one.
     checks_ttls: bool,
@@ -198,6 +202,7 @@ impl StreamBuilder {
         created: Option<DateTime>,
         now: Timestamp,
     ) -> Result<StreamBuilder, ApiError> {
+        let knows_creation = created.is_some_and(|it| !it.is_zero());
         let created = created.filter(|it| !it.is_zero()).unwrap_or_else(|| now.to_date_time());
         // `first_seq` may have been configured after messages were stored.
         let config = StreamConfig { first_seq: 0, ..plan.config.clone() };
@@ -212,6 +217,7 @@ impl StreamBuilder {
         Ok(StreamBuilder {
             filled: filled.map_err(|error| failed(format!("error adding stream: {error}")))?,
             created,
+            knows_creation,
             is_updated: false,
             checks_ttls: true,
             next: StreamSequence::new(1),
@@ -389,18 +395,30 @@ impl StreamBuilder {
         }
 
         self.filled.store().import_source_positions(self.sources);
+        let former = self.knows_creation.then(|| self.created.to_timestamp());
+        let restore_point =
+            RestorePoint::of_store(self.filled.store(), former, now).map_err(failed)?;
+
         let memory = match self.filled {
             Filled::Files(mut store) => {
                 store.sync().map_err(failed)?;
                 store.stop(now).map_err(failed)?;
+                plan.files.save_restore_point(&plan.dir, &restore_point).map_err(failed)?;
                 None
             }
             Filled::Memory(store) => Some(*store),
         };
         let StreamBuilder { created, is_updated, consumers, consumers_in_memory, .. } = self;
         let warnings = removals.map_or_else(Vec::new, |it| it.warnings);
-        let contents =
-            Contents { created, is_updated, consumers, consumers_in_memory, warnings, claim };
+        let contents = Contents {
+            created,
+            restore_point,
+            is_updated,
+            consumers,
+            consumers_in_memory,
+            warnings,
+            claim,
+        };
         Ok(Complete { plan, memory, contents })
     }
 

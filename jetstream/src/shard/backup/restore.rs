@@ -485,8 +485,15 @@ impl Shard {
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
         let Placed { store, contents } = placed;
-        let Contents { created, is_updated, consumers, consumers_in_memory, warnings, claim } =
-            contents;
+        let Contents {
+            created,
+            restore_point,
+            is_updated,
+            consumers,
+            consumers_in_memory,
+            warnings,
+            claim,
+        } = contents;
         let Some(restoring) = self.restores.running.get_mut(&restore) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
@@ -494,8 +501,7 @@ impl Shard {
         for warning in warnings {
             out.log(Level::Warn, &format!("Backup of stream {}: {warning}", restoring.label()));
         }
-        let former = created.to_timestamp();
-        let created = restoring.created.map_or(former, |created| created.to_timestamp());
+        let created = restoring.created.unwrap_or(created).to_timestamp();
         let (account, config) = (restoring.account.clone(), restoring.config.clone());
         let account = account.as_str();
         // Other streams may have been created meanwhile.
@@ -511,7 +517,7 @@ impl Shard {
         drop(claim);
         let new = NewStream { account, config: config.clone(), created, is_replica: false };
         let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {
-            entry.stream.mark_restored(former, now);
+            entry.stream.set_restore_point(restore_point);
             entry.stream.advise(Action::Create, now);
             entry.suspend(cx);
         });
@@ -591,7 +597,11 @@ impl ShardContext<'_> {
     /// Removes the leftovers of an account's interrupted restores.
     pub(crate) fn remove_unpacked(&mut self, account: &str) {
         let dir = self.settings.paths().snapshots(account);
-        for entry in self.files.disk().list(&dir).unwrap_or_default() {
+        let entries = match self.files.list(&dir) {
+            Ok(entries) => entries,
+            Err(error) => return self.out.log(Level::Warn, &error.to_string()),
+        };
+        for entry in entries {
             self.remove_temporary(account, dir.join(entry.name));
         }
     }

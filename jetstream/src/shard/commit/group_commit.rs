@@ -6,18 +6,25 @@
 
 use super::checkpoint::CheckpointTimer;
 use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
+use super::reservation::Reservation;
 use crate::config::{PersistMode, StorageType};
+use crate::disk::DiskJob;
 use crate::guarantees::Commit;
+use crate::shard::entry::store_jobs::{Cost, Moment};
 use crate::shard::scheduler::job::Job;
 use crate::shard::{AssetId, ConsumerId, ShardContext, StreamEntry, StreamId};
+use crate::store::Store;
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// When to retry a stream that cannot be synced now.
 const WAIT_FOR_STORE: Duration = Duration::from_millis(100);
+/// How long after its last sync an idle stream keeps its [`Reservation`].
+const RESERVED_FOR: Duration = Duration::from_secs(60);
 
 /// A stream's sync job, of which it has at most one.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -38,6 +45,7 @@ pub(crate) struct SyncState {
     job: SyncJob,
     /// When what was acknowledged without a sync gets one.
     late_at: Option<Timestamp>,
+    reservation: Reservation,
 }
 
 /// The directory from which entries were removed: its account, and the removal that replies wait
@@ -180,16 +188,86 @@ impl StreamEntry {
                 return cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, true));
             }
         } else if !is_replicated {
-            self.stream.flush();
             if let Commit::Lazy(interval) = commit
                 && in_files
             {
                 cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(interval));
+                if self.needs_reservation() {
+                    return self.commit_with_reservation(cx);
+                }
             }
+            self.stream.flush();
         }
         self.release_of_stream(false, cx);
         self.wake_waiting(cx);
         self.pump_stream(cx);
+    }
+
+    fn needs_reservation(&self) -> bool {
+        let (stream, last) = (&self.stream, self.stream.last_sequence());
+        // A mirror gets the same messages again, under the same sequences.
+        !self.sync.reservation.covers(last)
+            && last > stream.committed_sequence()
+            && stream.config().mirror.is_none()
+            && stream.write_error().is_none()
+    }
+
+    /// Has a job write the new messages and reserve their sequences, or else sync them.
+    fn commit_with_reservation(&mut self, cx: &mut ShardContext<'_>) {
+        let last = self.stream.last_sequence();
+        let dir = cx.files.stream_dir(&self.account, &self.name);
+        let reserve = self.sync.reservation.extend(cx.files.disk().clone(), dir, last);
+        // The flush comes first: it may have the gap that the former reservation calls for.
+        let commit = move |store: &mut dyn Store| match store.flush().map(|()| reserve()) {
+            Ok(Some(reserved)) => (Some(reserved), Ok(last)),
+            Ok(None) => (None, store.sync()),
+            Err(error) => (None, Err(error)),
+        };
+        self.spawn_to_catch_up(
+            Cost::Waits,
+            Moment::BeforeConsumers,
+            commit,
+            cx,
+            |entry, (reserved, committed), cx| {
+                entry.sync.reservation.extended(reserved);
+                // The stream keeps the error.
+                let _ = entry.stream.synced(committed);
+                entry.wake_waiting(cx);
+            },
+        );
+    }
+
+    /// Leaves out the sequences whose messages a power loss may have taken. Call this when a stored,
+    /// unreplicated stream has begun and has completed its last batch.
+    pub fn skip_lost_sequences(&mut self, cx: &mut ShardContext<'_>) {
+        let (disk, dir) = (cx.files.disk(), cx.files.stream_dir(&self.account, &self.name));
+        match self.sync.reservation.recover(&**disk, &dir, self.stream.last_sequence()) {
+            Ok(last) => self.stream.skip_lost(last, cx.now),
+            Err(error) => drop(self.stream.store_failed(error.into_lasting())),
+        }
+        if self.sync.reservation.may_have_file() {
+            cx.commits.sync_later(self.id, &mut self.sync, cx.now);
+        }
+        self.pump_stream(cx);
+    }
+
+    /// Returns the job that runs `sync`, after which all messages are durable, and then gives up
+    /// the stream's reservation.
+    pub(crate) fn release_reservation(
+        &mut self,
+        sync: Option<Arc<DiskJob>>,
+        cx: &ShardContext<'_>,
+    ) -> Option<Arc<DiskJob>> {
+        if !self.sync.reservation.may_have_file() || self.stream.trouble().is_some() {
+            return sync;
+        }
+        let mut job = DiskJob::default();
+        if let Some(sync) = sync {
+            job.after(sync);
+        }
+        let dir = cx.files.stream_dir(&self.account, &self.name);
+        self.sync.reservation.release(cx.files.disk(), dir, &mut job);
+        Some(Arc::new(job))
     }
 
     /// Syncs what was acknowledged without a sync, now that the interval is over.
@@ -197,9 +275,17 @@ impl StreamEntry {
         self.sync.late_at = None;
         if self.is_busy() || self.sync.job != SyncJob::None {
             cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(WAIT_FOR_STORE));
-        } else if let Some(disk) = self.stream.start_sync() {
+        } else if !self.stream.is_replicated()
+            && let Some(disk) = self.stream.start_sync()
+        {
             self.sync.job = SyncJob::Background;
             cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, false));
+            if self.sync.reservation.may_have_file() {
+                cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(RESERVED_FOR));
+            }
+        } else if let Some(release) = self.release_reservation(None, cx) {
+            // The lease keeps the next reservation behind this. A file that stays costs only a gap.
+            self.spawn_on_store(Cost::Waits, move |_| drop(release.run()), cx, |_, (), _| {});
         }
     }
 

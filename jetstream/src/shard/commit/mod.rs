@@ -3,3 +3,4 @@
 mod checkpoint;
 pub(crate) mod group_commit;
 pub(crate) mod pending_replies;
+mod reservation;

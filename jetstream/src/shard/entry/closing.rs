@@ -137,7 +137,7 @@ impl StreamEntry {
         std::mem::take(&mut self.closing).run_now(cx);
         let label = format!("stream '{}'", self.name);
         match self.stream.start_stop(cx.now) {
-            Ok(job) => jobs.extend(job.map(|job| (label, job))),
+            Ok(job) => jobs.extend(self.release_reservation(job, cx).map(|job| (label, job))),
             Err(error) => cx.out.log(Level::Warn, &format!("Could not stop {label}: {error}")),
         }
     }

@@ -12,7 +12,6 @@ use crate::shard::{
     ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, ShardContext, ShardEvent,
     StreamEntry, StreamKey, Target,
 };
-use crate::store::error::StoreError;
 use crate::stream::{Stream, StreamEffect};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -188,8 +187,8 @@ impl StreamEntry {
             self.subscriptions.serve_origin_gets(self.stream.config(), cx.out);
         }
         if let Some(error) = failed {
-            cx.commits.set_broken(self.id, matches!(error, StoreError::Io(_)));
-            cx.store_failed(&self.name, error);
+            cx.commits.set_broken(self.id, error.needs_restart());
+            cx.store_failed(&self.name, &error);
         }
     }
 

@@ -3,6 +3,7 @@
 //!
 //! Invariant: the directory of a deletion that was cut short never counts as a stream.
 
+use super::files::{expected_sum, name_of};
 use super::paths::{self, StorePaths};
 use crate::config::ConsumerMeta;
 use crate::disk::remove_dir_if_exists;
@@ -141,23 +142,59 @@ impl Files {
     /// streams. It waits for the disk, so it is for the start.
     pub fn remove_hidden(&self, out: &mut dyn Host) {
         let store = &self.settings().store_dir;
-        // What cannot be listed now stays until the next start.
-        let hidden_in = |dir: PathBuf, label: &str| {
-            let entries = self.disk().list(&dir).unwrap_or_default().into_iter();
-            let is_hidden =
-                |name: &str| name.strip_prefix('.').is_some_and(|n| n.starts_with(label));
-            let entries = entries.filter(|entry| entry.is_dir && is_hidden(&entry.name));
-            entries.map(|entry| dir.join(entry.name)).collect::<Vec<_>>()
-        };
-        let mut hidden = hidden_in(store.join(SCRATCH_DIR), paths::PURGED);
-        // Earlier versions have hidden them among the accounts.
-        hidden.extend(hidden_in(store.clone(), paths::PURGED));
-        // A single server finds its hidden streams when it opens their account.
-        let accounts = self.stored_accounts().unwrap_or_default();
-        for account in accounts.into_iter().filter(|_| self.settings().clustered.is_some()) {
-            hidden.extend(hidden_in(self.settings().paths().streams(&account), ""));
+        // Earlier versions have hidden purged accounts among the others.
+        for place in [&store.join(SCRATCH_DIR), store] {
+            for dir in self.hidden_in(place, out) {
+                if label_of(&name_of(&dir)) == Some(paths::PURGED) {
+                    self.remove_dir(&dir, out);
+                }
+            }
         }
-        hidden.iter().for_each(|dir| self.remove_dir(dir, out));
+
+        // A single server finds its hidden streams when it opens their account.
+        if self.settings().clustered.is_none() {
+            return;
+        }
+        let accounts = self.stored_accounts().inspect_err(|error| report_leftovers(error, out));
+        for account in accounts.into_iter().flatten() {
+            for dir in self.hidden_in(&self.settings().paths().streams(&account), out) {
+                if let Err(warning) = self.remove_deleted_stream(&dir) {
+                    out.log(Level::Warn, &warning);
+                }
+            }
+        }
+    }
+
+    /// The hidden directories in `dir`. Logs it if they cannot be listed.
+    fn hidden_in(&self, dir: &Path, out: &mut dyn Host) -> Vec<PathBuf> {
+        let entries = self.list(dir).inspect_err(|error| report_leftovers(error, out));
+        let hidden =
+            entries.into_iter().flatten().filter(|it| it.is_dir && it.name.starts_with('.'));
+        hidden.map(|entry| dir.join(entry.name)).collect()
+    }
+
+    /// Removes a hidden directory among the streams, if a deletion has left it. The error is a
+    /// line for the log.
+    pub(super) fn remove_deleted_stream(&self, dir: &Path) -> Result<(), String> {
+        let failed = |error| format!("Could not remove {}: {error}", dir.display());
+        if !self.is_deleted_stream(dir).map_err(failed)? {
+            return Err(format!("Ignoring {}, which no deletion has left", dir.display()));
+        }
+        remove_dir_if_exists(self.disk().as_ref(), dir).map(drop).map_err(failed)
+    }
+
+    /// Whether a hidden directory holds the stream that it is named after, or only remains of one.
+    fn is_deleted_stream(&self, dir: &Path) -> std::io::Result<bool> {
+        let name = name_of(dir);
+        let Some(label) = label_of(&name) else { return Ok(false) };
+
+        // The checksum depends on the stream's name, so a copy under another one does not match.
+        let read = |file| self.disk().read_if_exists(&dir.join(file));
+        if let Some((meta, sum)) = read("meta.inf")?.zip(read("meta.sum")?) {
+            return Ok(sum == expected_sum(Path::new(label), &meta).as_bytes());
+        }
+        let entries = self.disk().list(dir)?;
+        Ok(entries.iter().all(|it| paths::is_entry_of_stream(&it.name)))
     }
 
     /// The stored configuration of a consumer; `None` if it has no directory.
@@ -214,6 +251,18 @@ impl Files {
     }
 }
 
+/// The label in a name that [`hide_dir`](crate::disk::hide_dir) can have given.
+fn label_of(hidden: &str) -> Option<&str> {
+    let name = hidden.strip_prefix('.')?;
+    let Some((label, number)) = name.split_once('.') else { return Some(name) };
+    // The number counts deletions that overlap. A larger one is rather a date.
+    number.parse::<u16>().is_ok().then_some(label)
+}
+
+fn report_leftovers(error: &Unusable, out: &mut dyn Host) {
+    out.log(Level::Warn, &format!("The remains of deletions stay until the next start: {error}"));
+}
+
 impl ShardContext<'_> {
     /// Deletes the files of a stream that does not run.
     pub fn remove_stored_stream(&mut self, account: &str, stream: &str) {
@@ -244,6 +293,30 @@ mod tests {
         let left: Vec<String> =
             disk.list(&store).expect("there").into_iter().map(|e| e.name).collect();
         assert_eq!(left, [".snapshot"]);
+
+        disk.deny(&store);
+        bench.engine.files().remove_hidden(&mut bench.world);
+        assert!(bench.world.log.iter().any(|line| line.contains("remains of deletions stay")));
+    }
+
+    #[test]
+    fn a_hidden_directory_is_removed_only_if_a_deletion_has_left_it() {
+        let (mut server, streams) = (TestServer::new(), Path::new("/js/$G/streams"));
+        let renames = [("A", ".A"), ("B", ".B.1"), ("C", ".C.bak"), ("D", ".saved")];
+        for (name, _) in renames {
+            server.stream(json!({ "name": name }));
+        }
+        server.down_while(|disk| {
+            for (from, to) in renames {
+                disk.rename(&streams.join(from), &streams.join(to)).expect("a stream");
+            }
+            for dir in [".E/msgs", ".snapshot/daily"] {
+                disk.create_dir_all(&streams.join(dir)).expect("room");
+            }
+        });
+        let left = server.disk().list(streams).expect("there").into_iter().map(|it| it.name);
+        assert_eq!(Vec::from_iter(left), [".C.bak", ".saved", ".snapshot"]);
+        assert_eq!(server.engine.check_health("", "", ""), Ok(()));
     }
 
     #[test]

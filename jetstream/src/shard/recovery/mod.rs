@@ -74,6 +74,7 @@ impl Starting {
         entry.begin_stream(cx);
         FileStaging::new(cx.files, &entry.account, &self.path, cx.now)
             .recover(&mut entry.stream, cx.out);
+        entry.skip_lost_sequences(cx);
         entry.pump_stream(cx);
         let (messages, label) = (text::comma(self.messages.cast_signed()), entry.label());
         cx.out.log(Level::Info, &format!("  Restored {messages} messages for stream {label}"));
@@ -212,23 +213,17 @@ impl Shard {
         out: &mut dyn Host,
     ) {
         let name = name_of(&dir);
-        match error {
-            Unusable::Unreadable(reason) => {
-                let config = StreamConfig { name, ..StreamConfig::default() };
-                self.keep_offline(account, OfflineStream::failed(config, dir, reason.clone()), out);
-            }
-            Unusable::Incomplete(_) if self.files.holds_no_data(&dir) == Ok(true) => {
-                out.log(
-                    Level::Info,
-                    &format!("  Removing the interrupted creation of stream '{account} > {name}'"),
-                );
-                self.context(now, out).remove_stored_stream(account, &name);
-            }
-            // Its name stays free: creating the stream again finds its messages.
-            Unusable::Incomplete(_) | Unusable::Damaged(_) => {
-                out.log(Level::Warn, &format!("  Account '{account}': {error}"))
-            }
+        if matches!(error, Unusable::Incomplete(_)) && self.files.holds_no_data(&dir) == Ok(true) {
+            let text =
+                format!("  Removing the interrupted creation of stream '{account} > {name}'");
+            out.log(Level::Info, &text);
+            return self.context(now, out).remove_stored_stream(account, &name);
         }
+
+        let config = StreamConfig { name, ..StreamConfig::default() };
+        let mut stream = OfflineStream::failed(config, dir, error.to_string());
+        stream.lacks_metadata = !matches!(error, Unusable::Unreadable(_));
+        self.keep_offline(account, stream, out);
     }
 
     fn keep_offline(&mut self, account: &str, stream: OfflineStream, out: &mut dyn Host) {
@@ -264,7 +259,14 @@ impl Shard {
         if let Some(reason) = reason {
             let consumers = consumers.into_iter().flatten().map(|c| (c.name, c.offline)).collect();
             let (config, dir) = (meta.config, path);
-            let stream = OfflineStream { config, reason, dir, consumers, has_failed: false };
+            let stream = OfflineStream {
+                config,
+                reason,
+                dir,
+                consumers,
+                has_failed: false,
+                lacks_metadata: false,
+            };
             self.keep_offline(account, stream, out);
             return None;
         }
@@ -274,8 +276,9 @@ impl Shard {
         let store = opened
             .take_stream(account, &config)
             .unwrap_or_else(|| self.files.open_store(account, &config, meta.created, now));
-        let store = match store {
-            Ok(store) => store,
+        let found = store.and_then(|store| Ok((store, self.files.restore_point(&path, out)?)));
+        let (store, restore_point) = match found {
+            Ok(found) => found,
             Err(error) => {
                 let reason = format!("Error recreating stream {label}: {error}");
                 self.keep_offline(account, OfflineStream::failed(config, path, reason), out);
@@ -285,7 +288,12 @@ impl Shard {
         let (messages, ids) = (store.fast_state().messages, opened.take_ids(account, &config.name));
         let new =
             NewStream { account, config, created: meta.created.to_timestamp(), is_replica: false };
-        let id = self.add_stream(new, (store, ids), now, out, |it, cx| it.suspend(cx));
+        let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {
+            if let Some(point) = restore_point {
+                entry.stream.set_restore_point(point);
+            }
+            entry.suspend(cx);
+        });
         if !consumers.is_empty() {
             let count = consumers.len();
             out.log(Level::Info, &format!("  Recovering {count} consumers for stream - {label}"));

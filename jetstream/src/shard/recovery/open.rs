@@ -14,7 +14,6 @@
 use super::files::{Files, FoundStream, Unusable};
 use super::opened::Opened;
 use crate::config::StreamMeta;
-use crate::disk::remove_dir_if_exists;
 use crate::shard::catalog::Catalog;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::job_queue::JobQueue;
@@ -85,8 +84,8 @@ impl Files {
             let path = dir.join(&entry.name);
             if deleted.is_none() {
                 dirs.paths.push(path);
-            } else if let Err(error) = remove_dir_if_exists(self.disk().as_ref(), &path) {
-                dirs.warnings.push(format!("Could not remove {}: {error}", path.display()));
+            } else if let Err(warning) = self.remove_deleted_stream(&path) {
+                dirs.warnings.push(warning);
             }
         }
         dirs

@@ -51,6 +51,20 @@ pub(crate) fn damaged_consumers(stream: &Path) -> PathBuf {
     stream.join("obs.bad")
 }
 
+/// The file that says where a stream was restored from a backup.
+pub(crate) fn restore_point(stream: &Path) -> PathBuf {
+    stream.join("restored.db")
+}
+
+/// Whether a server gives this name to an entry of a stream's directory.
+pub(crate) fn is_entry_of_stream(name: &str) -> bool {
+    let files = ["meta.inf", "meta.sum", "meta.key", "last-log", "_test_"];
+    let records = ["sources.db", "lost.db", "restored.db", "reserved.db"];
+    let dirs = ["msgs", "__msgs__", "__new_msgs__", "obs", "obs.bad", "batches"];
+    let name = name.trim_end_matches(".tmp");
+    files.contains(&name) || records.contains(&name) || dirs.contains(&name)
+}
+
 /// The directory of its unfinished batches.
 pub(crate) fn batches(stream: &Path) -> PathBuf {
     stream.join("batches")

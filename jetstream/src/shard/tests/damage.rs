@@ -258,3 +258,18 @@ fn consumer_whose_state_is_damaged_is_deleted() {
     server.consumer("TEST", json!({"durable_name": "D", "ack_policy": "explicit"}));
     assert_eq!(server.pull_one("TEST", "D").body, "1");
 }
+
+#[test]
+fn a_block_that_the_index_does_not_list_is_set_aside() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+    server.publish("foo", "old");
+    let first = Path::new(DIR).join("msgs/1.blk");
+    let block = server.disk().read(&first).expect("a block");
+    server.purge("TEST", "");
+    server.publish("foo", "new");
+
+    server.down_while(|disk| write(disk, "msgs/1.blk", &block));
+    assert_eq!(server.messages("TEST"), 1);
+    assert_eq!(server.disk().read(&first.with_extension("blk.bad")).expect("kept"), block);
+}

@@ -273,16 +273,12 @@ fn each_file_is_damaged_during_one_run() {
         client.work();
         client.check_others(&path);
 
-        // A stream without metadata is not found, and the messages of a block have no other copy.
+        // The messages of a block have no other copy.
         let is_hit = |stream: &str| path.starts_with(Path::new(STREAMS).join(stream));
         let is_block = path.extension().is_some_and(|it| it == "blk");
-        if is_block
-            || path.parent().and_then(Path::parent) == Some(STREAMS.as_ref())
-                && !path.ends_with("sources.db")
-        {
+        if is_block {
             client.wrong.retain(|(stream, _)| !is_hit(stream));
-        }
-        if !is_block {
+        } else {
             client.server.down_while(|disk| {
                 if disk.read(&path).ok() == damaged {
                     disk.flip_bit(&path, 0, 0);
@@ -346,4 +342,62 @@ fn a_damaged_consumer_of_an_interest_stream_gets_its_messages_when_it_is_created
     server.consumer("I", durable("slow", "i.*"));
     assert_eq!(server.pull("I", "slow", json!({"batch": 10})).len(), 2);
     assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+}
+
+/// Checks that the stream `K` is listed as offline because of its metadata.
+fn assert_offline(server: &mut TestServer) {
+    let list = server.api("STREAM.LIST", "");
+    assert!(list["offline"]["K"].to_string().contains("meta.inf"), "{list}");
+}
+
+fn with_damaged_metadata() -> TestServer {
+    let disk = prepared(false, false);
+    assert!(disk.flip_bit(&Path::new(STREAMS).join("K/meta.inf"), 0, 0));
+    start(disk, false)
+}
+
+#[test]
+fn a_stream_with_damaged_metadata_is_offline_until_it_is_created_again() {
+    let mut server = with_damaged_metadata();
+    assert_ne!(code(&server.create(json!({"name": "K", "subjects": ["i.*"]}))), 0);
+    assert_offline(&mut server);
+    server.disk().deny(format!("{STREAMS}/K"));
+    assert_ne!(code(&server.create(json!({"name": "K"}))), 0);
+    assert_offline(&mut server);
+
+    server.disk().end_outage();
+    assert_eq!(server.stream(json!({"name": "K"}))["state"]["messages"], 2);
+    assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+}
+
+#[test]
+fn an_offline_stream_stays_listed_if_its_deletion_fails() {
+    let mut server = with_damaged_metadata();
+    server.disk().deny(STREAMS);
+    assert_ne!(code(&server.api("STREAM.DELETE.K", "")), 0);
+    assert_offline(&mut server);
+
+    server.disk().end_outage();
+    assert_eq!(code(&server.api("STREAM.DELETE.K", "")), 0);
+    assert_eq!(server.stream(json!({"name": "K"}))["state"]["messages"], 0);
+}
+
+#[test]
+fn a_publish_fails_if_the_last_sequence_for_its_republish_cannot_be_read() {
+    let mut server = TestServer::new();
+    let republish = json!({"src": "s.*", "dest": "again"});
+    server.stream(
+        json!({"name": "S", "subjects": ["s.*"], "max_bytes": 100_000, "republish": republish}),
+    );
+    server.publish("s.a", &"x".repeat(30_000));
+    server.publish("s.b", &"x".repeat(30_000));
+    server.restart();
+    server.seconds(22);
+    let inbox = server.subscribe("again");
+
+    server.disk().deny(format!("{STREAMS}/S/msgs/1.blk"));
+    assert!(server.refusal("s.a", "").contains("1.blk"));
+    server.disk().end_outage();
+    assert_eq!(server.publish("s.a", ""), 3);
+    assert_eq!(server.next(inbox).field("Nats-Last-Sequence"), "1");
 }

@@ -246,7 +246,7 @@ fn a_full_disk_stops_the_streams_that_write_to_it_only() {
     let told = bench.world.sent.iter().find(|(to, ..)| to.ends_with("SERVER.OUT_OF_STORAGE"));
     let advisory: Value = serde_json::from_slice(&told.expect("an advisory").3).expect("JSON");
     assert_eq!(advisory["stream"], "S");
-    assert!(bench.engine.failed().is_none());
+    assert!(!bench.engine.needs_restart());
     assert!(bench.request("M", "stored").contains("\"seq\":1"));
     let wrong = bench.engine.check_health("", "", "").expect_err("it is told");
     assert!(wrong[0].error.contains("'$G > S' write error"), "{wrong:?}");

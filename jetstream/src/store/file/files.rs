@@ -113,14 +113,6 @@ pub(super) fn numbered(name: &str, suffix: &str) -> Option<u32> {
     (number.bytes().all(|b| b.is_ascii_digit())).then_some(parsed)
 }
 
-/// The error of a failed read. Unlike a denied write, a denied read concerns only its own stream.
-pub(super) fn read_error(path: &Path, error: &io::Error) -> StoreError {
-    match disk_error("read", path, error) {
-        StoreError::PermissionDenied(text) => StoreError::Io(text),
-        other => other,
-    }
-}
-
 /// The content of a block file, in the clear.
 #[derive(Debug)]
 pub(super) struct BlockContent {

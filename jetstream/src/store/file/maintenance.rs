@@ -329,15 +329,15 @@ impl FileStore {
 }
 
 /// Whether a block's file starts like a compressed one.
-pub(super) fn file_is_compressed(store: &FileStore, block: &Block) -> bool {
+pub(super) fn file_is_compressed(store: &FileStore, block: &Block) -> std::io::Result<bool> {
     let path = store.paths.block(block.index);
-    let Ok(file) = store.disk.open(&path, OpenMode::Read) else { return false };
+    let file = store.disk.open(&path, OpenMode::Read)?;
     let mut start = [0u8; 5];
-    if read_full_at(file.as_ref(), &mut start, 0).unwrap_or(0) < start.len() {
-        return false;
+    if read_full_at(file.as_ref(), &mut start, 0)? < start.len() {
+        return Ok(false);
     }
     if let Some(key) = &block.key {
         key.apply_keystream(&mut start, 0);
     }
-    compression::is_compressed(&start)
+    Ok(compression::is_compressed(&start))
 }

@@ -417,7 +417,7 @@ impl FileStore {
                     content.data
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
-                Err(error) => return Err(files::read_error(&path, &error)),
+                Err(error) => return Err(disk_error("read", &path, &error)),
             };
         match &mut block.loaded {
             Some(loaded) => {

@@ -734,7 +734,7 @@ fn is_raw_file(store: &FileStore, position: usize) -> bool {
     let Some(block) = store.blocks.get(position) else { return false };
     let path = store.paths.block(block.index);
     store.disk.metadata(&path).is_ok_and(|found| found.len == block.raw_len)
-        && !super::maintenance::file_is_compressed(store, block)
+        && matches!(super::maintenance::file_is_compressed(store, block), Ok(false))
 }
 
 /// The highest sequence of the records of a block.

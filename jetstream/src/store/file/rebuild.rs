@@ -445,9 +445,9 @@ impl FileStore {
         self.disk.sync_dir(&self.paths.msgs)
     }
 
-    /// Renames an unreadable block to `.bad`, so that no server deletes data that an operator might
+    /// Renames an unusable block to `.bad`, so that no server deletes data that an operator might
     /// still recover.
-    fn set_aside(&mut self, number: u32, reason: &str) -> StoreResult<()> {
+    pub(super) fn set_aside(&mut self, number: u32, reason: &str) -> StoreResult<()> {
         self.warn(format!("Message block {number}.blk is set aside: {reason}"));
         for path in [self.paths.block(number), self.paths.block_key(number)] {
             let mut aside = path.clone().into_os_string();

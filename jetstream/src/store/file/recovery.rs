@@ -164,6 +164,8 @@ impl FileStore {
                 store.sync_found()?;
             }
             store.recover_from_blocks(prior.as_deref(), &options.spread)?;
+        } else {
+            store.set_aside_unlisted()?;
         }
         let has_new_losses = !store.lost.sequences.is_empty();
         if !is_new {
@@ -437,7 +439,6 @@ impl FileStore {
                 self.subjects.insert(subject.subject, info);
             }
         }
-        self.remove_unlisted(index, &numbers);
         Ok(())
     }
 
@@ -487,14 +488,15 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes block files that the index does not list: they were dropped before it was written.
-    fn remove_unlisted(&mut self, index: &IndexFile, numbers: &[u32]) {
-        for number in numbers {
-            if index.blocks.binary_search_by_key(number, |block| block.index).is_err() {
-                self.doomed.push(self.paths.block(*number));
-                self.doomed.push(self.paths.block_key(*number));
+    /// Sets aside the block files that an adopted index does not list. A store unlinks its dropped
+    /// blocks before it writes an index, so these come from elsewhere.
+    fn set_aside_unlisted(&mut self) -> StoreResult<()> {
+        for number in self.block_numbers()? {
+            if self.position_of_block(number).is_none() {
+                self.set_aside(number, "the index does not list it")?;
             }
         }
+        Ok(())
     }
 
     fn after_recovery(&mut self, now: Timestamp, convert_key: bool) -> StoreResult<()> {

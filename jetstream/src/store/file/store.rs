@@ -73,7 +73,8 @@ impl Store for FileStore {
     }
 
     fn try_again(&mut self) -> StoreResult<()> {
-        self.write_again()
+        let written = self.write_again();
+        if self.failed.can_retry() { written } else { written.map_err(StoreError::into_lasting) }
     }
 
     fn has_room(&mut self, bytes: u64) -> bool {

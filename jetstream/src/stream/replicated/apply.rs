@@ -473,7 +473,7 @@ impl Stream {
             if allows_rollup {
                 self.remove_replaced(&proposal.subject, &what_follows, 1)?;
             }
-            if let Some((destination, last)) = republish.flatten() {
+            if let Some(Ok(Some((destination, last)))) = republish {
                 let message = self.republished(destination, last, &proposal, &header, &stored);
                 self.outbox.hold(sequence, message, OnFailure::Drop);
             }

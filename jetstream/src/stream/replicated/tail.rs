@@ -5,13 +5,15 @@
 
 use super::{Change, NotApplied, ReplicatedMessage, StoreRules, Verdict};
 use crate::headers;
-use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::limits::Limits;
+use crate::store::{NewMessage, Store};
 use crate::stream::Stream;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 /// The last messages of a store, the newest first. `after` is their sequence.
 ///
@@ -62,6 +64,62 @@ impl StoreTail {
             }
         }
         Ok(StoreTail(messages))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Reads the messages that [`StoreTail::save_missing`] has put into `copy`.
+    pub(crate) fn load(copy: &mut dyn Store, is_mirror: bool) -> StoreResult<StoreTail> {
+        let mut messages = Vec::new();
+        for number in 1..=copy.fast_state().last_seq.get() {
+            let Some(saved) = copy.load_unless_lost(number.into())? else { continue };
+            let mut payload = saved.payload();
+            let (Ok(after), Ok(time)) = (payload.try_get_u64_le(), payload.try_get_i64_le()) else {
+                return Err(StoreError::CorruptState);
+            };
+            messages.push(ReplicatedMessage {
+                after,
+                timestamp: Timestamp::from_nanos(time),
+                subject: Bytes::copy_from_slice(saved.subject()),
+                header: Bytes::copy_from_slice(saved.header()),
+                payload: Bytes::copy_from_slice(payload),
+                from_mirror: is_mirror,
+                verdict: Verdict::Store,
+                ..ReplicatedMessage::default()
+            });
+        }
+        Ok(StoreTail::default().joined(StoreTail(messages)))
+    }
+
+    /// Durably appends to `copy`, which holds `saved`, the messages that it lacks. They may belong
+    /// between the others, so each payload begins with the message's sequence and time.
+    pub(crate) fn save_missing(
+        &self,
+        saved: &StoreTail,
+        copy: &mut dyn Store,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        let known: BTreeSet<u64> = saved.0.iter().map(|message| message.after).collect();
+        for message in self.0.iter().rev().filter(|it| !known.contains(&it.after)) {
+            let mut payload = Vec::new();
+            payload.put_u64_le(message.after);
+            payload.put_i64_le(message.timestamp.nanos());
+            payload.put_slice(&message.payload);
+            let (subject, header) = (&message.subject, &message.header);
+            let new = NewMessage { subject, header, payload: &payload, ..NewMessage::default() };
+            copy.store_message(new, now)?;
+        }
+        copy.sync().map(drop)
+    }
+
+    /// Adds the messages of `other` whose sequences this tail lacks.
+    pub(crate) fn joined(mut self, other: StoreTail) -> StoreTail {
+        self.0.extend(other.0);
+        self.0.sort_by_key(|message| Reverse(message.after));
+        self.0.dedup_by_key(|message| message.after);
+        self
     }
 }
 

@@ -99,7 +99,11 @@ impl Stream {
     }
 
     /// Uses up all sequences up to `last` without messages.
-    pub(super) fn skip_to(&mut self, last: StreamSequence, now: Timestamp) -> StoreResult<()> {
+    pub(in crate::stream) fn skip_to(
+        &mut self,
+        last: StreamSequence,
+        now: Timestamp,
+    ) -> StoreResult<()> {
         let count = last.get().saturating_sub(self.last_sequence.get());
         if count == 0 {
             return Ok(());

@@ -7,6 +7,7 @@
 use super::link::Link;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
+use crate::store::Store;
 use crate::store::error::StoreResult;
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::filter::SubjectFilter;
@@ -19,8 +20,10 @@ use serde::{Deserialize, Serialize};
 /// Up to where a restored stream equals the one that its backup was taken of.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RestorePoint {
-    /// The identity of the stream that the backup was taken of.
-    identity: String,
+    /// The identity of the stream that the backup was taken of. The Go server's backups lack it.
+    identity: Option<String>,
+    /// The sequence and time of the backup's last message.
+    last_message: Option<(u64, Timestamp)>,
     /// The last sequence that means the same message in both streams.
     last_seq: u64,
     /// When the stream was restored.
@@ -28,6 +31,34 @@ pub struct RestorePoint {
 }
 
 impl RestorePoint {
+    /// The restore point of a store that was just filled from a backup of a stream `created` then.
+    pub(crate) fn of_store(
+        store: &mut dyn Store,
+        created: Option<Timestamp>,
+        now: Timestamp,
+    ) -> StoreResult<RestorePoint> {
+        let last = store.load_last(&SubjectFilter::All)?;
+        // A mirror gets the same messages again, under the same sequences.
+        let is_mirror = store.config().mirror.is_some();
+        Ok(RestorePoint {
+            identity: created.map(super::names::identity),
+            last_message: last.map(|it| (it.sequence().get(), it.timestamp())),
+            last_seq: if is_mirror { MAX_SEQUENCE } else { store.fast_state().last_seq.get() },
+            time: now,
+        })
+    }
+
+    /// Whether the backup is one of the stream with `identity`, which has stored the message
+    /// `sequence` at `time`. A backup without an identity is, unless that message contradicts it.
+    fn is_of(&self, identity: &str, sequence: u64, time: Option<Timestamp>) -> bool {
+        if let Some(known) = &self.identity {
+            return known == identity;
+        }
+        self.last_message.zip(time).is_none_or(|((last, last_time), time)| {
+            time == last_time || time.cmp(&last_time) == sequence.cmp(&last)
+        })
+    }
+
     /// The restore point in an origin's reply, if it has a valid one.
     pub(super) fn of_header(header: &[u8]) -> Option<RestorePoint> {
         serde_json::from_slice(headers::value(header, headers::STREAM_RESTORED)?).ok()
@@ -38,30 +69,23 @@ impl RestorePoint {
     fn resumption(&self, link: &Link, last_stored: Timestamp) -> Option<u64> {
         if let Some(former) = &link.former {
             // In a cluster, a restored stream has a new identity.
-            return (former.identity == self.identity).then(|| former.sequence.min(self.last_seq));
+            let is_same = self.is_of(&former.identity, former.sequence, link.taken_time);
+            return is_same.then(|| former.sequence.min(self.last_seq));
         }
         let is_from_before = link.taken_time.unwrap_or(last_stored) < self.time;
-        let is_ahead = link.identity == self.identity && link.taken > self.last_seq;
+        let is_ahead =
+            self.is_of(&link.identity, link.taken, link.taken_time) && link.taken > self.last_seq;
         (is_ahead && is_from_before).then_some(self.last_seq)
     }
 }
 
 impl Stream {
-    /// Records that this stream was just restored from a backup of one created at that time.
-    pub(crate) fn mark_restored(&mut self, created: Timestamp, now: Timestamp) {
-        // A mirror gets the same messages again, under the same sequences.
-        let is_mirror = self.config.mirror.is_some();
-        let last_seq = if is_mirror { MAX_SEQUENCE } else { self.last_sequence.get() };
-        let identity = super::names::identity(created);
-        self.set_restore_point(RestorePoint { identity, last_seq, time: now });
-    }
-
     /// Where this stream was restored, if it was.
     pub fn restore_point(&self) -> Option<&RestorePoint> {
         self.sourcing.restore_point.as_deref()
     }
 
-    /// Takes over the restore point from the server that has restored this stream.
+    /// Records where this stream was restored.
     pub fn set_restore_point(&mut self, point: RestorePoint) {
         self.sourcing.restore_point = Some(Box::new(point));
     }
@@ -105,5 +129,53 @@ impl Stream {
                 "the origin was restored to sequence {last_seq}, and the mirror has other messages after that"
             ))
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{RestorePoint, Timestamp};
+    use crate::shard::tests::backups::{backup, state};
+    use crate::shard::tests::test_server::TestServer;
+    use crate::shard::tests::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_backup_without_an_identity_is_of_any_stream_that_agrees_with_it() {
+        let at = Timestamp::from_nanos;
+        let last_message = Some((10, at(100)));
+        let point = RestorePoint { identity: None, last_message, last_seq: 10, time: at(900) };
+        for (sequence, time, agrees) in [
+            (10, 100, true),
+            (9, 90, true),
+            (11, 110, true),
+            (10, 101, false),
+            (9, 110, false),
+            (11, 90, false),
+        ] {
+            assert_eq!(point.is_of("any", sequence, Some(at(time))), agrees, "{sequence} {time}");
+        }
+    }
+
+    #[test]
+    fn a_source_resumes_in_a_backup_of_the_go_server_also_after_a_power_loss() {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "S"}));
+        server.stream(json!({"name": "ALL", "sources": [{"name": "S"}]}));
+        server.publish_many("S", 3);
+        server.seconds(1);
+        server.api("STREAM.DELETE.S", "");
+
+        let state = state(2, 1, 2, "");
+        let entries = [("state.json", 0, "", &*state), ("S", 1, "", "1"), ("S", 2, "", "2")];
+        server.down_while(|disk| {
+            let mut bench = Bench::on(Arc::new(disk.clone()));
+            let config = r#"{"config":{"name":"S"}}"#;
+            assert_eq!(code(&bench.restore("S", config, &backup(&entries, true))), 0);
+            disk.power_loss();
+        });
+        server.publish("S", "new");
+        server.seconds(30);
+        assert_eq!(server.messages("ALL"), 4);
     }
 }

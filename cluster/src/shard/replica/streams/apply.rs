@@ -165,6 +165,9 @@ impl StreamReplica {
     pub(super) fn store_failed(&mut self, error: &StoreError, cx: &mut ClusterContext<'_>) {
         self.fail(error.to_string(), cx);
         self.progress.retries = error.is_passing();
+        if error.needs_restart() {
+            cx.groups.set_broken(self.id);
+        }
     }
 
     /// Whether [`StreamReplica::resume`] would get further.

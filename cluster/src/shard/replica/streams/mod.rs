@@ -302,7 +302,7 @@ impl StreamReplica {
         self.repair_if_damaged(cx);
         self.follow_limits(is_settling, cx);
         self.update_status(cx);
-        self.progress.current_at.is_some() && self.is_up_to_date(cx)
+        self.progress.current_at.is_some() && self.is_up_to_date(cx) && !self.loss.is_pending()
     }
 
     /// Brings the limits in force in line with the configuration, where no client's update does.

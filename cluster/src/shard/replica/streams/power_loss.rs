@@ -9,6 +9,7 @@
 //!
 //! Invariant: from the notice to the state, a replica serves nobody and takes no snapshot. So a
 //! leader that is elected in between finds the notice, and begins with step 2.
+//! A tail that no log may have is [saved](SavedTail) before the store is cut.
 
 use super::StreamReplica;
 use crate::entries::stream::{LOSS_NOTICE, StreamOp, encode_all};
@@ -18,7 +19,7 @@ use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
 use crate::shard::replica::propose::propose_all;
 use jetstream::config::StorageType;
-use jetstream::shard::Level;
+use jetstream::shard::{Level, SavedTail};
 use jetstream::store::Store;
 use jetstream::store::error::StoreResult;
 use jetstream::stream::{StoreTail, Stream};
@@ -37,7 +38,8 @@ pub(super) struct LossRecovery {
     wants_tail: bool,
     /// Filled by a job, and kept until the replica is current.
     tail: Option<Arc<OnceLock<StoreResult<StoreTail>>>>,
-    /// The log was damaged at the start, and the replica has not been current since.
+    /// The log was damaged at this start or at one that has saved a tail, and the replica has not
+    /// been current since.
     is_suspect: bool,
     /// The store must be compared with the snapshot that waits.
     must_compare: bool,
@@ -64,6 +66,11 @@ impl LossRecovery {
         matches!(self.phase, Phase::Open { .. })
     }
 
+    /// Whether the steps are under way, or may yet begin.
+    pub(super) fn is_pending(&self) -> bool {
+        self.is_suspect || self.phase != Phase::Idle
+    }
+
     /// Records that a notice is applied.
     pub(super) fn open(&mut self, now: Time) {
         self.phase = Phase::Open { since: now, skipped_in: None };
@@ -82,11 +89,21 @@ fn syncs_late(stream: &Stream) -> bool {
 }
 
 impl StreamReplica {
+    /// Whether a power loss may have left the replica different from its leader.
+    pub(crate) fn recovers_from_loss(&self) -> bool {
+        self.loss.is_pending()
+    }
+
+    fn saved_tail(&self, cx: &ClusterContext<'_>) -> SavedTail {
+        SavedTail::of(cx.engine.files(), &self.account, &self.name, cx.now)
+    }
+
     /// Called when the log is open, before any election or replay.
     pub(super) fn prepare_for_loss(&mut self, cx: &mut ClusterContext<'_>) {
         if let Some(stream) = cx.engine.stream(self.stream).filter(|it| syncs_late(it)) {
             self.loss.wants_tail = stream.replaces_messages();
-            self.loss.is_suspect = cx.groups.raft(self.id).is_some_and(Raft::damaged);
+            self.loss.is_suspect = cx.groups.raft(self.id).is_some_and(Raft::damaged)
+                || self.saved_tail(cx).may_exist();
             cx.groups.set_loss_notice(self.id, Some(LOSS_NOTICE));
         }
     }
@@ -96,8 +113,11 @@ impl StreamReplica {
         if !self.loss.wants_tail {
             return false;
         }
-        let ahead = cx.engine.stream(self.stream).filter(|it| it.is_ahead_of_log());
-        match (ahead, self.loss.tail.as_ref().and_then(|tail| tail.get())) {
+        let saved = self.loss.is_suspect.then(|| self.saved_tail(cx));
+        let has_tail =
+            |it: &&Stream| it.is_ahead_of_log() || saved.as_ref().is_some_and(SavedTail::may_exist);
+        let stream = cx.engine.stream(self.stream).filter(has_tail);
+        match (stream, self.loss.tail.as_ref().and_then(|tail| tail.get())) {
             (None, _) | (_, Some(Ok(_))) => self.loss.wants_tail = false,
             (_, Some(Err(error))) => {
                 let error = error.clone();
@@ -109,7 +129,11 @@ impl StreamReplica {
                 let position = stream.position().get().max(synced);
                 let tail = self.loss.tail.insert(Arc::default()).clone();
                 let read = move |store: &mut dyn Store| {
-                    tail.get_or_init(|| StoreTail::read(store, position, MAX_TAIL_BYTES));
+                    tail.get_or_init(|| {
+                        let found = StoreTail::read(store, position, MAX_TAIL_BYTES)?;
+                        let Some(saved) = saved else { return Ok(found) };
+                        saved.merge(found, store.config().mirror.is_some())
+                    });
                     None
                 };
                 cx.with_stream(self.stream, |it, cx| it.spawn_job(read, cx));
@@ -163,11 +187,27 @@ impl StreamReplica {
                     && self.progress.is_idle()
                     && cx.groups.raft(self.id).is_some_and(is_past_election) =>
             {
-                self.loss = LossRecovery::default();
+                self.end_loss_recovery(cx);
             }
             _ => {}
         }
         self.recover_from_loss(cx);
+    }
+
+    /// Forgets the tail of a replica that is current, unless its store is busy.
+    fn end_loss_recovery(&mut self, cx: &mut ClusterContext<'_>) {
+        let saved = self.loss.is_suspect.then(|| self.saved_tail(cx));
+        if let Some(saved) = saved.filter(SavedTail::may_exist) {
+            let retire = move |store: &mut dyn Store| {
+                // The store keeps its own error, and the next start retires a copy that stays.
+                let _ = saved.retire(store);
+                None
+            };
+            if cx.with_stream(self.stream, |it, cx| it.spawn_job(retire, cx)) != Some(true) {
+                return;
+            }
+        }
+        self.loss = LossRecovery::default();
     }
 
     /// Takes the next step, if the replica has applied the last one.

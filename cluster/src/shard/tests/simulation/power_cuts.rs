@@ -2,7 +2,7 @@
 //! their files written back. `POWER_SEEDS=200..300` chooses the seeds.
 //!
 //! After each cut the replicas must be equal, and have all that is older than the interval. No
-//! sequence of a replicated stream stands for two messages, and every consumer and copy gets the
+//! sequence stands for two messages, and every consumer and copy gets the
 //! messages that are published next.
 
 use super::{Coverage, ROUND, explaining, settings};
@@ -27,8 +27,6 @@ struct Clients {
     acks: usize,
     deliveries: usize,
     round: u64,
-    /// Unreplicated streams use their lost sequences again, which a copy then skips.
-    is_replicated: bool,
     /// The header of a put.
     put_header: String,
     /// The acknowledged messages that must not be lost, by stream and round, with their times.
@@ -84,7 +82,7 @@ impl Clients {
                 _ => true,
             };
             assert!(is_stored, "{stream} has lost {round}");
-            if self.is_replicated && stream == "LOG" && !copy.contains(round) {
+            if stream == "LOG" && !copy.contains(round) {
                 return Err(format!("COPY lacks {round}"));
             }
             for (name, ..) in CONSUMERS.iter().filter(|(_, of, _)| of == stream) {
@@ -135,7 +133,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
         acks: cluster.subscribe(0, "ack.*"),
         deliveries: cluster.subscribe(0, "to.*"),
         round: 0,
-        is_replicated: replicas > 1,
         put_header: header(if random.below(3) == 0 { "Nats-Rollup: sub" } else { "" }),
         acknowledged: BTreeMap::new(),
         sequences: BTreeSet::new(),
@@ -153,9 +150,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
                 cluster.kill(server, random.below(8) > 0);
             }
             clients.acknowledged.retain(|_, at| cluster.now.saturating_since(*at) > AT_RISK);
-            if !clients.is_replicated {
-                clients.sequences.clear();
-            }
             (0..3).for_each(|server| cluster.start(server));
             cluster.converge();
 

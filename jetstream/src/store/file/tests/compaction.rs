@@ -6,7 +6,7 @@ use crate::store::file::maintenance::file_is_compressed;
 /// Which blocks are compressed in their files.
 pub(super) fn compressed(rig: &mut Rig) -> Vec<bool> {
     let store = rig.store.as_ref().unwrap();
-    store.blocks.iter().map(|block| file_is_compressed(store, block)).collect()
+    store.blocks.iter().map(|block| file_is_compressed(store, block).expect("readable")).collect()
 }
 
 /// Asserts that recovery, with and without the index, finds the same state.

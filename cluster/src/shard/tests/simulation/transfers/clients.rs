@@ -117,9 +117,6 @@ pub(super) struct Worker {
     last_pull: Timestamp,
     delivered: BTreeMap<u64, String>,
     confirmed: BTreeMap<u64, Timestamp>,
-    /// With a `sync_interval`, an unreplicated consumer confirms before it writes
-    /// (docs/durability.md), so a kill can bring a message back. Any consumer may be scaled down.
-    confirms_early: bool,
 }
 
 impl Worker {
@@ -133,14 +130,12 @@ impl Worker {
         let config =
             json!({ "ack_policy": "explicit", "ack_wait": SECOND, "num_replicas": replicas });
         assert_eq!(error_code(&cluster.try_consumer(stream, durable(name, config))), 0);
-        let commit = cluster.meta_shard(0).engine().settings().guarantees.commit;
         Worker {
             consumer: format!("{stream}.{name}"),
             requests: Requests::new(cluster, format!("worker.{stream}.{name}")),
             last_pull: cluster.now,
             delivered: BTreeMap::new(),
             confirmed: BTreeMap::new(),
-            confirms_early: commit.interval().is_some(),
         }
     }
 
@@ -171,7 +166,7 @@ impl Worker {
     fn acknowledge(&mut self, cluster: &mut TestCluster, message: &Incoming, pulled: Timestamp) {
         let (reply, payload, name) = (text(&message.reply), text(&message.payload), &self.consumer);
         let sequence = reply.rsplit('.').nth(3).and_then(|n| n.parse().ok()).expect("a sequence");
-        if let Some(at) = self.confirmed.get(&sequence).filter(|_| !self.confirms_early) {
+        if let Some(at) = self.confirmed.get(&sequence) {
             assert!(*at >= pulled, "{name}: {sequence} returns, its ack was confirmed at {at}");
         }
         let before = self.delivered.entry(sequence).or_insert_with(|| payload.clone());

@@ -1,0 +1,105 @@
+//! The copy of a replica's [`StoreTail`] that outlives another crash, after the store was cut back.
+//!
+//! It is staged like an atomic batch. So it is encrypted like the stream, and goes when that starts
+//! as an unreplicated one.
+//!
+//! Invariant: the copy only grows, until the stream's own store is synced or the disk is full.
+
+use super::staging::FileStaging;
+use crate::disk::remove_dir_if_exists;
+use crate::shard::Files;
+use crate::shard::recovery::paths;
+use crate::store::Store;
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::file::disk_error;
+use crate::stream::StoreTail;
+use crate::stream::context::StagingArea;
+use crate::util::time::Timestamp;
+use std::path::PathBuf;
+
+/// The stage of a batch has a longer name.
+const NAME: &str = "tail";
+
+/// The copy of one replica's tail, which need not exist; see the module.
+pub struct SavedTail {
+    files: Files,
+    staging: FileStaging,
+    dir: PathBuf,
+    now: Timestamp,
+}
+
+impl SavedTail {
+    /// Touches no file.
+    pub fn of(files: &Files, account: &str, stream: &str, now: Timestamp) -> SavedTail {
+        let dir = files.stream_dir(account, stream);
+        let staging = FileStaging::new(files, account, &dir, now);
+        SavedTail { files: files.clone(), staging, dir: paths::batches(&dir).join(NAME), now }
+    }
+
+    /// False if there is surely no copy.
+    pub fn may_exist(&self) -> bool {
+        self.files.exists(&self.dir) != Ok(false)
+    }
+
+    /// Adds `tail` to the copy, and returns all that both have. It waits for the disk.
+    ///
+    /// # Errors
+    /// The disk fails. If it is only full, the replica goes on without a copy: nothing else could
+    /// make room.
+    pub fn merge(mut self, tail: StoreTail, is_mirror: bool) -> StoreResult<StoreTail> {
+        if tail.is_empty() && !self.may_exist() {
+            return Ok(tail);
+        }
+
+        let mut saved = StoreTail::default();
+        let written = self.staging.open(NAME).and_then(|mut copy| {
+            saved = StoreTail::load(&mut *copy, is_mirror)?;
+            tail.save_missing(&saved, &mut *copy, self.now)
+        });
+        match written {
+            Err(StoreError::NoSpace(_) | StoreError::MessageTooLarge) => self.remove()?,
+            written => written?,
+        }
+        Ok(tail.joined(saved))
+    }
+
+    /// Syncs the replica's `store`, which has all that it needs of the copy, and removes the copy.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn retire(self, store: &mut dyn Store) -> StoreResult<()> {
+        store.sync()?;
+        self.remove()
+    }
+
+    fn remove(&self) -> StoreResult<()> {
+        let removed = remove_dir_if_exists(self.files.disk().as_ref(), &self.dir);
+        removed.map(drop).map_err(|error| disk_error("remove", &self.dir, &error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::test_server::TestServer;
+    use serde_json::json;
+
+    #[test]
+    fn the_copy_has_each_message_once_after_a_power_loss() {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "S"}));
+        server.publish_many("S", 5);
+        let (files, disk) = (server.engine.files().clone(), server.disk().clone());
+        let id = server.engine.hosted("$G", "S").expect("a stream");
+        let store = server.engine.entry_mut(id).expect("a stream").stream.store();
+        let [end, all] = [3, 0].map(|it| StoreTail::read(store, it, usize::MAX).expect("readable"));
+        let expected = format!("{all:?}");
+
+        let now = store.fast_state().last_time;
+        let merge = |tail| SavedTail::of(&files, "$G", "S", now).merge(tail, false).expect("room");
+        merge(end);
+        merge(all);
+        disk.power_loss();
+        assert_eq!(format!("{:?}", merge(StoreTail::default())), expected);
+    }
+}

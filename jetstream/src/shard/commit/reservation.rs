@@ -1,0 +1,149 @@
+//! `reserved.db`: the sequences that an unreplicated stream may give out before it syncs them.
+//!
+//! With a `sync_interval`, a power loss takes messages whose sequences clients, mirrors and sources
+//! have seen. The stream then goes on behind its reservation, so that no sequence stands for two
+//! messages. The file has two lines: the last reserved sequence, and the name of the
+//! [page cache](crate::disk::Disk::cache_id), which tells a kill from a power loss.
+//!
+//! Invariant: a sequence is acknowledged or delivered only when its message or its reservation is
+//! durable.
+
+use crate::disk::{Disk, DiskJob, SharedDisk};
+use crate::store::error::StoreResult;
+use crate::store::file::disk_error;
+use crate::store::file::record::MAX_SEQUENCE;
+use crate::types::StreamSequence;
+use std::path::{Path, PathBuf};
+
+const FILE: &str = "reserved.db";
+/// The sequences of a first reservation. Each further one has twice as many, so that a slow stream
+/// gets a small gap, and a fast one seldom waits for a sync.
+const MIN_COUNT: u64 = 1 << 10;
+const MAX_COUNT: u64 = 1 << 20;
+
+/// One stream's reservation; see the module.
+#[derive(Debug, Default)]
+pub(super) struct Reservation {
+    /// The last sequence that this process has reserved durably.
+    last: StreamSequence,
+    /// How many it has reserved last.
+    count: u64,
+    may_have_file: bool,
+}
+
+impl Reservation {
+    pub(super) fn covers(&self, sequence: StreamSequence) -> bool {
+        sequence <= self.last
+    }
+
+    pub(super) fn may_have_file(&self) -> bool {
+        self.may_have_file
+    }
+
+    /// Reads what an earlier run has left for a stream that ends with `stored`. Returns the last
+    /// sequence that it may have given out.
+    pub(super) fn recover(
+        &mut self,
+        disk: &dyn Disk,
+        dir: &Path,
+        stored: StreamSequence,
+    ) -> StoreResult<StreamSequence> {
+        let path = dir.join(FILE);
+        let file = disk.read_if_exists(&path).map_err(|error| disk_error("read", &path, &error))?;
+        let Some(file) = file else { return Ok(stored) };
+        self.may_have_file = true;
+
+        let text = String::from_utf8_lossy(&file);
+        let mut lines = text.lines();
+        let last: Option<u64> = lines.next().and_then(|line| line.parse().ok());
+        if disk.cache_id(dir).is_some_and(|cache| lines.next() == Some(&*cache)) {
+            return Ok(stored);
+        }
+        // A damaged file counts as the largest reservation.
+        let last = last.unwrap_or(stored.get().saturating_add(MAX_COUNT));
+        Ok(stored.max(last.min(MAX_SEQUENCE).into()))
+    }
+
+    /// Returns a function that reserves the sequences up to `needed` and more, and waits for the
+    /// disk. Its result goes to [`Reservation::extended`].
+    pub(super) fn extend(
+        &mut self,
+        disk: SharedDisk,
+        dir: PathBuf,
+        needed: StreamSequence,
+    ) -> impl FnOnce() -> Option<StreamSequence> + Send + use<> {
+        self.may_have_file = true;
+        self.count = (2 * self.count).clamp(MIN_COUNT, MAX_COUNT);
+        let last = needed.get().saturating_add(self.count);
+        move || {
+            let content = format!("{last}\n{}\n", disk.cache_id(&dir).unwrap_or_default());
+            let files = vec![(dir.join(FILE), content.into_bytes())];
+            let mut job = DiskJob::default();
+            job.replace_together(disk, dir, files);
+            job.run().is_ok().then_some(last.into())
+        }
+    }
+
+    /// Records the last sequence of a new reservation; `None` if it could not be written.
+    pub(super) fn extended(&mut self, last: Option<StreamSequence>) {
+        self.last = last.unwrap_or(self.last);
+    }
+
+    /// Gives up the reservation, with steps at the end of `job`. All messages must be durable by
+    /// then.
+    pub(super) fn release(&mut self, disk: &SharedDisk, dir: PathBuf, job: &mut DiskJob) {
+        *self = Reservation::default();
+        job.remove_file(disk.clone(), dir.join(FILE));
+        job.sync_dir(disk.clone(), dir);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::MIN_COUNT;
+    use crate::shard::tests::test_server::TestServer;
+    use crate::shard::tests::*;
+    use serde_json::json;
+
+    fn with_unsynced(messages: u64) -> TestServer {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "S", "metadata": {"sync_interval": "10s"}}));
+        server.publish_many("S", messages);
+        server
+    }
+
+    #[test]
+    fn no_sequence_is_used_again_after_a_power_loss() {
+        let mut last = MIN_COUNT + 10;
+        let mut server = with_unsynced(last);
+        for crashes in [1, 2, 1] {
+            (0..crashes).for_each(|_| server.crash());
+            let next = server.publish("S", "");
+            assert!(next > last + 1, "{next} after {last}");
+            last = next;
+        }
+    }
+
+    #[test]
+    fn a_kill_a_stop_or_a_power_loss_at_rest_leaves_no_gap() {
+        let disk = with_unsynced(3).disk().clone();
+        disk.kill_process();
+        let mut server =
+            TestServer::on(disk, settings(), &[("$G", tiers(AccountLimits::UNLIMITED))]);
+        assert_eq!(server.publish("S", ""), 4);
+        server.down_while(SimDisk::power_loss);
+        assert_eq!(server.publish("S", ""), 5);
+        server.seconds(75);
+        server.crash();
+        assert_eq!(server.publish("S", ""), 6);
+    }
+
+    #[test]
+    fn a_message_is_synced_if_its_sequence_cannot_be_reserved() {
+        let mut server = with_unsynced(0);
+        server.disk().deny("/js/$G/streams/S/reserved.db.tmp");
+        server.publish_many("S", 20);
+        server.crash();
+        assert_eq!(server.publish("S", ""), 21);
+    }
+}
