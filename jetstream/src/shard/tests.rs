@@ -25,7 +25,6 @@ pub(crate) use crate::api::responses::AccountLimits;
 pub(crate) use crate::config::StorageType;
 pub(crate) use crate::disk::{Disk as _, SimDisk};
 pub(crate) use crate::guarantees::{Commit, Guarantees};
-pub(crate) use crate::store::error::StoreError;
 pub(crate) use crate::util::clock::WallClock;
 pub(crate) use bytes::Bytes;
 pub(crate) use serde_json::Value;

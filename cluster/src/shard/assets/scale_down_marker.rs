@@ -105,6 +105,7 @@ mod tests {
     fn an_asset_in_memory_gets_no_file() {
         let marker = marker(&SimDisk::new(0));
         marker.write("log").expect("no error");
-        assert!(!marker.disk.try_exists(&marker.dir).expect("readable") && !marker.remove());
+        assert!(!marker.disk.try_exists(&marker.dir).expect("readable"));
+        assert_eq!(marker.remove(), Ok(false));
     }
 }

@@ -274,7 +274,14 @@ mod tests {
             let (reason, dir, consumers) = Default::default();
             offline.insert(
                 account,
-                OfflineStream { config, reason, dir, consumers, has_failed: false },
+                OfflineStream {
+                    config,
+                    reason,
+                    dir,
+                    consumers,
+                    has_failed: false,
+                    lacks_metadata: false,
+                },
                 &catalog,
             );
         }

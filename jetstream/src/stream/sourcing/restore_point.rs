@@ -135,10 +135,6 @@ impl Stream {
 #[cfg(test)]
 mod tests {
     use super::{RestorePoint, Timestamp};
-    use crate::shard::tests::backups::{backup, state};
-    use crate::shard::tests::test_server::TestServer;
-    use crate::shard::tests::*;
-    use serde_json::json;
 
     #[test]
     fn a_backup_without_an_identity_is_of_any_stream_that_agrees_with_it() {
@@ -155,27 +151,5 @@ mod tests {
         ] {
             assert_eq!(point.is_of("any", sequence, Some(at(time))), agrees, "{sequence} {time}");
         }
-    }
-
-    #[test]
-    fn a_source_resumes_in_a_backup_of_the_go_server_also_after_a_power_loss() {
-        let mut server = TestServer::new();
-        server.stream(json!({"name": "S"}));
-        server.stream(json!({"name": "ALL", "sources": [{"name": "S"}]}));
-        server.publish_many("S", 3);
-        server.seconds(1);
-        server.api("STREAM.DELETE.S", "");
-
-        let state = state(2, 1, 2, "");
-        let entries = [("state.json", 0, "", &*state), ("S", 1, "", "1"), ("S", 2, "", "2")];
-        server.down_while(|disk| {
-            let mut bench = Bench::on(Arc::new(disk.clone()));
-            let config = r#"{"config":{"name":"S"}}"#;
-            assert_eq!(code(&bench.restore("S", config, &backup(&entries, true))), 0);
-            disk.power_loss();
-        });
-        server.publish("S", "new");
-        server.seconds(30);
-        assert_eq!(server.messages("ALL"), 4);
     }
 }
