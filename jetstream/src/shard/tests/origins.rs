@@ -1,6 +1,7 @@
 //! Which stream a source means, and how far it has come: origins that are made anew, positions that
 //! outlive their messages.
 
+use super::backups::{backup, state};
 use super::test_server::{TestServer, both};
 use super::*;
 use serde_json::json;
@@ -254,4 +255,26 @@ fn only_sources_say_where_messages_come_from() {
     let refused = server.publish_with("foo", &[id, sequence, commit, field], "");
     assert_eq!(refused["error"]["err_code"], 10227);
     assert_eq!(server.messages("S"), 1);
+}
+
+#[test]
+fn a_source_resumes_in_a_backup_of_the_go_server_also_after_a_power_loss() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "S"}));
+    server.stream(json!({"name": "ALL", "sources": [{"name": "S"}]}));
+    server.publish_many("S", 3);
+    server.seconds(1);
+    server.api("STREAM.DELETE.S", "");
+
+    let state = state(2, 1, 2, "");
+    let entries = [("state.json", 0, "", &*state), ("S", 1, "", "1"), ("S", 2, "", "2")];
+    server.down_while(|disk| {
+        let mut bench = Bench::on(Arc::new(disk.clone()));
+        let config = r#"{"config":{"name":"S"}}"#;
+        assert_eq!(code(&bench.restore("S", config, &backup(&entries, true))), 0);
+        disk.power_loss();
+    });
+    server.publish("S", "new");
+    server.seconds(30);
+    assert_eq!(server.messages("ALL"), 4);
 }
