@@ -283,7 +283,7 @@ impl Connection {
     pub(super) fn is_waiting(&self) -> bool {
         !matches!(self.stage, Stage::Greets | Stage::Open)
             || self.staged.is_full()
-|| self.held.is_some()
+            || self.held.is_some()
             || self.subscribing.as_ref().is_some_and(|subscribing| subscribing.holds_packets())
     }
 

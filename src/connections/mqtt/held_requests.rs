@@ -39,7 +39,11 @@ impl HeldRequests {
     }
 
     /// Sends requests until `send` returns that one has found no responder.
-    pub(super) fn retry(&mut self, now: u64, mut send: impl FnMut(&HeldRequest) -> bool) -> Retried {
+    pub(super) fn retry(
+        &mut self,
+        now: u64,
+        mut send: impl FnMut(&HeldRequest) -> bool,
+    ) -> Retried {
         while let Some(request) = self.queue.front() {
             if !send(request) {
                 return if now < self.deadline { Retried::Waiting } else { Retried::TimedOut };

@@ -466,7 +466,8 @@ impl Connection {
             let (account, origin) = (self.client.account(), Origin::client(0, true));
             let stored = &self.target.stored;
             let may_send = self.held.is_none() || id.is_none();
-            let taken = may_send && emit(tools, io, account, &origin, stored, &response, header_len);
+            let taken =
+                may_send && emit(tools, io, account, &origin, stored, &response, header_len);
             if !taken && id.is_some() {
                 let (subject, reply) = (stored[..].into(), response[..].into());
                 let message = tools.message[..].into();

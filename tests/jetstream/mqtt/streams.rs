@@ -256,7 +256,7 @@ fn a_lost_publish_ends_the_connection_although_later_ones_are_confirmed() {
     device.send(device.publish_packet("lost", 3, 1, &[], b"x"));
     wait_until("the end of the connection", || {
         device.send(device.publish_packet("later", 2, 2, &[], b"x"));
-        device.packet().is_none()
+        device.packet().is_none().then_some(())
     });
 }
 

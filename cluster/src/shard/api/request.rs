@@ -11,6 +11,7 @@ use jetstream::api::decode::{Object, looks_like_json};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::{Response, Success};
 use jetstream::api::subjects::Call;
+use jetstream::config::AckPolicy;
 use jetstream::headers;
 use jetstream::shard::{CompletedRequest, Incoming, Level, Requester as Sender, Target};
 use serde::Serialize;
@@ -183,7 +184,15 @@ impl<'a> Request<'a> {
         call: &Call<'_>,
         cx: &mut ClusterContext<'_>,
     ) {
-        self.refuse_as_meta_leader(call, cx.meta.check_available(asset, cx.nodes), cx);
+        let verdict = match cx.meta.check_available(asset, cx.nodes) {
+            // nats.js replaces an ordered consumer only after this reply. Told "offline", it waits
+            // for the server's return, which may never come.
+            Err(error) if error.is(ErrorKind::ConsumerOffline) && is_replaceable(asset, cx) => {
+                Err(ErrorKind::ConsumerNotFound.into())
+            }
+            verdict => verdict,
+        };
+        self.refuse_as_meta_leader(call, verdict, cx);
     }
 
     /// Sends the error of a verdict on an asset, or an earlier one of the request itself.
@@ -206,6 +215,18 @@ impl<'a> Request<'a> {
         let (message, sender) = (self.message.clone(), RequestInfo(&self.info));
         cx.engine.received(Target::Api, &self.account, message, &sender, cx.now, cx.out);
     }
+}
+
+/// Whether an asset is a consumer that keeps nothing which its client does not know, on a stream
+/// that can take another.
+fn is_replaceable(asset: &Asset, cx: &ClusterContext<'_>) -> bool {
+    let Asset { account, stream, consumer: Some(name) } = asset else { return false };
+    let Some(assigned) = cx.meta.planned().consumer(account, stream, name) else { return false };
+    let config = &assigned.consumer.config;
+    let parent = Asset { consumer: None, ..asset.clone() };
+    config.ack_policy == AckPolicy::None
+        && !config.is_durable()
+        && cx.meta.check_available(&parent, cx.nodes).is_ok()
 }
 
 /// The header in which the client's server says who is asking.
@@ -266,6 +287,21 @@ mod tests {
         let info = cluster.call("INFO", Value::Null);
         assert_has!(info, { "streams": 3, "consumers": 3, "api": { "total": 11, "errors": 4 } });
         assert_refused(&cluster.call_as_system("INFO", Value::Null), 10039, "");
+    }
+
+    #[test]
+    fn only_an_ordered_consumer_is_not_found_while_its_server_is_down() {
+        for (policy, durable, code) in
+            [("none", "", 10014), ("none", "w", 10119), ("all", "", 10119)]
+        {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            let config = json!({ "name": "w", "durable_name": durable, "ack_policy": policy, "num_replicas": 1 });
+            cluster.add_consumer(config);
+            let host = cluster.leader("S.w");
+            cluster.kill(host, false);
+            cluster.seconds(20);
+            assert_refused(&cluster.info("S.w"), code, "");
+        }
     }
 
     /// Deletions and purges once had no audit advisory in a cluster.

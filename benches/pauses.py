@@ -1,0 +1,120 @@
+#!/usr/bin/env python3
+"""Runs the soak (tests/soak) on this server, on the Go server and on a cluster of both, and writes PAUSES.md."""
+
+import argparse
+import json
+import os
+import pathlib
+import statistics
+import subprocess
+import time
+
+HERE = pathlib.Path(__file__).resolve().parent
+BUILD = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE.parent / "target"))
+CLUSTERS = ("ours", "Go", "mixed")
+LANGUAGES = ("go", "js", "py")
+# Each column has a figure for each of its clients: the longest pause of its workloads.
+COLUMNS = {
+    "Publish, put, lock": (LANGUAGES, ("publisher", "put", "lock")),
+    "Busy worker": (LANGUAGES, ("worker",)),
+    "Idle worker": (LANGUAGES, ("idle-worker",)),
+    "Ordered consumer": (LANGUAGES, ("ordered",)),
+    "Watcher": (LANGUAGES, ("watcher",)),
+    "Objects": (LANGUAGES, ("objects",)),
+    "Service": (LANGUAGES, ("service",)),
+    "Mirror": (("go",), ("mirror",)),
+    "MQTT": (("mqtt",), ("publisher", "subscriber")),
+}
+COUNTS = {"Errors": "Errors", "Redeliveries": "Redeliveries", "Counted, not sent": "Unsent", "Missed heartbeats": "Heartbeats"}
+
+
+def measure(cluster, options):
+    """Runs one soak, and keeps the conditions beside its report."""
+    go = subprocess.check_output([options.go, "--version"], text=True).split()[-1]
+    binaries, servers = {
+        "ours": (options.ours, options.build),
+        "Go": (options.go, go),
+        "mixed": (f"{options.ours},{options.go}", f"n1, n3: Go {go}; n0, n2, leafnode: {options.build}"),
+    }[cluster]
+    directory = options.results / cluster
+    (directory / "report.json").unlink(missing_ok=True)
+    settings = ["--interval", options.interval, "--patience", options.patience]
+    loads = [os.getloadavg()[0]]
+    # Findings make its exit code 1, and belong in the table.
+    with subprocess.Popen([HERE.parent / "tests/soak/run", "--servers", binaries, "--directory", directory, *settings]) as soak:
+        while soak.poll() is None:
+            time.sleep(5)
+            loads.append(os.getloadavg()[0])
+    load = f"{statistics.mean(loads):.1f} (at most {max(loads):.1f}) on {os.cpu_count()} processors"
+    conditions = [cluster, servers, time.strftime("%F"), options.interval, options.patience, load]
+    (directory / "conditions.json").write_text(json.dumps(conditions))
+
+
+def table(head, rows):
+    return "\n".join("| " + " | ".join(map(str, row)) + " |" for row in [head, ["---"] * len(head), *rows])
+
+
+def longest(events, client, workloads):
+    felt = max((event["Felt"][f"{client} {it}"] for event in events for it in workloads), key=lambda it: it["Pause"])
+    pause = felt["Pause"]
+    return (">" if felt["Stalled"] else "") + (f"{pause:.1f}" if pause < 9.95 else f"{pause:.0f}")
+
+
+def pauses(events):
+    return [" / ".join(longest(events, client, workloads) for client in clients) for clients, workloads in COLUMNS.values()]
+
+
+def counts(events):
+    sums = [sum(felt[field] for event in events for felt in event["Felt"].values()) for field in COUNTS.values()]
+    victims = sorted({event["Victim"] for event in events} - {""})
+    falsely = max(health["FalselyHealthy"] for event in events for health in event["Health"].values())
+    failed = [event["Health"][event["Victim"]]["FailedAfter"] for event in events if event["Victim"]]
+    failed = [seconds for seconds in failed if seconds is not None]
+    readers = min(event["ReadersOnVictim"] for event in events)
+    return [len(events), ", ".join(victims), readers or "", *sums, f"{falsely:.0f}", f"{max(failed):.0f}" if failed else "never"]
+
+
+def render(options):
+    def read(name):
+        return {cluster: json.loads((options.results / cluster / name).read_text()) for cluster in CLUSTERS}
+
+    reports = read("report.json")
+    names = dict.fromkeys(event["Name"] for report in reports.values() for event in report["Events"] or [])
+
+    def rows(cells):
+        for name in names:
+            for cluster, report in reports.items():
+                events = [event for event in report["Events"] or [] if event["Name"] == name]
+                if not events or not report["IsComplete"]:
+                    raise SystemExit(f"the run on {cluster} is not complete")
+                yield [f"**{name}**" if cluster == CLUSTERS[0] else "", cluster, *cells(events)]
+
+    health = ["`/healthz` passes, publishes fail (s)", "Victim's `/healthz` fails after (s)"]
+    return (HERE / "pauses.template").read_text().format(
+        conditions=table(["Cluster", "Servers", "Date", "Rest", "Patience", "Load average"], read("conditions.json").values()),
+        note=options.note,
+        pauses=table(["Event", "Cluster", *COLUMNS], rows(pauses)),
+        counts=table(["Event", "Cluster", "Times", "Victim", "Readers moved to it, of 6", *COUNTS, *health], rows(counts)),
+        findings="\n".join(f"* {it.split(' ', 1)[1]}" for it in reports["ours"]["Findings"] or []) or "None.",
+    )
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("go", help="the Go server")
+    parser.add_argument("--ours", default=str(BUILD / "release/nats-server"))
+    parser.add_argument("--build", default="release build", help="what --ours is, in words")
+    parser.add_argument("--note", default="", help="what else a reader must know of the conditions")
+    parser.add_argument("--interval", default="50ms", help="the rest between two operations of a workload")
+    parser.add_argument("--patience", default="100s", help="how long the soak waits for a workload")
+    parser.add_argument("--only", nargs="*", choices=CLUSTERS, default=CLUSTERS, help="keep the last results of the others")
+    parser.add_argument("--results", type=pathlib.Path, default=BUILD / "pauses")
+    options = parser.parse_args()
+    for cluster in options.only:
+        measure(cluster, options)
+    if missing := [it for it in CLUSTERS if not (options.results / it / "conditions.json").exists()]:
+        raise SystemExit(f"no table yet: there are no results for {', '.join(missing)}")
+    (HERE / "PAUSES.md").write_text(render(options))
+
+
+main()
