@@ -1,6 +1,8 @@
 //! Tells the server which commit it is built from: `NATS_SERVER_GIT_COMMIT`, as builds outside of
 //! the repository set it, or what git says. Debug builds do not ask git, or each commit would build
 //! them anew.
+//!
+//! With the feature `console`, it also builds the console.
 
 use std::process::Command;
 
@@ -19,6 +21,23 @@ fn main() {
         Err(_) => String::new(),
     };
     println!("cargo::rustc-env={COMMIT}={}", commit.trim());
+
+    if std::env::var_os("CARGO_FEATURE_CONSOLE").is_some() {
+        build_console();
+    }
+}
+
+/// Makes the files that `src/connections/websocket/console.rs` embeds.
+fn build_console() {
+    for input in ["build", "bundle.mjs", "package-lock.json", "src", "tsconfig.json"] {
+        println!("cargo::rerun-if-changed=console/{input}");
+    }
+    for shared in ["status.css", "status-views.js"] {
+        println!("cargo::rerun-if-changed=src/services/monitor/{shared}");
+    }
+    let out = std::env::var_os("OUT_DIR").expect("cargo sets OUT_DIR");
+    let status = Command::new("console/build").arg(out).status().expect("console/build starts");
+    assert!(status.success(), "console/build failed; the feature `console` needs Node.js and npm");
 }
 
 /// What git prints; `None` where there is no git or no repository.

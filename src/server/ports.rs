@@ -7,6 +7,7 @@ use crate::base::listen::{self, listen};
 use crate::base::process::banner;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::links::{Cluster, Gateways, Leafnodes, route};
+use crate::connections::websocket::console;
 use eventloop::{LocalListener, TcpListener};
 use std::io;
 use std::sync::Arc;
@@ -24,6 +25,14 @@ impl Server {
         let tls = port.tls().is_some();
         let on = listen::host_port(&port.host, address.port());
         self.core().log.lines(banner::websocket_listener(tls, &on));
+        if options.websocket.console {
+            if cfg!(feature = "console") {
+                let scheme = if tls { "https" } else { "http" };
+                self.core().log.noticef(format_args!("The console is at {scheme}://{on}/console"));
+            } else {
+                self.core().log.warnf(format_args!("{}", console::NOT_BUILT));
+            }
+        }
         port.listens(address)
             .map_err(|e| StartError::Other(format!("Unable to get websocket connect URLs: {e}")))?;
         Ok(Some(TcpListener::from_std(listener)))

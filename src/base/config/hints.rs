@@ -34,7 +34,7 @@ const IN_BLOCKS: &str = "\
     cache_ttl_when_next_update_unset cert_file cert_match cert_match_by \
     cert_match_skip_invalid cert_store certificates certs cipher cipher_suites clients \
     cluster cluster_advertise cluster_traffic compress compression connect_backoff \
-    connect_retries connection_rate_limit connection_types consumer_auto_cleanup \
+    connect_retries connection_rate_limit connection_types console consumer_auto_cleanup \
     consumer_inactive_threshold consumer_memory_storage consumer_replicas consumers \
     credentials creds curve_preferences default_max_consumers default_permission default_permissions deny \
     deny_export deny_exports deny_import deny_imports dest destination dial_timeout disable \

@@ -3,6 +3,7 @@
 //! * [`upgrade`]: validation of the HTTP upgrade request;
 //! * [`origin`]: which pages may connect;
 //! * [`pre_connect`]: a connection from accept to the upgrade response;
+//! * [`console`]: the files of the console;
 //! * [`frames`]: the layer between the socket and the protocol from then on;
 //! * [`deflate`]: compression of messages;
 //! * [`dial`]: the client side, for leafnodes that connect to a hub.
@@ -10,6 +11,7 @@
 //! After the upgrade, the connection is a [`Client`](crate::connections::client::Client) like any
 //! other.
 
+pub(crate) mod console;
 pub(crate) mod deflate;
 pub(crate) mod dial;
 pub mod frames;
@@ -47,6 +49,9 @@ pub struct Port {
     advertise: String,
     listening: OnceLock<Listening>,
     rules: Rules,
+    serves_console: bool,
+    /// `--console` has opened the port, so the clients of other servers are not told of it.
+    is_local: bool,
     handshake_timeout: Duration,
     tls: RwLock<Option<Arc<ServerTls>>>,
     /// Largest compressed message; changes with the largest payload.
@@ -66,6 +71,8 @@ impl Port {
             advertise: websocket.advertise.clone(),
             listening: OnceLock::new(),
             rules: Rules::new(o),
+            serves_console: websocket.console,
+            is_local: websocket.is_local,
             handshake_timeout: timeout.unwrap_or(DEFAULT_HANDSHAKE_TIMEOUT),
             tls: RwLock::new(None),
             max_message_bytes: AtomicU64::new(0),
@@ -93,7 +100,8 @@ impl Port {
 
     /// This server's WebSocket URLs, which other servers pass on to their clients.
     pub fn connect_urls(&self) -> &[String] {
-        self.listening.get().map_or(&[], |listening| &listening.connect_urls)
+        let advertised = self.listening.get().filter(|_| !self.is_local);
+        advertised.map_or(&[], |listening| &listening.connect_urls)
     }
 
     /// Applies the reloadable options to new connections.

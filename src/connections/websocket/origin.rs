@@ -3,6 +3,10 @@
 use crate::base::config::options::websocket::WebsocketOptions;
 use crate::base::config::url::{Url, split_host_port};
 
+/// The hosts whose pages may use the port that `--console` opens. `same_origin` alone would admit
+/// any site that points its own name at 127.0.0.1 (DNS rebinding).
+const LOCAL_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
+
 /// The scheme, host and port of a page or a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Place {
@@ -33,6 +37,8 @@ impl Place {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Origins {
     same: bool,
+    /// The page must also come from one of [`LOCAL_HOSTS`].
+    local: bool,
     /// `None` allows all.
     allowed: Option<Vec<Place>>,
 }
@@ -42,7 +48,7 @@ impl Origins {
     pub(crate) fn new(o: &WebsocketOptions) -> Origins {
         let places = || o.allowed_origins.iter().filter_map(|origin| Place::of_url(origin).ok());
         let allowed = (!o.allowed_origins.is_empty()).then(|| places().collect());
-        Origins { same: o.same_origin, allowed }
+        Origins { same: o.same_origin || o.is_local, local: o.is_local, allowed }
     }
 
     /// Checks whether a page from `origin` may connect to the listener that it addresses as `host`;
@@ -64,6 +70,9 @@ impl Origins {
         let origin = Place::of_url(origin)?;
         if self.same && origin != Place::new(if secure { "https" } else { "http" }, host)? {
             return Err("not same origin".to_owned());
+        }
+        if self.local && !LOCAL_HOSTS.contains(&origin.host.as_str()) {
+            return Err("not a page of this machine".to_owned());
         }
         if self.allowed.as_ref().is_some_and(|allowed| !allowed.contains(&origin)) {
             return Err("not in the allowed list".to_owned());

@@ -1,8 +1,8 @@
 //! A connection to the WebSocket port until its upgrade is answered: PROXY protocol header, TLS
 //! handshake, HTTP request, in this order. After that it becomes a client or leafnode connection.
 
-use super::Port;
 use super::upgrade::{Protocol, Refusal, Upgrade};
+use super::{Port, console};
 use crate::base::http::head::head_len;
 use crate::base::process::errno::connection_error;
 use crate::base::tls::TlsState;
@@ -29,7 +29,7 @@ enum Stage {
     /// Reading the request; this many bytes were already searched for the end of its head.
     Request(usize),
     /// Answered and to be closed.
-    Refused,
+    Closing,
 }
 
 /// The state machine of a WebSocket connection before its upgrade.
@@ -69,7 +69,7 @@ impl PreConnect {
             peer,
             proxied: None,
             tls: None,
-            stage: Stage::Refused,
+            stage: Stage::Closing,
             deadline: io.now,
             server,
         };
@@ -106,7 +106,7 @@ impl PreConnect {
     fn refuse(&mut self, io: &mut Io<'_>, refusal: &Refusal) {
         self.say_refused(&refusal.reason);
         io.reply().extend_from_slice(&refusal.response());
-        self.stage = Stage::Refused;
+        self.stage = Stage::Closing;
         io.close(true);
     }
 
@@ -149,7 +149,7 @@ impl PreConnect {
                 (taken(bytes.len()), upgrade)
             }
             // TLS handshake bytes never arrive here, and a refused peer's input is dropped.
-            Stage::Proxy(_) | Stage::Handshake | Stage::Refused => (taken(bytes.len()), None),
+            Stage::Proxy(_) | Stage::Handshake | Stage::Closing => (taken(bytes.len()), None),
         }
     }
 
@@ -167,7 +167,7 @@ impl PreConnect {
             Some(true) => {
                 self.handshake_failed("client sent an HTTP request to an HTTPS server");
                 io.reply().extend_from_slice(NOT_HTTPS);
-                self.stage = Stage::Refused;
+                self.stage = Stage::Closing;
                 io.close(true);
                 return taken(0);
             }
@@ -202,6 +202,15 @@ impl PreConnect {
     /// Handles a complete request head, which ends at `end`.
     fn requested(&mut self, io: &mut Io<'_>, bytes: &[u8], end: usize) -> Option<Upgrade> {
         let (head, behind) = bytes.split_at_checked(end)?;
+        if self.port.serves_console
+            && let Some(response) = console::respond(head)
+        {
+            io.reply().extend_from_slice(&response);
+            self.stage = Stage::Closing;
+            io.close(true);
+            return None;
+        }
+
         let mut upgrade = match self.port.rules.validate(head) {
             Ok(upgrade) => upgrade,
             Err(refusal) => {
@@ -211,7 +220,7 @@ impl PreConnect {
         };
         if !behind.is_empty() {
             self.say_refused("client sent data before handshake is complete");
-            self.stage = Stage::Refused;
+            self.stage = Stage::Closing;
             io.close(false);
             return None;
         }
@@ -224,7 +233,7 @@ impl PreConnect {
                 .core()
                 .log
                 .errorf(format_args!("Not configured to accept leaf node connections"));
-            self.stage = Stage::Refused;
+            self.stage = Stage::Closing;
             io.close(true);
             return None;
         }
@@ -234,7 +243,7 @@ impl PreConnect {
 
     /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
-        if kind != TIMER_PING || matches!(self.stage, Stage::Refused) {
+        if kind != TIMER_PING || matches!(self.stage, Stage::Closing) {
             return;
         }
         if io.now < self.deadline {
@@ -249,7 +258,7 @@ impl PreConnect {
             Stage::Sniff | Stage::Handshake => self.handshake_failed(&Failure::timeout().text),
             _ => {}
         }
-        self.stage = Stage::Refused;
+        self.stage = Stage::Closing;
         io.close(false);
     }
 

@@ -14,7 +14,7 @@ use data_encoding::BASE64;
 use std::net::IpAddr;
 
 /// The maximum number of headers in a request.
-const MAX_HEADERS: usize = 128;
+pub(super) const MAX_HEADERS: usize = 128;
 /// What RFC 6455 adds to the client's key.
 const ACCEPT_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const KEY_BYTES: usize = 16;

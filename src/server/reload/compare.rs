@@ -125,6 +125,7 @@ fn extensions(old: &Options, new: &Options, changes: &mut Changes) -> Result<(),
     fixed("HTTPGatewayTLS", &was.tls.is_some(), &is.tls.is_some())?;
     fixed("UnixSocket", &old.unix_socket, &new.unix_socket)?;
     fixed_fields!("Websocket", old.websocket, new.websocket, "AuthorizationHeader" authorization_header,);
+    fixed_fields!("Websocket", old.websocket, new.websocket, "Console" console, "Local" is_local,);
     changes.push_if(old.read_permissions != new.read_permissions, Change::ReadPermissions);
     changes.push_if(old.rate_limit != new.rate_limit, Change::RateLimit);
     changes.push_if(old.oidc != new.oidc, Change::Oidc);

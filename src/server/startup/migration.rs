@@ -38,9 +38,10 @@ const GO_MAX_CONSUMERS: usize = 1000;
 /// Directories that the operating system may clear.
 const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
 /// Keys that a Go server refuses as unknown fields, as [`Places::find`] takes them.
-const OWN_KEYS: [&str; 10] = [
+const OWN_KEYS: [&str; 11] = [
     "unix_socket",
     "*.authorization_header",
+    "*.console",
     "jetstream.shards",
     "jetstream.allow_sync_override",
     "jetstream.read_consistency",

@@ -48,6 +48,9 @@ Join a cluster
   --no_advertise                 Keep the servers' addresses from clients
 
 Watch it
+  --console                      Serve the web console to this machine, or on
+                                 the WebSocket port if the file has one
+  --console_port PORT            Serve it to this machine on PORT [8280]
   -m, --http_port PORT           Serve /healthz, /varz and more, with no login
   -ms, --https_port PORT         Serve them over TLS instead
   --profile PORT                 Serve profiles for flame graphs

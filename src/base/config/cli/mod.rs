@@ -25,6 +25,9 @@ pub use redact::redact_arguments;
 /// The name that begins messages.
 pub(crate) const PROGRAM: &str = "nats-server";
 
+/// The port that `--console` opens.
+const CONSOLE_PORT: u16 = 8280;
+
 /// What the process is to do.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
@@ -182,6 +185,9 @@ fn load(
         parsed.apply(&mut flags);
     }
     apply_groups(&mut flags, parsed, environment)?;
+    if flags.console || flags.console_port.is_set() {
+        open_console(&mut flags.options, flags.console_port)?;
+    }
     let options = flags.options;
     if !options.routes_text.is_empty()
         && options.cluster.listen_text.is_empty()
@@ -192,6 +198,29 @@ fn load(
         return Err(text.to_owned());
     }
     Ok(Startup { options, report })
+}
+
+/// Serves the console on the configured WebSocket port, or else on `port` of the loopback address.
+fn open_console(options: &mut Options, port: Port) -> Result<(), String> {
+    let websocket = &mut options.websocket;
+    websocket.console = true;
+    if websocket.port.is_set() {
+        if port.is_set() {
+            return Err("--console_port: the file has a WebSocket port; use --console".to_owned());
+        }
+        return Ok(());
+    }
+    if options.tls.as_ref().is_some_and(|tls| tls.verify) {
+        let text = "--console would admit clients without a certificate: configure a websocket \
+                    block with `console: true` instead";
+        return Err(text.to_owned());
+    }
+
+    websocket.host = "127.0.0.1".to_owned();
+    websocket.port = if port.is_set() { port } else { Port::from(CONSOLE_PORT) };
+    websocket.no_tls = true;
+    websocket.is_local = true;
+    Ok(())
 }
 
 /// Requests for nothing but a text.
@@ -512,6 +541,23 @@ mod tests {
             failure(&["-sd", "/b", "-c", &path]),
             format!("{path}:1:0: Duplicate 'store_dir' configuration")
         );
+    }
+
+    #[test]
+    fn console_flag_opens_a_local_port_unless_the_file_has_one() {
+        assert!(!options(&[]).websocket.console);
+        let local = options(&["--console"]).websocket;
+        assert!(local.console && local.is_local);
+        assert_eq!((local.host.as_str(), local.port), ("127.0.0.1", Port::new(8280)));
+
+        let directory = tempfile::tempdir().unwrap();
+        let path = file(&directory, "a.conf", "websocket { port: 9 }");
+        let own = options(&["-c", &path, "--console"]).websocket;
+        assert!(own.console && !own.is_local && !own.no_tls && own.port == Port::new(9));
+        assert!(failure(&["-c", &path, "--console_port", "1"]).contains("has a WebSocket port"));
+
+        let path = file(&directory, "b.conf", "tls { verify: true }");
+        assert!(failure(&["-c", &path, "--console"]).contains("without a certificate"));
     }
 
     #[test]

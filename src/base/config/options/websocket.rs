@@ -35,6 +35,10 @@ pub struct WebsocketOptions {
     /// `authorization_header`, which the reference does not have: a bearer token in the upgrade
     /// logs in.
     pub authorization_header: bool,
+    /// `console`, which the Go server does not have: the port also serves the console.
+    pub console: bool,
+    /// `--console` has opened the port, for the console on this machine alone.
+    pub is_local: bool,
     /// `authorization { user }`.
     pub username: String,
     /// `authorization { password }`.
@@ -112,6 +116,7 @@ impl Loader<'_> {
                 "pass_cookie" => websocket.pass_cookie = string(value)?,
                 "token_cookie" => websocket.token_cookie = string(value)?,
                 "authorization_header" => websocket.authorization_header = boolean(value)?,
+                "console" => websocket.console = boolean(value)?,
                 "no_auth_user" => websocket.no_auth_user = free_text(value)?,
                 "headers" => self.websocket_headers(websocket, value),
                 "ping_interval" => {

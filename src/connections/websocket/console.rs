@@ -1,0 +1,134 @@
+//! The files of the console (docs/console.md), which the WebSocket port serves below `/console`.
+//!
+//! They are the same for everybody, so they need no login. The application in them connects to this
+//! port as an ordinary client.
+
+use super::upgrade::MAX_HEADERS;
+use crate::base::http::head::Headers;
+
+/// What a binary without the console says in its place.
+pub(crate) const NOT_BUILT: &str = "This binary was built without the console. Use a released \
+    package or image, or install Node.js and run: cargo build --release --features console";
+
+/// The content security policy, one directive a line. The development server reads the same file.
+const POLICY: &str = include_str!("console-policy.txt");
+const TEXT: &str = "Content-Type: text/plain; charset=utf-8\r\n";
+
+struct File {
+    path: &'static str,
+    /// The headers that describe the body, each with its line end.
+    headers: &'static str,
+    body: &'static [u8],
+}
+
+/// What `console/build` has made. Every browser accepts gzip, so there is no second copy.
+#[cfg(feature = "console")]
+const FILES: &[File] = &[
+    File {
+        path: "/console",
+        headers: "Content-Type: text/html; charset=utf-8\r\n",
+        body: include_bytes!(concat!(env!("OUT_DIR"), "/index.html")),
+    },
+    File {
+        path: "/console/main.js",
+        headers: "Content-Type: text/javascript; charset=utf-8\r\nContent-Encoding: gzip\r\n",
+        body: include_bytes!(concat!(env!("OUT_DIR"), "/main.js.gz")),
+    },
+    File {
+        path: "/console/main.css",
+        headers: "Content-Type: text/css; charset=utf-8\r\nContent-Encoding: gzip\r\n",
+        body: include_bytes!(concat!(env!("OUT_DIR"), "/main.css.gz")),
+    },
+    File {
+        path: "/console/licenses.txt",
+        headers: TEXT,
+        body: include_bytes!(concat!(env!("OUT_DIR"), "/licenses.txt")),
+    },
+];
+#[cfg(not(feature = "console"))]
+const FILES: &[File] = &[];
+
+/// Returns the response to the request with this complete `head`, or `None` if it is an upgrade or
+/// is not for the console.
+pub(super) fn respond(head: &[u8]) -> Option<Vec<u8>> {
+    respond_from(FILES, head)
+}
+
+fn respond_from(files: &[File], head: &[u8]) -> Option<Vec<u8>> {
+    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+    let mut request = httparse::Request::new(&mut headers);
+    request.parse(head).ok()?;
+    let method = request.method.filter(|method| matches!(*method, "GET" | "HEAD"))?;
+    let path = request.path?.split('?').next()?;
+    if Headers(request.headers).get("Upgrade").is_some() {
+        return None;
+    }
+
+    // Locations are relative, so that they also work behind a proxy with a prefix of its own.
+    let (status, headers, body): (_, _, &[u8]) = match files.iter().find(|it| it.path == path) {
+        Some(file) => ("200 OK", file.headers, file.body),
+        None if path == "/" => ("302 Found", "Location: console\r\n", b""),
+        None if path == "/console/" => ("302 Found", "Location: ../console\r\n", b""),
+        None if path == "/console" => ("501 Not Implemented", TEXT, NOT_BUILT.as_bytes()),
+        None if path.starts_with("/console/") || path == "/favicon.ico" => {
+            ("404 Not Found", TEXT, b"Not Found\n")
+        }
+        None => return None,
+    };
+
+    let policy = POLICY.trim_end().replace('\n', "; ");
+    let mut response = format!(
+        "HTTP/1.1 {status}\r\n{headers}Content-Length: {}\r\nContent-Security-Policy: {policy}\r\n\
+         X-Frame-Options: DENY\r\nX-Content-Type-Options: nosniff\r\n\
+         Referrer-Policy: no-referrer\r\nCross-Origin-Resource-Policy: same-origin\r\n\
+         Cache-Control: no-store\r\nConnection: close\r\n\r\n",
+        body.len()
+    )
+    .into_bytes();
+    if method == "GET" {
+        response.extend_from_slice(body);
+    }
+    Some(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PAGE: &[File] = &[File { path: "/console", headers: TEXT, body: b"page" }];
+
+    fn ask(files: &[File], line: &str, headers: &str) -> Option<String> {
+        let head = format!("{line} HTTP/1.1\r\nHost: h\r\n{headers}\r\n");
+        respond_from(files, head.as_bytes()).map(|bytes| String::from_utf8(bytes).unwrap())
+    }
+
+    #[test]
+    fn only_plain_requests_for_the_console_are_answered() {
+        for (line, headers, status) in [
+            ("GET /console?a", "", Some("200")),
+            ("GET /", "", Some("302")),
+            ("GET /console/", "", Some("302")),
+            ("GET /console/../Cargo.toml", "", Some("404")),
+            ("GET /consoles", "", None),
+            ("POST /console", "", None),
+            ("GET /console", "Upgrade: websocket\r\n", None),
+            ("GET /", "Upgrade: websocket\r\n", None),
+        ] {
+            let response = ask(PAGE, line, headers);
+            assert_eq!(response.as_deref().map(|it| &it[9..12]), status, "{line} {headers}");
+        }
+    }
+
+    #[test]
+    fn head_gets_the_headers_of_get() {
+        let head = ask(PAGE, "HEAD /console", "").unwrap();
+        assert!(head.contains("Content-Security-Policy: default-src 'none'; script-src 'self';"));
+        assert_eq!(ask(PAGE, "GET /console", ""), Some(head + "page"));
+    }
+
+    #[test]
+    fn a_binary_without_the_console_says_how_to_get_it() {
+        let response = ask(&[], "GET /console", "").unwrap();
+        assert!(response.starts_with("HTTP/1.1 501") && response.ends_with("--features console"));
+    }
+}
