@@ -1,0 +1,191 @@
+// Streams and consumers as the JetStream API describes them. Configurations have more fields than are
+// named here, and keep them.
+import type { Int } from "../text/json";
+import { Refusal, asError } from "./errors";
+import type { Session } from "./session";
+import { matches, pattern, token } from "./subjects";
+
+export interface Config {
+  [field: string]: unknown;
+  name: string;
+  description?: string;
+  metadata?: Record<string, string>;
+}
+
+export interface StreamConfig extends Config {
+  subjects?: string[];
+  retention: string;
+  storage: string;
+  num_replicas: number;
+  max_msgs: Int;
+  max_bytes: Int;
+  max_msgs_per_subject: Int;
+  mirror?: { name: string };
+  sources?: { name: string }[];
+}
+
+export interface Cluster {
+  name?: string;
+  leader?: string;
+  replicas?: { name: string; current: boolean; offline?: boolean; active: Int; lag?: Int }[];
+}
+
+export interface Source {
+  name: string;
+  lag: Int;
+  active: Int;
+  filter_subject?: string;
+  external?: object;
+  error?: { description: string };
+}
+
+export interface StreamInfo {
+  config: StreamConfig;
+  state: {
+    messages: Int;
+    bytes: Int;
+    first_seq: Int;
+    last_seq: Int;
+    last_ts: string;
+    consumer_count: number;
+    num_subjects?: number;
+    subjects?: Record<string, Int>;
+  };
+  cluster?: Cluster;
+  mirror?: Source;
+  sources?: Source[];
+}
+
+export interface ConsumerConfig extends Config {
+  filter_subject?: string;
+  filter_subjects?: string[];
+  deliver_subject?: string;
+  deliver_policy?: string;
+  ack_wait?: Int;
+  max_deliver?: Int;
+  max_ack_pending?: Int;
+  pause_until?: string;
+}
+
+export interface ConsumerInfo {
+  stream_name: string;
+  name: string;
+  config: ConsumerConfig;
+  ts: string;
+  delivered: { stream_seq: Int; consumer_seq: Int; last_active?: string };
+  ack_floor: { stream_seq: Int; consumer_seq: Int; last_active?: string };
+  num_pending: Int;
+  num_ack_pending: number;
+  num_redelivered: number;
+  num_waiting: number;
+  num_held?: number;
+  push_bound?: boolean;
+  paused?: boolean;
+  cluster?: Cluster;
+  dead_letters?: { stored: number; waiting: number; last_error?: string };
+}
+
+export const streamInfo = (session: Session, stream: string) =>
+  session.api<StreamInfo>("STREAM.INFO", [stream]);
+export const consumerInfo = (session: Session, stream: string, name: string) =>
+  session.api<ConsumerInfo>("CONSUMER.INFO", [stream, name]);
+
+export const filtersOf = (config: ConsumerConfig) => config.filter_subjects ?? [config.filter_subject || ">"];
+export const reads = (config: ConsumerConfig, subject: string) =>
+  filtersOf(config).some((filter) => matches(filter, subject));
+
+export function withFilters<C extends Config>(config: C, filters: string[]): C {
+  return {
+    ...config,
+    filter_subject: filters.length === 1 ? filters[0] : undefined,
+    filter_subjects: filters.length > 1 ? filters : undefined,
+  };
+}
+
+export function saveConsumer(
+  session: Session,
+  stream: string,
+  config: ConsumerConfig,
+  action: "create" | "update",
+) {
+  // As in the client libraries, a single filter is part of the subject, where permissions can see it.
+  const filter = config.filter_subject ? `.${pattern(config.filter_subject)}` : "";
+  return session.ask(`$JS.API.CONSUMER.CREATE.${token(stream)}.${token(config.name)}${filter}`, {
+    stream_name: stream,
+    config,
+    action,
+  });
+}
+
+export const PAGE_SIZE = 50;
+
+/** A stream or consumer in a list: its info, or why there is none. */
+export interface Row<Info> {
+  name: string;
+  info?: Info;
+  trouble?: string;
+}
+export interface Listing<Info> {
+  total: number;
+  rows: Row<Info>[];
+}
+export interface Selection {
+  offset?: number;
+  limit?: number;
+  search?: string;
+  prefix?: string;
+}
+
+interface Listed<T> {
+  total: number;
+  streams?: T[] | null;
+  consumers?: T[] | null;
+  missing?: string[];
+}
+
+export const listStreams = (session: Session, selection: Selection) =>
+  list<StreamInfo>(session, "STREAM", [], selection);
+export const listConsumers = (session: Session, stream: string, selection: Selection) =>
+  list<ConsumerInfo>(session, "CONSUMER", [stream], selection);
+
+async function list<Info extends { name?: string; config: Config }>(
+  session: Session,
+  kind: string,
+  scope: string[],
+  { offset = 0, limit = PAGE_SIZE, search = "", prefix = "" }: Selection,
+): Promise<Listing<Info>> {
+  if (!search && !prefix) {
+    try {
+      const page = await session.api<Listed<Info>>(`${kind}.LIST`, scope, { offset });
+      const rows = (page.streams ?? page.consumers ?? [])
+        .slice(0, limit)
+        .map((info) => ({ name: info.name ?? info.config.name, info }));
+      const silent = (page.missing ?? []).map((name) => ({ name, trouble: "Its servers do not answer." }));
+      return { total: page.total, rows: [...silent, ...rows] };
+    } catch (error) {
+      if (!(error instanceof Refusal)) throw error;
+    }
+  }
+
+  // The API cannot search, but names are cheap: it sends 1,024 at a time.
+  const found: string[] = [];
+  for (let read = 0; ;) {
+    const page = await session.api<Listed<string>>(`${kind}.NAMES`, scope, { offset: read });
+    const names = page.streams ?? page.consumers ?? [];
+    found.push(
+      ...names.filter((name) => name.startsWith(prefix) && name.toLowerCase().includes(search.toLowerCase())),
+    );
+    read += names.length;
+    if (names.length === 0 || read >= page.total) break;
+  }
+  const rows = found.slice(offset, offset + limit).map((name) =>
+    session.api<Info>(`${kind}.INFO`, [...scope, name]).then(
+      (info) => ({ name, info }),
+      (error) => ({ name, trouble: asError(error).message }),
+    ),
+  );
+  return { total: found.length, rows: await Promise.all(rows) };
+}
+
+export const infosOf = <Info>(listing: Listing<Info>) =>
+  listing.rows.flatMap((row) => (row.info ? [row.info] : []));

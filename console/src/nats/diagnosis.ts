@@ -1,0 +1,120 @@
+// Says in words how a consumer is doing, and what has become of a message.
+import { count, localTime, many, nanos } from "../text/format";
+import { type ConsumerInfo, filtersOf, reads } from "./assets";
+import type { Stored } from "./message";
+
+export type Tone = "good" | "warn" | "bad" | "plain";
+
+export interface Verdict {
+  label: string;
+  tone: Tone;
+  why: string;
+  advice?: string;
+}
+
+/** A worker that fetches in batches has no pull waiting between them. After this long, it counts as gone. */
+const IDLE_MS = 10_000;
+
+export function diagnose(info: ConsumerInfo): Verdict {
+  const { config, dead_letters: letters } = info;
+  const backlog = many(info.num_pending, "message");
+  const limit = config.max_ack_pending ?? -1;
+  const isRecent = (time?: string) => Date.parse(info.ts) - Date.parse(time ?? "") < IDLE_MS;
+
+  if (info.cluster?.replicas && !info.cluster.leader)
+    return {
+      label: "No leader",
+      tone: "bad",
+      why: "Too few of its servers are online to elect a leader.",
+      advice: "Bring the missing servers back.",
+    };
+  if (info.paused)
+    return {
+      label: "Paused",
+      tone: "warn",
+      why: `It is paused until ${localTime(config.pause_until ?? "")}.`,
+      advice: "Resume it to deliver messages again.",
+    };
+  if (letters?.waiting && letters.last_error)
+    return {
+      label: "Stalled",
+      tone: "bad",
+      why: `${many(letters.waiting, "dead letter")} cannot be stored: ${letters.last_error}.`,
+      advice: `Make sure that a stream stores ${config.metadata?.dead_letter_subject} and has room.`,
+    };
+  if (info.num_pending == 0 && info.num_ack_pending === 0)
+    return {
+      label: "Up to date",
+      tone: "good",
+      why: "No message waits for it.",
+    };
+  if (limit > 0 && info.num_ack_pending >= limit && info.num_pending > 0)
+    return {
+      ...(isRecent(info.ack_floor.last_active)
+        ? { label: "At its limit", tone: "warn" }
+        : { label: "Stalled", tone: "bad" }),
+      why: `Its limit of ${many(limit, "unacknowledged message")} is reached, so it delivers no new ones.`,
+      advice:
+        "Look at the oldest unacknowledged message: the workers may fail on it. If they are only slow, raise the limit.",
+    };
+  if (config.deliver_subject && !info.push_bound)
+    return {
+      label: "No workers",
+      tone: "bad",
+      why: `Nobody subscribes to ${config.deliver_subject}, where it delivers.`,
+      advice: "Start the application that reads from it.",
+    };
+  if (
+    !config.deliver_subject &&
+    info.num_waiting === 0 &&
+    !isRecent(info.delivered.last_active) &&
+    !isRecent(info.ack_floor.last_active)
+  )
+    return {
+      label: "No workers",
+      tone: "bad",
+      why: "No client is asking it for messages.",
+      advice: "Start the application that reads from it, or see whether that hangs.",
+    };
+  if (info.num_redelivered > 0 && info.num_ack_pending > 0)
+    return {
+      label: "Retrying",
+      tone: "warn",
+      why: `It had to deliver ${many(info.num_redelivered, "message")} more than once.`,
+      advice: `The workers reject messages, or need more than ${nanos(config.ack_wait ?? 0)} for one. Look at the oldest unacknowledged message.`,
+    };
+  if (info.num_held)
+    return {
+      label: "Keeping order",
+      tone: "warn",
+      why: `It holds ${many(info.num_held, "message")} back until earlier ones of the same subjects are acknowledged.`,
+    };
+  if (info.num_pending > 0)
+    return {
+      label: "Behind",
+      tone: "warn",
+      why: `Its workers are active, with ${backlog} still to come.`,
+      advice: "If the backlog keeps growing, add workers.",
+    };
+  return {
+    label: "Working",
+    tone: "good",
+    why: `All is delivered, with ${count(info.num_ack_pending)} still to be acknowledged.`,
+  };
+}
+
+/** What a consumer's position says about a message. The API does not tell of single acknowledgements. */
+export function fate(info: ConsumerInfo, message: Stored): Verdict {
+  const { config } = info;
+  if (!reads(config, message.subject))
+    return { label: "Not for it", tone: "plain", why: `It reads only ${filtersOf(config).join(", ")}` };
+  if (message.sequence > info.delivered.stream_seq)
+    return { label: "Not delivered yet", tone: "warn", why: diagnose(info).why };
+  if (message.sequence > info.ack_floor.stream_seq && info.num_ack_pending > 0)
+    return { label: "Delivered", tone: "warn", why: `It may still be unacknowledged. ${diagnose(info).why}` };
+
+  const ways = ["A worker acknowledged or rejected it"];
+  if ((config.max_deliver ?? -1) > 0) ways.push("it ran out of deliveries");
+  if (config.ack_policy === "none") ways[0] = "It was sent, with no acknowledgement asked for";
+  return { label: "Passed", tone: "good", why: `${ways.join(", ")}, or the consumer was started after it.` };
+}

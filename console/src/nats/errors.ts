@@ -1,0 +1,49 @@
+// What can go wrong with a request, in words for the user.
+
+/** The login lacks a permission. Asking again would only fill the server's log. */
+export class Refusal extends Error {
+  constructor(
+    message: string,
+    readonly operation?: "publish" | "subscribe",
+  ) {
+    super(message);
+  }
+
+  static of(operation: "publish" | "subscribe", subject: string, advice = "") {
+    return new Refusal(`This login lacks the permission to ${operation} to ${subject}${advice}`, operation);
+  }
+}
+
+export class NoReply extends Error {}
+
+export class NoResponders extends Error {
+  constructor(subject: string) {
+    const advice = subject.startsWith("$JS.API.") ? " JetStream may be off: start the server with -js." : "";
+    super(`Nothing answers on ${subject}.${advice}`);
+  }
+}
+
+/** The values of `err_code` that the console acts on. */
+export const NO_MESSAGE = 10037;
+export const WRONG_SEQUENCE = [10071, 10164];
+
+/** The `error` of a JSON reply. */
+export class ApiError extends Error {
+  constructor(
+    description: string,
+    readonly status: number,
+    readonly code = 0,
+  ) {
+    super(`The server says: ${description}`);
+  }
+}
+
+export const isMissing = (error: unknown) => error instanceof ApiError && error.status === 404;
+
+/** Whether asking again may help, as after an election. */
+export const isPassing = (error: unknown) =>
+  error instanceof NoReply ||
+  error instanceof NoResponders ||
+  (error instanceof ApiError && error.status === 503);
+
+export const asError = (thrown: unknown) => (thrown instanceof Error ? thrown : new Error(String(thrown)));

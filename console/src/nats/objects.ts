@@ -1,0 +1,147 @@
+// The object store (ADR-20), on message gets and publishes: it needs no consumer, reports progress, and
+// can be cancelled between any two chunks.
+import { nuid } from "@nats-io/nats-core";
+import { sha256 } from "js-sha256";
+import { decode, encode, toBase64Url } from "../text/bytes";
+import { ApiError, Refusal } from "./errors";
+import type { Stored } from "./message";
+import { Reader } from "./reader";
+import { type Session, jsonDraft } from "./session";
+import { token } from "./subjects";
+
+const CHUNK_BYTES = 128 * 1024;
+
+export interface ObjectInfo {
+  name: string;
+  bucket: string;
+  nuid: string;
+  size: number;
+  chunks: number;
+  digest?: string;
+  deleted?: boolean;
+  options?: { max_chunk_size?: number; link?: { bucket: string; name?: string } };
+}
+
+export interface Transfer {
+  signal: AbortSignal;
+  progress(bytes: number): void;
+}
+
+/** Reads the record of an object, unless it is malformed: any publisher may have written it. */
+export function objectOf(message: Stored): ObjectInfo | undefined {
+  try {
+    const info = JSON.parse(decode(message.data));
+    return typeof info.name === "string" && typeof info.size === "number" ? info : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+const digestOf = (hash: ReturnType<typeof sha256.create>) =>
+  `SHA-256=${toBase64Url(new Uint8Array(hash.arrayBuffer()))}`;
+
+export class ObjectStore {
+  readonly stream: string;
+
+  constructor(
+    private session: Session,
+    readonly bucket: string,
+  ) {
+    this.stream = `OBJ_${bucket}`;
+  }
+
+  /** The object of that name, if there is one, and the revision that a change must expect. */
+  async find(name: string) {
+    const record = await new Reader(this.session, this.stream, this.#recordSubject(name)).last();
+    const info = record && objectOf(record);
+    return { info: info?.deleted ? undefined : info, revision: record?.sequence ?? 0n };
+  }
+
+  /** Stores a file in place of what `find` has found. */
+  async put(file: File, old: { info?: ObjectInfo; revision: bigint }, { signal, progress }: Transfer) {
+    const chunkBytes = Math.min(CHUNK_BYTES, this.session.connection.info?.max_payload ?? CHUNK_BYTES);
+    const info = {
+      name: file.name,
+      bucket: this.bucket,
+      nuid: nuid.next(),
+      size: file.size,
+      chunks: Math.ceil(file.size / chunkBytes),
+      options: { max_chunk_size: chunkBytes },
+    };
+    const hash = sha256.create();
+    try {
+      for (let at = 0; at < file.size; at += chunkBytes) {
+        const data = new Uint8Array(await file.slice(at, at + chunkBytes).arrayBuffer());
+        hash.update(data);
+        await this.session.store({ subject: this.#chunkSubject(info), headers: [], data });
+        progress(at + data.length);
+        signal.throwIfAborted();
+      }
+    } catch (error) {
+      // The first failure is the one to report.
+      await Promise.allSettled([this.#purge(info)]);
+      throw error;
+    }
+
+    try {
+      await this.#record({ ...info, digest: digestOf(hash) }, old.revision);
+    } catch (error) {
+      // After a timeout the record may be stored, and then needs its chunks.
+      if (error instanceof ApiError || error instanceof Refusal)
+        await Promise.allSettled([this.#purge(info)]);
+      throw error;
+    }
+    if (old.info) await this.#purge(old.info);
+  }
+
+  /** Reads an object, and checks its digest. */
+  async get(info: ObjectInfo, { signal, progress }: Transfer): Promise<Blob[]> {
+    const hash = sha256.create();
+    // A browser may keep blobs on its disk.
+    const parts = [];
+    let bytes = 0;
+    for await (const { data } of new Reader(this.session, this.stream, this.#chunkSubject(info)).forward()) {
+      signal.throwIfAborted();
+      hash.update(data);
+      parts.push(new Blob([data.slice()]));
+      bytes += data.length;
+      progress(bytes);
+      if (bytes >= info.size) break;
+    }
+    // Some clients leave out the padding.
+    if (![info.digest, `${info.digest}=`].includes(digestOf(hash)))
+      throw new Error("The object does not match its digest: it is damaged, or was replaced meanwhile.");
+    return parts;
+  }
+
+  async delete(name: string) {
+    const { info, revision } = await this.find(name);
+    if (!info) throw new Error("The object is gone already.");
+    await this.#record({ ...info, name, deleted: true, size: 0, chunks: 0, digest: undefined }, revision);
+    await this.#purge(info);
+  }
+
+  #record(info: ObjectInfo, revision: bigint) {
+    const draft = jsonDraft(this.#recordSubject(info.name), { ...info, mtime: new Date().toISOString() });
+    return this.session.store({
+      ...draft,
+      headers: [
+        ["Nats-Rollup", "sub"],
+        ["Nats-Expected-Last-Subject-Sequence", String(revision)],
+      ],
+    });
+  }
+
+  async #purge(info: ObjectInfo) {
+    if (info.chunks > 0)
+      await this.session.api("STREAM.PURGE", [this.stream], { filter: this.#chunkSubject(info) });
+  }
+
+  #recordSubject(name: string) {
+    return `$O.${this.bucket}.M.${toBase64Url(encode(name))}`;
+  }
+
+  #chunkSubject(info: ObjectInfo) {
+    return `$O.${this.bucket}.C.${token(info.nuid)}`;
+  }
+}

@@ -1,0 +1,45 @@
+// Payloads as text.
+
+const encoder = new TextEncoder();
+const lenient = new TextDecoder("utf-8", { ignoreBOM: true });
+const strict = new TextDecoder("utf-8", { ignoreBOM: true, fatal: true });
+
+export const encode = (text: string) => encoder.encode(text);
+export const decode = (data: Uint8Array) => lenient.decode(data);
+
+/** Returns the bytes as text, unless they are binary. */
+export function asText(data: Uint8Array): string | undefined {
+  try {
+    const text = strict.decode(data);
+    return /[\0-\x08\x0e-\x1f]/.test(text) ? undefined : text;
+  } catch {
+    return undefined;
+  }
+}
+
+/** Returns the bytes as text if a text area would give them back unchanged: it drops carriage returns. */
+export const asEditable = (data: Uint8Array) => (data.includes(13) ? undefined : asText(data));
+
+export function fromBase64(text: string): Uint8Array {
+  const binary = atob(text);
+  const data = new Uint8Array(binary.length);
+  for (let n = 0; n < data.length; n++) data[n] = binary.charCodeAt(n);
+  return data;
+}
+
+export const toBase64 = (data: Uint8Array) =>
+  btoa(Array.from(data, (byte) => String.fromCharCode(byte)).join(""));
+export const toBase64Url = (data: Uint8Array) => toBase64(data).replaceAll("+", "-").replaceAll("/", "_");
+
+export const hex = (data: Uint8Array) =>
+  Array.from(data, (byte) => byte.toString(16).padStart(2, "0")).join(" ");
+
+export function hexDump(data: Uint8Array): string {
+  const lines = [];
+  for (let at = 0; at < data.length; at += 16) {
+    const row = data.subarray(at, at + 16);
+    const letters = String.fromCharCode(...row).replace(/[^ -~]/g, ".");
+    lines.push(`${at.toString(16).padStart(6, "0")}  ${hex(row).padEnd(47)}  ${letters}`);
+  }
+  return lines.join("\n");
+}

@@ -1,0 +1,125 @@
+// Edits a configuration as a form or as JSON. It starts from all that the server has sent and applies
+// only what was typed, so fields that the console does not know stay as they are.
+import { useState } from "preact/hooks";
+import type { Config } from "../nats/assets";
+import { asError } from "../nats/errors";
+import { visible } from "../text/format";
+import { parse, stringify } from "../text/json";
+import { Input, Switch } from "./form";
+import { Card, Facts, Notice } from "./layout";
+import { Json } from "./payload";
+import type { Setting } from "./settings";
+import { Table } from "./table";
+
+export function useEditor(original: Config, settings: Setting[], isNew: boolean) {
+  const [mode, setMode] = useState<"Form" | "JSON">("Form");
+  const [json, setJson] = useState(stringify(original, 2));
+  const [typed, setTyped] = useState(new Map<Setting, string>());
+
+  let config = original;
+  let error: string | undefined;
+  try {
+    const parsed = parse<Config | null>(json);
+    if (typeof parsed?.name !== "string") throw new Error("The configuration needs a name.");
+    if (!isNew && parsed.name !== original.name) throw new Error("The name cannot be changed.");
+    config = parsed;
+    for (const [setting, text] of typed) config = setting.write(config, text);
+  } catch (thrown) {
+    error = asError(thrown).message;
+  }
+
+  function switchTo(next: typeof mode) {
+    if (error) return;
+    setJson(stringify(config, 2));
+    setTyped(new Map());
+    setMode(next);
+  }
+
+  function input(setting: Setting) {
+    const { read, write, isFixed, ...look } = setting;
+    if (isFixed && !isNew) return null;
+    return (
+      <Input
+        {...look}
+        value={typed.get(setting) ?? read(config)}
+        set={(text) => setTyped(new Map(typed).set(setting, text))}
+      />
+    );
+  }
+
+  const changes = differences(original, config);
+  const inputs = (
+    <>
+      <Switch label="Edit as" options={["Form", "JSON"]} value={mode} set={switchTo} />
+      {mode === "Form" ? (
+        <div class="fields">{settings.map(input)}</div>
+      ) : (
+        <Input label="Configuration" rows={14} value={json} set={setJson} />
+      )}
+      {error && <Notice tone="warn">{error}</Notice>}
+      {!isNew && <Diff title="Changes" before={original} after={config} />}
+    </>
+  );
+  return { config, inputs, isReady: !error && (isNew || changes.length > 0) };
+}
+
+interface Difference {
+  field: string;
+  before?: string;
+  after?: string;
+}
+
+const isObject = (value: unknown): value is object => value instanceof Object && !Array.isArray(value);
+
+function differences(before: unknown, after: unknown, path: string[] = []): Difference[] {
+  if (isObject(before) && isObject(after)) {
+    const old = new Map(Object.entries(before));
+    const fresh = new Map(Object.entries(after));
+    return [...new Set([...old.keys(), ...fresh.keys()])].flatMap((key) =>
+      differences(old.get(key), fresh.get(key), [...path, key]),
+    );
+  }
+  const difference = { field: path.join("."), before: stringify(before), after: stringify(after) };
+  return difference.before === difference.after ? [] : [difference];
+}
+
+/** An update replaces the whole configuration, and so would undo what another has saved meanwhile. */
+export function ensureUnchanged(seen: Config, current: Config) {
+  const fields = differences(seen, current)
+    .map(({ field }) => field)
+    .filter((field) => !field.startsWith("metadata._nats."));
+  if (fields.length > 0)
+    throw new Error(`Someone has changed ${fields.join(", ")} meanwhile. Close this and start again.`);
+}
+
+export function Diff({ title, before, after }: { title: string; before: Config; after: Config }) {
+  return (
+    <Card title={title}>
+      <Table
+        rows={differences(before, after)}
+        empty="Nothing is changed yet."
+        columns={[
+          ["Field", (row) => row.field],
+          ["Before", (row) => row.before && <del class="bad">{visible(row.before)}</del>, "prose"],
+          ["After", (row) => row.after && <ins class="good">{visible(row.after)}</ins>, "prose"],
+        ]}
+      />
+    </Card>
+  );
+}
+
+/** A configuration for reading. */
+export function Configuration({ config, settings }: { config: Config; settings: Setting[] }) {
+  const shown = ({ read, options, placeholder }: Setting) =>
+    options?.[read(config)] ?? (read(config) || placeholder || "–");
+  return (
+    <div class="split top">
+      <Card title="Settings">
+        <Facts facts={settings.map((setting) => [setting.label, shown(setting)])} />
+      </Card>
+      <Card title="All fields">
+        <Json text={stringify(config)} />
+      </Card>
+    </div>
+  );
+}

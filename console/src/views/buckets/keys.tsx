@@ -1,0 +1,134 @@
+import { type Stored, header } from "../../nats/message";
+import { Reader } from "../../nats/reader";
+import { literal } from "../../nats/subjects";
+import { localTime, size, visible } from "../../text/format";
+import { Action } from "../../ui/change";
+import { useSession } from "../../ui/context";
+import { Filters } from "../../ui/form";
+import { Badge, Card, Link, Notice, Tabs, Title } from "../../ui/layout";
+import { Payload, preview } from "../../ui/payload";
+import { Loaded, useQuery } from "../../ui/query";
+import { address, parameter } from "../../ui/route";
+import type { Column } from "../../ui/table";
+import { MessageLink, SUBJECT_FILTER } from "../messages/list";
+import { Pages } from "../messages/pages";
+import { Follow } from "../messages/tail";
+import { OpenByName } from "../streams/list";
+import { DeleteKey, PutKey } from "./key-changes";
+
+const isRemoval = (entry: Stored) =>
+  Boolean(header(entry, "KV-Operation") ?? header(entry, "Nats-Marker-Reason"));
+
+const revisionColumns = (stream: string): Column<Stored>[] => [
+  ["Revision", (it) => <MessageLink stream={stream} message={it} />],
+  ["Time", (it) => localTime(it.time)],
+  ["Value", (it) => (isRemoval(it) ? <Badge tone="plain" label="deleted" /> : preview(it)), "payload"],
+  ["Size", (it) => size(it.size), "number"],
+];
+
+export function Bucket() {
+  const session = useSession();
+  const bucket = parameter("bucket");
+  const stream = `KV_${bucket}`;
+  const prefix = `$KV.${bucket}.`;
+  const filter = prefix + (parameter("subject") || ">");
+  const href = (key: string) => address("key", { bucket, key });
+  const link = (key: string) => <a href={href(key)}>{visible(key)}</a>;
+  const columns: Column<Stored>[] = [
+    ["Key", (it) => link(it.subject.slice(prefix.length))],
+    ...revisionColumns(stream),
+  ];
+  const isLatest = async (entry: Stored) =>
+    (await new Reader(session, stream, entry.subject).last())?.sequence === entry.sequence;
+  return (
+    <>
+      <Title name={bucket} path={[<Link to="buckets">Key-value</Link>]}>
+        <Link to="stream" stream={stream} tab="configuration">
+          Its stream
+        </Link>
+        <Action label="Open key">
+          <OpenByName what="Key" href={href} />
+        </Action>
+        <Action label="New key" style="primary">
+          <PutKey bucket={bucket} />
+        </Action>
+      </Title>
+      <Tabs
+        keep={{ bucket }}
+        tabs={{
+          Keys: (
+            <Card>
+              <Filters
+                fields={{
+                  subject: { ...SUBJECT_FILTER, label: "Key" },
+                  q: { label: "Key or value contains" },
+                }}
+              />
+              <Pages
+                stream={stream}
+                filter={filter}
+                test={isLatest}
+                columns={columns}
+                empty={parameter("subject") ? "There is no such key." : "No keys yet."}
+              />
+            </Card>
+          ),
+          Watch: <Follow stream={stream} filter={filter} label="Key" columns={columns} />,
+        }}
+      />
+    </>
+  );
+}
+
+export function Key() {
+  const bucket = parameter("bucket");
+  const name = parameter("key");
+  const stream = `KV_${bucket}`;
+  const subject = `$KV.${bucket}.${name}`;
+  const query = useQuery((session) => new Reader(session, stream, literal(subject)).last(), [subject]);
+  const entry = query.result?.value;
+  return (
+    <>
+      <Title
+        name={name}
+        path={[
+          <Link to="buckets">Key-value</Link>,
+          <Link to="bucket" bucket={bucket}>
+            {bucket}
+          </Link>,
+        ]}
+      >
+        {query.result && (
+          <Action label="Edit" title={`Edit ${name}`} style="primary">
+            <PutKey bucket={bucket} name={name} entry={entry} />
+          </Action>
+        )}
+        {entry && !isRemoval(entry) && (
+          <Action label="Delete" title={`Delete ${name}`} style="danger">
+            <DeleteKey bucket={bucket} name={name} entry={entry} />
+          </Action>
+        )}
+      </Title>
+      <Loaded query={query}>
+        {(entry) => (
+          <>
+            {entry && !isRemoval(entry) ? (
+              <Payload title={`Value at revision ${entry.sequence}`} message={entry} />
+            ) : (
+              <Notice tone="plain">{entry ? "This key is deleted." : "There is no such key."}</Notice>
+            )}
+            <Card title="History">
+              <Pages
+                version={entry?.sequence}
+                stream={stream}
+                filter={subject}
+                columns={revisionColumns(stream)}
+                empty="No revisions."
+              />
+            </Card>
+          </>
+        )}
+      </Loaded>
+    </>
+  );
+}

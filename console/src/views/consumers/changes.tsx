@@ -1,0 +1,169 @@
+import { useState } from "preact/hooks";
+import { type Config, type ConsumerInfo, consumerInfo, saveConsumer, withFilters } from "../../nats/assets";
+import type { Session } from "../../nats/session";
+import { nats, withConfig } from "../../text/command";
+import { NANOS, PLAIN, readQuantity } from "../../text/format";
+import { Change } from "../../ui/change";
+import { ensureUnchanged, useEditor } from "../../ui/editor";
+import { Input } from "../../ui/form";
+import { address } from "../../ui/route";
+import { type Setting, metadata, quantity, text, words } from "../../ui/settings";
+
+export const CONSUMER_SETTINGS: Setting[] = [
+  {
+    ...text("name", "Name", { isFixed: true, required: true }),
+    write: (config, name) => ({ ...config, name, durable_name: name }),
+  },
+  {
+    label: "Subjects",
+    placeholder: "all of the stream",
+    read: (config) => [config.filter_subjects ?? config.filter_subject].flat().join(" "),
+    write: (config, typed) => withFilters(config, words(typed)),
+  },
+  text("description", "Description"),
+  text("deliver_policy", "Start with", {
+    isFixed: true,
+    options: {
+      all: "The oldest message",
+      new: "New messages",
+      last: "The last message",
+      last_per_subject: "The last of each subject",
+    },
+  }),
+  quantity("ack_wait", "Time to acknowledge", NANOS, 0, {
+    placeholder: "30 s",
+    hint: "After it, a message is delivered again.",
+  }),
+  quantity("max_ack_pending", "Unacknowledged limit", PLAIN, -1, {
+    hint: "How many messages workers may hold at once.",
+  }),
+  quantity("max_deliver", "Delivery limit", PLAIN, -1, { hint: "How often one message is tried." }),
+  metadata("dead_letter_subject", "Dead-letter subject", {
+    placeholder: "none",
+    hint: "For messages that fail. A stream must store it.",
+  }),
+];
+
+const NEW_CONSUMER = { name: "", deliver_policy: "all", ack_policy: "explicit", max_ack_pending: 1000 };
+
+interface Named {
+  names: [stream: string, consumer: string];
+}
+
+export function CreateConsumer({ stream }: { stream: string }) {
+  const { config, inputs, isReady } = useEditor(NEW_CONSUMER, CONSUMER_SETTINGS, true);
+  return (
+    <Change
+      verb="Create"
+      disabled={!isReady}
+      command={withConfig("consumer add", [stream, config.name], config)}
+      run={(session) => saveConsumer(session, stream, config, "create")}
+      done={`Created ${config.name}.`}
+      next={address("consumer", { stream, consumer: config.name })}
+    >
+      {inputs}
+    </Change>
+  );
+}
+
+export async function updateConsumer(session: Session, info: ConsumerInfo, config: Config) {
+  ensureUnchanged(info.config, (await consumerInfo(session, info.stream_name, info.name)).config);
+  await saveConsumer(session, info.stream_name, { ...config, name: info.name }, "update");
+}
+
+export function EditConsumer({ info }: { info: ConsumerInfo }) {
+  const { config, inputs, isReady } = useEditor(
+    { ...info.config, name: info.name },
+    CONSUMER_SETTINGS,
+    false,
+  );
+  return (
+    <Change
+      verb="Save"
+      disabled={!isReady}
+      command={withConfig("consumer edit", [info.stream_name, info.name], config)}
+      run={(session) => updateConsumer(session, info, config)}
+      done={`Saved ${info.name}.`}
+    >
+      {inputs}
+    </Change>
+  );
+}
+
+export function Pause({ names }: Named) {
+  const [minutes, setMinutes] = useState("60");
+  const until = () => new Date(Date.now() + Number(minutes) * 60_000).toISOString();
+  return (
+    <Change
+      verb="Pause"
+      command={nats("consumer pause", [...names, `${minutes}m`])}
+      run={(session) => session.api("CONSUMER.PAUSE", names, { pause_until: until() })}
+      done={`Paused ${names[1]}.`}
+    >
+      <p>It delivers nothing until the time is over or you resume it. The stream goes on storing messages.</p>
+      <Input
+        label="For"
+        value={minutes}
+        set={setMinutes}
+        options={{ 5: "5 minutes", 60: "1 hour", 1440: "1 day", 10080: "1 week" }}
+      />
+    </Change>
+  );
+}
+
+export function Resume({ names }: Named) {
+  return (
+    <Change
+      verb="Resume"
+      command={nats("consumer resume", names)}
+      run={(session) => session.api("CONSUMER.PAUSE", names, {})}
+      done={`Resumed ${names[1]}.`}
+    >
+      <p>It goes on where it has stopped.</p>
+    </Change>
+  );
+}
+
+export function Reset({ names }: Named) {
+  const [sequence, setSequence] = useState("");
+  return (
+    <Change
+      verb="Reset"
+      confirm={names[1]}
+      command={nats("consumer reset", names, sequence && `--sequence=${sequence}`)}
+      run={(session) =>
+        session.api("CONSUMER.RESET", names, sequence ? { seq: readQuantity(sequence, PLAIN) } : undefined)
+      }
+      done={`Reset ${names[1]}.`}
+    >
+      <p>
+        It delivers every message from this sequence on, also those that were acknowledged, and skips all
+        before it.
+      </p>
+      <Input
+        label="Sequence"
+        value={sequence}
+        set={setSequence}
+        placeholder="that of the oldest unacknowledged message"
+      />
+    </Change>
+  );
+}
+
+export function DeleteConsumer({ names }: Named) {
+  return (
+    <Change
+      verb="Delete"
+      confirm={names[1]}
+      command={nats("consumer rm", names)}
+      run={(session) => session.api("CONSUMER.DELETE", names)}
+      done={`Deleted ${names[1]}.`}
+      next={address("stream", { stream: names[0], tab: "consumers" })}
+    >
+      <p>
+        Its position is lost, and its workers get no more messages. A stream with interest retention also
+        removes what only this consumer was waiting for.
+      </p>
+    </Change>
+  );
+}

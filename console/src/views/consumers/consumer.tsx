@@ -1,0 +1,146 @@
+import { type ConsumerInfo, consumerInfo, filtersOf } from "../../nats/assets";
+import { diagnose } from "../../nats/diagnosis";
+import { Reader } from "../../nats/reader";
+import type { Session } from "../../nats/session";
+import { ago, count, many, visible } from "../../text/format";
+import { Action } from "../../ui/change";
+import { Chart } from "../../ui/chart";
+import { Configuration } from "../../ui/editor";
+import { Card, Link, Notice, Tabs, Tile, Title, Usage } from "../../ui/layout";
+import { Loaded, useQuery } from "../../ui/query";
+import { parameter } from "../../ui/route";
+import { Table } from "../../ui/table";
+import { messageColumns } from "../messages/list";
+import { Replicas } from "../streams/replication";
+import { CONSUMER_SETTINGS, DeleteConsumer, EditConsumer, Pause, Reset, Resume } from "./changes";
+import { DeadLetters } from "./dead-letters";
+
+export function Consumer() {
+  const stream = parameter("stream");
+  const consumer = parameter("consumer");
+  const names: [string, string] = [stream, consumer];
+  const query = useQuery((session) => consumerInfo(session, stream, consumer), names);
+  const info = query.result?.value;
+
+  return (
+    <>
+      <Title
+        name={consumer}
+        path={[
+          <Link to="streams">Streams</Link>,
+          <Link to="stream" stream={stream} tab="consumers">
+            {stream}
+          </Link>,
+        ]}
+      >
+        {info && (
+          <>
+            <Action label="Edit" title={`Edit ${consumer}`}>
+              <EditConsumer info={info} />
+            </Action>
+            {info.paused ? (
+              <Action label="Resume" title={`Resume ${consumer}`} style="primary">
+                <Resume names={names} />
+              </Action>
+            ) : (
+              <Action label="Pause" title={`Pause ${consumer}`}>
+                <Pause names={names} />
+              </Action>
+            )}
+            <Action label="Reset" title={`Reset ${consumer}`} style="danger">
+              <Reset names={names} />
+            </Action>
+            <Action label="Delete" title={`Delete ${consumer}`} style="danger">
+              <DeleteConsumer names={names} />
+            </Action>
+          </>
+        )}
+      </Title>
+      <Loaded query={query}>
+        {(info) => (
+          <>
+            <Summary info={info} />
+            <Tabs
+              keep={{ stream, consumer }}
+              tabs={{
+                Progress: (
+                  <>
+                    <Oldest info={info} />
+                    <div class="split">
+                      <Chart
+                        title="Backlog"
+                        lines={["waiting", "unacknowledged"]}
+                        values={[Number(info.num_pending), info.num_ack_pending]}
+                        time={query.result!.time}
+                        show={count}
+                      />
+                      <Replicas kind="consumer" names={names} cluster={info.cluster} />
+                    </div>
+                  </>
+                ),
+                "Dead letters": <DeadLetters info={info} />,
+                Configuration: <Configuration config={info.config} settings={CONSUMER_SETTINGS} />,
+              }}
+            />
+          </>
+        )}
+      </Loaded>
+    </>
+  );
+}
+
+function Summary({ info }: { info: ConsumerInfo }) {
+  const { label, tone, why, advice = "" } = diagnose(info);
+  return (
+    <>
+      <Notice tone={tone}>
+        <b>{label}.</b> {visible(`${why} ${advice}`)}
+      </Notice>
+      <div class="tiles">
+        <Tile title="Waiting" value={count(info.num_pending)}>
+          {info.config.deliver_subject ? "to be pushed" : many(info.num_waiting, "open pull request")}
+        </Tile>
+        <Usage
+          title="Unacknowledged"
+          used={info.num_ack_pending}
+          limit={info.config.max_ack_pending ?? -1}
+          show={count}
+        />
+        <Tile title="Last delivery" value={lately(info.delivered)}>
+          up to sequence {String(info.delivered.stream_seq)}
+        </Tile>
+        <Tile title="Last acknowledgement" value={lately(info.ack_floor)}>
+          done up to sequence {String(info.ack_floor.stream_seq)}
+        </Tile>
+      </div>
+    </>
+  );
+}
+
+/** A new leader knows how far the consumer has come, but not when. */
+const lately = ({ last_active, consumer_seq }: ConsumerInfo["delivered"]) =>
+  !last_active && consumer_seq > 0 ? "unknown" : ago(last_active);
+
+/** The message that holds the ack floor back, or else the next to be delivered. */
+function Oldest({ info: { stream_name: stream, name, num_ack_pending } }: { info: ConsumerInfo }) {
+  const isDelivered = num_ack_pending > 0;
+  async function load(session: Session) {
+    const info = await consumerInfo(session, stream, name);
+    const after = BigInt((isDelivered ? info.ack_floor : info.delivered).stream_seq);
+    const firsts = await Promise.all(
+      filtersOf(info.config).map((filter) => new Reader(session, stream, filter).next(after + 1n)),
+    );
+    return firsts
+      .filter((it) => it !== undefined)
+      .sort((a, b) => Number(a.sequence - b.sequence))
+      .slice(0, 1);
+  }
+  const query = useQuery(load, [stream, name, isDelivered]);
+  return (
+    <Card title={isDelivered ? "Oldest unacknowledged message" : "Next message"}>
+      <Loaded query={query}>
+        {(rows) => <Table rows={rows} columns={messageColumns(stream)} empty="There is none." />}
+      </Loaded>
+    </Card>
+  );
+}

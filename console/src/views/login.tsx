@@ -1,0 +1,86 @@
+import { credsAuthenticator, tokenAuthenticator, usernamePasswordAuthenticator } from "@nats-io/nats-core";
+import { useState } from "preact/hooks";
+import { type Login, Session } from "../nats/session";
+import { FileInput, Form, Input, Switch, useTask } from "../ui/form";
+import { Notice } from "../ui/layout";
+
+const METHODS = ["Password", "Token", "Creds file", "None"] as const;
+
+export function LoginForm({ onLogin }: { onLogin(session: Session): void }) {
+  const [method, setMethod] = useState<(typeof METHODS)[number]>("Password");
+  const [user, setUser] = useState("");
+  const [secret, setSecret] = useState("");
+  const [file, setFile] = useState<File | undefined>(undefined);
+  const [inboxPrefix, setInboxPrefix] = useState("");
+  const task = useTask();
+
+  async function login(): Promise<Login> {
+    if (method === "Password")
+      return { name: user, authenticator: usernamePasswordAuthenticator(user, secret) };
+    if (method === "Token") return { name: "token", authenticator: tokenAuthenticator(secret.trim()) };
+    if (method === "None") return { name: "anonymous" };
+    if (!file) throw new Error("Choose a creds file.");
+    return {
+      name: file.name.replace(/\.creds$/, ""),
+      authenticator: credsAuthenticator(new Uint8Array(await file.arrayBuffer())),
+    };
+  }
+
+  return (
+    <Form
+      submit={() => task.start(async () => onLogin(await Session.open({ ...(await login()), inboxPrefix })))}
+    >
+      <Switch label="Log in with" options={METHODS} value={method} set={setMethod} />
+      {method === "Password" && (
+        <>
+          <Input label="User" value={user} set={setUser} autocomplete="username" required />
+          <Input
+            label="Password"
+            type="password"
+            value={secret}
+            set={setSecret}
+            autocomplete="current-password"
+          />
+        </>
+      )}
+      {method === "Token" && (
+        <Input
+          label="Token"
+          type="password"
+          value={secret}
+          set={setSecret}
+          hint="The server's token, or an access token of your OIDC provider."
+          required
+        />
+      )}
+      {method === "Creds file" && (
+        <>
+          <FileInput label="Creds file" set={setFile} />
+          <small>Its key signs in the browser, and is not sent.</small>
+        </>
+      )}
+      {method === "None" && (
+        <p>For a server without logins, or one that knows you by a cookie or a certificate.</p>
+      )}
+      <details>
+        <summary>Advanced</summary>
+        <Input
+          label="Inbox prefix"
+          value={inboxPrefix}
+          set={setInboxPrefix}
+          placeholder="_INBOX"
+          hint="For a user who may receive replies only below a prefix of their own."
+        />
+      </details>
+      {!isSecureContext && (
+        <Notice tone="warn">This page has no TLS: others on the network can read and change it.</Notice>
+      )}
+      {task.error && <Notice tone="bad">{task.error.message}</Notice>}
+      <button class="primary">{task.isBusy ? "Logging in…" : "Log in"}</button>
+      <small>
+        Log in as any NATS user, with that user's permissions. The login stays in this tab's memory, and a
+        reload forgets it.
+      </small>
+    </Form>
+  );
+}

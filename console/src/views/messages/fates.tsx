@@ -1,0 +1,93 @@
+// Answers "why was this not processed?", for each consumer of a message's stream.
+import { type ConsumerInfo, listConsumers, reads } from "../../nats/assets";
+import { deadLetterSubject, isLetterOf, originOf, streamOf } from "../../nats/dead-letters";
+import { fate } from "../../nats/diagnosis";
+import type { Stored } from "../../nats/message";
+import { Reader } from "../../nats/reader";
+import { scan } from "../../nats/scan";
+import type { Session } from "../../nats/session";
+import { Card, Link, Notice } from "../../ui/layout";
+import { Loaded, ONCE, useQuery } from "../../ui/query";
+import { offset } from "../../ui/route";
+import { Pager, Table } from "../../ui/table";
+import { ReplayButton } from "../consumers/dead-letters";
+import { State } from "../consumers/list";
+
+/** A dead letter is younger than its message, but another server may have stamped it. */
+const CLOCK_SKEW_MS = 5000;
+
+export function Fates({ stream, message }: { stream: string; message: Stored }) {
+  const query = useQuery(
+    (session) => listConsumers(session, stream, { offset: offset() }),
+    [stream, offset()],
+  );
+  return (
+    <Card title="What became of it">
+      <Loaded query={query}>
+        {({ rows, total }) => (
+          <>
+            <Table
+              rows={rows}
+              keyOf={(row) => row.name}
+              empty="The stream has no consumer, so nothing processes this message."
+              columns={[
+                [
+                  "Consumer",
+                  ({ name }) => (
+                    <Link to="consumer" stream={stream} consumer={name}>
+                      {name}
+                    </Link>
+                  ),
+                ],
+                [
+                  "This message",
+                  ({ info, trouble }) => (info ? <Fate info={info} message={message} /> : trouble),
+                  "prose",
+                ],
+              ]}
+            />
+            <Pager total={total} />
+          </>
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function Fate({ info, message }: { info: ConsumerInfo; message: Stored }) {
+  const subject = deadLetterSubject(info);
+  const verdict = fate(info, message);
+
+  async function findLetter(session: Session, signal: AbortSignal) {
+    if (!subject || !reads(info.config, message.subject) || message.sequence > info.delivered.stream_seq)
+      return undefined;
+    const stream = await streamOf(session, subject);
+    const reader = new Reader(session, stream, subject);
+    const first = await reader.since(new Date(Date.parse(message.time) - CLOCK_SKEW_MS).toISOString());
+    if (!first) return undefined;
+    const isIt = (it: Stored) => isLetterOf(info, it) && originOf(it)?.sequence === String(message.sequence);
+    return { stream, ...(await scan(reader.forward(first.sequence), 1, signal, isIt)) };
+  }
+
+  const { result, error } = useQuery(findLetter, [subject, verdict.label], ONCE);
+  if (subject && !result && !error)
+    return <span class="unknown loading">Looking among its dead letters…</span>;
+  const search = result?.value;
+  const letter = search?.found[0];
+  if (letter)
+    return (
+      <div class="row">
+        <span>
+          <State label="Dead letter" tone="bad" why={originOf(letter)!.why} />
+        </span>
+        <ReplayButton stream={search.stream} letter={letter} />
+      </div>
+    );
+  const doubt = error?.message ?? (search?.next !== undefined && "There are too many to search here.");
+  return (
+    <>
+      <State {...verdict} />
+      {doubt && <Notice tone="warn">It may be among the dead letters. {doubt}</Notice>}
+    </>
+  );
+}

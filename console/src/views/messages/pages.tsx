@@ -1,0 +1,75 @@
+// Pages through a stream. Messages, dead letters, keys, revisions and objects are all listed this way,
+// so a page costs the same however many there are.
+import type { Stored } from "../../nats/message";
+import { Reader } from "../../nats/reader";
+import { type Test, contains, scan } from "../../nats/scan";
+import type { Session } from "../../nats/session";
+import { PLAIN, count, readQuantity } from "../../text/format";
+import { useShell } from "../../ui/context";
+import { Loaded, ONCE, useQuery } from "../../ui/query";
+import { changed, route } from "../../ui/route";
+import { type Column, Table } from "../../ui/table";
+
+const ROWS = 25;
+
+interface Props {
+  stream: string;
+  filter: string;
+  test?: Test;
+  columns: Column<Stored>[];
+  empty: string;
+  /** The page is read again when this changes. */
+  version?: bigint;
+}
+
+/** The address has the search `q`, the start `from` or `since`, and the `cursor` of a later page. */
+export function Pages({ stream, filter, test = () => true, columns, empty, version }: Props) {
+  const { refresh } = useShell();
+  const { q = "", from, since, cursor } = route().parameters;
+  const isForward = Boolean(from || since);
+
+  async function* walk(session: Session) {
+    const reader = new Reader(session, stream, filter);
+    const start = cursor || from;
+    const sequence = start ? readQuantity(start, PLAIN) : undefined;
+    if (!isForward) return yield* reader.backward(sequence);
+    if (!since) return yield* reader.forward(sequence);
+    const first = await reader.since(new Date(since).toISOString());
+    if (first) yield* reader.forward(sequence && sequence > first.sequence ? sequence : first.sequence);
+  }
+
+  const query = useQuery(
+    (session, signal) => scan(walk(session), ROWS, signal, (it) => contains(it, q) && test(it)),
+    [stream, filter, q, from, since, cursor, version],
+    ONCE,
+  );
+  return (
+    <Loaded query={query}>
+      {({ found, examined, next }) => {
+        const isCut = next !== undefined && found.length < ROWS;
+        const nothing = q || isForward || cursor ? "Nothing matches." : empty;
+        return (
+          <>
+            <Table rows={found} columns={columns} empty={isCut ? "Nothing so far." : nothing} />
+            <div class="foot">
+              <span>
+                {isForward ? "Oldest first." : "Newest first."}{" "}
+                {(q || isCut) &&
+                  `Searched ${count(examined)}, ${next ? `and stopped at sequence ${next}` : "to the end"}.`}
+              </span>
+              <button type="button" class="link" onClick={refresh}>
+                Refresh
+              </button>
+              {cursor && <a href={changed({ cursor: undefined })}>First page</a>}
+              {next !== undefined && (
+                <a href={changed({ cursor: next })}>
+                  {isCut ? "Search further" : isForward ? "Newer" : "Older"}
+                </a>
+              )}
+            </div>
+          </>
+        );
+      }}
+    </Loaded>
+  );
+}

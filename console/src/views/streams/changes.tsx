@@ -1,0 +1,143 @@
+import { useState } from "preact/hooks";
+import { type Config, type StreamInfo, streamInfo } from "../../nats/assets";
+import type { Session } from "../../nats/session";
+import { nats, withConfig } from "../../text/command";
+import { BYTES, NANOS, PLAIN, many, readQuantity } from "../../text/format";
+import { Change } from "../../ui/change";
+import { ensureUnchanged, useEditor } from "../../ui/editor";
+import { Input } from "../../ui/form";
+import { Notice } from "../../ui/layout";
+import { address } from "../../ui/route";
+import { type Setting, quantity, text, words } from "../../ui/settings";
+
+export const STREAM_SETTINGS: Setting[] = [
+  text("name", "Name", { isFixed: true, required: true }),
+  {
+    label: "Subjects",
+    hint: "Such as orders.>, with spaces between several.",
+    read: (config) => [config.subjects].flat().join(" "),
+    write: (config, typed) => ({ ...config, subjects: words(typed) }),
+  },
+  text("description", "Description"),
+  text("retention", "Keep messages", {
+    isFixed: true,
+    options: {
+      limits: "Until a limit is reached",
+      workqueue: "Until one consumer is done (work queue)",
+      interest: "Until all consumers are done (interest)",
+    },
+  }),
+  text("storage", "Storage", { isFixed: true, options: { file: "Files", memory: "Memory" } }),
+  quantity("num_replicas", "Replicas", PLAIN, 1, { placeholder: "1" }),
+  quantity("max_age", "Age limit", NANOS, 0, { hint: "Such as 30 m, 12 h or 7 d." }),
+  quantity("max_bytes", "Size limit", BYTES, -1, { hint: "Such as 500 MiB or 10 GiB." }),
+  quantity("max_msgs", "Message limit", PLAIN, -1),
+  text("discard", "When it is full", {
+    options: { old: "Remove the oldest messages", new: "Refuse new messages" },
+  }),
+];
+
+const NEW_STREAM = { name: "", retention: "limits", storage: "file", discard: "old", num_replicas: 1 };
+
+export function CreateStream() {
+  const { config, inputs, isReady } = useEditor(NEW_STREAM, STREAM_SETTINGS, true);
+  return (
+    <Change
+      verb="Create"
+      disabled={!isReady}
+      command={withConfig("stream add", [config.name], config)}
+      run={(session) => session.api("STREAM.CREATE", [config.name], config)}
+      done={`Created ${config.name}.`}
+      next={address("stream", { stream: config.name })}
+    >
+      {inputs}
+    </Change>
+  );
+}
+
+/** Whether an update may remove messages or copies of them, or cannot be undone. */
+function isDestructive(before: Config, after: Config): boolean {
+  const limit = (value: unknown) => (Number(value) > 0 ? Number(value) : Infinity);
+  return (
+    ["max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"].some(
+      (field) => limit(after[field]) < limit(before[field]),
+    ) ||
+    Number(after.num_replicas || 1) < Number(before.num_replicas) ||
+    after.retention !== before.retention ||
+    ["sealed", "deny_delete", "deny_purge", "mirror"].some(
+      (field) => Boolean(after[field]) !== Boolean(before[field]),
+    )
+  );
+}
+
+export async function updateStream(session: Session, original: Config, config: Config) {
+  ensureUnchanged(original, (await streamInfo(session, original.name)).config);
+  await session.api("STREAM.UPDATE", [original.name], config);
+}
+
+export function EditStream({ original }: { original: Config }) {
+  const { config, inputs, isReady } = useEditor(original, STREAM_SETTINGS, false);
+  const destroys = isDestructive(original, config);
+  return (
+    <Change
+      verb="Save"
+      disabled={!isReady}
+      confirm={destroys ? config.name : undefined}
+      command={withConfig("stream edit", [config.name], config)}
+      run={(session) => updateStream(session, original, config)}
+      done={`Saved ${config.name}.`}
+    >
+      {inputs}
+      {destroys && (
+        <Notice tone="warn">This change may remove messages or replicas, or cannot be undone.</Notice>
+      )}
+    </Change>
+  );
+}
+
+export function PurgeStream({ stream }: { stream: string }) {
+  const [filter, setFilter] = useState("");
+  const [keep, setKeep] = useState("");
+  return (
+    <Change
+      verb="Purge"
+      confirm={stream}
+      command={nats("stream purge", [stream], filter && `--subject=${filter}`, keep && `--keep=${keep}`)}
+      run={(session) =>
+        session.api("STREAM.PURGE", [stream], { filter, keep: readQuantity(keep || "0", PLAIN) })
+      }
+      done={`Purged ${stream}.`}
+    >
+      <p>This removes messages for good. The stream and its consumers stay.</p>
+      <div class="fields">
+        <Input label="Only this subject" placeholder="all subjects" value={filter} set={setFilter} />
+        <Input label="Newest messages to keep" placeholder="0" value={keep} set={setKeep} />
+      </div>
+    </Change>
+  );
+}
+
+export function DeleteStream({
+  info: {
+    config: { name },
+    state,
+  },
+}: {
+  info: StreamInfo;
+}) {
+  return (
+    <Change
+      verb="Delete"
+      confirm={name}
+      command={nats("stream rm", [name])}
+      run={(session) => session.api("STREAM.DELETE", [name])}
+      done={`Deleted ${name}.`}
+      next={address("streams")}
+    >
+      <p>
+        This removes the stream for good, with {many(state.messages, "message")} and{" "}
+        {many(state.consumer_count, "consumer")}.
+      </p>
+    </Change>
+  );
+}

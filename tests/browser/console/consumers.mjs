@@ -1,0 +1,100 @@
+import assert from "node:assert/strict";
+import { eventually } from "./servers.mjs";
+
+export default {
+  async "the story: find out why an order was not processed, and put it right"({ user, app }) {
+    await user.click("Streams");
+    await user.click("ORDERS");
+    await user.fill({ Contains: "1042" });
+    await user.click("Search");
+    await user.sees(/Searched 60, to the end/);
+    await user.sees(/^#42\|.*$/, "tbody tr");
+    await user.click("#42");
+    await user.sees(/Dead letter A worker rejected it: no exchange rate for CHF/);
+    await user.sees(/analytics\|Not delivered yet No client is asking/);
+    await user.sees(/shipping-us\|Not for it/);
+    await user.inspect("message");
+
+    await user.click("billing");
+    await user.click("Dead letters");
+    await user.sees(/no exchange rate for CHF\|\{"order":1042/);
+    await user.inspect("dead-letters");
+    await app.consumer("ORDERS", "everything");
+    await user.click("Replay");
+    await user.sees(/would get it a second time: everything\./);
+    await user.click("Cancel");
+    await app.api("CONSUMER.DELETE.ORDERS.everything");
+    await user.click("Replay");
+    await user.inspect("replay");
+    await user.submit("Replay");
+    await user.sees(/No dead letters/);
+
+    const again = await app.next("ORDERS", "billing");
+    assert.deepEqual([again.json().order, again.headers.get("Shop-Channel")], [1042, "web"]);
+    again.respond("+ACK");
+    assert.equal((await app.api("CONSUMER.INFO.ORDERS.analytics")).num_pending, 60);
+  },
+
+  async "a consumer says why it is behind, and which message holds it up"({ user }) {
+    await user.go("stream", { stream: "ORDERS", tab: "consumers" });
+    await user.sees(/analytics\|No workers/);
+    await user.inspect("consumers");
+    await user.click("shipping-eu");
+    await user.sees(/Stalled\. Its limit of 2 unacknowledged messages is reached/);
+    await user.sees(/Oldest unacknowledged message[^]*#1\|.*"order":1001/);
+    await user.inspect("consumer");
+  },
+
+  async "a consumer is created, edited, paused, reset and deleted"({ user, app, servers }) {
+    const info = () => app.api("CONSUMER.INFO.ORDERS.mail");
+    await user.go("stream", { stream: "ORDERS", tab: "consumers" });
+    await user.click("New consumer");
+    await user.fill({ Name: "mail", Subjects: "orders.us", "Time to acknowledge": "2 m" });
+    await user.inspect("consumer-new");
+    const create = await user.command();
+    await user.submit("Create");
+    await user.sees(/Next message[^]*#5\|/);
+    const created = (await info()).config;
+    assert.equal(created.ack_wait, 120e9);
+
+    await user.click("Edit");
+    await user.fill({ "Delivery limit": "4" });
+    const edit = await user.command();
+    await user.submit("Save");
+    assert.deepEqual((await info()).config, { ...created, max_deliver: 4 });
+    await user.click("Pause");
+    const pause = await user.command();
+    await user.submit("Pause");
+    await user.sees(/It is paused until/);
+    await user.click("Resume");
+    await user.submit("Resume");
+    assert.ok(!(await info()).paused);
+    await user.click("Reset");
+    await user.fill({ Sequence: "51" });
+    const reset = await user.command();
+    await user.submit("Reset", "mail");
+    await eventually(async () => assert.equal((await info()).num_pending, 2));
+    await user.click("Delete");
+    const remove = await user.command();
+    await user.submit("Delete", "mail");
+    await assert.rejects(info, /not found/);
+
+    // The commands that it has shown do the same.
+    await servers[0].shell(`${create} && ${edit} && ${pause} -f && ${reset} -f`);
+    const { config, paused, num_pending } = await info();
+    assert.deepEqual([config.ack_wait, config.max_deliver, paused, num_pending], [120e9, 4, true, 2]);
+    await servers[0].shell(`${remove} -f`);
+  },
+
+  async "many consumers are paged and searched"({ user, app }) {
+    await app.stream("WIDE", { storage: "memory" });
+    await Promise.all(Array.from({ length: 60 }, (_, n) => app.consumer("WIDE", `c${100 + n}`)));
+    await user.go("stream", { stream: "WIDE", tab: "consumers" });
+    await user.click("Next");
+    await user.sees(/c150[^]*c159[^]*51–60 of 60/);
+    await user.fill({ "Name contains": "C107" });
+    await user.click("Search");
+    await user.sees(/^c107\|Up to date.*$/, "tbody tr");
+    await app.api("STREAM.DELETE.WIDE");
+  },
+};

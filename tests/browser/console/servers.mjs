@@ -1,0 +1,114 @@
+// Real servers for the checks of the console, and clients that see what it has done.
+import { wsconnect } from "@nats-io/nats-core";
+import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import net from "node:net";
+import os from "node:os";
+import path from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
+import { promisify } from "node:util";
+
+const DEADLINE_MS = 30_000;
+const children = [];
+
+export const dir = mkdtempSync(path.join(os.tmpdir(), "console-"));
+
+process.on("SIGTERM", () => process.exit(1));
+process.on("exit", () => {
+  for (const child of children) child.kill("SIGKILL");
+  rmSync(dir, { recursive: true, maxRetries: 5 });
+});
+
+/** Repeats `attempt` until it does not throw. */
+export async function eventually(attempt) {
+  for (const end = Date.now() + DEADLINE_MS; ; await sleep(50)) {
+    try {
+      return await attempt();
+    } catch (error) {
+      if (Date.now() > end) throw error;
+    }
+  }
+}
+
+export function file(name, contents) {
+  writeFileSync(path.join(dir, name), contents);
+  return path.join(dir, name);
+}
+
+/** Ports that were free a moment ago, for servers that must know each other's, or keep theirs. */
+export async function freePorts(count) {
+  const holders = Array.from({ length: count }, () => net.createServer().listen(0, "127.0.0.1"));
+  await Promise.all(holders.map((holder) => once(holder, "listening")));
+  const ports = holders.map((holder) => holder.address().port);
+  await Promise.all(holders.map((holder) => once(holder.close(), "close")));
+  return ports;
+}
+
+export class Server {
+  constructor(name, config, ...flags) {
+    const common = `server_name: ${name}, listen: "127.0.0.1:-1", jetstream { store_dir: "${dir}/${name}" }`;
+    this.flags = ["-c", file(`${name}.conf`, `${common}\n${config}\n`), ...flags];
+  }
+
+  async start() {
+    this.log = "";
+    this.child = spawn(process.env.NATS_SERVER_BIN, this.flags, { stdio: ["ignore", "ignore", "pipe"] });
+    children.push(this.child);
+    this.child.stderr.on("data", (chunk) => (this.log += chunk));
+    await eventually(() => {
+      if (!this.log.includes("Server is ready")) throw new Error(this.log);
+    });
+    this.port = this.log.match(/client connections on \S+:(\d+)/)[1];
+    this.websocket = this.log.match(/websocket clients on \S+:(\d+)/)[1];
+    if (process.env.CONSOLE_DEV)
+      this.url ??= await (await import(process.env.CONSOLE_DEV)).serve(this.websocket);
+    this.url ??= this.log.match(/The console is at (\S+)/)?.[1];
+    return this;
+  }
+
+  async kill() {
+    this.child.kill("SIGKILL");
+    await once(this.child, "exit");
+  }
+
+  /** A client, with `api` for JetStream calls. Every user's password is "secret". */
+  async connect(user, options) {
+    const client = await wsconnect({
+      servers: `ws://127.0.0.1:${this.websocket}`,
+      user,
+      pass: user && "secret",
+      ...options,
+    });
+    client.ask = async (subject, body = "", options) => {
+      const data = body.constructor === Object ? JSON.stringify(body) : body;
+      const reply = (await client.request(subject, data, { timeout: 10_000, ...options })).json();
+      if (reply.error) throw new Error(`${subject}: ${reply.error.description}`);
+      return reply;
+    };
+    client.api = (call, body, options) => client.ask(`$JS.API.${call}`, body, options);
+    client.stream = (name, config) => client.api(`STREAM.CREATE.${name}`, { name, ...config });
+    client.consumer = (stream, name, config) =>
+      client.api(`CONSUMER.CREATE.${stream}.${name}`, {
+        stream_name: stream,
+        config: { durable_name: name, ack_policy: "explicit", ...config },
+      });
+    client.next = (stream, name) =>
+      client.request(`$JS.API.CONSUMER.MSG.NEXT.${stream}.${name}`, "", { timeout: 10_000, noMux: true });
+    return client;
+  }
+
+  /** Runs a command line as a user would who pastes it, and returns what it prints. */
+  async shell(command, user = "ann") {
+    const env = {
+      PATH: process.env.PATH,
+      HOME: dir,
+      NATS_URL: `127.0.0.1:${this.port}`,
+      NATS_USER: user,
+      NATS_PASSWORD: "secret",
+    };
+    const running = promisify(execFile)("bash", ["-c", command], { env, cwd: dir, timeout: DEADLINE_MS });
+    running.child.stdin.end();
+    return (await running).stdout;
+  }
+}
