@@ -63,6 +63,7 @@ use meta::membership::Servers;
 use meta::reconcile::Reconciler;
 pub use meta::snapshots::MetaCompaction;
 use meta::snapshots::MetaSnapshots;
+pub use monitor::findings::Availability;
 pub use monitor::health::HealthCheck;
 use monitor::info::ClusterView;
 use monitor::log::ClusterLog;
@@ -561,8 +562,8 @@ impl ClusterState {
 
     /// The router, and the parts that it passes requests to.
     fn api(&mut self) -> (&mut Router, Handlers<'_>) {
-        let ClusterState { router, assets, reconciler, usage, .. } = self;
-        (router, Handlers { assets, reconciler, usage })
+        let ClusterState { router, assets, reconciler, usage, hosting, .. } = self;
+        (router, Handlers { assets, failures: hosting.failures(), reconciler, usage })
     }
 
     fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {

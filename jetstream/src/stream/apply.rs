@@ -73,7 +73,14 @@ impl Stream {
         if self.lacks_interest(&proposal.subject) {
             return self.skip(proposal, &what_follows, member, now);
         }
-        let republish = self.republish_destination(&proposal.subject);
+        let republish = match self.republish_destination(&proposal.subject) {
+            Ok(republish) => republish,
+            Err(error) if is_single && !proposal.trusted => {
+                return self.refuse(&proposal.reply, ErrorKind::StreamStoreFailed.with(error));
+            }
+            // No client would send this message again.
+            Err(_) => None,
+        };
         let size = self.stored_size(proposal);
         let replicas = self.config.num_replicas;
         if is_single
@@ -325,6 +332,7 @@ impl Stream {
 
     /// Sends the publisher an error response.
     pub(super) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
+        self.incidents.refused(&error, self.last_sequence);
         if self.responses(reply) {
             let response = Outbound::plain(reply.clone(), self.ack.error(&error));
             let is_read = [ErrorKind::StreamWrongLastSequence, ErrorKind::StreamWrongLastMsgId]
@@ -423,7 +431,13 @@ impl Stream {
                     let message = Inbound { subject, reply, header, payload, from };
                     self.internal.push_back((message, cause));
                 }
-                StoreEffect::Warn { text } => self.warn(text),
+                StoreEffect::Unreadable { messages, first, last } => {
+                    self.record_unreadable(messages, first, last);
+                }
+                StoreEffect::Warn { text } => {
+                    let (account, name) = (&self.context.account, &self.config.name);
+                    self.warn(format!("JetStream stream '{account} > {name}': {text}"));
+                }
             }
         }
     }

@@ -32,6 +32,7 @@ mod dedupe;
 mod direct_get;
 mod full_disk;
 mod id_log;
+mod incidents;
 mod message;
 mod outbox;
 mod publish_headers;
@@ -82,6 +83,7 @@ use batch::{AtomicBatches, FastBatches, FastReply};
 use bytes::Bytes;
 pub(crate) use dedupe::RecentIds;
 use dedupe::{Dedupe, IdRecovery};
+use incidents::Incidents;
 use outbox::Outbox;
 use publish_headers::{PublishHeaders, given};
 use replicated::{Queued, Replica};
@@ -136,6 +138,7 @@ pub struct Stream {
     /// The lookup of a wildcard subject's last sequence, for the message being checked.
     last_of: Option<LastOf>,
     failure: WriteFailure,
+    incidents: Incidents,
     /// Set if the stream has replicas on other servers.
     replica: Option<Box<Replica>>,
 }
@@ -188,6 +191,7 @@ impl Stream {
             tracing: None,
             last_of: None,
             failure: WriteFailure::default(),
+            incidents: Incidents::default(),
             replica: None,
             config,
             context,
@@ -204,6 +208,22 @@ impl Stream {
         }
         self.start_sourcing(now);
         self.settle(now);
+    }
+
+    /// Leaves out the sequences up to `last`, whose messages a power loss may have taken.
+    pub(crate) fn skip_lost(&mut self, last: StreamSequence, now: Timestamp) {
+        let stored = self.last_sequence;
+        if last <= stored || self.write_error().is_some() {
+            return;
+        }
+        self.warn(format!(
+            "JetStream stream '{} > {}' may have lost unsynced messages after sequence {stored}, \
+             and goes on after {last}",
+            self.context.account, self.config.name
+        ));
+        if let Err(error) = self.skip_to(last, now) {
+            self.store_failed(error.into_lasting());
+        }
     }
 
     /// Reads the ids of recent messages, and reports a failure.
