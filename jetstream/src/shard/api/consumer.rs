@@ -24,7 +24,7 @@ use crate::shard::entry::consumers::{ConsumerPlan, not_created};
 use crate::shard::entry::store_jobs::Cost;
 use crate::shard::recovery::files::has_files;
 use crate::shard::scheduler::dispatch::resume_first;
-use crate::shard::scheduler::store_queue::size;
+use crate::shard::scheduler::store_queue::{StoreState, size};
 use crate::shard::{ConsumerId, Incoming, Level, ShardContext, StreamEntry, Unusable};
 use crate::store::Store;
 use crate::store::error::StoreError;
@@ -244,12 +244,15 @@ pub(super) fn reset(
     // Only the consumer's leader replies.
     let consumer = entry.consumers.get(id).map(|it| &it.consumer);
     let Some(consumer) = consumer.filter(|it| !it.is_asleep()) else { return };
-    let sequence = sequence_of(&message.payload).ok().filter(|_| !entry.is_busy());
+    let sequence = sequence_of(&message.payload).ok();
     let work =
         sequence.map(|it| (consumer.count_of_reset(it), it.and(consumer.time_of_reset_check())));
-    let slow = work.filter(|(count, time)| {
-        count.takes_long(entry.stream.store()) || (time.is_some() && entry.is_large())
-    });
+    let (is_large, cost) = (entry.is_large(), entry.cost_by_size());
+    let StoreState::Free(mut store) = entry.store_state() else {
+        return end_reset(entry, id, &message, None, cx);
+    };
+    let slow =
+        work.filter(|(count, time)| count.takes_long(store.get()) || (time.is_some() && is_large));
     let Some((count, time)) = slow else { return end_reset(entry, id, &message, None, cx) };
     let prepare = move |store: &mut dyn Store| {
         let counted = count.of(store);
@@ -260,7 +263,7 @@ pub(super) fn reset(
         counted
     };
     let charge = cx.backlog.charge(size(&message));
-    entry.spawn_on_store(entry.cost_by_size(), prepare, cx, move |entry, counted, cx| {
+    store.spawn(cost, prepare, cx, move |entry, counted, cx| {
         resume_first(Some(entry), cx, move |entry, cx| {
             drop(charge);
             if let Some(entry) = entry {

@@ -10,7 +10,7 @@ use crate::headers;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::entry::store_jobs::{Cost, Moment};
 use crate::shard::scheduler::dispatch::resume_first;
-use crate::shard::scheduler::store_queue::size;
+use crate::shard::scheduler::store_queue::{StoreState, size};
 use crate::shard::{Accounts, ClientId, Incoming, Outgoing, ShardContext, StreamEntry};
 use crate::store::Store;
 use bytes::Bytes;
@@ -219,27 +219,29 @@ impl<'a> Request<'a> {
         + Send
         + 'static,
     ) -> Served {
-        if cost == Cost::Trivial && !entry.is_busy() {
-            let result = work(entry.stream.store());
+        if cost == Cost::Trivial
+            && let StoreState::Free(mut store) = entry.store_state()
+        {
+            let result = work(store.get());
             return finish(entry, self, result, cx);
         }
         let pending = PendingRequest::new(self);
         let charge = cx.backlog.charge(pending.bytes());
-        if entry.is_busy() {
+        let StoreState::Free(store) = entry.store_state() else {
             pending.resume(Some(entry), cx, move |entry, request, cx| {
                 drop(charge);
                 request.on_store(entry, cost, work, cx, finish)
             });
             return Ok(None);
-        }
+        };
         let (class, moment) = (cost.class(), Moment::AfterFirstRound);
-        let job = entry.store_job(class, moment, cx.backlog, work, |entry, result, cx| {
+        let job = store.into_job(class, moment, cx.backlog, work, |entry, result, cx| {
             pending.resume(entry, cx, move |entry, request, cx| {
                 drop(charge);
                 finish(entry, request, result.ok_or(ErrorKind::StreamNotFound)?, cx)
             });
         });
-        entry.queue_store_job(job, cx);
+        cx.jobs.push(&entry.account, job);
         Ok(None)
     }
 }

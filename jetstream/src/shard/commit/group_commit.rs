@@ -9,6 +9,7 @@ use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
 use crate::config::{PersistMode, StorageType};
 use crate::guarantees::Commit;
 use crate::shard::scheduler::job::Job;
+use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{AssetId, ConsumerId, ShardContext, StreamEntry, StreamId};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
@@ -154,9 +155,7 @@ impl StreamEntry {
     /// Starts the sync of a dirty stream, or sends its replies if they need none.
     pub(crate) fn start_commit(&mut self, cx: &mut ShardContext<'_>) {
         // A stream whose store is leased rejoins the list when the store returns.
-        if self.is_busy() {
-            return;
-        }
+        let StoreState::Free(_) = self.store_state() else { return };
         self.sync.is_dirty = false;
         let config = self.stream.config();
         let in_files = config.storage == StorageType::File;
@@ -171,8 +170,11 @@ impl StreamEntry {
             (self.sync.is_dirty, self.sync.job) = (true, SyncJob::Awaited);
             return;
         }
-        if (syncs || !is_replicated) && self.stream.must_make_room() {
-            return self.commit_on_full_disk(cx);
+        if (syncs || !is_replicated)
+            && self.stream.must_make_room()
+            && let StoreState::Free(store) = self.store_state()
+        {
+            return store.commit_on_full_disk(cx);
         }
         if syncs {
             if let Some(disk) = self.stream.start_sync() {
@@ -195,7 +197,7 @@ impl StreamEntry {
     /// Syncs what was acknowledged without a sync, now that the interval is over.
     pub(crate) fn sync_late(&mut self, cx: &mut ShardContext<'_>) {
         self.sync.late_at = None;
-        if self.is_busy() || self.sync.job != SyncJob::None {
+        if !matches!(self.store_state(), StoreState::Free(_)) || self.sync.job != SyncJob::None {
             cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(WAIT_FOR_STORE));
         } else if let Some(disk) = self.stream.start_sync() {
             self.sync.job = SyncJob::Background;

@@ -5,7 +5,7 @@
 use crate::consumer::Consumer;
 use crate::disk::DiskJob;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress};
-use crate::shard::scheduler::store_queue::Phase;
+use crate::shard::scheduler::store_queue::{Phase, StoreState};
 use crate::shard::{Level, ParallelFor, ShardContext, StreamEntry};
 use crate::stream::Stream;
 use crate::util::time::Timestamp;
@@ -65,12 +65,15 @@ impl StreamEntry {
     /// Deletes a bounded number of the consumers of a stream that is being deleted. Their files go
     /// with the stream's.
     pub(crate) fn dismiss_consumers(&mut self, cx: &mut ShardContext<'_>) -> Progress<()> {
-        let is_leased = self.queue.is_leased();
-        if self.is_busy() || !self.consumers.is_empty() {
-            self.queue.suspend(Phase::Ending, cx.backlog);
-        }
-        if is_leased {
-            return Progress::AwaitsStore(self.id);
+        match self.queue.state() {
+            StoreState::Free(()) if self.consumers.is_empty() => {}
+            StoreState::Free(()) | StoreState::Lagging(()) => {
+                self.queue.suspend(Phase::Ending, cx.backlog)
+            }
+            StoreState::Leased => {
+                self.queue.suspend(Phase::Ending, cx.backlog);
+                return Progress::AwaitsStore(self.id);
+            }
         }
         for _ in 0..MAX_CONSUMERS_PER_TURN {
             let Some(consumer) = self.consumers.first() else {

@@ -7,7 +7,7 @@
 //! committed.
 
 use super::retention::Release;
-use super::store_jobs::{Cost, Moment};
+use super::store_jobs::Cost;
 use crate::config::{AckPolicy, StorageType};
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::store::{ConsumerStore, codec};
@@ -15,6 +15,7 @@ use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, Unserv
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::scheduler::job::JobClass;
+use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{
     AssetId, ConsumerEntry, ConsumerId, GroupId, Handover, Host, Job, Level, ShardContext,
     ShardEvent, StreamEntry,
@@ -234,8 +235,11 @@ impl StreamEntry {
         let Some(id) = self.consumers.pop_elected() else { return false };
         let start = self.successor_of(id, true, cx);
         let search = move |store: &mut dyn Store| start?(store);
-        let moment = Moment::AfterFirstRound;
-        self.spawn_to_catch_up(Cost::Grows, moment, search, cx, move |entry, made, cx| {
+        let (StoreState::Free(store) | StoreState::Lagging(store)) = self.store_state() else {
+            self.consumers.push_elected(id);
+            return false;
+        };
+        store.spawn(Cost::Grows, search, cx, move |entry, made, cx| {
             let led = match made {
                 _ if !entry.consumers.is_elected(id) => Ok(()),
                 // Another leader has chosen the start meanwhile.
@@ -247,7 +251,8 @@ impl StreamEntry {
             if let Err(error) = led {
                 cx.for_cluster.push(ShardEvent::NotLed(id, error));
             }
-        })
+        });
+        true
     }
 
     /// Returns the function that creates a replica anew, as leader or follower, from its committed

@@ -15,7 +15,7 @@ use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::catalog::validate::{complete_consumer, is_wanted_as_it_is};
 use crate::shard::recovery::opened::Opened;
-use crate::shard::scheduler::store_queue::Phase;
+use crate::shard::scheduler::store_queue::{Phase, StoreState};
 use crate::shard::timers::Asset;
 use crate::shard::{
     ConsumerEntry, ConsumerId, Delivery, Handover, Host, Level, ShardContext, ShardEvent,
@@ -155,10 +155,13 @@ impl StreamEntry {
             }
             return Poll::Ready(Ok(id));
         }
-        // A stream that is busy is starting, and its consumers are not asked for again.
-        let is_slow = !is_replica
-            && !self.is_busy()
-            && !Consumer::starts_quickly(&config, self.stream.store());
+        let is_slow = match self.store_state() {
+            StoreState::Free(mut store) => {
+                !is_replica && !Consumer::starts_quickly(&config, store.get())
+            }
+            // A stream that is busy is starting, and its consumers are not asked for again.
+            StoreState::Lagging(_) | StoreState::Leased => false,
+        };
         let (stored, is_damaged) = match cx.files.stored_consumer(&self.account, &self.name, name) {
             Ok(stored) => (stored, false),
             // The assignment has all that the metadata had.
@@ -201,9 +204,12 @@ impl StreamEntry {
             builder.build(messages, own?, earlier.or(initial))
         };
         if needs_job {
-            if self.queue.can_lend_to_reader() {
+            let cost = self.cost_by_size();
+            if self.queue.can_lend_to_reader()
+                && let StoreState::Free(store) = self.store_state()
+            {
                 let name = name.to_owned();
-                self.spawn_on_store(self.cost_by_size(), create, cx, |entry, made, cx| {
+                store.spawn(cost, create, cx, |entry, made, cx| {
                     entry.add_created(name, made, cx);
                 });
             }

@@ -7,6 +7,7 @@ use super::retention::Release;
 use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::Runnable;
+use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::timers::Asset;
 use crate::shard::{
     ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, ShardContext, ShardEvent,
@@ -324,9 +325,10 @@ impl StreamEntry {
             return;
         }
         let has_slow_read = entry.consumer.has_slow_read();
-        if self.is_busy() || !self.stream.replica_status().is_consistent {
+        let is_consistent = self.stream.replica_status().is_consistent;
+        let (true, StoreState::Free(_)) = (is_consistent, self.store_state()) else {
             return self.queue.park(Runnable::Consumer(id));
-        }
+        };
         if has_slow_read {
             return self.spawn_lookup(id, cx);
         }

@@ -22,7 +22,7 @@ use super::assets::update::Updated;
 use super::commit::group_commit::SyncState;
 use super::commit::pending_replies::PendingReply;
 use super::consumer_set::Parents;
-use super::scheduler::store_queue::{Input, Phase, StoreQueue};
+use super::scheduler::store_queue::{Input, Phase, StoreQueue, StoreState};
 use super::tracing::Tracer;
 use super::{
     AssetId, ById, Closing, ConsumerId, ConsumerSet, Incoming, NoRequester, ShardContext, StreamId,
@@ -228,15 +228,11 @@ impl StreamEntry {
         }
     }
 
-    /// Whether work on the stream must wait: a job has its store, or its consumers are not up to
-    /// date.
-    pub(crate) fn is_busy(&self) -> bool {
-        self.queue.is_busy()
-    }
-
     /// Whether the last turn has left effects that it can carry out now.
     pub(crate) fn has_effects(&self) -> bool {
-        self.is_cut_short && !self.queue.is_leased() && self.queue.phase() == Phase::Running
+        self.is_cut_short
+            && self.queue.state() != StoreState::Leased
+            && self.queue.phase() == Phase::Running
     }
 
     /// See [`Readers::yields_to_replica`].
@@ -338,7 +334,10 @@ impl StreamEntry {
             return self.pump_stream(cx);
         }
         if let Some(job) = self.stream.awaited() {
-            return self.spawn_commit(job, cx);
+            if let StoreState::Free(store) = self.store_state() {
+                store.spawn_commit(job, cx);
+            }
+            return;
         }
         self.mark_dirty(cx);
         self.pump_stream(cx);

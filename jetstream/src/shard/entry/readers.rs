@@ -88,7 +88,8 @@ mod tests {
     fn a_refused_reader_and_the_replica_take_turns() {
         let (mut readers, mut ready) = (Readers::default(), RunQueue::default());
         let mut queue = StoreQueue::new(StreamId::new(1));
-        assert!(readers.admits_replica(true, &ready) && queue.begin_lease(&Backlog::default()));
+        assert!(readers.admits_replica(true, &ready));
+        queue.begin_lease(&Backlog::default());
         queue.end_lease();
         readers.end_lease(Reader::Replica, &mut queue);
         readers.push(Runnable::Consumer(ConsumerId::new(2)), &queue, &mut ready);

@@ -9,6 +9,7 @@ use super::store_jobs::Cost;
 use crate::config::RetentionPolicy;
 use crate::consumer::Acknowledged;
 use crate::consumer::index::filters as filters_of;
+use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{ConsumerSet, Level, ShardContext, StreamEntry};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -188,6 +189,10 @@ impl StreamEntry {
 
     /// Continues with a check that was put off.
     pub(crate) fn resume_release(&mut self, release: Release, cx: &mut ShardContext<'_>) {
+        let cost = self.cost_by_size();
+        let StoreState::Free(store) = self.store_state() else {
+            return self.queue.push_release(release, cx.backlog, cx.ready);
+        };
         match release {
             Release::Range(range) => self.release_range(range, cx),
             Release::Acknowledged(mut all) => {
@@ -200,27 +205,24 @@ impl StreamEntry {
             }
             Release::Preparation(Preparation::Sync) => {
                 // The removal meets the same error again, and reports it.
-                self.spawn_on_store(Cost::Waits, |store| store.prepare_removal(), cx, |_, _, _| {});
+                store.spawn(Cost::Waits, |store| store.prepare_removal(), cx, |_, _, _| {});
             }
             Release::Preparation(Preparation::Load(sequence)) => {
                 let load = move |store: &mut dyn Store| store.prefetch(&Access::Remove(sequence));
-                self.spawn_on_store(Cost::Waits, load, cx, |_, (), _| {});
+                store.spawn(Cost::Waits, load, cx, |_, (), _| {});
             }
             Release::Unwanted => {
-                let configs = self.consumers.configs().map(|(_, config)| config);
+                let configs = store.entry().consumers.configs().map(|(_, config)| config);
                 let filters: Vec<String> =
                     configs.flat_map(filters_of).map(str::to_owned).collect();
                 let search = move |store: &mut dyn Store| first_unwanted(store, &filters);
-                self.spawn_on_store(self.cost_by_size(), search, cx, move |entry, found, cx| {
-                    match found {
-                        Ok(None) => {}
-                        Ok(Some(first)) => entry.release_from(first, cx),
-                        Err(error) => {
-                            let label = entry.label();
-                            let text =
-                                format!("Could not remove messages of stream {label}: {error}");
-                            cx.out.log(Level::Warn, &text);
-                        }
+                store.spawn(cost, search, cx, move |entry, found, cx| match found {
+                    Ok(None) => {}
+                    Ok(Some(first)) => entry.release_from(first, cx),
+                    Err(error) => {
+                        let label = entry.label();
+                        let text = format!("Could not remove messages of stream {label}: {error}");
+                        cx.out.log(Level::Warn, &text);
                     }
                 });
             }
@@ -228,9 +230,9 @@ impl StreamEntry {
     }
 
     fn release_range(&mut self, range: Range, cx: &mut ShardContext<'_>) {
-        if self.is_busy() {
+        let StoreState::Free(_) = self.store_state() else {
             return self.queue.push_release(Release::Range(range), cx.backlog, cx.ready);
-        }
+        };
         let rest = range.step(&mut self.stream, &mut self.consumers, cx.now);
         let rest = rest.unwrap_or_else(|(sequence, error)| {
             let label = self.label();

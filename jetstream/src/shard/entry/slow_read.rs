@@ -15,6 +15,7 @@
 use super::readers::Reader;
 use super::store_jobs::Cost;
 use crate::shard::scheduler::run_queue::Runnable;
+use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{ConsumerId, Incoming, Outgoing, ShardContext, StreamEntry};
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{Access, Store};
@@ -62,15 +63,17 @@ impl StreamEntry {
         borrower: Reader,
         cx: &mut ShardContext<'_>,
     ) -> bool {
+        let StoreState::Free(store) = self.store_state() else { return false };
         let access = access.into_owned();
         let load = move |store: &mut dyn Store| {
             store.prefetch(&access);
             access
         };
-        self.spawn_on_store(Cost::Waits, load, cx, move |entry, access, _| {
+        store.spawn(Cost::Waits, load, cx, move |entry, access, _| {
             entry.readers.record_prefetch(access);
             entry.readers.end_lease(borrower, &mut entry.queue);
-        })
+        });
+        true
     }
 
     /// Starts a job if a message for the stream needs blocks that are not loaded. Returns whether
@@ -100,11 +103,12 @@ impl StreamEntry {
     pub(crate) fn spawn_lookup(&mut self, consumer: ConsumerId, cx: &mut ShardContext<'_>) {
         let can_lend = self.queue.can_lend_to_reader();
         let Some(entry) = self.consumers.get_mut(consumer) else { return };
-        let Some(read) = can_lend.then(|| entry.consumer.take_slow_read()).flatten() else {
+        let read = can_lend.then(|| entry.consumer.take_slow_read()).flatten();
+        let (Some(read), StoreState::Free(store)) = (read, self.store_state()) else {
             return self.readers.push(Runnable::Consumer(consumer), &self.queue, cx.ready);
         };
         let search = move |store: &mut dyn Store| (read.run(store), read);
-        self.spawn_on_store(Cost::Waits, search, cx, move |entry, (next, read), cx| {
+        store.spawn(Cost::Waits, search, cx, move |entry, (next, read), cx| {
             entry.readers.end_lease(Reader::Queued, &mut entry.queue);
             if let Some((entry, next)) = entry.consumers.get_mut(consumer).zip(next) {
                 entry.consumer.end_slow_read(&read, next);
@@ -141,11 +145,12 @@ impl StreamEntry {
     /// Sends the reply to a direct get, a bounded part at a time.
     fn send_direct(&mut self, mut get: DirectGet, borrower: Reader, cx: &mut ShardContext<'_>) {
         let (mut sent, mut allowance) = (0, ALLOWANCE);
-        while !get.is_done() && !self.is_busy() && sent <= MAX_SENT_PER_TURN {
+        while !get.is_done() && sent <= MAX_SENT_PER_TURN {
             // With a whole allowance, it would give up in the next turn too.
             let is_deferred = allowance == ALLOWANCE
                 && (borrower == Reader::Message || self.queue.can_lend_to_reader());
-            match quickly(self.stream.store(), &mut allowance, |store| get.read(store)) {
+            let StoreState::Free(mut store) = self.store_state() else { break };
+            match quickly(store.get(), &mut allowance, |store| get.read(store)) {
                 Some(reading) => sent += self.send_reading(&mut get, reading, cx),
                 None if is_deferred => return self.spawn_get(get, Cost::Waits, borrower, cx),
                 None => break,
@@ -164,10 +169,9 @@ impl StreamEntry {
         }
         let rest = Runnable::DirectGet(self.id, Box::new(get));
         self.unfinished_gets += 1;
-        if self.is_busy() {
-            self.queue.park(rest)
-        } else {
-            self.readers.push(rest, &self.queue, cx.ready)
+        match self.store_state() {
+            StoreState::Free(_) => self.readers.push(rest, &self.queue, cx.ready),
+            StoreState::Lagging(_) | StoreState::Leased => self.queue.park(rest),
         }
     }
 
@@ -180,14 +184,14 @@ impl StreamEntry {
         borrower: Reader,
         cx: &mut ShardContext<'_>,
     ) {
-        if self.is_busy() {
+        let StoreState::Free(store) = self.store_state() else {
             return self.queue_direct(get, cx);
-        }
+        };
         let read = move |store: &mut dyn Store| match cost {
             Cost::Grows => (Some(get.read(store)), get),
             _ => (briefly(store, |store| get.read(store)), get),
         };
-        self.spawn_on_store(cost, read, cx, move |entry, (reading, mut get), cx| {
+        store.spawn(cost, read, cx, move |entry, (reading, mut get), cx| {
             let Some(reading) = reading else {
                 return entry.spawn_get(get, Cost::Grows, borrower, cx);
             };

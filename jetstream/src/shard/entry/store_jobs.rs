@@ -1,5 +1,6 @@
 //! Jobs on a stream's store. The store is leased to the job, and the stream's input waits
-//! meanwhile.
+//! meanwhile. A job can be started only with a [`StoreHandle`], which a caller gets by matching
+//! [`StreamEntry::store_state`]. So each caller says what becomes of its work in the other states.
 //!
 //! Invariant: a store has at most one lease, and returns to its stream when that job is finished.
 
@@ -8,7 +9,7 @@ use crate::disk::DiskJob;
 use crate::shard::scheduler::job::{Job, JobClass};
 use crate::shard::scheduler::job_queue::JobQueue;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Runnable};
-use crate::shard::scheduler::store_queue::{Backlog, Phase};
+use crate::shard::scheduler::store_queue::{Backlog, Phase, StoreState};
 use crate::shard::timers::Asset;
 use crate::shard::{ShardContext, ShardEvent, StreamEntry};
 use crate::store::Store;
@@ -59,6 +60,171 @@ impl Maintenance {
     }
 }
 
+/// A stream whose store is not leased. Starting a job uses the handle up.
+pub(crate) struct StoreHandle<'a> {
+    entry: &'a mut StreamEntry,
+}
+
+impl StoreHandle<'_> {
+    /// The stream with its consumers.
+    pub(crate) fn entry(&self) -> &StreamEntry {
+        self.entry
+    }
+
+    /// The store, for work that fits into a turn.
+    pub(crate) fn get(&mut self) -> &mut dyn Store {
+        self.entry.stream.store()
+    }
+
+    /// Queues a job on the store. `done` gets the result [`Moment::AfterFirstRound`], unless the
+    /// stream was closed before the job ran.
+    pub(crate) fn spawn<T: Send + 'static>(
+        self,
+        cost: Cost,
+        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
+        cx: &mut ShardContext<'_>,
+        done: impl FnOnce(&mut StreamEntry, T, &mut ShardContext<'_>) + Send + 'static,
+    ) {
+        self.spawn_at(cost, Moment::AfterFirstRound, work, cx, done);
+    }
+
+    /// Like [`StoreHandle::spawn`], with the `moment` at which `done` gets the result.
+    fn spawn_at<T: Send + 'static>(
+        self,
+        cost: Cost,
+        moment: Moment,
+        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
+        cx: &mut ShardContext<'_>,
+        done: impl FnOnce(&mut StreamEntry, T, &mut ShardContext<'_>) + Send + 'static,
+    ) {
+        let StoreHandle { entry } = self;
+        let store = StoreHandle { entry: &mut *entry };
+        let job = store.into_job(cost.class(), moment, cx.backlog, work, |entry, result, cx| {
+            if let Some((entry, result)) = entry.zip(result) {
+                done(entry, result, cx);
+            }
+        });
+        cx.jobs.push(&entry.account, job);
+    }
+
+    /// Leases the store to a new job, which the caller must queue. `done` gets no result if the
+    /// stream was closed before the job ran, and no entry if it is gone.
+    #[must_use]
+    pub(crate) fn into_job<T: Send + 'static>(
+        mut self,
+        class: JobClass,
+        moment: Moment,
+        backlog: &Backlog,
+        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
+        done: impl FnOnce(Option<&mut StreamEntry>, Option<T>, &mut ShardContext<'_>) + Send + 'static,
+    ) -> Job {
+        let lease = self.lease(backlog);
+        let run = move || (lease.with(work), lease);
+        Job::for_stream(self.entry.id, class, run, move |entry, (result, lease), cx| {
+            let Some(entry) = entry else { return done(None, result, cx) };
+            if moment == Moment::BeforeConsumers {
+                done(Some(entry), result, cx);
+                entry.take_back(&lease, cx);
+            } else {
+                entry.take_back(&lease, cx);
+                done(Some(entry), result, cx);
+            }
+            cx.ready.push(Runnable::Stream(entry.id));
+        })
+    }
+
+    /// Does the next step of a stream's unfinished work, or starts the job that it needs.
+    pub(crate) fn run_unfinished(self, cx: &mut ShardContext<'_>) {
+        let (cost, now) = (self.entry.cost_by_size(), cx.now);
+        if let Some(filter) = self.entry.stream.wanted_last() {
+            let last = move |store: &mut dyn Store| crate::stream::last_sequence_of(store, &filter);
+            self.spawn_at(cost, Moment::BeforeConsumers, last, cx, move |entry, last, _| {
+                entry.stream.found_last(last);
+            });
+        } else if self.entry.stream.is_storing_committed() && self.entry.stream.has_rollup() {
+            self.start_rollup(cx);
+        } else if !self.entry.notifications.has_removal()
+            && let Some(last) = self.entry.stream.take_wanted_truncation()
+        {
+            // The entry meets an error again.
+            let truncate = move |store: &mut dyn Store| _ = store.truncate(last, now);
+            self.spawn(cost, truncate, cx, |_, (), _| {});
+        } else if let Some(access) = self.entry.stream.take_wanted_access() {
+            let load = move |store: &mut dyn Store| store.prefetch(&access);
+            self.spawn(Cost::Waits, load, cx, |_, (), _| {});
+        } else {
+            // A consumer that checks its pending messages in steps relies on an unchanged stream.
+            if self.entry.stream.has_more() && !self.entry.notifications.has_removal() {
+                self.entry.stream.next_step(cx.now);
+                self.entry.mark_dirty(cx);
+            }
+            self.entry.catch_up(cx);
+        }
+    }
+
+    /// Starts a job that removes the messages which a rollup has replaced, if there are any.
+    fn start_rollup(self, cx: &mut ShardContext<'_>) {
+        let Some(purge) = self.entry.stream.take_rollup() else { return };
+        // A consumer that came back after a power loss would miss the messages that went with it.
+        let config = self.entry.stream.config();
+        let consumers = (config.retention == RetentionPolicy::Interest
+            && config.storage == StorageType::File
+            && purge.filter.is_all())
+        .then(|| {
+            (
+                cx.files.disk().clone(),
+                cx.settings.paths().consumers(&self.entry.account, &self.entry.name),
+            )
+        });
+        let remove = move |store: &mut dyn Store| {
+            // The purge meets the error too.
+            let _ = consumers.map(|(disk, dir)| disk.sync_dir(&dir));
+            (PurgedStore::of(store, &purge), purge)
+        };
+        let done = move |entry: &mut StreamEntry, (purged, purge), cx: &mut ShardContext<'_>| {
+            entry.stream.rolled_up(purge, purged, cx.now);
+            entry.mark_dirty(cx);
+            entry.pump_stream(cx);
+        };
+        let cost = self.entry.cost_by_size();
+        self.spawn(cost, remove, cx, done);
+    }
+
+    /// Commits a stream in a job, because its store has to make room first.
+    pub(crate) fn commit_on_full_disk(self, cx: &mut ShardContext<'_>) {
+        // The flush keeps the removals, even if an earlier sync still fails.
+        let sync = |store: &mut dyn Store| store.flush().and_then(|()| store.sync());
+        let done = move |entry: &mut StreamEntry, synced, cx: &mut ShardContext<'_>| {
+            // The stream keeps the error.
+            entry.is_new &= entry.stream.synced(synced).is_err();
+            entry.release_of_stream(false, cx);
+            entry.wake_waiting(cx);
+        };
+        self.spawn_at(Cost::Waits, Moment::BeforeConsumers, sync, cx, done);
+    }
+
+    /// Starts the sync of a staged batch, which is then stored in the stream. The lease only keeps
+    /// other input from the store meanwhile.
+    pub(crate) fn spawn_commit(mut self, sync: Arc<DiskJob>, cx: &mut ShardContext<'_>) {
+        let lease = self.lease(cx.backlog);
+        // The batch gets a failure from the disk job.
+        let run = move || drop(sync.run());
+        let job = Job::for_stream(self.entry.id, JobClass::Sync, run, move |entry, (), cx| {
+            let Some(entry) = entry else { return };
+            entry.stream.take_back_store(&lease, cx.now);
+            entry.stream.next_step(cx.now);
+            entry.take_back(&lease, cx);
+            cx.ready.push(Runnable::Stream(entry.id));
+        });
+        cx.jobs.push(&self.entry.account, job);
+    }
+
+    fn lease(&mut self, backlog: &Backlog) -> Arc<StoreLease> {
+        self.entry.queue.begin_lease(backlog);
+        self.entry.stream.lend_store()
+    }
+}
+
 impl StreamEntry {
     /// The cost of work that grows with a stream, and costs `if_small` on a small one.
     pub(crate) fn cost_of_scan(&self, if_small: Cost) -> Cost {
@@ -82,68 +248,13 @@ impl StreamEntry {
         if in_files { Cost::Grows } else { self.cost_of_change() }
     }
 
-    /// Queues a job on a stream's store. `done` gets the result [`Moment::AfterFirstRound`], unless
-    /// the stream was closed before the job ran. Returns false, and does nothing, if it is busy.
-    pub(crate) fn spawn_on_store<T: Send + 'static>(
-        &mut self,
-        cost: Cost,
-        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
-        cx: &mut ShardContext<'_>,
-        done: impl FnOnce(&mut StreamEntry, T, &mut ShardContext<'_>) + Send + 'static,
-    ) -> bool {
-        !self.is_busy() && self.spawn_to_catch_up(cost, Moment::AfterFirstRound, work, cx, done)
-    }
-
-    /// Like [`StreamEntry::spawn_on_store`], also while the stream lags: for work that it needs to
-    /// catch up. Returns false if the store is leased.
-    pub(crate) fn spawn_to_catch_up<T: Send + 'static>(
-        &mut self,
-        cost: Cost,
-        moment: Moment,
-        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
-        cx: &mut ShardContext<'_>,
-        done: impl FnOnce(&mut StreamEntry, T, &mut ShardContext<'_>) + Send + 'static,
-    ) -> bool {
-        let job = self.store_job(cost.class(), moment, cx.backlog, work, |entry, result, cx| {
-            if let Some((entry, result)) = entry.zip(result) {
-                done(entry, result, cx);
-            }
-        });
-        self.queue_store_job(job, cx)
-    }
-
-    /// Leases the store to a new job, unless it is leased. `done` gets no result if the stream was
-    /// closed before the job ran, and no entry if it is gone.
-    pub(crate) fn store_job<T: Send + 'static>(
-        &mut self,
-        class: JobClass,
-        moment: Moment,
-        backlog: &Backlog,
-        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
-        done: impl FnOnce(Option<&mut StreamEntry>, Option<T>, &mut ShardContext<'_>) + Send + 'static,
-    ) -> Option<Job> {
-        let lease = self.lease(backlog)?;
-        let run = move || (lease.with(work), lease);
-        Some(Job::for_stream(self.id, class, run, move |entry, (result, lease), cx| {
-            let Some(entry) = entry else { return done(None, result, cx) };
-            if moment == Moment::BeforeConsumers {
-                done(Some(entry), result, cx);
-                entry.take_back(&lease, cx);
-            } else {
-                entry.take_back(&lease, cx);
-                done(Some(entry), result, cx);
-            }
-            cx.ready.push(Runnable::Stream(entry.id));
-        }))
-    }
-
-    /// Queues the result of [`StreamEntry::store_job`]. Returns whether there was a job.
-    pub(crate) fn queue_store_job(&mut self, job: Option<Job>, cx: &mut ShardContext<'_>) -> bool {
-        job.map(|job| cx.jobs.push(&self.account, job)).is_some()
-    }
-
-    fn lease(&mut self, backlog: &Backlog) -> Option<Arc<StoreLease>> {
-        self.queue.begin_lease(backlog).then(|| self.stream.lend_store())
+    /// Who has the store, with a handle if the stream has it.
+    pub(crate) fn store_state(&mut self) -> StoreState<StoreHandle<'_>> {
+        match self.queue.state() {
+            StoreState::Free(()) => StoreState::Free(StoreHandle { entry: self }),
+            StoreState::Lagging(()) => StoreState::Lagging(StoreHandle { entry: self }),
+            StoreState::Leased => StoreState::Leased,
+        }
     }
 
     /// Returns a leased store to its stream.
@@ -188,139 +299,50 @@ impl StreamEntry {
         }
     }
 
-    /// Does the next step of a stream's unfinished work, or starts the job that it needs.
-    pub(crate) fn run_unfinished(&mut self, cx: &mut ShardContext<'_>) {
-        let (cost, now) = (self.cost_by_size(), cx.now);
-        if let Some(filter) = self.stream.wanted_last() {
-            let last = move |store: &mut dyn Store| crate::stream::last_sequence_of(store, &filter);
-            self.spawn_to_catch_up(
-                cost,
-                Moment::BeforeConsumers,
-                last,
-                cx,
-                move |entry, last, _| {
-                    entry.stream.found_last(last);
-                },
-            );
-        } else if self.stream.is_storing_committed() && self.stream.has_rollup() {
-            self.start_rollup(cx);
-        } else if !self.notifications.has_removal()
-            && let Some(last) = self.stream.take_wanted_truncation()
-        {
-            // The entry meets an error again.
-            let truncate = move |store: &mut dyn Store| _ = store.truncate(last, now);
-            self.spawn_to_catch_up(cost, Moment::AfterFirstRound, truncate, cx, |_, (), _| {});
-        } else if let Some(access) = self.stream.take_wanted_access() {
-            let load = move |store: &mut dyn Store| store.prefetch(&access);
-            self.spawn_to_catch_up(Cost::Waits, Moment::AfterFirstRound, load, cx, |_, (), _| {});
-        } else {
-            // A consumer that checks its pending messages in steps relies on an unchanged stream.
-            if self.stream.has_more() && !self.notifications.has_removal() {
-                self.stream.next_step(cx.now);
-                self.mark_dirty(cx);
-            }
-            self.catch_up(cx);
-        }
-    }
-
     /// Starts a job that removes the messages which a rollup has replaced in a large stream.
     pub(crate) fn spawn_rollup(&mut self, cx: &mut ShardContext<'_>) {
-        if !self.is_busy() {
-            self.start_rollup(cx);
+        if let StoreState::Free(store) = self.store_state() {
+            store.start_rollup(cx);
         }
-    }
-
-    /// The same while the stream may lag. Its store must not be leased.
-    fn start_rollup(&mut self, cx: &mut ShardContext<'_>) {
-        let Some(purge) = self.stream.take_rollup() else { return };
-        // A consumer that came back after a power loss would miss the messages that went with it.
-        let config = self.stream.config();
-        let consumers = (config.retention == RetentionPolicy::Interest
-            && config.storage == StorageType::File
-            && purge.filter.is_all())
-        .then(|| {
-            (cx.files.disk().clone(), cx.settings.paths().consumers(&self.account, &self.name))
-        });
-        let remove = move |store: &mut dyn Store| {
-            // The purge meets the error too.
-            let _ = consumers.map(|(disk, dir)| disk.sync_dir(&dir));
-            (PurgedStore::of(store, &purge), purge)
-        };
-        let done = move |entry: &mut StreamEntry, (purged, purge), cx: &mut ShardContext<'_>| {
-            entry.stream.rolled_up(purge, purged, cx.now);
-            entry.mark_dirty(cx);
-            entry.pump_stream(cx);
-        };
-        self.spawn_to_catch_up(self.cost_by_size(), Moment::AfterFirstRound, remove, cx, done);
     }
 
     /// Starts a job that reads and checks the part of a stream's store at `from`. Returns false if
     /// the stream is busy.
     pub fn start_scrub(&mut self, from: StreamSequence, cx: &mut ShardContext<'_>) -> bool {
-        if self.is_busy() {
-            return false;
-        }
-        let (class, scrub) =
-            (self.cost_by_size().class(), move |store: &mut dyn Store| store.scrub(from));
+        let class = self.cost_by_size().class();
+        let StoreState::Free(store) = self.store_state() else { return false };
+        let scrub = move |store: &mut dyn Store| store.scrub(from);
         let job =
-            self.store_job(class, Moment::AfterFirstRound, cx.backlog, scrub, |_, scrubbed, cx| {
+            store.into_job(class, Moment::AfterFirstRound, cx.backlog, scrub, |_, scrubbed, cx| {
                 cx.for_cluster.push(ShardEvent::Scrubbed(scrubbed.unwrap_or(Ok(None))));
             });
-        self.queue_store_job(job, cx)
-    }
-
-    /// Commits a stream that is not busy in a job, because its store has to make room first.
-    pub(crate) fn commit_on_full_disk(&mut self, cx: &mut ShardContext<'_>) {
-        // The flush keeps the removals, even if an earlier sync still fails.
-        let sync = |store: &mut dyn Store| store.flush().and_then(|()| store.sync());
-        let done = move |entry: &mut StreamEntry, synced, cx: &mut ShardContext<'_>| {
-            // The stream keeps the error.
-            entry.is_new &= entry.stream.synced(synced).is_err();
-            entry.release_of_stream(false, cx);
-            entry.wake_waiting(cx);
-        };
-        self.spawn_to_catch_up(Cost::Waits, Moment::BeforeConsumers, sync, cx, done);
-    }
-
-    /// Starts the sync of a staged batch, which is then stored in the stream. The lease only keeps
-    /// other input from the store meanwhile.
-    pub(crate) fn spawn_commit(&mut self, sync: Arc<DiskJob>, cx: &mut ShardContext<'_>) {
-        let Some(lease) = (!self.is_busy()).then(|| self.lease(cx.backlog)).flatten() else {
-            return;
-        };
-        // The batch gets a failure from the disk job.
-        let run = move || drop(sync.run());
-        let job = Job::for_stream(self.id, JobClass::Sync, run, move |entry, (), cx| {
-            let Some(entry) = entry else { return };
-            entry.stream.take_back_store(&lease, cx.now);
-            entry.stream.next_step(cx.now);
-            entry.take_back(&lease, cx);
-            cx.ready.push(Runnable::Stream(entry.id));
-        });
         cx.jobs.push(&self.account, job);
+        true
     }
 
     /// Starts a job that counts or indexes the pending messages of a stream's consumers, where that
     /// takes long. Returns whether it started one.
     fn spawn_count(&mut self, cx: &mut ShardContext<'_>) -> bool {
-        let Some(count) = self.consumers.take_counting() else { return false };
-        let (cost, moment) = (self.cost_by_size(), Moment::BeforeConsumers);
-        self.spawn_to_catch_up(cost, moment, count, cx, |entry, counts, _| {
+        let (StoreState::Free(store) | StoreState::Lagging(store)) = self.store_state() else {
+            return false;
+        };
+        let Some(count) = store.entry.consumers.take_counting() else { return false };
+        let cost = store.entry.cost_by_size();
+        store.spawn_at(cost, Moment::BeforeConsumers, count, cx, |entry, counts, _| {
             entry.consumers.end_counting(counts);
-        })
+        });
+        true
     }
 
     /// Runs a stream's due timers. Its store's maintenance is deferred if that may wait for the
     /// disk or take long.
     pub(crate) fn tick_stream(&mut self, cx: &mut ShardContext<'_>) {
         // A stream whose store is leased is checked when the store returns.
-        if self.is_busy() {
-            return;
-        }
-        if let Some(retry) = self.stream.take_retry(cx.now) {
-            self.spawn_on_store(Cost::Waits, retry, cx, move |entry, works, cx| {
+        let StoreState::Free(store) = self.store_state() else { return };
+        if let Some(retry) = store.entry.stream.take_retry(cx.now) {
+            store.spawn(Cost::Waits, retry, cx, move |entry, works, cx| {
                 // If the stream is busy again, the next retry finds the store recovered.
-                let continues = works && !entry.is_busy();
+                let continues = works && matches!(entry.store_state(), StoreState::Free(_));
                 entry.stream.retried(continues, cx.now);
                 if continues {
                     entry.mark_dirty(cx);
@@ -336,8 +358,9 @@ impl StreamEntry {
             if self.maintenance.is_overdue && cx.jobs.can_maintain() {
                 // By the time a thread asks for a job, the next message would have leased the
                 // store.
-                let job = self.maintenance_job(cx.now, cx.backlog, cx.jobs);
-                self.queue_store_job(job, cx);
+                if let Some(job) = self.maintenance_job(cx.now, cx.backlog, cx.jobs) {
+                    cx.jobs.push(&self.account, job);
+                }
                 return;
             }
             self.maintenance.is_queued = true;
@@ -359,17 +382,18 @@ impl StreamEntry {
         backlog: &Backlog,
         jobs: &mut JobQueue,
     ) -> Option<Job> {
-        self.maintenance = Maintenance { is_queued: false, is_overdue: self.is_busy() };
-        if self.is_busy() {
+        self.maintenance = Maintenance::default();
+        let StoreState::Free(store) = self.store_state() else {
+            self.maintenance.is_overdue = true;
             return None;
-        }
+        };
         jobs.begin_maintenance();
         let (class, tick) = (JobClass::Maintenance, move |store: &mut dyn Store| store.tick(due));
-        self.store_job(class, Moment::BeforeConsumers, backlog, tick, |entry, result, _| {
+        Some(store.into_job(class, Moment::BeforeConsumers, backlog, tick, |entry, result, _| {
             if let Some((entry, result)) = entry.zip(result) {
                 entry.stream.end_maintenance(result);
             }
-        })
+        }))
     }
 }
 

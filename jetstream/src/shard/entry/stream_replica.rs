@@ -15,6 +15,7 @@ use crate::api::subjects::{Call, StreamCall};
 use crate::config::{StorageType, StreamConfig};
 use crate::shard::assets::update::StreamUpdate;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
+use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{GroupId, Removed, ShardContext, ShardEvent, StreamEntry, StreamId};
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
@@ -60,11 +61,12 @@ impl StreamEntry {
         }
         let (update, now) = (StreamUpdate::new(&self.stream, config, follows_log), cx.now);
         let update = move |store: &mut dyn Store| update.store(store, now);
-        if !self.changes_slowly() || self.is_busy() {
+        let (is_slow, cost) = (self.changes_slowly(), self.cost_by_size());
+        let (true, StoreState::Free(store)) = (is_slow, self.store_state()) else {
             let updated = update(self.stream.store());
             return Poll::Ready(self.adopt_config(updated, cx));
-        }
-        self.spawn_on_store(self.cost_by_size(), update, cx, |entry, updated, cx| {
+        };
+        store.spawn(cost, update, cx, |entry, updated, cx| {
             if let Err(error) = entry.adopt_config(updated, cx) {
                 cx.for_cluster.push(ShardEvent::Failed(entry.key(), None, error));
             }
@@ -131,8 +133,12 @@ impl StreamEntry {
             let _ = entry.replicate_stream(cx);
             cx.for_cluster.push(ShardEvent::Ready(entry.key()));
         };
-        must_sync(&self.stream)
-            && self.spawn_on_store(Cost::Waits, |store| store.sync(), cx, replicate)
+        if !must_sync(&self.stream) {
+            return false;
+        }
+        let StoreState::Free(store) = self.store_state() else { return false };
+        store.spawn(Cost::Waits, |store| store.sync(), cx, replicate);
+        true
     }
 
     /// Starts a job that waits for the disk, and has the store to itself: the replica applies
@@ -142,19 +148,24 @@ impl StreamEntry {
         work: impl FnOnce(&mut dyn Store) -> Option<ShardEvent> + Send + 'static,
         cx: &mut ShardContext<'_>,
     ) -> bool {
-        self.spawn_on_store(Cost::Waits, work, cx, |_, event, cx| {
+        let StoreState::Free(store) = self.store_state() else { return false };
+        store.spawn(Cost::Waits, work, cx, |_, event, cx| {
             event.into_iter().for_each(|event| cx.for_cluster.push(event));
-        })
+        });
+        true
     }
 
     /// Starts a job that repairs a replica; [`ShardEvent::Repaired`] follows. False while the
     /// stream is busy.
     pub fn spawn_repair(&mut self, repairs: Repairs, cx: &mut ShardContext<'_>) -> bool {
         let repair = move |store: &mut dyn Store| (repairs.apply_to(store), repairs);
-        self.spawn_on_store(self.cost_by_size(), repair, cx, |entry, (result, repairs), cx| {
+        let cost = self.cost_by_size();
+        let StoreState::Free(store) = self.store_state() else { return false };
+        store.spawn(cost, repair, cx, |entry, (result, repairs), cx| {
             entry.stream.repaired(&repairs, &result);
             cx.for_cluster.push(ShardEvent::Repaired(entry.id, result));
-        })
+        });
+        true
     }
 
     /// Makes a replica an unreplicated stream.
@@ -185,13 +196,16 @@ impl StreamEntry {
     /// Whether committed entries can be applied to a stream now. They cannot while another thread
     /// has its store, or while work that an earlier entry began is unfinished.
     pub fn can_apply(&self) -> bool {
-        !(self.is_busy() || self.stream.has_more() || self.stream.has_rollup())
+        match self.queue.state() {
+            StoreState::Free(()) => !self.stream.has_more() && !self.stream.has_rollup(),
+            StoreState::Lagging(()) | StoreState::Leased => false,
+        }
     }
 
     /// Carries out the effects of the entries applied to a stream: acknowledgements, deliveries,
     /// proposals.
     pub fn end_applying(&mut self, cx: &mut ShardContext<'_>) {
-        if self.queue.is_leased() {
+        if let StoreState::Leased = self.store_state() {
             return;
         }
         self.stream.end_applying(cx.now);
@@ -209,11 +223,11 @@ impl StreamEntry {
         event: fn(StreamId, R) -> ShardEvent,
         cx: &mut ShardContext<'_>,
     ) -> Poll<R> {
-        if !is_slow || self.is_busy() {
+        let (true, StoreState::Free(store)) = (is_slow, self.store_state()) else {
             let changed = work(self.stream.store());
             return Poll::Ready(finish(&mut self.stream, changed, cx.now));
-        }
-        self.spawn_on_store(cost, work, cx, move |entry, changed, cx| {
+        };
+        store.spawn(cost, work, cx, move |entry, changed, cx| {
             cx.for_cluster.push(event(entry.id, finish(&mut entry.stream, changed, cx.now)));
             entry.pump_stream(cx);
         });
@@ -307,7 +321,9 @@ impl StreamEntry {
             store.update_config(config, now)?;
             store.sync()
         };
-        self.spawn_on_store(self.cost_by_size(), update, cx, move |entry, updated, cx| {
+        let cost = self.cost_by_size();
+        let StoreState::Free(store) = self.store_state() else { return Ok(()) };
+        store.spawn(cost, update, cx, move |entry, updated, cx| {
             if let Err(error) = updated {
                 entry.stream.limits_failed(error, cx.now);
             }
@@ -355,13 +371,12 @@ impl StreamEntry {
     /// Whether a replica's messages up to `last` would survive a power loss without its log. If
     /// not, starts a sync.
     pub fn sync_through(&mut self, last: StreamSequence, cx: &mut ShardContext<'_>) -> bool {
-        if self.is_busy() {
-            return false;
-        }
+        let StoreState::Free(mut store) = self.store_state() else { return false };
+        let durable = store.get().durable_sequence();
         let last = last.min(self.stream.last_sequence());
         if self.stream.config().storage == StorageType::Memory
             || last.is_zero()
-            || (!self.is_new && self.stream.store().durable_sequence() >= last)
+            || (!self.is_new && durable >= last)
         {
             return true;
         }

@@ -6,7 +6,7 @@
 
 use super::job::Continuation;
 use super::run_queue::{Progress, Runnable};
-use super::store_queue::{Input, Phase, Waiting};
+use super::store_queue::{Input, Phase, StoreState, Waiting};
 use crate::shard::api::request::RequesterInfo;
 use crate::shard::exchange::stream_of_request;
 use crate::shard::scheduler::job::Rest;
@@ -56,8 +56,8 @@ impl Shard {
         if entry.queue.phase() != Phase::Running {
             return;
         }
-        if entry.is_busy() && !entry.queue.is_leased() {
-            entry.run_unfinished(&mut cx);
+        if let StoreState::Lagging(store) = entry.store_state() {
+            store.run_unfinished(&mut cx);
         } else if !entry.change_subjects(&mut cx) {
             // The input waits for the remaining subscriptions.
         } else if let Some(release) = entry.queue.pop_release() {
@@ -76,7 +76,7 @@ impl Shard {
             }
             let Some(entry) = self.streams.get_mut(id) else { return false };
             let queue = &mut entry.queue;
-            if !queue.is_open() || queue.is_leased() {
+            if !queue.is_open() || queue.state() == StoreState::Leased {
                 // The stream is queued again when its store returns.
                 return false;
             }
@@ -166,7 +166,7 @@ pub(crate) fn resume_first(
     rest: impl Rest,
 ) {
     match entry {
-        Some(entry) if entry.is_busy() => {
+        Some(entry) if entry.queue.state() != StoreState::Free(()) => {
             let id = entry.id;
             let rest: Continuation = Box::new(move |shard, now, out| {
                 let (entry, mut cx) = shard.split(Some(id), now, out);

@@ -142,6 +142,18 @@ pub(crate) enum Phase {
     Ending,
 }
 
+/// Who has a stream's store. `H` is what a caller gets to use the store, where that is possible.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum StoreState<H> {
+    /// The stream has its store, and can take new work.
+    Free(H),
+    /// The stream has its store, but is suspended, has unfinished work, or has not notified its
+    /// consumers of all changes. Only work that it needs to catch up may use the store.
+    Lagging(H),
+    /// A job has the store. The stream gets a turn when that returns.
+    Leased,
+}
+
 /// The input and the work that wait for one stream.
 ///
 /// Invariant: while the queue is open, all input of the stream goes through it, so that nothing
@@ -208,14 +220,13 @@ impl StoreQueue {
         self.open.is_some()
     }
 
-    /// Whether a job has the store.
-    pub(crate) fn is_leased(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| open.is_leased)
-    }
-
-    /// Whether work on the stream must wait: a job has its store, or it lags.
-    pub(crate) fn is_busy(&self) -> bool {
-        self.open.as_deref().is_some_and(Open::is_busy)
+    /// Who has the store. A stream whose store is not [`StoreState::Free`] is called busy.
+    pub(crate) fn state(&self) -> StoreState<()> {
+        match &self.open {
+            Some(open) if open.is_leased => StoreState::Leased,
+            Some(open) if open.lags => StoreState::Lagging(()),
+            _ => StoreState::Free(()),
+        }
     }
 
     pub(crate) fn phase(&self) -> Phase {
@@ -242,9 +253,11 @@ impl StoreQueue {
         }
     }
 
-    /// Records that a job has the store. False if another one has it.
-    pub(crate) fn begin_lease(&mut self, backlog: &Backlog) -> bool {
-        !std::mem::replace(&mut self.open(backlog).is_leased, true)
+    /// Records that a job has the store.
+    pub(crate) fn begin_lease(&mut self, backlog: &Backlog) {
+        let open = self.open(backlog);
+        assert!(!open.is_leased, "a store has one lease");
+        open.is_leased = true;
     }
 
     pub(crate) fn end_lease(&mut self) {
@@ -254,7 +267,7 @@ impl StoreQueue {
     /// Marks a stream whose work or consumer notifications exceed one turn, and queues the next
     /// turn.
     pub(crate) fn lag(&mut self, backlog: &Backlog, ready: &mut RunQueue) {
-        if !self.is_busy() {
+        if self.busy().is_none() {
             ready.push(Runnable::Stream(self.stream));
         }
         self.keep_lagging(backlog);
@@ -435,18 +448,20 @@ mod tests {
         queue.suspend(Phase::Starting, &backlog);
         assert!(queue.defer_tick(ConsumerId::new(7)));
         queue.resume(&mut ready);
-        assert!(queue.phase() == Phase::Running && queue.is_busy() && ready.len() == 2);
+        assert!(queue.phase() == Phase::Running && ready.len() == 2);
+        assert_eq!(queue.state(), StoreState::Lagging(()));
         assert_eq!(queue.end_lag(), Some((vec![], vec![ConsumerId::new(7)])));
-        assert!(!queue.is_busy());
+        assert_eq!(queue.state(), StoreState::Free(()));
         queue.suspend(Phase::Ending, &backlog);
         queue.resume(&mut ready);
         assert!(queue.phase() == Phase::Ending && ready.len() == 2);
     }
 
     #[test]
-    fn a_store_has_one_lease_and_its_queue_stays_open_until_it_is_drained() {
+    fn the_queue_of_a_leased_store_stays_open_until_it_is_drained() {
         let (mut queue, backlog, mut ready) = opened();
-        assert!(queue.begin_lease(&backlog) && !queue.begin_lease(&backlog));
+        queue.begin_lease(&backlog);
+        assert_eq!(queue.state(), StoreState::Leased);
         queue.push_back(input("1"), &backlog);
         queue.lag(&backlog, &mut ready);
         assert_eq!(ready.len(), 1, "the end of the lease queues the turn");

@@ -9,7 +9,6 @@ use super::block::{Block, Mark};
 use super::encryption::AssetKey;
 use super::files::disk_error;
 use super::record::{MAX_SEQUENCE, NewRecord, RecordKind, stored_len};
-use super::sync::Names;
 use super::{FLUSH_THRESHOLD, FileStore, SubjectInfo};
 use crate::config::StoreCompression;
 use crate::disk::{Durability, OpenMode, is_full, write_new};
@@ -254,7 +253,7 @@ impl FileStore {
             rolled => rolled?,
         }
         let block = self.blocks.back_mut().expect("rolling made one");
-        if block.append(record, &mut self.spare).is_none() {
+        if block.append(record, self.cache.spare_tails()).is_none() {
             return Err(StoreError::MessageTooLarge);
         }
         if block.pending() >= 2 * FLUSH_THRESHOLD {
@@ -285,11 +284,7 @@ impl FileStore {
         };
         let block = self.create_block(index)?;
         if let Some(old) = self.blocks.back_mut() {
-            if old.is_unsynced() {
-                self.unsynced.push(old.index);
-            } else {
-                old.file = None;
-            }
+            self.syncs.close_block(old);
             if self.compression == StoreCompression::S2 && old.raw_len >= 8 {
                 self.maintenance.compress.insert(old.index);
             }
@@ -301,8 +296,9 @@ impl FileStore {
         }
         self.blocks.push_back(block);
         // Keep as many recent blocks loaded as fit, for readers that follow the writer.
-        self.shrink_cache(self.blocks.len() - 1);
-        self.names.add_block(index);
+        let last = self.blocks.len() - 1;
+        self.cache.shrink(&mut self.blocks, last, self.now);
+        self.syncs.add_block(index);
         self.maintenance.next_block_index = index.saturating_add(1);
         self.keep_room_for_tombstones(0);
         Ok(())
@@ -341,8 +337,9 @@ impl FileStore {
         file: &[u8],
     ) -> StoreResult<()> {
         let written = if self.is_temporary {
-            write_new(self.disk.as_ref(), path, file)
-                .inspect(|()| self.first.sync_named(self.disk.clone(), path.to_owned()))
+            write_new(self.disk.as_ref(), path, file).inspect(|()| {
+                self.syncs.first_steps().sync_named(self.disk.clone(), path.to_owned())
+            })
         } else {
             self.disk.write_atomic(path, file, Durability::Lazy)
         };
@@ -393,8 +390,7 @@ impl FileStore {
             self.record_new_file();
         }
         let Some(block) = self.blocks.back_mut() else { return Ok(true) };
-        block.used_at = self.now;
-        self.maintenance.record_cache_use(self.now, self.cache_expire);
+        self.cache.record_write(block, self.now);
         let path = self.paths.block(block.index);
         let mut written = write_pending(self.disk.as_ref(), &path, block);
         if written.as_ref().is_err_and(is_full) && !makes_room {
@@ -421,7 +417,7 @@ impl FileStore {
             block.written == 0 && self.has_file(&self.paths.block(block.index)) != Ok(true)
         };
         if self.blocks.back().is_some_and(is_new) {
-            self.names = Names::Changed;
+            self.syncs.names_changed();
         }
     }
 
@@ -431,7 +427,7 @@ impl FileStore {
             let path = self.paths.index_db();
             self.remove_file(&path)?;
             self.index.removed();
-            self.names = Names::Changed;
+            self.syncs.names_changed();
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
+use super::cache::BlockUse;
 use super::encryption::AssetKey;
 use super::point_read::Marks;
 use super::record::{
@@ -115,13 +116,7 @@ pub(super) struct Block {
     pub packed: bool,
     pub marks: Marks,
     pub loaded: Option<Loaded>,
-    /// When it was last read, on the store's access counter and clock.
-    pub used: u64,
-    pub used_at: i64,
-    /// Whether it was loaded for a reader, not only written or counted.
-    pub has_reader: bool,
-    /// When it was evicted, if it had a reader.
-    pub evicted_at: Option<i64>,
+    pub usage: BlockUse,
     /// Its subjects as they were last counted.
     pub counted: Option<Counted>,
 }
@@ -170,10 +165,7 @@ impl Block {
             packed: false,
             marks: Marks::default(),
             loaded: None,
-            used: 0,
-            used_at: 0,
-            has_reader: false,
-            evicted_at: None,
+            usage: BlockUse::default(),
             counted: None,
         }
     }

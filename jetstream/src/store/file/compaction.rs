@@ -117,7 +117,7 @@ impl FileStore {
     fn unlink_unneeded(&mut self) -> StoreResult<()> {
         self.maintenance.emptied = true;
         self.tidy()?;
-        if !self.doomed.is_empty() {
+        if self.syncs.has_dropped() {
             self.sync_now()?;
         }
         Ok(())

@@ -110,11 +110,13 @@ impl FileStore {
         {
             return Ok(count);
         }
-        let has_reader = block.is_loaded() && block.has_reader;
+        let was_loaded = block.is_loaded();
         self.meter.spend(block.raw_len / LOADED_DISCOUNT)?;
         self.load_for_index(position)?;
         let Some(block) = self.blocks.get_mut(position) else { return Ok(0) };
-        block.has_reader = has_reader;
+        if !was_loaded {
+            block.usage.forget_reader();
+        }
         block.record_counts();
         let Some(loaded) = &mut block.loaded else { return Ok(0) };
         let mut count = 0;

@@ -74,15 +74,13 @@ impl FileStore {
         }
         self.room = SpaceReserve::default();
         match self.keep_room(len) {
-            Err(StoreError::NoSpace(_)) if self.can_unlink_early() && self.unlink_early()? => {
+            Err(StoreError::NoSpace(_))
+                if self.syncs.can_unlink_early() && self.unlink_early()? =>
+            {
                 self.keep_room(len)
             }
             kept => kept,
         }
-    }
-
-    fn can_unlink_early(&self) -> bool {
-        !self.doomed.is_empty() && !self.maintenance.doomed_displaced
     }
 
     /// Whether finding room for a message may unlink blocks, or flush to start a new one. After a
@@ -92,7 +90,7 @@ impl FileStore {
         let flushes =
             || !self.last_block_takes(len) && self.blocks.back().is_some_and(|it| it.pending() > 0);
         len > self.room.bytes
-            && (self.can_unlink_early() || flushes())
+            && (self.syncs.can_unlink_early() || flushes())
             && self.failed.is_none()
             && !self.has_ample_room()
     }
@@ -101,7 +99,7 @@ impl FileStore {
     pub(super) fn flush_if_room(&mut self) -> bool {
         let mut flush = || {
             self.writable()?;
-            if !self.doomed.is_empty() {
+            if self.syncs.has_dropped() {
                 self.send_last()?;
             }
             self.write_last(false)
@@ -165,8 +163,8 @@ impl FileStore {
         if !self.failed.can_retry() {
             return self.writable();
         }
-        if let Some(under_way) = &self.under_way {
-            under_way.job.try_again();
+        if let Some(job) = self.syncs.job() {
+            job.try_again();
         }
         let done =
             self.settle_sync().and_then(|()| self.flush_last()).and_then(|()| self.sync_names());
@@ -277,7 +275,7 @@ impl FileStore {
         let last = self.totals.last;
         let mut others = wanted.clone();
         // Only a durable last sequence must be preserved: a later one was never acknowledged.
-        let with_last = last.seq <= self.durable && others.remove(&last.seq);
+        let with_last = last.seq <= self.syncs.durable() && others.remove(&last.seq);
         let mut word = with_last.then_some(last);
         for position in 0..self.blocks.len() {
             if !self.erase_in_block(position, &others, &mut word, filler)? {
@@ -315,7 +313,7 @@ impl FileStore {
         if first > last || wanted.range(first..=last).next().is_none() {
             return Ok(true);
         }
-        self.windows.forget(block.index);
+        self.cache.forget_windows_of(block.index);
         let path = self.paths.block(block.index);
         let content = match read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
             Ok(content) if content.compressed => return Ok(false),
@@ -388,7 +386,7 @@ impl FileStore {
         let gone = self.block_numbers()?.into_iter().filter(|index| *index < first);
         let files: Vec<PathBuf> =
             gone.flat_map(|index| [self.paths.block(index), self.paths.block_key(index)]).collect();
-        self.doomed.clear();
+        self.syncs.forget_dropped();
         self.unlink(files)?;
         self.sync_names()?;
         self.cut_first_block()
@@ -397,15 +395,15 @@ impl FileStore {
     /// Whether the file of a block proves that the last durable sequence was given out.
     fn reports_durable(&self, block: &Block) -> bool {
         let path = self.paths.block(block.index);
-        self.durable == 0
+        self.syncs.durable() == 0
             || read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash)
-                .is_ok_and(|content| highest(&content.data, &block.hash) >= self.durable)
+                .is_ok_and(|content| highest(&content.data, &block.hash) >= self.syncs.durable())
     }
 
     /// Reduces the first block's file to a tombstone for the last durable sequence, if that is
     /// possible in place.
     fn cut_first_block(&mut self) -> StoreResult<()> {
-        let last = Mark { seq: self.durable, timestamp: self.totals.last.timestamp };
+        let last = Mark { seq: self.syncs.durable(), timestamp: self.totals.last.timestamp };
         let block = &mut self.blocks[0];
         if block.key.is_some() {
             // Reusing the keystream for different bytes would reveal both.
@@ -432,7 +430,7 @@ impl FileStore {
     /// until the message that displaced it is durable.
     pub(super) fn unlink_early(&mut self) -> StoreResult<bool> {
         self.settle_sync()?;
-        if !self.can_unlink_early() {
+        if !self.syncs.can_unlink_early() {
             return Ok(false);
         }
         let Some(reporting) = self.blocks.iter().rfind(|block| self.reports_durable(block)) else {
@@ -443,8 +441,8 @@ impl FileStore {
         if let Err(error) = synced {
             return Err(self.fail(disk_error("sync", &path, &error)));
         }
-        let doomed = std::mem::take(&mut self.doomed);
-        self.unlink(doomed)?;
+        let dropped = self.syncs.take_early();
+        self.unlink(dropped)?;
         self.sync_names()?;
         Ok(true)
     }

@@ -20,7 +20,6 @@ use super::record::{
     CHECKSUM_LEN, Checksum, EMPTY_RECORD_LEN, MAX_RECORD_LEN, MAX_SEQUENCE, NamedHash,
 };
 use super::remove::LAST_BLOCK_IS_BOUND;
-use super::sync::Names;
 use super::{FileStore, files::disk_error};
 use crate::disk::{DiskJob, Durability, stage_together};
 use crate::store::error::StoreResult;
@@ -418,7 +417,7 @@ impl FileStore {
                 .map_err(|error| disk_error("write", &path, &error))?;
             if durability == Durability::Synced {
                 self.index.written();
-                self.names = Names::Changed;
+                self.syncs.names_changed();
             }
             durability = Durability::Lazy;
         }

@@ -421,7 +421,7 @@ impl FileStore {
             }
             let was_loaded = block.is_loaded();
             self.load_for_index(position)?;
-            if !was_loaded && info.last == 0 && !self.fits_cache() {
+            if !was_loaded && info.last == 0 && !self.cache.fits(&self.blocks) {
                 self.learn_last(position);
             }
             let block = &mut self.blocks[position];

@@ -4,12 +4,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::FileStore;
 use super::block::{Block, Loaded};
 use super::compression;
 use super::encryption::AssetKey;
 use super::files::{disk_error, replace_block};
-use super::sync::Names;
-use super::{FIRST_SHARE, FileStore};
 use crate::disk::{OpenMode, read_full_at, remove_dir_if_exists, remove_file_if_exists};
 use crate::store::StoreEffect;
 use crate::store::error::StoreResult;
@@ -48,14 +47,11 @@ pub(super) struct Maintenance {
     pub compress: BTreeSet<u32>,
     /// Blocks that may hold displaced messages without tombstones.
     pub displaced: BTreeSet<u32>,
-    /// A dropped block whose file is not unlinked yet holds such messages.
-    pub doomed_displaced: bool,
     /// A purge left a directory behind.
     pub trash: bool,
     /// The number the first block gets when there is none.
     pub next_block_index: u32,
     pub next_key: Option<NextKey>,
-    cache_deadline: Option<i64>,
     index_deadline: Option<i64>,
 }
 
@@ -78,20 +74,12 @@ impl Maintenance {
         self.displaced.clear();
         self.next_key = None;
         self.emptied = false;
-        self.doomed_displaced = false;
         self.next_block_index = last.saturating_add(1);
     }
 
-    pub(super) fn record_cache_use(&mut self, now: i64, expire: Duration) {
-        let due = now.saturating_add(nanos(expire));
-        if self.cache_deadline.is_none() {
-            self.cache_deadline = Some(due);
-        }
-    }
-
-    /// Shifts the deadlines after a step of the wall clock.
+    /// Shifts the deadline after a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift_nanos(self.cache_deadline.iter_mut().chain(&mut self.index_deadline));
+        step.shift_nanos(&mut self.index_deadline);
     }
 
     fn has_work(&self) -> bool {
@@ -117,7 +105,7 @@ impl FileStore {
             None
         };
         let pass = self.reclaimer.next_pass(self.now).map(|(due, _)| due);
-        [self.maintenance.cache_deadline, index, pass].into_iter().flatten().min()
+        [self.cache.deadline(), index, pass].into_iter().flatten().min()
     }
 
     /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones it:
@@ -131,7 +119,7 @@ impl FileStore {
 
     fn look_after_files(&mut self, now: Timestamp) -> StoreResult<()> {
         let now = now.nanos();
-        self.expire_cache(now);
+        self.cache.expire(&mut self.blocks, now);
         if self.failed.is_some() {
             return Ok(());
         }
@@ -219,40 +207,9 @@ impl FileStore {
             || displaced > MAX_BURIED
         {
             // Opening after a crash reads the blocks instead, which costs time, not data.
-            return if self.doomed.is_empty() { Ok(()) } else { self.sync_now().map(drop) };
+            return if self.syncs.has_dropped() { self.sync_now().map(drop) } else { Ok(()) };
         }
         self.write_index()
-    }
-
-    fn expire_cache(&mut self, now: i64) {
-        if self.maintenance.cache_deadline.is_none_or(|due| due > now) {
-            return;
-        }
-        let expire = nanos(self.cache_expire);
-        let oldest = self.windows.expire(now.saturating_sub(expire));
-        let mut next = oldest.map(|used| used.saturating_add(expire));
-        for block in &mut self.blocks {
-            if block.loaded.is_none() && block.file.is_none() {
-                continue;
-            }
-            let due = block.used_at.saturating_add(expire);
-            if due <= now {
-                block.unload();
-                if !block.is_unsynced() && block.pending() == 0 {
-                    // A server may have more streams than it may have open files.
-                    block.file = None;
-                }
-            }
-            let closes_later = block.file.is_some() && !block.is_unsynced();
-            if (block.loaded.is_some() || closes_later) && block.pending() == 0 {
-                next = Some(next.map_or(due, |next: i64| next.min(due)));
-            }
-        }
-        if next.is_none() {
-            self.cache_room = self.cache_bytes / FIRST_SHARE;
-            self.spare.clear();
-        }
-        self.maintenance.cache_deadline = next;
     }
 
     /// Removes one batch of purged files. After an error, the rest is retried when the store is
@@ -319,7 +276,7 @@ impl FileStore {
             let error = disk_error("write", &path, &error);
             return Err(if error.is_passing() { error } else { self.fail(error) });
         }
-        self.names = Names::Changed;
+        self.syncs.names_changed();
         self.blocks[position].packed = true;
         if !was_loaded {
             self.blocks[position].unload();

@@ -105,16 +105,11 @@ impl FileStore {
 
     /// Has the next sync replace the meta files.
     pub(super) fn change_meta(&mut self) -> StoreResult<()> {
-        if self.has_staged_meta() {
+        if self.syncs.has_staged_meta() {
             // Files staged for a sync must not change, so complete that sync first.
             self.sync_now()?;
         }
         self.stage_meta()
-    }
-
-    /// Whether the next or the current sync renames new meta files into place.
-    pub(super) fn has_staged_meta(&self) -> bool {
-        self.meta_staged || self.under_way.as_ref().is_some_and(|under_way| under_way.changes_meta)
     }
 
     fn stage_meta(&mut self) -> StoreResult<()> {
@@ -122,8 +117,7 @@ impl FileStore {
         stage_together(self.disk.as_ref(), &files)
             .map_err(|error| disk_error("write", &self.paths.meta(), &error))?;
         let paths = files.into_iter().map(|(path, _)| path).collect();
-        self.first.name_together(self.disk.clone(), self.paths.dir.clone(), paths);
-        self.meta_staged = true;
+        self.syncs.stage_meta(self.disk.clone(), self.paths.dir.clone(), paths);
         Ok(())
     }
 

@@ -22,12 +22,14 @@
 //! `append` (write path), `sync`, `remove`, `purge`, `limits`, `expiry`, `maintenance`, `full_disk`
 //! (removal), `repair` (lost messages), `lookup`, `counts`, `prefetch` (queries), `index_db`,
 //! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`
-//! (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space).
+//! (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space),
+//! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory).
 
 mod append;
 pub mod archive;
 mod block;
 mod block_scan;
+mod cache;
 mod checkpoint;
 mod compaction;
 pub mod compression;
@@ -65,6 +67,7 @@ mod store;
 mod subject_index;
 mod subject_totals;
 mod sync;
+mod sync_order;
 #[cfg(test)]
 mod tests;
 
@@ -72,7 +75,6 @@ use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -83,7 +85,7 @@ use self::encryption::{AssetKey, EncryptionConfig};
 use self::files::Paths;
 use self::record::NamedHash;
 use crate::config::{StoreCompression, StreamConfig};
-use crate::disk::{DiskFile, DiskJob, SharedDisk};
+use crate::disk::SharedDisk;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::read_budget::{COST_OF_VISIT, MAX_VISITED, ReadMeter};
 use crate::store::source_positions::SourcePositions;
@@ -99,11 +101,6 @@ pub use self::meta::block_size_for;
 pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
 /// The default for `cache_bytes`: a stream up to this size may stay fully loaded.
 pub const DEFAULT_CACHE_BYTES: usize = 64 << 20;
-/// The cache starts at `cache_bytes` divided by this.
-const FIRST_SHARE: usize = 4;
-/// The cache grows to at most this multiple of `cache_bytes` while readers keep reloading evicted
-/// blocks.
-const MAX_TIMES: usize = 8;
 /// How long a loaded block stays without being read.
 pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
 /// Buffered bytes at which the store writes to the file without waiting for a flush.
@@ -237,11 +234,7 @@ pub struct FileStore {
     /// How blocks are compressed. A configuration change applies only to blocks rolled after the
     /// next open.
     compression: StoreCompression,
-    cache_bytes: usize,
-    /// The current limit of the block cache, in bytes.
-    cache_room: usize,
-    cache_expire: Duration,
-    windows: readahead::Windows,
+    cache: cache::BlockCache,
     meter: ReadMeter,
     /// The block of the last lookup, which is tried first: a reader mostly stays in its block.
     last_position: Cell<usize>,
@@ -264,31 +257,16 @@ pub struct FileStore {
     unmarkable: usize,
     room: full_disk::SpaceReserve,
     closed: bool,
-    /// Blocks before the last one whose files have unsynced bytes.
-    unsynced: Vec<u32>,
-    names: sync::Names,
-    /// Files to unlink once everything appended is durable.
-    doomed: Vec<PathBuf>,
-    /// Those of them with unsynced bytes.
-    doomed_unsynced: Vec<(Option<Arc<dyn DiskFile>>, PathBuf)>,
-    /// What the next sync does before anything else.
-    first: DiskJob,
-    /// `first` includes renaming staged meta files.
-    meta_staged: bool,
-    /// The sync that was started and not ended.
-    under_way: Option<sync::InFlightSync>,
-    durable: u64,
+    syncs: sync_order::SyncOrder,
     index: index_state::IndexState,
 
     effects: VecDeque<StoreEffect>,
-    access: u64,
     /// The latest time passed to any call.
     now: i64,
     maintenance: maintenance::Maintenance,
     reclaimer: reclaimer::Reclaimer,
     expiry: expiry::Expiry,
     snapshots: snapshot::Running,
-    spare: block::SpareTails,
 }
 
 impl fmt::Debug for FileStore {
@@ -385,30 +363,18 @@ impl FileStore {
     /// Loads and indexes a block. Live messages without a valid record are removed and reported as
     /// lost.
     fn load_block(&mut self, position: usize) -> StoreResult<()> {
-        self.access += 1;
-        let access = self.access;
         let now = self.now;
         let Some(block) = self.blocks.get_mut(position) else {
             return Err(StoreError::NoMessageBlock);
         };
-        block.used = access;
-        block.used_at = now;
+        self.cache.record_read(block, now);
         if block.is_loaded() {
             return Ok(());
         }
         self.meter.spend_slowly(block.raw_len)?;
         self.settle_purge()?;
         let block = &mut self.blocks[position];
-        block.has_reader = true;
-        let missed = block.evicted_at.take().is_some_and(|at| {
-            Duration::from_nanos(now.saturating_sub(at).max(0).unsigned_abs()) < self.cache_expire
-        });
-        if missed {
-            // The block was evicted recently, so the cache is too small for its readers.
-            let max = self.cache_bytes.saturating_mul(MAX_TIMES);
-            let wanted = self.cache_room.saturating_add(block.raw_len as usize);
-            self.cache_room = wanted.min(max);
-        }
+        self.cache.record_miss(block, now);
         let path = self.paths.block(block.index);
         let mut content =
             match files::read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
@@ -428,11 +394,11 @@ impl FileStore {
             None => block.loaded = Some(block::Loaded::whole(content)),
         }
         let missing = block.index_loaded();
-        self.maintenance.record_cache_use(now, self.cache_expire);
+        self.cache.arm(now);
         if let Some(missing) = missing {
             self.declare_lost(position, missing);
         }
-        self.shrink_cache(position);
+        self.cache.shrink(&mut self.blocks, position, now);
         Ok(())
     }
 
@@ -443,26 +409,6 @@ impl FileStore {
         let records = loaded.map_or(0, block::Loaded::unindexed);
         let cost = COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT;
         if records > MAX_VISITED { self.meter.spend_slowly(cost) } else { self.meter.spend(cost) }
-    }
-
-    /// Unloads the blocks that were not used for longest until the cache's bound is kept.
-    fn shrink_cache(&mut self, keep: usize) {
-        let mut held: usize = self.blocks.iter().map(Block::loaded_bytes).sum();
-        while held > self.cache_room {
-            let last = self.blocks.len().saturating_sub(1);
-            let oldest = self
-                .blocks
-                .iter_mut()
-                .enumerate()
-                .filter(|(position, block)| {
-                    *position != keep && *position != last && block.loaded.is_some()
-                })
-                .min_by_key(|(_, block)| block.used);
-            let Some((_, block)) = oldest else { return };
-            held -= block.loaded_bytes();
-            block.evicted_at = block.has_reader.then_some(self.now);
-            block.recycle(&mut self.spare);
-        }
     }
 
     /// Removes messages with damaged records from the totals, and reports them as lost.
@@ -640,6 +586,9 @@ impl FileStore {
         if self.failed.is_none() {
             assert!(indexed <= messages);
             self.reclaimer.check_invariants(|index| self.position_of_block(index).is_some());
+        }
+        if !self.closed {
+            self.cache.check_invariants(&self.blocks);
         }
     }
 }

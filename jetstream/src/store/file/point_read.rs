@@ -83,7 +83,7 @@ impl FileStore {
     /// Reads a live record without loading its block, if that is the cheaper way and all goes well.
     pub(super) fn read_cold(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
         let block = self.blocks.get(position).filter(|block| block.is_cold())?;
-        if let Some(record) = self.windows.find(block.index, seq, self.now) {
+        if let Some(record) = self.cache.find(block.index, seq, self.now) {
             return Some(record);
         }
         // Blocks that were taken over from an index file have no marks before they are read.
@@ -107,19 +107,19 @@ impl FileStore {
         };
         self.span_of(block, seq).is_some()
             || self.goes_on(block, seq)
-            || self.windows.find(block.index, seq, self.now).is_some()
+            || self.cache.find(block.index, seq, self.now).is_some()
     }
 
     /// Whether reading `seq` continues an earlier read.
     fn goes_on(&self, block: &Block, seq: u64) -> bool {
         let last_read = block.marks.last_read;
-        self.windows.ends_before(block.index, seq, NEAR)
+        self.cache.windows().ends_before(block.index, seq, NEAR)
             || (last_read != 0 && seq.wrapping_sub(last_read) <= NEAR)
     }
 
     /// The offsets between which a record lies. `None` if its block is better loaded.
     fn span_of(&self, block: &Block, seq: u64) -> Option<(u32, u64)> {
-        if block.marks.reads >= READS_BEFORE_LOADING && self.fits_cache() {
+        if block.marks.reads >= READS_BEFORE_LOADING && self.cache.fits(&self.blocks) {
             return None;
         }
         match block.marks.around(seq)? {
@@ -146,9 +146,8 @@ impl FileStore {
         for (seq, at) in window.records() {
             marks.record_read(start + at, *seq);
         }
-        self.windows.add(window);
-        self.maintenance.record_cache_use(self.now, self.cache_expire);
-        self.windows.find(index, seq, self.now)
+        self.cache.add_window(window, self.now);
+        self.cache.find(index, seq, self.now)
     }
 
     /// The bytes of a block from `start` to `end`, in the clear.
@@ -171,16 +170,6 @@ impl FileStore {
             key.apply_keystream(&mut piece, start);
         }
         Some(piece)
-    }
-
-    /// Whether all blocks together could stay loaded.
-    pub(super) fn fits_cache(&self) -> bool {
-        let mut left = self.cache_bytes as u64;
-        self.blocks.iter().all(|block| {
-            let fits = block.raw_len <= left;
-            left = left.saturating_sub(block.raw_len);
-            fits
-        })
     }
 }
 

@@ -12,7 +12,6 @@ use super::reclaimer::{Reclaimer, URGENT_BYTES};
 use super::record::{MAX_SEQUENCE, NamedHash, RawRecord, RecordKind};
 use super::remove::Removal;
 use super::scan::{ScanItem, scan_verified};
-use super::sync::Names;
 use super::{FileStore, Totals};
 use crate::config::StoreCompression;
 use crate::disk::{DiskJob, OpenMode, remove_dir_if_exists};
@@ -65,7 +64,7 @@ impl FileStore {
         let mut redo_meta = false;
         if is_full && self.settle_sync().is_err() {
             // Drop the failing sync, which would block the purge.
-            redo_meta = self.under_way.take().is_some_and(|under_way| under_way.changes_meta);
+            redo_meta = self.syncs.give_up();
         }
         let mut swapped = self.swap_directory(index, last);
         if swapped.as_ref().is_err_and(StoreError::is_passing) {
@@ -95,10 +94,6 @@ impl FileStore {
         self.expiry.clear();
         self.maintenance.forget_all_blocks(index);
         self.reclaimer = Reclaimer::default();
-        self.unsynced.clear();
-        self.doomed.clear();
-        self.doomed_unsynced.clear();
-        self.names = Names::Synced;
         self.index = Default::default();
         self.index.mark_stale();
         self.clear_failure();
@@ -127,7 +122,7 @@ impl FileStore {
         let mut block = self.create_block_in(&staging, index, "blk.tmp", None)?;
         if last.seq > 0 {
             let record = super::record::NewRecord::tombstone(last.seq, last.timestamp);
-            block.append(&record, &mut self.spare).ok_or(StoreError::MessageTooLarge)?;
+            block.append(&record, self.cache.spare_tails()).ok_or(StoreError::MessageTooLarge)?;
         }
         let path = staging.join(format!("{index}.blk.tmp"));
         super::append::write_pending(disk.as_ref(), &path, &mut block)
@@ -149,7 +144,7 @@ impl FileStore {
         swap.rename(disk.clone(), self.paths.msgs.clone(), old);
         swap.rename(disk.clone(), staging, self.paths.msgs.clone());
         swap.sync_dir(disk, self.paths.dir.clone());
-        self.start_purge(swap, last.seq);
+        self.syncs.start_purge(swap, last.seq);
         Ok(block)
     }
 
@@ -393,7 +388,7 @@ impl FileStore {
         if seq >= self.totals.last.seq {
             return if seq == self.totals.last.seq { Ok(()) } else { Err(StoreError::Eof) };
         }
-        self.windows.clear();
+        self.cache.forget_windows();
         self.bury_displaced()?;
         self.sync_now()?;
         self.drop_index_file()?;
@@ -514,7 +509,7 @@ impl FileStore {
             self.maintenance.forget_block(block.index);
             self.reclaimer.forget(block.index);
         }
-        self.names = Names::Changed;
+        self.syncs.names_changed();
         self.sync_names()
     }
 
@@ -613,9 +608,8 @@ impl FileStore {
 
     /// Removes everything and forgets the sequences: numbering starts again.
     fn reset(&mut self, now: Timestamp) -> StoreResult<()> {
-        self.windows.clear();
-        self.doomed.clear();
-        self.doomed_unsynced.clear();
+        self.cache.forget_windows();
+        self.syncs.forget_all_blocks();
         self.drop_index_file()?;
         let mut files = Vec::new();
         while let Some(block) = self.blocks.pop_back() {
@@ -637,9 +631,8 @@ impl FileStore {
         for path in files {
             self.remove_file(&path)?;
         }
-        self.names = Names::Changed;
+        self.syncs.names_changed();
         self.sync_names()?;
-        self.unsynced.clear();
         self.maintenance.forget_all_blocks(0);
         self.reclaimer = Reclaimer::default();
         self.totals = Totals::default();

@@ -1,7 +1,6 @@
 //! Additions to [`crate::store::Store`] for RAFT logs, of which a server may have thousands.
 
 use super::FileStore;
-use super::point_read::Marks;
 use crate::store::error::StoreResult;
 use crate::types::StreamSequence;
 
@@ -24,12 +23,11 @@ impl FileStore {
     /// # Errors
     /// A file cannot be removed.
     pub fn unlink_compacted(&mut self) -> StoreResult<()> {
-        if self.under_way.is_some() || !self.last_is_reported() {
+        if self.syncs.job().is_some() || !self.last_is_reported() {
             return Ok(());
         }
-        self.doomed_unsynced.clear();
-        let doomed = std::mem::take(&mut self.doomed);
-        self.unlink(doomed)
+        let dropped = self.syncs.take_compacted();
+        self.unlink(dropped)
     }
 
     /// Removes the files that a completed purge has set aside. A stream's timers do that, but a log
@@ -43,14 +41,6 @@ impl FileStore {
     /// Closes the files and gives back the memory of everything that is durable. Both come back
     /// with the next message.
     pub fn rest_until_used(&mut self) {
-        for block in &mut self.blocks {
-            block.unload();
-            if !block.is_unsynced() && block.pending() == 0 {
-                block.file = None;
-                block.marks = Marks::default();
-            }
-        }
-        self.windows.clear();
-        self.spare.clear();
+        self.cache.clear(&mut self.blocks);
     }
 }

@@ -21,7 +21,6 @@ use super::record::{MAX_SEQUENCE, NamedHash, NewRecord, find_next};
 use super::remove::Removal;
 use super::scan::{last_before_damage, scan_verified};
 use super::subject_totals::SubjectTotals;
-use super::sync::Names;
 use crate::config::PersistMode;
 use crate::disk::{
     Disk, Durability, OpenMode, if_exists, remove_file_if_exists, staging_path, written_len,
@@ -373,7 +372,7 @@ impl FileStore {
             && has_record(&found.data, hash)
         {
             self.disk.rename(&staged, &path)?;
-            self.names = Names::Changed;
+            self.syncs.names_changed();
             return Ok(Some((key.clone(), found)));
         }
         let plain = read_block(self.disk.as_ref(), &path, None, hash)?;
@@ -402,7 +401,7 @@ impl FileStore {
             None => replace_block(self.disk.as_ref(), &path, block.key.as_ref(), content.clone()),
             Some((key, file)) => self.convert_files(block.index, key, file, content.clone()),
         };
-        self.names = Names::Changed;
+        self.syncs.names_changed();
         match result {
             Ok(()) => {
                 if let Some((key, _)) = staged_key {
@@ -455,7 +454,7 @@ impl FileStore {
             if_exists(self.disk.rename(&path, Path::new(&aside)))
                 .map_err(|error| disk_error("rename", &path, &error))?;
         }
-        self.names = Names::Changed;
+        self.syncs.names_changed();
         Ok(())
     }
 
@@ -467,7 +466,7 @@ impl FileStore {
             {
                 let path = self.paths.msgs.join(entry.name);
                 let _ = remove_file_if_exists(self.disk.as_ref(), &path);
-                self.names = Names::Changed;
+                self.syncs.names_changed();
             }
         }
     }

@@ -10,17 +10,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::block::{Block, Mark};
+use super::cache::BlockCache;
 use super::compression;
 use super::encryption::EncryptionError;
 use super::files::{MAX_BLOCK_CONTENT, Paths, disk_error, numbered};
 use super::index_db::{IndexError, IndexFile};
-use super::readahead::Windows;
 use super::rebuild::BlockKey;
 use super::record::NamedHash;
-use super::sync::Names;
-use super::{
-    FIRST_SHARE, FileStore, FileStoreOptions, Lost, MAX_BLOCK_SIZE, SubjectInfo, Totals, meta,
-};
+use super::{FileStore, FileStoreOptions, Lost, MAX_BLOCK_SIZE, SubjectInfo, Totals, meta};
 use crate::config::{StorageType, StreamConfig};
 use crate::disk::{
     DiskJob, OpenMode, is_exhausted, is_full, missing_levels, read_full_at, remove_dir_if_exists,
@@ -105,12 +102,9 @@ impl FileStore {
             keeps_damage_as_gap: options.keeps_damage_as_gap,
             key: None,
             block_size,
-            cache_bytes: options.cache_bytes,
-            cache_room: options.cache_bytes / FIRST_SHARE,
-            windows: Windows::default(),
+            cache: BlockCache::new(options.cache_bytes, options.cache_expire),
             meter: ReadMeter::default(),
             last_position: Default::default(),
-            cache_expire: options.cache_expire,
             totals: Totals::default(),
             blocks: Default::default(),
             subjects: Default::default(),
@@ -121,23 +115,14 @@ impl FileStore {
             unmarkable: 0,
             room: Default::default(),
             closed: false,
-            unsynced: Vec::new(),
-            names: Names::Synced,
-            doomed: Vec::new(),
-            doomed_unsynced: Vec::new(),
-            first: DiskJob::default(),
-            meta_staged: false,
-            under_way: None,
-            durable: 0,
+            syncs: Default::default(),
             index: Default::default(),
             effects: Default::default(),
-            access: 0,
             now: now.nanos(),
             maintenance: super::maintenance::Maintenance::new(1),
             reclaimer: Default::default(),
             expiry: Default::default(),
             snapshots: Default::default(),
-            spare: Default::default(),
         };
         let is_new = !store.has_file(&store.paths.dir)?;
         let changed = store.prepare_directories(options.unsynced_parents)?;
@@ -147,13 +132,13 @@ impl FileStore {
                 let _ = remove_dir_if_exists(store.disk.as_ref(), &store.paths.dir);
                 return Err(error);
             }
-            store.names = Names::Synced;
-            store.first.creates(store.paths.dir.clone());
+            store.syncs.names_synced();
+            store.syncs.first_steps().creates(store.paths.dir.clone());
         }
         for dir in changed {
             // A new stream's own directory is synced after its meta files are renamed into place.
             if !is_new || dir != store.paths.dir {
-                store.first.sync_dir(store.disk.clone(), dir);
+                store.syncs.first_steps().sync_dir(store.disk.clone(), dir);
             }
         }
         let key_is_current = store.open_key()?;
@@ -246,7 +231,7 @@ impl FileStore {
             self.disk
                 .create_dir_all(&self.paths.msgs)
                 .map_err(|error| not_created("message storage", &error))?;
-            self.names = Names::Changed;
+            self.syncs.names_changed();
         }
         let consumers = self.paths.consumers();
         let has_consumers = self.has_file(&consumers)?;
@@ -257,7 +242,7 @@ impl FileStore {
         }
         // Outermost first: a durable entry is still lost if its directory is not durable.
         let parents = missing.iter().rev().filter_map(|made| made.parent());
-        let own = (!has_consumers || self.names != Names::Synced).then_some(dir.as_path());
+        let own = (!has_consumers || self.syncs.has_unsynced_names()).then_some(dir.as_path());
         Ok(parents.chain(own).map(Path::to_path_buf).collect())
     }
 
@@ -491,8 +476,7 @@ impl FileStore {
     fn remove_unlisted(&mut self, index: &IndexFile, numbers: &[u32]) {
         for number in numbers {
             if index.blocks.binary_search_by_key(number, |block| block.index).is_err() {
-                self.doomed.push(self.paths.block(*number));
-                self.doomed.push(self.paths.block_key(*number));
+                self.syncs.drop_files_of(*number, &self.paths);
             }
         }
     }
@@ -525,7 +509,7 @@ impl FileStore {
         if self.config.first_seq > 0 && self.totals.last.seq == 0 {
             self.compact_to(self.config.first_seq)?;
         }
-        if convert_key || (self.meta_is_missing()? && !self.has_staged_meta()) {
+        if convert_key || (self.meta_is_missing()? && !self.syncs.has_staged_meta()) {
             self.write_meta(convert_key)?;
             if convert_key {
                 self.drop_index_file()?;

@@ -11,7 +11,6 @@ use super::files::{disk_error, replace_block};
 use super::full_disk::Unchanged;
 use super::purge::highest;
 use super::record::{RawRecord, erase_in_place};
-use super::sync::Names;
 use super::{FileStore, SubjectInfo};
 use crate::config::StoreCompression;
 use crate::disk::Journal;
@@ -162,7 +161,7 @@ impl FileStore {
         content: Vec<u8>,
         may_compress: bool,
     ) -> StoreResult<()> {
-        self.windows.forget(self.blocks[position].index);
+        self.cache.forget_windows_of(self.blocks[position].index);
         self.settle_sync()?;
         let compress =
             may_compress && self.compression == StoreCompression::S2 && content.len() >= 8;
@@ -181,7 +180,7 @@ impl FileStore {
             // The block is unchanged.
             return Err(if error.is_passing() { error } else { self.fail(error) });
         }
-        self.names = Names::Changed;
+        self.syncs.names_changed();
         let block = &mut self.blocks[position];
         // The open handle refers to the replaced file.
         block.file = None;
@@ -408,7 +407,7 @@ impl FileStore {
 
     /// Whether a block file may hold displaced messages without tombstones.
     pub(super) fn has_displaced(&self) -> bool {
-        !self.maintenance.displaced.is_empty() || self.maintenance.doomed_displaced
+        !self.maintenance.displaced.is_empty() || self.syncs.has_dropped_displaced()
     }
 
     /// Writes tombstones for messages that limits displaced and that are still in block files. Must
@@ -474,13 +473,8 @@ impl FileStore {
     fn drop_block(&mut self, position: usize) {
         let Some(block) = self.blocks.remove(position) else { return };
         self.reclaimer.record_dropped(&block);
-        self.maintenance.doomed_displaced |= !block.displaced.is_empty();
-        if block.is_unsynced() {
-            self.doomed_unsynced.push((block.file, self.paths.block(block.index)));
-        }
-        self.doomed.push(self.paths.block(block.index));
-        self.doomed.push(self.paths.block_key(block.index));
         self.maintenance.forget_block(block.index);
+        self.syncs.drop_block(block, &self.paths);
     }
 
     /// Whether a record in some block has the stream's last sequence.

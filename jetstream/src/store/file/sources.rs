@@ -27,7 +27,7 @@ impl FileStore {
     /// Adds the file to a sync, behind the blocks, if a rescan would not find the positions: they
     /// are in no message, or the sync goes on to unlink blocks.
     pub(super) fn save_sources(&mut self, job: &mut DiskJob) {
-        if (std::mem::take(&mut self.sources_unsaved) || !self.doomed.is_empty())
+        if (std::mem::take(&mut self.sources_unsaved) || self.syncs.has_dropped())
             && let Some(content) = self.sources_content()
         {
             job.replace_if_room(self.disk.clone(), self.paths.sources_db(), content);

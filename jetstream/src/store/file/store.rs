@@ -117,7 +117,7 @@ impl Store for FileStore {
     }
 
     fn durable_sequence(&self) -> StreamSequence {
-        StreamSequence::new(self.durable)
+        StreamSequence::new(self.syncs.durable())
     }
 
     fn meter(&self) -> &ReadMeter {
@@ -388,10 +388,7 @@ impl Store for FileStore {
         self.expiry.clock_stepped(step);
         self.maintenance.clock_stepped(step);
         self.reclaimer.clock_stepped(step);
-        self.windows.clock_stepped(step);
-        for block in &mut self.blocks {
-            step.shift_nanos([&mut block.used_at].into_iter().chain(&mut block.evicted_at));
-        }
+        self.cache.clock_stepped(&mut self.blocks, step);
     }
 
     fn poll_effect(&mut self) -> Option<StoreEffect> {
@@ -447,9 +444,10 @@ impl FileStore {
             return;
         }
         self.closed = true;
-        if let Some(under_way) = self.under_way.take() {
+        if let Some(job) = self.syncs.job() {
             // The job must not touch the files of a new stream with the same path.
-            under_way.job.abandon();
+            job.abandon();
+            self.syncs.give_up();
         }
         if self.totals.bytes > 0 {
             let bytes = i64::try_from(self.totals.bytes).unwrap_or(i64::MAX);

@@ -1,6 +1,8 @@
 //! Which blocks a question loads: only those it needs.
 
 use super::*;
+use crate::store::file::DEFAULT_CACHE_EXPIRE;
+use crate::store::file::cache::BlockCache;
 
 #[test]
 fn last_message_of_a_wildcard_loads_its_block_only() {
@@ -226,7 +228,7 @@ fn single_records_are_read_without_their_blocks() {
         64 << 10,
         |_| {},
         |rig| {
-            rig.store().cache_bytes = 1;
+            rig.store().cache = BlockCache::new(1, DEFAULT_CACHE_EXPIRE);
             for number in 1..=600 {
                 rig.put_with("foo", "NATS/1.0\r\nA: b\r\n\r\n", &format!("{number:0>300}"));
             }
@@ -344,7 +346,7 @@ fn there_is_more_room_while_readers_come_back_for_what_had_to_go() {
 #[test]
 fn damage_met_while_reading_a_single_record_is_dealt_with() {
     let mut rig = Rig::small(64 << 10, |_| {});
-    rig.store().cache_bytes = 1;
+    rig.store().cache = BlockCache::new(1, DEFAULT_CACHE_EXPIRE);
     for number in 1..=400 {
         rig.put("foo", &format!("{number:0>300}"));
     }

@@ -144,7 +144,7 @@ fn displaced_message_of_a_dropped_block_stays_away_when_its_displacer_is_removed
         rig.put("filler", "x");
         rig.store().sync().unwrap();
         rig.put("other", "lets the block go");
-        assert!(!rig.store().doomed.is_empty(), "the first block is dropped");
+        assert!(rig.store().syncs.has_dropped(), "the first block is dropped");
         rig.remove(newest);
         rig.store().flush_last().unwrap();
         rig.close_roughly();

@@ -159,7 +159,7 @@ impl Rig {
     pub(super) fn unload(&mut self) {
         self.store().flush().unwrap();
         self.store().blocks.iter_mut().for_each(super::block::Block::unload);
-        self.store().windows.clear();
+        self.store().cache.forget_windows();
     }
 
     /// First sequences of the blocks that are loaded, and how many records were read by themselves.

@@ -402,11 +402,11 @@ fn split_sync(
             }
             rig.store().end_sync()?;
             // Files that it unlinked at its end are gone for good with the next one.
-            if rig.store().names == crate::store::file::sync::Names::Synced {
+            if !rig.store().syncs.has_unsynced_names() {
                 history.states.drain(..states);
             }
         }
-        None if rig.store().under_way.is_some() => {
+        None if rig.store().syncs.job().is_some() => {
             // That of a purge, which makes nothing durable that came after the purge.
             if let Some(job) = rig.store().start_sync()? {
                 let _ = job.run();
