@@ -202,6 +202,8 @@ struct Queue {
     kept: Option<Box<Kept>>,
     /// Bytes written since the start, wrapping: how far a blocked batch got.
     written: usize,
+    /// See [`Egress::total_bytes`].
+    total_bytes: u64,
     /// Output that other connections have handed over since [`Egress::raise_fence`].
     fenced: Option<Vec<Chunk>>,
     /// Counts the calls of [`Egress::raise_fence`], wrapping.
@@ -319,6 +321,11 @@ impl Egress {
         self.slot
     }
 
+    /// All bytes that were handed over so far, before compression and TLS.
+    pub fn total_bytes(&self) -> u64 {
+        self.queue.lock().total_bytes
+    }
+
     /// Bytes not written yet.
     pub fn pending_bytes(&self) -> usize {
         self.pending.load(Ordering::Relaxed)
@@ -427,6 +434,7 @@ impl Egress {
             recycle_all(staged, recycle);
             return HandOver::Closed;
         }
+        q.total_bytes += bytes as u64;
         if let Some(fenced) = &mut q.fenced
             && !is_connection
         {
@@ -468,6 +476,7 @@ impl Egress {
     /// Sends `first`, then what was behind the fence at `mark`. If nobody has raised the fence
     /// since then, the rest follows and the fence falls. Returns whether it still stands.
     pub fn pass_fence(&self, first: Vec<u8>, mark: FenceMark, now: u64) -> bool {
+        let added = first.len() as u64;
         let direct = self.mode() == WriteMode::Direct;
         let mut staged: Staged =
             Some(first).filter(|b| !b.is_empty()).map(Chunk::Owned).into_iter().collect();
@@ -475,6 +484,7 @@ impl Egress {
         if q.closed {
             return false;
         }
+        q.total_bytes += added;
         let stands = q.fences != mark.fences;
         self.has_fence.store(stands && q.fenced.is_some(), Ordering::Release);
         match &mut q.fenced {

@@ -1,6 +1,6 @@
 //! What a worker sees while its consumer changes leaders.
 
-use crate::harness::Cluster;
+use crate::harness::{Client, Cluster};
 use serde_json::json;
 
 const NEXT: &str = "$JS.API.CONSUMER.MSG.NEXT.S.c";
@@ -75,4 +75,80 @@ fn the_last_message_of_a_route_arrives_although_writes_to_it_fail() {
     drop(peer);
     server.signal("CONT");
     assert_eq!(client.message().1, b"bye");
+}
+
+/// The watch of a bucket stood still until its client had missed two heartbeats.
+#[test]
+fn a_watcher_goes_on_without_a_gap_when_its_server_stops() {
+    let mut cluster = Cluster::start(3);
+    let mut owner = cluster.client(0);
+    owner.create_stream(json!({ "name": "S", "num_replicas": 3 }));
+    let config = json!({
+        "name": "w", "ack_policy": "none", "deliver_subject": "watch", "mem_storage": true,
+        "num_replicas": 1, "inactive_threshold": 600_000_000_000_u64,
+    });
+    owner.create_consumer("S", config);
+    let host = cluster.consumer_leader("S", "w");
+    cluster.move_meta_leader_to(host);
+    let mut client = cluster.client(cluster.other_than(&[host]));
+    client.subscribe("watch");
+
+    for n in 1..=4 {
+        if n == 3 {
+            cluster.stop(host);
+        }
+        client.publish("S", "");
+        let reply = client.next_message().reply;
+        assert!(reply.contains(&format!(".S.w.1.{n}.{n}.")), "{reply}");
+    }
+}
+
+/// Deliveries that were committed and not sent came only after `ack_wait`. `NATS_CONSUMERS=1500`
+/// runs it at scale.
+#[test]
+fn every_consumer_delivers_once_while_a_server_restarts() {
+    let count = std::env::var("NATS_CONSUMERS").map_or(30, |it| it.parse().expect("a number"));
+    let mut cluster = Cluster::start(3);
+    let mut worker = cluster.client(0);
+    worker.create_stream(json!({ "name": "S", "num_replicas": 3 }));
+    worker.fill_stream("S", 2);
+    for n in 0..count {
+        let hour = 3_600_000_000_000_u64;
+        worker.create_consumer(
+            "S",
+            json!({ "durable_name": format!("c{n}"), "ack_policy": "explicit", "ack_wait": hour }),
+        );
+    }
+    worker.subscribe("work.*");
+
+    let mut pull_from_all = |sequence: u64| {
+        let pull = |worker: &mut Client, name: &str| {
+            worker.send(
+                &format!("$JS.API.CONSUMER.MSG.NEXT.S.{name}"),
+                &format!("work.{name}"),
+                &[],
+                b"1",
+            );
+        };
+        (0..count).for_each(|n| pull(&mut worker, &format!("c{n}")));
+        let mut delivered = 0;
+        while delivered < count {
+            let message = worker.next_message();
+            if message.status() == Some(409) {
+                pull(&mut worker, message.subject.trim_start_matches("work."));
+            } else {
+                assert!(
+                    message.reply.contains(&format!(".1.{sequence}.{sequence}.")),
+                    "{message:?}"
+                );
+                delivered += 1;
+            }
+        }
+    };
+    cluster[1].signal("TERM");
+    pull_from_all(1);
+    cluster.wait_for_exit(1);
+    cluster.launch(1);
+    cluster.wait_for_monitor(1, "/healthz", json!({ "status": "ok" }));
+    pull_from_all(2);
 }

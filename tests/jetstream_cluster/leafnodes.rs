@@ -319,3 +319,45 @@ fn sources_resume_when_the_server_between_two_domains_is_back() {
         edge.client(0).wait_for_messages("COPY", 30);
     });
 }
+
+/// The first to join fetched the old log again from the others, or kept it. Also, a reload ignored
+/// the first remote of a server with a leafnode port.
+#[test]
+fn leafnodes_with_a_meta_group_of_their_own_join_a_hub_one_by_one() {
+    run_cases(&[("reload", true), ("restart", false)], 2, |&reloads| {
+        let (hub, port) = hub("");
+        hub.client(0).create_stream(json!({ "name": "HUB" }));
+        let own_port = "leafnodes { listen: \"127.0.0.1:-1\"\n";
+        let mut edge = leaves(3, "", format!("{own_port}}}"));
+        edge.start_all();
+        let streams = [("ONE", 1), ("THREE", 3)];
+        for (name, replicas) in streams {
+            edge.client(0).create_stream(json!({ "name": name, "num_replicas": replicas }));
+            edge.client(0).publish(name, "kept");
+        }
+
+        edge.layout.extra = remotes(&port, &BOTH_ACCOUNTS, "").replace("leafnodes {", own_port);
+        let first = edge.meta_leader();
+        for step in 0..3 {
+            let n = (first + step) % 3;
+            if reloads {
+                edge.reload(n);
+            } else {
+                edge.stop(n);
+                edge.launch(n);
+            }
+            edge.wait_for_log(n, "Extending JetStream domain");
+            edge.wait_for_monitor(n, "/healthz", json!({ "status": "ok" }));
+        }
+
+        wait_for_members(&hub, 5);
+        for n in 0..3 {
+            edge.wait_for_monitor(n, "/jsz", json!({ "meta_cluster": { "cluster_size": 5 } }));
+            edge.wait_for_monitor(n, "/healthz", json!({ "status": "ok" }));
+        }
+        edge.client(0).wait_for_messages("HUB", 0);
+        for (name, _) in streams {
+            hub.client(0).wait_for_messages(name, 1);
+        }
+    });
+}

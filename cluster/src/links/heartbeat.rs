@@ -76,22 +76,35 @@ impl Heartbeat {
         self.unanswered = self.unanswered.saturating_add(1);
     }
 
+    /// Records a PING of the [watchdog](super::watchdog), which is neither timed nor limited here.
+    pub fn probed(&mut self) {
+        self.unanswered = self.unanswered.saturating_add(1);
+    }
+
+    /// The PINGs that lack their PONG.
+    #[must_use]
+    pub fn unanswered(&self) -> u32 {
+        self.unanswered
+    }
+
     /// Something was received.
     pub fn on_message(&mut self) {
         self.outstanding = 0;
     }
 
-    /// A PONG was received.
-    pub fn pong(&mut self, now: Time) {
+    /// Records a PONG. Returns the round-trip time, if its PING was timed.
+    pub fn pong(&mut self, now: Time) -> Option<Duration> {
         self.outstanding = 0;
         self.unanswered = self.unanswered.saturating_sub(1);
         match self.timed.take() {
             Some((sent, 0)) => {
                 self.round_trip = Some(now.saturating_sub(sent).max(Duration::from_nanos(1)));
+                return self.round_trip;
             }
             Some((sent, before)) => self.timed = Some((sent, before - 1)),
             None => {}
         }
+        None
     }
 
     /// The last round-trip time.

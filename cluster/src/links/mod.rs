@@ -24,6 +24,7 @@ pub mod permissions;
 pub mod routes;
 #[cfg(any(test, feature = "simulation"))]
 pub mod sim;
+pub mod watchdog;
 
 /// Identifies a connection to another server. Assigned by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

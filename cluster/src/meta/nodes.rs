@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
+/// A server whose disk hangs says so several times within this.
+const STALLED_FOR: Duration = Duration::from_secs(2);
 
 /// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {
@@ -84,6 +86,8 @@ pub struct Node {
     pub reports: u32,
     /// It has announced its shutdown or lame duck mode.
     pub has_left: bool,
+    /// When it has said that its disk hangs, if that was a moment ago.
+    pub stalled_at: Option<Time>,
 }
 
 impl Node {
@@ -112,6 +116,7 @@ impl Node {
             started: statsz.start.map(DateTime::to_timestamp).unwrap_or_default(),
             reports: 1,
             has_left: false,
+            stalled_at: None,
         })
     }
 
@@ -222,6 +227,18 @@ impl Nodes {
         self.get(peer).is_some_and(|node| node.online)
     }
 
+    /// Whether a server's disk hangs, so that others should get new work.
+    pub fn is_stalled(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(|node| node.stalled_at.is_some())
+    }
+
+    /// Records that a server has reported its disk as hung.
+    pub fn record_stall(&mut self, peer: PeerId, now: Time) {
+        if let Some(node) = self.nodes.get_mut(&peer) {
+            node.stalled_at = Some(now);
+        }
+    }
+
     /// Adds or replaces a server: this one, or a routed one that has not sent statistics yet.
     pub fn insert(&mut self, node: Node) {
         self.nodes.insert(peer_id(&node.name), node);
@@ -253,6 +270,7 @@ impl Nodes {
         let peer = peer_id(&node.name);
         if let Some(known) = self.nodes.get(&peer) {
             if known.server_id == node.server_id {
+                node.stalled_at = known.stalled_at;
                 node.reports = known.reports.saturating_add(1);
                 (node.has_left, node.online) = (known.has_left, !known.has_left);
             } else if known.online
@@ -294,6 +312,9 @@ impl Nodes {
         now: Time,
         mut is_reachable: impl FnMut(PeerId, &Node) -> bool,
     ) {
+        for node in self.nodes.values_mut() {
+            node.stalled_at.take_if(|at| *at + STALLED_FOR <= now);
+        }
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {
             node.online = !node.has_left
                 && now.saturating_sub(node.seen) < SILENT

@@ -165,7 +165,8 @@ impl Planner<'_> {
     fn online_first(&mut self, peers: &[PeerId]) -> Vec<PeerId> {
         let mut peers = peers.to_vec();
         shuffle(&mut peers, self.random);
-        peers.sort_by_key(|peer| !self.choice.nodes.is_online(*peer));
+        let nodes = self.choice.nodes;
+        peers.sort_by_key(|peer| (!nodes.is_online(*peer), nodes.is_stalled(*peer)));
         peers
     }
 

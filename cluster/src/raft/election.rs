@@ -24,6 +24,10 @@ use super::types::{
 /// A server outside the group campaigns once it has refused candidates for so many terms. One lost
 /// election does not show that the members need it.
 const REFUSED_TERMS: u64 = 2;
+/// A new cluster serves nobody before its first election, so it campaigns so many times sooner. Its
+/// later terms have the usual timeouts, which distant servers need to avoid split votes.
+const QUICK_DIVISOR: u32 = 6;
+const QUICK_TERMS: Term = Term(4);
 
 /// The state of a candidate.
 pub(super) struct Candidate {
@@ -44,8 +48,15 @@ pub(super) struct PreVote {
 impl Raft {
     /// Campaigns soon. The layer above calls this on the member that it prefers as leader.
     pub fn campaign(&mut self, now: Time) {
-        let soon = now + self.random.between(self.parameters.campaign_timeout);
-        self.election_due = self.election_due.min(soon);
+        let mut delay = self.random.between(self.parameters.campaign_timeout);
+        if self.is_new_meta_group() && self.hard_state.term < QUICK_TERMS {
+            delay /= QUICK_DIVISOR;
+        }
+        self.election_due = self.election_due.min(now + delay);
+    }
+
+    fn is_new_meta_group(&self) -> bool {
+        !self.managed && self.log.last() == Position::START
     }
 
     /// Campaigns as soon as a new group's other members have had time to open it. A candidate
@@ -375,6 +386,10 @@ impl Raft {
         }
         self.wake_as_leader(now);
         if !self.may_vote_for(&request) {
+            if self.is_new_meta_group() && request.last == Position::START && self.has_extensions {
+                // The candidate has heard from all servers, so they can answer this one now.
+                self.inquire(now, effects);
+            }
             // The candidate asks again.
             return;
         }

@@ -4,8 +4,9 @@
 //! Invariant: however often the shard ticks, that work runs at most once in [`TICK`].
 
 use super::api::consumer;
-use super::assets::{consumer_barrier, migration, restore};
+use super::assets::{consumer_barrier, migration, restore, watchers};
 use super::meta::legacy_leaders;
+use super::meta::membership::STALLED_SUBJECT;
 use super::meta::results::Report;
 use super::monitor::usage;
 use super::{ClusterContext, ClusterState};
@@ -13,6 +14,7 @@ use crate::meta::Malformed;
 use crate::meta::consumer_request::ConsumerRequest;
 use crate::meta::convergence::{Asset, Reconcile};
 use crate::raft::Time;
+use crate::raft::types::PeerId;
 use jetstream::shard::Incoming;
 
 /// Interval of the periodic checks.
@@ -67,6 +69,10 @@ impl ClusterState {
         let payload = &message.payload;
         if subject.starts_with("$SYS.SERVER.") {
             self.server_event(subject, payload, cx);
+        } else if subject == STALLED_SUBJECT
+            && let Ok(peer) = payload[..].try_into()
+        {
+            cx.nodes.record_stall(PeerId(peer), cx.time);
         } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {
             self.usage.received(source, payload, cx);
         } else if subject.starts_with(consumer_barrier::PREFIX) {
@@ -106,6 +112,7 @@ impl ClusterState {
                 let (asset, request) = Reconcile::decode(payload)?;
                 self.reconciler.reconcile(&asset, &request, cx);
             }
+            _ if subject == watchers::SUBJECT => watchers::reassign(payload, cx)?,
             _ if subject == restore::RESTORED => restore::record_restore_point(payload, cx)?,
             ("$SYS.JSC.CONSUMER.ASSIGNMENT", "CREATE") => {
                 consumer::assign_restored_consumer(ConsumerRequest::decode(payload)?, cx);
@@ -127,7 +134,9 @@ impl ClusterState {
         }
         let events =
             ["STATSZ", "SHUTDOWN", "LAMEDUCK"].map(|event| format!("$SYS.SERVER.*.{event}"));
-        [&events[..], &[format!("{}>", usage::PREFIX), migrations.responses()]].concat()
+        let others =
+            [format!("{}>", usage::PREFIX), migrations.responses(), STALLED_SUBJECT.to_owned()];
+        [events, others].concat()
     }
 
     /// Whether this shard is looking for orphans, or changing which groups it may lead.
@@ -169,6 +178,9 @@ impl ClusterState {
             self.orphan_sweeper.sweep(cx);
             self.usage.tick(cx);
         } else {
+            if cx.nodes.is_stalled(cx.own) {
+                self.watchers.begin(cx);
+            }
             self.owed_credit.forget_idle(cx.time);
             self.hosting.tick_accounts(&mut self.assets, cx);
             self.hosting.retry_failures(cx);

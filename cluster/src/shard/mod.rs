@@ -44,6 +44,7 @@ use assets::held_requests::HeldRequests;
 use assets::leadership::Leadership;
 use assets::orphan_sweeper::OrphanSweeper;
 pub(crate) use assets::orphans::{CONFLICTS_DIR, ORPHANS_DIR};
+use assets::watchers::LeavingWatchers;
 use context::{ClusterContext, Services};
 use control::Timers;
 pub use exchange::{ShardCommand, Shared};
@@ -57,7 +58,7 @@ use jetstream::shard::{
 use jetstream::util::clock::ClockStep;
 use jetstream::util::random::Random;
 use jetstream::util::time::Timestamp;
-use meta::foreign_cluster::ForeignPeers;
+use meta::foreign_cluster::{ForeignPeers, Verdict};
 use meta::legacy_leaders::LegacyLeaders;
 use meta::membership::Servers;
 use meta::reconcile::Reconciler;
@@ -108,6 +109,7 @@ pub(crate) struct ClusterState {
     leadership: Leadership,
     owed_credit: OwedCredit,
     held_requests: HeldRequests,
+    watchers: LeavingWatchers,
     /// The group from which on entries are applied next, so that groups take turns.
     next_to_apply: GroupId,
 
@@ -200,18 +202,22 @@ impl ServerShard {
     /// running. Returns whether some groups are left, for later turns or further calls.
     pub fn enter_lame_duck(&mut self, now: Timestamp, out: &mut dyn Host) -> bool {
         self.split(now, out).is_some_and(|(cluster, mut cx)| {
+            if !cluster.leadership.is_lame_duck() {
+                cluster.watchers.begin(&cx);
+            }
             cluster.leadership.enter_lame_duck(&mut cluster.assets, &mut cx)
         })
     }
 
-    /// Whether clients would notice a stop now: a consumer has yet to step down, or requests wait
-    /// here for its successor.
+    /// Whether clients would notice a stop now: a leader has yet to step down, a watcher has yet to
+    /// move, or requests wait here for a successor.
     pub fn is_handing_over(&self) -> bool {
         self.cluster.as_deref().is_some_and(|cluster| {
             cluster.services.work.has_draining()
                 || cluster.services.groups.has_events()
                 || self.engine.has_events_for_cluster()
                 || cluster.state.held_requests.deadline().is_some()
+                || cluster.state.watchers.deadline().is_some()
         })
     }
 
@@ -284,10 +290,15 @@ impl ServerShard {
         match target {
             Target::Group(id) => {
                 let Incoming { subject, reply, payload, .. } = &message;
-                if !cluster.assets.replicas().refuses_forwarded(id, &message, &mut cx)
-                    && !cluster.foreign_peers.ignores(id, &message, &mut cx)
-                {
-                    cx.groups.received(id, subject, reply, payload, cx.time, cx.out);
+                let extends_hub = cluster.leadership.is_meta_observer();
+                if !cluster.assets.replicas().refuses_forwarded(id, &message, &mut cx) {
+                    match cluster.foreign_peers.judge(id, &message, extends_hub, &mut cx) {
+                        Verdict::Take => {
+                            cx.groups.received(id, subject, reply, payload, cx.time, cx.out)
+                        }
+                        Verdict::Ignore => {}
+                        Verdict::JoinHub => cluster.reset_meta(&mut cx),
+                    }
                 }
             }
             Target::Cluster => cluster.on_message(&message, &mut cx),
@@ -456,6 +467,7 @@ impl ClusterState {
             leadership: Leadership::new(settings),
             owed_credit: OwedCredit::default(),
             held_requests: HeldRequests::default(),
+            watchers: LeavingWatchers::default(),
             next_to_apply: GroupId::default(),
             reconciler: Reconciler::default(),
             legacy_leaders: LegacyLeaders::default(),
@@ -555,6 +567,7 @@ impl ClusterState {
         } else {
             let is_settling = self.is_settling();
             self.assets.replicas_mut().check(is_settling, cx);
+            self.watchers.tick(cx);
             self.held_requests.tick(cx);
         }
     }
@@ -694,6 +707,7 @@ impl ClusterState {
             self.router.deadline(),
             (!services.shards.is_meta_shard()).then(|| services.work.deadline()),
             self.held_requests.deadline(),
+            self.watchers.deadline(),
         ];
         let steady = steady.into_iter().flatten().fold(self.timers.deadline(waits), Time::min);
         let steady = Some(services.since.saturating_add(steady));

@@ -98,6 +98,8 @@ struct Entry<C> {
     in_ready: bool,
     /// The socket may have bytes.
     readable: bool,
+    /// See [`Io::input_at`].
+    input_at: u64,
     /// The peer has closed its side: behind the last bytes comes no other event.
     read_closed: bool,
     /// The peer takes no output any more.
@@ -246,6 +248,7 @@ impl<S: Service> Core<S> {
             carry_more: false,
             in_ready: false,
             readable: false,
+            input_at: self.now,
             read_closed: false,
             write_closed: false,
             held: None,
@@ -340,6 +343,9 @@ impl<S: Service> Core<S> {
             entry.socket.as_deref(),
             &mut entry.layers,
         );
+        if !entry.readable {
+            io.input_at = entry.input_at;
+        }
         let session = entry.tls.as_ref().map(|t| t.session());
         let result = f(service, conn, &mut io, session);
         // Handed over with the output of another connection, its own would stay behind the fence.
@@ -514,8 +520,10 @@ impl<S: Service> Reactor<S> {
                             core.flush(token);
                         }
                         if event.is_readable() || event.is_read_closed() || event.is_error() {
+                            let now = core.now;
                             if let Some(entry) = core.entry(token) {
                                 entry.readable = true;
+                                entry.input_at = now;
                                 entry.read_closed |= event.is_read_closed() || event.is_error();
                                 entry.write_closed |= event.is_write_closed() || event.is_error();
                             }

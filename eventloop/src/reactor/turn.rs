@@ -59,6 +59,9 @@ impl<'a> Input<'a> {
 pub struct Io<'a> {
     /// Ticks (milliseconds) since the reactor started.
     pub now: u64,
+    /// The tick at which the socket last had bytes. Those count that the state machine has not seen:
+    /// parts of a payload or frame, and the input of a connection that is held or paused.
+    pub input_at: u64,
     /// The thread's stages.
     pub stager: &'a mut Stager,
     pub(super) egress: &'a Arc<Egress>,
@@ -113,6 +116,7 @@ impl<'a> Io<'a> {
     ) -> Io<'a> {
         Io {
             now,
+            input_at: now,
             stager,
             egress,
             socket,

@@ -106,7 +106,7 @@ pub use replicated::ConsumerOp;
 pub use subject_order::{Index, Indexing};
 use subjects::Names;
 pub use subjects::{AckFormat, ConsumerContext};
-pub use unserved::{Failure, Unserved};
+pub use unserved::{Failure, OpenPull, Unserved, Wanted};
 
 /// Looks up subscription interest in deliver and reply subjects.
 pub trait ReplyInterest {

@@ -297,9 +297,11 @@ impl Consumer {
 
     /// Gives up the waiting requests. Their clients are told to ask the next leader.
     pub(super) fn interrupt_requests(&mut self) {
+        let requests = self.waiting_requests();
         let Mode::Pull(pull) = &mut self.mode else { return };
-        for request in pull.waiting.drain() {
-            let request = Unserved::interrupted_pull(request.reply);
+        pull.waiting.retain(|_| false);
+        for request in requests {
+            let request = Unserved::interrupted_pull(request);
             self.effects.push_back(ConsumerEffect::PassOn(Box::new(request)));
         }
     }

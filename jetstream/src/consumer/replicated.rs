@@ -6,13 +6,13 @@
 //! Followers are asleep: they do nothing else.
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
-use super::{Acknowledged, Consumer, ConsumerEffect, Mode};
+use super::{Acknowledged, Consumer, ConsumerEffect, Mode, OpenPull};
 use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::pending_map::moved;
 use crate::consumer::store::state::ConsumerState;
 use crate::store::error::StoreResult;
-use crate::types::{ConsumerSequence, StreamSequence};
+use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
 use bytes::Bytes;
@@ -148,10 +148,21 @@ impl Consumer {
         }
     }
 
-    /// The reply subjects of the pull requests that wait.
-    pub fn waiting_requests(&self) -> Vec<Bytes> {
+    /// Whether a pull request waits.
+    pub(crate) fn has_waiting_requests(&self) -> bool {
+        matches!(&self.mode, Mode::Pull(pull) if !pull.waiting.is_empty())
+    }
+
+    /// The last delivery, if another server needs nothing else to go on from there.
+    pub(crate) fn position(&self) -> Option<SequencePair> {
+        let is_whole = self.config().ack_policy == AckPolicy::None && self.skip_list.is_none();
+        is_whole.then(|| self.progress.delivered())
+    }
+
+    /// The pull requests that wait, by reply subject.
+    pub fn waiting_requests(&self) -> Vec<OpenPull> {
         match &self.mode {
-            Mode::Pull(pull) => pull.waiting.replies().cloned().collect(),
+            Mode::Pull(pull) => OpenPull::merge(pull.waiting.open_pulls().collect()),
             Mode::Push(_) => Vec::new(),
         }
     }

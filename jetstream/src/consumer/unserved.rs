@@ -11,6 +11,46 @@ const LEADERSHIP_CHANGE: &str = "NATS/1.0 409 Leadership Change\r\n\r\n";
 const CONSUMER_DELETED: &str = "NATS/1.0 409 Consumer Deleted\r\n\r\n";
 const NO_RESPONDERS: &str = "NATS/1.0 503\r\n\r\n";
 
+/// What is left of pull requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Wanted {
+    /// The messages that the client still expects.
+    pub messages: i64,
+    /// The bytes that it still expects; 0 if it has set no limit.
+    pub bytes: i64,
+}
+
+/// What it takes to end the pull requests with one reply subject after their leader is gone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OpenPull {
+    /// The reply subject.
+    pub reply: Bytes,
+    /// Known for requests with heartbeats, whose clients keep the same count.
+    pub wanted: Option<Wanted>,
+}
+
+impl OpenPull {
+    /// A pull request of which only the reply subject is known.
+    pub fn to(reply: Bytes) -> OpenPull {
+        OpenPull { reply, wanted: None }
+    }
+
+    /// Adds up the requests that share a reply subject.
+    pub(crate) fn merge(mut all: Vec<OpenPull>) -> Vec<OpenPull> {
+        all.sort_unstable_by(|a, b| a.reply.cmp(&b.reply));
+        all.dedup_by(|next, first| {
+            let is_same = next.reply == first.reply;
+            if is_same && let Some(more) = next.wanted {
+                let sum = first.wanted.get_or_insert_default();
+                sum.messages = sum.messages.saturating_add(more.messages);
+                sum.bytes = sum.bytes.saturating_add(more.bytes);
+            }
+            is_same
+        });
+        all
+    }
+}
+
 /// A pull request or an acknowledgement that no leader has served.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unserved {
@@ -25,8 +65,8 @@ pub struct Unserved {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Body {
     Pull(PullRequest),
-    /// A pull request of which only the reply subject is known.
-    Interrupted,
+    /// A pull request that cannot be repeated for its client.
+    Interrupted(Option<Wanted>),
     /// An acknowledgement, or a pull request that the leader will refuse as malformed.
     Verbatim(Bytes),
 }
@@ -61,16 +101,20 @@ impl Unserved {
 
     /// What a leader that hands over has not served of a pull request.
     pub(super) fn rest_of_pull(subject: Bytes, reply: Bytes, rest: PullRequest) -> Unserved {
-        Unserved { subject, body: Body::Pull(rest), ..Unserved::interrupted_pull(reply) }
+        Unserved {
+            subject,
+            body: Body::Pull(rest),
+            ..Unserved::interrupted_pull(OpenPull::to(reply))
+        }
     }
 
     /// A former leader's pull request, whose client must ask again.
-    pub(crate) fn interrupted_pull(reply: Bytes) -> Unserved {
+    pub(crate) fn interrupted_pull(OpenPull { reply, wanted }: OpenPull) -> Unserved {
         Unserved {
             subject: Bytes::new(),
             reply,
             header: Bytes::new(),
-            body: Body::Interrupted,
+            body: Body::Interrupted(wanted),
             was_accepted: true,
         }
     }
@@ -79,7 +123,7 @@ impl Unserved {
     pub fn size(&self) -> usize {
         let body = match &self.body {
             Body::Pull(PullRequest { priority: Some(it), .. }) => it.group.len() + it.id.len(),
-            Body::Pull(_) | Body::Interrupted => 0,
+            Body::Pull(_) | Body::Interrupted(_) => 0,
             Body::Verbatim(payload) => payload.len(),
         };
         size_of::<Unserved>() + self.subject.len() + self.reply.len() + self.header.len() + body
@@ -93,9 +137,9 @@ impl Unserved {
 
     /// Sends the request to the consumer's new leader, less the time that it has `waited`. The
     /// client of an interrupted one is told to ask again.
-    pub fn forward(self, waited: Duration, send: impl FnOnce(Outgoing<'_>)) {
+    pub fn forward(self, waited: Duration, mut send: impl FnMut(Outgoing<'_>)) {
         let payload = match self.body {
-            Body::Interrupted => return self.fail(Failure::NoLeader, waited, send),
+            Body::Interrupted(_) => return self.fail(Failure::NoLeader, waited, send),
             Body::Verbatim(payload) => payload,
             Body::Pull(mut request) => {
                 let waited = i64::try_from(waited.as_nanos()).unwrap_or(i64::MAX);
@@ -108,10 +152,13 @@ impl Unserved {
     }
 
     /// Sends the status that ends the request after it has `waited`, if its client expects a reply.
-    pub fn fail(self, failure: Failure, waited: Duration, send: impl FnOnce(Outgoing<'_>)) {
+    pub fn fail(self, failure: Failure, waited: Duration, mut send: impl FnMut(Outgoing<'_>)) {
         if self.reply.is_empty() {
             return;
         }
+        let mut send_status = |header: &str| {
+            send(Outgoing { header: header.as_bytes(), ..Outgoing::plain(&self.reply, b"") });
+        };
         let has_expired = self.expires().is_some_and(|expires| expires <= waited);
         let header = match (&self.body, failure) {
             // A client may take any reply to an acknowledgement for its confirmation.
@@ -121,9 +168,28 @@ impl Unserved {
             (Body::Pull(request), _) if has_expired => {
                 counts("408 Request Timeout", request.batch, request.max_bytes.max(0))
             }
-            _ => LEADERSHIP_CHANGE.to_owned(),
+            _ => match self.wanted() {
+                // nats.go pulls again after the first status. nats.js only takes the counts from
+                // it, and would wait for two missed heartbeats without the second.
+                Some(Wanted { messages, bytes }) => {
+                    send_status(&counts("409 Leadership Change", messages, bytes));
+                    counts("408 Request Timeout", 0, 0)
+                }
+                None => LEADERSHIP_CHANGE.to_owned(),
+            },
         };
-        send(Outgoing { header: header.as_bytes(), ..Outgoing::plain(&self.reply, b"") });
+        send_status(&header);
+    }
+
+    /// See [`OpenPull::wanted`].
+    fn wanted(&self) -> Option<Wanted> {
+        match &self.body {
+            Body::Pull(request) if !request.heartbeat.is_zero() => {
+                Some(Wanted { messages: request.batch, bytes: request.max_bytes.max(0) })
+            }
+            Body::Interrupted(wanted) => *wanted,
+            Body::Pull(_) | Body::Verbatim(_) => None,
+        }
     }
 }
 

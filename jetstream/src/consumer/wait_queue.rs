@@ -5,6 +5,7 @@
 //! is bounded by the consumer's `max_waiting`.
 
 use super::pull_request::PriorityRequest;
+use super::{OpenPull, Wanted};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -113,8 +114,14 @@ impl WaitingQueue {
         self.requests.is_empty()
     }
 
-    pub(super) fn replies(&self) -> impl Iterator<Item = &Bytes> {
-        self.requests.iter().map(|request| &request.reply)
+    pub(super) fn open_pulls(&self) -> impl Iterator<Item = OpenPull> {
+        self.requests.iter().map(|request| {
+            let wanted = Wanted { messages: request.remaining, bytes: request.bytes };
+            OpenPull {
+                reply: request.reply.clone(),
+                wanted: (!request.heartbeat.is_zero()).then_some(wanted),
+            }
+        })
     }
 
     pub(super) fn is_full(&self) -> bool {

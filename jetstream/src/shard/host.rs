@@ -173,6 +173,15 @@ pub trait Host {
     /// subscribes to them. A driver without clients ignores it.
     fn set_fallback(&mut self, _account: &str, _address: &str, _is_wanted: bool) {}
 
+    /// Tells the other servers that a target's subscriptions have ended. Here they go on until they
+    /// are unsubscribed, for the messages in transit. A driver without links ignores it.
+    fn retract(&mut self, _target: Target) {}
+
+    /// Whether a write or a sync has hung for seconds. A driver without a clock never knows.
+    fn has_stalled_disk(&self) -> bool {
+        false
+    }
+
     /// Whether the driver has queued so much for a subscriber of `subject` that consumers must not
     /// deliver to it now. A driver without queues never has.
     fn is_backed_up(&self, _account: &str, _subject: &[u8]) -> bool {

@@ -77,6 +77,7 @@ pub(super) fn read(
     }
     let (state, interest, traffic) = link.parts();
     interest.flush();
+    state.parsed_bytes += pos as u64;
     state.count(&received, interest.count());
     traffic.settle(fanout, state);
     (Taken { used: pos, wanted: state.parser.wanted(), more, secure: false }, received)

@@ -3,6 +3,9 @@
 use super::s2::{Compression, InputBudget};
 use super::tls::LinkTls;
 use crate::base::closed::ClosedState;
+use crate::base::config::options::defaults::{
+    GATEWAY_MAX_PING_INTERVAL, PING_INTERVAL, PING_MAX, ROUTE_MAX_PING_INTERVAL,
+};
 use crate::base::config::options::listen::WriteTimeout;
 use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
 use crate::base::process::errno::error_text;
@@ -19,6 +22,7 @@ use crate::core::server::millis;
 use cluster::links::Reason;
 use cluster::links::compression::{AutoLevel, Mode};
 use cluster::links::heartbeat::{Beat, Heartbeat};
+use cluster::links::watchdog::{self, Traffic, Watchdog};
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, DeadlineAction, Io, Recovery};
 use parser::encode;
@@ -39,6 +43,8 @@ pub(crate) const TIMER_SEND_INTEREST: u8 = 3;
 
 /// The TLS handshake has timed out.
 pub(crate) const TIMER_TLS: u8 = 7;
+/// The watchdog is due.
+const TIMER_WATCHDOG: u8 = 8;
 
 /// Timeout of the whole handshake, unless another one is configured.
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -118,6 +124,12 @@ pub struct LinkState {
     /// The host and port that were dialed, as the configuration or a peer names them.
     pub host: Option<String>,
     heart: Heartbeat,
+    /// Absent if the operator has chosen how long the peer may be silent.
+    watchdog: Option<Watchdog>,
+    /// The reactor's tick of the watchdog's last check.
+    checked_at: u64,
+    /// All input that was parsed so far.
+    pub(super) parsed_bytes: u64,
     /// The heartbeat's clock: that of the reactor is too coarse for round-trip times.
     started: Instant,
     /// The peer is stale after this long without a response.
@@ -178,7 +190,18 @@ impl LinkState {
         let line = u32::try_from(server.core().options().max_control_line).unwrap_or(0);
         let rules = Rules::new(syntax, link_control_line_limit(line));
         let share = server.core().random_below(1000) as f64 / 1000.0;
+
+        // An idle route is probed too: each connection of a pool would otherwise lose its own
+        // seconds of messages. Leafnodes are many, and their traffic may be metered.
+        let has_defaults = (interval, max) == (PING_INTERVAL, PING_MAX);
+        let watchdog = has_defaults.then(|| Watchdog::new(kind == Kind::Router));
+        let interval = match kind {
+            Kind::Gateway => interval.min(GATEWAY_MAX_PING_INTERVAL),
+            Kind::Leaf => interval,
+            _ => interval.min(ROUTE_MAX_PING_INTERVAL),
+        };
         let max = u32::try_from(max).unwrap_or(0);
+
         LinkState {
             log: LinkLog::new(server.core().clone(), ConnectionLabel::new(named, peer, None, id)),
             server,
@@ -190,6 +213,9 @@ impl LinkState {
             rules: Rules { connect_pending: is_accepted, ..rules },
             host: None,
             heart: Heartbeat::new(interval, max, share, Duration::ZERO),
+            watchdog,
+            checked_at: 0,
+            parsed_bytes: 0,
             started: Instant::now(),
             limiter: interval.saturating_mul(max.saturating_add(1)),
             auto: None,
@@ -349,6 +375,7 @@ impl LinkState {
             TIMER_HANDSHAKE if self.link.is_none() => self.handshake_overdue(io),
             TIMER_TLS if self.secured.is_none() => self.tls_failed(io, &Failure::timeout().text),
             TIMER_PING if self.link.is_some() => self.beat(io),
+            TIMER_WATCHDOG => self.check_silence(io),
             _ => {}
         }
     }
@@ -361,6 +388,8 @@ impl LinkState {
         self.link = Some(link.clone());
         self.input_budget.set(u64::MAX);
         self.start_pings(io);
+        // After the first ping, whose round trip chooses the level of compression.
+        io.arm(TIMER_WATCHDOG, millis(2 * watchdog::INTERVAL));
     }
 
     /// Closes a connection whose handshake timed out.
@@ -436,20 +465,46 @@ impl LinkState {
                 self.pinged_busy = io.egress().pending_bytes() > 0;
                 self.send(io, encode::PING);
             }
-            Beat::Stale => {
-                self.server.core().stats.stale_connections.count(self.kind);
-                self.log(Level::Debug, format_args!("Stale Client Connection - Closing"));
-                self.send_error(io, "Stale Connection");
-                return self.close(io, ClosedState::StaleConnection);
-            }
+            Beat::Stale => return self.close_stale(io),
         }
         self.start_pings(io);
     }
 
+    /// Handles the watchdog's timer: sends a probe, or closes a silent connection.
+    fn check_silence(&mut self, io: &mut Io<'_>) {
+        let Some(watchdog) = &mut self.watchdog else { return };
+        let traffic = Traffic {
+            sent_bytes: io.egress().total_bytes(),
+            parsed_bytes: self.parsed_bytes,
+            has_input: io.input_at > self.checked_at,
+            unanswered: self.heart.unanswered(),
+        };
+        self.checked_at = io.now;
+
+        match watchdog.check(traffic) {
+            Beat::Wait => {}
+            Beat::Ping => {
+                self.heart.probed();
+                self.send(io, encode::PING);
+            }
+            Beat::Stale => return self.close_stale(io),
+        }
+        io.arm(TIMER_WATCHDOG, millis(watchdog::INTERVAL));
+    }
+
+    fn close_stale(&mut self, io: &mut Io<'_>) {
+        self.server.core().stats.stale_connections.count(self.kind);
+        self.log(Level::Debug, format_args!("Stale Client Connection - Closing"));
+        self.send_error(io, "Stale Connection");
+        self.close(io, ClosedState::StaleConnection);
+    }
+
     /// Handles a PONG: updates the round-trip time and the automatic compression level.
     pub fn pong(&mut self) {
-        self.heart.pong(self.started.elapsed());
-        let Some(time) = self.heart.round_trip() else { return };
+        if let Some(watchdog) = &mut self.watchdog {
+            watchdog.pong();
+        }
+        let Some(time) = self.heart.pong(self.started.elapsed()) else { return };
         if let Some(link) = &self.link {
             link.shown.set_round_trip(time);
         }

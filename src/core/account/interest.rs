@@ -228,6 +228,11 @@ impl Account {
         super::imports::remove_shadows(subscriptions.iter().flat_map(|s| shadowed.take(s)));
     }
 
+    /// Ends a subscription for the other servers only. It still gets what they have sent already.
+    pub fn retract(&self, subscription: &Arc<Subscription>) {
+        self.interest.changed([subscription], true);
+    }
+
     /// Removes a subscription. It may have been removed already.
     pub fn unsubscribe(&self, subscription: &Arc<Subscription>) {
         let _ = self.sublist.remove(subscription);

@@ -1,6 +1,7 @@
 //! A shard's outside: the server's accounts, reached through the worker's publisher.
 
 use super::routing::ApiRouter;
+use super::timed_disk::DiskTimes;
 use super::warnings::Warnings;
 use crate::base::logging::{About, line};
 use crate::base::nkey::{self, KeyType};
@@ -63,6 +64,7 @@ pub(super) struct Subscriptions {
     last_sender: Option<(String, ClientId, Arc<Client>)>,
     /// Other servers have JetStream too.
     clustered: bool,
+    disk_times: Arc<DiskTimes>,
     pub warnings: Warnings,
 }
 
@@ -166,6 +168,7 @@ impl Subscriptions {
         inbox: &Arc<Inbox>,
         system: Option<Arc<Client>>,
         clustered: bool,
+        disk_times: Arc<DiskTimes>,
     ) -> Subscriptions {
         Subscriptions {
             inbox: inbox.clone(),
@@ -183,6 +186,7 @@ impl Subscriptions {
             watches: Map::default(),
             last_sender: None,
             clustered,
+            disk_times,
             warnings: Warnings::default(),
         }
     }
@@ -430,6 +434,14 @@ impl Host for Driver<'_> {
         }
     }
 
+    fn retract(&mut self, target: Target) {
+        let Some(tag) = self.subscriptions.known_tag(target) else { return };
+        let held = self.subscriptions.held.get(&(tag >> KIND_BITS)).into_iter().flatten();
+        for interest in held.filter(|it| it.tag() == tag).take(MAX_ENDED_PER_TURN) {
+            interest.account().retract(interest.subscription());
+        }
+    }
+
     fn unsubscribe_all(&mut self, target: Target) {
         let tag = self.subscriptions.known_tag(target);
         if let Some(tag) = tag
@@ -522,6 +534,10 @@ impl Host for Driver<'_> {
             ..TrafficBatch::default()
         };
         account.link_traffic.routes.add(&sent);
+    }
+
+    fn has_stalled_disk(&self) -> bool {
+        self.subscriptions.disk_times.is_stalled(Instant::now())
     }
 
     fn is_turn_over(&self) -> bool {

@@ -27,7 +27,7 @@ pub use settings::{StartError, check as check_options};
 pub use steps::LongestStep;
 
 use crate::base::config::options::jetstream::JetStreamOptions;
-use crate::base::histogram::{Histogram, Snapshot};
+use crate::base::histogram::Snapshot;
 use crate::base::nkey::{self, KeyType};
 use crate::connections::server::HubEvent;
 use crate::core::internal::{CommandQueue, Inbox};
@@ -73,7 +73,7 @@ pub struct Handle {
     meta: Mutex<Option<MetaReport>>,
     failed: Mutex<Option<String>>,
     disabled: AtomicBool,
-    syncs: Arc<Histogram>,
+    disk_times: Arc<timed_disk::DiskTimes>,
     slow_syncs: timed_disk::SlowSyncs,
     /// Held until all workers have ended.
     lock: Mutex<Option<StoreLock>>,
@@ -115,7 +115,7 @@ impl Handle {
         settings: Settings,
         usage: Arc<ServerUsage>,
         inboxes: &[Arc<Inbox>],
-        syncs: Arc<Histogram>,
+        disk_times: Arc<timed_disk::DiskTimes>,
         lock: Option<StoreLock>,
     ) -> Handle {
         let shard = |inbox: &Arc<Inbox>| ShardHandle {
@@ -136,7 +136,7 @@ impl Handle {
             meta: Mutex::new(None),
             failed: Mutex::new(None),
             disabled: AtomicBool::new(false),
-            syncs,
+            disk_times,
             slow_syncs: Default::default(),
             lock: Mutex::new(lock),
             running: Mutex::new(inboxes.len() + 1),
@@ -161,7 +161,12 @@ impl Handle {
 
     /// How long the disk took to make something durable, each time.
     pub fn sync_durations(&self) -> Snapshot {
-        self.syncs.snapshot()
+        self.disk_times.syncs().snapshot()
+    }
+
+    /// Whether a write or a sync of the store has hung for seconds.
+    pub fn has_stalled_disk(&self) -> bool {
+        self.disk_times.is_stalled(Instant::now())
     }
 
     /// The longest time for which a thread has held a shard's lock since the last call. Processor

@@ -1,7 +1,9 @@
-//! A disk that counts how long it takes to make something durable.
+//! A disk that counts how long it takes to make something durable, and notices when it hangs.
 
-use crate::base::histogram::{Histogram, Snapshot};
+use crate::base::histogram::{FIRST_NANOS, Histogram, Snapshot};
 use jetstream::disk::{DirEntry, Disk, DiskFile, Metadata, OpenMode, RealDisk};
+use parking_lot::Mutex;
+use slab::Slab;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,31 +14,68 @@ use std::time::{Duration, Instant};
 const SLOW_SYNC: Duration = Duration::from_millis(5);
 /// How many syncs it takes to say so.
 const MIN_SYNCS: u64 = 1_000;
+/// A call has stalled when its clients have given up, plus a multiple of the mean time of a sync.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+const STALLED_FACTOR: u32 = 10;
 
 /// The disk of the machine. What it measures are nanoseconds.
 #[derive(Debug)]
 pub(super) struct TimedDisk {
     disk: RealDisk,
-    syncs: Arc<Histogram>,
+    times: Arc<DiskTimes>,
 }
 
 #[derive(Debug)]
 struct TimedFile {
     file: Box<dyn DiskFile>,
-    syncs: Arc<Histogram>,
+    times: Arc<DiskTimes>,
 }
 
 impl TimedDisk {
-    pub fn new(syncs: &Arc<Histogram>) -> TimedDisk {
-        TimedDisk { disk: RealDisk, syncs: syncs.clone() }
+    pub fn new(times: &Arc<DiskTimes>) -> TimedDisk {
+        TimedDisk { disk: RealDisk, times: times.clone() }
     }
 }
 
-fn measured(syncs: &Histogram, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-    let began = Instant::now();
-    let outcome = sync();
-    syncs.record(u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX));
-    outcome
+/// How long the disk's syncs have taken, and since when its present calls are under way.
+#[derive(Debug)]
+pub(super) struct DiskTimes {
+    syncs: Histogram,
+    /// One entry for each thread that is in a call.
+    calls: Mutex<Slab<Instant>>,
+}
+
+impl DiskTimes {
+    pub fn new() -> DiskTimes {
+        DiskTimes { syncs: Histogram::new(FIRST_NANOS), calls: Mutex::default() }
+    }
+
+    /// The durations of the syncs that have ended, in nanoseconds.
+    pub fn syncs(&self) -> &Histogram {
+        &self.syncs
+    }
+
+    /// Whether a call has been under way for far longer than this disk's syncs take.
+    pub fn is_stalled(&self, now: Instant) -> bool {
+        let Snapshot { count, sum, .. } = self.syncs.snapshot();
+        let limit = STALLED_AFTER + Duration::from_nanos(sum / count.max(1)) * STALLED_FACTOR;
+        self.calls.lock().iter().any(|(_, began)| now.saturating_duration_since(*began) > limit)
+    }
+
+    fn watch<T>(&self, call: impl FnOnce() -> T) -> T {
+        let began = Instant::now();
+        let key = self.calls.lock().insert(began);
+        let outcome = call();
+        self.calls.lock().remove(key);
+        outcome
+    }
+
+    fn sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let began = Instant::now();
+        let outcome = self.watch(sync);
+        self.syncs.record(u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX));
+        outcome
+    }
 }
 
 impl DiskFile for TimedFile {
@@ -45,11 +84,11 @@ impl DiskFile for TimedFile {
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.file.write_at(data, offset)
+        self.times.watch(|| self.file.write_at(data, offset))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
+        self.times.watch(|| self.file.set_len(len))
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -57,11 +96,11 @@ impl DiskFile for TimedFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        measured(&self.syncs, || self.file.sync_data())
+        self.times.sync(|| self.file.sync_data())
     }
 
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.file.reserve(offset, len)
+        self.times.watch(|| self.file.reserve(offset, len))
     }
 
     fn may_stay_open(&self) -> bool {
@@ -71,12 +110,12 @@ impl DiskFile for TimedFile {
 
 impl Disk for TimedDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>> {
-        let file = self.disk.open(path, mode)?;
-        Ok(Box::new(TimedFile { file, syncs: self.syncs.clone() }))
+        let file = self.times.watch(|| self.disk.open(path, mode))?;
+        Ok(Box::new(TimedFile { file, times: self.times.clone() }))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.disk.create_dir_all(path)
+        self.times.watch(|| self.disk.create_dir_all(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
@@ -92,7 +131,7 @@ impl Disk for TimedDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.disk.rename(from, to)
+        self.times.watch(|| self.disk.rename(from, to))
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -116,7 +155,7 @@ impl Disk for TimedDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        measured(&self.syncs, || self.disk.sync_dir(dir))
+        self.times.sync(|| self.disk.sync_dir(dir))
     }
 
     fn cache_id(&self, dir: &Path) -> Option<String> {
@@ -166,10 +205,20 @@ mod tests {
     }
 
     #[test]
+    fn a_call_stalls_later_on_a_slow_disk_and_only_while_it_lasts() {
+        let times = DiskTimes::new();
+        let stalls = || times.is_stalled(Instant::now() + Duration::from_secs(6));
+        assert!(times.watch(stalls));
+        assert!(!stalls());
+        times.syncs().record(3_000_000_000);
+        assert!(!times.watch(stalls));
+    }
+
+    #[test]
     fn every_sync_is_counted_and_nothing_else() {
         let dir = tempfile::tempdir().expect("a directory");
-        let syncs = Arc::new(Histogram::new(1));
-        let disk = TimedDisk::new(&syncs);
+        let times = Arc::new(DiskTimes::new());
+        let (disk, syncs) = (TimedDisk::new(&times), times.syncs());
         let file = disk.open(&dir.path().join("f"), OpenMode::CreateTruncate).expect("opens");
         file.write_at(b"x", 0).expect("writes");
         assert_eq!(syncs.snapshot().count, 0);

@@ -27,9 +27,8 @@ use super::routing::ApiRouter;
 use super::settings::{self, StartError, accounts, encryption_name};
 use super::steps::{StepStart, StepTimer};
 use super::store_lock::StoreLock;
-use super::timed_disk::TimedDisk;
+use super::timed_disk::{DiskTimes, TimedDisk};
 use super::{Counts, Handle, ShardCall};
-use crate::base::histogram::{FIRST_NANOS, Histogram};
 use crate::base::process::banner;
 use crate::base::process::scheduling::in_background;
 use crate::core::delivery::Kind;
@@ -200,10 +199,10 @@ pub(super) fn start(
     crate::base::process::allocator::give_way();
     let secrets: Secrets = Arc::new(|| Box::new(SystemRandom));
     let seed = server.core().random_below(u64::MAX);
-    let syncs = Arc::new(Histogram::new(FIRST_NANOS));
+    let times = Arc::new(DiskTimes::new());
     let store_dir = settings.store_dir.clone();
     let disk: SharedDisk =
-        Arc::new(JournaledDisk::new(Arc::new(TimedDisk::new(&syncs)), store_dir.clone()));
+        Arc::new(JournaledDisk::new(Arc::new(TimedDisk::new(&times)), store_dir.clone()));
     let logs = StoredLogs {
         disk: disk.clone(),
         store_dir,
@@ -226,7 +225,7 @@ pub(super) fn start(
     let (Some(first), Some(first_inbox)) = (engines.first(), inboxes.first()) else {
         return Err(StartError("JetStream needs a shard".to_owned()));
     };
-    let handle = Arc::new(Handle::new(settings, first.usage().clone(), inboxes, syncs, lock));
+    let handle = Arc::new(Handle::new(settings, first.usage().clone(), inboxes, times, lock));
     let system = server.core().system_account();
     let system =
         system.map(|account| Client::new(server.core(), Kind::System, account, first_inbox));
@@ -244,6 +243,7 @@ pub(super) fn start(
                 inbox,
                 system.clone(),
                 clustered,
+                handle.disk_times.clone(),
             ),
             publisher: Publisher::new(server.core().clone()),
             handle: handle.clone(),
@@ -459,7 +459,7 @@ impl Worker {
     }
 
     fn report_slow_syncs(&self) {
-        if let Some(mean) = self.handle.slow_syncs.check(&self.handle.syncs) {
+        if let Some(mean) = self.handle.slow_syncs.check(self.handle.disk_times.syncs()) {
             self.publisher.server().log.noticef(format_args!(
                 "A sync of the store's disk takes {} ms on average, and a publish that is acknowledged \
                  durably waits for one. Publish asynchronously or use a faster disk; \

@@ -188,6 +188,10 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
         }
         return Ok(());
     }
+    // Before the shards are asked: they may hang on the disk too.
+    if handle.has_stalled_disk() {
+        return Err(unavailable(whole("JetStream cannot write: its disk has stalled")));
+    }
     let is_clustered = handle.settings().clustered.is_some();
     if is_clustered {
         let problem = handle.ask(|member, now, _| member.meta_problem(now));

@@ -337,6 +337,11 @@ impl Cluster {
         self.border(side).for_each(Proxy::stall);
     }
 
+    /// Closes only the routes between two servers, and keeps them closed.
+    pub fn cut_between(&self, a: usize, b: usize) {
+        [(a, b), (b, a)].iter().for_each(|ends| self.proxies[ends].cut());
+    }
+
     fn gateway_proxies(&self) -> impl Iterator<Item = &Proxy> {
         self.nodes.iter().filter_map(|node| node.gateway_proxy.as_ref())
     }

@@ -3,6 +3,7 @@
 //! Invariant: no other account is served, except for moves of its own streams.
 
 use super::request::{PendingRequest, Request};
+use super::step_downs::StepDowns;
 use super::stream::StreamApi;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::{Group, peer_of};
@@ -44,9 +45,19 @@ fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
 pub(crate) struct Admin {
     /// The removal of a server that this leader has proposed, with its request.
     removal: Option<(PeerId, PendingRequest)>,
+    step_downs: StepDowns,
 }
 
 impl Admin {
+    /// The step-downs of the meta group and of streams whose replies wait.
+    pub(super) fn step_downs(&self) -> &StepDowns {
+        &self.step_downs
+    }
+
+    pub(super) fn step_downs_mut(&mut self) -> &mut StepDowns {
+        &mut self.step_downs
+    }
+
     /// Serves a request whose subject is one of
     /// [`is_for_cluster`](jetstream::api::subjects::is_for_cluster). Accounts that may not make it
     /// get no reply.
@@ -76,27 +87,31 @@ impl Admin {
                 let body =
                     level.and_then(|()| request.read_optional(&shapes::STEPDOWN_REQUEST, cx));
                 let done = body.and_then(|body| assets.step_down(group, body, cx));
-                ("meta_leader_stepdown_response", done.map(|()| true))
+                let name = "meta_leader_stepdown_response";
+                if done.is_ok() {
+                    self.step_downs.hold(cx.meta.id(), request, response_type(name), cx);
+                }
+                (name, done)
             }
             ["SERVER", "REMOVE"] => {
                 let proposed = level.and_then(|()| self.remove_server(request, cx));
-                (SERVER_REMOVE_RESPONSE, proposed.map(|()| false))
+                (SERVER_REMOVE_RESPONSE, proposed)
             }
             ["SERVER", "EVACUATE"] => {
                 let begun = level.and_then(|()| evacuate_server(request, reconciler, cx));
-                (SERVER_EVACUATE_RESPONSE, begun.map(|()| false))
+                (SERVER_EVACUATE_RESPONSE, begun)
             }
             ["ACCOUNT", "STREAM", "MOVE", account, stream] => {
                 let begun =
                     level.and_then(|()| move_stream(account, stream, request, reconciler, cx));
-                ("stream_update_response", begun.map(|()| false))
+                ("stream_update_response", begun)
             }
             ["ACCOUNT", "STREAM", "CANCEL_MOVE", account, stream] => {
                 let known = level.and_then(|()| check_account(account, cx));
                 let begun = known.and_then(|()| {
                     StreamApi::new(request, reconciler).cancel_move(account, stream, cx)
                 });
-                ("stream_cancel_move_response", begun.map(|()| false))
+                ("stream_cancel_move_response", begun)
             }
             ["ACCOUNT", "PURGE", account] => {
                 let Err(error) = level else {
@@ -108,13 +123,9 @@ impl Admin {
             }
             _ => return,
         };
-        match outcome {
-            // It is answered when the change has been proposed or committed.
-            Ok(false) => {}
-            Ok(true) => {
-                request.respond(response_type(name), None, Success { success: true }, cx);
-            }
-            Err(error) => request.respond(response_type(name), Some(error), EmptyBody {}, cx),
+        // A request that succeeds is answered when its change has been made.
+        if let Err(error) = outcome {
+            request.respond(response_type(name), Some(error), EmptyBody {}, cx);
         }
     }
 

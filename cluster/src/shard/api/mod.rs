@@ -9,4 +9,5 @@ pub(crate) mod relay;
 pub(crate) mod remote_consumers;
 pub(crate) mod request;
 pub(crate) mod router;
+mod step_downs;
 pub(crate) mod stream;

@@ -178,7 +178,7 @@ impl Router {
 
     /// The number of requests that wait.
     pub(crate) fn waiting(&self) -> usize {
-        self.waiting.len()
+        self.waiting.len() + self.admin.step_downs().count()
     }
 
     /// When [`Router::tick`] has something to do.
@@ -480,6 +480,7 @@ impl Router {
         to: &mut Handlers<'_>,
         cx: &mut ClusterContext<'_>,
     ) {
+        self.admin.step_downs_mut().tick(cx);
         for WaitingRequest { awaited, request, until } in std::mem::take(&mut self.waiting) {
             let is_there = match &awaited {
                 Awaited::Account(account) => cx.engine.accounts().is_enabled(account),
@@ -663,7 +664,13 @@ impl Router {
                     Command::StepDown(body) => assets.step_down(group, body, cx),
                     _ => Err(ErrorKind::BadRequest.into()),
                 });
-                request.reply_success(call, outcome, cx);
+                // The next request for a consumer waits through the election by itself.
+                match group.filter(|_| outcome.is_ok() && asset.consumer.is_none()) {
+                    Some(id) => {
+                        self.admin.step_downs_mut().hold(id, request, call.response_type(), cx)
+                    }
+                    None => request.reply_success(call, outcome, cx),
+                }
             }
             Call::Stream { call: StreamCall::Info, .. }
             | Call::Consumer { call: ConsumerCall::Info, .. } => {

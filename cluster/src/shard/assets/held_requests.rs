@@ -187,8 +187,10 @@ fn find_leader(consumer: &Asset, cx: &ClusterContext<'_>) -> Result<(), Failure>
     }
 
     let (group, _) = cx.meta.assigned_group(consumer, cx.nodes).ok_or(Failure::Deleted)?;
-    // "No responders" makes a client replace an ordered consumer.
-    let is_down = !group.is_replicated() && !group.peers.iter().any(|it| cx.nodes.is_online(*it));
+    // "No responders" makes a client replace an ordered consumer. A server in lame duck mode counts
+    // as offline, but is just moving its watchers.
+    let runs = |peer| cx.nodes.is_online(peer) || cx.has_extensions(peer);
+    let is_down = !group.is_replicated() && !group.peers.iter().any(|it| runs(*it));
     Err(if is_down { Failure::Unavailable } else { Failure::NoLeader })
 }
 

@@ -81,6 +81,10 @@ impl Leadership {
         }
     }
 
+    pub(crate) fn is_lame_duck(&self) -> bool {
+        self.is_lame_duck
+    }
+
     pub(crate) fn is_meta_observer(&self) -> bool {
         self.is_meta_observer
     }

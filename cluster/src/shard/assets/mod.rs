@@ -17,6 +17,7 @@ pub(crate) mod registry;
 pub(crate) mod replies;
 pub(crate) mod restore;
 pub(crate) mod scale_down_marker;
+pub(crate) mod watchers;
 
 use super::ClusterContext;
 use super::control::asset;

@@ -6,6 +6,10 @@
 //! So a member ignores leaders and candidates that are not in its group while its own leader lives.
 //! It cannot ignore them for good: it may have missed the entry that added them.
 //!
+//! Leafnodes that have a meta group of their own, and then extend their hub's domain one by one,
+//! keep that group for as long as it has a leader. Then all give it up together. One that did so
+//! earlier would fetch the old log again, and one that never did would splice two unrelated logs.
+//!
 //! Invariant: a follower ignores foreign peers for no longer than the timeout without a sign of its
 //! own leader.
 
@@ -43,45 +47,90 @@ fn claimant(message: &Incoming) -> Option<(PeerId, bool)> {
     }
 }
 
+/// Whether the meta group has run, and has only servers of this server's cluster.
+pub(super) fn is_local_group(cx: &ClusterContext<'_>) -> bool {
+    let Some(raft) = cx.groups.raft(cx.meta.id()) else { return false };
+    let peers = &raft.members().peers;
+    // The cluster of a member that has been down since this server's start is unknown.
+    let clusters: Vec<&str> = peers.iter().filter_map(|peer| cluster_of(*peer, cx)).collect();
+    raft.last().index > Index(0)
+        && peers.len() > 1
+        && clusters.len() > peers.len() / 2
+        && clusters.iter().all(|name| *name == cx.settings.cluster)
+}
+
+fn cluster_of<'a>(peer: PeerId, cx: &'a ClusterContext<'_>) -> Option<&'a str> {
+    cx.nodes.get(peer).map(|node| node.cluster.as_str()).filter(|name| !name.is_empty())
+}
+
+/// What to do with a message for a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Take,
+    Ignore,
+    /// Give up the meta group for that of the hub, whose leader has sent the message.
+    JoinHub,
+}
+
 impl ForeignPeers {
-    /// Whether a message for a group is one that the meta group must not see.
-    pub(crate) fn ignores(
+    /// Judges a message for a group. `extends_hub`: this server is to be in its hub's meta group.
+    pub(crate) fn judge(
         &mut self,
         id: GroupId,
         message: &Incoming,
+        extends_hub: bool,
         cx: &mut ClusterContext<'_>,
-    ) -> bool {
+    ) -> Verdict {
         if id != cx.meta.id() {
-            return false;
+            return Verdict::Take;
         }
-        let (Some(raft), Some((peer, leads))) = (cx.groups.raft(id), claimant(message)) else {
-            return false;
+        let Some(raft) = cx.groups.raft(id) else { return Verdict::Take };
+        let Some((peer, leads)) = claimant(message) else {
+            // A member that has joined the hub a moment earlier must not learn of the old log.
+            let is_leaving = extends_hub && self.since.is_some() && !raft.has_live_leader(cx.time);
+            let is_inquiry = message.subject.starts_with(b"$NRG.AE.");
+            let ignores = is_leaving && is_inquiry && is_local_group(cx);
+            return if ignores { Verdict::Ignore } else { Verdict::Take };
         };
+
         let members = raft.members();
         if members.peers.contains(&peer) || raft.leader() == Some(peer) {
             self.since = self.since.filter(|_| !leads);
-            return false;
+            return Verdict::Take;
         }
         // A server that has never been in a whole group follows whoever leads.
         if raft.last().index == Index(0) || members.peers.len() < members.cluster_size as usize {
-            return false;
+            return Verdict::Take;
         }
         if raft.state() == State::Leader {
             self.since = None;
         }
         if cx.time >= *self.since.get_or_insert(cx.time) + cx.settings.raft.heartbeat * TIMEOUT {
-            return false;
+            if !(extends_hub && is_local_group(cx)) {
+                return Verdict::Take;
+            }
+            return match cluster_of(peer, cx) {
+                Some(name) if name == cx.settings.cluster => Verdict::Take,
+                Some(_) if leads => Verdict::JoinHub,
+                _ => Verdict::Ignore,
+            };
         }
+
         self.ignored = (self.ignored + u32::from(leads)) % (10 * REPORT_AFTER);
         if leads && self.ignored == REPORT_AFTER {
+            let advice = if extends_hub {
+                "connect the system account of every server of this cluster to the hub"
+            } else {
+                "remove the routes between the two clusters"
+            };
             let text = format!(
                 "JetStream ignores the metadata leader {}, which is not in this meta group: \
-                 remove the routes between the two clusters",
+                 {advice}",
                 cx.nodes.names(&[peer]),
             );
             cx.out.log(Level::Error, &text);
         }
-        true
+        Verdict::Ignore
     }
 }
 

@@ -14,6 +14,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
+/// The subject on which a server repeats its peer id while its disk hangs.
+pub(crate) const STALLED_SUBJECT: &str = "$JSC.STALLED";
 /// The meta leader marks a member offline that has not answered heartbeats for this long.
 const UNRESPONSIVE: Time = Time::from_secs(4);
 /// How long a server with an empty or damaged log keeps asking a newly seen server for its state.
@@ -153,6 +155,9 @@ impl Servers {
     pub(crate) fn tick(&mut self, is_observer: bool, cx: &mut ClusterContext<'_>) {
         if cx.time < self.inquire_until {
             cx.with_raft(cx.meta.id(), |raft, time, effects| raft.peer_came(time, effects));
+        }
+        if cx.out.has_stalled_disk() {
+            cx.out.send_system(STALLED_SUBJECT, &cx.own.0);
         }
         self.check_presence(cx);
         leave_out_servers_without_jetstream(cx);

@@ -294,9 +294,11 @@ impl ClusterState {
             return;
         }
         self.servers.remember_extension(observes, cx);
+        if observes && foreign_cluster::is_local_group(cx) {
+            // The members give up their group together, when none of them leads it any more.
+            return self.assets.withdraw(cx.meta.id(), cx);
+        }
         if observes {
-            let text = "JetStream extends the domain of its leafnode hub: the meta state of this server is reset";
-            cx.out.log(Level::Warn, text);
             return self.reset_meta(cx);
         }
         cx.out.log(Level::Info, "Turning JetStream metadata controller Observer Mode off");
@@ -362,10 +364,13 @@ impl ClusterState {
 
     /// Gives up this server's own meta state to join another meta group. Its streams are offered to
     /// that one.
-    fn reset_meta(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(super) fn reset_meta(&mut self, cx: &mut ClusterContext<'_>) {
         if cx.shards.is_disabled() {
             return;
         }
+        let text = "JetStream extends the domain of its leafnode hub: the meta state of this server is reset";
+        cx.out.log(Level::Warn, text);
+        self.foreign_peers = foreign_cluster::ForeignPeers::default();
         self.stop_all(Files::Delete, cx);
         orphans::begin_adoption(cx);
         cx.shards.command_all(|shard, cx| {

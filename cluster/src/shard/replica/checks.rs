@@ -15,7 +15,7 @@
 //! Invariant: a check or a sweep reaches all its replicas before the next one of its kind begins.
 
 use super::consumers::{BEHIND_FOR, ConsumerReplica};
-use super::{Replicas, Worklists};
+use super::{Replicas, Worklists, stream_drains};
 use crate::raft::types::PeerId;
 use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
@@ -111,6 +111,7 @@ impl Replicas {
                 replica.send_requests(cx);
             }
         }
+        stream_drains::tick(&self.streams, cx);
         self.wake_suspects(cx);
         let Some(is_sweep) = cx.work.checks.take_due(cx.time) else {
             return self.check_step(is_settling, cx);

@@ -17,7 +17,7 @@ use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
 use crate::shard::groups::GroupEvent;
 use bytes::Bytes;
-use jetstream::consumer::ConsumerOp;
+use jetstream::consumer::{ConsumerOp, OpenPull};
 use jetstream::shard::{
     ConsumerEntry, ConsumerId, DecodedState, GroupId, JobId, Level, StreamEntry,
 };
@@ -66,8 +66,8 @@ pub(crate) struct ConsumerReplica {
     /// This server leads, and has started delivering because its stream replica was ready.
     delivers: bool,
     draining: Option<Draining>,
-    /// The reply subjects of the pull requests that the leader holds.
-    requests: Vec<Bytes>,
+    /// The pull requests that the leader holds.
+    requests: Vec<OpenPull>,
     /// When it was last in use; see [`IN_USE_FOR`].
     used_at: Option<Time>,
     /// The last entry that the log had when it was opened. A replay is no use.
@@ -274,10 +274,10 @@ impl ConsumerReplica {
             match entry.kind {
                 EntryKind::Normal => match consumer::decode(&entry.data) {
                     Ok(ConsumerOp::PullAdded(reply)) if self.requests.len() < MAX_KEPT => {
-                        self.requests.push(Bytes::copy_from_slice(&reply));
+                        self.requests.push(OpenPull::to(Bytes::copy_from_slice(&reply)));
                     }
                     Ok(ConsumerOp::PullRemoved(reply)) => {
-                        self.requests.retain(|kept| *kept != reply)
+                        self.requests.retain(|kept| kept.reply != reply)
                     }
                     Ok(op) => ops.push(op),
                     Err(error) => failure = Some(error.to_string()),
@@ -388,11 +388,7 @@ impl ConsumerReplica {
             return;
         }
 
-        // Other kinds of server refuse a pull during the election. Its client counts on it all the
-        // same, until it is told of the change.
-        let all_hold_pulls =
-            cx.nodes.iter().all(|(_, it)| !it.online || (it.jetstream && !it.is_reference));
-        if is_drained && all_hold_pulls {
+        if is_drained && pull_requests::can_move(cx) {
             cx.with_stream(self.consumer, |it, cx| it.pass_requests_on(self.consumer, cx));
         }
         self.end_hand_over(cx);
@@ -415,11 +411,11 @@ impl ConsumerReplica {
     }
 
     /// Replaces the pull requests that this follower keeps for the leader.
-    pub(super) fn keep_requests(&mut self, replies: Vec<Bytes>, now: Time) {
-        if !replies.is_empty() || !self.requests.is_empty() {
+    pub(super) fn keep_requests(&mut self, requests: Vec<OpenPull>, now: Time) {
+        if !requests.is_empty() || !self.requests.is_empty() {
             self.used_at = Some(now);
         }
-        self.requests = replies;
+        self.requests = requests;
     }
 
     /// Returns whether the replica follows, or leads and is able to. `stream` is its stream's
@@ -443,6 +439,12 @@ impl ConsumerReplica {
             return false;
         }
         self.start_delivering(stream.map(StreamReplica::id), cx);
+        // Deliveries change what is left of the requests, and a follower that has restarted knows
+        // none. Both keep the group awake, and so among the checked ones.
+        if cx.engine.consumer(self.consumer).is_some_and(ConsumerEntry::has_waiting_requests) {
+            cx.work.pulls.record(self.id, cx.time);
+        }
+
         let is_behind = stream.is_some_and(|it| it.is_behind(self.elected_at, BEHIND_FOR, cx));
         if !is_behind && self.failure.is_none() {
             return self.delivers;

@@ -17,6 +17,7 @@ pub(crate) mod publish_credit;
 pub(crate) mod pull_requests;
 pub(crate) mod reads;
 pub(crate) mod scrub;
+mod stream_drains;
 pub(crate) mod streams;
 mod wakeups;
 
@@ -49,6 +50,7 @@ use reads::Reads;
 use scrub::ScrubCursor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use stream_drains::StreamDrains;
 use streams::repair::{self, RepairCounts};
 use streams::{StreamReplica, StreamReplicas};
 use wakeups::Wakeups;
@@ -65,6 +67,7 @@ pub(crate) struct Worklists {
     reviewing: BTreeSet<GroupId>,
     /// Consumers that step down when their proposals are committed.
     draining: BTreeSet<GroupId>,
+    stream_drains: StreamDrains,
     /// Consumers whose snapshots a job decodes, by the mark of the job.
     decoding: BTreeMap<JobId, GroupId>,
     /// Replicas that are catching up, by their inboxes.
@@ -81,9 +84,9 @@ pub(crate) struct Worklists {
 }
 
 impl Worklists {
-    /// Whether a consumer has begun to hand over, and has not stepped down yet.
+    /// Whether a leader has begun to hand over, and has not stepped down yet.
     pub(crate) fn has_draining(&self) -> bool {
-        !self.draining.is_empty()
+        !self.draining.is_empty() || self.stream_drains.deadline().is_some()
     }
 
     pub(crate) fn repair_counts(&self) -> RepairCounts {
@@ -105,8 +108,13 @@ impl Worklists {
     /// When [`Replicas::check`] or [`Replicas::propose_changes`] has something to do.
     pub(crate) fn deadline(&self) -> Time {
         let wakeups = self.wakeups.has_work().then_some(Time::ZERO);
-        let others =
-            [self.pulls.deadline(), self.proposers.deadline(), self.reads.deadline(), wakeups];
+        let others = [
+            self.pulls.deadline(),
+            self.proposers.deadline(),
+            self.reads.deadline(),
+            self.stream_drains.deadline(),
+            wakeups,
+        ];
         others.into_iter().flatten().fold(self.checks.deadline(), Time::min)
     }
 }
@@ -252,6 +260,7 @@ impl Replicas {
             self.consumer_groups.remove(replica.group());
             cx.close_group(id, replica.group());
         } else if let Some(replica) = self.streams.remove(&id) {
+            stream_drains::end(&replica, cx);
             replica.leave(cx);
         }
     }
@@ -364,14 +373,18 @@ impl Replicas {
         successor: Option<PeerId>,
         cx: &mut ClusterContext<'_>,
     ) {
-        match self.consumers.get_mut(&id) {
-            Some(replica) => replica.hand_over(successor, cx),
-            None => cx.step_down(id, successor),
+        if let Some(replica) = self.consumers.get_mut(&id) {
+            replica.hand_over(successor, cx);
+        } else if let Some(replica) = self.streams.get(&id) {
+            stream_drains::begin(replica, successor, cx);
+        } else {
+            cx.step_down(id, successor);
         }
     }
 
-    /// Makes the consumers that are handing over step down now.
+    /// Makes the leaders that are handing over step down now.
     pub(crate) fn end_hand_overs(&mut self, cx: &mut ClusterContext<'_>) {
+        self.streams.values().for_each(|replica| stream_drains::end(replica, cx));
         for id in std::mem::take(&mut cx.work.draining) {
             if let Some(replica) = self.consumers.get_mut(&id) {
                 replica.end_hand_over(cx);
@@ -452,11 +465,12 @@ impl Replicas {
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         if subject.starts_with(pull_requests::PREFIX) {
-            if let Some((group, replies)) = pull_requests::decode(&message.payload)
+            if let Some((group, requests)) =
+                pull_requests::decode(&message.header, &message.payload)
                 && let Some(id) = self.consumer_groups.get(group)
                 && let Some(replica) = self.consumers.get_mut(id)
             {
-                replica.keep_requests(replies, cx.time);
+                replica.keep_requests(requests, cx.time);
             }
         } else if let Some(id) = cx.work.inboxes.get(subject) {
             if let Some(replica) = self.streams.get_mut(id) {

@@ -9,17 +9,23 @@
 //! $JSC.PULLS.<peer id of the follower>:  group name · for each request: ' ' reply subject
 //! ```
 //!
+//! Its header `Wanted` has a word for each request: `messages/bytes`, or `-` if that is unknown.
+//!
 //! Invariant: a request waits no longer than one interval to be shared, however many follow it.
 
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use bytes::Bytes;
+use jetstream::consumer::{OpenPull, Wanted};
+use jetstream::headers;
 use jetstream::shard::{GroupId, Outgoing};
 use std::collections::BTreeSet;
 
 /// The subject prefix of these messages.
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
+/// The header with what is left of the requests.
+const WANTED: &str = "Wanted";
 /// The least time between two lists of a consumer. Requests that are served sooner are never
 /// shared.
 const INTERVAL: Time = Time::from_millis(50);
@@ -29,6 +35,13 @@ pub(crate) const MAX_KEPT: usize = 4_096;
 /// The subject on which a server gets the lists.
 pub(crate) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")
+}
+
+/// Whether waiting pull requests may move to a successor without a word to their clients. A Go
+/// server, or one without JetStream, refuses a pull while there is no leader. Its client counts on
+/// that pull all the same, until it is told of the change.
+pub(crate) fn can_move(cx: &ClusterContext<'_>) -> bool {
+    cx.nodes.iter().all(|(_, it)| !it.online || (it.jetstream && !it.is_reference))
 }
 
 /// The consumers whose followers are to be told of new pull requests, and when.
@@ -59,25 +72,42 @@ impl NewPulls {
 
 /// Replaces the requests that the followers of a consumer keep. A leader that ends its requests
 /// itself sends none, so that its successor does not end them again.
-pub(crate) fn send(id: GroupId, group: &str, replies: &[Bytes], cx: &mut ClusterContext<'_>) {
+pub(crate) fn send(id: GroupId, group: &str, requests: &[OpenPull], cx: &mut ClusterContext<'_>) {
     let Some(raft) = cx.groups.raft(id) else { return };
     let mut list = group.as_bytes().to_vec();
-    for reply in replies.iter().take(MAX_KEPT) {
+    let mut words = Vec::new();
+    for OpenPull { reply, wanted } in requests.iter().take(MAX_KEPT) {
         list.push(b' ');
         list.extend_from_slice(reply);
+        words.push(wanted.map_or("-".to_owned(), |it| format!("{}/{}", it.messages, it.bytes)));
     }
+    let mut header = Vec::new();
+    if requests.iter().any(|it| it.wanted.is_some()) {
+        headers::append(&mut header, WANTED, &words.join(" "));
+    }
+
     for peer in raft.members().peers.iter().filter(|peer| **peer != cx.own) {
         let subject = subject(*peer);
-        let message = Outgoing::plain(subject.as_bytes(), &list);
+        let message = Outgoing { header: &header, ..Outgoing::plain(subject.as_bytes(), &list) };
         cx.out.send(&cx.settings.system_account, id.client(), message);
     }
 }
 
-/// The group's name and the reply subjects in a leader's list.
-pub(super) fn decode(list: &[u8]) -> Option<(&str, Vec<Bytes>)> {
+/// The group's name and the requests in a leader's list.
+pub(super) fn decode<'a>(header: &[u8], list: &'a [u8]) -> Option<(&'a str, Vec<OpenPull>)> {
     let mut parts = list.split(|byte| *byte == b' ');
     let group = std::str::from_utf8(parts.next()?).ok()?;
-    Some((group, parts.take(MAX_KEPT).map(Bytes::copy_from_slice).collect()))
+    let mut words = headers::value(header, WANTED).unwrap_or_default().split(|byte| *byte == b' ');
+    let request = |reply| OpenPull {
+        reply: Bytes::copy_from_slice(reply),
+        wanted: words.next().and_then(decode_wanted),
+    };
+    Some((group, parts.take(MAX_KEPT).map(request).collect()))
+}
+
+fn decode_wanted(word: &[u8]) -> Option<Wanted> {
+    let (messages, bytes) = std::str::from_utf8(word).ok()?.split_once('/')?;
+    Some(Wanted { messages: messages.parse().ok()?, bytes: bytes.parse().ok()? })
 }
 
 #[cfg(test)]
@@ -95,9 +125,12 @@ mod tests {
 
     #[test]
     fn a_follower_keeps_a_bounded_part_of_a_list() {
-        assert_eq!(decode(b"G a b"), Some(("G", vec!["a".into(), "b".into()])));
-        assert_eq!(decode(b"\xff a"), None);
+        let counted =
+            OpenPull { reply: "b".into(), wanted: Some(Wanted { messages: 5, bytes: 7 }) };
+        let decoded = decode(b"NATS/1.0\r\nWanted: - 5/7\r\n\r\n", b"G a b");
+        assert_eq!(decoded, Some(("G", vec![OpenPull::to("a".into()), counted])));
+        assert_eq!(decode(b"", b"\xff a"), None);
         let long = format!("G{}", " r".repeat(MAX_KEPT + 1));
-        assert_eq!(decode(long.as_bytes()).map(|(_, replies)| replies.len()), Some(MAX_KEPT));
+        assert_eq!(decode(b"", long.as_bytes()).map(|(_, replies)| replies.len()), Some(MAX_KEPT));
     }
 }

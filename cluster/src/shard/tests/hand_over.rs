@@ -67,3 +67,31 @@ fn beside_a_go_server_a_pull_is_ended_only_when_the_next_leader_listens() {
     let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
     assert_eq!(statuses, ["NATS/1.0 409 Leadership Change\r\n\r\n"]);
 }
+
+/// nats.js ignored the bare 409, and a follower that had restarted knew of no request.
+#[test]
+fn an_idle_worker_learns_what_is_left_of_its_pull_when_the_leader_is_killed() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
+    cluster.hand_over("S.c", 0);
+    let client = cluster.add_server();
+    cluster.seconds(3);
+    let pull = json!({ "batch": 5, "expires": 600 * SECOND, "idle_heartbeat": 300 * SECOND });
+    let inbox = cluster.pull_at(client, "c", "worker", pull);
+    cluster.seconds(1);
+    cluster.fill(0..2);
+    assert_eq!(cluster.take(inbox).len(), 2);
+    for follower in [1, 2] {
+        cluster.kill(follower, false);
+        cluster.start(follower);
+        cluster.seconds(12);
+    }
+
+    cluster.kill(0, false);
+    cluster.seconds(3);
+    let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
+    let status = |(text, left)| {
+        format!("NATS/1.0 {text}\r\nNats-Pending-Messages: {left}\r\nNats-Pending-Bytes: 0\r\n\r\n")
+    };
+    assert_eq!(statuses, [("409 Leadership Change", 3), ("408 Request Timeout", 0)].map(status));
+}

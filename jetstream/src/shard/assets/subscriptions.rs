@@ -62,6 +62,11 @@ impl Subscriptions {
         self.update_direct(stream, cx.out);
     }
 
+    /// Gives up the stream's subjects. [`Subscriptions::apply_changes`] must follow.
+    pub(crate) fn clear_subjects(&mut self) {
+        self.set_subjects([].into());
+    }
+
     fn set_subjects(&mut self, wanted: Arc<[String]>) {
         self.changes.get_or_insert_default().add(&self.subjects, &wanted);
         self.subjects = wanted;

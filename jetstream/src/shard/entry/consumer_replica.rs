@@ -11,7 +11,7 @@ use super::store_jobs::{Cost, Moment};
 use crate::config::{AckPolicy, StorageType};
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::store::{ConsumerStore, codec};
-use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, Unserved};
+use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, OpenPull, Unserved};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::scheduler::job::JobClass;
@@ -21,7 +21,7 @@ use crate::shard::{
 };
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
-use crate::types::StreamSequence;
+use crate::types::{SequencePair, StreamSequence};
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -150,21 +150,29 @@ impl ConsumerEntry {
         }
     }
 
-    /// The reply subjects of the pull requests that wait, or whose messages wait for a commit.
-    pub fn open_requests(&self) -> Vec<Bytes> {
+    /// Whether a pull request waits.
+    pub fn has_waiting_requests(&self) -> bool {
+        self.consumer.has_waiting_requests()
+    }
+
+    /// The last delivery, if another server needs nothing else to go on from there.
+    pub fn position(&self) -> Option<SequencePair> {
+        self.consumer.position()
+    }
+
+    /// The pull requests that wait, or whose messages wait for a commit.
+    pub fn open_requests(&self) -> Vec<OpenPull> {
         let mut replies = self.consumer.waiting_requests();
         if let Some(unsent) = self.unsent.as_ref().filter(|_| !self.consumer.config().is_push()) {
             replies.extend(unsent.effects.iter().filter_map(|(_, effect)| match effect {
-                ConsumerEffect::Deliver(delivery) => Some(delivery.to.clone()),
+                ConsumerEffect::Deliver(delivery) => Some(OpenPull::to(delivery.to.clone())),
                 ConsumerEffect::Send { subject, header, .. } if !header.is_empty() => {
-                    Some(subject.clone())
+                    Some(OpenPull::to(subject.clone()))
                 }
                 _ => None,
             }));
         }
-        replies.sort_unstable();
-        replies.dedup();
-        replies
+        OpenPull::merge(replies)
     }
 
     /// The operations that a leader proposes. The cluster must propose all, or end the leadership.
@@ -307,9 +315,20 @@ impl StreamEntry {
     /// Makes a consumer's leader take no further work, so that it can step down without a loss once
     /// it [is drained](ConsumerEntry::is_drained).
     pub fn drain_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
-        if let Some(entry) = self.consumers.get_mut(id).filter(|entry| entry.unsent.is_some()) {
+        if let Some(entry) = self.consumers.get_mut(id).filter(|entry| entry.serves_clients()) {
             entry.handover = Handover::Draining;
             self.subscriptions.remove_consumer(id, cx.out);
+        }
+    }
+
+    /// Undoes [`StreamEntry::drain_consumer`], because no other server takes over.
+    pub fn resume_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        if let Some(entry) = self.consumers.get_mut(id)
+            && entry.handover == Handover::Draining
+        {
+            entry.handover = Handover::None;
+            self.connect_consumer(id, cx);
+            self.pump_consumer(id, cx);
         }
     }
 
@@ -320,9 +339,9 @@ impl StreamEntry {
 
     /// Has the clients of pull requests that a former leader held ask again, once the consumer has
     /// a leader.
-    pub fn end_requests(&self, id: ConsumerId, replies: &[Bytes], cx: &mut ShardContext<'_>) {
-        for reply in replies {
-            self.pass_on(id, Unserved::interrupted_pull(reply.clone()), cx);
+    pub fn end_requests(&self, id: ConsumerId, requests: &[OpenPull], cx: &mut ShardContext<'_>) {
+        for request in requests {
+            self.pass_on(id, Unserved::interrupted_pull(request.clone()), cx);
         }
     }
 

@@ -93,6 +93,17 @@ impl StreamEntry {
         self.pump_stream(cx);
     }
 
+    /// Ends a leader's subscriptions for publishes, or makes them again.
+    pub fn take_publishes(&mut self, takes: bool, cx: &mut ShardContext<'_>) {
+        if takes {
+            return self.update_subscriptions(cx);
+        }
+        self.subscriptions.clear_subjects();
+        if !self.change_subjects(cx) {
+            self.queue.hold_input(cx.backlog, cx.ready);
+        }
+    }
+
     /// Makes an unreplicated stream a replica that does not lead yet. Does nothing to a replica.
     ///
     /// # Errors

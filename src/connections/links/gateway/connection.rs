@@ -6,7 +6,6 @@
 
 use super::manager::{DialedGateway, Gateways, ReplyRoute};
 use crate::base::closed::ClosedState;
-use crate::base::config::options::defaults::GATEWAY_MAX_PING_INTERVAL;
 use crate::base::config::url::Url;
 use crate::base::identity::name_hash;
 use crate::base::logging::Level;
@@ -87,9 +86,7 @@ impl Gateway {
         io: &mut Io<'_>,
     ) -> Gateway {
         let options = server.core().options();
-        let (interval, max) =
-            options.link_pings(options.gateway.ping_interval, options.gateway.ping_max);
-        let pings = (interval.min(GATEWAY_MAX_PING_INTERVAL), max);
+        let pings = options.link_pings(options.gateway.ping_interval, options.gateway.ping_max);
         let is_accepted = dialed.is_none();
         let link_state = LinkState::new(server, reactor, peer, Kind::Gateway, pings, is_accepted);
         link_state.limit_handshake(io, is_accepted.then_some(options.gateway.auth_timeout));

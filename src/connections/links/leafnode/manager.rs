@@ -222,8 +222,7 @@ impl Leafnodes {
             let mut remotes = self.remotes.write();
             let mut engine = self.engine.lock();
             engine.remotes.set_reconnect(reconnect_interval(options));
-            let mut next = 1 + remotes.iter().map(|remote| remote.place).max().unwrap_or(0);
-            next = next.max(engine.remotes.places());
+            let mut next = engine.remotes.places();
             let mut left = std::mem::take(&mut *remotes);
             for (options, tls) in options.leafnode.remotes.iter().zip(&tls.remotes) {
                 let is_it = |old: &Arc<Remote>| identity(&old.options) == identity(options);

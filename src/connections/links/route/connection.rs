@@ -9,7 +9,6 @@
 
 use super::manager::{Cluster, Dialed, TRACES_SINCE, mode, thresholds};
 use crate::base::closed::ClosedState;
-use crate::base::config::options::defaults::ROUTE_MAX_PING_INTERVAL;
 use crate::base::identity::name_hash;
 use crate::base::logging::Level;
 use crate::connections::links::gateway::manager::ReplyRoute;
@@ -76,9 +75,7 @@ impl Route {
         io: &mut Io<'_>,
     ) -> Route {
         let options = server.core().options();
-        let (interval, max) =
-            options.link_pings(options.cluster.ping_interval, options.cluster.ping_max);
-        let pings = (interval.min(ROUTE_MAX_PING_INTERVAL), max);
+        let pings = options.link_pings(options.cluster.ping_interval, options.cluster.ping_max);
         let is_accepted = dialed.is_none();
         let mut link_state =
             LinkState::new(server, reactor, peer, Kind::Router, pings, is_accepted);

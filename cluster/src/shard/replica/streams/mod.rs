@@ -227,6 +227,7 @@ impl StreamReplica {
                 cx.out.log(Level::Info, &text);
             }
             GroupEvent::Follows => {
+                cx.work.stream_drains.forget(self.id);
                 if self.leads.take().is_some()
                     && let Some(raft) = cx.groups.raft(self.id)
                 {

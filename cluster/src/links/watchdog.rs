@@ -1,0 +1,147 @@
+//! Notices within seconds that a link has fallen silent, which its pings take minutes for.
+//!
+//! The watchdog follows output with a probe, which is a PING. The link is dead when neither the
+//! PONG nor any other byte comes. Slow is not dead: the wait grows with the output ahead of the
+//! probe, and the side that receives keeps sending PINGs.
+//!
+//! Time is counted in checks, so a server that was suspended itself does not blame its peer.
+
+use super::heartbeat::Beat;
+use std::time::Duration;
+
+/// The time between two calls of [`Watchdog::check`].
+pub const INTERVAL: Duration = Duration::from_secs(1);
+/// The checks without any input after which a probe has failed, if no output is ahead of it.
+const PATIENCE: u64 = 6;
+/// The least bytes that a link is expected to carry in an interval: 32 kbit/s.
+const MIN_RATE: u64 = 4_000;
+/// A PING and a PONG. They are no traffic, or probes would cause each other.
+const IDLE_BYTES: u64 = 12;
+
+/// What a link has done, as the driver reports it at each check.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Traffic {
+    /// All output so far.
+    pub sent_bytes: u64,
+    /// All input that was parsed so far.
+    pub parsed_bytes: u64,
+    /// The socket has had bytes since the last check, parsed or not.
+    pub has_input: bool,
+    /// The PINGs that lack their PONG.
+    pub unanswered: u32,
+}
+
+/// A PING whose PONG shows that the peer has read all earlier output.
+#[derive(Clone, Copy, Debug)]
+struct Probe {
+    sent_bytes: u64,
+    /// The PONGs that come before its own.
+    pongs_ahead: u32,
+    /// The checks since it was sent, and those since the last input.
+    age: u64,
+    silence: u64,
+}
+
+/// Watches one link; see the module.
+#[derive(Clone, Debug, Default)]
+pub struct Watchdog {
+    probes_when_idle: bool,
+    last: Traffic,
+    /// There is output that no probe has followed yet.
+    has_output: bool,
+    probe: Option<Probe>,
+    /// The output that the peer is known to have read.
+    confirmed_bytes: u64,
+    /// The bytes per interval that the last probe has confirmed.
+    rate: u64,
+}
+
+impl Watchdog {
+    /// Creates a watchdog. Unless it `probes_when_idle`, an idle link costs no traffic.
+    #[must_use]
+    pub fn new(probes_when_idle: bool) -> Watchdog {
+        Watchdog { probes_when_idle, ..Watchdog::default() }
+    }
+
+    /// Decides what the link must do after another [`INTERVAL`].
+    pub fn check(&mut self, traffic: Traffic) -> Beat {
+        let last = std::mem::replace(&mut self.last, traffic);
+        self.has_output |= traffic.sent_bytes.saturating_sub(last.sent_bytes) > IDLE_BYTES;
+
+        if let Some(probe) = &mut self.probe {
+            probe.age += 1;
+            probe.silence = if traffic.has_input { 0 } else { probe.silence + 1 };
+            let ahead = probe.sent_bytes.saturating_sub(self.confirmed_bytes);
+            if probe.silence >= PATIENCE + ahead / (self.rate / 2).max(MIN_RATE) {
+                return Beat::Stale;
+            }
+        } else if std::mem::take(&mut self.has_output) || self.probes_when_idle {
+            let Traffic { sent_bytes, unanswered: pongs_ahead, .. } = traffic;
+            self.probe = Some(Probe { sent_bytes, pongs_ahead, age: 0, silence: 0 });
+            return Beat::Ping;
+        }
+
+        // The peer's probe may be far behind what is arriving.
+        let parsed = traffic.parsed_bytes.saturating_sub(last.parsed_bytes);
+        let is_receiving = traffic.has_input && !(1..=IDLE_BYTES).contains(&parsed);
+        if is_receiving { Beat::Ping } else { Beat::Wait }
+    }
+
+    /// Records a PONG.
+    pub fn pong(&mut self) {
+        if let Some(probe) = self.probe.take_if(|probe| probe.pongs_ahead == 0) {
+            self.rate = probe.sent_bytes.saturating_sub(self.confirmed_bytes) / (probe.age + 1);
+            self.confirmed_bytes = probe.sent_bytes;
+        } else if let Some(probe) = &mut self.probe {
+            probe.pongs_ahead -= 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sent(sent_bytes: u64) -> Traffic {
+        Traffic { sent_bytes, ..Traffic::default() }
+    }
+
+    fn checks_until_stale(mut watchdog: Watchdog, traffic: Traffic) -> Option<u64> {
+        (1..1_000).find(|_| watchdog.check(traffic) == Beat::Stale)
+    }
+
+    #[test]
+    fn silence_is_borne_for_as_long_as_the_output_may_take() {
+        assert_eq!(checks_until_stale(Watchdog::new(true), sent(0)), Some(7));
+        assert_eq!(checks_until_stale(Watchdog::new(false), sent(0)), None);
+        assert_eq!(checks_until_stale(Watchdog::new(false), sent(100)), Some(7));
+        assert_eq!(checks_until_stale(Watchdog::new(false), sent(900_000)), Some(232));
+
+        let mut busy = Watchdog::new(false);
+        assert_eq!(busy.check(sent(900_000)), Beat::Ping);
+        busy.pong();
+        assert_eq!(checks_until_stale(busy, sent(1_800_000)), Some(9));
+    }
+
+    #[test]
+    fn the_pong_of_an_earlier_ping_confirms_nothing() {
+        let mut watchdog = Watchdog::new(false);
+        watchdog.check(Traffic { unanswered: 1, ..sent(100) });
+        watchdog.pong();
+        assert_eq!(checks_until_stale(watchdog, sent(100)), Some(6));
+    }
+
+    #[test]
+    fn a_side_that_gets_parts_of_a_message_keeps_the_link_and_says_so() {
+        let mut watchdog = Watchdog::new(true);
+        for _ in 0..100 {
+            assert_eq!(watchdog.check(Traffic { has_input: true, ..sent(0) }), Beat::Ping);
+        }
+    }
+
+    #[test]
+    fn pings_and_pongs_cause_no_further_ones() {
+        let traffic = Traffic { parsed_bytes: 12, has_input: true, ..sent(12) };
+        assert_eq!(Watchdog::new(false).check(traffic), Beat::Wait);
+    }
+}

@@ -1,0 +1,234 @@
+//! Moves watchers off a server that is about to stop, or whose disk hangs.
+//!
+//! A *watcher* is an unreplicated, ephemeral consumer without acknowledgements, such as an ordered
+//! consumer or the watch of a bucket. Its client would notice its loss only by missed heartbeats.
+//! Its whole state is its last delivery. So its server stops it, and has the meta leader assign it
+//! with that state to another peer of its stream.
+//!
+//! Invariant: a watcher that was stopped here moves, or goes on here after [`MAX_WAIT`].
+
+use crate::meta::Malformed;
+use crate::meta::assignment::ConsumerAssignment;
+use crate::meta::convergence::Asset;
+use crate::meta::group::Group;
+use crate::meta::op::Op;
+use crate::meta::placement::shuffle;
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use crate::shard::ClusterContext;
+use crate::shard::control::asset;
+use crate::shard::replica::pull_requests;
+use jetstream::config::AckPolicy;
+use jetstream::shard::{AssetId, ConsumerEntry, ConsumerId};
+use jetstream::types::SequencePair;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::VecDeque;
+
+/// The subject on which the meta leader takes a [`Move`].
+pub(crate) const SUBJECT: &str = "$SYS.JSC.CONSUMER.ASSIGNMENT.MOVE";
+/// How long one watcher's move may take, the election of a meta leader included.
+const MAX_WAIT: Time = Time::from_secs(2);
+/// How often the moves are looked at, and how many are under way at once.
+const INTERVAL: Time = Time::from_millis(10);
+const MAX_MOVING: usize = 128;
+/// A request is lost if the meta leader changes.
+const REPEAT: Time = Time::from_millis(100);
+
+/// A request to assign a watcher to another server.
+#[derive(Serialize, Deserialize)]
+struct Move {
+    account: String,
+    stream: String,
+    consumer: String,
+    /// The name of its group, which tells it from a later consumer of the same name.
+    group: String,
+    from: [u8; 8],
+    delivered: SequencePair,
+}
+
+struct Watcher {
+    asset: Asset,
+    id: ConsumerId,
+    /// When its turn began.
+    since: Option<Time>,
+    request_due: Time,
+}
+
+/// The watchers that a shard has yet to move; see the module.
+#[derive(Default)]
+pub(crate) struct LeavingWatchers {
+    queue: VecDeque<Watcher>,
+    due: Time,
+}
+
+impl LeavingWatchers {
+    /// When [`LeavingWatchers::tick`] has something to do; `None` if no watcher is left.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        (!self.queue.is_empty()).then_some(self.due)
+    }
+
+    /// Queues the watchers of this shard, unless they are moving already.
+    pub(crate) fn begin(&mut self, cx: &ClusterContext<'_>) {
+        if !self.queue.is_empty() || cx.shards.is_meta_shard() {
+            return;
+        }
+        let all = cx.meta.assignments().all().flat_map(|stream| stream.consumers.values());
+        for found in all.filter(|it| is_watcher_on(cx.own, it)) {
+            let asset = asset(found.account(), &found.stream, Some(&found.name));
+            if let Some(AssetId::Consumer(id)) = super::local_id(&asset, cx.engine) {
+                self.queue.push_back(Watcher { asset, id, since: None, request_due: cx.time });
+            }
+        }
+    }
+
+    /// Takes the next step of the moves that are under way.
+    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.deadline().is_none_or(|due| cx.time < due) {
+            return;
+        }
+        self.due = cx.time + INTERVAL;
+
+        let moving: Vec<Watcher> = self.queue.drain(..self.queue.len().min(MAX_MOVING)).collect();
+        for mut watcher in moving {
+            if watcher.step(cx) {
+                self.queue.push_front(watcher);
+            } else {
+                cx.with_stream(watcher.id, |it, cx| it.resume_consumer(watcher.id, cx));
+            }
+        }
+    }
+}
+
+impl Watcher {
+    /// Asks for the move, if that is due. Returns false when it has ended, or cannot succeed.
+    fn step(&mut self, cx: &mut ClusterContext<'_>) -> bool {
+        let Asset { account, stream, consumer: Some(name) } = &self.asset else { return false };
+        let assignments = cx.meta.assignments();
+        let Some(parent) = assignments.stream(account, stream) else { return false };
+        let Some(assigned) = parent.consumers.get(name) else { return false };
+        if cx.engine.consumer(self.id).is_none() {
+            return false;
+        }
+        if !assigned.group.has(cx.own) {
+            // It runs elsewhere now, and stays stopped until it is removed here.
+            return true;
+        }
+
+        let leader = cx.shards.view().leader.filter(|leader| cx.nodes.is_online(*leader));
+        if *self.since.get_or_insert(cx.time) + MAX_WAIT <= cx.time
+            || !is_watcher_on(cx.own, assigned)
+            || leader.and_then(|it| cx.nodes.get(it)).is_some_and(|it| it.is_reference)
+            || destinations(&parent.assignment.group, cx.own, cx).is_empty()
+        {
+            return false;
+        }
+        let is_due = leader.is_some() && self.request_due <= cx.time;
+        let position = cx.engine.consumer(self.id).and_then(ConsumerEntry::position);
+        let Some(delivered) = position.filter(|_| is_due) else { return true };
+
+        let request = Move {
+            account: account.clone(),
+            stream: stream.clone(),
+            consumer: name.clone(),
+            group: assigned.group.name.clone(),
+            from: cx.own.0,
+            delivered,
+        };
+        cx.with_stream(self.id, |it, cx| it.drain_consumer(self.id, cx));
+        if pull_requests::can_move(cx) {
+            cx.with_stream(self.id, |it, cx| it.pass_requests_on(self.id, cx));
+        }
+        cx.out.send_system(SUBJECT, json!(request).to_string().as_bytes());
+        self.request_due = cx.time + REPEAT;
+        true
+    }
+}
+
+fn is_watcher_on(server: PeerId, assignment: &ConsumerAssignment) -> bool {
+    let (group, config) = (&assignment.group, &assignment.consumer.config);
+    group.peers == [server]
+        && !group.is_replicated()
+        && config.ack_policy == AckPolicy::None
+        && !config.is_durable()
+}
+
+/// The peers of a stream that can take a watcher. One that is changing its peers moves its own.
+fn destinations(stream: &Group, from: PeerId, cx: &ClusterContext<'_>) -> Vec<PeerId> {
+    let suits = |peer: &PeerId| {
+        *peer != from
+            && cx.nodes.is_online(*peer)
+            && !cx.nodes.is_stalled(*peer)
+            && cx.has_extensions(*peer)
+    };
+    stream.peers.iter().copied().filter(|peer| stream.desired.is_none() && suits(peer)).collect()
+}
+
+/// Serves a [`Move`] as the meta leader. One that is repeated or out of date changes nothing.
+pub(crate) fn reassign(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<(), Malformed> {
+    let Move { account, stream, consumer, group, from, delivered } =
+        serde_json::from_slice(payload).map_err(|error| Malformed(error.to_string()))?;
+    let Ok(parent) = cx.meta.planned_stream(&account, &stream) else { return Ok(()) };
+    let Ok(mut moved) = cx.meta.planned_consumer(&account, &stream, &consumer) else {
+        return Ok(());
+    };
+    let mut peers = destinations(&parent.group, PeerId(from), cx);
+    if moved.group.name != group || !is_watcher_on(PeerId(from), &moved) || peers.is_empty() {
+        return Ok(());
+    }
+
+    shuffle(&mut peers, cx.random);
+    peers.truncate(1);
+    moved.group.preferred = peers.first().copied();
+    moved.group.peers = peers;
+    let state = json!({ "delivered": delivered, "ack_floor": delivered });
+    moved.state = Some(state.to_string().as_bytes().into());
+    cx.propose(Op::AssignConsumer(moved));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::meta::membership::STALLED_SUBJECT;
+    use crate::shard::tests::script::{SECOND, numbers, text};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+
+    #[test]
+    fn a_server_whose_disk_hangs_gives_up_its_watchers_and_gets_no_new_ones() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let watcher = |name: &str| json!({ "name": name, "ack_policy": "none", "num_replicas": 1, "inactive_threshold": 600 * SECOND });
+        cluster.add_consumer(watcher("w"));
+        let host = cluster.leader("S.w");
+        let peer = crate::meta::nodes::peer_id(&format!("s{host}"));
+        for n in 0..12 {
+            cluster.drive_all(host, |_, _, out| out.send_system(STALLED_SUBJECT, &peer.0));
+            cluster.seconds(1);
+            cluster.add_consumer(watcher(&format!("w{n}")));
+            assert_ne!(cluster.leader(&format!("S.w{n}")), host);
+        }
+        assert_ne!(cluster.leader("S.w"), host);
+    }
+
+    #[test]
+    fn a_watcher_goes_on_where_it_was_whether_or_not_its_move_succeeds() {
+        for moves in [true, false] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_consumer(json!({ "name": "w", "ack_policy": "none", "num_replicas": 1 }));
+            let host = cluster.leader("S.w");
+            let inbox = cluster.pull_at((host + 1) % 3, "w", "watch", json!({ "batch": 9 }));
+            cluster.fill(0..2);
+            if !moves {
+                cluster.mute(&[super::SUBJECT]);
+            }
+            cluster.drive_all(host, |member, now, out| _ = member.enter_lame_duck(now, out));
+            cluster.seconds(1);
+            cluster.fill(2..4);
+            cluster.seconds(1);
+
+            let got: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.payload)).collect();
+            assert_eq!(got, numbers(0..4), "moves: {moves}");
+            assert_eq!(cluster.leader("S.w") != host, moves);
+        }
+    }
+}
