@@ -2,8 +2,8 @@
 //!
 //! Invariant: no other account is served, except for moves of its own streams.
 
+use super::delayed_replies::{DelayedReplies, Until};
 use super::request::{PendingRequest, Request};
-use super::step_downs::StepDowns;
 use super::stream::StreamApi;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::{Group, peer_of};
@@ -45,19 +45,9 @@ fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
 pub(crate) struct Admin {
     /// The removal of a server that this leader has proposed, with its request.
     removal: Option<(PeerId, PendingRequest)>,
-    step_downs: StepDowns,
 }
 
 impl Admin {
-    /// The step-downs of the meta group and of streams whose replies wait.
-    pub(super) fn step_downs(&self) -> &StepDowns {
-        &self.step_downs
-    }
-
-    pub(super) fn step_downs_mut(&mut self) -> &mut StepDowns {
-        &mut self.step_downs
-    }
-
     /// Serves a request whose subject is one of
     /// [`is_for_cluster`](jetstream::api::subjects::is_for_cluster). Accounts that may not make it
     /// get no reply.
@@ -66,6 +56,7 @@ impl Admin {
         request: &Request<'_>,
         assets: &mut Assets,
         reconciler: &mut Reconciler,
+        delayed: &mut DelayedReplies,
         cx: &mut ClusterContext<'_>,
     ) {
         let tokens: Vec<&str> = request.subject.trim_start_matches(PREFIX).split('.').collect();
@@ -89,7 +80,8 @@ impl Admin {
                 let done = body.and_then(|body| assets.step_down(group, body, cx));
                 let name = "meta_leader_stepdown_response";
                 if done.is_ok() {
-                    self.step_downs.hold(cx.meta.id(), request, response_type(name), cx);
+                    let (kind, body) = (response_type(name), Success { success: true });
+                    delayed.hold(cx.meta.id(), Until::Successor, request, kind, body, cx);
                 }
                 (name, done)
             }

@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod consumer;
+mod delayed_replies;
 mod inbox;
 pub(crate) mod large_requests;
 pub(crate) mod lists;
@@ -9,5 +10,4 @@ pub(crate) mod relay;
 pub(crate) mod remote_consumers;
 pub(crate) mod request;
 pub(crate) mod router;
-mod step_downs;
 pub(crate) mod stream;

@@ -12,6 +12,7 @@
 
 use super::admin::Admin;
 use super::consumer::ConsumerApi;
+use super::delayed_replies::{DelayedReplies, Until};
 use super::large_requests::LargeRequests;
 use super::lists::{self, Lists};
 use super::relay::{self, Relay};
@@ -33,6 +34,7 @@ use crate::shard::replica::reads::{Read, is_strong};
 use crate::shard::{ClusterContext, Settings};
 use jetstream::api::command::{self, Command};
 use jetstream::api::error::{ApiError, ErrorKind};
+use jetstream::api::responses::Success;
 use jetstream::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
 use jetstream::config::RetentionPolicy;
 use jetstream::shard::{ConsumerEntry, ConsumerId, Incoming, Requester as Sender, Target};
@@ -148,6 +150,7 @@ pub(crate) struct Router {
     relay: Relay,
     lists: Lists,
     admin: Admin,
+    delayed: DelayedReplies,
     waiting: Vec<WaitingRequest>,
     /// The budgets of accounts for what they send to this meta leader.
     large_requests: LargeRequests,
@@ -161,6 +164,7 @@ impl Router {
             relay: Relay::new(settings, random),
             lists: Lists::new(random),
             admin: Admin::default(),
+            delayed: DelayedReplies::default(),
             waiting: Vec::new(),
             large_requests: LargeRequests::default(),
             large_replies: LargeRequests::default(),
@@ -178,7 +182,7 @@ impl Router {
 
     /// The number of requests that wait.
     pub(crate) fn waiting(&self) -> usize {
-        self.waiting.len() + self.admin.step_downs().count()
+        self.waiting.len() + self.delayed.count()
     }
 
     /// When [`Router::tick`] has something to do.
@@ -364,7 +368,7 @@ impl Router {
             return self.wait(request, awaited, cx);
         }
         if is_for_cluster(request.subject) {
-            return self.admin.serve(request, to.assets, to.reconciler, cx);
+            return self.admin.serve(request, to.assets, to.reconciler, &mut self.delayed, cx);
         }
         let call = Call::parse(request.subject);
         let asset = match &call {
@@ -480,7 +484,7 @@ impl Router {
         to: &mut Handlers<'_>,
         cx: &mut ClusterContext<'_>,
     ) {
-        self.admin.step_downs_mut().tick(cx);
+        self.delayed.tick(cx);
         for WaitingRequest { awaited, request, until } in std::mem::take(&mut self.waiting) {
             let is_there = match &awaited {
                 Awaited::Account(account) => cx.engine.accounts().is_enabled(account),
@@ -593,9 +597,10 @@ impl Router {
             Command::ConsumerList(page) => self.lists.list_consumers(stream, &page, request, cx),
             Command::CreateConsumer(body) => consumers.create(body, cx),
             Command::DeleteConsumer => consumers.delete(consumer, cx),
-            Command::PauseConsumer(body) => consumers
-                .pause(consumer, &body, cx)
-                .map(|paused| request.respond(call.response_type(), None, paused, cx)),
+            Command::PauseConsumer(body) => consumers.pause(consumer, &body, cx).map(|paused| {
+                let (meta, kind) = (cx.meta.id(), call.response_type());
+                self.delayed.hold(meta, Until::Applied, request, kind, paused, cx);
+            }),
             // These go to an asset's leader (`asset_of`), or to `Admin::serve`.
             Command::StreamInfo(_)
             | Command::PurgeStream(_)
@@ -666,9 +671,14 @@ impl Router {
                 });
                 // The next request for a consumer waits through the election by itself.
                 match group.filter(|_| outcome.is_ok() && asset.consumer.is_none()) {
-                    Some(id) => {
-                        self.admin.step_downs_mut().hold(id, request, call.response_type(), cx)
-                    }
+                    Some(id) => self.delayed.hold(
+                        id,
+                        Until::Successor,
+                        request,
+                        call.response_type(),
+                        Success { success: true },
+                        cx,
+                    ),
                     None => request.reply_success(call, outcome, cx),
                 }
             }
