@@ -2,6 +2,7 @@
 //!
 //! Invariant: no other account is served, except for moves of its own streams.
 
+use super::delayed_replies::{DelayedReplies, Until};
 use super::request::{PendingRequest, Request};
 use super::stream::StreamApi;
 use crate::meta::assignment::StreamAssignment;
@@ -55,6 +56,7 @@ impl Admin {
         request: &Request<'_>,
         assets: &mut Assets,
         reconciler: &mut Reconciler,
+        delayed: &mut DelayedReplies,
         cx: &mut ClusterContext<'_>,
     ) {
         let tokens: Vec<&str> = request.subject.trim_start_matches(PREFIX).split('.').collect();
@@ -76,27 +78,32 @@ impl Admin {
                 let body =
                     level.and_then(|()| request.read_optional(&shapes::STEPDOWN_REQUEST, cx));
                 let done = body.and_then(|body| assets.step_down(group, body, cx));
-                ("meta_leader_stepdown_response", done.map(|()| true))
+                let name = "meta_leader_stepdown_response";
+                if done.is_ok() {
+                    let (kind, body) = (response_type(name), Success { success: true });
+                    delayed.hold(cx.meta.id(), Until::Successor, request, kind, body, cx);
+                }
+                (name, done)
             }
             ["SERVER", "REMOVE"] => {
                 let proposed = level.and_then(|()| self.remove_server(request, cx));
-                (SERVER_REMOVE_RESPONSE, proposed.map(|()| false))
+                (SERVER_REMOVE_RESPONSE, proposed)
             }
             ["SERVER", "EVACUATE"] => {
                 let begun = level.and_then(|()| evacuate_server(request, reconciler, cx));
-                (SERVER_EVACUATE_RESPONSE, begun.map(|()| false))
+                (SERVER_EVACUATE_RESPONSE, begun)
             }
             ["ACCOUNT", "STREAM", "MOVE", account, stream] => {
                 let begun =
                     level.and_then(|()| move_stream(account, stream, request, reconciler, cx));
-                ("stream_update_response", begun.map(|()| false))
+                ("stream_update_response", begun)
             }
             ["ACCOUNT", "STREAM", "CANCEL_MOVE", account, stream] => {
                 let known = level.and_then(|()| check_account(account, cx));
                 let begun = known.and_then(|()| {
                     StreamApi::new(request, reconciler).cancel_move(account, stream, cx)
                 });
-                ("stream_cancel_move_response", begun.map(|()| false))
+                ("stream_cancel_move_response", begun)
             }
             ["ACCOUNT", "PURGE", account] => {
                 let Err(error) = level else {
@@ -108,13 +115,9 @@ impl Admin {
             }
             _ => return,
         };
-        match outcome {
-            // It is answered when the change has been proposed or committed.
-            Ok(false) => {}
-            Ok(true) => {
-                request.respond(response_type(name), None, Success { success: true }, cx);
-            }
-            Err(error) => request.respond(response_type(name), Some(error), EmptyBody {}, cx),
+        // A request that succeeds is answered when its change has been made.
+        if let Err(error) = outcome {
+            request.respond(response_type(name), Some(error), EmptyBody {}, cx);
         }
     }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod consumer;
+mod delayed_replies;
 mod inbox;
 pub(crate) mod large_requests;
 pub(crate) mod lists;
