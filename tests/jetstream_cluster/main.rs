@@ -7,6 +7,7 @@ mod exchange;
 mod accounts;
 mod across_links;
 mod api;
+mod balancing;
 mod domains;
 mod durability;
 mod extensions;

@@ -439,12 +439,15 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Step
         }
         let stays = view.group.peers.iter().copied();
         let stays: Vec<PeerId> = stays.filter(|peer| desired.peers.contains(peer)).collect();
-        if !view.majority_is_current(&stays) {
+        // A paced move ends only with the copy, or the next one would start beside it.
+        let newcomer = desired.paced_move.and_then(|paced| paced.to);
+        if !view.majority_is_current(&stays) || newcomer.is_some_and(|it| !view.is_current(it)) {
             let text = "waiting for desired peers to catch up".to_owned();
             return Step::Wait("catchup", text);
         }
         if unwanted.contains(&view.own) {
-            return match view.successor(&stays) {
+            // The lead goes with the replica, so that new servers get their share of leaders.
+            return match newcomer.or_else(|| view.successor(&stays)) {
                 Some(peer) => Step::StepDown(Some(peer)),
                 None => {
                     let text = "waiting for a desired peer to step down to".to_owned();

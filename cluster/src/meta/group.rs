@@ -1,10 +1,11 @@
 //! Which servers hold an asset, and which are to hold it.
 
 use super::Malformed;
-use super::json::{Fields, Object, Unknown};
+use super::json::{Fields, Object, Unknown, array};
 use crate::raft::types::PeerId;
 use jetstream::config::{Placement, RetentionPolicy, StorageType};
 use jetstream::util::time::DateTime;
+use serde_json::Value;
 
 /// The RAFT group of a stream or consumer, also of one with a single copy.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -25,7 +26,24 @@ pub struct Group {
     pub excluded: Vec<PeerId>,
     /// The target of a change in progress, if any.
     pub desired: Option<Box<Desired>>,
+    /// Our extension: the moves of a stream that wait for their turn, in order.
+    pub queued_moves: Vec<PacedMove>,
     pub(crate) unknown: Unknown,
+}
+
+/// The move of one replica in a balancing or an evacuation. A server has one of them at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PacedMove {
+    /// The server that the replica leaves.
+    pub from: PeerId,
+    /// The server that it goes to. An evacuation chooses it when the move starts, and may find none.
+    pub to: Option<PeerId>,
+    /// The move is part of an evacuation.
+    pub is_evacuation: bool,
+    /// The bytes that the stream held when a balancing was planned.
+    pub bytes: u64,
+    /// How many moves the same request has queued.
+    pub total: usize,
 }
 
 /// The desired state of a group.
@@ -51,6 +69,8 @@ pub struct Desired {
     pub origin: Option<Origin>,
     /// When the meta leader proposed this target; `None` until then. Only infos use it.
     pub created: Option<DateTime>,
+    /// Our extension: the queued move that this change carries out.
+    pub paced_move: Option<PacedMove>,
     pub(crate) unknown: Unknown,
 }
 
@@ -117,6 +137,7 @@ impl Group {
             scale_up: fields.take("scale_up")?,
             excluded: peers_of(&mut fields, "excluded")?,
             desired: fields.raw("desired").map(Desired::decode).transpose()?.map(Box::new),
+            queued_moves: PacedMove::decode_all(&fields.take::<Vec<Value>>("queued_moves")?)?,
             unknown: fields.rest(),
         })
     }
@@ -134,7 +155,15 @@ impl Group {
         if let Some(desired) = &self.desired {
             object.raw("desired", &desired.encode());
         }
+        if !self.queued_moves.is_empty() {
+            object.raw("queued_moves", &array(self.queued_moves.iter().map(PacedMove::encode)));
+        }
         object.rest(&self.unknown).end()
+    }
+
+    /// The move of a balancing or an evacuation that is under way.
+    pub fn paced_move(&self) -> Option<&PacedMove> {
+        self.desired.as_ref()?.paced_move.as_ref()
     }
 
     /// Whether a server has to run the asset.
@@ -197,6 +226,7 @@ impl Desired {
             removed: peers_of(&mut fields, "removed")?,
             origin: fields.raw("origin").map(Origin::decode).transpose()?,
             created: fields.take("created")?,
+            paced_move: fields.raw("paced_move").map(PacedMove::decode).transpose()?,
             unknown: fields.rest(),
         })
     }
@@ -215,7 +245,38 @@ impl Desired {
         if let Some(origin) = &self.origin {
             object.raw("origin", &origin.encode());
         }
+        if let Some(paced) = &self.paced_move {
+            object.raw("paced_move", &paced.encode());
+        }
         object.unless_default("created", &self.created).rest(&self.unknown).end()
+    }
+}
+
+impl PacedMove {
+    fn decode(json: &[u8]) -> Result<PacedMove, Malformed> {
+        let mut fields = Fields::of(json)?;
+        let from = optional_peer(&mut fields, "from")?;
+        Ok(PacedMove {
+            from: from.ok_or_else(|| Malformed("a move names no server to leave".to_owned()))?,
+            to: optional_peer(&mut fields, "to")?,
+            is_evacuation: fields.take("evacuation")?,
+            bytes: fields.take("bytes")?,
+            total: fields.take("total")?,
+        })
+    }
+
+    fn decode_all(moves: &[Value]) -> Result<Vec<PacedMove>, Malformed> {
+        moves.iter().map(|json| PacedMove::decode(json.to_string().as_bytes())).collect()
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        Object::new()
+            .field("from", &peer_text(self.from))
+            .unless_default("to", &text_or_empty(self.to))
+            .unless_default("evacuation", &self.is_evacuation)
+            .unless_default("bytes", &self.bytes)
+            .field("total", &self.total)
+            .end()
     }
 }
 

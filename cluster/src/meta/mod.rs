@@ -8,6 +8,7 @@
 
 pub mod assignment;
 pub(crate) mod assignments;
+pub(crate) mod balance;
 pub(crate) mod consumer_request;
 pub mod convergence;
 pub mod group;

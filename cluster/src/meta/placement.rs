@@ -224,7 +224,21 @@ impl Choice<'_> {
         Some(wanted.present.iter().copied().chain(new).collect())
     }
 
-    fn load(&self, peer: PeerId) -> Load {
+    /// Whether a server is online and may join the present peers of a stream.
+    pub(super) fn accepts(&self, peer: PeerId, wanted: &Wanted<'_>) -> bool {
+        let Some(node) = self.nodes.get(peer).filter(|node| node.online) else { return false };
+        let reasons = &mut NoPlace::default();
+        let is_near = self.members.contains(&peer) && wanted.clusters.contains(&node.cluster);
+        if !is_near || !self.fits((peer, node), wanted, reasons) {
+            return false;
+        }
+
+        let mut found = vec![(peer, node)];
+        self.keep_unique(&mut found, wanted, reasons);
+        !found.is_empty()
+    }
+
+    pub(super) fn load(&self, peer: PeerId) -> Load {
         self.loads.get(&peer).copied().unwrap_or_default()
     }
 

@@ -80,6 +80,20 @@ impl StreamAssignment {
         }
     }
 
+    /// Whether a change of peers of any kind is under way.
+    pub(crate) fn is_changing(&self) -> bool {
+        self.group.desired.is_some() || self.is_moving()
+    }
+
+    /// Whether the change under way is known to give a server a new replica.
+    pub(crate) fn is_joining(&self, peer: PeerId) -> bool {
+        self.group.desired.as_ref().is_some_and(|desired| {
+            let before = desired.origin.as_ref().map_or(&self.group.peers, |origin| &origin.peers);
+            let is_destination = desired.paced_move.is_some_and(|it| it.to == Some(peer));
+            is_destination || (desired.peers.contains(&peer) && !before.contains(&peer))
+        })
+    }
+
     /// The configuration that replicas run with. A new placement or retention takes effect when the
     /// peers fit it.
     pub fn running_config(&self) -> StreamConfig {
@@ -219,6 +233,7 @@ impl Planner<'_> {
         let mut desired = before.unwrap_or_default();
         desired.id = self.random.id();
         desired.created = None;
+        desired.paced_move = desired.paced_move.filter(|_| desired.peers == peers);
         desired.scale_down = false;
         desired.preferred = if let [only] = group.peers[..] { Some(only) } else { None };
         desired.removed.retain(|peer| !peers.contains(peer));

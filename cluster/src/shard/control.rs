@@ -5,8 +5,8 @@
 
 use super::api::consumer;
 use super::assets::{consumer_barrier, migration, restore};
-use super::meta::legacy_leaders;
 use super::meta::results::Report;
+use super::meta::{legacy_leaders, move_queue};
 use super::monitor::usage;
 use super::{ClusterContext, ClusterState};
 use crate::meta::Malformed;
@@ -166,6 +166,8 @@ impl ClusterState {
             self.disk_reserve.iter_mut().for_each(|reserve| reserve.tick(cx));
             self.tick_membership(cx);
             self.legacy_leaders.tick(self.assets.migrations().inbox(), &mut self.reconciler, cx);
+            self.router.tick_balance(&mut self.reconciler, cx);
+            move_queue::start_due(&mut self.reconciler, cx);
             self.orphan_sweeper.sweep(cx);
             self.usage.tick(cx);
         } else {

@@ -47,6 +47,8 @@ pub struct Shared {
     pub(super) groups: Total,
     /// The catch-ups that this server serves.
     pub(super) catch_ups: Total,
+    /// What the catch-ups of its own replicas have stored and not synced.
+    pub(super) unsynced_bytes: Total,
     pub(super) forwarded: Forwarded,
     /// By shard and peer: how many more of the groups that both servers are in this one leads.
     pub(super) surplus_leaders: Mutex<BTreeMap<usize, BTreeMap<PeerId, i64>>>,
@@ -95,6 +97,7 @@ impl Shared {
         Arc::new(Shared {
             groups: total(),
             catch_ups: total(),
+            unsynced_bytes: total(),
             forwarded: Forwarded::default(),
             surplus_leaders: Mutex::default(),
         })

@@ -555,6 +555,7 @@ impl ClusterState {
         } else {
             let is_settling = self.is_settling();
             self.assets.replicas_mut().check(is_settling, cx);
+            self.assets.replicas_mut().end_pauses(cx.time);
             self.held_requests.tick(cx);
         }
     }
@@ -691,6 +692,7 @@ impl ClusterState {
         let steady = [
             services.groups.deadline(),
             self.assets.migrations().deadline(),
+            self.assets.replicas().pause_deadline(),
             self.router.deadline(),
             (!services.shards.is_meta_shard()).then(|| services.work.deadline()),
             self.held_requests.deadline(),

@@ -44,6 +44,9 @@ pub struct Settings {
     /// `max_outstanding_catchup`: bytes that may be in flight to all replicas that catch up from
     /// this server; 0 for 32 MiB. Each replica may have one message in flight, however large.
     pub max_catch_up_bytes: usize,
+    /// `max_catchup_rate`: bytes a second that this server sends to all replicas that catch up,
+    /// unless a quorum depends on them; 0 for no limit.
+    pub max_catch_up_rate: usize,
     /// How fast replicas are read to find damage.
     pub scrub: Scrub,
     /// Bytes of disk space that are set aside until the disk is full; 0 for none.

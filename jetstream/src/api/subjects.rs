@@ -231,8 +231,16 @@ pub fn is_dead_letter_reply(subject: &[u8]) -> bool {
 /// Requests that the leader of a cluster answers; a single server is silent.
 pub fn is_for_cluster(subject: &str) -> bool {
     let Some(rest) = subject.strip_prefix(PREFIX) else { return false };
-    let of_server =
-        ["META.LEADER.STEPDOWN", "META.RESCUE", "SERVER.REMOVE", "SERVER.EVACUATE"].contains(&rest);
+    let of_server = [
+        "META.BALANCE",
+        "META.BALANCE.INFO",
+        "META.BALANCE.CANCEL",
+        "META.LEADER.STEPDOWN",
+        "META.RESCUE",
+        "SERVER.REMOVE",
+        "SERVER.EVACUATE",
+    ]
+    .contains(&rest);
     of_server || rest.starts_with("ACCOUNT.")
 }
 

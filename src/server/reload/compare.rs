@@ -11,7 +11,7 @@ use super::change::Change;
 use crate::base::advertise::parse_host_port;
 use crate::base::config::options::Options;
 use crate::base::config::options::account::DEFAULT_SYSTEM_ACCOUNT;
-use crate::base::config::options::jetstream::JetStreamLimits;
+use crate::base::config::options::jetstream::{DEFAULT_CATCHUP_RATE, JetStreamLimits};
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::text::duration;
 use crate::base::config::url::Url;
@@ -371,6 +371,9 @@ fn jetstream(
         fixed("JetStreamConcurrentIOs", &was.max_concurrent_io, &is.max_concurrent_io)?;
         fixed("JetStreamReadConsistency", &was.read_consistency, &is.read_consistency)?;
         fixed("JetStreamAllowSyncOverride", &was.allow_sync_override, &is.allow_sync_override)?;
+        let [old_rate, new_rate] =
+            [was, is].map(|it| it.max_catchup_rate.unwrap_or(DEFAULT_CATCHUP_RATE));
+        fixed("JetStreamMaxCatchupRate", &old_rate, &new_rate)?;
         fixed("JetStreamShards", &was.shards.unwrap_or(0), &is.shards.unwrap_or(0))?;
     }
     fixed("StreamMaxBufferedMsgs", &was.max_buffered_messages, &is.max_buffered_messages)?;

@@ -1,7 +1,9 @@
 //! The settings of JetStream, from the options and the machine.
 
 use crate::base::config::options::Options;
-use crate::base::config::options::jetstream::{JetStreamOptions, MAX_SHARDS, StoreCipher};
+use crate::base::config::options::jetstream::{
+    DEFAULT_CATCHUP_RATE, JetStreamOptions, MAX_SHARDS, StoreCipher,
+};
 use crate::base::format::nanos;
 use crate::base::info::VERSION;
 use crate::base::process::limits;
@@ -145,6 +147,7 @@ pub(super) fn of_cluster(server: &ServerCore, options: &Options) -> Option<Clust
         },
         meta_compaction: meta_compaction(&options.jetstream),
         max_catch_up_bytes: usize::try_from(options.jetstream.max_catchup).unwrap_or(0),
+        max_catch_up_rate: options.jetstream.max_catchup_rate.unwrap_or(DEFAULT_CATCHUP_RATE),
         disk_reserve_bytes: disk_reserve_bytes(options),
         ..ClusterSettings::default()
     })

@@ -2,18 +2,19 @@
 //!
 //! Invariant: no other account is served, except for moves of its own streams.
 
+use super::balance::{self, BalanceApi};
 use super::request::{PendingRequest, Request};
 use super::stream::StreamApi;
 use crate::meta::assignment::StreamAssignment;
-use crate::meta::group::{Group, peer_of};
+use crate::meta::group::{PacedMove, peer_of};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
-use crate::meta::planner::Departure;
 use crate::raft::RaftError;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::Assets;
-use crate::shard::meta::reconcile::{Reconciler, check_single_move, supported_streams};
+use crate::shard::meta::move_queue;
+use crate::shard::meta::reconcile::{Reconciler, supported_streams};
 use crate::shard::monitor::advisories;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::{MoveRequest, PeerRequest, RescueRequest};
@@ -28,7 +29,7 @@ const SERVER_REMOVE_RESPONSE: &str = "meta_server_remove_response";
 const SERVER_EVACUATE_RESPONSE: &str = "meta_server_evacuate_response";
 const ACCOUNT_PURGE_RESPONSE: &str = "account_purge_response";
 
-fn response_type(name: &str) -> String {
+pub(super) fn response_type(name: &str) -> String {
     format!("io.nats.jetstream.api.v1.{name}")
 }
 
@@ -44,9 +45,14 @@ fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
 pub(crate) struct Admin {
     /// The removal of a server that this leader has proposed, with its request.
     removal: Option<(PeerId, PendingRequest)>,
+    balance: BalanceApi,
 }
 
 impl Admin {
+    pub(super) fn balance_mut(&mut self) -> &mut BalanceApi {
+        &mut self.balance
+    }
+
     /// Serves a request whose subject is one of
     /// [`is_for_cluster`](jetstream::api::subjects::is_for_cluster). Accounts that may not make it
     /// get no reply.
@@ -77,6 +83,18 @@ impl Admin {
                     level.and_then(|()| request.read_optional(&shapes::STEPDOWN_REQUEST, cx));
                 let done = body.and_then(|body| assets.step_down(group, body, cx));
                 ("meta_leader_stepdown_response", done.map(|()| true))
+            }
+            ["META", "BALANCE"] => {
+                let begun = level.and_then(|()| self.balance.begin(request, cx));
+                (balance::RESPONSE, begun.map(|()| false))
+            }
+            ["META", "BALANCE", "INFO"] => {
+                let shown = level.map(|()| balance::show_progress(request, cx));
+                (balance::RESPONSE, shown.map(|()| false))
+            }
+            ["META", "BALANCE", "CANCEL"] => {
+                let begun = level.map(|()| self.balance.cancel(request, reconciler, cx));
+                (balance::RESPONSE, begun.map(|()| false))
             }
             ["SERVER", "REMOVE"] => {
                 let proposed = level.and_then(|()| self.remove_server(request, cx));
@@ -109,7 +127,7 @@ impl Admin {
             _ => return,
         };
         match outcome {
-            // It is answered when the change has been proposed or committed.
+            // The handler answers, mostly when the change has been proposed or committed.
             Ok(false) => {}
             Ok(true) => {
                 request.respond(response_type(name), None, Success { success: true }, cx);
@@ -163,7 +181,11 @@ fn evacuate_server(
     let peer = read_server(request, cx)?;
     // All of them: an earlier task may still place one on that server.
     let streams = supported_streams(cx);
-    reconciler.add_stream_tasks(streams, move |it, old, cx| evacuate(old, peer, it, cx));
+    let total = streams.iter().filter(|stream| stream.target_peers().contains(&peer)).count();
+    let evacuation = PacedMove { from: peer, to: None, is_evacuation: true, bytes: 0, total };
+    reconciler.add_stream_tasks(streams, move |reconciler, old, cx| {
+        move_queue::evacuate(old, evacuation, reconciler, cx);
+    });
     reply_after_leader_tasks(
         SERVER_EVACUATE_RESPONSE,
         request,
@@ -173,32 +195,7 @@ fn evacuate_server(
     Ok(())
 }
 
-fn evacuate(
-    old: &StreamAssignment,
-    peer: PeerId,
-    reconciler: &mut Reconciler,
-    cx: &mut ClusterContext<'_>,
-) {
-    if !old.group.involves(peer) {
-        return;
-    }
-    let group = cx.plan(|p, _| p.replace_peers(old, &[peer], Departure::Evacuate, &[]));
-    let group = group.filter(|group| check_single_move(group, old.replicas(), cx).is_ok());
-    let is_short = |group: &Group| group.target(old.replicas()).len() < old.replicas();
-    if group.as_ref().is_none_or(is_short) {
-        let (account, name) = (old.account(), old.name());
-        let text =
-            format!("JetStream cluster could not replace peer for stream '{account} > {name}'");
-        cx.out.log(Level::Warn, &text);
-    }
-    let Some(mut group) = group else { return };
-    if is_short(&group) {
-        group.excluded.push(peer);
-    }
-    reconciler.propose_stream_change(old.with_group(group), cx);
-}
-
-/// Answers a request once the tasks that are queued now have proposed their changes.
+/// Answers a request once the changes of the tasks that are queued now are committed.
 fn reply_after_leader_tasks(
     name: &'static str,
     request: &Request<'_>,
@@ -206,7 +203,7 @@ fn reply_after_leader_tasks(
     body: impl Serialize + Send + 'static,
 ) {
     let request = PendingRequest::new(request);
-    reconciler.add_task(move |_, cx| {
+    reconciler.after_commit(move |_, cx| {
         request.resume(|it| it.respond(response_type(name), None, body, cx))
     });
 }

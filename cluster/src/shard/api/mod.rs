@@ -1,6 +1,7 @@
 //! The JetStream API of a cluster: which server serves a request, and how.
 
 pub(crate) mod admin;
+mod balance;
 pub(crate) mod consumer;
 mod inbox;
 pub(crate) mod large_requests;

@@ -192,6 +192,15 @@ impl Router {
         self.relay.tick(cx.time, cx.out);
     }
 
+    /// Goes on with a request to balance the cluster, if there is one.
+    pub(crate) fn tick_balance(
+        &mut self,
+        reconciler: &mut Reconciler,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        self.admin.balance_mut().tick(&mut self.lists, reconciler, cx);
+    }
+
     /// Handles another server's reply; `false` if the message is none that this shard has asked
     /// for.
     pub(crate) fn on_reply(
@@ -208,6 +217,7 @@ impl Router {
                 remote.received(subject, &message.payload);
             }
         }
+        self.admin.balance_mut().on_reply(subject, &message.payload);
         self.lists.listed(message, cx);
         true
     }

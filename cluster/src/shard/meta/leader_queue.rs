@@ -32,6 +32,10 @@ impl LeaderQueue {
         self.queued.pop_front()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.queued.is_empty()
+    }
+
     /// Whether tasks may run, given the entries that the leader has `in_flight`.
     pub(super) fn is_ready(&self, in_flight: &VecDeque<Index>) -> bool {
         !self.queued.is_empty() && in_flight.front().is_none_or(|first| *first > self.proposed)

@@ -13,6 +13,7 @@ pub(crate) mod foreign_cluster;
 pub(crate) mod leader_queue;
 pub(crate) mod legacy_leaders;
 pub(crate) mod membership;
+pub(crate) mod move_queue;
 pub(crate) mod reconcile;
 pub(crate) mod results;
 pub(crate) mod snapshots;

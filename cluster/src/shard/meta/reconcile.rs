@@ -41,6 +41,24 @@ impl Reconciler {
         self.queue.push(Box::new(task));
     }
 
+    /// Queues work that runs when all that earlier tasks have proposed is committed.
+    pub(crate) fn after_commit(
+        &mut self,
+        task: impl FnOnce(&mut Reconciler, &mut ClusterContext<'_>) + Send + 'static,
+    ) {
+        self.add_task(|reconciler, cx| {
+            if let Some(last) = cx.meta.in_flight().back() {
+                reconciler.queue.wait_for(*last);
+            }
+        });
+        self.add_task(task);
+    }
+
+    /// Whether tasks are queued, ready or not.
+    pub(crate) fn has_tasks(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
     /// Whether [`Reconciler::run_tasks`] has something to do.
     pub(crate) fn has_work(&self, meta: &Meta) -> bool {
         self.queue.is_ready(meta.in_flight())
@@ -54,7 +72,7 @@ impl Reconciler {
         let before = cx.meta.in_flight().len();
         while let Some(task) = self.queue.pop() {
             task(self, cx);
-            if cx.out.is_turn_over() {
+            if cx.out.is_turn_over() || !self.has_work(cx.meta) {
                 break;
             }
         }
@@ -63,8 +81,7 @@ impl Reconciler {
         }
     }
 
-    /// Queues a task for each of these streams. It gets the assignment of its time, unless the
-    /// stream was deleted.
+    /// Calls [`Reconciler::add_stream_task`] for each of these streams.
     pub(crate) fn add_stream_tasks(
         &mut self,
         streams: Vec<Arc<StreamAssignment>>,
@@ -74,14 +91,23 @@ impl Reconciler {
         + 'static,
     ) {
         for stream in streams {
-            self.add_task(move |reconciler, cx| {
-                if let Ok(current) = cx.meta.planned_stream(stream.account(), stream.name())
-                    && current.created == stream.created
-                {
-                    task(reconciler, &current, cx);
-                }
-            });
+            self.add_stream_task(stream, task);
         }
+    }
+
+    /// Queues a task for a stream. It gets the assignment of its time, unless the stream was deleted.
+    pub(crate) fn add_stream_task(
+        &mut self,
+        stream: Arc<StreamAssignment>,
+        task: impl FnOnce(&mut Reconciler, &StreamAssignment, &mut ClusterContext<'_>) + Send + 'static,
+    ) {
+        self.add_task(move |reconciler, cx| {
+            if let Ok(current) = cx.meta.planned_stream(stream.account(), stream.name())
+                && current.created == stream.created
+            {
+                task(reconciler, &current, cx);
+            }
+        });
     }
 
     /// Proposes a stream's new assignment, and what follows from it for its consumers.

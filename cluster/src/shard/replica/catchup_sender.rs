@@ -2,13 +2,16 @@
 //! [`super::streams::catchup`].
 //!
 //! Invariant: each peer has at most one sender for a group, and the bytes in flight to it exceed
-//! its window by one message at most.
+//! its window by one message at most. Each sender keeps to an equal share of `max_catchup_rate`,
+//! unless readers or a quorum wait for it.
 
 use super::streams::catchup::{
-    COMMIT_INDEX, MAX_BYTES_PER_TURN, OVERHEAD, SOURCE_POSITIONS, SyncRequest,
+    COMMIT_INDEX, MAX_BYTES_PER_TURN, MAX_REPAIR_BYTES_PER_TURN, OVERHEAD, SOURCE_POSITIONS,
+    SyncRequest,
 };
 use super::streams::{StreamReplica, StreamReplicas, repair};
 use crate::entries::stream::StreamOp;
+use crate::meta::planner;
 use crate::raft::Time;
 use crate::shard::context::Services;
 use crate::shard::exchange::Shared;
@@ -32,6 +35,12 @@ const WINDOW_BYTES: usize = 8 << 20;
 const ALL_WINDOWS_BYTES: usize = 32 << 20;
 /// The most catch-ups that one shard serves at a time.
 const MAX_SERVED: usize = 128;
+/// How far a sender may run ahead of its rate in a turn, or make up for being woken late.
+const MAX_CREDIT: Time = Time::from_millis(5);
+/// The longest pause. A replica that hears nothing for much longer starts its catch-up again.
+const MAX_PAUSE: Time = Time::from_secs(2);
+/// A follower that has been silent for this long does not count towards a quorum.
+const ABSENT_AFTER: Time = Time::from_secs(3);
 
 /// The catch-up of a replica on another server.
 struct CatchupSender {
@@ -45,8 +54,14 @@ struct CatchupSender {
     takes_headers: bool,
     /// The replica has asked this server for a repair, leader or not.
     is_repair: bool,
+    /// The replica fetches lost messages, for which readers wait.
+    is_urgent: bool,
     in_flight: usize,
     last_seen: Time,
+    /// Until when it has used up its share of the rate.
+    spent_until: Time,
+    /// It sends nothing before `spent_until`.
+    is_paused: bool,
 }
 
 /// A stored message as a catch-up carries it.
@@ -110,8 +125,11 @@ impl CatchupSenders {
             takes_ranges: request.delete_ranges,
             takes_headers: request.state_headers,
             is_repair,
+            is_urgent: is_repair || request.urgent,
             in_flight: 0,
             last_seen: cx.time,
+            spent_until: cx.time,
+            is_paused: false,
         };
         self.senders.insert(acks, served);
         cx.shards.shared().catch_ups.set(cx.shard.index, self.senders.len());
@@ -153,6 +171,17 @@ impl CatchupSenders {
         cx.shards.shared().catch_ups.set(cx.shard.index, self.senders.len());
     }
 
+    /// When the first pause ends.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.senders.values().filter(|it| it.is_paused).map(|it| it.spent_until).min()
+    }
+
+    pub(super) fn end_pauses(&mut self, now: Time) {
+        for served in self.senders.values_mut().filter(|it| it.spent_until <= now) {
+            served.is_paused = false;
+        }
+    }
+
     /// Whether [`CatchupSenders::send`] has something to send.
     pub(super) fn can_send(
         &self,
@@ -166,8 +195,7 @@ impl CatchupSenders {
         let window = window(&services.settings, services.shards.shared());
         self.senders.values().any(|served| {
             let replica = streams.get(&served.group);
-            served.next <= served.last
-                && served.in_flight <= window / 2
+            served.is_ready(window)
                 && replica.is_some_and(|replica| {
                     served.may_use(replica) && engine.can_apply(replica.stream())
                 })
@@ -181,21 +209,24 @@ impl CatchupSenders {
         }
         let (window, system) =
             (window(cx.settings, cx.shards.shared()), &cx.settings.system_account);
-        let share = MAX_BYTES_PER_TURN / self.senders.len();
+        let ready = self.senders.values().filter(|it| it.is_ready(window));
+        let rates: Vec<Option<usize>> = ready.map(|it| self.rate_of(it, streams, cx)).collect();
+
         let mut failed = Vec::new();
-        for (acks, served) in &mut self.senders {
+        let ready = self.senders.iter_mut().filter(|(_, it)| it.is_ready(window));
+        for ((acks, served), rate) in ready.zip(&rates) {
             let replica = streams.get(&served.group).filter(|replica| served.may_use(replica));
             let Some(replica) = replica.filter(|replica| cx.engine.can_apply(replica.stream()))
             else {
                 continue;
             };
-            if served.next > served.last || served.in_flight > window / 2 {
-                continue;
-            }
-            let until = served.in_flight + share.min(window / 2);
+            let turn =
+                if served.is_urgent { MAX_REPAIR_BYTES_PER_TURN } else { MAX_BYTES_PER_TURN };
+            let until = served.in_flight + (turn / rates.len()).min(window / 2);
             let mut sent = 0;
             while served.next <= served.last
                 && served.in_flight <= until
+                && served.spent_until <= cx.time + MAX_CREDIT
                 && !is_over_after(sent, cx.out)
             {
                 let next = Access::Read(served.next);
@@ -233,12 +264,43 @@ impl CatchupSenders {
                 cx.out.send(system, ClientId::API, message);
                 served.in_flight += size;
                 sent += 1;
+                if let Some(rate) = rate {
+                    served.spend(entry.len(), *rate, cx.time);
+                }
             }
+
+            served.is_paused = served.spent_until > cx.time;
             if served.next > served.last {
                 cx.out.send(system, ClientId::API, Outgoing::plain(&served.inbox, b""));
             }
         }
         self.stop(|served| failed.contains(&served.inbox), cx);
+    }
+
+    /// The bytes a second that a sender may send; `None` if there is no limit.
+    fn rate_of(
+        &self,
+        served: &CatchupSender,
+        streams: &StreamReplicas,
+        cx: &ClusterContext<'_>,
+    ) -> Option<usize> {
+        let rate = cx.settings.max_catch_up_rate;
+        if rate == 0 || served.is_urgent {
+            return None;
+        }
+
+        let raft = cx.groups.raft(served.group)?;
+        let followers = raft.replicas();
+        let complete = followers.iter().filter(|it| {
+            raft.members().peers.contains(&it.peer)
+                && cx.nodes.is_online(it.peer)
+                && cx.time < it.last_seen + ABSENT_AFTER
+                && self.lag(served.group, &it.peer.to_string()).is_none()
+        });
+        // The additional member of a moving group does not raise the number of copies it needs.
+        let stream = cx.engine.stream(streams.get(&served.group)?.stream())?;
+        let has_quorum = 1 + complete.count() > planner::count(stream.config().num_replicas) / 2;
+        has_quorum.then(|| rate.div_ceil(cx.shards.shared().catch_ups.get().max(1)))
     }
 
     /// Stops the senders that are done, unheard, or no longer allowed to send.
@@ -265,6 +327,18 @@ fn window(settings: &Settings, shared: &Shared) -> usize {
 }
 
 impl CatchupSender {
+    /// Whether it has more to send, and its window and its rate allow that.
+    fn is_ready(&self, window: usize) -> bool {
+        self.next <= self.last && self.in_flight <= window / 2 && !self.is_paused
+    }
+
+    /// Charges sent bytes to a rate, which is not zero.
+    fn spend(&mut self, bytes: usize, rate: usize, now: Time) {
+        let cost = Time::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / rate as u64);
+        let from = self.spent_until.max(now.saturating_sub(MAX_CREDIT));
+        self.spent_until = from + cost.min(MAX_PAUSE);
+    }
+
     /// Whether this server's replica may still be the source.
     fn may_use(&self, replica: &StreamReplica) -> bool {
         replica.leads() || self.is_repair
@@ -312,6 +386,7 @@ impl CatchupSender {
 mod tests {
     use crate::entries::stream::StreamOp;
     use crate::shard::Settings;
+    use crate::shard::tests::balancing::slow;
     use crate::shard::tests::operator::assert_has;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::test_cluster::TestCluster;
@@ -378,6 +453,27 @@ mod tests {
             let client = request_catch_up(&mut cluster, request(1, applied));
             assert_eq!(cluster.take(client).len(), entries);
         }
+    }
+
+    #[test]
+    fn a_catch_up_keeps_to_its_rate_until_the_quorum_depends_on_it() {
+        let mut cluster = slow(3, 3);
+        cluster.discard_log(Some("S"));
+        let followers = cluster.followers("S");
+        let stored = |cluster: &TestCluster| {
+            let engine = cluster.running(followers[0]).engine();
+            let stream = engine.hosted("A", "S").and_then(|id| engine.stream(id));
+            stream.map_or(0, |stream| stream.last_sequence().get())
+        };
+        cluster.wipe(followers[0]);
+        cluster.start(followers[0]);
+        cluster.wait_until("the first message", |cluster| stored(cluster) > 0);
+        cluster.seconds(8);
+        assert!((75..=85).contains(&stored(&cluster)), "{} messages", stored(&cluster));
+
+        cluster.kill(followers[1], false);
+        cluster.seconds(4);
+        assert_eq!(stored(&cluster), 200);
     }
 
     /// `max_outstanding_catchup` once had no effect.

@@ -19,6 +19,7 @@ pub(crate) mod reads;
 pub(crate) mod scrub;
 pub(crate) mod streams;
 mod wakeups;
+mod write_back;
 
 use super::ClusterContext;
 use super::assets::local_id;
@@ -52,6 +53,7 @@ use std::sync::Arc;
 use streams::repair::{self, RepairCounts};
 use streams::{StreamReplica, StreamReplicas};
 use wakeups::Wakeups;
+use write_back::WriteBack;
 use xxhash_rust::xxh64::xxh64;
 
 /// What replicas leave for later turns, and the few facts that they share. It leads to no replica.
@@ -69,6 +71,7 @@ pub(crate) struct Worklists {
     decoding: BTreeMap<JobId, GroupId>,
     /// Replicas that are catching up, by their inboxes.
     inboxes: BTreeMap<String, GroupId>,
+    write_back: WriteBack,
     proposers: Proposers,
     pulls: NewPulls,
     checks: CheckSchedule,
@@ -390,6 +393,7 @@ impl Replicas {
 
     /// Resumes the stalled replicas that are ready.
     pub(crate) fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
+        write_back::advance(cx);
         let stalled = cx.work.stalled.iter().copied();
         let ready: Vec<GroupId> = stalled.filter(|id| self.can_resume(*id, cx.engine)).collect();
         ready.into_iter().for_each(|id| self.resume(id, cx));
@@ -478,10 +482,26 @@ impl Replicas {
         self.senders.send(&self.streams, cx);
     }
 
+    /// When [`Replicas::end_pauses`] has something to do.
+    pub(crate) fn pause_deadline(&self) -> Option<Time> {
+        self.senders.deadline()
+    }
+
+    /// Lets the catch-ups go on that have paused long enough for their rate.
+    pub(crate) fn end_pauses(&mut self, now: Time) {
+        self.senders.end_pauses(now);
+    }
+
     /// Whether [`Replicas::work`] or [`Replicas::resume_stalled`] has something to do.
     pub(crate) fn has_work(&self, services: &Services, engine: &Shard) -> bool {
+        let shared = services.shards.shared();
+        let awaits_disk = |id| self.stream(id).is_some_and(|it| it.awaits_write_back(shared));
         self.can_review(&services.work, engine)
-            || services.work.stalled.iter().any(|id| self.can_resume(*id, engine))
+            || services
+                .work
+                .stalled
+                .iter()
+                .any(|id| self.can_resume(*id, engine) && !awaits_disk(*id))
             || self.senders.can_send(&self.streams, services, engine)
     }
 

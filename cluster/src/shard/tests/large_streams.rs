@@ -239,6 +239,7 @@ fn requests_for_many_streams_are_answered_after_their_last_part() {
             .assignments()
             .all()
             .filter(|it| it.assignment.target_peers().contains(&leaving))
+            .filter(|it| it.assignment.group.queued_moves.is_empty())
             .count()
     };
     let streams = |cluster: &TestCluster| cluster.assignments().all().count();
@@ -258,7 +259,8 @@ fn requests_for_many_streams_are_answered_after_their_last_part() {
 
 #[test]
 fn a_catch_up_is_sent_and_stored_in_parts() {
-    const MESSAGES: usize = 500;
+    // Fewer than a whole turn may send.
+    const MESSAGES: usize = 150;
     for shortens_sender in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
         let absent = cluster.follower("S");

@@ -1,5 +1,6 @@
 //! Clusters in one thread.
 
+pub(crate) mod balancing;
 mod clocks;
 mod consumer_state;
 mod consumers;

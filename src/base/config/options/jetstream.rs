@@ -52,8 +52,10 @@ pub struct JetStreamOptions {
     pub limits: JetStreamLimits,
     /// `tpm`.
     pub tpm: TpmOptions,
-    /// `max_outstanding_catchup` in bytes; zero takes the default of 64 MiB.
+    /// `max_outstanding_catchup` in bytes; zero takes the default of 32 MiB.
     pub max_catchup: i64,
+    /// `max_catchup_rate` in bytes a second; zero is no limit. The Go server does not have it.
+    pub max_catchup_rate: Option<usize>,
     /// `max_buffered_size` in bytes; zero takes the default of 128 MiB.
     pub max_buffered_size: i64,
     /// `max_buffered_msgs`; zero takes the default of 100,000.
@@ -74,6 +76,9 @@ pub struct JetStreamOptions {
     /// have it.
     pub shards: Option<usize>,
 }
+
+/// The default of `max_catchup_rate`. Two servers that refill a third take half of a gigabit link.
+pub const DEFAULT_CATCHUP_RATE: usize = 32 << 20;
 
 /// The maximum number of shards of JetStream. Each has two threads or more, and every list of
 /// streams asks all of them.
@@ -235,6 +240,11 @@ impl Loader<'_> {
                     jetstream.unique_tag = free_text(value)?.trim().to_lowercase();
                 }
                 "max_outstanding_catchup" => jetstream.max_catchup = size(&name, value)?,
+                "max_catchup_rate" => {
+                    let rate = usize::try_from(size(&name, value)?);
+                    jetstream.max_catchup_rate =
+                        Some(rate.map_err(|_| not_absolute(key, value, ""))?);
+                }
                 "max_buffered_size" => jetstream.max_buffered_size = size(&name, value)?,
                 "max_buffered_msgs" => jetstream.max_buffered_messages = count(key, value)?,
                 "request_queue_limit" => jetstream.request_queue_limit = count(key, value)?,

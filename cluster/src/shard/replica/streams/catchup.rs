@@ -20,6 +20,8 @@ use super::repair::{self, Repair};
 use crate::entries::stream::StreamOp;
 use crate::raft::Time;
 use crate::raft::types::Index;
+use crate::shard::exchange::Shared;
+use crate::shard::replica::write_back;
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::headers;
 use jetstream::shard::{Incoming, Level, Outgoing, StreamEntry, Target};
@@ -36,8 +38,10 @@ const STALLED_AFTER: Time = Time::from_secs(3);
 const RETRY_INTERVAL: Time = Time::from_millis(250);
 /// How often the progress of a long catch-up is logged.
 const REPORT_EVERY: Time = Time::from_secs(10);
-/// Bytes that the leader sends, or a replica stores, in one turn.
-pub(crate) const MAX_BYTES_PER_TURN: usize = 1 << 20;
+/// Bytes of catch-ups that a shard sends, or a replica stores, in one turn. Clients wait meanwhile.
+pub(crate) const MAX_BYTES_PER_TURN: usize = 64 << 10;
+/// Bytes of a repair in one turn. Readers wait for it, and each turn rewrites a block.
+pub(crate) const MAX_REPAIR_BYTES_PER_TURN: usize = 1 << 20;
 /// Bytes charged per message in addition to its size.
 pub(crate) const OVERHEAD: usize = 256;
 /// Bytes that a replica buffers while its store is busy. A reference leader keeps 64 MiB in flight.
@@ -116,6 +120,9 @@ pub(crate) struct SyncRequest {
     /// Our extension: the replica asks for [`SOURCE_POSITIONS`] and [`COMMIT_INDEX`].
     #[serde(default)]
     pub state_headers: bool,
+    /// Our extension: readers wait for these messages, so no rate applies.
+    #[serde(default)]
+    pub urgent: bool,
 }
 
 impl StreamReplica {
@@ -173,6 +180,7 @@ impl StreamReplica {
             min_applied: raft.log_start().index.0,
             group: String::new(),
             state_headers: true,
+            urgent: catch_up.repair.is_some(),
         };
         let mut subject = self.sync.clone();
         if let Some(repair) = &mut catch_up.repair {
@@ -242,11 +250,34 @@ impl StreamReplica {
         self.progress.catch_up = None;
     }
 
+    /// Whether the replica's catch-up must wait until more of what was fetched is synced.
+    pub(in crate::shard::replica) fn awaits_write_back(&self, shared: &Shared) -> bool {
+        self.progress.catch_up.as_ref().is_some_and(|it| it.repair.is_none())
+            && write_back::is_behind(shared)
+    }
+
     /// Stores a bounded batch of the messages that a replica has received.
     pub(super) fn store_caught_up(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.awaits_write_back(cx.shards.shared()) {
+            return;
+        }
+
+        let mut filled_bytes = 0;
+        self.store_batch(&mut filled_bytes, cx);
+        if let Some(stream) = cx.engine.stream(self.stream).filter(|_| filled_bytes > 0) {
+            write_back::record(self.stream, stream.last_sequence(), filled_bytes, cx);
+        }
+    }
+
+    /// Stores the messages of one turn, and adds those that it appends to `filled_bytes`.
+    fn store_batch(&mut self, filled_bytes: &mut usize, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         let system = &cx.settings.system_account;
-        let (mut left, mut is_over, mut failure) = (MAX_BYTES_PER_TURN, false, None);
+        let mut left = match catch_up.repair {
+            Some(_) => MAX_REPAIR_BYTES_PER_TURN,
+            None => MAX_BYTES_PER_TURN,
+        };
+        let (mut is_over, mut failure) = (false, None);
         let (mut for_repair, mut is_garbled) = (Vec::new(), false);
         if std::mem::take(&mut catch_up.has_task) {
             left = 0;
@@ -301,7 +332,10 @@ impl StreamReplica {
                     for_repair.push(payload.clone());
                     Ok(())
                 }
-                Ok(StreamOp::Message(committed)) => replica.fill(&committed, cx.now),
+                Ok(StreamOp::Message(committed)) => {
+                    *filled_bytes += payload.len() + OVERHEAD;
+                    replica.fill(&committed, cx.now)
+                }
                 Ok(StreamOp::Gap { first, count }) => replica.fill_gap(first, count, cx.now),
                 _ => {
                     is_garbled = true;

@@ -1,0 +1,337 @@
+//! The meta leader starts the moves that a balancing or an evacuation has queued.
+//!
+//! The queue is part of the assignments, so the next leader goes on with it.
+//!
+//! Invariant: a move starts only between servers that no stream is joining or leaving, and only
+//! while all peers that its stream is to have are online.
+
+use super::reconcile::{Reconciler, check_single_move};
+use crate::meta::assignment::StreamAssignment;
+use crate::meta::assignments::Stream;
+use crate::meta::balance::{self, Demand};
+use crate::meta::group::{Group, PacedMove};
+use crate::meta::op::Op;
+use crate::meta::placement::{Loads, Place};
+use crate::meta::planner::Departure;
+use crate::raft::types::PeerId;
+use crate::shard::ClusterContext;
+use jetstream::shard::Level;
+use std::collections::BTreeSet;
+
+/// The most moves that are started or dropped in one round.
+const MAX_PER_ROUND: usize = 32;
+
+/// Starts the queued moves whose turn it is.
+pub(crate) fn start_due(reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>) {
+    // A task may be about to cancel them.
+    if !cx.meta.leads() || reconciler.has_tasks() || !has_queued(cx) {
+        return;
+    }
+
+    let assignments = cx.meta.planned().clone();
+    let mut round = Round {
+        busy: assignments.all().flat_map(|it| changing_peers(&it.assignment)).collect(),
+        may_balance: obstacle(cx).is_none(),
+        loads: None,
+    };
+    let changes = assignments.all().filter_map(|stream| round.advance(stream, cx));
+    let changes: Vec<StreamAssignment> = changes.take(MAX_PER_ROUND).collect();
+
+    // A proposal would have to copy the assignments that this shares.
+    drop(assignments);
+    for new in changes {
+        reconciler.propose_stream_change(new, cx);
+    }
+}
+
+/// Whether any move waits for its turn.
+pub(crate) fn has_queued(cx: &ClusterContext<'_>) -> bool {
+    cx.meta.planned().all().any(|it| !it.assignment.group.queued_moves.is_empty())
+}
+
+/// Why no replica may move for the sake of balance now.
+pub(crate) fn obstacle(cx: &ClusterContext<'_>) -> Option<String> {
+    let is_up = |peer| cx.nodes.get(peer).is_some_and(|node| node.online && node.room.is_some());
+    if let Some(peer) = cx.meta_members().iter().find(|peer| !is_up(**peer)) {
+        return Some(format!("server {} is offline", cx.nodes.names(&[*peer])));
+    }
+    go_server(cx).map(|peer| format!("server {} is a Go server", cx.nodes.name(peer)))
+}
+
+/// A member that would forget the queue if it became the meta leader.
+fn go_server(cx: &ClusterContext<'_>) -> Option<PeerId> {
+    let is_go = |peer: &PeerId| {
+        cx.nodes.is_old(*peer) || cx.nodes.get(*peer).is_some_and(|node| node.is_reference)
+    };
+    cx.meta_members().iter().copied().find(is_go)
+}
+
+/// The servers that a stream is joining or leaving.
+fn changing_peers(stream: &StreamAssignment) -> impl Iterator<Item = PeerId> {
+    let target = stream.target_peers();
+    let joining = target.iter().copied().filter(move |peer| stream.is_joining(*peer));
+    let leaving = stream.group.peers.iter().copied().filter(move |peer| !target.contains(peer));
+    joining.chain(leaving).chain(stream.group.paced_move().map(|it| it.from))
+}
+
+/// Proposes that these moves replace those that a stream has queued.
+pub(crate) fn set_queue(
+    old: &StreamAssignment,
+    moves: Vec<PacedMove>,
+    cx: &mut ClusterContext<'_>,
+) {
+    if moves != old.group.queued_moves {
+        let group = Group { queued_moves: moves, preferred: None, ..old.group.clone() };
+        cx.propose(Op::UpdateStream(old.with_group(group)));
+    }
+}
+
+/// Queues a stream's part of an evacuation, and drops its part of a balancing, which has counted on
+/// the evacuated server.
+pub(crate) fn evacuate(
+    old: &StreamAssignment,
+    evacuation: PacedMove,
+    reconciler: &mut Reconciler,
+    cx: &mut ClusterContext<'_>,
+) {
+    let peer = evacuation.from;
+    let mut queue = old.group.queued_moves.clone();
+    queue.retain(|queued| queued.is_evacuation && queued.from != peer);
+
+    // The change under way may be stuck on that very server.
+    let cannot_wait =
+        old.is_joining(peer) || (old.is_changing() && old.group.paced_move().is_none());
+    if old.group.involves(peer) && (cannot_wait || go_server(cx).is_some()) {
+        let group = cx.plan(|p, _| p.replace_peers(old, &[peer], Departure::Evacuate, &[]));
+        if let Some(group) = check_evacuated(old, peer, group, cx) {
+            let group = Group { queued_moves: queue, ..group };
+            return reconciler.propose_stream_change(old.with_group(group), cx);
+        }
+    } else if old.target_peers().contains(&peer) || !queue.is_empty() {
+        // In the second case the entry only keeps earlier evacuations from choosing that server.
+        queue.push(evacuation);
+    }
+    set_queue(old, queue, cx);
+}
+
+/// Completes the group that the planner has found for an evacuation, and warns if it lacks a peer.
+fn check_evacuated(
+    old: &StreamAssignment,
+    peer: PeerId,
+    group: Option<Group>,
+    cx: &mut ClusterContext<'_>,
+) -> Option<Group> {
+    let group = group.filter(|group| check_single_move(group, old.replicas(), cx).is_ok());
+    let is_short = |group: &Group| group.target(old.replicas()).len() < old.replicas();
+    if group.as_ref().is_none_or(is_short) {
+        let (account, name) = (old.account(), old.name());
+        let text =
+            format!("JetStream cluster could not replace peer for stream '{account} > {name}'");
+        cx.out.log(Level::Warn, &text);
+    }
+
+    let mut group = group?;
+    if is_short(&group) {
+        group.excluded.push(peer);
+    }
+    Some(group)
+}
+
+/// One look at the first queued move of each stream.
+struct Round {
+    /// The servers on which no move may start.
+    busy: BTreeSet<PeerId>,
+    may_balance: bool,
+    /// Counted when a move first needs them.
+    loads: Option<Loads>,
+}
+
+/// What becomes of a queued move.
+enum Verdict {
+    Wait,
+    /// It is no longer needed, or no longer possible.
+    Drop,
+    /// It starts, with this group and this new peer.
+    Start(Box<Group>, Option<PeerId>),
+}
+
+impl Round {
+    /// A stream's next assignment, if its first queued move is started or dropped now.
+    fn advance(
+        &mut self,
+        stream: &Stream,
+        cx: &mut ClusterContext<'_>,
+    ) -> Option<StreamAssignment> {
+        let old = &*stream.assignment;
+        let (next, rest) = old.group.queued_moves.split_first()?;
+        let verdict = match next.to {
+            _ if old.is_changing() || old.stream.unsupported().is_some() => Verdict::Wait,
+            _ if !old.group.has(next.from) => Verdict::Drop,
+            _ if self.busy.contains(&next.from) => Verdict::Wait,
+            Some(to) => self.balance(stream, next, to, cx),
+            None => self.evacuate(old, next.from, cx),
+        };
+
+        let group = match verdict {
+            Verdict::Wait => return None,
+            Verdict::Drop => old.group.clone(),
+            Verdict::Start(mut group, to) => {
+                group.desired.as_mut()?.paced_move = Some(PacedMove { to, ..*next });
+                self.busy.insert(next.from);
+                self.busy.extend(to);
+                *group
+            }
+        };
+        Some(old.with_group(Group { queued_moves: rest.to_vec(), ..group }))
+    }
+
+    fn loads(&mut self, cx: &ClusterContext<'_>) -> &Loads {
+        let with_consumers = cx.settings.rules.max_ha_assets > 0;
+        self.loads.get_or_insert_with(|| cx.meta.planned().loads(with_consumers))
+    }
+
+    fn balance(
+        &mut self,
+        stream: &Stream,
+        next: &PacedMove,
+        to: PeerId,
+        cx: &mut ClusterContext<'_>,
+    ) -> Verdict {
+        if !self.may_balance || self.busy.contains(&to) {
+            return Verdict::Wait;
+        }
+
+        // The stream or the server may have changed since the plan was made.
+        let (old, loads) = (&*stream.assignment, self.loads(cx));
+        let demand = Demand::default().with(stream, next.bytes);
+        let group = cx.plan_with(loads, |planner, _| {
+            let choice = &planner.choice;
+            let peers =
+                balance::replace(choice, stream, &old.group.peers, (next.from, to), demand)?;
+            let cluster = choice.nodes.get(to)?.cluster.clone();
+            let place = Place { peers, cluster, preferred: None };
+            planner.update_stream(old, &old.stream.config, &[], Some(place)).ok()
+        });
+        if let Some(group) = group {
+            return Verdict::Start(Box::new(group), Some(to));
+        }
+
+        let (account, name, server) = (old.account(), old.name(), cx.nodes.name(to));
+        let text =
+            format!("Balancing skips stream '{account} > {name}': {server} no longer suits it");
+        cx.out.log(Level::Warn, &text);
+        Verdict::Drop
+    }
+
+    fn evacuate(
+        &mut self,
+        old: &StreamAssignment,
+        from: PeerId,
+        cx: &mut ClusterContext<'_>,
+    ) -> Verdict {
+        // The evacuated server may be down if the others are a quorum. A move without one would
+        // hold up all that follow it.
+        let peers = &old.group.peers;
+        let is_needed = |peer: &&PeerId| **peer != from || peers.len() <= 2;
+        if !peers.iter().filter(is_needed).all(|peer| cx.nodes.is_online(*peer)) {
+            return Verdict::Wait;
+        }
+
+        let evacuated: Vec<PeerId> = old.group.queued_moves.iter().map(|it| it.from).collect();
+        let loads = self.loads(cx);
+        let group = cx.plan_with(loads, |planner, _| {
+            planner.replace_peers(old, &[from], Departure::Evacuate, &evacuated)
+        });
+        let target = group.iter().flat_map(|group| group.target(0)).copied();
+        let new: Vec<PeerId> = target.filter(|peer| !old.group.has(*peer)).collect();
+        if new.iter().any(|peer| self.busy.contains(peer) || !cx.nodes.is_online(*peer)) {
+            // Placing each of the server's other streams in vain would make the round long.
+            self.busy.insert(from);
+            return Verdict::Wait;
+        }
+
+        match check_evacuated(old, from, group, cx) {
+            Some(group) => Verdict::Start(Box::new(group), new.first().copied()),
+            None => Verdict::Drop,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::balancing::{finish, grown, progress, slow};
+    use crate::shard::tests::membership::{change_meta_leader, dismiss};
+    use crate::shard::tests::operator::assert_has;
+    use serde_json::{Value, json};
+
+    #[test]
+    fn a_plan_waits_for_a_killed_meta_leader_and_outlives_a_power_cut() {
+        let mut cluster = grown(10, 2);
+        assert_has!(cluster.call_as_system("META.BALANCE", Value::Null), { "total": 12 });
+        let leader = cluster.meta_leader().expect("a leader");
+        cluster.kill(leader, false);
+        cluster.seconds(20);
+
+        let paused = progress(&mut cluster);
+        assert_eq!(paused["waiting_for"], format!("server s{leader} is offline"));
+        cluster.seconds(10);
+        assert_eq!(progress(&mut cluster), paused);
+
+        cluster.start(leader);
+        cluster.restart_all(true);
+        assert_eq!(finish(&mut cluster), [6; 5]);
+        (0..10).for_each(|n| assert_eq!(cluster.content(&format!("T{n}")), ["kept"]));
+    }
+
+    #[test]
+    fn evacuations_take_turns_and_avoid_a_server_that_is_evacuated_later() {
+        let mut cluster = grown(6, 2);
+        cluster.call_as_system("META.BALANCE", Value::Null);
+        dismiss(&mut cluster, "SERVER.EVACUATE", 0);
+        dismiss(&mut cluster, "SERVER.EVACUATE", 4);
+        change_meta_leader(&mut cluster);
+        assert_eq!(finish(&mut cluster), [0, 6, 6, 6, 0]);
+    }
+
+    #[test]
+    fn a_stream_without_a_quorum_does_not_hold_up_the_evacuation_of_a_dead_server() {
+        let mut cluster = grown(3, 1);
+        cluster.add_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s2"] } }));
+        cluster.update("S", json!({ "placement": null }));
+        cluster.take_down(2);
+        dismiss(&mut cluster, "SERVER.EVACUATE", 2);
+        cluster.seconds(15);
+        assert_has!(progress(&mut cluster), { "remaining": 1, "waiting_for": "server s2 is offline" });
+
+        cluster.start(2);
+        assert_eq!(finish(&mut cluster)[2], 0);
+    }
+
+    #[test]
+    fn the_old_replica_stays_and_consumers_work_until_the_new_one_has_everything() {
+        for replicas in [1, 3] {
+            let mut cluster = slow(4, replicas);
+            cluster.add_consumer(json!({}));
+            let leaving = cluster.leader("S");
+            dismiss(&mut cluster, "SERVER.EVACUATE", leaving);
+            cluster.seconds(8);
+            assert_eq!(cluster.hosts("S").len(), replicas + 1);
+            assert_has!(cluster.send("s.a", "", "new"), { "seq": 201 });
+            assert_eq!(cluster.fetch("c", 201).len(), 201, "{replicas} replicas");
+
+            assert_eq!(finish(&mut cluster)[leaving], 0);
+            assert_eq!(cluster.content("S").len(), 201);
+        }
+    }
+
+    #[test]
+    fn a_move_to_a_server_that_was_removed_is_dropped() {
+        let mut cluster = grown(8, 1);
+        cluster.make_meta_leader(0);
+        cluster.call_as_system("META.BALANCE", Value::Null);
+        cluster.take_down(3);
+        dismiss(&mut cluster, "SERVER.REMOVE", 3);
+        assert_eq!(finish(&mut cluster), [8; 3]);
+        assert!(cluster.log().contains("s3 no longer suits it"));
+    }
+}

@@ -1,0 +1,60 @@
+//! A cluster grows: replicas move to the new servers on request, while clients work.
+
+use crate::harness::{Client, Cluster, Workload, assert_contains, eventually};
+use serde_json::{Value, json};
+
+/// Waits until at most `moves` remain. Each move has the whole timeout.
+fn wait_for_remaining(system: &mut Client, moves: u64) -> Value {
+    let remaining = |report: &Value| report["remaining"].as_u64().unwrap_or(u64::MAX);
+    let mut report = Value::Null;
+    while remaining(&report) > moves {
+        report = system.api_until("META.BALANCE.INFO", |next| remaining(next) < remaining(&report));
+    }
+    report
+}
+
+/// `BALANCE_STREAMS` sets the number of streams: a multiple of five.
+#[test]
+fn three_servers_become_five_although_the_meta_leader_is_killed() {
+    let streams =
+        std::env::var("BALANCE_STREAMS").map_or(10, |text| text.parse().expect("a number"));
+    let mut cluster = Cluster::start(3);
+    let workload = Workload::with_all_retentions(&cluster, 3);
+    let mut client = cluster.client(0);
+    let names: Vec<String> =
+        (workload.streams().count()..streams).map(|n| format!("T{n}")).collect();
+    for name in &names {
+        client.create_stream(json!({ "name": name, "num_replicas": 3 }));
+        client.publish(name, "kept");
+    }
+
+    cluster.add("C0");
+    cluster.add("C0");
+    cluster.start_all();
+    let (share, mut system) = (streams as u64 * 3 / 5, cluster.system(0));
+    eventually("a plan for five servers", || {
+        let plan = system.try_api("META.BALANCE", &json!({ "dry_run": true }))?;
+        if plan["total"] == 2 * share { Ok(()) } else { Err(plan.to_string()) }
+    });
+    // Only the outcome counts: a request that times out is repeated, and then refused.
+    system.api("META.BALANCE", Value::Null);
+    wait_for_remaining(&mut system, 2 * share - 2);
+
+    let killed = cluster.meta_leader();
+    cluster.kill(killed);
+    let mut system = cluster.system(cluster.other_than(&[killed]));
+    let waiting_for = format!("server S{killed} is offline");
+    system.wait_for("META.BALANCE.INFO", json!({ "waiting_for": waiting_for }));
+    cluster.restart(killed);
+
+    let report = wait_for_remaining(&mut system, 0);
+    assert_contains(&report["servers"], json!(vec![json!({ "replicas": share }); 5]));
+    assert_eq!(system.api_ok("META.BALANCE", Value::Null)["total"], 0);
+
+    let mut client = cluster.client(4);
+    for name in &names {
+        client.wait_for_messages(name, 1);
+    }
+    workload.wait_until_current(&cluster);
+    workload.check(&cluster);
+}
