@@ -1,4 +1,5 @@
-# A tag such as v0.1.0 makes a draft release with the packages and their checksums (CONTRIBUTING.md, "Releases").
+# A tag such as v0.1.0 publishes the image, and makes a draft release with the packages, their checksums and an SBOM.
+# Image and files get signed provenance (CONTRIBUTING.md, "Releases").
 name: Release
 
 on:
@@ -15,7 +16,7 @@ jobs:
   packages:
     runs-on: ubuntu-24.04
     # Debian has musl for both architectures.
-    container: rust:1-bookworm
+    container: rust:1-bookworm@sha256:59037199c44290f2befcdd58dcc540164763fc296950255aaefeef096a1866b0
     steps:
       - uses: actions/checkout@v4
       - run: packaging/release-notes "$GITHUB_REF_NAME" >notes.txt
@@ -30,6 +31,14 @@ jobs:
           apt-get install -y ./target/packages/*_amd64.deb
           nats-server --version
           runuser -u nats -- nats-server -t -c /etc/nats-server.conf
+      - uses: anchore/sbom-action@v0
+        with:
+          file: Cargo.lock
+          output-file: target/packages/sbom.spdx.json
+          upload-artifact: false
+          upload-release-assets: false
+      - run: sha256sum sbom.spdx.json >>SHA256SUMS
+        working-directory: target/packages
       - uses: actions/upload-artifact@v4
         with:
           name: release
@@ -37,14 +46,64 @@ jobs:
             notes.txt
             target/packages
 
-  draft:
+  image:
     needs: [ci, packages]
     runs-on: ubuntu-24.04
     permissions:
-      contents: write
+      packages: write
+      id-token: write
+      attestations: write
+    env:
+      IMAGE: ${{ vars.IMAGE }}
     steps:
       - uses: actions/download-artifact@v4
         with: { name: release }
+      - name: Start the image on a new volume
+        run: |
+          docker load --input target/packages/*-image-*-amd64.tar
+          docker run --detach --read-only -p 127.0.0.1:8222:8222 -v nats:/data nats-server -js -sd /data -m 8222
+          curl --fail --retry 10 --retry-all-errors http://127.0.0.1:8222/healthz
+      - name: Push both architectures under one tag
+        id: push
+        env:
+          REGISTRY_USER: ${{ vars.REGISTRY_USER || github.actor }}
+          REGISTRY_TOKEN: ${{ secrets.REGISTRY_TOKEN || github.token }}
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          tag=${IMAGE:?set the repository variable IMAGE to REGISTRY/OWNER/nats-server}:$version
+          docker login "${IMAGE%%/*}" --username "$REGISTRY_USER" --password-stdin <<<"$REGISTRY_TOKEN"
+          for architecture in amd64 arm64; do
+            docker load --input "target/packages/nats-server-rs-image-$version-$architecture.tar"
+            docker tag "nats-server:$version" "$tag-$architecture"
+            docker push "$tag-$architecture"
+          done
+          docker buildx imagetools create --tag "$tag" "$tag-amd64" "$tag-arm64"
+          digest=$(docker buildx imagetools inspect "$tag" --format '{{json .Manifest}}' | jq -er .digest)
+          echo "digest=$digest" >>"$GITHUB_OUTPUT"
+      - uses: actions/attest-build-provenance@v2
+        with:
+          subject-name: ${{ env.IMAGE }}
+          subject-digest: ${{ steps.push.outputs.digest }}
+          push-to-registry: true
+      - uses: actions/attest-sbom@v2
+        with:
+          subject-name: ${{ env.IMAGE }}
+          subject-digest: ${{ steps.push.outputs.digest }}
+          sbom-path: target/packages/sbom.spdx.json
+          push-to-registry: true
+
+  draft:
+    needs: [image]
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+      id-token: write
+      attestations: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with: { name: release }
+      - uses: actions/attest-build-provenance@v2
+        with: { subject-path: "target/packages/*" }
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file notes.txt target/packages/*
         env:
           GH_TOKEN: ${{ github.token }}

@@ -4,16 +4,15 @@
 #   docker build -f packaging/docker/Dockerfile --build-arg GIT_COMMIT=$(git rev-parse --short HEAD) \
 #     -t nats-server .
 
-FROM rust:1-slim-bookworm AS build
-RUN apt-get update \
- && apt-get install --no-install-recommends -y build-essential \
- && rm -rf /var/lib/apt/lists/*
+FROM rust:1-bookworm@sha256:59037199c44290f2befcdd58dcc540164763fc296950255aaefeef096a1866b0 AS build
 WORKDIR /src
 COPY . .
 ARG GIT_COMMIT=
 RUN NATS_SERVER_GIT_COMMIT=$GIT_COMMIT cargo build --locked --release --bin nats-server
 
-FROM debian:bookworm-slim
+FROM debian:bookworm-slim@sha256:abd67ffcfa541b485a3dff59865ab629aa048a6c613e639d36e7456b0b229241
+# Debian withdraws superseded versions of these packages, so they cannot be pinned.
+# hadolint ignore=DL3008
 RUN apt-get update \
  && apt-get install --no-install-recommends -y ca-certificates tzdata \
  && rm -rf /var/lib/apt/lists/*
@@ -24,7 +23,10 @@ COPY packaging/docker/docker-entrypoint.sh /usr/local/bin/docker-entrypoint.sh
 # The smaller official image has both in the root: a configuration may be mounted at either place, and
 # probes and hooks of the Helm chart call /nats-server.
 RUN ln -s /usr/local/bin/nats-server /nats-server \
- && ln -s /etc/nats/nats-server.conf /nats-server.conf
+ && ln -s /etc/nats/nats-server.conf /nats-server.conf \
+ && install -d -o 10001 -g 10001 /data
+# A new volume at /data gets the owner of that directory. Kubernetes can check only a numeric user.
+USER 10001:10001
 EXPOSE 4222 6222 8222
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["nats-server", "--config", "/nats-server.conf"]

@@ -1,10 +1,13 @@
-# A cluster of three with JetStream, for the official chart (https://github.com/nats-io/k8s):
+# A cluster of three with JetStream, for the official chart (https://github.com/nats-io/k8s). Make routes.pem, routes.key
+# and routes-ca.pem as docs/production.md does, with `subjectAltName=DNS:*.nats-headless.NAMESPACE.svc.cluster.local`.
 #
 #   kubectl create secret generic nats-admin --from-literal=password=...
+#   kubectl create secret generic nats-routes \
+#     --from-file=tls.crt=routes.pem --from-file=tls.key=routes.key --from-file=ca.crt=routes-ca.pem
 #   helm upgrade --install nats nats/nats --values values.yaml --set container.image.registry=YOUR.REGISTRY
 #
-# To replace the Go servers of a release that exists, keep your own values and change only `container.image`. The
-# StatefulSet then replaces one pod after the other, and waits for `/healthz` of each.
+# To replace the Go servers of a release that exists, keep your own values, and take only `container.image` and the pod's
+# `securityContext` from here. The StatefulSet then replaces one pod after the other, and waits for `/healthz` of each.
 container:
   image:
     repository: nats-server
@@ -13,6 +16,15 @@ container:
     ADMIN_PASSWORD:
       valueFrom:
         secretKeyRef: { name: nats-admin, key: password }
+  # See docs/sizing.md. The server starts threads for as many processors as the limit allows.
+  resources:
+    requests: { cpu: "2", memory: 2Gi }
+    limits: { cpu: "2", memory: 2Gi }
+  merge:
+    securityContext:
+      allowPrivilegeEscalation: false
+      readOnlyRootFilesystem: true
+      capabilities: { drop: [ALL] }
 
 config:
   # For `nats server ...`, such as `peer-remove`. Other clients need no login.
@@ -25,13 +37,38 @@ config:
   cluster:
     enabled: true
     replicas: 3
+    routeURLs: { useFQDN: true }
+    # A route reaches every account, so only holders of this authority's certificates may open one.
+    tls:
+      enabled: true
+      secretName: nats-routes
+      merge: { ca_file: /etc/nats-certs/cluster/ca.crt }
   jetstream:
     enabled: true
     fileStore:
+      # The chart's default is the whole volume, which leaves nothing for indexes, RAFT logs and the journal.
+      maxSize: 7Gi
       pvc:
         size: 10Gi
 
 podTemplate:
+  merge:
+    metadata:
+      # The server has metrics of its own, and needs no exporter.
+      annotations:
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "8222"
+        prometheus.io/path: /metrics
+    spec:
+      # For the whole pod, because the reloader can signal only a process of its own user. `fsGroup` makes a volume
+      # writable whose files root owns.
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
   # Two replicas on one node are lost together.
   topologySpreadConstraints:
     kubernetes.io/hostname:

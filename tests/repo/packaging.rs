@@ -49,6 +49,20 @@ fn the_image_stops_in_time_and_starts_with_its_configuration() {
 }
 
 #[test]
+fn the_images_have_pinned_bases_and_the_user_that_the_helm_values_expect() {
+    let image = read("packaging/docker/Dockerfile");
+    for base in image.lines().filter(|line| line.starts_with("FROM ")) {
+        assert!(base.contains("@sha256:"), "{base}");
+    }
+
+    let user = image.lines().find_map(|line| line.strip_prefix("USER ")?.split_once(':'));
+    let (user, group) = user.expect("a user and a group");
+    assert_ne!(user.parse::<u32>().expect("a number"), 0);
+    assert!(read("packaging/build").contains(&format!(" user={user} ")));
+    assert!(read("packaging/helm/values.yaml").contains(&format!("fsGroup: {group}\n")));
+}
+
+#[test]
 fn the_unit_gives_the_server_what_it_needs() {
     let unit = read("packaging/systemd/nats-server.service");
     // Readiness, streams, `log_file`, `pid_file`, and a stop in lame duck mode with the time that
