@@ -30,6 +30,7 @@ use crate::shard::monitor::log::ClusterLog;
 use crate::shard::replica::reads::{Reads, is_strong};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
+use jetstream::problem;
 use jetstream::shard::{
     AssetId, ConsumerEntry, ConsumerId, Level, ShardEvent, StreamEntry, StreamId, StreamKey,
     Unusable,
@@ -327,10 +328,7 @@ impl Hosting {
                 followed
             }
             Change::NoStream(gone, reply) => {
-                if attempt.origin == Origin::Recovery {
-                    ready!(orphans::set_aside_missing(gone, assets, cx));
-                }
-                follow_stream_removal(gone, reply, assets, cx)
+                follow_stream_removal(gone, reply, attempt.origin, assets, cx)
             }
             Change::Consumer(new, old) => {
                 self.follow_consumer(new, old.as_deref(), attempt, assets, cx)
@@ -391,6 +389,14 @@ impl Hosting {
             match hosted {
                 Ok(id) => {
                     self.accounts.insert(account.to_owned());
+                    // Between the assignments of two snapshots, the stream may have moved.
+                    if let Some(old) = old.filter(|_| attempt.origin == Origin::Log)
+                        && !old.group.peers.iter().any(|peer| new.group.has(*peer))
+                    {
+                        let removed = cx.nodes.names(&old.group.peers);
+                        let cause = format!("Its messages were only on {removed}.");
+                        cx.record_damage(id, problem::Kind::StreamEmptied, cause);
+                    }
                     assets.assignment_hosted(stream, id.into(), reply, cx);
                 }
                 Err(error) => {
@@ -447,6 +453,12 @@ impl Hosting {
                 let is_restart = attempt.is_starting && created.to_timestamp() < cx.since;
                 if is_new && !is_replica && is_restart {
                     ClusterLog::new(cx.nodes, cx.out).recreated(new, &cx.settings.server_name);
+                    // A stream in memory is expected to start empty.
+                    if new.stream.config.storage == StorageType::File {
+                        let cause =
+                            format!("Its files were missing on {}.", cx.settings.server_name);
+                        cx.record_damage(id, problem::Kind::StreamEmptied, cause);
+                    }
                 }
                 if !is_new && !is_replica {
                     let assigned = cx.meta.assignments().stream(account, new.name());
@@ -464,12 +476,15 @@ impl Hosting {
         if !group.is_replicated() && assets.replicas().group_id(id).is_some() {
             // The log is about to be deleted.
             let synced = cx.engine.replica(id).map(Stream::sync).transpose();
-            synced.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
+            let cleared = synced.and_then(|_| ScaleDownMarker::of(&stream, cx.engine).clear());
+            cleared.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
             cx.with_stream(id, StreamEntry::release_replica);
         }
         let has_left = assets.leave_replaced_group(id.into(), group, cx);
-        if has_left || attempt.keeps_log(group) {
-            ScaleDownMarker::of(&stream, cx.engine).clear();
+        if (has_left || attempt.keeps_log(group))
+            && let Err(error) = ScaleDownMarker::of(&stream, cx.engine).clear()
+        {
+            cx.out.log(Level::Warn, &format!("JetStream cluster {stream}: {error}"));
         }
         if assets.replicas().group_id(id).is_none() {
             // A replica may have led the group that it has left.
@@ -521,6 +536,7 @@ impl Hosting {
         }
         if consumers.is_empty() {
             cx.with_stream(stream, StreamEntry::begin_stream);
+            cx.with_stream(stream, StreamEntry::skip_lost_sequences);
         } else {
             cx.changes.push_reopening(stream, consumers);
         }
@@ -546,15 +562,11 @@ impl Hosting {
                 assets.stop_group(number, Files::Keep, cx);
                 retired = Some(log);
             } else if attempt.keeps_log(group) {
-                file.remove();
+                file.remove().map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
             }
         }
         let Some(log) = retired else { return Poll::Ready(Ok(())) };
-        let clear = move || {
-            file.clear();
-            Ok(())
-        };
-        let saved = convert_consumer(id, false, clear, cx)?;
+        let saved = convert_consumer(id, false, move || file.clear(), cx)?;
         if saved.is_ready() {
             let dir = cx.log_dir(&log);
             cx.groups.remove_dir(cx.engine.disk().clone(), dir);
@@ -794,10 +806,8 @@ fn sync_first(
         && cx.engine.stream(id).is_some_and(|it| it.config().storage == StorageType::File);
     let key = StreamKey::new(new.account(), new.name());
     let sync = move |store: &mut dyn Store| {
-        // The store keeps an error.
-        if store.sync().is_ok() {
-            file.clear();
-        }
+        // The change repeats both steps, and so meets their errors.
+        let _ = store.sync().and_then(|_| file.clear());
         Some(ShardEvent::Ready(key))
     };
     let is_frozen = is_needed && cx.with_stream(id, |it, cx| it.spawn_job(sync, cx)) == Some(true);
@@ -814,9 +824,15 @@ fn thaw(stream: &Asset, assets: &mut Assets, cx: &ClusterContext<'_>) -> bool {
 fn follow_stream_removal(
     gone: &StreamAssignment,
     reply: &str,
+    origin: Origin,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
 ) -> Poll<()> {
+    let keeps_files = origin == Origin::Recovery;
+    if keeps_files {
+        ready!(orphans::set_aside_missing(gone, assets, cx));
+    }
+
     let stream = asset(gone.account(), gone.name(), None);
     let is_offline = gone.stream.unsupported().is_some();
     let replies = assets.replies_to_removal(&stream, &gone.group, is_offline, cx);
@@ -828,7 +844,9 @@ fn follow_stream_removal(
         return Poll::Ready(());
     }
     if hosted.is_none() && gone.group.has(cx.own) {
-        orphans::remove_stored_stream(gone, cx);
+        if !keeps_files {
+            orphans::remove_stored_stream(gone, cx);
+        }
         orphans::remove_unopened_log(&stream, &gone.group, cx);
     }
     assets.remove_local_stream(&stream, reply, cx)

@@ -22,7 +22,7 @@ use super::remove::Removal;
 use super::scan::{last_before_damage, scan_verified};
 use super::subject_totals::SubjectTotals;
 use super::sync::Names;
-use crate::config::PersistMode;
+use crate::config::{PersistMode, RetentionPolicy};
 use crate::disk::{
     Disk, Durability, OpenMode, if_exists, remove_file_if_exists, staging_path, written_len,
 };
@@ -172,7 +172,8 @@ impl FileStore {
                 last = Mark { seq: prior.last_seq, timestamp: prior.last_time };
                 restore_last = true;
             }
-            missing_from(prior, &numbers, findings.last.seq, restore_last, &mut findings);
+            let first = self.first_expected_block(prior, &numbers, findings.last.seq);
+            missing_from(prior, first, &numbers, findings.last.seq, restore_last, &mut findings);
             self.find_shortened(prior, &mut findings);
         }
         self.totals.last = last;
@@ -187,8 +188,9 @@ impl FileStore {
         if restore_last {
             self.append_tombstone(last.seq, last.timestamp)?;
         }
-        self.report_lost(&findings, prior);
+        self.record_lost(&findings, prior);
         self.apply_tombstones(&mut findings.tombstones)?;
+        self.report_lost(&findings, prior);
         for repeated in &findings.repeated {
             let block = self.position_of(repeated.seq).and_then(|at| self.blocks.get(at));
             if !block.is_some_and(|block| block.is_live(repeated.seq)) {
@@ -199,6 +201,20 @@ impl FileStore {
         }
         self.index.mark_stale();
         Ok(())
+    }
+
+    /// Returns the first block of an index whose absence is a loss. The Go server keeps an outdated
+    /// index while limits or retention remove the oldest blocks. A replica can ask its peers.
+    fn first_expected_block(&self, prior: &IndexFile, numbers: &[u32], last: u64) -> u32 {
+        let config = &self.config;
+        let limits =
+            [config.max_msgs, config.max_bytes, config.max_age, config.max_msgs_per_subject];
+        let removes =
+            limits.iter().any(|limit| *limit > 0) || config.retention != RetentionPolicy::Limits;
+        match numbers.first() {
+            Some(first) if removes && last > prior.last_seq && config.num_replicas <= 1 => *first,
+            _ => 0,
+        }
     }
 
     /// Finds blocks that are too short for the messages that an up-to-date index lists. An outdated
@@ -445,9 +461,9 @@ impl FileStore {
         self.disk.sync_dir(&self.paths.msgs)
     }
 
-    /// Renames an unreadable block to `.bad`, so that no server deletes data that an operator might
+    /// Renames an unusable block to `.bad`, so that no server deletes data that an operator might
     /// still recover.
-    fn set_aside(&mut self, number: u32, reason: &str) -> StoreResult<()> {
+    pub(super) fn set_aside(&mut self, number: u32, reason: &str) -> StoreResult<()> {
         self.warn(format!("Message block {number}.blk is set aside: {reason}"));
         for path in [self.paths.block(number), self.paths.block_key(number)] {
             let mut aside = path.clone().into_os_string();
@@ -472,7 +488,7 @@ impl FileStore {
         }
     }
 
-    fn report_lost(&mut self, findings: &Findings, prior: Option<&IndexFile>) {
+    fn record_lost(&mut self, findings: &Findings, prior: Option<&IndexFile>) {
         self.lost.bytes += findings.lost_bytes;
         for (first, last) in &findings.lost_ranges {
             let mut seq = *first;
@@ -485,12 +501,15 @@ impl FileStore {
                 seq += 1;
             }
         }
-        if !self.lost.is_empty() {
-            self.warn(format!(
-                "Recovery lost {} messages ({} bytes)",
-                self.lost.sequences.len(),
-                self.lost.bytes
-            ));
+    }
+
+    /// Reports the damage, unless it is known to have hit only removed messages.
+    fn report_lost(&mut self, findings: &Findings, prior: Option<&IndexFile>) {
+        let (messages, bytes) = (self.lost.sequences.len(), self.lost.bytes);
+        let is_unexplained = bytes > 0 && findings.lost_ranges.is_empty() && prior.is_none();
+        if messages > 0 || is_unexplained {
+            self.warn(format!("Recovery could not read {messages} messages ({bytes} bytes)"));
+            self.report_unreadable();
         }
     }
 
@@ -530,13 +549,14 @@ fn was_dead(prior: &IndexFile, seq: u64) -> bool {
 /// sequence found.
 fn missing_from(
     prior: &IndexFile,
+    first_block: u32,
     numbers: &[u32],
     last: u64,
     behind: bool,
     findings: &mut Findings,
 ) {
     for listed in &prior.blocks {
-        if listed.messages() == 0 {
+        if listed.messages() == 0 || listed.index < first_block {
             continue;
         }
         let absent = numbers.binary_search(&listed.index).is_err();
