@@ -128,6 +128,9 @@ pub(crate) struct Rules {
     origins: Origins,
     compression: bool,
     mqtt: bool,
+    /// `--console` has opened the port. It has no TLS, so leafnodes and MQTT clients could use it
+    /// to get around the certificates that their own ports ask for.
+    only_nats: bool,
     /// Names of cookies: of the user JWT, the user, the password, the token.
     cookies: [String; 4],
     authorization_header: bool,
@@ -152,6 +155,7 @@ impl Rules {
             origins: Origins::new(&o.websocket),
             compression: o.websocket.compression,
             mqtt: o.mqtt.port.is_set(),
+            only_nats: o.websocket.is_local,
             cookies: [jwt_cookie, user_cookie, pass_cookie, token_cookie].map(Clone::clone),
             authorization_header: o.websocket.authorization_header,
             headers: headers.map(|(name, value)| format!("{name}: {value}\r\n")).collect(),
@@ -180,6 +184,9 @@ impl Rules {
         } else {
             Protocol::Nats
         };
+        if protocol != Protocol::Nats && self.only_nats {
+            return Err(Refusal::new("404 Not Found", "the port of --console is for NATS clients"));
+        }
         if protocol == Protocol::Mqtt && !self.mqtt {
             return Err(Refusal::new("404 Not Found", "mqtt websocket endpoint not enabled"));
         }
