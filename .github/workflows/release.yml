@@ -23,7 +23,7 @@ jobs:
       - run: |
           dpkg --add-architecture arm64
           apt-get update
-          apt-get install -y musl-dev musl-dev:arm64 gcc-aarch64-linux-gnu
+          apt-get install -y musl-dev musl-dev:arm64 gcc-aarch64-linux-gnu npm
           rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl
       - run: NATS_SERVER_GIT_COMMIT=$(echo "$GITHUB_SHA" | cut -c1-7) packaging/build
       - name: Install the package and start its binary

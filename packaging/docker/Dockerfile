@@ -5,10 +5,15 @@
 #     -t nats-server .
 
 FROM rust:1-bookworm@sha256:59037199c44290f2befcdd58dcc540164763fc296950255aaefeef096a1866b0 AS build
+# For the console. Debian withdraws superseded versions of its packages, so they cannot be pinned.
+# hadolint ignore=DL3008
+RUN apt-get update \
+ && apt-get install --no-install-recommends -y npm \
+ && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
 ARG GIT_COMMIT=
-RUN NATS_SERVER_GIT_COMMIT=$GIT_COMMIT cargo build --locked --release --bin nats-server
+RUN NATS_SERVER_GIT_COMMIT=$GIT_COMMIT cargo build --locked --release --features console --bin nats-server
 
 FROM debian:bookworm-slim@sha256:abd67ffcfa541b485a3dff59865ab629aa048a6c613e639d36e7456b0b229241
 # Debian withdraws superseded versions of these packages, so they cannot be pinned.

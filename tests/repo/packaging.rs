@@ -63,6 +63,14 @@ fn the_images_have_pinned_bases_and_the_user_that_the_helm_values_expect() {
 }
 
 #[test]
+fn packages_and_images_have_the_console() {
+    for file in ["packaging/build", "packaging/docker/Dockerfile"] {
+        assert!(read(file).contains("cargo build --locked --release --features console"), "{file}");
+    }
+    assert!(read(".dockerignore").lines().any(|line| line == "!console"));
+}
+
+#[test]
 fn the_unit_gives_the_server_what_it_needs() {
     let unit = read("packaging/systemd/nats-server.service");
     // Readiness, streams, `log_file`, `pid_file`, and a stop in lame duck mode with the time that
