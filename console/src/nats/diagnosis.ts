@@ -116,5 +116,12 @@ export function fate(info: ConsumerInfo, message: Stored): Verdict {
   const ways = ["A worker acknowledged or rejected it"];
   if ((config.max_deliver ?? -1) > 0) ways.push("it ran out of deliveries");
   if (config.ack_policy === "none") ways[0] = "It was sent, with no acknowledgement asked for";
-  return { label: "Passed", tone: "good", why: `${ways.join(", ")}, or the consumer was started after it.` };
+  const why = `${ways.join(", ")}, or the consumer was started after it.`;
+  // Only dead letters tell a failure from a success.
+  if (config.metadata?.dead_letter_subject) return { label: "Passed", tone: "good", why };
+  return {
+    label: "Passed",
+    tone: "plain",
+    why: `${why} Without a dead-letter subject it keeps no record of which. If the message was not processed, publish it again.`,
+  };
 }

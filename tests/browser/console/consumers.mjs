@@ -45,6 +45,23 @@ export default {
     await user.inspect("consumer");
   },
 
+  async "the oldest unacknowledged message is right after a late start, and with gaps"({ user, app }) {
+    await app.consumer("ORDERS", "late", {
+      deliver_policy: "by_start_sequence",
+      opt_start_seq: 31,
+      filter_subject: "orders.us",
+      ack_wait: 3600e9,
+    });
+    const held = [];
+    for (let n = 0; n < 3; n++) held.push(await app.next("ORDERS", "late"));
+    await user.go("consumer", { stream: "ORDERS", consumer: "late" });
+    await user.sees(/Oldest unacknowledged message[^]*#35\|/);
+    held[1].respond("+ACK");
+    held[0].respond("+ACK");
+    await user.sees(/Oldest unacknowledged message[^]*#45\|/);
+    await app.api("CONSUMER.DELETE.ORDERS.late");
+  },
+
   async "a consumer is created, edited, paused, reset and deleted"({ user, app, servers }) {
     const info = () => app.api("CONSUMER.INFO.ORDERS.mail");
     await user.go("stream", { stream: "ORDERS", tab: "consumers" });

@@ -5,6 +5,7 @@ import buckets from "./buckets.mjs";
 import consumers from "./consumers.mjs";
 import core from "./core.mjs";
 import safety from "./safety.mjs";
+import scale from "./scale.mjs";
 import { dir } from "./servers.mjs";
 import { startShop } from "./shop.mjs";
 import streams from "./streams.mjs";
@@ -32,6 +33,7 @@ for (const [name, check] of Object.entries({
   ...core,
   ...safety,
   ...system,
+  ...(process.env.CONSOLE_SCALE && scale),
 })) {
   if (wanted.length > 0 && !wanted.some((part) => name.includes(part))) continue;
   const began = Date.now();

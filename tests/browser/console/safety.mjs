@@ -3,11 +3,11 @@ import { headers, nkeys } from "@nats-io/nats-core";
 import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import http from "node:http";
-import { Server, dir, file } from "./servers.mjs";
+import { Server, dir, eventually, file } from "./servers.mjs";
 import { accessToken, jwt } from "./shop.mjs";
 
 /** The status with which the server answers an upgrade from a page of `origin`. */
-function upgrade(server, host, origin) {
+function upgrade(server, host, origin, path = "/") {
   const headers = {
     Host: host,
     Origin: origin,
@@ -21,7 +21,7 @@ function upgrade(server, host, origin) {
       resolve(response.statusCode);
       response.socket.destroy();
     };
-    http.get({ host: "127.0.0.1", port: server.websocket, headers }, answered).on("upgrade", answered);
+    http.get({ host: "127.0.0.1", port: server.websocket, path, headers }, answered).on("upgrade", answered);
   });
 }
 
@@ -217,6 +217,9 @@ export default {
     assert.equal(await upgrade(server, at("localhost"), `http://${at("localhost")}`), 101);
     assert.equal(await upgrade(server, at("localhost"), "http://localhost:1"), 403);
     assert.equal(await upgrade(server, at("rebound.example"), `http://${at("rebound.example")}`), 403);
+    assert.equal(await upgrade(server, at("localhost"), "", "/leafnode"), 404);
+    server.child.kill("SIGHUP");
+    await eventually(() => assert.match(server.log, /Reloaded server configuration/));
     const policy = (await fetch(server.url)).headers.get("Content-Security-Policy");
     assert.match(policy, /^default-src 'none'.*frame-ancestors 'none'/);
     assert.doesNotMatch(policy, /unsafe|\*/);

@@ -1,4 +1,4 @@
-// Evens out replicas over the servers (docs/cluster.md).
+// Evens out replicas over the servers (docs/scaling.md).
 import { nats } from "../../text/command";
 import { PLAIN, count, many, readQuantity } from "../../text/format";
 import { stringify } from "../../text/json";
@@ -16,6 +16,7 @@ interface Plan {
   total: number;
   remaining: number;
   waiting_for?: string;
+  skipped?: number;
   servers: { name: string; online: boolean; replicas: number; target: number }[];
   moves?: { account: string; stream: string; from: string; to?: string; state: string }[];
 }
@@ -52,6 +53,7 @@ function Proposal() {
   );
   // The server plans anew at the start. The limit keeps it from moving more than the user has seen.
   const request = { limit: query.result?.value.total ?? 0 };
+  const skipped = query.result?.value.skipped ?? 0;
   return (
     <>
       <Card>
@@ -78,6 +80,11 @@ function Proposal() {
           )}
         </Filters>
       </Card>
+      {skipped > 0 && (
+        <Notice tone="warn">
+          This plan leaves out {many(skipped, "stream")} whose size no leader has reported.
+        </Notice>
+      )}
       <Loaded query={query}>{(plan) => <Tables plan={plan} />}</Loaded>
     </>
   );
@@ -93,7 +100,7 @@ function Progress({ plan }: { plan: Plan }) {
         run={(session) => session.ask(`${BALANCE}.CANCEL`)}
         done="The queued moves are dropped."
       >
-        <p>Moves that are under way finish. The others are dropped.</p>
+        <p>Moves that are under way finish. The others are dropped, also those of an evacuation.</p>
       </Change>
     </Action>
   );
