@@ -36,6 +36,9 @@ pub enum StreamOp {
     Marker(Marker),
     /// Committed entries before this one may be lost on all replicas.
     LossNotice,
+    /// The messages up to this sequence have passed `max_age`. It is a field in the deletion of
+    /// sequence 0, which earlier versions and the Go server ignore: they go by their own clocks.
+    Expiry(u64),
     /// A range of sequences is skipped.
     Gap {
         /// The first of them.
@@ -135,6 +138,14 @@ struct Range {
     count: u64,
 }
 
+/// Begins the deletion of sequence 0, which carries an operation of our own.
+fn empty_deletion() -> Object {
+    // The Go server uses `client` when it logs that there is no such message.
+    let mut object = Object::new();
+    object.raw("client", b"{}").field("seq", &0).field("no_erase", &true);
+    object
+}
+
 fn is_zero(n: &u64) -> bool {
     *n == 0
 }
@@ -200,6 +211,7 @@ impl StreamOp {
                 sequence: sequence.get(),
                 no_erase: true,
             }),
+            Change::Expiry(last) => StreamOp::Expiry(last.get()),
             Change::Purge(last) => {
                 StreamOp::Purge(Purge { requested: requested(), last: last.get(), request: None })
             }
@@ -244,6 +256,9 @@ impl StreamOp {
                     Some(marker) => return Ok(StreamOp::Marker(marker)),
                     None if fields.take::<bool>("loss_notice")? => return Ok(StreamOp::LossNotice),
                     None => {}
+                }
+                if let Some(last) = fields.take("expired")? {
+                    return Ok(StreamOp::Expiry(last));
                 }
                 StreamOp::Delete(Delete {
                     requested: ClientRequest::take(&mut fields)?,
@@ -295,12 +310,8 @@ impl StreamOp {
                 out.extend_from_slice(LOSS_NOTICE);
                 return Ok(());
             }
-            StreamOp::Marker(marker) => {
-                // The reference uses `client` when it logs that there is no such message.
-                let mut object = Object::new();
-                object.raw("client", b"{}").field("seq", &0).field("no_erase", &true);
-                (DELETE, object.field("marker", marker).end())
-            }
+            StreamOp::Marker(marker) => (DELETE, empty_deletion().field("marker", marker).end()),
+            StreamOp::Expiry(last) => (DELETE, empty_deletion().field("expired", last).end()),
             StreamOp::Gap { first, count } => {
                 let range = Range { first: *first, count: *count };
                 (DELETE_RANGE, crate::meta::json::json_of(&range))

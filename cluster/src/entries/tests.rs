@@ -56,6 +56,7 @@ fn operations_come_back() {
         StreamOp::Delete(Delete { requested, sequence: 4, no_erase: true }),
         StreamOp::Gap { first: 3, count: 4 },
         StreamOp::LossNotice,
+        StreamOp::Expiry(7),
         StreamOp::Marker(super::stream::Marker::Limits { limits, first: 2 }),
     ] {
         let encoded = op.encode().expect("short");

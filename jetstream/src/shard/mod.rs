@@ -386,6 +386,17 @@ impl Shard {
         assert_eq!(self.replies.publish_acks(), held, "pending acknowledgements");
     }
 
+    /// The sizes of what is empty on a shard without streams; for simulations.
+    pub fn table_sizes(&self) -> [(&'static str, usize); 5] {
+        [
+            ("streams", self.streams.len()),
+            ("consumers", self.streams.consumer_count()),
+            ("offline streams", self.offline.keys().count()),
+            ("waiting bytes", self.backlog.bytes() as usize),
+            ("blocked names", usize::from(self.backlog.has_names())),
+        ]
+    }
+
     /// Checks the invariants in debug builds. The driver calls this after every call of the engine;
     /// the entries for messages, jobs and time also begin with it. A shard with `n` assets, if
     /// those are many, is checked every `n`th time.

@@ -8,6 +8,7 @@
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
+use crate::store::age::AgeRule;
 use crate::store::deletes::DeleteBlock;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -200,6 +201,10 @@ impl Store for LeasedStore {
         self.store.postpone(move |store| store.set_proposes_expiry(proposes));
     }
 
+    fn set_age_rule(&mut self, rule: AgeRule) {
+        self.store.postpone(move |store| store.set_age_rule(rule));
+    }
+
     fn reset_proposals(&mut self) {
         self.store.postpone(|store| store.reset_proposals());
     }
@@ -274,6 +279,7 @@ impl Store for LeasedStore {
             sequence: StreamSequence,
             random: &mut dyn RandomSource
         ) -> StoreResult<bool>;
+        fn expire_through(&mut self, last: StreamSequence) -> StoreResult<()>;
         fn purge(&mut self) -> StoreResult<u64>;
         fn purge_matching(&mut self, request: &PurgeRequest) -> StoreResult<u64>;
         fn compact(&mut self, sequence: StreamSequence) -> StoreResult<u64>;

@@ -14,6 +14,7 @@
 //!
 //! Loads take `&mut self` because stores keep caches and update lazy totals.
 
+pub mod age;
 #[cfg(test)]
 pub(crate) mod conformance;
 pub mod deletes;
@@ -34,6 +35,7 @@ pub(crate) mod ttl;
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
+use crate::store::age::AgeRule;
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -233,6 +235,12 @@ pub enum StoreEffect {
     ProposeRemoval {
         /// Its sequence.
         sequence: StreamSequence,
+    },
+    /// Messages have passed `max_age`. The leader proposes that all replicas call
+    /// [`Store::expire_through`].
+    ProposeExpiry {
+        /// The last of them.
+        last: StreamSequence,
     },
     /// The stream is to publish this message to itself, through its usual path: a delete marker or
     /// a scheduled message.
@@ -606,6 +614,15 @@ pub trait Store: Send {
     /// Sets whether expired messages get a [`StoreEffect::ProposeRemoval`] even without delete
     /// markers. The store still removes those that are long overdue.
     fn set_proposes_expiry(&mut self, proposes: bool);
+
+    /// Sets what becomes of messages past `max_age` that get no [`StoreEffect::ProposeRemoval`].
+    fn set_age_rule(&mut self, rule: AgeRule);
+
+    /// Removes the messages up to `last` as expired, except those that never expire.
+    ///
+    /// # Errors
+    /// A block cannot be read, or the store has failed.
+    fn expire_through(&mut self, last: StreamSequence) -> StoreResult<()>;
 
     /// When [`Store::tick`] has work, if ever.
     fn next_deadline(&self) -> Option<Timestamp>;

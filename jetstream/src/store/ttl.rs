@@ -67,7 +67,7 @@ pub(crate) fn max_age_marker(ttl_nanos: i64) -> Vec<u8> {
         .into_bytes()
 }
 
-/// How long a replica with strong reads waits for its log to remove an expired message. This covers
+/// How long a replica waits for its log to remove an expired message. This covers
 /// the difference of the clocks; the limit is for a leader that is absent, overrun or too old.
 pub(crate) const MAX_OVERDUE: std::time::Duration = std::time::Duration::from_secs(10);
 

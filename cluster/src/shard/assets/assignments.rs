@@ -447,6 +447,7 @@ impl Hosting {
                     }
                     check_owner(new, cx).map_err(failed)?;
                 }
+                cx.engine.set_stale_assignments(cx.meta.assignments().is_recovering());
                 let hosted =
                     cx.engine.host_stream(account, config, created, is_replica, cx.now, cx.out);
                 let (id, is_new) = ready!(hosted)?;

@@ -519,6 +519,20 @@ impl Replicas {
             || self.senders.can_send(&self.streams, services, engine)
     }
 
+    /// The lengths of the tables that are empty on a shard without replicas.
+    #[cfg(test)]
+    pub(crate) fn table_sizes(&self, work: &Worklists) -> [(&'static str, usize); 7] {
+        [
+            ("replicas", self.groups_of.len()),
+            ("stalled", work.stalled.len()),
+            ("cut", work.cut.len()),
+            ("reviewing", work.reviewing.len()),
+            ("draining", work.draining.len()),
+            ("decoding", work.decoding.len()),
+            ("inboxes", work.inboxes.len()),
+        ]
+    }
+
     /// Checks that replicas, their groups and the engine's streams agree with each other.
     pub(crate) fn check_invariants(&self, work: &Worklists, engine: &Shard) {
         let streams =

@@ -58,6 +58,73 @@ fn a_replica_that_was_down_while_the_age_was_raised_keeps_its_messages() {
 }
 
 #[test]
+fn a_replica_that_has_not_heard_of_a_raised_age_keeps_its_messages() {
+    for (storage, fault) in [
+        ("file", "cut off"),
+        ("memory", "cut off"),
+        ("file", "leader"),
+        ("file", "meta"),
+        ("file", "restart"),
+    ] {
+        let mut cluster =
+            TestCluster::with_stream(json!({ "storage": storage, "max_age": 30 * SECOND }));
+        cluster.hand_over("", 0);
+        cluster.hand_over("S", if fault == "leader" { 2 } else { 0 });
+        cluster.fill(0..10);
+        match fault {
+            "meta" => cluster.drop_messages("_meta_", Some(2)),
+            _ => cluster.cut_off(2, true),
+        }
+        cluster.seconds(12);
+        update(&mut cluster, json!({ "storage": storage }));
+        cluster.seconds(45);
+        if fault == "restart" {
+            cluster.stop(2);
+            cluster.start(2);
+            cluster.seconds(15);
+        }
+
+        cluster.drop_nothing();
+        cluster.cut_off(2, false);
+        assert_eq!(cluster.content("S"), numbers(0..10), "{storage}, {fault}");
+    }
+}
+
+#[test]
+fn messages_expire_by_the_clock_of_the_leader_and_without_a_meta_leader() {
+    for storage in ["file", "memory"] {
+        let config = json!({ "storage": storage, "max_age": 30 * SECOND, "allow_msg_ttl": true });
+        let mut cluster = TestCluster::with_stream(config);
+        let ahead = cluster.followers("S")[0];
+        cluster.clocks_ahead.insert(ahead, std::time::Duration::from_secs(5));
+        cluster.send("s.a", "Nats-TTL: never", "stays");
+        cluster.drop_messages("_meta_", None);
+        cluster.publish(0, "s.a", "", "", "expires");
+        for (seconds, messages) in [(29, 2), (2, 1)] {
+            cluster.seconds(seconds);
+            assert_eq!(cluster.common_content("S").map(|it| it.len()), Ok(messages), "{storage}");
+        }
+    }
+}
+
+#[test]
+fn a_replica_that_has_not_heard_of_new_limits_and_a_new_transform_stores_the_same() {
+    let mut cluster = TestCluster::with_stream(json!({ "max_msgs": 3 }));
+    cluster.hand_over("", 0);
+    cluster.hand_over("S", 0);
+    cluster.fill(0..10);
+    cluster.drop_messages("_meta_", Some(2));
+    update(
+        &mut cluster,
+        json!({ "max_msgs": 6, "subject_transform": { "src": "s.>", "dest": "t.>" } }),
+    );
+    cluster.fill(10..15);
+    cluster.seconds(2);
+    let content = cluster.common_content("S").expect("equal replicas");
+    assert_eq!(Vec::from_iter(content.into_values()), numbers(9..15));
+}
+
+#[test]
 fn a_changed_transform_leaves_earlier_subjects_alone() {
     let to = |dest: &str| json!({ "max_msgs_per_subject": 5, "subject_transform": { "src": "s.>", "dest": dest } });
     check_update(&to("old.>"), &to("new.>"), &numbers(5..15));

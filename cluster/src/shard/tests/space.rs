@@ -4,8 +4,18 @@ use super::inspection::LOGS;
 use super::script::error_code;
 use super::test_cluster::TestCluster;
 use jetstream::disk::{Disk, OpenMode, SimDisk};
+use jetstream::store::file::block_size_for;
 use serde_json::json;
 use std::path::{Path, PathBuf};
+
+/// The most garbage that stays in a last block which is larger.
+const LAST_BLOCK_BYTES: u64 = 1 << 20;
+/// The most that a log keeps of the entries which its snapshot covers.
+const LOG_BYTES: u64 = 256 << 10;
+/// For the index, metadata, snapshots and consumer states of one stream or log.
+const METADATA_BYTES: u64 = 32 << 10;
+/// For all else on a server: the journal and the meta group's log.
+const SERVER_BYTES: u64 = 2 << 20;
 
 /// All files and directories below `dir`, with their lengths.
 fn entries(disk: &SimDisk, dir: &Path) -> Vec<(PathBuf, u64)> {
@@ -22,14 +32,70 @@ fn entries(disk: &SimDisk, dir: &Path) -> Vec<(PathBuf, u64)> {
 }
 
 impl TestCluster {
-    /// Deletes every stream, and asserts that no server keeps a file of a stream, of a consumer or
-    /// of their logs.
-    pub(crate) fn assert_deletion_leaves_no_files(&mut self) {
+    /// Ends a simulation: the disks must come within the bound of `docs/durability.md`, and deleting
+    /// every stream must leave nothing behind.
+    pub(crate) fn assert_space_comes_back(&mut self) {
+        self.assert_bounded_at_rest();
+        self.assert_deletion_leaves_nothing();
+    }
+
+    /// Waits for five minutes at most until each stream, each log and the rest are within their bounds.
+    pub(crate) fn assert_bounded_at_rest(&mut self) {
+        let until = self.now.saturating_add(std::time::Duration::from_secs(300));
+        while let Some(excess) = self.enabled_servers().find_map(|server| self.excess_on(server)) {
+            assert!(self.now < until, "{excess}");
+            self.seconds(2);
+        }
+    }
+
+    /// The running servers that have not left the cluster's JetStream.
+    fn enabled_servers(&self) -> std::vec::IntoIter<usize> {
+        let is_enabled = |server: &usize| {
+            self.runs(*server) && self.running(*server).disabled_reason().is_none()
+        };
+        Vec::from_iter((0..self.servers()).filter(is_enabled)).into_iter()
+    }
+
+    /// Describes a directory of a server that takes more than its bound.
+    fn excess_on(&self, server: usize) -> Option<String> {
+        let mut bounds = Vec::new();
+        for stream in self.meta_of(server).meta.assignments().all() {
+            let name = stream.assignment.name();
+            let engine = self.shards(server)[self.holder(server, name)].engine();
+            let Some(stream) = engine.hosted("A", name).and_then(|id| engine.stream(id)) else {
+                continue;
+            };
+            let last_block = block_size_for(stream.config(), 0, false).min(LAST_BLOCK_BYTES);
+            let live = 2 * stream.state().bytes + 60 * stream.state().messages;
+            bounds.push((format!("/js/A/streams/{name}"), live + last_block + METADATA_BYTES));
+        }
+        for log in self.stored_logs(server) {
+            bounds.push((format!("{LOGS}/{log}"), LOG_BYTES + METADATA_BYTES));
+        }
+        bounds.push(("/js".to_owned(), SERVER_BYTES));
+
+        let mut files = entries(self.disk(server), Path::new("/js"));
+        bounds.into_iter().find_map(|(dir, bound)| {
+            let own: Vec<_> = files.extract_if(.., |(path, _)| path.starts_with(&dir)).collect();
+            let used: u64 = own.iter().map(|(_, len)| len).sum();
+            (used > bound).then(|| format!("server {server} has {used} of {bound} bytes: {own:?}"))
+        })
+    }
+
+    /// Deletes every stream, and asserts that no server keeps a file or an entry of a table for a
+    /// stream, a consumer or their logs.
+    fn assert_deletion_leaves_nothing(&mut self) {
+        let tables = |cluster: &TestCluster| -> Vec<String> {
+            cluster
+                .enabled_servers()
+                .flat_map(|server| cluster.tables_with_assets(server))
+                .collect()
+        };
         for _ in 0..240 {
             let leader = self.leading("");
             let streams = self.meta_of(leader).meta.assignments().all();
             let names: Vec<String> = streams.map(|it| it.assignment.name().to_owned()).collect();
-            if names.is_empty() && self.files_of_assets().is_empty() {
+            if names.is_empty() && self.files_of_assets().is_empty() && tables(self).is_empty() {
                 return;
             }
             for name in names {
@@ -37,7 +103,7 @@ impl TestCluster {
             }
             self.run_for(std::time::Duration::from_millis(500));
         }
-        panic!("files stay: {:#?}", self.files_of_assets());
+        panic!("these stay: {:#?} {:#?}", self.files_of_assets(), tables(self));
     }
 
     /// What the members of the cluster have on their disks for streams and consumers.
@@ -47,12 +113,9 @@ impl TestCluster {
             // An account's empty directories, such as `streams`, may stay.
             is_log || path.strip_prefix("/js/A").is_ok_and(|rest| rest.iter().count() > 1)
         };
-        let is_member = |server: &usize| {
-            self.runs(*server) && self.running(*server).disabled_reason().is_none()
-        };
 
         let mut found = Vec::new();
-        for server in (0..self.servers()).filter(is_member) {
+        for server in self.enabled_servers() {
             let all = entries(self.disk(server), Path::new("/js")).into_iter();
             found.extend(all.filter(|it| is_of_asset(&it.0)).map(|(path, _)| (server, path)));
         }
@@ -89,7 +152,7 @@ fn a_queue_at_rest_keeps_its_waiting_jobs_and_little_else() {
 
     cluster.seconds(300);
     cluster.assert_holds_at_most("/js", 400_000);
-    cluster.assert_deletion_leaves_no_files();
+    cluster.assert_space_comes_back();
 }
 
 /// The blocks stayed until the next snapshot synced the store.

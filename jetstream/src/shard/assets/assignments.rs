@@ -100,6 +100,12 @@ impl Shard {
         Poll::Ready(Ok((id, false)))
     }
 
+    /// Sets whether the assignments may be out of date. A replica that is opened meanwhile keeps the
+    /// messages past its `max_age`.
+    pub fn set_stale_assignments(&mut self, are_stale: bool) {
+        self.files.set_stale_assignments(are_stale);
+    }
+
     /// Deletes a stream with its consumers, if it runs here, and answers `requested` once that is
     /// durable. Many consumers take several turns; the stream cannot apply anything meanwhile.
     pub fn remove_hosted_stream(

@@ -32,7 +32,7 @@ impl StreamUpdate {
     pub(crate) fn store(self, store: &mut dyn Store, now: Timestamp) -> Updated {
         let mut update = || {
             if self.expires_first {
-                // An update expires what is due, which a follower's timer may have done already.
+                // An update expires what is due, which a Go follower may have done already.
                 store.update_config(store.config().clone(), now)?;
             }
             store.update_config(self.limits.applied_to(&self.config), now)?;

@@ -200,6 +200,13 @@ impl StreamEntry {
         {
             self.subscriptions.update_direct(&self.stream, cx.out);
         }
+        if replica_status.age_rule != before.age_rule
+            && self.stream.config().max_age > 0
+            && let StoreState::Free(_) = self.store_state()
+        {
+            // The store's deadline may have changed.
+            self.pump_stream(cx);
+        }
         if replica_status.is_consistent && !before.is_consistent {
             self.wake_waiting(cx);
         }
@@ -284,6 +291,30 @@ impl StreamEntry {
         };
         let cost = if erase { self.cost_of_erasure() } else { self.cost_by_size() };
         self.change_store((is_stored && waits, cost), remove, finish, ShardEvent::Removed, cx)
+    }
+
+    /// Applies a committed expiry. A job does it if the stream is large or in files;
+    /// [`ShardEvent::Removed`] then follows.
+    pub fn expire_committed(
+        &mut self,
+        last: StreamSequence,
+        cx: &mut ShardContext<'_>,
+    ) -> Poll<Removed> {
+        // Earlier entries must be finished before the store leaves.
+        self.end_applying(cx);
+        if !self.can_apply() {
+            return Poll::Ready(Err(NotApplied::Busy));
+        }
+
+        self.stream.abandon_batch();
+        let last = last.min(self.stream.position());
+        let is_slow = self.changes_slowly() && self.stream.state().first_seq <= last;
+        let expire = move |store: &mut dyn Store| store.expire_through(last);
+        let finish = |stream: &mut Stream, expired: StoreResult<()>, now| {
+            stream.end_applying(now);
+            expired.map(|()| Ok(0)).map_err(|error| stream.removal_failed(error))
+        };
+        self.change_store((is_slow, Cost::Waits), expire, finish, ShardEvent::Removed, cx)
     }
 
     /// Has a replica take over a snapshot, see [`Stream::follow_snapshot`]. A job does slow

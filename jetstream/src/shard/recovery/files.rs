@@ -14,6 +14,7 @@ use crate::shard::assets::offline;
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::{Host, Level, Secrets, Settings};
 use crate::store::Store;
+use crate::store::age::AgeRule;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::encryption::EncryptionError;
 use crate::store::file::record::NamedHash;
@@ -77,6 +78,10 @@ pub struct Files {
     parallel_for: ParallelFor,
     /// Clients are being served, so reading a store must leave them processors.
     is_serving: bool,
+    /// The rule with which stores are opened.
+    age_rule: AgeRule,
+    /// The assignments are from before the start, and no meta leader has confirmed them.
+    has_stale_assignments: bool,
 }
 
 /// The contents of a stream's directory.
@@ -105,12 +110,30 @@ impl FoundStream {
 impl Files {
     pub(crate) fn new(settings: Settings, disk: SharedDisk, secrets: Secrets) -> Files {
         let parallel_for = crate::util::parallel::in_turn();
-        Files { disk, settings: Arc::new(settings), secrets, parallel_for, is_serving: false }
+        Files {
+            disk,
+            settings: Arc::new(settings),
+            secrets,
+            parallel_for,
+            is_serving: false,
+            age_rule: AgeRule::Remove,
+            has_stale_assignments: false,
+        }
     }
 
     /// A clone for a job that runs while clients are served.
     pub(crate) fn while_serving(&self) -> Files {
         Files { is_serving: true, ..self.clone() }
+    }
+
+    /// A clone that opens the stores of replicas.
+    fn for_replica(&self) -> Files {
+        let age_rule = if self.has_stale_assignments { AgeRule::Keep } else { AgeRule::Propose };
+        Files { age_rule, ..self.clone() }
+    }
+
+    pub(crate) fn set_stale_assignments(&mut self, are_stale: bool) {
+        self.has_stale_assignments = are_stale;
     }
 
     pub(crate) fn set_parallel_for(&mut self, parallel_for: ParallelFor) {
@@ -164,7 +187,8 @@ impl Files {
                 first.max_age = wanted.max_age;
             }
         }
-        let mut store = self.open_store(account, &first, stored.created, now)?;
+        let files = if is_replica { &self.for_replica() } else { self };
+        let mut store = files.open_store(account, &first, stored.created, now)?;
         if stored.config != wanted {
             store.update_config(wanted, now)?;
         }
@@ -179,7 +203,7 @@ impl Files {
         created: DateTime,
         now: Timestamp,
     ) -> StoreResult<Box<dyn Store>> {
-        let mut store = self.open_store(account, config, created, now)?;
+        let mut store = self.for_replica().open_store(account, config, created, now)?;
         store.update_config(config.clone(), now)?;
         store.sync()?;
         Ok(store)
@@ -221,6 +245,7 @@ impl Files {
     fn options(&self, account: &str, dir: PathBuf, created: DateTime) -> FileStoreOptions {
         let mut options = FileStoreOptions::new(self.disk.clone(), dir, created, (self.secrets)());
         options.encryption = self.settings.encryption(account);
+        options.age_rule = self.age_rule;
         options.spread =
             if self.is_serving { on_half(&self.parallel_for) } else { self.parallel_for.clone() };
         options

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::block::{Block, Mark};
 use super::encryption::AssetKey;
 use super::files::disk_error;
-use super::record::{MAX_SEQUENCE, NewRecord, RecordKind, stored_len};
+use super::record::{DEPENDENT_TIME, MAX_SEQUENCE, NewRecord, RecordKind, stored_len};
 use super::{FLUSH_THRESHOLD, FileStore, SubjectInfo};
 use crate::config::StoreCompression;
 use crate::disk::{Durability, OpenMode, is_full, write_new};
@@ -45,6 +45,10 @@ impl FileStore {
         if seq != self.totals.last.seq + 1 {
             return Err(StoreError::SequenceMismatch);
         }
+        if !self.maintenance.displaced.is_empty() && self.records_displacements() {
+            // Recovery or expiry has removed these, and this message may make room for them.
+            self.append_tombstones_of_displaced(None)?;
+        }
         self.find_room(len)?;
         let record = NewRecord {
             seq,
@@ -74,7 +78,7 @@ impl FileStore {
         self.enforce_stream_limits()?;
         if !self.maintenance.displaced.is_empty() && self.records_displacements() {
             // The message is stored regardless. A later call reports the write error.
-            let _ = self.append_tombstones_of_displaced();
+            let _ = self.record_displacements();
         }
         self.tidy()?;
         if self.blocks.back().is_some_and(|block| block.pending() >= FLUSH_THRESHOLD) {
@@ -243,7 +247,11 @@ impl FileStore {
         if len > super::record::MAX_RECORD_LEN as u64 || record.subject.len() > 0xffff {
             return Err(StoreError::MessageTooLarge);
         }
-        match self.roll_if_full(len) {
+        let is_dependent =
+            record.kind == RecordKind::Tombstone && record.timestamp == DEPENDENT_TIME;
+        let stays = is_dependent && self.blocks.back().is_some_and(|block| !block.sealed);
+        let rolled = if stays { Ok(()) } else { self.roll_if_full(len) };
+        match rolled {
             // A removal must persist, so let the last block grow slightly past its size.
             Err(error) if error.is_passing() && record.kind == RecordKind::Tombstone => {
                 if self.blocks.back().is_none_or(|block| block.sealed) {

@@ -49,14 +49,21 @@ impl FileStore {
         match self.compact_blocks(scope) {
             Ok(true) => self.reclaimer.end_pass(now),
             Ok(false) => {}
-            Err(error) if self.failed.is_some() => return Err(error),
             Err(error) => {
-                // The old files are intact.
                 self.reclaimer.postpone_pass(now);
-                if !error.is_passing() {
-                    self.warn(format!("Could not compact a message block: {error}"));
-                }
+                self.tolerate(error)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Logs an error that has left the old files intact, and returns any other.
+    fn tolerate(&mut self, error: StoreError) -> StoreResult<()> {
+        if self.failed.is_some() {
+            return Err(error);
+        }
+        if !error.is_passing() {
+            self.warn(format!("Could not compact a message block: {error}"));
         }
         Ok(())
     }
@@ -72,11 +79,11 @@ impl FileStore {
             self.unlink_unneeded()?;
         }
 
-        let (mut spent, mut lowest) = (0, 0);
-        while let Some(position) = self.next_to_compact(lowest, scope) {
+        let mut spent = 0;
+        while let Some(position) = self.next_to_compact(self.reclaimer.lowest_untried(), scope) {
             self.writable()?;
             if spent >= BYTES_PER_TICK {
-                return outcome.map(|()| false);
+                return Ok(false);
             }
 
             let Block { index, raw_len, bytes, .. } = self.blocks[position];
@@ -84,12 +91,13 @@ impl FileStore {
                 spent += raw_len.max(MIN_BYTES_PER_BLOCK);
                 self.compact_block(position, scope)
             });
-            if compacted.is_ok() {
-                self.unlink_unneeded()?;
-            } else {
-                // A later block may need less room, and make some.
-                lowest = index + 1;
-                outcome = compacted;
+            match compacted {
+                Ok(()) => self.unlink_unneeded()?,
+                Err(error) => {
+                    // A later block may need less room, and make some.
+                    self.reclaimer.pass_over(index);
+                    self.tolerate(error)?;
+                }
             }
         }
         outcome.map(|()| true)

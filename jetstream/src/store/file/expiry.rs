@@ -6,6 +6,7 @@ use super::FileStore;
 use super::remove::Removal;
 use crate::config::StreamConfig;
 use crate::schedules::{ScheduleSource, Schedules};
+use crate::store::age::{AgeExpiry, AgeRule, Aged};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::markers::marker_for;
@@ -33,12 +34,13 @@ struct Proposal {
 }
 
 /// The timers of one stream.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Expiry {
     pub ttls: Option<TimeWheel>,
     pub schedules: Option<Schedules>,
     /// See [`Store::set_proposes_expiry`](crate::store::Store::set_proposes_expiry).
     pub proposes: bool,
+    age: AgeExpiry,
     deadline: Option<i64>,
     /// Proposed removals that have not been applied yet, with their subjects.
     proposed: HashMap<u64, (Box<[u8]>, Proposal)>,
@@ -46,6 +48,28 @@ pub(super) struct Expiry {
 }
 
 impl Expiry {
+    pub(super) fn new(rule: AgeRule) -> Expiry {
+        Expiry {
+            ttls: None,
+            schedules: None,
+            proposes: false,
+            age: AgeExpiry::new(rule),
+            deadline: None,
+            proposed: HashMap::new(),
+            proposed_of_subject: HashMap::new(),
+        }
+    }
+
+    pub(super) fn set_age_rule(&mut self, rule: AgeRule) {
+        self.deadline = self.age.set_rule(rule).map(Timestamp::nanos).or(self.deadline);
+    }
+
+    /// Forgets what was proposed for its age, and has the next pass look at that again.
+    pub(super) fn forget_aged(&mut self) {
+        self.deadline = self.age.waits_since().map(Timestamp::nanos).or(self.deadline);
+        self.age.forget();
+    }
+
     pub(super) fn has_ttls(&self) -> bool {
         self.ttls.as_ref().is_some_and(|wheel| !wheel.is_empty())
     }
@@ -117,6 +141,7 @@ impl Expiry {
     }
 
     pub(super) fn forget_proposals(&mut self) {
+        self.forget_aged();
         self.proposed.clear();
         self.proposed_of_subject.clear();
         if let Some(schedules) = &mut self.schedules {
@@ -155,6 +180,7 @@ impl Expiry {
         let mut deadline = self.deadline.map(Timestamp::from_nanos);
         step.hasten(&mut deadline);
         self.deadline = deadline.map(Timestamp::nanos);
+        self.age.clock_stepped(step);
         step.shift_nanos(self.proposed.values_mut().map(|(_, proposal)| &mut proposal.at));
         if let Some(schedules) = &mut self.schedules {
             schedules.clock_stepped(step);
@@ -211,7 +237,7 @@ impl FileStore {
     /// Removes, or proposes to remove, messages older than `max_age`. Returns the time until the
     /// next one expires, and whether any proposal is outstanding. `left` is the remaining budget of
     /// messages, and is decremented.
-    pub(super) fn expire_by_age(
+    fn expire_by_age(
         &mut self,
         now: Timestamp,
         left: &mut usize,
@@ -240,21 +266,58 @@ impl FileStore {
             if age_left > 0 {
                 return Ok((Some(age_left), waiting));
             }
-            if !message.header().is_empty()
-                && MessageTtl::of_header(message.header()) == Ok(MessageTtl::Never)
-            {
+            if never_expires(&message) {
                 continue;
             }
             let expiry = Timestamp::from_nanos(now.nanos().saturating_add(age_left));
             if self.leaves_to_stream(expiry, now) {
                 waiting = true;
                 *left -= usize::from(self.propose_removal(&message, now));
-            } else {
-                self.remove_one(seq, Removal::Limit)?;
-                *left -= 1;
+                continue;
             }
+            match self.expiry.age.decide(seq, now) {
+                Aged::Remove => _ = self.remove_one(seq, Removal::Limit)?,
+                Aged::SkipThrough(last) => start = last + 1,
+                Aged::Stop => break,
+            }
+            *left -= 1;
         }
         Ok((None, waiting))
+    }
+
+    /// Removes the messages up to `last`, except those that never expire.
+    pub(super) fn remove_expired(&mut self, last: u64) -> StoreResult<()> {
+        self.removable()?;
+        let mut start = 0;
+        while let Some((seq, position)) = self.find_next(&SubjectFilter::All, start)?
+            && seq <= last
+        {
+            start = seq + 1;
+            match self.read_message(seq, position) {
+                Ok(message) if never_expires(&message) => {}
+                Ok(_) => _ = self.remove_one(seq, Removal::Limit)?,
+                Err(error) if error.is_io() => return Err(error),
+                // Reading a damaged message already accounts for it as lost.
+                Err(_) => {}
+            }
+        }
+        self.tidy()
+    }
+
+    /// Removes what has expired while the store was closed, before anybody can read it.
+    pub(super) fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
+        let rule = self.expiry.age.rule();
+        let until = match rule {
+            _ if self.config.subject_delete_marker_ttl > 0 => return Ok(()),
+            AgeRule::Keep => return Ok(()),
+            AgeRule::Propose => now.saturating_sub(ttl::MAX_OVERDUE),
+            AgeRule::Remove => now,
+        };
+
+        self.expiry.set_age_rule(AgeRule::Remove);
+        let expired = self.expire_by_age(until, &mut { usize::MAX });
+        self.expiry.set_age_rule(rule);
+        expired.map(drop)
     }
 
     /// Whether the stream decides about a message that has expired at `expiry`.
@@ -277,6 +340,9 @@ impl FileStore {
         self.forget_proposals_of_absent();
         let mut left = MAX_PER_PASS;
         let (mut oldest, mut waiting) = self.expire_by_age(now, &mut left)?;
+        self.effects.extend(self.expiry.age.end_pass(left > 0, now));
+        waiting |= self.expiry.age.waits_since().is_some();
+
         let mut due: Vec<(u64, Timestamp)> = match &self.expiry.ttls {
             Some(wheel) => wheel.expired(now).collect(),
             None => Vec::new(),
@@ -451,4 +517,8 @@ impl FileStore {
         self.expiry.disarm();
         self.expiry.arm(&self.config, now, oldest);
     }
+}
+
+fn never_expires(message: &StoredMessage) -> bool {
+    !message.header().is_empty() && MessageTtl::of_header(message.header()) == Ok(MessageTtl::Never)
 }

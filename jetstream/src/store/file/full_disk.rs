@@ -11,8 +11,8 @@ use super::block::{Block, Mark};
 use super::files::{disk_error, read_block};
 use super::purge::highest;
 use super::record::{
-    EMPTY_RECORD_LEN, NamedHash, NewRecord, RawRecord, Record, RecordKind, erase_in_place,
-    tombstone_in_place, trailing_checksum,
+    DEPENDENT_TIME, EMPTY_RECORD_LEN, NamedHash, NewRecord, RawRecord, Record, RecordKind,
+    erase_in_place, tombstone_in_place, trailing_checksum,
 };
 use super::remove::Removal;
 use super::scan::{ScanItem, scan_verified};
@@ -248,7 +248,7 @@ impl FileStore {
             let mut rest = bytes.get(written.saturating_sub(start)..)?;
             while !rest.is_empty() {
                 let record = RawRecord::parse(rest).ok()?;
-                if record.kind == RecordKind::Tombstone {
+                if record.kind == RecordKind::Tombstone && record.timestamp != DEPENDENT_TIME {
                     sequences.insert(record.seq);
                 } else {
                     waits_alone = false;

@@ -6,6 +6,7 @@
 
 use super::FileStore;
 use super::append::HeldBefore;
+use super::record::DEPENDENT_TIME;
 use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
 use crate::config::DiscardPolicy;
 use crate::headers;
@@ -71,12 +72,21 @@ impl FileStore {
     }
 
     /// Whether what a message displaces gets its tombstones at once. With limits on both bytes and
-    /// subjects, a message that replaces a larger one makes room, and a replica that recovers would
-    /// keep messages that the others have removed. A replica needs no sync for that, because its
-    /// log has the displacing message. A single stream lets those messages return.
+    /// subjects, a message that replaces a larger one makes room, so recovery could not tell what
+    /// `max_bytes` had removed.
     pub(super) fn records_displacements(&self) -> bool {
         let Limits { bytes, per_subject, .. } = Limits::of(&self.config);
-        self.lost.come_back && bytes > 0 && per_subject > 0
+        bytes > 0 && per_subject > 0
+    }
+
+    /// Writes tombstones for what the last message has displaced, without a sync between the two. A
+    /// replica's log has that message. Otherwise a power loss may take it, and must then void them.
+    pub(super) fn record_displacements(&mut self) -> StoreResult<()> {
+        if self.lost.come_back {
+            return self.append_tombstones_of_displaced(None).map(drop);
+        }
+        self.syncs.record_displacement(self.totals.last.seq);
+        self.append_tombstones_of_displaced(Some(DEPENDENT_TIME)).map(drop)
     }
 
     /// Enforces the per-subject limit after a message was stored on `subject`.

@@ -87,6 +87,7 @@ use self::files::Paths;
 use self::record::NamedHash;
 use crate::config::{StoreCompression, StreamConfig};
 use crate::disk::SharedDisk;
+use crate::store::age::AgeRule;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::read_budget::{COST_OF_VISIT, MAX_VISITED, ReadMeter};
 use crate::store::source_positions::SourcePositions;
@@ -141,6 +142,9 @@ pub struct FileStoreOptions {
     /// Damage behind the last message of a block uses up one sequence, so that it shows as a gap
     /// like all other damage, even after a crash in recovery. A torn write does not.
     pub keeps_damage_as_gap: bool,
+    /// The rule until [`Store::set_age_rule`](crate::store::Store::set_age_rule). With
+    /// [`AgeRule::Propose`], opening removes the messages that are long overdue.
+    pub age_rule: AgeRule,
 }
 
 impl fmt::Debug for FileStoreOptions {
@@ -168,6 +172,7 @@ impl FileStoreOptions {
             unsynced_parents: 0,
             is_temporary: false,
             keeps_damage_as_gap: false,
+            age_rule: AgeRule::Remove,
             cache_bytes: DEFAULT_CACHE_BYTES,
             cache_expire: DEFAULT_CACHE_EXPIRE,
             encryption: None,

@@ -60,6 +60,8 @@ pub(super) struct Reclaimer {
     ledgers: BTreeMap<u32, Ledger>,
     wanted: Option<Scope>,
     paused_until: Option<i64>,
+    /// The last block for which the current pass has failed.
+    failed_through: Option<u32>,
     /// The bytes of the blocks dropped since the last pass.
     dropped_bytes: u64,
 }
@@ -185,8 +187,21 @@ impl Reclaimer {
         Some((self.paused_until.unwrap_or(now), self.wanted?))
     }
 
-    /// Records a pass that has left nothing to do.
+    /// Has the current pass go on after a block that it could not rewrite.
+    pub(super) fn pass_over(&mut self, index: u32) {
+        self.failed_through = self.failed_through.max(Some(index));
+    }
+
+    /// The lowest number of a block that the current pass may still rewrite.
+    pub(super) fn lowest_untried(&self) -> u32 {
+        self.failed_through.map_or(0, |index| index.saturating_add(1))
+    }
+
+    /// Records a pass that has reached its end. It is repeated if it has passed over a block.
     pub(super) fn end_pass(&mut self, now: i64) {
+        if self.failed_through.is_some() {
+            return self.postpone_pass(now);
+        }
         self.wanted = None;
         self.dropped_bytes = 0;
         self.paused_until = Some(now.saturating_add(PAUSE_NANOS));
@@ -194,6 +209,7 @@ impl Reclaimer {
 
     /// Records a pass that has failed, and is to be repeated.
     pub(super) fn postpone_pass(&mut self, now: i64) {
+        self.failed_through = None;
         self.paused_until = Some(now.saturating_add(RETRY_NANOS));
     }
 

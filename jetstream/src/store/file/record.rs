@@ -32,6 +32,9 @@ pub const FIXED_LEN: usize = 22;
 pub const CHECKSUM_LEN: usize = 8;
 /// Length of a record with neither subject, header nor payload: skips and tombstones.
 pub const EMPTY_RECORD_LEN: usize = FIXED_LEN + CHECKSUM_LEN;
+/// The time of a *dependent* tombstone. It follows the message that has displaced its target, in
+/// the same block, and is void if damage has taken the place of that message.
+pub(super) const DEPENDENT_TIME: i64 = 1;
 /// The longest record that is stored or accepted when reading, in bytes.
 pub const MAX_RECORD_LEN: usize = 32 << 20;
 

@@ -122,7 +122,7 @@ impl FileStore {
             now: now.nanos(),
             maintenance: super::maintenance::Maintenance::new(1),
             reclaimer: Default::default(),
-            expiry: Default::default(),
+            expiry: super::expiry::Expiry::new(options.age_rule),
             snapshots: Default::default(),
         };
         let is_new = !store.has_file(&store.paths.dir)?;
@@ -589,17 +589,5 @@ impl FileStore {
             _ => {}
         }
         (T::default(), 0)
-    }
-
-    /// Applies `max_age` on open. With delete markers, expiry is left to the timer, because it may
-    /// have to publish.
-    fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
-        if self.config.max_age > 0 && self.config.subject_delete_marker_ttl <= 0 {
-            let mut all = usize::MAX;
-            // A replica may have to leave the latest ones to its log.
-            let overdue = now.saturating_sub(crate::store::ttl::MAX_OVERDUE);
-            self.expire_by_age(if self.config.num_replicas > 1 { overdue } else { now }, &mut all)?;
-        }
-        Ok(())
     }
 }

@@ -367,7 +367,11 @@ impl FileStore {
             }
         }
         if messages > 0 && why == Removal::Limit {
-            block.displaced.insert_range(block.first.seq..=block.last.seq);
+            let mut next = block.next_live(0);
+            while let Some(seq) = next {
+                block.displaced.insert(seq);
+                next = block.next_live(seq + 1);
+            }
             self.maintenance.displaced.insert(index);
         }
         block.set_empty();
@@ -420,7 +424,7 @@ impl FileStore {
             // messages get no tombstones.
             self.sync_now()?;
         }
-        if self.append_tombstones_of_displaced()? {
+        if self.append_tombstones_of_displaced(None)? {
             // Nor may a crash lose these tombstones but keep later writes, which may remove the
             // displacing messages: disks do not guarantee write order.
             self.sync_now()?;
@@ -428,15 +432,19 @@ impl FileStore {
         Ok(())
     }
 
+    /// Appends a tombstone for each displaced message, with this `time` or that of its block.
     /// Returns whether there were any.
-    pub(super) fn append_tombstones_of_displaced(&mut self) -> StoreResult<bool> {
+    pub(super) fn append_tombstones_of_displaced(
+        &mut self,
+        time: Option<i64>,
+    ) -> StoreResult<bool> {
         let mut has_any = false;
         while let Some(index) = self.maintenance.displaced.pop_first() {
             work_counter::count(1);
             let Some(position) = self.position_of_block(index) else { continue };
             let block = &mut self.blocks[position];
             let displaced = std::mem::take(&mut block.displaced);
-            let timestamp = block.last.timestamp;
+            let timestamp = time.unwrap_or(block.last.timestamp);
             for seq in displaced.iter() {
                 self.append_tombstone(seq, timestamp)?;
                 has_any = true;

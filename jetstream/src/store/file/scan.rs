@@ -6,7 +6,9 @@
 
 use std::ops::Range;
 
-use super::record::{NamedHash, RawRecord, Record, RecordError, RecordKind, RecordRun, find_next};
+use super::record::{
+    DEPENDENT_TIME, NamedHash, RawRecord, Record, RecordError, RecordKind, RecordRun, find_next,
+};
 
 /// An item found by a scan.
 #[derive(Debug)]
@@ -36,9 +38,10 @@ pub(super) fn scan_verified(data: &[u8], hash: &NamedHash, visit: &mut dyn FnMut
             continue;
         }
         // Stale records in reused disk space have lower sequences than those before the damage, so
-        // accept only records that continue the block.
-        let found = find_next(data, at + 1, hash, &|raw| {
-            raw.kind == RecordKind::Tombstone || raw.seq > previous
+        // accept only records that continue the block. Dependent tombstones go with the damage.
+        let found = find_next(data, at + 1, hash, &|raw| match raw.kind {
+            RecordKind::Tombstone => raw.timestamp != DEPENDENT_TIME,
+            _ => raw.seq > previous,
         });
         let end = found.as_ref().map_or(data.len(), |(next, _)| *next);
         visit(ScanItem::Damage(at..end));

@@ -11,6 +11,7 @@ use super::recovery::checked_config;
 use crate::backup::Frozen;
 use crate::config::StreamConfig;
 use crate::disk::{DiskJob, hide_dir};
+use crate::store::age::AgeRule;
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
@@ -336,6 +337,13 @@ impl Store for FileStore {
         if lowers_per_subject {
             self.enforce_per_subject_everywhere()?;
         }
+        if self.records_displacements() && !self.lost.come_back {
+            // The next message would write these tombstones before their cause is durable.
+            self.bury_displaced()?;
+        }
+        if old.max_age != self.config.max_age {
+            self.expiry.forget_aged();
+        }
         self.expire(now)?;
         self.arm_after_open(now);
         self.tidy()
@@ -361,6 +369,14 @@ impl Store for FileStore {
 
     fn set_proposes_expiry(&mut self, proposes: bool) {
         self.expiry.proposes = proposes;
+    }
+
+    fn set_age_rule(&mut self, rule: AgeRule) {
+        self.expiry.set_age_rule(rule);
+    }
+
+    fn expire_through(&mut self, last: StreamSequence) -> StoreResult<()> {
+        self.remove_expired(last.get())
     }
 
     fn reset_proposals(&mut self) {

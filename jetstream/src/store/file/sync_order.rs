@@ -75,6 +75,8 @@ pub(super) struct SyncOrder {
     dropped_unsynced: Vec<(Option<Arc<dyn DiskFile>>, PathBuf)>,
     /// A dropped block that is not unlinked yet holds displaced messages without tombstones.
     dropped_displaced: bool,
+    /// The last message that is followed by dependent tombstones.
+    last_displacing: u64,
     under_way: Option<InFlightSync>,
     durable: u64,
 }
@@ -170,14 +172,19 @@ impl SyncOrder {
         self.dropped_displaced
     }
 
+    /// Records that message `seq` has displaced others, which have dependent tombstones.
+    pub(super) fn record_displacement(&mut self, seq: u64) {
+        self.last_displacing = seq;
+    }
+
     /// Whether there are dropped blocks that may go ahead of their sync.
     pub(super) fn can_unlink_early(&self) -> bool {
-        self.has_dropped() && !self.dropped_displaced
+        self.has_dropped() && !self.dropped_displaced && self.last_displacing <= self.durable
     }
 
     /// Returns the dropped files for the caller to unlink at once, to make room.
     pub(super) fn take_early(&mut self) -> Vec<PathBuf> {
-        assert!(!self.dropped_displaced, "the displacing messages must be durable first");
+        assert!(self.can_unlink_early(), "the displacing messages must be durable first");
         assert!(self.under_way.is_none(), "blocks that were dropped earlier go first");
         std::mem::take(&mut self.dropped)
     }
@@ -206,6 +213,7 @@ impl SyncOrder {
         self.dropped.clear();
         self.dropped_unsynced.clear();
         self.dropped_displaced = false;
+        self.last_displacing = 0;
     }
 
     /// Lists all that is not durable, and no longer marks it so. The caller has flushed the last

@@ -4,6 +4,7 @@ use super::record::Record;
 use super::{MemoryStore, Slots, SubjectState, ttl_of};
 use crate::schedules::{ScheduleSource, Schedules};
 use crate::store::StoreEffect;
+use crate::store::age::Aged;
 use crate::store::error::StoreResult;
 use crate::store::limits::limit;
 use crate::store::markers::marker_for;
@@ -133,7 +134,12 @@ impl MemoryStore {
     /// Removes expired messages, or asks the stream to remove them.
     pub(super) fn expire(&mut self, now: Timestamp) {
         let mut budget = MAX_PER_PASS;
-        let oldest_left = self.expire_by_age(now, &mut budget);
+        let mut oldest_left = self.expire_by_age(now, &mut budget);
+        self.effects.extend(self.age.end_pass(budget > 0, now));
+        if self.age.waits_since().is_some() {
+            oldest_left = oldest_left.map(|left| left.min(PROPOSED_INTERVAL));
+        }
+
         self.expire_by_ttl(now, &mut budget);
         self.age_deadline = None;
         if budget == 0 {
@@ -159,9 +165,41 @@ impl MemoryStore {
                 continue;
             }
             let expiry = record.timestamp().saturating_add(max_age);
-            *budget -= usize::from(self.expire_one(sequence, expiry, now));
+            if self.leaves_to_stream(expiry, now) {
+                *budget -= usize::from(self.expire_one(sequence, expiry, now));
+                continue;
+            }
+            match self.age.decide(sequence, now) {
+                Aged::Remove => _ = self.remove_one(sequence),
+                Aged::SkipThrough(last) => from = last.saturating_add(1),
+                Aged::Stop => break,
+            }
+            *budget -= 1;
         }
         None
+    }
+
+    /// Removes the messages up to `last`, except those that never expire.
+    pub(super) fn remove_expired(&mut self, last: u64) {
+        let mut from = self.first;
+        while let Some((sequence, slot)) = self.slots.next(from)
+            && sequence <= last
+        {
+            from = sequence.saturating_add(1);
+            if ttl_of(Record(&slot.record).header()) != MessageTtl::Never {
+                self.remove_one(sequence);
+            }
+        }
+    }
+
+    fn has_markers(&self) -> bool {
+        self.config.subject_delete_marker_ttl >= 1_000_000_000
+    }
+
+    /// Whether the stream decides about a message that has expired at `expiry`.
+    fn leaves_to_stream(&self, expiry: Timestamp, now: Timestamp) -> bool {
+        self.has_markers()
+            || (self.proposes_expiry && now.saturating_since(expiry) < ttl::MAX_OVERDUE)
     }
 
     /// Expires messages by their own TTL, in sequence order.
@@ -185,9 +223,7 @@ impl MemoryStore {
     /// replace it with a marker. Returns false if that request is already pending.
     fn expire_one(&mut self, sequence: u64, expiry: Timestamp, now: Timestamp) -> bool {
         let marker_ttl = self.config.subject_delete_marker_ttl;
-        let has_markers = marker_ttl >= 1_000_000_000;
-        let awaits_log = self.proposes_expiry && now.saturating_since(expiry) < ttl::MAX_OVERDUE;
-        if !has_markers && !awaits_log {
+        if !self.leaves_to_stream(expiry, now) {
             return self.remove_one(sequence);
         }
         let Some(slot) = self.slots.get(sequence) else { return false };
@@ -195,7 +231,7 @@ impl MemoryStore {
         let subject = record.subject();
         let held = self.subjects.find(subject).map_or(0, |state| state.messages);
         let Some(last) = self.markers.propose(sequence, subject, held, now) else { return false };
-        let effect = if last && has_markers && !ttl::is_delete_marker(record.header()) {
+        let effect = if last && self.has_markers() && !ttl::is_delete_marker(record.header()) {
             marker_for(sequence, subject, self.last, marker_ttl)
         } else {
             StoreEffect::ProposeRemoval { sequence: sequence.into() }

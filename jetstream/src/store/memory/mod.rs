@@ -21,6 +21,7 @@ use crate::backup::{Frozen, FrozenMessages};
 use crate::config::{DiscardPolicy, StorageType, StreamConfig};
 use crate::headers;
 use crate::schedules::Schedules;
+use crate::store::age::{AgeExpiry, AgeRule};
 use crate::store::deletes::{DeleteBlock, ReplicatedState};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
@@ -74,6 +75,7 @@ pub struct MemoryStore {
     markers: MarkerProposals,
     /// See [`Store::set_proposes_expiry`].
     proposes_expiry: bool,
+    age: AgeExpiry,
     /// When to look for expired messages next.
     age_deadline: Option<Timestamp>,
     /// Whether a message with a caller-supplied timestamp (a replicated one, for example) was
@@ -125,6 +127,7 @@ impl MemoryStore {
             markers: MarkerProposals::new(),
             age_deadline: None,
             proposes_expiry: false,
+            age: AgeExpiry::new(AgeRule::Remove),
             received_any: false,
             effects: VecDeque::new(),
             scratch: Vec::new(),
@@ -333,6 +336,7 @@ impl MemoryStore {
         self.cursor = None;
         self.bytes = 0;
         self.markers.clear();
+        self.age.forget();
         if let Some(wheel) = &mut self.wheel {
             wheel.clear();
         }
@@ -721,6 +725,9 @@ impl Store for MemoryStore {
             return Err(StoreError::MemoryStorageRequired);
         }
         let limit_before = self.max_per_subject();
+        if config.max_age != self.config.max_age {
+            self.age.forget();
+        }
         self.config = config;
         self.config.max_msgs_per_subject = self.config.max_msgs_per_subject.max(-1);
         self.sources.follow(&self.config.sources);
@@ -765,8 +772,20 @@ impl Store for MemoryStore {
         self.proposes_expiry = proposes;
     }
 
+    fn set_age_rule(&mut self, rule: AgeRule) {
+        self.age_deadline = self.age.set_rule(rule).or(self.age_deadline);
+    }
+
+    fn expire_through(&mut self, last: StreamSequence) -> StoreResult<()> {
+        self.check_open()?;
+        self.remove_expired(last.get());
+        Ok(())
+    }
+
     fn reset_proposals(&mut self) {
+        self.age_deadline = self.age.waits_since().or(self.age_deadline);
         self.markers.clear();
+        self.age.forget();
         if let Some(schedules) = &mut self.schedules {
             schedules.clear_in_flight();
         }
@@ -795,6 +814,7 @@ impl Store for MemoryStore {
     fn clock_stepped(&mut self, step: ClockStep) {
         step.hasten(&mut self.age_deadline);
         self.markers.clock_stepped(step);
+        self.age.clock_stepped(step);
         if let Some(schedules) = &mut self.schedules {
             schedules.clock_stepped(step);
         }

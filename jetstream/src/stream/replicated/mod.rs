@@ -20,6 +20,7 @@ mod tail;
 
 use super::Stream;
 use crate::guarantees::ReadConsistency;
+use crate::store::age::AgeRule;
 use crate::store::error::StoreError;
 use crate::store::limits::Limits;
 use crate::store::source_positions::SourcePosition;
@@ -113,6 +114,8 @@ pub enum Change {
     Batched(BatchPlace, ReplicatedMessage),
     /// Remove a message that has expired, or that no consumer needs.
     Removal(StreamSequence),
+    /// Remove the messages up to this one, which have passed `max_age`.
+    Expiry(StreamSequence),
     /// Remove all messages up to this one: an interest stream has no consumers.
     Purge(StreamSequence),
     /// Enforce these limits, and remove the messages below this sequence, which have expired.
@@ -154,6 +157,8 @@ pub struct ReplicaStatus {
     pub knows_consumers: bool,
     /// Too few replicas have disk space for a quorum, so the leader refuses messages.
     pub lacks_space: bool,
+    /// What the store does with messages past `max_age`.
+    pub age_rule: AgeRule,
 }
 
 /// The additional state of a replicated stream.
@@ -207,6 +212,9 @@ impl Stream {
         let follows_log = self.replica.as_ref().is_some_and(|replica| !replica.follows_reference);
         let is_strong = self.guarantees.reads == ReadConsistency::Strong;
         self.store.set_proposes_expiry(follows_log && is_strong);
+
+        let rule = if follows_log { self.replica_status().age_rule } else { AgeRule::Remove };
+        self.store.set_age_rule(rule);
     }
 
     /// Whether the stream is a replica.
@@ -254,14 +262,17 @@ impl Stream {
             is_new: false,
             knows_consumers: true,
             lacks_space: false,
+            age_rule: AgeRule::Remove,
         };
         self.replica.as_ref().map_or(alone, |replica| replica.replica_status)
     }
 
     /// Records what the cluster knows about the replica.
     pub fn set_replica_status(&mut self, replica_status: ReplicaStatus) {
-        if let Some(replica) = &mut self.replica {
-            replica.replica_status = replica_status;
+        let Some(replica) = &mut self.replica else { return };
+        let before = std::mem::replace(&mut replica.replica_status, replica_status);
+        if before.age_rule != replica_status.age_rule {
+            self.choose_expiry();
         }
     }
 

@@ -634,6 +634,13 @@ impl Stream {
         }
     }
 
+    /// Proposes to remove the expired messages up to `last`. A follower does nothing.
+    pub(in crate::stream) fn propose_expiry(&mut self, last: StreamSequence) {
+        if let Some(leader) = self.leader_mut() {
+            leader.proposals.push(Change::Expiry(last));
+        }
+    }
+
     /// Proposes the limits of the configuration, unless the log has them. Returns whether it did.
     pub(crate) fn propose_limits(&mut self) -> bool {
         let limits = Limits::of(&self.config);

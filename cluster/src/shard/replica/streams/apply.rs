@@ -75,6 +75,8 @@ pub(super) struct Progress {
     pub digest: ReplicaDigest,
     /// When this server last began to lead.
     pub elected_at: Time,
+    /// When the meta leader was last known to have no newer configuration.
+    pub confirmed_at: Option<Time>,
     /// The configuration has changed: under a reference leader, a snapshot is due.
     pub is_updated: bool,
 }
@@ -317,6 +319,17 @@ impl StreamReplica {
                     }
                     Poll::Pending => {
                         self.progress.job = Some(StoreJob::Removal(call, delete.requested));
+                        return Step::Began;
+                    }
+                }
+            }
+            Ok(StreamOp::Expiry(last)) => {
+                match cx.with_stream(self.stream, |it, cx| it.expire_committed(last.into(), cx)) {
+                    None => Ok(()),
+                    Some(Poll::Ready(removed)) => removed.map(drop),
+                    Some(Poll::Pending) => {
+                        let nobody = ClientRequest::default();
+                        self.progress.job = Some(StoreJob::Removal(StreamCall::Purge, nobody));
                         return Step::Began;
                     }
                 }

@@ -27,6 +27,7 @@ use apply::Progress;
 use bytes::Bytes;
 use jetstream::config::StorageType;
 use jetstream::shard::{GroupId, Level, StreamEntry, StreamId, Target};
+use jetstream::store::age::AgeRule;
 use jetstream::store::limits::Limits;
 use jetstream::stream::{Change, ReplicaStatus, Stream};
 use jetstream::types::StreamState;
@@ -40,6 +41,9 @@ const CURRENT_FOR: Time = Time::from_millis(750);
 /// How long a new follower leaves direct gets to its leader, as one on a Go server does. Programs
 /// create a bucket, write a key and read it at once, before followers know of the commit.
 pub(super) const NEW_FOR: Time = Time::from_secs(2);
+
+/// How long a new leader waits for the meta leader before it expires messages by the age it has.
+const AWAIT_META_HEARTBEATS: u32 = 5;
 
 /// This server's replica of a stream.
 #[derive(Default)]
@@ -393,12 +397,45 @@ impl StreamReplica {
         let lacks_space =
             cx.work.full_servers.are_needed_by(cx.groups.peers(self.id), is_online, cx.time);
         let is_new = cx.time < self.new_until;
-        let replica_status =
-            ReplicaStatus { is_consistent, is_current, is_new, knows_consumers, lacks_space };
+        let age_rule = self.age_rule(is_current, cx);
+        let replica_status = ReplicaStatus {
+            is_consistent,
+            is_current,
+            is_new,
+            knows_consumers,
+            lacks_space,
+            age_rule,
+        };
         let before = stream.replica_status();
         cx.with_stream(self.stream, |it, cx| it.set_replica_status(replica_status, cx));
         if (is_consistent && !before.is_consistent) || (is_current && !before.is_current) {
             cx.changes.resume_deferred(&self.account, &self.name);
+        }
+    }
+
+    /// What the store may do with messages past `max_age`: nothing while it may have missed an update.
+    fn age_rule(&mut self, is_current: bool, cx: &ClusterContext<'_>) -> AgeRule {
+        let is_confirmed = cx.shards.view().leader.is_some()
+            && checks::trusts_assignments(false, cx)
+            && !cx.changes.is_blocked(&self.account, &self.name);
+        if is_confirmed {
+            self.progress.confirmed_at = Some(cx.time);
+        }
+
+        if self.leads() {
+            // It replies to updates itself, so it can only have missed those before its election.
+            // Without a meta leader, messages must still expire.
+            let elected_at = self.progress.elected_at;
+            let knows_age = self.progress.confirmed_at >= Some(elected_at)
+                || elected_at + AWAIT_META_HEARTBEATS * cx.settings.raft.heartbeat <= cx.time;
+            return if is_current && knows_age { AgeRule::Propose } else { AgeRule::Keep };
+        }
+        if !is_confirmed || self.leader.is_none_or(|leader| leader == cx.own) {
+            AgeRule::Keep
+        } else if self.is_led_by_reference(cx) {
+            AgeRule::Remove
+        } else {
+            AgeRule::Propose
         }
     }
 

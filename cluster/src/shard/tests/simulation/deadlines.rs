@@ -186,6 +186,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
         let content = cluster.content("S");
         let lost = clients.replacements.iter().find(|it| !content.contains(it));
         assert_eq!(lost, None, "a schedule is gone");
+        cluster.assert_space_comes_back();
     });
 }
 

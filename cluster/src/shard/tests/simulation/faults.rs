@@ -137,9 +137,13 @@ impl Faults {
     /// For every fifth seed, restarts the servers with a `sync_interval`. Nothing may be lost then
     /// either, while a majority keeps its power.
     pub(super) fn choose_sync_interval(&mut self, seed: u64, cluster: &mut TestCluster) {
-        if seed % 5 != 1 {
-            return;
+        if seed % 5 == 1 {
+            self.use_sync_interval(cluster);
         }
+    }
+
+    /// Restarts the servers with a `sync_interval`.
+    pub(super) fn use_sync_interval(&mut self, cluster: &mut TestCluster) {
         self.syncs_late = true;
         self.chosen.retain(|fault| {
             !matches!(
@@ -154,6 +158,10 @@ impl Faults {
             cluster.start(server);
         }
         cluster.converge();
+    }
+
+    pub(super) fn syncs_late(&self) -> bool {
+        self.syncs_late
     }
 
     pub(super) fn spares_memory(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Groups that are idle most of the time, with strong reads, under the same faults. Some seeds
-//! acknowledge before they sync, where only one server ever stops. `IDLE_SEEDS=200..300` chooses
-//! the seeds.
+//! acknowledge before they sync, where only one server ever loses power. `IDLE_SEEDS=200..300`
+//! chooses the seeds.
 //!
 //! No read may miss a message that was acknowledged or read before it began. After healing, and
 //! with nothing to wake them, all groups must have a leader and equal replicas, and be quiescent.
@@ -77,7 +77,8 @@ fn run(seed: u64, coverage: &mut Coverage) {
     let settings = Settings { scrub: Scrub::default(), ..settings(&mut random) };
     let mut cluster = TestCluster::of(profiles, settings, seed << 16);
     let mut faults = Faults::choose(servers, Random::new(random.next()));
-    let interval = if faults.spares_memory() { "3s" } else { "always" };
+    faults.choose_sync_interval(seed, &mut cluster);
+    let interval = if faults.spares_memory() || faults.syncs_late() { "3s" } else { "always" };
     let metadata = json!({ "read_consistency": "strong", "sync_interval": interval });
     cluster
         .add_stream(json!({ "num_replicas": servers, "allow_direct": true, "metadata": metadata }));
@@ -113,7 +114,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
         }
         cluster.fill(0..1);
         consumers.iter().for_each(|name| assert_eq!(cluster.consume(name, 1).len(), 1, "{name}"));
-        cluster.assert_deletion_leaves_no_files();
+        cluster.assert_space_comes_back();
     }));
     if outcome.is_err() {
         let log = cluster.log();

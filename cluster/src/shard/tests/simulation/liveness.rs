@@ -68,6 +68,7 @@ fn work_goes_on_while_the_disk_of_a_leader_hangs() {
         assert_eq!(is_healthy, [false, true, true]);
         cluster.converge();
         assert_eq!(cluster.content("S"), ["job0", "job1", "job2"]);
+        cluster.assert_space_comes_back();
     });
 }
 
@@ -78,6 +79,8 @@ fn work_goes_on_at_every_server_while_one_route_is_broken() {
         cluster.transit().cuts.insert((0, 2));
         cluster.seconds(MAX_PAUSE);
         assert_progress(&mut cluster);
+        cluster.transit().cuts.clear();
+        cluster.assert_space_comes_back();
     });
 }
 

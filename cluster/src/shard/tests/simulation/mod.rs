@@ -14,6 +14,7 @@ mod liveness;
 mod power_cuts;
 mod recovery;
 mod replay;
+mod space;
 mod transfers;
 
 use super::test_cluster::{Profile, TestCluster};
@@ -176,7 +177,7 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
             }
         }
         assert!(!cluster.log().contains("differs from its leader"), "digests have differed");
-        cluster.assert_deletion_leaves_no_files();
+        cluster.assert_space_comes_back();
     }));
     let log = cluster.log();
     if outcome.is_err() {

@@ -163,6 +163,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
                 }
             };
         }
+        cluster.assert_space_comes_back();
     });
 }
 

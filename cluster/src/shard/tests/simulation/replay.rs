@@ -3,7 +3,7 @@
 //!
 //! | Stream | Clients | Checked |
 //! |---|---|---|
-//! | `LOG` | a producer; updates of limits and transform | no removed message returns; replicas end equal |
+//! | `LOG` | a producer; updates of limits, age and transform | no removed message returns; replicas end equal |
 //! | `KV` | writers; watchers, as key lists use them | every key is listed; no long-replaced value |
 //! | `QUEUE` | a producer; a consumer with order per key | nothing overtakes an unacknowledged message |
 
@@ -61,15 +61,22 @@ struct Updates {
     content: BTreeMap<u64, String>,
     /// A message that replaces a larger one makes room under `max_bytes`.
     varies_size: bool,
+    /// Most updates change `max_age`.
+    varies_age: bool,
 }
 
 impl Updates {
-    fn start(cluster: &mut TestCluster, storage: &str, varies_size: bool) -> Updates {
+    fn start(cluster: &mut TestCluster, storage: &str, seed: u64) -> Updates {
         let config = json!({
             "name": "LOG", "subjects": ["LOG.>"], "num_replicas": 3, "storage": storage, "max_msgs": 5,
         });
         cluster.add_stream(config.clone());
-        Updates { config, content: BTreeMap::new(), varies_size }
+        Updates {
+            config,
+            content: BTreeMap::new(),
+            varies_size: seed.is_multiple_of(4),
+            varies_age: seed % 9 == 6,
+        }
     }
 }
 
@@ -95,6 +102,7 @@ impl Workload for Updates {
         if random.below(30) == 0 {
             let size = [2, 7, 30, 1_000][random.below(4) as usize];
             let (field, value) = match random.below(4) {
+                1.. if self.varies_age => ("max_age", json!(size * SECOND / 10)),
                 0 => ("max_msgs", json!(size * 2)),
                 1 => ("max_bytes", json!(size * 100)),
                 2 => ("max_msgs_per_subject", json!(size)),
@@ -253,7 +261,7 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
     let storage = if faults.spares_memory() { "memory" } else { "file" };
     // One workload for each seed, so that the failure of one hides no other.
     let (stream, mut workload): (&str, Box<dyn Workload>) = match seed % 3 {
-        0 => ("LOG", Box::new(Updates::start(&mut cluster, storage, seed.is_multiple_of(4)))),
+        0 => ("LOG", Box::new(Updates::start(&mut cluster, storage, seed))),
         1 => ("KV", Box::new(Watchers::start(&mut cluster, storage, 1 + random.below(3)))),
         _ => ("QUEUE", Box::new(OrderPerKey::start(&mut cluster, storage, &mut random))),
     };
@@ -276,7 +284,7 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
         }
         workload.act(&mut cluster, 0, &mut random, coverage);
         assert!(!cluster.log().contains("differs from its leader"), "digests have differed");
-        cluster.assert_deletion_leaves_no_files();
+        cluster.assert_space_comes_back();
     }));
     if outcome.is_err() {
         println!("seed {seed} failed\n{}\n{}", cluster.log(), describe(&cluster));

@@ -7,7 +7,7 @@ use crate::raft::{Effects, Raft, Time};
 use crate::shard::Services;
 use crate::shard::replica::Replicas;
 use bytes::Bytes;
-use jetstream::shard::{AccountSpec, Tiers};
+use jetstream::shard::{AccountSpec, Target, Tiers};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -20,6 +20,33 @@ impl TestCluster {
     /// The same for the shard of the stream `S`.
     pub(in crate::shard) fn cluster_of(&self, server: usize) -> &Services {
         &self.running(server).cluster.as_deref().expect("a server of a cluster").services
+    }
+
+    /// The tables of a server that have an entry for a stream, a consumer or one of their groups.
+    pub(crate) fn tables_with_assets(&self, server: usize) -> Vec<String> {
+        let mut found = Vec::new();
+        for shard in self.shards(server).iter().skip(1) {
+            let cluster = shard.cluster.as_deref().expect("a server of a cluster");
+            let sizes = cluster.state.assets.replicas().table_sizes(&cluster.services.work);
+            let groups = [("awake groups", cluster.services.groups.awake().count())];
+            let sizes = sizes.into_iter().chain(groups).chain(shard.engine().table_sizes());
+            found.extend(sizes.filter(|(_, len)| *len > 0).map(|size| format!("{size:?}")));
+        }
+
+        for subscription in self.router.subscriptions.iter().filter(|it| it.server == server) {
+            match subscription.to {
+                To::Client(_) | To::Engine(super::META_SHARD, ..) => {}
+                To::Engine(.., Target::Api | Target::Forwarded | Target::Fallback) => {}
+                To::Engine(.., Target::Cluster)
+                    if !subscription.subject.starts_with("$JSC.SYNC") => {}
+                To::Engine(..) => found.push(subscription.subject.clone()),
+            }
+        }
+        let watched = self.router.watched.iter().filter(|((at, ..), _)| *at == server);
+        found.extend(watched.map(|(_, (_, subject, _))| format!("watch of {subject}")));
+        let fallbacks = self.router.fallbacks.keys().filter(|(at, _)| *at == server);
+        found.extend(fallbacks.map(|(_, address)| format!("fallback of {address}")));
+        found
     }
 
     /// The replicas on that shard.

@@ -180,12 +180,12 @@ fn lowering_two_limits_removes_the_same_messages_after_a_kill() {
 }
 
 #[test]
-fn a_smaller_value_brings_no_displaced_message_back_to_a_killed_replica() {
-    for block_size in [0, 60] {
+fn a_smaller_value_brings_no_displaced_message_back_after_a_kill() {
+    for (block_size, is_replica) in [(0, true), (60, true), (0, false), (60, false)] {
         let mut rig = Rig::small(block_size, |config| {
             (config.max_bytes, config.max_msgs_per_subject) = (200, 1);
         });
-        rig.store().set_replicated(true);
+        rig.store().set_replicated(is_replica);
         rig.put("old", "replaced");
         rig.put("old", "displaced");
         rig.put("key", &"x".repeat(150));
@@ -196,4 +196,55 @@ fn a_smaller_value_brings_no_displaced_message_back_to_a_killed_replica() {
         rig.open();
         assert_eq!(rig.sequences(), [4], "blocks of {block_size}");
     }
+}
+
+/// A synced message, and one that has displaced it and is only written. Returns the length of the
+/// block before the latter.
+fn with_unsynced_displacement() -> (Rig, usize) {
+    let mut rig = Rig::with(|config| (config.max_bytes, config.max_msgs_per_subject) = (200, 1));
+    rig.put("old", "displaced");
+    rig.store().sync().unwrap();
+    let synced = rig.read_file("1.blk").len();
+    rig.put("key", &"x".repeat(150));
+    rig.store().flush().unwrap();
+    (rig, synced)
+}
+
+#[test]
+fn a_displaced_message_stays_gone_after_a_scale_up_and_after_two_crashes() {
+    for crashes in [false, true] {
+        let (mut rig, synced) = with_unsynced_displacement();
+        if crashes {
+            rig.close_roughly();
+            // The message has reached the disk, and its tombstone has not.
+            rig.write_file("1.blk", &rig.read_file("1.blk")[..synced + 183]);
+            rig.open();
+        }
+        rig.store().set_replicated(true);
+        rig.put("key", "small");
+        rig.store().flush().unwrap();
+        rig.close_roughly();
+
+        let block = rig.read_file("1.blk");
+        let end = memchr::memmem::find(&block, b"small").unwrap() + "small".len() + 8;
+        rig.write_file("1.blk", &block[..end]);
+        rig.open();
+        assert_eq!(rig.sequences(), [3], "{crashes}");
+    }
+}
+
+#[test]
+fn a_power_loss_that_keeps_only_the_tombstone_of_a_displaced_message_keeps_the_message() {
+    let (mut rig, synced) = with_unsynced_displacement();
+    rig.close_roughly();
+    let mut block = rig.read_file("1.blk");
+    assert_eq!(block.len(), synced + 183 + 30);
+    block[synced..synced + 183].fill(0);
+    rig.write_file("1.blk", &block);
+
+    rig.open();
+    assert_eq!(rig.sequences(), [1]);
+    rig.put("new", "value");
+    rig.lose_index();
+    assert_eq!(rig.shape().0, 2);
 }

@@ -247,3 +247,24 @@ fn a_snapshot_needs_no_tombstones_for_earlier_blocks() {
     let has = |text: &[u8]| memchr::memmem::find(&tar, text).is_some();
     assert!(has(b"remains") && !has(b"removed"));
 }
+
+/// Each tick spent its whole budget on the same unreadable blocks.
+#[test]
+fn blocks_that_cannot_be_rewritten_do_not_hold_up_later_ones() {
+    let mut rig = Rig::new();
+    for _ in 0..40 {
+        rig.put("stays", "1");
+        let passes = rig.put("passes", &"x".repeat(1_000));
+        assert!(rig.remove(passes));
+        rig.roll();
+    }
+    rig.store().sync().unwrap();
+    rig.unload();
+    (1..40).for_each(|index| rig.disk.deny(rig.file(&format!("{index}.blk"))));
+
+    rig.run_for(150).unwrap();
+    assert!(rig.read_file("40.blk").len() < 200);
+    rig.disk.clear_faults();
+    rig.run_for(15).unwrap();
+    assert!(rig.block_bytes() < 40 * 200);
+}

@@ -68,7 +68,7 @@ fn run<W: Workload>(seed: u64) -> bool {
                 cluster.run_for(ROUND * 2);
             }
         }
-        cluster.assert_deletion_leaves_no_files();
+        cluster.assert_space_comes_back();
     }));
     if outcome.is_err() {
         eprintln!("seed {seed} failed; SIMULATION_LOG=1 shows the logs");

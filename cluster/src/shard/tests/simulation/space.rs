@@ -1,0 +1,109 @@
+//! Many bytes pass through streams in which a few messages stay, under the usual faults: stores and
+//! logs far exceed their bounds unless space comes back. `SPACE_SEEDS=200..300` chooses the seeds.
+//!
+//! Odd seeds have a `sync_interval`. Each seed ends with a kill of all servers just after snapshots
+//! have replaced whole logs, which must lose nothing.
+
+use super::faults::Faults;
+use super::{Coverage, ROUND, explaining, settings};
+use crate::shard::tests::script::{SECOND, merged, text};
+use crate::shard::tests::test_cluster::TestCluster;
+use jetstream::util::random::Random;
+use serde_json::{Value, json};
+
+const ROUNDS: u64 = 160;
+const STREAMS: [&str; 2] = ["KV", "QUEUE"];
+const PASSED: &str = "large messages";
+
+fn create_assets(cluster: &mut TestCluster, interval: &str) {
+    let configs = [json!({ "max_msgs_per_subject": 1 }), json!({ "retention": "workqueue" })];
+    for (name, config) in STREAMS.into_iter().zip(configs) {
+        // So small a limit means blocks of 32 kB.
+        let limits = json!({ "max_bytes": 120_000, "discard": "new" });
+        let names = json!({ "name": name, "subjects": [format!("{name}.*")] });
+        cluster.add_stream(merged(merged(names, limits), config));
+    }
+    cluster.add_stream(json!({ "metadata": { "sync_interval": interval } }));
+
+    let worker = json!({
+        "name": "c", "durable_name": "c", "deliver_subject": "worker", "ack_policy": "explicit",
+        "filter_subject": "QUEUE.passes", "ack_wait": SECOND,
+    });
+    assert!(cluster.try_consumer("QUEUE", worker)["error"].is_null());
+}
+
+/// Entries that followed such a snapshot stayed in a temporary file until the next sync.
+fn kill_after_snapshots_of_whole_logs(cluster: &mut TestCluster, random: &mut Random) {
+    let first_entry = |cluster: &TestCluster, server| {
+        let log = cluster.cluster_of(server).groups.log(cluster.group_id(server, "S")?)?;
+        Some(log.state().first_seq.get())
+    };
+    let leader = cluster.leading("S");
+    let before = cluster.raft_of(leader, "S").expect("a member").last().index.0;
+    // Only a long log goes as a whole.
+    let mut large = String::new();
+    random.append_name(300_000, &mut large);
+    assert_eq!(cluster.send("s.a", "", &large)["error"], Value::Null);
+    cluster.wait_until("snapshots of the whole logs", |cluster| {
+        (0..3).all(|server| first_entry(cluster, server) > Some(before + 1))
+    });
+
+    assert_eq!(cluster.ask(leader, "s.a", "last").expect("a reply")["error"], Value::Null);
+    cluster.restart_all(false);
+    assert!(cluster.content("S") == [large, "last".to_owned()], "the kill has lost a message");
+}
+
+fn run(seed: u64, coverage: &mut Coverage) {
+    let mut random = Random::new(seed);
+    let mut cluster = TestCluster::with(3, settings(&mut random), seed << 16);
+    let mut faults = Faults::choose(3, Random::new(random.next()));
+    if seed % 2 == 1 {
+        faults.use_sync_interval(&mut cluster);
+    }
+    create_assets(&mut cluster, if faults.syncs_late() { "2m" } else { "always" });
+    let (acks, worker) = (cluster.subscribe(0, "ack.*"), cluster.subscribe(0, "worker"));
+    // Entries are compressed, unless they are random.
+    let mut large = String::new();
+    random.append_name(8_000, &mut large);
+
+    explaining(seed, &mut cluster, |cluster| {
+        faults.begin(cluster);
+        for round in 0..ROUNDS {
+            let name = round.to_string();
+            let (key, payload) =
+                if random.below(8) == 0 { (&*name, &name) } else { ("passes", &large) };
+            for stream in STREAMS {
+                cluster.publish(0, &format!("{stream}.{key}"), &format!("ack.{key}"), "", payload);
+            }
+            for job in cluster.take(worker) {
+                cluster.publish(0, &text(&job.reply), "", "", "+ACK");
+            }
+            faults.strike(cluster, coverage);
+            cluster.run_for(ROUND);
+        }
+        faults.heal(cluster);
+        cluster.unsubscribe(worker);
+        cluster.converge();
+        // Before the kill, because a start frees space too.
+        cluster.assert_bounded_at_rest();
+        kill_after_snapshots_of_whole_logs(cluster, &mut random);
+
+        let [values, jobs] = STREAMS.map(|stream| cluster.content(stream));
+        for (to, ack) in cluster.take_routed(acks) {
+            let ack: Value = serde_json::from_slice(&ack.payload).unwrap_or_default();
+            let stored = if ack["stream"] == "KV" { &values } else { &jobs };
+            match &to[4..] {
+                _ if ack["seq"].as_u64().is_none_or(|sequence| sequence == 0) => {}
+                "passes" => *coverage.entry(PASSED).or_default() += 1,
+                key => assert!(stored.iter().any(|it| it == key), "{ack} is lost"),
+            }
+        }
+        cluster.assert_space_comes_back();
+    });
+}
+
+#[test]
+fn disk_use_follows_the_live_bytes_whatever_fails() {
+    let (count, coverage) = super::run_seeds("SPACE_SEEDS", 0..2, run);
+    assert!(count < 2 || coverage[PASSED] > 100);
+}
