@@ -225,7 +225,10 @@ impl StreamEntry {
             Ok(None) => (None, store.sync()),
             Err(error) => (None, Err(error)),
         };
-        self.spawn_to_catch_up(
+        let StoreState::Free(store) = self.store_state() else {
+            unreachable!("a commit starts only on a free store");
+        };
+        store.spawn_at(
             Cost::Waits,
             Moment::BeforeConsumers,
             commit,
@@ -285,9 +288,11 @@ impl StreamEntry {
             if self.sync.reservation.may_have_file() {
                 cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(RESERVED_FOR));
             }
-        } else if let Some(release) = self.release_reservation(None, cx) {
+        } else if let Some(release) = self.release_reservation(None, cx)
+            && let StoreState::Free(store) = self.store_state()
+        {
             // The lease keeps the next reservation behind this. A file that stays costs only a gap.
-            self.spawn_on_store(Cost::Waits, move |_| drop(release.run()), cx, |_, (), _| {});
+            store.spawn(Cost::Waits, move |_| drop(release.run()), cx, |_, (), _| {});
         }
     }
 

@@ -89,7 +89,7 @@ impl StoreHandle<'_> {
     }
 
     /// Like [`StoreHandle::spawn`], with the `moment` at which `done` gets the result.
-    fn spawn_at<T: Send + 'static>(
+    pub(crate) fn spawn_at<T: Send + 'static>(
         self,
         cost: Cost,
         moment: Moment,
