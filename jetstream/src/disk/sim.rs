@@ -31,6 +31,8 @@ pub enum Fault {
     FailFromNow,
     /// This call finds the disk full, as even a sync can on some file systems.
     NoSpace,
+    /// Permission for this call is denied.
+    Denied,
     /// The process ends: this call may be partly done, and every later call fails until
     /// [`SimDisk::power_loss`] or [`SimDisk::kill_process`].
     Crash,
@@ -303,6 +305,7 @@ impl State {
                 match fault {
                     Fault::Fail => {}
                     Fault::NoSpace => return Err(io::ErrorKind::StorageFull.into()),
+                    Fault::Denied => return Err(io::ErrorKind::PermissionDenied.into()),
                     Fault::FailFromNow => self.failing = true,
                     Fault::Crash => self.crashed = true,
                 }

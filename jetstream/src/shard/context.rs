@@ -135,9 +135,9 @@ mod tests {
         let mut bench = Bench::on(disk.clone());
         bench.create("S", "");
         bench.create("T", "");
-        disk.set_read_only(true);
+        disk.set_fault(disk.calls(), Fault::Denied);
         assert!(bench.request("S", "refused").contains("permission denied"));
-        disk.set_read_only(false);
+        disk.clear_faults();
         assert!(bench.request("T", "stored").contains("\"seq\":1"));
         assert!(bench.engine.needs_restart());
     }

@@ -11,11 +11,12 @@ use std::path::Path;
 const DIR: &str = "/js/A/streams/S";
 
 /// An interest stream with five messages, of which two are consumed, and one of its servers, which
-/// is stopped.
+/// is stopped. The empty stream `T` is on all servers.
 fn prepared(replicas: usize) -> (TestCluster, usize) {
     let mut cluster =
         TestCluster::with_stream(json!({ "num_replicas": replicas, "retention": "interest" }));
     cluster.add_consumer(json!({}));
+    cluster.add_stream(json!({ "name": "T" }));
     cluster.fill(0..5);
     assert_eq!(cluster.consume("c", 2), numbers(0..2));
     let server = cluster.leading("S");
@@ -24,10 +25,10 @@ fn prepared(replicas: usize) -> (TestCluster, usize) {
 }
 
 /// Checks that all servers become healthy, and that nothing is missing or was set aside.
-fn check_healed(cluster: &mut TestCluster, server: usize, context: &str) {
+fn check_healed(cluster: &mut TestCluster, server: usize, published: usize, context: &str) {
     cluster.converge();
-    assert_eq!(cluster.content("S"), numbers(2..5), "{context}\n{}", cluster.log());
-    assert_eq!(cluster.consume("c", 5), numbers(2..5), "{context}");
+    assert_eq!(cluster.content("S"), numbers(2..published), "{context}\n{}", cluster.log());
+    assert_eq!(cluster.consume("c", 5), numbers(2..published), "{context}");
     assert!(!cluster.disk(server).exists(Path::new("/js/$SYS/.orphans")), "{context}");
 }
 
@@ -49,30 +50,64 @@ fn an_unreadable_directory_stays_and_its_stream_runs_once_it_can_be_read() {
             assert!(has_block(cluster.disk(server)), "{context}");
 
             cluster.disk(server).end_outage();
-            check_healed(&mut cluster, server, &context);
+            check_healed(&mut cluster, server, 5, &context);
         }
     }
 }
 
+/// Reads from `S`, and publishes to `S` and `T`. Each reply must be right, or a failure of the
+/// server. Returns which of the two publishes were acknowledged.
+fn work(cluster: &mut TestCluster, server: usize) -> [bool; 2] {
+    let mut expect = |subject: &str, body: &str, field: &str, right: u64| {
+        let Some(reply) = cluster.ask(server, subject, body) else { return false };
+        let has_failed = reply["error"]["code"].as_u64() >= Some(500);
+        assert!(has_failed || reply.pointer(field) == Some(&json!(right)), "{subject}: {reply}");
+        !has_failed
+    };
+    expect("$JS.API.STREAM.MSG.GET.S", r#"{"last_by_subj":"s.a"}"#, "/message/seq", 5);
+    expect("$JS.API.CONSUMER.INFO.S.c", "", "/ack_floor/stream_seq", 2);
+    let acknowledged = [expect("s.a", "5", "/seq", 6), expect("T", "5", "/seq", 1)];
+    cluster.seconds(2);
+    acknowledged
+}
+
+/// Whether a server passes its liveness probe.
+fn is_live(cluster: &TestCluster, server: usize) -> bool {
+    let mut shards = cluster.shards(server).iter();
+    cluster.runs(server) && shards.all(|it| !it.needs_restart() && it.disabled_reason().is_none())
+}
+
 fn fail_each_call(replicas: usize) {
-    let stride = std::env::var("OUTAGE_STRIDE").map_or(41, |it| it.parse().expect("a number"));
+    let stride = std::env::var("OUTAGE_STRIDE").map_or(61, |it| it.parse().expect("a number"));
     // An odd stride alternates between failing once and lastingly.
     for case in (0..).step_by(stride) {
         let (call, lasts) = (case / 2, case % 2 == 1);
         let (mut cluster, server) = prepared(replicas);
         cluster.disk(server).plan_outage(call, lasts);
         cluster.start(server);
-        cluster.seconds(8);
+        cluster.seconds(6);
+        let acknowledged = work(&mut cluster, (server + 1) % 3);
+        let other = cluster.common_content("T");
         let Some(path) = cluster.disk(server).end_outage() else {
-            return assert!(call > 50);
+            return assert!(call > 50 && acknowledged == [true; 2]);
         };
 
         let context = format!("call {call} for {path:?}, lasting: {lasts}");
         println!("{context}");
         assert!(has_block(cluster.disk(server)), "{context}");
+        if path.starts_with(DIR) {
+            assert_eq!(other.map(|it| it.len()), Ok(1), "{context}");
+        }
+        cluster.wait_until("health, or a failed liveness probe", |cluster| {
+            !is_live(cluster, server) || cluster.health_problem(server).is_none()
+        });
+
         cluster.kill(server, false);
         cluster.start(server);
-        check_healed(&mut cluster, server, &context);
+        cluster.converge();
+        let is_stored = ["S", "T"].map(|it| cluster.content(it).iter().any(|it| it == "5"));
+        assert!((0..2).all(|stream| is_stored[stream] || !acknowledged[stream]), "{context}");
+        check_healed(&mut cluster, server, 5 + usize::from(is_stored[0]), &context);
         assert!(!cluster.log().contains("may lack confirmed entries"), "{context}");
     }
 }
@@ -96,7 +131,7 @@ fn a_replica_recovers_from_damage_in_any_file() {
         assert!(cluster.disk(server).exists(&path));
         cluster.disk(server).flip_bit(&path, 0, 0);
         cluster.start(server);
-        check_healed(&mut cluster, server, &path.to_string_lossy());
+        check_healed(&mut cluster, server, 5, &path.to_string_lossy());
     }
 }
 
@@ -108,7 +143,8 @@ fn an_unreplicated_stream_with_damaged_metadata_can_be_deleted_and_created_again
     cluster.seconds(8);
     assert!(cluster.health_problem(server).is_some() && has_block(cluster.disk(server)));
     for call in ["STREAM.INFO.S", "CONSUMER.INFO.S.c"] {
-        let error = cluster.api((server + 1) % 3, call, "")["error"].to_string();
+        let reply = cluster.ask((server + 1) % 3, &format!("$JS.API.{call}"), "");
+        let error = reply.expect("a reply")["error"].to_string();
         assert!(error.contains("offline") && error.contains("meta.inf"), "{error}");
     }
 

@@ -220,12 +220,16 @@ fn lacks_keys(cluster: &TestCluster, server: usize) -> bool {
 
 #[test]
 fn a_second_crash_after_the_stores_were_cut_loses_no_key() {
-    for power in [false, true] {
+    for (rounds, power) in [(0, false), (0, true), (1, true), (2, true), (4, true), (8, true)] {
         let mut cluster = with_overwritten_keys();
-        cluster.run_until(|cluster| (0..3).all(|server| lacks_keys(cluster, server)));
+        cluster.run_until(|cluster| (0..3).any(|server| lacks_keys(cluster, server)));
+        (0..rounds).for_each(|_| _ = cluster.run_round());
+        for server in 0..3 {
+            cluster.write_back(server, &["S"], |path| path.contains("/S/msgs"));
+        }
         cluster.restart_all(power);
         cluster.converge();
-        assert_eq!(cluster.content("S"), ["new"; 20], "{power}");
+        assert_eq!(cluster.content("S"), ["new"; 20], "{rounds} {power}");
         cluster.seconds(2);
         let saved = Path::new("/js/A/streams/S/batches/tail");
         assert!((0..3).all(|server| !cluster.disk(server).exists(saved)));

@@ -502,7 +502,6 @@ mod tests {
     use crate::shard::tests::crash_points::interrupt_everywhere;
     use crate::shard::tests::damage::{reconfigure, write};
     use crate::shard::tests::test_server::TestServer;
-    use crate::shard::tests::*;
     use serde_json::json;
 
     /// After some kills during updates, `meta.inf` was the new one and `meta.sum` the old one: the
@@ -528,7 +527,7 @@ mod tests {
             write(disk, "meta.inf", b"");
             write(disk, "meta.sum", b"");
         });
-        assert_eq!(code(&server.api("STREAM.INFO.TEST", "")), 10059);
+        assert!(server.api("STREAM.LIST", "")["offline"]["TEST"].is_string());
         let broken = "JetStream stream '$G > TEST' could not be recovered".to_owned();
         let unhealthy = server.engine.check_health("", "", "").expect_err("a stream is missing");
         assert_eq!(unhealthy.iter().map(|u| u.error.as_str()).collect::<Vec<_>>(), [broken]);

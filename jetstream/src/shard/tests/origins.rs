@@ -268,8 +268,9 @@ fn a_source_resumes_in_a_backup_of_the_go_server_also_after_a_power_loss() {
 
     let state = state(2, 1, 2, "");
     let entries = [("state.json", 0, "", &*state), ("S", 1, "", "1"), ("S", 2, "", "2")];
+    let (accounts, now) = ([("$G", tiers(AccountLimits::UNLIMITED))], server.now);
     server.down_while(|disk| {
-        let mut bench = Bench::on(Arc::new(disk.clone()));
+        let mut bench = Bench::started(Arc::new(disk.clone()), settings(), &accounts, now);
         let config = r#"{"config":{"name":"S"}}"#;
         assert_eq!(code(&bench.restore("S", config, &backup(&entries, true))), 0);
         disk.power_loss();

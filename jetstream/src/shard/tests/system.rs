@@ -274,7 +274,7 @@ fn streams_go_on_when_a_full_disk_has_room_again() {
         assert_eq!(bench.api_error("S", "refused")["err_code"], 10077);
         assert!(bench.engine.check_health("", "", "").is_err());
         let warned = |bench: &Bench| {
-            bench.world.log.iter().filter(|line| line.starts_with("Critical write error")).count()
+            bench.world.log.iter().filter(|line| line.contains("Critical write error")).count()
         };
         assert_eq!(warned(&bench), 1, "{:?}", bench.world.log);
         if ends == "by itself" {

@@ -14,11 +14,12 @@ const GROUPS: [&str; 3] = ["", "S", "S.c"];
 const MAX_PAUSE: u64 = 10;
 
 /// Three servers, of which the first leads the stream. The seed chooses the other leaders, and
-/// whether the groups are quiescent.
+/// whether the groups are quiescent. Every fifth has a `sync_interval`.
 fn prepare(seed: u64) -> TestCluster {
     let mut random = Random::new(seed);
     let mut cluster = TestCluster::with(3, Settings::default(), seed << 16);
-    cluster.add_stream(json!({}));
+    let interval = if seed % 5 == 1 { "2s" } else { "always" };
+    cluster.add_stream(json!({ "metadata": { "sync_interval": interval } }));
     cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
     cluster.fill(0..3);
     cluster.hand_over("S", 0);

@@ -78,6 +78,13 @@ impl Model {
                 self.messages.pop_first();
             }
         }
+        while config.max_bytes > 0 && self.bytes() as i64 > config.max_bytes {
+            self.messages.pop_first();
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.messages.values().map(|(subject, payload)| 30 + subject.len() + payload.len()).sum()
     }
 }
 
@@ -231,7 +238,10 @@ fn check_recovered(rig: &mut Rig, history: &History, context: &str) -> Model {
         }
         let newer = found.iter().filter(|(n, _)| *n > number);
         let of_subject = newer.clone().filter(|(_, (s, _))| *s == message.0).count() as i64;
-        let displaced = (config.max_msgs > 0 && newer.count() as i64 >= config.max_msgs)
+        // A smaller value may have made room since, so the recovered bytes prove nothing.
+        let was_gone = |model: &Model| model.last <= last && !model.messages.contains_key(number);
+        let displaced = (config.max_bytes > 0 && history.states.iter().any(was_gone))
+            || (config.max_msgs > 0 && newer.count() as i64 >= config.max_msgs)
             || (config.max_msgs_per_subject > 0 && of_subject >= config.max_msgs_per_subject);
         if !displaced {
             dump(rig);
@@ -433,6 +443,9 @@ fn rig_for(seed: u64) -> Rig {
             if random.below(2) == 0 { StoreCompression::None } else { StoreCompression::S2 };
         config.max_msgs_per_subject = [0, 0, 1, 3][random.below(4) as usize];
         config.max_msgs = [0, 0, 8][random.below(3) as usize];
+        if seed % 7 == 5 {
+            config.max_bytes = 300;
+        }
     });
     rig.close_roughly();
     rig.disk = SimDisk::new(seed);
