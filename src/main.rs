@@ -8,7 +8,7 @@ use nats_server::base::jwt::VerifiedClaims;
 use nats_server::base::process::allocator::{self, Allocator};
 use nats_server::base::process::signal_command::{self, SystemProcesses};
 use nats_server::server::Launch;
-use nats_server::server::startup;
+use nats_server::server::{startup, store_tool};
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -17,6 +17,10 @@ static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     allocator::declare_global();
+    if std::env::args_os().nth(1).is_some_and(|word| word == store_tool::COMMAND) {
+        return store_tool::run(std::env::args_os().skip(1));
+    }
+
     let mut arguments: Vec<String> =
         std::env::args_os().map(|a| a.to_string_lossy().into_owned()).collect();
     let argv0 = if arguments.is_empty() { String::new() } else { arguments.remove(0) };

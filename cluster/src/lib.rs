@@ -5,6 +5,7 @@
 #![warn(unreachable_pub)]
 
 pub mod entries;
+pub mod inspect;
 pub mod links;
 pub mod meta;
 pub mod raft;

@@ -9,6 +9,7 @@ mod replace;
 mod start;
 pub mod startup;
 mod stop;
+pub mod store_tool;
 
 pub use error::StartError;
 pub use launch::Launch;

@@ -5,8 +5,10 @@ use crate::meta::Malformed;
 use crate::meta::assignment::Requester;
 use crate::meta::json::{Fields, Object};
 use bytes::{Buf, BufMut, Bytes};
+use jetstream::store;
+use jetstream::store::filter::SubjectFilter;
 use jetstream::store::limits::Limits;
-use jetstream::stream::{BatchPlace, Change, ReplicatedMessage};
+use jetstream::stream::{BatchPlace, Change, ReplicatedMessage, Stream};
 use jetstream::util::varint::{put_uvarint, take_uvarint};
 use serde::{Deserialize, Serialize};
 
@@ -99,6 +101,24 @@ pub struct Purge {
     pub last: u64,
     /// The purge options; `None` purges everything.
     pub request: Option<PurgeRequest>,
+}
+
+impl Purge {
+    /// The purge of what a replica holds below its leader's `first` sequence, if it holds any.
+    pub(crate) fn of_expired(first: u64, replica: &Stream) -> Option<Purge> {
+        let last = first.saturating_sub(1).min(replica.last_sequence().get());
+        (last >= replica.state().first_seq.get().max(1)).then(|| Purge { last, ..Purge::default() })
+    }
+
+    /// The messages that a replica removes for this entry.
+    pub(crate) fn for_store(&self) -> store::PurgeRequest {
+        let PurgeRequest { sequence, filter, keep } = self.request.clone().unwrap_or_default();
+        // Messages that came after the request stay.
+        let below = if sequence == 0 && keep == 0 { self.last.saturating_add(1) } else { sequence };
+        let filter =
+            if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
+        store::PurgeRequest { filter, below: below.into(), keep }
+    }
 }
 
 /// What of a stream is purged.

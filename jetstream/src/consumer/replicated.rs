@@ -49,6 +49,33 @@ pub enum ConsumerOp {
     Reset(StreamSequence, Bytes),
 }
 
+impl ConsumerOp {
+    /// Changes a committed state. `clock_offset` is added to the leader's times, in nanoseconds.
+    pub fn apply_to(&self, store: &mut ConsumerStore, clock_offset: i64) {
+        // Store errors are ignored: a replayed log repeats operations.
+        match self {
+            ConsumerOp::Delivered { consumer, stream, count, timestamp } => {
+                let timestamp = moved(*timestamp, clock_offset);
+                let _ = store.update_delivered(*consumer, *stream, *count, timestamp);
+            }
+            ConsumerOp::Acked { consumer, stream } => {
+                let _ = store.update_acks(*consumer, *stream);
+            }
+            ConsumerOp::Skip(next) => {
+                store.update_starting(next.previous());
+                // Mark the state as set, even if the consumer starts at the first message.
+                if let Ok(state) = store.state().cloned() {
+                    let _ = store.force_update(state, Timestamp::ZERO);
+                }
+            }
+            ConsumerOp::Reset(next, _) => {
+                let _ = store.reset(next.previous(), Timestamp::ZERO);
+            }
+            ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_) => {}
+        }
+    }
+}
+
 /// The place for a state that another thread encodes.
 type EncodedState = Arc<OnceLock<Bytes>>;
 
@@ -230,16 +257,9 @@ impl Consumer {
         }
         let (store, offset) = (&mut agreement.store, agreement.clock_offset);
         let mut gone = Vec::new();
-        // Store errors are ignored: a replayed log repeats operations.
         match op {
-            ConsumerOp::Delivered { consumer, stream, count, timestamp } => {
-                let _ =
-                    store.update_delivered(*consumer, *stream, *count, moved(*timestamp, offset));
-                if policy == AckPolicy::None {
-                    gone.push(*stream);
-                }
-            }
-            ConsumerOp::Acked { consumer, stream } => {
+            ConsumerOp::Delivered { stream, .. } if policy == AckPolicy::None => gone.push(*stream),
+            ConsumerOp::Acked { stream, .. } => {
                 if retention != RetentionPolicy::Limits
                     && let Ok(state) = store.state()
                 {
@@ -270,20 +290,10 @@ impl Consumer {
                         }
                     }
                 }
-                let _ = store.update_acks(*consumer, *stream);
             }
-            ConsumerOp::Skip(next) => {
-                store.update_starting(next.previous());
-                // Mark the state as set, even if the consumer starts at the first message.
-                if let Ok(state) = store.state().cloned() {
-                    let _ = store.force_update(state, Timestamp::ZERO);
-                }
-            }
-            ConsumerOp::Reset(next, _) => {
-                let _ = store.reset(next.previous(), Timestamp::ZERO);
-            }
-            ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_) => {}
+            _ => {}
         }
+        op.apply_to(store, offset);
         if retention == RetentionPolicy::Limits { Vec::new() } else { gone }
     }
 

@@ -17,6 +17,7 @@ mod job;
 mod journal;
 mod mounts;
 mod name;
+mod overlay;
 mod real;
 mod sim;
 
@@ -36,6 +37,7 @@ pub use journal::{
 };
 pub use mounts::sync_store_dir;
 pub use name::{FileName, STORE_DIR_NAME, is_file_name, shown_path};
+pub use overlay::{OverlayDisk, Scratch};
 pub use real::RealDisk;
 pub use sim::{Fault, SimDisk, SyncCounts};
 

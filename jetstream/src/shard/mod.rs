@@ -60,6 +60,7 @@ pub use context::ShardContext;
 pub use entry::StreamEntry;
 pub use entry::closing::Closing;
 pub use entry::consumer_replica::DecodedState;
+pub use entry::stream_replica::remove_absent;
 pub use exchange::{ShardId, ShardMessage, shard_of_request, shard_of_stream};
 pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Target};
 pub use ids::{
@@ -71,6 +72,7 @@ pub use monitor::{
 };
 pub use outbox::{ClusterOutbox, Removed, ShardEvent};
 pub use recovery::files::{Files, Unusable};
+pub use recovery::inspect::StreamFiles;
 pub use recovery::inventory::StoredStreams;
 pub use recovery::open::{AccountOpener, OpenedAccount, Openings};
 pub use scheduler::job::Job;

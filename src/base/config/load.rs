@@ -31,9 +31,8 @@ pub(super) fn string(value: &Value) -> Result<String, Diagnostic> {
     value.as_text().map(Into::into).ok_or_else(|| Diagnostic::wrong_type(value, "string"))
 }
 
-/// The text of a name, a password or anything else that may be any text: one that looks like a
-/// number, a switch or a time needs no quotes.
-pub(super) fn free_text(value: &Value) -> Result<String, Diagnostic> {
+/// The text of a string, or of a number, a switch or a time as it is written.
+pub(super) fn any_text(value: &Value) -> Result<String, Diagnostic> {
     value.as_free_text().map(Into::into).ok_or_else(|| Diagnostic::wrong_type(value, "string"))
 }
 
@@ -147,6 +146,22 @@ impl Loader<'_> {
 
     pub(super) fn warning(&mut self, value: &Value, text: impl Into<String>) {
         self.report.warnings.push(Diagnostic::at(value, text));
+    }
+
+    /// Declares that the Go server does not know `key`, so that `--migrate` names it. Returns
+    /// `value`.
+    pub(super) fn extension<'v>(&mut self, key: &str, value: &'v Value) -> &'v Value {
+        self.report.extensions.push(Diagnostic::at(value, format!("`{key}`")));
+        value
+    }
+
+    /// The text of a name, a password or anything else that may be any text. Unlike the Go server,
+    /// this one needs no quotes around one that looks like something else.
+    pub(super) fn free_text(&mut self, value: &Value) -> Result<String, Diagnostic> {
+        if value.written.is_some() {
+            self.report.extensions.push(Diagnostic::at(value, "this value without quotes"));
+        }
+        any_text(value)
     }
 
     /// Warns about the use of a field.

@@ -95,6 +95,12 @@ impl Diagnostic {
         Diagnostic { position: None, ..self }
     }
 
+    /// What it says, without its place.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
     /// Where the mistake is.
     #[must_use]
     pub fn position(&self) -> Option<&Position> {
@@ -118,6 +124,8 @@ pub struct Report {
     pub warnings: Vec<Diagnostic>,
     /// Always fatal.
     pub errors: Vec<Diagnostic>,
+    /// What a Go server would refuse, for `--migrate`.
+    pub extensions: Vec<Diagnostic>,
     /// For what is found out later.
     pub places: Places,
 }

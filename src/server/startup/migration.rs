@@ -5,7 +5,6 @@
 use super::{check, has_plaintext_password};
 use crate::base::config::cli::{Exit, Startup};
 use crate::base::config::options::Options;
-use crate::base::config::options::auth::ConnectionType;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::report::Places;
 use crate::base::logging::Logger;
@@ -17,10 +16,9 @@ use crate::base::tls::{ServerTls, certificates, server::expiry};
 use crate::connections::links::tls::NO_STAPLE_WHEN_DIALING;
 use crate::services::jetstream::recovery::recover_store;
 use crate::services::jetstream::settings;
-use crate::services::jetstream::survey::{Asset, Config, Survey};
+use crate::services::jetstream::survey::{Config, Survey};
 use jetstream::api::level;
-use jetstream::consumer::config::extensions::{DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT};
-use jetstream::guarantees::{READ_CONSISTENCY, SYNC_INTERVAL};
+use jetstream::spelling::{CONSUMER_KEYS, STREAM_KEYS};
 use std::fmt::Write;
 use std::path::Path;
 use std::sync::Arc;
@@ -37,19 +35,6 @@ const LITTLE_DISK_BYTES: u64 = 1 << 30;
 const GO_MAX_CONSUMERS: usize = 1000;
 /// Directories that the operating system may clear.
 const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
-/// Keys that a Go server refuses as unknown fields, as [`Places::find`] takes them.
-const OWN_KEYS: [&str; 10] = [
-    "unix_socket",
-    "*.authorization_header",
-    "jetstream.shards",
-    "jetstream.allow_sync_override",
-    "jetstream.read_consistency",
-    "log_format",
-    "read_permissions",
-    "http_gateway",
-    "authorization.oidc",
-    "*.rate_limit",
-];
 const STORE_KEYS: &str = "jetstream.store_dir|store_dir|storedir|jetstream";
 
 /// The kinds of notes, in the order in which they are printed.
@@ -95,6 +80,12 @@ impl Notes {
 pub fn check_migration(startup: Startup) -> Exit {
     let mut options = startup.options.clone();
     let mut notes = Notes { places: startup.report.places.clone(), lines: Vec::new() };
+    for extension in &startup.report.extensions {
+        let place = extension.position().map(|place| format!(" ({place})")).unwrap_or_default();
+        let text = format!("a Go server does not accept {}{place}", extension.text());
+        notes.add(Kind::WayBack, "", &text);
+    }
+
     let mut exit = check(startup);
     options.apply_defaults();
     configuration(&options, &mut notes);
@@ -107,7 +98,7 @@ pub fn check_migration(startup: Startup) -> Exit {
         store(&survey, &options, &mut notes);
         assets(&survey, &options, &mut notes);
         let (dir, streams) = (survey.dir.display(), survey.streams.len());
-        let consumers: usize = survey.streams.iter().map(|stream| stream.consumers.len()).sum();
+        let consumers: usize = survey.streams.values().map(|stream| stream.consumers.len()).sum();
         exit.stdout = format!("store: {dir}, streams: {streams}, consumers: {consumers}\n");
     }
     notes.lines.sort_by_key(|(kind, _)| *kind);
@@ -153,17 +144,6 @@ fn configuration(options: &Options, notes: &mut Notes) {
     }
     for setting in &options.without_effect {
         notes.add(Kind::Differs, setting.key, &setting.to_string());
-    }
-    let users = options.users.iter().map(|user| user.allowed_connection_types);
-    let nkeys = options.nkeys.iter().map(|user| user.allowed_connection_types);
-    if users.chain(nkeys).any(|types| !types.is_empty() && types.allows(ConnectionType::Http)) {
-        notes.add(Kind::WayBack, "", "a Go server does not start with the connection type `HTTP`");
-    }
-    for key in OWN_KEYS {
-        if notes.places.find(key).is_some() {
-            let name = key.rsplit('.').next().unwrap_or(key);
-            notes.add(Kind::WayBack, key, &format!("a Go server does not start with `{name}`"));
-        }
     }
 }
 
@@ -228,6 +208,11 @@ fn jetstream(options: &Options, notes: &mut Notes) {
                     `sync_interval: always` if a power loss must lose nothing while the cluster is mixed";
         notes.add(Kind::Unwise, SYNC_KEYS, text);
     }
+    if options.store_dir.is_empty() {
+        let text = "`store_dir` is not set: under systemd this server stores streams in the unit's \
+                    state directory, such as /var/lib/nats, where a Go server would not find them";
+        notes.add(Kind::WayBack, "jetstream", text);
+    }
     if options.feature_flags.get("js_tar_backups") != Some(&true) {
         let text = "a Go server before 2.15 restores only backups that were taken with \
                     `feature_flags { js_tar_backups: true }`";
@@ -236,8 +221,14 @@ fn jetstream(options: &Options, notes: &mut Notes) {
 }
 
 fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
-    for (dir, error) in &survey.unreadable {
-        notes.add(Kind::Problem, "", &format!("{} cannot be read: {error}", dir.display()));
+    // The files of a running server change while they are read, and its journal all the time.
+    for finding in survey.findings.damages() {
+        if survey.used_by.is_some() && finding.asset == cluster::inspect::JOURNAL {
+            continue;
+        }
+        let advice = if survey.used_by.is_some() { " (in use: check again)" } else { "" };
+        let text = format!("{} cannot be read: {}{advice}", finding.asset, finding.text);
+        notes.add(Kind::Problem, "", &text);
     }
     let dir = survey.dir.display();
     let temporary = std::env::temp_dir();
@@ -269,16 +260,10 @@ fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
 }
 
 fn assets(survey: &Survey, options: &Options, notes: &mut Notes) {
-    let mut encrypted = 0;
-    for stream in &survey.streams {
-        let name = &stream.asset.name;
-        match &stream.asset.config {
-            Config::Encrypted => encrypted += 1,
-            Config::Plain(fields) if fields.num_replicas > 1 && !options.is_clustered() => {
-                let text = format!("a single Go server does not open {name} with several replicas");
-                notes.add(Kind::WayBack, "", &text);
-            }
-            _ => {}
+    for (name, stream) in &survey.streams {
+        if stream.config.as_ref().is_ok_and(|it| it.num_replicas > 1) && !options.is_clustered() {
+            let text = format!("a single Go server does not open {name} with several replicas");
+            notes.add(Kind::WayBack, "", &text);
         }
         if stream.consumers.len() > GO_MAX_CONSUMERS {
             let text = format!(
@@ -288,34 +273,25 @@ fn assets(survey: &Survey, options: &Options, notes: &mut Notes) {
             );
             notes.add(Kind::WayBack, "", &text);
         }
-        for each in std::iter::once(&stream.asset).chain(&stream.consumers) {
-            asset(each, notes);
+
+        asset(name, &stream.config, STREAM_KEYS, notes);
+        for (consumer, config) in &stream.consumers {
+            asset(&format!("{name} > {consumer}"), config, CONSUMER_KEYS, notes);
         }
-    }
-    if encrypted > 0 && options.jetstream.key.is_empty() {
-        let text = format!("{encrypted} streams are encrypted, and no key is configured");
-        notes.add(Kind::Problem, "jetstream", &text);
-    } else if encrypted > 0 {
-        let text =
-            format!("{encrypted} streams are encrypted; this check has not read their settings");
-        notes.add(Kind::Unwise, "jetstream.key|jetstream", &text);
     }
 }
 
-fn asset(Asset { name, config }: &Asset, notes: &mut Notes) {
+fn asset(name: &str, config: &Config, extensions: &[&str], notes: &mut Notes) {
     match config {
-        Config::Encrypted => {}
-        Config::Unreadable(reason) => {
+        Err(reason) => {
             notes.add(Kind::Problem, "", &format!("meta.inf of {name} cannot be read: {reason}"));
         }
-        Config::Plain(fields) => {
+        Ok(fields) => {
             if !level::supports(&fields.metadata) {
                 let text = format!("{name} needs a newer server, and stays offline here");
                 notes.add(Kind::Problem, "", &text);
             }
-            for key in
-                [DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, SYNC_INTERVAL, READ_CONSISTENCY]
-            {
+            for key in extensions {
                 if fields.metadata.get(key).is_some() {
                     notes.add(Kind::WayBack, "", &format!("a Go server ignores `{key}` of {name}"));
                 }

@@ -10,6 +10,7 @@ mod accounts;
 mod backlog;
 mod domain;
 mod driver;
+pub(crate) mod inspection;
 pub mod recovery;
 mod relocation;
 mod requester;

@@ -1,19 +1,23 @@
 //! `--recover`: the part of a start that a Go server cannot do, without serving or reaching peers.
 
+use super::inspection::inspect;
 use super::settings::{self, StoreDir};
 use super::worker::{SystemRandom, now};
 use super::{StartError, store_lock};
 use crate::base::config::options::Options;
+use cluster::inspect::{Entries, Findings, InspectedStream};
 use cluster::raft::storage::StoredLogs;
 use jetstream::disk::{Disk, JournaledDisk, RealDisk};
 use std::fmt::Display;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
-/// Replays the journal into the files, syncs them, removes the journal and verifies the RAFT logs.
-/// Adds what it did to `report`. It may be interrupted and repeated.
+/// Replays the journal into the files, syncs them, removes the journal, and verifies the RAFT logs
+/// and the streams. Adds what it did to `report`. It may be interrupted and repeated.
 ///
 /// # Errors
-/// The directory is missing, in use or not writable, the key is wrong, or a log is damaged.
+/// The directory is missing, in use or not writable, the key is wrong, or anything is damaged.
 pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), StartError> {
     settings::check(options)?;
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = settings::store_dir(options);
@@ -39,6 +43,30 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
             damaged.join(", ")
         )));
     }
+
+    let findings = verify_streams(&dir, options).map_err(|error| failed(&error))?;
+    report.extend(findings.damages().map(ToString::to_string));
+    if findings.damages().next().is_some() {
+        return Err(failed(
+            &"streams are damaged, and a Go server may lose more of them; run this server until \
+              its peers have repaired them, or save what is left with `nats-server store export`",
+        ));
+    }
     report.push(format!("{dir:?} is ready for a Go server"));
     Ok(())
+}
+
+/// Verifies streams and consumers without repairing them, which would remove the evidence.
+fn verify_streams(dir: &Path, options: &Options) -> io::Result<Findings> {
+    let mut findings = Findings::default();
+    let inspector = inspect(dir, options, Entries::All, &mut findings)?;
+    for place in inspector.streams().filter(|place| place.set_aside.is_none()) {
+        let opened = InspectedStream::open(&inspector, place, Some(&|_, _| ()), &mut findings);
+        if let Some(stream) = findings.ok(place, opened).flatten() {
+            stream.consumers(&mut findings);
+            stream.close(&mut findings);
+        }
+    }
+    inspector.finish(&mut findings);
+    Ok(findings)
 }

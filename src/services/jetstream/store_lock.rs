@@ -49,6 +49,18 @@ pub(super) fn take(dir: &Path, warn: impl FnOnce(String)) -> Result<Option<Store
     }
 }
 
+/// Checks that no server uses a store directory, without keeping one from starting later.
+pub(crate) fn check_unused(dir: &Path) -> Result<(), StartError> {
+    // `/proc` does not show the lock of a server in another container.
+    let is_locked = File::open(dir).is_ok_and(|directory| {
+        matches!(Flock::lock(directory, FlockArg::LockSharedNonblock), Err((_, Errno::EWOULDBLOCK)))
+    });
+    if is_locked {
+        return Err(in_use(dir, holder(dir)));
+    }
+    writer(dir).map_or(Ok(()), |process| Err(in_use(dir, Some(process))))
+}
+
 fn in_use(dir: &Path, process: Option<u32>) -> StartError {
     let by = process.map_or_else(|| "another server".to_owned(), |id| format!("process {id}"));
     StartError(format!("store directory {dir:?} is in use by {by}"))

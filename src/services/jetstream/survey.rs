@@ -1,18 +1,16 @@
 //! What is in a store directory, for `--migrate`. The survey only reads, so another server may be
 //! running on the directory.
 
-use super::settings::{self, StoreDir};
-use super::store_lock;
+use super::inspection::{inspect, store_dir};
+use super::{settings, store_lock};
 use crate::base::config::options::Options;
-use jetstream::disk::{JOURNAL_DIR, OLD_JOURNAL_DIR};
+use cluster::inspect::{Entries, Findings, Inspector, StreamPlace};
+use cluster::meta::Assignments;
+use jetstream::disk::{Disk, JOURNAL_DIR, OLD_JOURNAL_DIR, RealDisk, if_exists};
 use jetstream::metadata::Metadata;
-use serde::Deserialize;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read};
-use std::path::{Path, PathBuf};
-
-/// The most that is read of one `meta.inf`.
-const MAX_META_BYTES: u64 = 64 << 20;
+use jetstream::shard::{StreamFiles, Unusable};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 /// A store directory.
 pub struct Survey {
@@ -26,124 +24,99 @@ pub struct Survey {
     pub free_bytes: Option<u64>,
     /// Whether there is a journal, whose records the files may lack; a Go server does not read it.
     pub has_journal: bool,
-    /// The streams, by account and name.
-    pub streams: Vec<StoredStream>,
-    /// The directories that could not be listed, and why. The other fields lack their contents.
-    pub unreadable: Vec<(PathBuf, io::Error)>,
+    /// The streams that are stored here or that the cluster has, by `account > stream`.
+    pub streams: BTreeMap<String, SurveyedStream>,
+    /// What could not be read. The other fields lack its contents.
+    pub findings: Findings,
 }
 
-/// A stream in files.
-pub struct StoredStream {
-    /// The stream itself; its name is `account > stream`.
-    pub asset: Asset,
-    /// Its consumers; their names are `account > stream > consumer`.
-    pub consumers: Vec<Asset>,
-}
-
-/// A stream or a consumer.
-pub struct Asset {
-    /// Its name in logs.
-    pub name: String,
-    /// Its configuration.
+/// A stream with its consumers.
+pub struct SurveyedStream {
+    /// The stream's configuration.
     pub config: Config,
+    /// The configurations of its consumers, by name.
+    pub consumers: BTreeMap<String, Config>,
 }
 
-/// What `meta.inf` says.
-pub enum Config {
-    /// The fields that matter for a change of servers.
-    Plain(Fields),
-    /// The file is encrypted.
-    Encrypted,
-    /// The file cannot be read, for this reason.
-    Unreadable(String),
-}
+/// What matters of a configuration for a change of servers, or why it cannot be read.
+pub type Config = Result<Fields, Unusable>;
 
-/// Fields that streams and consumers have in common. A newer server may have written others.
-#[derive(Deserialize)]
+/// Fields that streams and consumers have in common.
 pub struct Fields {
     /// The configured number of replicas.
-    #[serde(default)]
     pub num_replicas: i64,
     /// The metadata, with the required API level.
-    #[serde(default)]
     pub metadata: Metadata,
 }
 
 impl Survey {
     /// Looks at the directory that a server with these options uses. It need not exist.
     pub fn of(options: &Options) -> Survey {
-        let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = settings::store_dir(options);
+        let dir = store_dir(options);
         let free = dir.ancestors().find_map(settings::free_disk);
         let mut survey = Survey {
             used_by: store_lock::user(&dir),
             stored_bytes: u64::try_from(settings::stored_bytes(&dir)).unwrap_or(0),
             free_bytes: free.and_then(|bytes| u64::try_from(bytes).ok()),
             has_journal: false,
-            streams: Vec::new(),
-            unreadable: Vec::new(),
+            streams: BTreeMap::new(),
+            findings: Findings::default(),
             dir: dir.clone(),
         };
 
         for journal in [JOURNAL_DIR, OLD_JOURNAL_DIR] {
-            survey.has_journal |= !survey.children(&dir.join(journal)).is_empty();
+            let segments = survey.findings.ok(journal, RealDisk.list_if_exists(&dir.join(journal)));
+            survey.has_journal |= segments.is_some_and(|segments| !segments.is_empty());
         }
-        // The file system's own directory is closed to all but root.
-        for account in survey.children(&dir).iter().filter(|it| !it.ends_with("lost+found")) {
-            survey.add_streams(account);
+
+        let opened = if_exists(inspect(&dir, options, Entries::All, &mut survey.findings));
+        if let Some(inspector) = survey.findings.ok(dir.display(), opened).flatten() {
+            for place in inspector.streams().filter(|place| place.set_aside.is_none()) {
+                survey.add_stored(&inspector, place);
+            }
+            survey.add_assigned(inspector.assignments());
+            inspector.finish(&mut survey.findings);
         }
         survey
     }
 
-    fn add_streams(&mut self, account: &Path) {
-        for dir in self.children(&account.join("streams")) {
-            let Some(stream) = asset(&name_of(account), &dir) else { continue };
-            let consumers = self.children(&dir.join("obs"));
-            let consumers = consumers.iter().filter_map(|dir| asset(&stream.name, dir)).collect();
-            self.streams.push(StoredStream { asset: stream, consumers });
+    fn add_stored(&mut self, inspector: &Inspector, place: &StreamPlace) {
+        let Some(files) = self.findings.ok(place, inspector.files(place)) else { return };
+        let config =
+            files.meta().map(|(it, _)| fields(it.config.num_replicas, &it.config.metadata));
+        let names = self.findings.ok(place, files.consumer_names()).into_iter().flatten();
+        let consumers = names.filter_map(|name| stored_consumer(&files, name)).collect();
+        self.streams.insert(place.to_string(), SurveyedStream { config, consumers });
+    }
+
+    /// Replicated consumers and assets in memory have no files.
+    fn add_assigned(&mut self, assignments: &Assignments) {
+        for assigned in assignments.all() {
+            let own = &assigned.assignment.stream.config;
+            let config = || Ok(fields(own.num_replicas, &own.metadata));
+            let stream = self
+                .streams
+                .entry(format!("{} > {}", assigned.assignment.account(), own.name))
+                .or_insert_with(|| SurveyedStream { config: config(), consumers: BTreeMap::new() });
+            // A replica writes its configuration with its next sync.
+            if matches!(stream.config, Ok(_) | Err(Unusable::Incomplete(_))) {
+                stream.config = config();
+            }
+
+            for (name, consumer) in &assigned.consumers {
+                let own = &consumer.consumer.config;
+                let config = || Ok(fields(own.num_replicas, &own.metadata));
+                stream.consumers.entry(name.clone()).or_insert_with(config);
+            }
         }
     }
-
-    /// The entries of a directory by name; none if it is missing, or is noted as unreadable.
-    fn children(&mut self, dir: &Path) -> Vec<PathBuf> {
-        let listed: io::Result<Vec<PathBuf>> =
-            fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-        match listed {
-            Ok(mut paths) => {
-                paths.sort();
-                paths
-            }
-            Err(error) => {
-                if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) {
-                    self.unreadable.push((dir.to_owned(), error));
-                }
-                Vec::new()
-            }
-        }
-    }
 }
 
-/// `None` for what neither server takes for an asset: files, and directories that are being
-/// deleted.
-fn asset(owner: &str, dir: &Path) -> Option<Asset> {
-    let name = name_of(dir);
-    if name.starts_with('.') || !dir.is_dir() {
-        return None;
-    }
-    let config = if dir.join("meta.key").exists() {
-        Config::Encrypted
-    } else {
-        fields(&dir.join("meta.inf")).map_or_else(Config::Unreadable, Config::Plain)
-    };
-    Some(Asset { name: format!("{owner} > {name}"), config })
+fn stored_consumer(files: &StreamFiles, name: String) -> Option<(String, Config)> {
+    let meta = files.consumer_meta(&name).transpose()?;
+    Some((name, meta.map(|it| fields(it.config.num_replicas, &it.config.metadata))))
 }
 
-fn fields(path: &Path) -> Result<Fields, String> {
-    let mut json = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_META_BYTES).read_to_end(&mut json));
-    read.map_err(|error| crate::base::process::errno::error_text(&error))?;
-    serde_json::from_slice(&json).map_err(|error| error.to_string())
-}
-
-fn name_of(path: &Path) -> String {
-    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+fn fields(num_replicas: i64, metadata: &Metadata) -> Fields {
+    Fields { num_replicas, metadata: metadata.clone() }
 }

@@ -34,6 +34,7 @@ mod entries;
 mod group;
 mod location;
 mod mark;
+mod reader;
 mod recovery;
 mod snapshots;
 #[cfg(test)]
@@ -59,6 +60,7 @@ use super::types::{
     EntryKind, LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recovered, WriteId,
 };
 
+pub use self::reader::LogReader;
 pub use self::recovery::{LOGS_DIR, StoredLogs};
 
 /// The most operations that a log confirms without a sync, whatever its interval. A stream leaves

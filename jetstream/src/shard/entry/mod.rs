@@ -12,7 +12,7 @@ pub(crate) mod retention;
 pub(crate) mod slow_read;
 mod state_writes;
 pub(crate) mod store_jobs;
-mod stream_replica;
+pub(super) mod stream_replica;
 
 use super::accounts::account::Account;
 use super::api::info::InfoOptions;

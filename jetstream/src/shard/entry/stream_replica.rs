@@ -27,7 +27,10 @@ use bytes::Bytes;
 use std::task::Poll;
 
 /// Removes the messages that a snapshot does not have.
-fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreResult<()> {
+///
+/// # Errors
+/// Those of the store.
+pub fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreResult<()> {
     let own = store.fast_state();
     // The positions of sources come with a catch-up, so one sequence must be left to fetch.
     let needs_positions = own.last_seq < state.last && !store.config().sources.is_empty();

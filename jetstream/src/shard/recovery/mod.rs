@@ -4,6 +4,7 @@
 //! What cannot be read stays offline, and its files stay as they are.
 
 pub(crate) mod files;
+pub(crate) mod inspect;
 pub(crate) mod inventory;
 pub(crate) mod open;
 pub(crate) mod opened;

@@ -26,6 +26,7 @@
 
 mod append;
 pub mod archive;
+pub mod audit;
 mod block;
 mod block_scan;
 mod checkpoint;

@@ -84,6 +84,8 @@ Check or prepare, then exit
                                  server, or going back to one
   --recover                      After a power loss, make the store directory
                                  fit for a Go server
+  store COMMAND                  List, verify, dump or export the streams of a
+                                 stopped server; it has a help of its own
   -v, --version                  Print the versions of NATS and of this program
   -h, --help                     Print this page
   --help_tls                     Explain TLS settings; list ciphers and curves

@@ -163,7 +163,11 @@ impl<'e> Loader<'e> {
             _ => None,
         };
         let value = value.filter(|value| covers(value, text));
-        Ok(Some(value.unwrap_or_else(|| Value::new(Kind::String(text.into())))))
+        let as_text = || Value {
+            written: (!text.is_empty()).then(|| text.into()),
+            ..Value::new(Kind::String(text.into()))
+        };
+        Ok(Some(value.unwrap_or_else(as_text)))
     }
 }
 

@@ -30,7 +30,7 @@ pub struct Value {
     /// What it is.
     pub kind: Kind,
     /// How a number, a switch or a time without quotes is written: where any text is allowed, that
-    /// text is meant.
+    /// text is meant. Also the text of an environment variable that is no value of the language.
     pub written: Option<Arc<[u8]>>,
     /// In a table the position of the key; in an array that of the value. Absent inside values
     /// from environment variables.

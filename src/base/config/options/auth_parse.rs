@@ -7,7 +7,7 @@ use super::auth::{
 };
 use super::oidc::OidcOptions;
 use crate::base::config::lang::{Kind, Value};
-use crate::base::config::load::{Loader, boolean, free_text, integer, string, table};
+use crate::base::config::load::{Loader, boolean, integer, string, table};
 use crate::base::config::permissions;
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
@@ -66,9 +66,9 @@ impl Loader<'_> {
         let mut auth = Authorization::default();
         for (key, value) in table(block)?.iter() {
             match key.to_lowercase().as_str() {
-                "user" | "username" => auth.username = free_text(value)?,
-                "pass" | "password" => auth.password = free_text(value)?.into(),
-                "token" => auth.token = free_text(value)?.into(),
+                "user" | "username" => auth.username = self.free_text(value)?,
+                "pass" | "password" => auth.password = self.free_text(value)?.into(),
+                "token" => auth.token = self.free_text(value)?.into(),
                 "timeout" => {
                     auth.timeout = self.auth_timeout("authorization", key, value)?;
                 }
@@ -83,7 +83,10 @@ impl Loader<'_> {
                     let callout = self.auth_callout(value);
                     auth.callout = self.ok(callout);
                 }
-                "oidc" => auth.oidc = self.oidc(value),
+                "oidc" => {
+                    self.extension(key, value);
+                    auth.oidc = self.oidc(value);
+                }
                 "proxy_required" => auth.proxy_required = boolean(value)?,
                 _ => self.unknown(key, value),
             }
@@ -109,9 +112,9 @@ impl Loader<'_> {
     ) -> Result<(), Diagnostic> {
         for (key, value) in table(block)?.iter() {
             match key.to_lowercase().as_str() {
-                "user" | "username" => auth.username = free_text(value)?,
-                "pass" | "password" => auth.password = free_text(value)?.into(),
-                "token" => auth.token = free_text(value)?.into(),
+                "user" | "username" => auth.username = self.free_text(value)?,
+                "pass" | "password" => auth.password = self.free_text(value)?.into(),
+                "token" => auth.token = self.free_text(value)?.into(),
                 "timeout" => {
                     // Anything but a number stands for one second.
                     #[expect(clippy::cast_precision_loss)]
@@ -151,8 +154,8 @@ impl Loader<'_> {
             last = value;
             match key.to_lowercase().as_str() {
                 "nkey" => nkey = string(value)?,
-                "user" | "username" => user.username = free_text(value)?,
-                "pass" | "password" => user.password = free_text(value)?.into(),
+                "user" | "username" => user.username = self.free_text(value)?,
+                "pass" | "password" => user.password = self.free_text(value)?.into(),
                 "permission" | "permissions" | "authorization" => {
                     user.permissions = self.permissions(value).map(Arc::new);
                 }
@@ -199,6 +202,9 @@ impl Loader<'_> {
                 None => unknown.push(name),
             }
         }
+        if !types.is_empty() && types.allows(ConnectionType::Http) {
+            self.report.extensions.push(Diagnostic::at(value, "the connection type `HTTP`"));
+        }
         if !unknown.is_empty() {
             self.error(value, format!("invalid connection types {}", quote_list(unknown)));
         }
@@ -212,11 +218,13 @@ impl Loader<'_> {
         };
         let mut callout = AuthCallout::default();
         let mut last = block;
-        let names = |value: &Value, field: &str| -> Result<Vec<String>, Diagnostic> {
-            // The printed type is that of the wrapper around the value.
-            let text = format!("Expected {field} field to be an array, got *conf.token");
-            value.as_array().ok_or(Diagnostic::at(value, text))?.iter().map(free_text).collect()
-        };
+        let names =
+            |loader: &mut Self, value: &Value, field: &str| -> Result<Vec<String>, Diagnostic> {
+                // The printed type is that of the wrapper around the value.
+                let text = format!("Expected {field} field to be an array, got *conf.token");
+                let names = value.as_array().ok_or(Diagnostic::at(value, text))?;
+                names.iter().map(|name| loader.free_text(name)).collect()
+            };
         for (key, value) in fields.iter() {
             last = value;
             match key.to_lowercase().as_str() {
@@ -228,8 +236,10 @@ impl Loader<'_> {
                         return Err(Diagnostic::at(value, text));
                     }
                 }
-                "account" | "acc" => callout.account = free_text(value)?,
-                "auth_users" | "users" => callout.auth_users.extend(names(value, "auth_users")?),
+                "account" | "acc" => callout.account = self.free_text(value)?,
+                "auth_users" | "users" => {
+                    callout.auth_users.extend(names(self, value, "auth_users")?)
+                }
                 "xkey" | "key" => {
                     callout.xkey = string(value)?;
                     if !nkey::is_public(KeyType::Curve, &callout.xkey) {
@@ -239,7 +249,7 @@ impl Loader<'_> {
                     }
                 }
                 "allowed_accounts" => {
-                    callout.allowed_accounts.extend(names(value, "allowed accounts")?)
+                    callout.allowed_accounts.extend(names(self, value, "allowed accounts")?)
                 }
                 _ => {
                     let quoted = quote(key);

@@ -8,9 +8,7 @@ use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use super::{Options, defaults};
 use crate::base::config::lang::Value;
-use crate::base::config::load::{
-    Loader, array, boolean, free_text, integer, port, string, table_or,
-};
+use crate::base::config::load::{Loader, array, boolean, integer, port, string, table_or};
 use crate::base::config::permissions;
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
@@ -100,7 +98,7 @@ impl Loader<'_> {
         value: &Value,
         name: &mut String,
     ) -> Result<(), Diagnostic> {
-        let written = free_text(value)?;
+        let written = self.free_text(value)?;
         if written.contains(' ') {
             self.error(value, format!("{block} name cannot contain spaces"));
         } else if let Err(text) = ::cluster::links::leafnodes::check_not_reserved(&written) {

@@ -4,9 +4,7 @@ use super::listen::{Port, WriteTimeout};
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use crate::base::config::lang::Value;
-use crate::base::config::load::{
-    Loader, array, boolean, free_text, integer, port, string, table_or, url,
-};
+use crate::base::config::load::{Loader, array, boolean, integer, port, string, table_or, url};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
 use crate::base::config::url::Url;
@@ -124,7 +122,7 @@ impl Loader<'_> {
             let mut remote = RemoteGatewayOptions::default();
             for (key, value) in fields.iter() {
                 match key.to_lowercase().as_str() {
-                    "name" => remote.name = free_text(value)?,
+                    "name" => remote.name = self.free_text(value)?,
                     "tls" => {
                         self.tls(value, TlsUse::Peers, &mut remote.tls, &mut remote.tls_timeout)
                     }

@@ -3,7 +3,7 @@
 use super::{Options, defaults};
 use crate::base::config::lang::{Kind, Table, Value};
 use crate::base::config::load::{
-    Loader, boolean, duration_text, free_text, integer, storage_size, string, table_or,
+    Loader, boolean, duration_text, integer, storage_size, string, table_or,
 };
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
@@ -221,26 +221,29 @@ impl Loader<'_> {
                     jetstream.max_store = size("max_file_store", value)?;
                     jetstream.max_store_set = true;
                 }
-                "domain" => jetstream.domain = free_text(value)?,
+                "domain" => jetstream.domain = self.free_text(value)?,
                 "enable" | "enabled" => enabled = boolean(value)?,
-                "key" | "ek" | "encryption_key" => jetstream.key = free_text(value)?.into(),
+                "key" | "ek" | "encryption_key" => jetstream.key = self.free_text(value)?.into(),
                 "prev_key" | "prev_ek" | "prev_encryption_key" => {
-                    jetstream.previous_key = free_text(value)?.into();
+                    jetstream.previous_key = self.free_text(value)?.into();
                 }
                 "cipher" => jetstream.cipher = cipher(value)?,
                 "extension_hint" => jetstream.extension_hint = string(value)?,
                 "limits" => self.jetstream_limits(&mut jetstream.limits, value)?,
                 "tpm" => self.jetstream_tpm(jetstream, value)?,
                 "unique_tag" => {
-                    jetstream.unique_tag = free_text(value)?.trim().to_lowercase();
+                    jetstream.unique_tag = self.free_text(value)?.trim().to_lowercase();
                 }
                 "max_outstanding_catchup" => jetstream.max_catchup = size(&name, value)?,
                 "max_buffered_size" => jetstream.max_buffered_size = size(&name, value)?,
                 "max_buffered_msgs" => jetstream.max_buffered_messages = count(key, value)?,
                 "request_queue_limit" => jetstream.request_queue_limit = count(key, value)?,
                 "info_queue_limit" => jetstream.info_queue_limit = count(key, value)?,
-                "allow_sync_override" => jetstream.allow_sync_override = boolean(value)?,
+                "allow_sync_override" => {
+                    jetstream.allow_sync_override = boolean(self.extension(key, value))?
+                }
                 "read_consistency" => {
+                    self.extension(key, value);
                     let text =
                         || format!("Expected strong or eventual for {}, got {value}", quote(key));
                     let parsed = value.as_text().and_then(|text| ReadConsistency::parse(&text));
@@ -248,6 +251,7 @@ impl Loader<'_> {
                         parsed.ok_or_else(|| Diagnostic::at(value, text()))?;
                 }
                 "shards" => {
+                    self.extension(key, value);
                     let number = integer(value).ok().and_then(|n| usize::try_from(n).ok());
                     let number = number.filter(|n| (1..=MAX_SHARDS).contains(n));
                     let range = format!(" between 1 and {MAX_SHARDS}");
@@ -328,8 +332,8 @@ impl Loader<'_> {
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
                 "keys_file" => tpm.keys_file = string(value)?,
-                "encryption_password" => tpm.key_password = free_text(value)?.into(),
-                "srk_password" => tpm.srk_password = free_text(value)?.into(),
+                "encryption_password" => tpm.key_password = self.free_text(value)?.into(),
+                "srk_password" => tpm.srk_password = self.free_text(value)?.into(),
                 "pcr" => tpm.pcr = integer(value)?,
                 "cipher" => jetstream.cipher = cipher(value)?,
                 _ => self.unknown(key, value),

@@ -4,7 +4,7 @@ use super::listen::Port;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, boolean, free_text, integer, port, string, table_or};
+use crate::base::config::load::{Loader, boolean, integer, port, string, table_or};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
 use crate::base::config::text::SignedDuration;
@@ -67,7 +67,7 @@ impl Loader<'_> {
                     mqtt.token = auth.token;
                     mqtt.auth_timeout = auth.timeout;
                 }
-                "no_auth_user" => mqtt.no_auth_user = free_text(value)?,
+                "no_auth_user" => mqtt.no_auth_user = self.free_text(value)?,
                 "ack_wait" | "ackwait" => {
                     mqtt.ack_wait = self.signed_duration("ack_wait", value)?;
                 }
@@ -84,7 +84,7 @@ impl Loader<'_> {
                         ),
                     }
                 }
-                "js_domain" => mqtt.js_domain = free_text(value)?,
+                "js_domain" => mqtt.js_domain = self.free_text(value)?,
                 "stream_replicas" => mqtt.stream_replicas = integer(value)?,
                 "consumer_replicas" => {
                     let text = "consumer replicas setting ignored in this server version";

@@ -6,7 +6,7 @@ use super::auth::Permissions;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, array, free_text, string, table};
+use crate::base::config::load::{Loader, any_text, array, string, table};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::quote;
 use crate::base::config::url::Url;
@@ -151,7 +151,7 @@ impl Loader<'_> {
                         rule.conditions.push((claim.to_owned(), texts(values)?));
                     }
                 }
-                "account" => rule.account = free_text(value)?,
+                "account" => rule.account = any_text(value)?,
                 "permissions" => rule.permissions = self.permissions(value),
                 "rate_limit" => rule.rate_limit = self.rate_limit(value)?,
                 _ => self.unknown(key, value),
@@ -193,5 +193,5 @@ impl Loader<'_> {
 
 /// One text or a list of them; numbers and switches count as they are written.
 fn texts(value: &Value) -> Result<Vec<String>, Diagnostic> {
-    value.as_array().unwrap_or(std::slice::from_ref(value)).iter().map(free_text).collect()
+    value.as_array().unwrap_or(std::slice::from_ref(value)).iter().map(any_text).collect()
 }

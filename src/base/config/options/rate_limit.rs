@@ -8,6 +8,7 @@ use std::num::NonZeroU64;
 
 impl Loader<'_> {
     pub(super) fn rate_limit(&mut self, block: &Value) -> Result<RateLimit, Diagnostic> {
+        self.extension("rate_limit", block);
         let mut limit = RateLimit::default();
         for (key, value) in table(block)?.iter() {
             let field = match key.to_lowercase().as_str() {

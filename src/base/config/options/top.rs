@@ -10,9 +10,7 @@ use super::{LogFormat, Options};
 use crate::base::config::claims::{ClaimsDecoder, UnverifiedClaims};
 use crate::base::config::environment::Environment;
 use crate::base::config::lang::{self, Table, Value};
-use crate::base::config::load::{
-    Loader, boolean, duration_text, free_text, integer, integer32, port, string,
-};
+use crate::base::config::load::{Loader, boolean, duration_text, integer, integer32, port, string};
 use crate::base::config::no_effect::NoEffect;
 use crate::base::config::report::{ConfigError, Diagnostic, Places, Report};
 use crate::base::config::text::{SignedDuration, quote};
@@ -78,9 +76,9 @@ impl Options {
         }
         // Other blocks depend on whether there is a system account.
         if let Some(value) = table.get("system_account").or_else(|| table.get("system")) {
-            match value.as_free_text() {
-                Some(name) => self.system_account = name.into(),
-                None => loader.error(value, "system account name must be a string"),
+            match loader.free_text(value) {
+                Ok(name) => self.system_account = name,
+                Err(_) => loader.error(value, "system account name must be a string"),
             }
         }
         // Accounts are connected to each other if nothing is wrong anywhere, and refer to options
@@ -127,7 +125,7 @@ impl Loader<'_> {
             "client_advertise" => options.client_advertise = string(value)?,
             "port" => options.port = port(value)?,
             "server_name" => {
-                let name = free_text(value)?;
+                let name = self.free_text(value)?;
                 if name.contains(' ') {
                     return fail("server name cannot contain spaces".to_owned());
                 }
@@ -147,6 +145,7 @@ impl Loader<'_> {
             "logtime" => options.logtime = boolean(value)?,
             "logtime_utc" => options.logtime_utc = boolean(value)?,
             "log_format" => {
+                self.extension(key, value);
                 options.log_format = match string(value)?.to_lowercase().as_str() {
                     "text" => LogFormat::Text,
                     "json" => LogFormat::Json,
@@ -174,8 +173,11 @@ impl Loader<'_> {
             "leaf" | "leafnodes" => self.leafnodes(&mut options.leafnode, value)?,
             "websocket" | "ws" => self.websocket(&mut options.websocket, value)?,
             "mqtt" => self.mqtt(&mut options.mqtt, value)?,
-            "http_gateway" => options.http_gateway = self.http_gateway(value)?,
-            "read_permissions" => options.read_permissions = boolean(value)?,
+            "http_gateway" => {
+                self.extension(key, value);
+                options.http_gateway = self.http_gateway(value)?;
+            }
+            "read_permissions" => options.read_permissions = boolean(self.extension(key, value))?,
             "rate_limit" => options.rate_limit = self.rate_limit(value)?,
             "store_dir" | "storedir" => {
                 // JetStream's block can set it as well.
@@ -191,7 +193,7 @@ impl Loader<'_> {
             "syslog" => options.syslog = boolean(value)?,
             "remote_syslog" => options.remote_syslog = string(value)?,
             "pidfile" | "pid_file" => options.pid_file = string(value)?,
-            "unix_socket" => options.unix_socket = string(value)?,
+            "unix_socket" => options.unix_socket = string(self.extension(key, value))?,
             "ports_file_dir" => options.ports_file_dir = string(value)?,
             "prof_port" => options.prof_port = port(value)?,
             "prof_block_rate" => options.prof_block_rate = integer(value)?,
@@ -254,7 +256,7 @@ impl Loader<'_> {
             }
             "resolver_preload" => self.resolver_preload(options, value),
             "resolver_pinned_accounts" => self.resolver_pinned_accounts(options, value),
-            "no_auth_user" => options.no_auth_user = free_text(value)?,
+            "no_auth_user" => options.no_auth_user = self.free_text(value)?,
             "no_system_account" | "no_system" | "no_sys_acc" => {
                 options.no_system_account = boolean(value)?;
             }
@@ -263,7 +265,7 @@ impl Loader<'_> {
             "connect_error_reports" => options.connect_error_reports = integer(value)?,
             "reconnect_error_reports" => options.reconnect_error_reports = integer(value)?,
             "server_tags" => self.server_tags(options, value),
-            "server_metadata" => server_metadata(options, value)?,
+            "server_metadata" => server_metadata(self, options, value)?,
             "feature_flags" => feature_flags(options, value)?,
             "default_js_domain" => {
                 let Some(domains) = value.as_table() else {
@@ -275,7 +277,8 @@ impl Loader<'_> {
                 options.default_js_domain.clear();
                 for (account, domain) in domains.iter() {
                     // A wrong type is reported where the whole option is.
-                    let domain = free_text(domain).map_err(|e| e.wrong_type_of_block(value))?;
+                    let domain =
+                        self.free_text(domain).map_err(|e| e.wrong_type_of_block(value))?;
                     options.default_js_domain.insert(account.to_owned(), domain);
                 }
             }
@@ -339,10 +342,14 @@ impl Loader<'_> {
     }
 }
 
-fn server_metadata(options: &mut Options, value: &Value) -> Result<(), Diagnostic> {
+fn server_metadata(
+    loader: &mut Loader<'_>,
+    options: &mut Options,
+    value: &Value,
+) -> Result<(), Diagnostic> {
     let fields = value.as_table().ok_or_else(|| Diagnostic::unsupported(value, "metadata"))?;
     for (name, value) in fields.iter() {
-        options.server_metadata.insert(name.to_owned(), free_text(value)?);
+        options.server_metadata.insert(name.to_owned(), loader.free_text(value)?);
     }
     Ok(())
 }

@@ -4,9 +4,7 @@ use super::listen::Port;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use crate::base::config::lang::{Kind, Value};
-use crate::base::config::load::{
-    Loader, boolean, duration_text, free_text, port, string, table_or,
-};
+use crate::base::config::load::{Loader, boolean, duration_text, port, string, table_or};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
 use crate::base::config::text::SignedDuration;
@@ -111,8 +109,10 @@ impl Loader<'_> {
                 "user_cookie" => websocket.user_cookie = string(value)?,
                 "pass_cookie" => websocket.pass_cookie = string(value)?,
                 "token_cookie" => websocket.token_cookie = string(value)?,
-                "authorization_header" => websocket.authorization_header = boolean(value)?,
-                "no_auth_user" => websocket.no_auth_user = free_text(value)?,
+                "authorization_header" => {
+                    websocket.authorization_header = boolean(self.extension(key, value))?
+                }
+                "no_auth_user" => websocket.no_auth_user = self.free_text(value)?,
                 "headers" => self.websocket_headers(websocket, value),
                 "ping_interval" => {
                     websocket.ping_interval = self.duration("ping_interval", value)?;

@@ -8,7 +8,7 @@
 
 use super::StreamReplica;
 use super::catchup::CatchUp;
-use crate::entries::stream::{ClientRequest, Marker, Purge, PurgeRequest, StreamOp};
+use crate::entries::stream::{ClientRequest, Marker, Purge, StreamOp};
 use crate::raft::types::{Entry, EntryKind, Index, Record};
 use crate::raft::{State, Time};
 use crate::shard::api::request::audit_logged;
@@ -21,7 +21,6 @@ use jetstream::shard::{Level, Shard, ShardEvent, StreamEntry, StreamId};
 use jetstream::store;
 use jetstream::store::deletes::ReplicatedState;
 use jetstream::store::error::{StoreError, StoreResult};
-use jetstream::store::filter::SubjectFilter;
 use jetstream::store::limits::Limits;
 use jetstream::stream::{NotApplied, ReplicatedMessage, Stream};
 use jetstream::types::StreamSequence;
@@ -372,11 +371,8 @@ impl StreamReplica {
                     return self.not_applied(NotApplied::Limits(limits), cx);
                 }
                 replica.limits_applied();
-                let last = first.saturating_sub(1).min(replica.last_sequence().get());
-                if last < replica.state().first_seq.get().max(1) {
-                    return Step::Done;
-                }
-                self.begin_purge(Purge { last, ..Purge::default() }, cx)
+                let expired = Purge::of_expired(first, replica);
+                expired.map_or(Step::Done, |purge| self.begin_purge(purge, cx))
             }
             Marker::Digest { id: part, from, since } => {
                 // Replay, catch-up and repair leave out messages that later entries remove.
@@ -405,13 +401,7 @@ impl StreamReplica {
         if !cx.engine.can_apply(self.stream) {
             return Step::Stalled;
         }
-        let PurgeRequest { sequence, filter, keep } = purge.request.unwrap_or_default();
-        // Messages that came after the request stay.
-        let below =
-            if sequence == 0 && keep == 0 { purge.last.saturating_add(1) } else { sequence };
-        let filter =
-            if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
-        let request = store::PurgeRequest { filter, below: StreamSequence::new(below), keep };
+        let request = purge.for_store();
         match cx.with_stream(self.stream, |it, cx| it.purge_committed(request, cx)) {
             Some(Poll::Ready(Ok(purged))) => {
                 cx.with_stream(self.stream, StreamEntry::end_applying);

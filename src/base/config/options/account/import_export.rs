@@ -8,7 +8,7 @@ use super::{
     StreamImport,
 };
 use crate::base::config::lang::{Kind, Table, Value};
-use crate::base::config::load::{Loader, array, boolean, free_text, integer, string, table_or};
+use crate::base::config::load::{Loader, array, boolean, integer, string, table_or};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::{self, quote};
 
@@ -69,7 +69,7 @@ impl Loader<'_> {
                 }
                 "accounts" => {
                     for name in array(value)? {
-                        accounts.get_or_insert_default().push(free_text(name)?);
+                        accounts.get_or_insert_default().push(self.free_text(name)?);
                     }
                 }
                 "latency" => {
@@ -235,7 +235,7 @@ impl Loader<'_> {
         let (mut account, mut subject) = (String::new(), String::new());
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
-                "account" => account = free_text(value)?,
+                "account" => account = self.free_text(value)?,
                 "subject" => subject = string(value)?,
                 _ => self.unknown(key, value),
             }

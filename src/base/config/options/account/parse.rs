@@ -2,7 +2,7 @@
 
 use super::{AccountLimits, AccountOptions, GLOBAL_ACCOUNT, JetStreamAccountLimits};
 use crate::base::config::lang::{Kind, Table, Value};
-use crate::base::config::load::{Loader, free_text, integer, integer32, string};
+use crate::base::config::load::{Loader, integer, integer32, string};
 use crate::base::config::options::Options;
 use crate::base::config::options::auth_parse::UserList;
 use crate::base::config::options::jetstream::{EXPECTED_JETSTREAM, enabled_word};
@@ -43,7 +43,7 @@ impl Loader<'_> {
     fn account_names(&mut self, options: &mut Options, items: &[Value]) -> Result<(), Diagnostic> {
         let mut names = HashSet::new();
         for item in items {
-            let name = free_text(item)?;
+            let name = self.free_text(item)?;
             if name == GLOBAL_ACCOUNT {
                 self.error(item, format!("{} is a Reserved Account", quote(&name)));
             } else if names.insert(name.clone()) {

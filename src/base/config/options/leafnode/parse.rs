@@ -2,9 +2,7 @@
 
 use super::{LeafNodeOptions, LeafUser};
 use crate::base::config::lang::Value;
-use crate::base::config::load::{
-    Loader, boolean, free_text, integer, port, string, table, table_or,
-};
+use crate::base::config::load::{Loader, boolean, integer, port, string, table, table_or};
 use crate::base::config::options::compression::CompressionMode;
 use crate::base::config::options::tls::parse::TlsUse;
 use crate::base::config::report::Diagnostic;
@@ -79,8 +77,8 @@ impl Loader<'_> {
     ) -> Result<(), Diagnostic> {
         for (key, value) in table(block)?.iter() {
             match key.to_lowercase().as_str() {
-                "user" | "username" => leafnode.username = free_text(value)?,
-                "pass" | "password" => leafnode.password = free_text(value)?.into(),
+                "user" | "username" => leafnode.username = self.free_text(value)?,
+                "pass" | "password" => leafnode.password = self.free_text(value)?.into(),
                 "nkey" => {
                     leafnode.nkey = string(value)?;
                     if !nkey::is_public(KeyType::User, &leafnode.nkey) {
@@ -95,7 +93,7 @@ impl Loader<'_> {
                     let users = self.leafnode_users(value);
                     leafnode.users = self.ok(users).unwrap_or_default();
                 }
-                "account" => leafnode.account = free_text(value)?,
+                "account" => leafnode.account = self.free_text(value)?,
                 "proxy_required" => leafnode.proxy_required = boolean(value)?,
                 _ => self.unknown(key, value),
             }
@@ -116,9 +114,9 @@ impl Loader<'_> {
             let mut user = LeafUser::default();
             for (key, value) in fields.iter() {
                 match key.to_lowercase().as_str() {
-                    "user" | "username" => user.username = free_text(value)?,
-                    "pass" | "password" => user.password = free_text(value)?.into(),
-                    "account" => user.account = Some(free_text(value)?),
+                    "user" | "username" => user.username = self.free_text(value)?,
+                    "pass" | "password" => user.password = self.free_text(value)?.into(),
+                    "account" => user.account = Some(self.free_text(value)?),
                     "proxy_required" => user.proxy_required = boolean(value)?,
                     _ => self.unknown(key, value),
                 }

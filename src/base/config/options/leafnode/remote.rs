@@ -3,7 +3,7 @@
 use super::{HttpProxyOptions, RemoteLeafOptions};
 use crate::base::config::environment::Environment;
 use crate::base::config::lang::{Kind, Value};
-use crate::base::config::load::{Loader, boolean, free_text, string, url};
+use crate::base::config::load::{Loader, boolean, string, url};
 use crate::base::config::options::account::GLOBAL_ACCOUNT;
 use crate::base::config::options::compression::CompressionMode;
 use crate::base::config::options::defaults;
@@ -64,7 +64,7 @@ impl Loader<'_> {
             match key.to_lowercase().as_str() {
                 "no_randomize" | "dont_randomize" => remote.no_randomize = boolean(value)?,
                 "url" | "urls" => self.remote_urls(remote, value),
-                "account" | "local" => remote.local_account = free_text(value)?,
+                "account" | "local" => remote.local_account = self.free_text(value)?,
                 "creds" | "credentials" => {
                     let path = expand_path(self.environment, &string(value)?);
                     if let Some(path) = self.ok_at(value, path) {
@@ -203,8 +203,8 @@ impl Loader<'_> {
             last = value;
             match key.to_lowercase().as_str() {
                 "url" => proxy.url = string(value)?.into(),
-                "username" => proxy.username = free_text(value)?,
-                "password" => proxy.password = free_text(value)?.into(),
+                "username" => proxy.username = self.free_text(value)?,
+                "password" => proxy.password = self.free_text(value)?.into(),
                 "timeout" => proxy.timeout = self.signed_duration("proxy timeout", value)?,
                 _ => self.unknown(key, value),
             }

@@ -1,0 +1,106 @@
+//! The consumers of an inspected stream. An unreplicated one is in files. A replicated one has its
+//! configuration in the meta group's log and its state in its own; the Go server also keeps files.
+
+use super::{Failure, Findings, Inspector, Severity};
+use crate::entries::consumer;
+use crate::meta::assignment::ConsumerAssignment;
+use crate::raft::types::EntryKind;
+use jetstream::backup::ConsumerBackup;
+use jetstream::config::ConsumerMeta;
+use jetstream::consumer::ConsumerOp;
+use jetstream::consumer::store::state::ConsumerState;
+use jetstream::consumer::store::{ConsumerStore, codec};
+use jetstream::shard::{StreamFiles, Unusable};
+use jetstream::util::time::Timestamp;
+
+/// Where one consumer is read from.
+pub(super) struct ConsumerSources<'a> {
+    pub inspector: &'a Inspector,
+    pub files: &'a StreamFiles,
+    pub assigned: Option<&'a ConsumerAssignment>,
+    pub name: &'a str,
+    /// Its name in findings.
+    pub label: String,
+}
+
+impl ConsumerSources<'_> {
+    /// Reads the consumer; `None` if its configuration is lost. In doubt it is set back, so that it
+    /// repeats messages and skips none.
+    pub(super) fn read(&self, findings: &mut Findings) -> Option<ConsumerBackup> {
+        let stored = self.stored_meta(findings);
+        let in_files = stored.as_ref().map(|meta| self.files.consumer_state(self.name, meta));
+        let mut state = in_files.and_then(|state| findings.ok(&self.label, state));
+        let (created, config) = match self.assigned {
+            Some(assigned) => (assigned.created, assigned.consumer.config.clone()),
+            None => stored.map(|meta| (meta.created, meta.config))?,
+        };
+
+        if let Some(assigned) = self.assigned.filter(|it| self.inspector.has_log(&it.group.name)) {
+            let replayed = self.replay(assigned, state.as_ref(), findings);
+            state = findings.ok(&self.label, replayed).flatten().or(state);
+        }
+        let state = state.filter(|state| findings.ok(&self.label, state.check()).is_some());
+        if state.is_none() {
+            findings.note(&self.label, "its position is not here, so it starts at the beginning");
+        }
+
+        let (name, state) = (self.name.to_owned(), state.unwrap_or_default());
+        Some(ConsumerBackup { name, created: Some(created), config, state })
+    }
+
+    fn stored_meta(&self, findings: &mut Findings) -> Option<ConsumerMeta> {
+        let meta = match self.files.consumer_meta(self.name) {
+            Err(Unusable::Incomplete(why)) => {
+                findings
+                    .note(&self.label, format!("its creation or deletion was cut short: {why}"));
+                return None;
+            }
+            meta => findings.ok(&self.label, meta)??,
+        };
+        if findings.ok(&self.label, self.files.is_consumer_intact(self.name)) == Some(false) {
+            findings.damage(&self.label, "its configuration fails its checksum");
+        }
+        Some(meta)
+    }
+
+    /// The state according to the log; `None` if that has none, or has lost what the files know.
+    fn replay(
+        &self,
+        assigned: &ConsumerAssignment,
+        in_files: Option<&ConsumerState>,
+        findings: &mut Findings,
+    ) -> Result<Option<ConsumerState>, Failure> {
+        let mut log = self.inspector.log(&assigned.group.name, &self.label, findings)?;
+        let mut store = ConsumerStore::in_memory(self.name, assigned.consumer.config.clone())?;
+        if let Some(snapshot) = log.snapshot()? {
+            store.force_update(codec::decode(&snapshot.data)?, Timestamp::ZERO)?;
+        } else if let Some(state) = assigned.initial_state()? {
+            store.force_update(state, Timestamp::ZERO)?;
+        }
+
+        let (committed, is_damaged) = (log.committed(), log.is_damaged());
+        let mut uncommitted = 0;
+        for record in log {
+            let record = record?;
+            for entry in &record.entry.entries {
+                if entry.kind == EntryKind::Snapshot {
+                    store.force_update(codec::decode(&entry.data)?, Timestamp::ZERO)?;
+                } else if entry.kind == EntryKind::Normal {
+                    let op = consumer::decode(&entry.data)?;
+                    op.apply_to(&mut store, 0);
+                    let is_pull =
+                        matches!(op, ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_));
+                    uncommitted += u64::from(!is_pull && record.entry.position().index > committed);
+                }
+            }
+        }
+        if uncommitted > 0 {
+            let text = format!("changes of its position not known to be committed: {uncommitted}");
+            findings.add(Severity::Uncommitted, &self.label, text, Vec::new());
+        }
+
+        let state = store.state()?;
+        let is_behind = is_damaged && in_files.is_some_and(|stored| state.is_older_than(stored));
+        Ok((store.has_state() && !is_behind).then(|| state.clone()))
+    }
+}

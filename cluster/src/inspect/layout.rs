@@ -1,0 +1,119 @@
+//! Finds the streams and the RAFT logs of a store directory.
+
+use super::Findings;
+use crate::raft::storage::LOGS_DIR;
+use crate::shard::{CONFLICTS_DIR, ORPHANS_DIR};
+use jetstream::disk::{Disk, if_exists};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+/// An account's name is a directory for each of its parts between slashes. Links could form a loop.
+const MAX_ACCOUNT_DEPTH: usize = 8;
+
+/// A stream of a store directory.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StreamPlace {
+    /// The name of its account.
+    pub account: String,
+    /// The name of the stream.
+    pub name: String,
+    /// Its directory, if a cluster has set it aside as an orphan or a conflict.
+    pub set_aside: Option<PathBuf>,
+}
+
+impl StreamPlace {
+    /// The name of the directory of a stream that was set aside.
+    pub fn orphan(&self) -> Option<&str> {
+        self.set_aside.as_ref()?.file_name()?.to_str()
+    }
+}
+
+impl fmt::Display for StreamPlace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} > {}", self.account, self.orphan().unwrap_or(&self.name))
+    }
+}
+
+/// What a store directory holds.
+#[derive(Default)]
+pub(super) struct Layout {
+    pub streams: BTreeSet<StreamPlace>,
+    /// The directories of the logs in files, by the names of their groups.
+    pub logs: BTreeMap<String, PathBuf>,
+}
+
+impl Layout {
+    pub(super) fn of(disk: &dyn Disk, store_dir: &Path, findings: &mut Findings) -> Layout {
+        let mut layout = Layout::default();
+        let mut accounts = subdirectories(disk, store_dir, findings);
+        // The store may be the root of a file system.
+        accounts.retain(|(name, _)| name != "lost+found");
+
+        while let Some((account, dir)) = accounts.pop() {
+            layout.add_account(disk, &account, &dir, findings);
+            for (part, below) in subdirectories(disk, &dir, findings) {
+                let is_known = matches!(&*part, "streams" | "__snapshots__" | LOGS_DIR);
+                if !is_known && account.split('/').count() < MAX_ACCOUNT_DEPTH {
+                    accounts.push((format!("{account}/{part}"), below));
+                }
+            }
+        }
+        layout
+    }
+
+    fn add_account(&mut self, disk: &dyn Disk, account: &str, dir: &Path, findings: &mut Findings) {
+        for (name, _) in subdirectories(disk, &dir.join("streams"), findings) {
+            self.streams.insert(StreamPlace { account: account.to_owned(), name, set_aside: None });
+        }
+
+        for (group, dir) in subdirectories(disk, &dir.join(LOGS_DIR), findings) {
+            // A group in memory has neither.
+            let lacks = |name| matches!(disk.try_exists(&dir.join(name)), Ok(false));
+            if !(lacks("meta.inf") && lacks("msgs")) {
+                self.logs.insert(group, dir);
+            }
+        }
+
+        for aside in [ORPHANS_DIR, CONFLICTS_DIR] {
+            for (label, dir) in subdirectories(disk, &dir.join(aside), findings) {
+                let names = label.split_once('.').and_then(|(_, names)| names.rsplit_once('.'));
+                let Some((account, name)) = names else {
+                    findings.note(dir.display(), "it is left out: its name is not an orphan's");
+                    continue;
+                };
+                let (account, name) = (account.to_owned(), name.to_owned());
+                self.streams.insert(StreamPlace { account, name, set_aside: Some(dir) });
+            }
+        }
+    }
+}
+
+/// The names and paths of the directories in `dir`, also of linked ones, but not of hidden ones.
+fn subdirectories(disk: &dyn Disk, dir: &Path, findings: &mut Findings) -> Vec<(String, PathBuf)> {
+    let entries = findings.ok(dir.display(), disk.list_if_exists(dir)).into_iter().flatten();
+    let mut found = Vec::new();
+    for entry in entries.filter(|entry| !entry.name.starts_with('.')) {
+        let path = dir.join(&entry.name);
+        if findings.ok(path.display(), disk.metadata(&path)).is_some_and(|it| it.is_dir) {
+            found.push((entry.name, path));
+        }
+    }
+    found
+}
+
+/// The lengths of all files below `dir` together.
+pub(super) fn bytes_below(disk: &dyn Disk, dir: &Path) -> io::Result<u64> {
+    let (mut bytes, mut dirs) = (0_u64, vec![dir.to_owned()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in disk.list_if_exists(&dir)? {
+            let path = dir.join(entry.name);
+            if entry.is_dir {
+                dirs.push(path);
+            } else if let Some(file) = if_exists(disk.metadata(&path))? {
+                bytes = bytes.saturating_add(file.len);
+            }
+        }
+    }
+    Ok(bytes)
+}

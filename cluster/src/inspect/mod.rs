@@ -1,0 +1,239 @@
+//! Looks into the store directory of a stopped server, clustered or not (docs/store.md).
+//!
+//! The server's own recovery runs on an [`OverlayDisk`]. The lowest layer has what the journal
+//! restores. Each stream and log gets a layer above it, which is dropped with it, so that memory
+//! does not grow with the directory. Damage ends no inspection: it becomes a [`Finding`].
+
+mod consumers;
+mod findings;
+mod layout;
+mod replay;
+mod stream;
+
+pub use findings::{Finding, Findings, Severity};
+pub use layout::StreamPlace;
+pub use stream::{InspectedStream, Progress};
+
+use crate::meta::Assignments;
+use crate::meta::op::Op;
+use crate::raft::storage::{LogOptions, LogReader, StoredLogs};
+use crate::raft::types::EntryKind;
+use jetstream::config::StorageType;
+use jetstream::disk::{JournaledDisk, OverlayDisk, Scratch};
+use jetstream::metadata::Metadata;
+use jetstream::shard::{Level, Settings, StreamFiles};
+use jetstream::store::file::audit::AuditedBlock;
+use jetstream::util::time::Timestamp;
+use layout::Layout;
+use std::sync::Arc;
+use std::{fmt, io};
+
+/// The name of the meta group's log.
+pub const META_LOG: &str = "_meta_";
+
+/// The [`Finding::asset`] of the journal.
+pub const JOURNAL: &str = "journal";
+
+/// Why one stream, consumer or log cannot be read. It is only ever shown.
+pub type Failure = Box<dyn std::error::Error>;
+
+/// Which entries of the RAFT logs count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Entries {
+    /// All of them. The last ones may have been acknowledged, though no file says so.
+    All,
+    /// Only those that are known to be committed.
+    Committed,
+}
+
+/// A store directory as a start would find it.
+///
+/// Invariant: nothing is written to the disk that it was opened on.
+pub struct Inspector {
+    disk: Arc<OverlayDisk>,
+    stored: StoredLogs,
+    layout: Layout,
+    assignments: Assignments,
+    entries: Entries,
+    now: Timestamp,
+}
+
+impl Inspector {
+    /// Replays the journal and the meta group's log, and lists the streams.
+    pub fn open(
+        mut stored: StoredLogs,
+        scratch: Scratch,
+        entries: Entries,
+        now: Timestamp,
+        findings: &mut Findings,
+    ) -> Inspector {
+        let disk = OverlayDisk::new(stored.disk, scratch);
+        stored.disk = Arc::new(JournaledDisk::new(disk.clone(), stored.store_dir.clone()));
+        let lines = findings.ok(JOURNAL, crate::recover_store(&stored));
+        for (level, text) in lines.into_iter().flatten() {
+            let severity = if level == Level::Info { Severity::Note } else { Severity::Damage };
+            findings.add(severity, JOURNAL, format!("a start would log: {text}"), Vec::new());
+        }
+
+        let layout = Layout::of(&*disk, &stored.store_dir, findings);
+        let assignments = Assignments::default();
+        let mut inspector = Inspector { disk, stored, layout, assignments, entries, now };
+        if inspector.has_log(META_LOG) {
+            let replayed = inspector.replay_meta(findings);
+            findings.ok(META_LOG, replayed);
+        }
+
+        // A new replica may be in its log only.
+        for assigned in inspector.assignments.all().map(|stream| &stream.assignment) {
+            if inspector.has_log(&assigned.group.name) {
+                let (account, name) = (assigned.account().to_owned(), assigned.name().to_owned());
+                inspector.layout.streams.insert(StreamPlace { account, name, set_aside: None });
+            }
+        }
+        inspector
+    }
+
+    /// The streams in files, by account and name.
+    pub fn streams(&self) -> impl Iterator<Item = &StreamPlace> {
+        self.layout.streams.iter()
+    }
+
+    /// The names of the groups that have a log in files.
+    pub fn logs(&self) -> impl Iterator<Item = &str> {
+        self.layout.logs.keys().map(String::as_str)
+    }
+
+    /// The streams and consumers of the whole cluster; none on a single server.
+    pub fn assignments(&self) -> &Assignments {
+        &self.assignments
+    }
+
+    /// The files of a stream, without its log.
+    ///
+    /// # Errors
+    /// Its directory cannot be read.
+    pub fn files(&self, place: &StreamPlace) -> io::Result<StreamFiles> {
+        let mut settings = Settings::new(&self.stored.store_dir, 0, 0);
+        settings.keys.clone_from(&self.stored.keys);
+        let (secrets, set_aside) = (self.stored.secrets.clone(), place.set_aside.as_deref());
+        StreamFiles::new(&self.disk, settings, secrets, (&place.account, &place.name), set_aside)
+    }
+
+    /// Opens the log of a group, and reports its damage as that of `asset`.
+    ///
+    /// # Errors
+    /// There is no such log, or it cannot be read or decrypted.
+    pub fn log(
+        &self,
+        group: &str,
+        asset: impl fmt::Display,
+        findings: &mut Findings,
+    ) -> Result<LogReader, Failure> {
+        let mut log = LogReader::open(self.log_options(group)?, self.now)?;
+        let (committed, last) = (log.committed().0, log.last_index().0);
+        if log.is_damaged() {
+            let text = format!("the log {group} may lack votes, or confirmed entries after {last}");
+            findings.damage(&asset, text);
+        }
+        if self.entries == Entries::Committed && committed < last {
+            log.skip_uncommitted();
+            let text = format!("the entries after {committed} of the log {group} are left out");
+            findings.add(Severity::Uncommitted, asset, text, Vec::new());
+        }
+        Ok(log)
+    }
+
+    /// Verifies the checksums in the blocks of a log, also of the entries before its snapshot.
+    ///
+    /// # Errors
+    /// There is no such log, or it cannot be read.
+    pub fn audit_log(&self, group: &str, findings: &mut Findings) -> Result<(), Failure> {
+        let mut audit = LogReader::audit(self.log_options(group)?)?;
+        while let Some(block) = audit.next_block()? {
+            report_block(&block, group, findings);
+        }
+        Ok(())
+    }
+
+    /// Ends the inspection, and reports the files of which the medium has lost parts.
+    pub fn finish(self, findings: &mut Findings) {
+        for path in self.disk.take_unreadable() {
+            findings.damage(path.display(), "the disk cannot read parts of it");
+        }
+    }
+
+    /// When the inspection began.
+    pub fn now(&self) -> Timestamp {
+        self.now
+    }
+
+    /// Whether a group has a log in files.
+    pub fn has_log(&self, group: &str) -> bool {
+        self.layout.logs.contains_key(group)
+    }
+
+    fn log_options(&self, group: &str) -> Result<LogOptions, Failure> {
+        let dir = self.layout.logs.get(group).ok_or_else(|| format!("there is no log {group}"))?;
+        Ok(LogOptions {
+            disk: self.disk.layer(),
+            dir: dir.clone(),
+            group: group.to_owned(),
+            storage: StorageType::File,
+            keys: self.stored.keys.clone(),
+            metadata: Metadata::default(),
+            secrets: self.stored.secrets.clone(),
+            bootstrap: None,
+            was_member: false,
+        })
+    }
+
+    fn replay_meta(&mut self, findings: &mut Findings) -> Result<(), Failure> {
+        let mut log = self.log(META_LOG, META_LOG, findings)?;
+        if let Some(snapshot) = log.snapshot()? {
+            self.assignments.restore(&snapshot.data)?;
+        }
+
+        let committed = log.committed();
+        for record in log {
+            let record = record?;
+            let is_committed = record.entry.position().index <= committed;
+            for entry in &record.entry.entries {
+                if entry.kind == EntryKind::Snapshot {
+                    self.assignments.restore(&entry.data)?;
+                } else if entry.kind == EntryKind::Normal {
+                    let op = Op::decode(&entry.data)?;
+                    if !op.is_nameless() && (is_committed || self.admits(&op, findings)) {
+                        self.assignments.apply(op);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports an operation that is not known to be committed, and returns whether it counts. A
+    /// removal does not while the asset's log is there, because that log would be ignored.
+    fn admits(&self, op: &Op, findings: &mut Findings) -> bool {
+        let (asset, group) = match op {
+            Op::AssignStream(it) | Op::UpdateStream(it) | Op::RemoveStream(it) => {
+                (format!("{} > {}", it.account(), it.name()), &it.group)
+            }
+            Op::AssignConsumer(it) | Op::RemoveConsumer(it) => {
+                (format!("{} > {} > {}", it.account(), it.stream, it.name), &it.group)
+            }
+        };
+        let is_removal = matches!(op, Op::RemoveStream(_) | Op::RemoveConsumer(_));
+        let what = if is_removal { "deletion" } else { "last assignment" };
+        let text = format!("its {what} is not known to be committed");
+        findings.add(Severity::Uncommitted, asset, text, Vec::new());
+        !(is_removal && self.has_log(&group.name))
+    }
+}
+
+fn report_block(block: &AuditedBlock, asset: impl fmt::Display, findings: &mut Findings) {
+    let AuditedBlock { number, damaged_bytes, .. } = block;
+    if *damaged_bytes > 0 {
+        findings
+            .damage(asset, format!("{damaged_bytes} bytes of {number}.blk fail their checksums"));
+    }
+}

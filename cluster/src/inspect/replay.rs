@@ -1,0 +1,194 @@
+//! Applies a stream's log to its store, without peers. The stream's engine decides what each entry
+//! does, as in a running replica; this driver does at once what a shard leaves to jobs.
+
+use super::Failure;
+use crate::entries::stream::{Marker, Purge, StreamOp};
+use crate::raft::storage::LogReader;
+use crate::raft::types::{Entry, EntryKind};
+use jetstream::shard::remove_absent;
+use jetstream::store::deletes::ReplicatedState;
+use jetstream::stream::{NotApplied, PurgedStore, QueueLimits, Stream};
+use jetstream::types::StreamSequence;
+use jetstream::util::time::Timestamp;
+
+/// An entry waits at most for a gap, a truncation, other limits and the parts of its batch.
+const MAX_ATTEMPTS: usize = 16;
+
+/// What a replay has found.
+#[derive(Default)]
+pub(super) struct Replayed {
+    /// The runs of sequences that neither the store nor the log has.
+    pub missing: Vec<(u64, u64)>,
+    /// The first and the last sequence that the log has a message for.
+    pub logged: Option<(u64, u64)>,
+    /// The last sequence that is known to be committed.
+    pub committed: StreamSequence,
+    /// How many deletions and purges are not known to be committed.
+    pub uncommitted_removals: u64,
+}
+
+/// A replay under way.
+///
+/// Invariant: between two entries, the stream has no work left.
+pub(super) struct Replay<'a> {
+    stream: &'a mut Stream,
+    /// The store's last sequence before the replay. Only committed messages are ever stored.
+    stored: StreamSequence,
+    found: Replayed,
+    now: Timestamp,
+}
+
+impl Replay<'_> {
+    /// Applies all of `log`. That may truncate the store, so after an error, or if the log ends
+    /// before the store did, the caller must open the store again.
+    pub(super) fn run(
+        stream: &mut Stream,
+        mut log: LogReader,
+        now: Timestamp,
+    ) -> Result<Replayed, Failure> {
+        stream.replicate(QueueLimits::default(), now);
+        // No peer will send lost messages, so readers must not wait for them.
+        stream.store().set_replicated(false);
+        let stored = stream.last_sequence();
+        let mut replay = Replay { stream, stored, found: Replayed::default(), now };
+
+        if let Some(snapshot) = log.snapshot()? {
+            replay.follow(&snapshot.data)?;
+        }
+        replay.found.committed = stored.max(replay.stream.position());
+
+        let committed = log.committed();
+        for record in log {
+            let record = record?;
+            let is_committed = record.entry.position().index <= committed;
+            for entry in &record.entry.entries {
+                replay.apply(entry, is_committed)?;
+            }
+            if is_committed {
+                replay.found.committed = stored.max(replay.stream.position());
+            }
+        }
+        Ok(replay.found)
+    }
+
+    fn follow(&mut self, snapshot: &[u8]) -> Result<(), Failure> {
+        let state = ReplicatedState::decode(snapshot)?;
+        remove_absent(self.stream.store(), &state)?;
+        self.stream.follow_snapshot(&state, self.now);
+        self.skip_missing(state.last)?;
+        self.settle()
+    }
+
+    /// Goes on after `last`, where a running replica would fetch messages from its leader.
+    fn skip_missing(&mut self, last: StreamSequence) -> Result<(), Failure> {
+        let first = self.stream.last_sequence().next();
+        if first > last {
+            return Ok(());
+        }
+        if first <= self.stored {
+            return Err("it does not fit the stored messages".into());
+        }
+        self.found.missing.push((first.get(), last.get()));
+        Ok(self.stream.fill_gap(first.get(), last.get() - first.get() + 1, self.now)?)
+    }
+
+    fn apply(&mut self, entry: &Entry, is_committed: bool) -> Result<(), Failure> {
+        let op = match entry.kind {
+            EntryKind::Normal => StreamOp::decode(&entry.data)?,
+            EntryKind::Snapshot => return self.follow(&entry.data),
+            _ => {
+                self.stream.abandon_batch();
+                return Ok(());
+            }
+        };
+        let before = self.stream.position().get();
+        self.apply_op(&op)?;
+
+        let last = self.stream.position().get();
+        let count = match op {
+            StreamOp::Message(_) if last > before => 1,
+            StreamOp::Batched(place, _) if last > before => place.sequence,
+            StreamOp::Purge(_) | StreamOp::Delete(_) if !is_committed => {
+                self.found.uncommitted_removals += 1;
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
+        let first = self.found.logged.map_or(last.saturating_sub(count) + 1, |(first, _)| first);
+        self.found.logged = Some((first, last));
+        Ok(())
+    }
+
+    fn apply_op(&mut self, op: &StreamOp) -> Result<(), Failure> {
+        for _ in 0..MAX_ATTEMPTS {
+            match self.attempt(op) {
+                Ok(()) => return self.settle(),
+                Err(NotApplied::Failed(error)) => return Err(error.into()),
+                Err(NotApplied::Missing(last)) => self.skip_missing(last)?,
+                Err(NotApplied::Limits(limits)) => {
+                    let store = self.stream.store();
+                    store.update_config(limits.applied_to(store.config()), self.now)?;
+                }
+                Err(NotApplied::Busy) => {}
+            }
+            self.settle()?;
+        }
+        Err(format!("it gets no further than sequence {}", self.stream.position()).into())
+    }
+
+    fn attempt(&mut self, op: &StreamOp) -> Result<(), NotApplied> {
+        let (stream, now) = (&mut *self.stream, self.now);
+        match op {
+            StreamOp::Message(message) => stream.apply_committed(message, false, now),
+            StreamOp::Batched(place, message) => stream.apply_batched(place, message, false, now),
+            StreamOp::Gap { first, count } => stream.apply_gap(*first, *count, now),
+            StreamOp::LossNotice => stream.cut_tail(now),
+            StreamOp::Purge(purge) => self.purge(purge),
+            StreamOp::Delete(delete) => {
+                let sequence = StreamSequence::new(delete.sequence);
+                if stream.begin_removal(sequence)
+                    && stream.store().next_sequence_from(sequence) == Some(sequence)
+                {
+                    stream.store().remove(sequence).map_err(NotApplied::Failed)?;
+                }
+                Ok(())
+            }
+            StreamOp::Marker(Marker::Limits { limits, first }) => {
+                stream.begin_purge(now)?;
+                if stream.limits_in_force() != *limits {
+                    return Err(NotApplied::Limits(*limits));
+                }
+                Purge::of_expired(*first, stream).map_or(Ok(()), |purge| self.purge(&purge))
+            }
+            StreamOp::Marker(Marker::Digest { .. } | Marker::Compare { .. }) => {
+                stream.abandon_batch();
+                Ok(())
+            }
+        }
+    }
+
+    fn purge(&mut self, purge: &Purge) -> Result<(), NotApplied> {
+        self.stream.begin_purge(self.now)?;
+        let request = purge.for_store();
+        let purged = PurgedStore::of(self.stream.store(), &request);
+        self.stream.purge_applied(request, purged, self.now).map(drop).map_err(NotApplied::Failed)
+    }
+
+    /// Does the work that the stream has put off. Its effects are for clients and consumers.
+    fn settle(&mut self) -> Result<(), Failure> {
+        self.stream.end_applying(self.now);
+        loop {
+            while self.stream.poll_effect().is_some() {}
+            if let Some(error) = self.stream.write_error() {
+                return Err(error.clone().into());
+            } else if let Some(request) = self.stream.take_rollup() {
+                let purged = PurgedStore::of(self.stream.store(), &request);
+                self.stream.rolled_up(request, purged, self.now);
+            } else if self.stream.has_more() {
+                self.stream.next_step(self.now);
+            } else {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! One stream of an inspected directory: its store, with its log applied.
+
+use super::consumers::ConsumerSources;
+use super::findings::runs;
+use super::layout::bytes_below;
+use super::replay::{Replay, Replayed};
+use super::{Failure, Findings, Inspector, META_LOG, Severity, StreamPlace, report_block};
+use crate::meta::assignments;
+use jetstream::backup::{ConsumerBackup, Frozen};
+use jetstream::config::{RetentionPolicy, StorageType, StreamConfig, StreamMeta};
+use jetstream::shard::{StreamFiles, Unusable};
+use jetstream::store::error::StoreResult;
+use jetstream::store::seqset::SequenceSet;
+use jetstream::store::{Store, StoreEffect};
+use jetstream::stream::{Stream, StreamContext};
+use jetstream::types::StreamSequence;
+use jetstream::util::time::Timestamp;
+use std::collections::BTreeSet;
+use std::io;
+
+/// Is told how many bytes of how many have been verified.
+pub type Progress<'a> = &'a dyn Fn(u64, u64);
+
+/// A recovered stream. Reading may find more damage, so [`InspectedStream::close`] reports losses.
+///
+/// Invariant: it ends no earlier than its files do, whatever its log says.
+pub struct InspectedStream<'a> {
+    inspector: &'a Inspector,
+    place: &'a StreamPlace,
+    files: StreamFiles,
+    assigned: Option<&'a assignments::Stream>,
+    /// The configuration that the store has.
+    stored: StreamMeta,
+    stream: Stream,
+    lost: SequenceSet,
+    lost_bytes: u64,
+    /// The sequences that the log has restored if they were lost: the first and the last.
+    logged: Option<(u64, u64)>,
+}
+
+impl<'a> InspectedStream<'a> {
+    /// Recovers a stream, and with `verify` checks all its blocks. `None` for the leftovers of an
+    /// interrupted creation.
+    ///
+    /// # Errors
+    /// Its files cannot be read or decrypted.
+    pub fn open(
+        inspector: &'a Inspector,
+        place: &'a StreamPlace,
+        verify: Option<Progress<'_>>,
+        findings: &mut Findings,
+    ) -> Result<Option<InspectedStream<'a>>, Failure> {
+        let files = inspector.files(place)?;
+        let assigned = inspector.assignments.stream(&place.account, &place.name);
+        let assigned = assigned.filter(|_| place.set_aside.is_none());
+        let Some(stored) = stored_meta(inspector, place, &files, assigned, findings)? else {
+            return Ok(None);
+        };
+        // The assignment may be that of a later stream with the same name.
+        let created = stored.created.to_timestamp();
+        let assigned = assigned.filter(|it| it.assignment.created.to_timestamp() == created);
+        if assigned.is_none() && inspector.has_log(META_LOG) {
+            findings.note(place, "it has no assignment, so it lacks what only RAFT logs had");
+        }
+
+        let stream = recover(&files, &stored, assigned, inspector.now)?;
+        let mut opened = InspectedStream {
+            inspector,
+            place,
+            files,
+            assigned,
+            stored,
+            stream,
+            lost: SequenceSet::new(),
+            lost_bytes: 0,
+            logged: None,
+        };
+        if let Some(progress) = verify {
+            opened.verify(progress, findings)?;
+        }
+        opened.collect_losses();
+        opened.complete(verify.is_some(), findings)?;
+        Ok(Some(opened))
+    }
+
+    /// Which stream this is.
+    pub fn place(&self) -> &'a StreamPlace {
+        self.place
+    }
+
+    /// The stream's configuration. That of its store has no limits by time.
+    pub fn config(&self) -> &StreamConfig {
+        self.assigned.map_or(&self.stored.config, |it| &it.assignment.stream.config)
+    }
+
+    /// When the stream was created.
+    pub fn created(&self) -> Timestamp {
+        self.stream.created()
+    }
+
+    /// The messages. Changes last only as long as this value.
+    pub fn store(&mut self) -> &mut dyn Store {
+        self.stream.store()
+    }
+
+    /// The messages for a backup.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub fn freeze(&mut self) -> StoreResult<Frozen> {
+        self.stream.store().freeze(&self.files.dir().join("export"))
+    }
+
+    /// The name of the log that this server has of the stream, or of one of its consumers.
+    pub fn log(&self, consumer: Option<&str>) -> Option<&'a str> {
+        let group = match consumer {
+            Some(name) => &self.assigned?.consumers.get(name)?.group,
+            None => &self.assigned?.assignment.group,
+        };
+        self.inspector.has_log(&group.name).then_some(&group.name)
+    }
+
+    /// The names of the logs that this server has of the stream and its consumers.
+    pub fn logs(&self) -> Vec<&'a str> {
+        let consumers = self.assigned.into_iter().flat_map(|it| it.consumers.keys());
+        self.log(None).into_iter().chain(consumers.filter_map(|it| self.log(Some(it)))).collect()
+    }
+
+    /// The bytes of the files of the stream, its consumers and their logs.
+    ///
+    /// # Errors
+    /// A directory cannot be listed.
+    pub fn disk_bytes(&self) -> io::Result<u64> {
+        let own = self.place.set_aside.as_deref().unwrap_or(self.files.dir());
+        let logs = self.logs().into_iter().filter_map(|log| self.inspector.layout.logs.get(log));
+        let dirs = logs.map(|dir| dir.as_path()).chain([own]);
+        dirs.map(|dir| bytes_below(&*self.inspector.disk, dir)).sum()
+    }
+
+    /// Reads the consumers, but for those that mirrors and sources create again by themselves.
+    pub fn consumers(&self, findings: &mut Findings) -> Vec<ConsumerBackup> {
+        let stored = findings.ok(self.place, self.files.consumer_names());
+        let mut names: BTreeSet<&String> = stored.iter().flatten().collect();
+        names.extend(self.assigned.into_iter().flat_map(|it| it.consumers.keys()));
+
+        let read = names.into_iter().filter_map(|name| {
+            let sources = ConsumerSources {
+                inspector: self.inspector,
+                files: &self.files,
+                assigned: self.assigned.and_then(|it| it.consumers.get(name)).map(|it| &**it),
+                name,
+                label: format!("{} > {name}", self.place),
+            };
+            sources.read(findings)
+        });
+        read.filter(|consumer| !consumer.config.direct).collect()
+    }
+
+    /// Reports the messages that were found lost.
+    pub fn close(mut self, findings: &mut Findings) {
+        self.collect_losses();
+        if self.lost.is_empty() && self.lost_bytes > 0 {
+            let text = format!("{} bytes are lost, with unknown sequences", self.lost_bytes);
+            findings.damage(self.place, text);
+        }
+
+        let is_logged = |it: &u64| self.logged.is_some_and(|(from, to)| (from..=to).contains(it));
+        let texts = [(false, "messages are lost"), (true, "messages are left only in the log")];
+        for (logged, text) in texts {
+            let sequences = runs(self.lost.iter().filter(|it| is_logged(it) == logged));
+            if !sequences.is_empty() {
+                findings.add(Severity::Damage, self.place, text, sequences);
+            }
+        }
+    }
+
+    fn collect_losses(&mut self) {
+        if let Some(lost) = self.store().state().lost {
+            self.lost.extend(lost.messages.into_iter().flatten());
+            self.lost_bytes = self.lost_bytes.max(lost.bytes);
+        }
+    }
+
+    fn verify(&mut self, progress: Progress<'_>, findings: &mut Findings) -> Result<(), Failure> {
+        let store = self.stream.store();
+        while let Some(effect) = store.poll_effect() {
+            if let StoreEffect::Warn { text } = effect {
+                findings.note(self.place, format!("a start would log: {text}"));
+            }
+        }
+
+        // The store checks each block right after the audit, while it is in the page cache.
+        let (total, _) = store.utilization()?;
+        let (mut audit, mut scrub) = (self.files.audit()?, Scrub::default());
+        while let Some(block) = audit.next_block()? {
+            report_block(&block, self.place, findings);
+            scrub.advance(store, block.last.into())?;
+            progress(scrub.bytes, total);
+        }
+        scrub.advance(store, StreamSequence::MAX)?;
+
+        let first = store.fast_state().first_seq.get();
+        let gaps = audit.unexplained_gaps()?.into_iter().map(|gap| gap.into_inner());
+        let gaps: Vec<_> = gaps.filter(|(_, last)| *last >= first).collect();
+        if !gaps.is_empty() && removes_only_oldest(self.config()) {
+            let text = "blocks are missing, unless a client has removed all their messages";
+            findings.add(Severity::Damage, self.place, text, gaps);
+        }
+        Ok(())
+    }
+
+    /// Adds the messages that are only in the log, or in the stage of an atomic batch.
+    fn complete(&mut self, is_verified: bool, findings: &mut Findings) -> Result<(), Failure> {
+        let now = self.inspector.now;
+        let Some(group) = self.log(None) else {
+            if self.assigned.is_some_and(|it| it.assignment.group.is_replicated()) {
+                findings.note(self.place, "its log is not here, so it may lack the last messages");
+            }
+            findings.ok(self.place, self.files.finish_batch(&mut self.stream, now));
+            return Ok(());
+        };
+
+        let stored = self.stream.last_sequence();
+        let log = self.inspector.log(group, self.place, findings);
+        match log.and_then(|log| Replay::run(&mut self.stream, log, now)) {
+            Ok(replayed) if self.stream.last_sequence() >= stored => {
+                self.report(replayed, findings);
+                return Ok(());
+            }
+            Ok(_) => findings.note(self.place, "its log is not used: its files go further"),
+            Err(error) => findings.damage(self.place, format!("its log is not used: {error}")),
+        }
+
+        self.stream = recover(&self.files, &self.stored, self.assigned, now)?;
+        if is_verified {
+            Scrub::default().advance(self.store(), StreamSequence::MAX)?;
+        }
+        Ok(())
+    }
+
+    fn report(&mut self, replayed: Replayed, findings: &mut Findings) {
+        let Replayed { missing, logged, committed, uncommitted_removals } = replayed;
+        self.logged = logged;
+        if !missing.is_empty() {
+            let text = "this replica has lost messages, or had not caught up with them";
+            findings.add(Severity::Damage, self.place, text, missing);
+        }
+
+        let last = self.stream.last_sequence();
+        if committed < last {
+            let text = "the last messages are not known to be committed";
+            let sequences = vec![(committed.next().get(), last.get())];
+            findings.add(Severity::Uncommitted, self.place, text, sequences);
+        }
+        if uncommitted_removals > 0 {
+            let text = format!("removals not known to be committed: {uncommitted_removals}");
+            findings.add(Severity::Uncommitted, self.place, text, Vec::new());
+        }
+    }
+}
+
+/// How far a store has read its blocks, which turns damaged messages into lost ones.
+#[derive(Default)]
+struct Scrub {
+    next: StreamSequence,
+    bytes: u64,
+}
+
+impl Scrub {
+    fn advance(&mut self, store: &mut dyn Store, last: StreamSequence) -> StoreResult<()> {
+        while self.next <= last
+            && let Some(part) = store.scrub(self.next)?
+        {
+            self.next = part.next;
+            self.bytes += part.bytes;
+        }
+        Ok(())
+    }
+}
+
+/// The configuration to open the store with: its own, else the assigned one, else a default.
+fn stored_meta(
+    inspector: &Inspector,
+    place: &StreamPlace,
+    files: &StreamFiles,
+    assigned: Option<&assignments::Stream>,
+    findings: &mut Findings,
+) -> Result<Option<StreamMeta>, Unusable> {
+    let assigned = assigned.map(|it| &it.assignment);
+    let has_log = assigned.is_some_and(|it| inspector.has_log(&it.group.name));
+    match files.meta() {
+        Ok((meta, offline)) => {
+            if let Some(reason) = offline {
+                findings.note(place, format!("settings of a newer server are left out: {reason}"));
+            }
+            return Ok(Some(meta));
+        }
+        Err(error @ Unusable::Unreadable(_)) => return Err(error),
+        // A replica writes its configuration with its first sync.
+        Err(Unusable::Incomplete(_)) if has_log => {}
+        Err(Unusable::Incomplete(_)) if files.holds_no_data() => return Ok(None),
+        Err(error) if assigned.is_some() => findings.damage(place, error),
+        Err(error) => findings.damage(place, format!("it gets a default configuration: {error}")),
+    }
+
+    let (name, storage) = (place.name.clone(), StorageType::File);
+    Ok(Some(match assigned {
+        Some(it) => StreamMeta { created: it.created, config: it.stream.config.clone() },
+        None => StreamMeta {
+            created: inspector.now.to_date_time(),
+            config: StreamConfig { name, storage, num_replicas: 1, ..StreamConfig::default() },
+        },
+    }))
+}
+
+fn recover(
+    files: &StreamFiles,
+    stored: &StreamMeta,
+    assigned: Option<&assignments::Stream>,
+    now: Timestamp,
+) -> StoreResult<Stream> {
+    let store = files.open_store(stored, now)?;
+    let config = assigned.map_or(&stored.config, |it| &it.assignment.stream.config);
+    // Nobody publishes, so the ids of the stored messages need not be loaded.
+    let config = StreamConfig { duplicate_window: 1, ..config.clone() };
+    Ok(Stream::new(config, stored.created.to_timestamp(), store, StreamContext::default()))
+}
+
+/// Whether a stream has gaps only where a client has deleted or purged messages.
+fn removes_only_oldest(config: &StreamConfig) -> bool {
+    config.retention == RetentionPolicy::Limits
+        && config.max_msgs_per_subject <= 0
+        && config.mirror.is_none()
+        && !(config.allow_rollup_hdrs || config.allow_msg_ttl || config.allow_msg_schedules)
+}

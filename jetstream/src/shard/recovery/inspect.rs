@@ -1,0 +1,194 @@
+//! The files of one stream, opened as at a start, but without a shard (docs/store.md).
+//!
+//! Invariant: all writes go to an overlay, and no message expires.
+
+use super::files::{Files, Unusable, name_of, open_consumer, repaired};
+use crate::config::{ConsumerMeta, StorageType, StreamConfig, StreamMeta};
+use crate::consumer::store::state::ConsumerState;
+use crate::disk::{Disk, OverlayDisk, remove_dir_if_exists};
+use crate::shard::assets::staging::FileStaging;
+use crate::shard::{Keys, Secrets, Settings};
+use crate::store::Store;
+use crate::store::error::StoreResult;
+use crate::store::file::audit::BlockAudit;
+use crate::store::file::encryption::{Cipher, EncryptionConfig};
+use crate::store::file::record::NamedHash;
+use crate::store::file::{FileStore, FileStoreOptions};
+use crate::stream::Stream;
+use crate::stream::context::StagingArea;
+use crate::util::time::Timestamp;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The store is read from one end to the other, so it needs little more than one block.
+const CACHE_BYTES: usize = 2 << 20;
+
+/// The directory of a stream, for reading.
+pub struct StreamFiles {
+    disk: Arc<OverlayDisk>,
+    files: Files,
+    account: String,
+    name: String,
+    dir: PathBuf,
+}
+
+impl StreamFiles {
+    /// Prepares to read a stream, from its usual place or else from where it was `set_aside`.
+    ///
+    /// # Errors
+    /// Its directory cannot be read.
+    pub fn new(
+        disk: &Arc<OverlayDisk>,
+        mut settings: Settings,
+        secrets: Secrets,
+        (account, name): (&str, &str),
+        set_aside: Option<&Path>,
+    ) -> io::Result<StreamFiles> {
+        let disk = disk.layer();
+        let dir = settings.paths().stream(account, name);
+        if let Some(from) = set_aside {
+            remove_dir_if_exists(&*disk, &dir)?;
+            disk.create_dir_all(&settings.paths().streams(account))?;
+            disk.rename(from, &dir)?;
+        }
+
+        // With other keys than the stream has, recovery would convert every block.
+        if let Some(file) = disk.read_if_exists(&dir.join("meta.key"))? {
+            settings.keys = settings.keys.map(|keys| keys_in_use(keys, account, name, &file));
+        } else if !disk
+            .list_if_exists(&dir.join("msgs"))?
+            .iter()
+            .any(|it| it.name.ends_with(".key"))
+        {
+            settings.keys = None;
+        }
+
+        let files = Files::new(settings, disk.clone(), secrets);
+        Ok(StreamFiles { disk, files, account: account.to_owned(), name: name.to_owned(), dir })
+    }
+
+    /// The directory in which the stream appears to be.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Whether the directory has only what a creation writes before the first message.
+    pub fn holds_no_data(&self) -> bool {
+        self.files.holds_no_data(&self.dir) == Ok(true)
+    }
+
+    /// The stream's configuration, and why this server could not run it, if so.
+    ///
+    /// # Errors
+    /// The configuration is missing, damaged or unreadable.
+    pub fn meta(&self) -> Result<(StreamMeta, Option<String>), Unusable> {
+        let found = self.files.find_stream(&self.account, &self.dir)?;
+        let meta = StreamMeta { created: found.meta.created, config: repaired(found.meta.config) };
+        Ok((meta, found.offline))
+    }
+
+    /// Recovers the store. Each call starts from the same files.
+    ///
+    /// # Errors
+    /// The files cannot be read or decrypted.
+    pub fn open_store(&self, meta: &StreamMeta, now: Timestamp) -> StoreResult<Box<dyn Store>> {
+        let random = self.files.secrets()();
+        let mut options = FileStoreOptions::new(self.disk.layer(), &self.dir, meta.created, random);
+        options.encryption = self.files.settings().encryption(&self.account);
+        options.cache_bytes = CACHE_BYTES;
+        let timeless = StreamConfig {
+            max_age: 0,
+            allow_msg_ttl: false,
+            allow_msg_schedules: false,
+            ..meta.config.clone()
+        };
+        Ok(Box::new(FileStore::open(options, timeless, now)?))
+    }
+
+    /// Begins to check the block files.
+    ///
+    /// # Errors
+    /// They cannot be listed.
+    pub fn audit(&self) -> io::Result<BlockAudit> {
+        let encryption = self.files.settings().encryption(&self.account);
+        BlockAudit::new(self.disk.clone(), &self.dir, &self.name, encryption)
+    }
+
+    /// Completes the atomic batch that an unreplicated stream was storing when its server ended.
+    ///
+    /// # Errors
+    /// The rest of the batch cannot be read.
+    pub fn finish_batch(&self, stream: &mut Stream, now: Timestamp) -> StoreResult<()> {
+        let Some((hash, stored)) = stream.unfinished_batch()? else { return Ok(()) };
+        let mut stage = FileStaging::new(&self.files, &self.account, &self.dir, now).open(&hash)?;
+        stream.recover_batch(&mut *stage, stored, now).map(drop)
+    }
+
+    /// The names of the consumers that have a directory.
+    ///
+    /// # Errors
+    /// They cannot be listed.
+    pub fn consumer_names(&self) -> Result<Vec<String>, Unusable> {
+        let names = self.files.consumer_dirs(&self.dir)?.into_iter().map(|dir| name_of(&dir));
+        Ok(names.filter(|name| !name.starts_with('.')).collect())
+    }
+
+    /// The stored configuration of a consumer; `None` if it has no directory.
+    ///
+    /// # Errors
+    /// The configuration is missing, damaged or unreadable.
+    pub fn consumer_meta(&self, name: &str) -> Result<Option<ConsumerMeta>, Unusable> {
+        self.files.stored_consumer(&self.account, &self.name, name)
+    }
+
+    /// Whether a consumer's configuration has its checksum. A start does not compare them.
+    ///
+    /// # Errors
+    /// Either cannot be read.
+    pub fn is_consumer_intact(&self, name: &str) -> io::Result<bool> {
+        let dir = self.files.consumer_dir(&self.account, &self.name, name);
+        let hash = NamedHash::new(&format!("{}/{name}", self.name));
+        let sum = u64::from_be_bytes(hash.sum(&self.disk.read(&dir.join("meta.inf"))?));
+        Ok(self.disk.read(&dir.join("meta.sum"))? == format!("{sum:016x}").as_bytes())
+    }
+
+    /// The state in a consumer's files.
+    ///
+    /// # Errors
+    /// It is damaged or unreadable.
+    pub fn consumer_state(&self, name: &str, meta: &ConsumerMeta) -> StoreResult<ConsumerState> {
+        let stream = StreamConfig { name: self.name.clone(), ..StreamConfig::default() };
+        let directory = self.files.consumer_directory(&self.account, &stream);
+        let config = meta.config.clone();
+        open_consumer(&directory, StorageType::File, name, meta.created, config)?.state().cloned()
+    }
+}
+
+/// Returns `keys` with the key and the cipher first that have sealed a stream's key file.
+fn keys_in_use(keys: Keys, account: &str, stream: &str, file: &[u8]) -> Keys {
+    for (current, previous) in [(&keys.current, &keys.previous), (&keys.previous, &keys.current)] {
+        for cipher in [Cipher::ChaCha, Cipher::Aes] {
+            let opened =
+                EncryptionConfig::new(current, account, cipher).open_key_file(stream, file);
+            if opened.is_ok_and(|(_, must_convert)| !must_convert) {
+                return Keys { current: current.clone(), previous: previous.clone(), cipher };
+            }
+        }
+    }
+    keys
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_is_read_with_the_key_and_the_cipher_that_it_has() {
+        let sealing = EncryptionConfig::new("old", "A", Cipher::Aes);
+        let (_, file) = sealing.generate("S", &mut |bytes| bytes.fill(7));
+        let keys = Keys { current: "new".into(), previous: "old".into(), cipher: Cipher::ChaCha };
+        let keys = keys_in_use(keys, "A", "S", &file);
+        assert_eq!((&*keys.current, &*keys.previous, keys.cipher), ("old", "new", Cipher::Aes));
+    }
+}

@@ -1,0 +1,119 @@
+//! Checks the block files of a store as they lie on the disk, before any recovery.
+//!
+//! A store tells which live messages it has lost. This finds what it passes over: damaged tombstones
+//! and dead records, and blocks that are gone without a trace.
+
+use std::io;
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use super::encryption::{AssetKey, EncryptionConfig};
+use super::files::{Paths, numbered, read_block};
+use super::index_db::IndexFile;
+use super::record::{NamedHash, RecordKind};
+use super::scan::{ScanItem, scan_verified};
+use crate::disk::SharedDisk;
+
+/// A check of all block files of one store, in their order.
+pub struct BlockAudit {
+    disk: SharedDisk,
+    paths: Paths,
+    name: String,
+    encryption: Option<EncryptionConfig>,
+    left: std::vec::IntoIter<u32>,
+    /// The number of the last block, and the highest sequence so far.
+    previous: Option<(u32, u64)>,
+    /// The sequences of missing blocks for which no tombstone was seen, ascending.
+    gaps: Vec<RangeInclusive<u64>>,
+}
+
+/// What the check of one block file has found.
+pub struct AuditedBlock {
+    /// The number in the file's name.
+    pub number: u32,
+    /// The highest sequence that it has a message for, or 0.
+    pub last: u64,
+    /// The bytes that belong to no record with a valid checksum.
+    pub damaged_bytes: u64,
+}
+
+impl BlockAudit {
+    /// Lists the blocks of the store `name` in `dir`.
+    ///
+    /// # Errors
+    /// They cannot be listed.
+    pub fn new(
+        disk: SharedDisk,
+        dir: &Path,
+        name: &str,
+        encryption: Option<EncryptionConfig>,
+    ) -> io::Result<BlockAudit> {
+        let paths = Paths::new(dir);
+        let entries = disk.list_if_exists(&paths.msgs)?;
+        let mut numbers =
+            Vec::from_iter(entries.iter().filter_map(|it| numbered(&it.name, ".blk")));
+        numbers.sort_unstable();
+
+        let (name, left) = (name.to_owned(), numbers.into_iter());
+        Ok(BlockAudit { disk, paths, name, encryption, left, previous: None, gaps: Vec::new() })
+    }
+
+    /// Checks the next block; `None` after the last.
+    ///
+    /// # Errors
+    /// Its file cannot be read.
+    pub fn next_block(&mut self) -> io::Result<Option<AuditedBlock>> {
+        let Some(number) = self.left.next() else { return Ok(None) };
+        let key = self.key(&self.paths.block_key(number), &format!("{}:{number}", self.name))?;
+        let hash = NamedHash::for_block(&self.name, number);
+        let content = read_block(&*self.disk, &self.paths.block(number), key.as_ref(), &hash)?;
+
+        // Whether the end of the last block is torn or damaged is for recovery to say.
+        let open_end = (self.left.len() == 0).then_some(content.data.len());
+        let before_gap = self.previous.filter(|(previous, _)| number - previous > 1);
+        let mut gap_from = before_gap.map(|(_, last)| last + 1);
+        let mut block = AuditedBlock { number, last: 0, damaged_bytes: content.missing };
+        scan_verified(&content.data, &hash, &mut |item| match item {
+            ScanItem::Damage(range) if Some(range.end) == open_end => {}
+            ScanItem::Damage(range) => block.damaged_bytes += range.len() as u64,
+            ScanItem::Record(_, record) if record.kind == RecordKind::Tombstone => {
+                gap_from.take_if(|from| *from <= record.seq);
+                let at = self.gaps.partition_point(|gap| *gap.end() < record.seq);
+                if self.gaps.get(at).is_some_and(|gap| gap.contains(&record.seq)) {
+                    self.gaps.remove(at);
+                }
+            }
+            ScanItem::Record(_, record) => {
+                if let Some(from) = gap_from.take().filter(|from| *from < record.seq) {
+                    self.gaps.push(from..=record.seq - 1);
+                }
+                block.last = block.last.max(record.seq);
+            }
+        });
+        self.previous = (block.last > 0).then_some((number, block.last));
+        Ok(Some(block))
+    }
+
+    /// The sequences of missing blocks about which neither a tombstone nor the index file tells.
+    ///
+    /// # Errors
+    /// The index file cannot be read.
+    pub fn unexplained_gaps(mut self) -> io::Result<Vec<RangeInclusive<u64>>> {
+        if !self.gaps.is_empty()
+            && let Some(file) = self.disk.read_if_exists(&self.paths.index_db())?
+        {
+            let key = self.key(&self.paths.meta_key(), &self.name)?;
+            if let Ok(index) = IndexFile::open(&file, &NamedHash::new(&self.name), key.as_ref()) {
+                self.gaps.retain(|gap| *gap.end() > index.last_seq);
+            }
+        }
+        Ok(self.gaps)
+    }
+
+    /// Opens a key file. Without its key, an encrypted file fails its checksums.
+    fn key(&self, path: &Path, context: &str) -> io::Result<Option<AssetKey>> {
+        let Some(encryption) = &self.encryption else { return Ok(None) };
+        let Some(file) = self.disk.read_if_exists(path)? else { return Ok(None) };
+        Ok(encryption.open_key_file(context, &file).ok().map(|(key, _)| key))
+    }
+}

@@ -1,0 +1,154 @@
+//! `store export`: backups in the directories that the `nats` command writes and restores.
+
+use super::Error;
+use super::arguments::Export;
+use super::list::stream_row;
+use super::report::Report;
+use super::session::{Depth, Session, refused};
+use cluster::inspect::{InspectedStream, StreamPlace};
+use indicatif::ProgressBar;
+use jetstream::backup::{BackupWriter, ConsumerBackup, FrozenMessages};
+use jetstream::disk::{Disk, Durability, FileName, OpenMode, RealDisk};
+use jetstream::store::Store;
+use jetstream::store::error::StoreResult;
+use jetstream::store::message::StoredMessage;
+use jetstream::types::{StreamSequence, StreamState};
+use jetstream::util::time::Timestamp;
+use serde_json::json;
+use std::io::Read;
+use std::path::{Component, Path, PathBuf};
+
+const ARCHIVE: &str = "stream.arc.s2";
+/// Written last, so that an interrupted export is no backup.
+const MANIFEST: &str = "backup.json";
+const WRITE_BYTES: usize = 1 << 20;
+
+pub(super) fn export(
+    session: &Session<'_>,
+    wanted: &Export,
+    report: &mut Report,
+) -> Result<(), Error> {
+    let selected = session.selected();
+    if wanted.end.to_seq.is_some() && selected.len() > 1 {
+        return Err(Error::Refused("--to-seq needs one stream: use --stream and --account".into()));
+    }
+    for place in selected {
+        check_target(&target(&wanted.output, place), session.dir())?;
+    }
+
+    let now = session.inspector().now();
+    let mut rows = Vec::new();
+    session.each_stream(Depth::Verify, report.findings(), |stream, findings| {
+        let last = wanted.end.in_store(stream.store())?;
+        cut(stream.store(), last, now)?;
+        let consumers = stream.consumers(findings);
+        let dir = target(&wanted.output, stream.place());
+        let mut row = stream_row(stream, consumers.len());
+        row["backup"] = json!(dir.to_string_lossy());
+        write_backup(stream, consumers, &dir, session)?;
+        rows.push(row);
+
+        let (max_age, state) = (stream.config().max_age, stream.store().fast_state());
+        let age = now.nanos().saturating_sub(state.first_time.nanos());
+        if state.messages > 0 && (1..age).contains(&max_age) {
+            let text =
+                format!("a restore drops old messages unless you raise max_age in {MANIFEST}");
+            findings.note(stream.place(), text);
+        }
+        Ok(())
+    })?;
+    report.add("streams", "account stream consumers messages first_seq last_seq backup", rows);
+    Ok(())
+}
+
+/// The directory of a stream's backup. Orphans stay apart, so that an account restores as a whole.
+fn target(output: &Path, place: &StreamPlace) -> PathBuf {
+    match place.orphan() {
+        Some(orphan) => output.join("orphans").join(orphan),
+        None => output.join(FileName::of(&place.account)).join(FileName::of(&place.name)),
+    }
+}
+
+/// Refuses to replace a backup, and to write into the store directory by whichever path.
+fn check_target(dir: &Path, store_dir: &Path) -> Result<(), Error> {
+    let absolute = std::path::absolute(dir)?;
+    let existing = absolute.ancestors().find(|above| above.exists()).unwrap_or(&absolute);
+    let mut missing = absolute.components().skip(existing.components().count());
+    if missing.any(|part| part == Component::ParentDir) {
+        Err(refused(dir, "`..` follows a directory that does not exist"))
+    } else if existing.canonicalize()?.starts_with(store_dir) {
+        Err(refused(dir, "it is inside the store directory"))
+    } else if dir.join(MANIFEST).try_exists()? {
+        Err(refused(dir, "it has a backup already"))
+    } else {
+        Ok(())
+    }
+}
+
+/// Removes the messages after `last`.
+fn cut(store: &mut dyn Store, last: StreamSequence, now: Timestamp) -> StoreResult<()> {
+    let state = store.fast_state();
+    if last >= state.last_seq {
+        return Ok(());
+    }
+    if last >= state.first_seq || last.is_zero() {
+        return store.truncate(last, now);
+    }
+    store.truncate(StreamSequence::ZERO, now)?;
+    store.compact(last.next()).map(drop)
+}
+
+fn write_backup(
+    stream: &mut InspectedStream<'_>,
+    mut consumers: Vec<ConsumerBackup>,
+    dir: &Path,
+    session: &Session<'_>,
+) -> Result<(), Error> {
+    // Otherwise the stream could not be restored with fewer replicas.
+    let replicas = stream.config().num_replicas;
+    for consumer in &mut consumers {
+        if replicas > 1 && consumer.config.num_replicas == replicas {
+            consumer.config.num_replicas = 0;
+        }
+    }
+
+    let mut frozen = stream.freeze()?;
+    let state = StreamState { consumers: consumers.len() as u64, ..frozen.state.clone() };
+    let bar = session.bar().clone();
+    bar.set_message("writing");
+    bar.set_position(0);
+    bar.set_length(state.messages);
+    frozen.messages = Box::new(Counted { messages: frozen.messages, bar });
+    let mut archive =
+        BackupWriter::new(frozen, consumers, stream.created(), session.inspector().now());
+
+    let failed = |error| refused(dir, error);
+    RealDisk.create_dir_all(dir).map_err(failed)?;
+    let file = RealDisk.open(&dir.join(ARCHIVE), OpenMode::CreateTruncate).map_err(failed)?;
+    let (mut buffer, mut offset) = (vec![0; WRITE_BYTES], 0);
+    while let len @ 1.. = archive.read(&mut buffer).map_err(|it| Error::Unreadable(it.into()))? {
+        file.write_at(&buffer[..len], offset).map_err(failed)?;
+        offset += len as u64;
+    }
+    file.sync_data().map_err(failed)?;
+
+    let config =
+        serde_json::to_value(stream.config()).map_err(|it| Error::Unreadable(it.into()))?;
+    let manifest = format!("{:#}\n", json!({"config": config, "state": state}));
+    RealDisk
+        .write_atomic(&dir.join(MANIFEST), manifest.as_bytes(), Durability::Synced)
+        .map_err(failed)
+}
+
+/// Moves the progress bar with each message.
+struct Counted {
+    messages: Box<dyn FrozenMessages>,
+    bar: ProgressBar,
+}
+
+impl FrozenMessages for Counted {
+    fn next_message(&mut self) -> StoreResult<Option<StoredMessage>> {
+        self.bar.inc(1);
+        self.messages.next_message()
+    }
+}

@@ -1,0 +1,95 @@
+//! `store list` and `store verify`.
+
+use super::Error;
+use super::report::Report;
+use super::session::{Depth, Session};
+use cluster::inspect::{InspectedStream, META_LOG};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+/// What every table of streams says of one.
+pub(super) fn stream_row(stream: &mut InspectedStream<'_>, consumers: usize) -> Value {
+    let (place, state) = (stream.place(), stream.store().fast_state());
+    json!({
+        "account": place.account,
+        "stream": place.name,
+        "orphan": place.orphan(),
+        "replicas": stream.config().num_replicas,
+        "log": stream.log(None),
+        "consumers": consumers,
+        "messages": state.messages,
+        "live_bytes": state.bytes,
+        "first_seq": state.first_seq,
+        "first_time": state.first_time,
+        "last_seq": state.last_seq,
+        "last_time": state.last_time,
+    })
+}
+
+pub(super) fn list(session: &Session<'_>, report: &mut Report) -> Result<(), Error> {
+    let (mut streams, mut consumers) = (Vec::new(), Vec::new());
+    session.each_stream(Depth::Recover, report.findings(), |stream, findings| {
+        let (place, own) = (stream.place(), stream.consumers(findings));
+        let mut row = stream_row(stream, own.len());
+        row["disk_bytes"] = json!(findings.ok(place, stream.disk_bytes()));
+        streams.push(row);
+
+        consumers.extend(own.iter().map(|consumer| {
+            json!({
+                "account": place.account,
+                "stream": place.name,
+                "orphan": place.orphan(),
+                "consumer": consumer.name,
+                "delivered": consumer.state.delivered.stream,
+                "ack_floor": consumer.state.ack_floor.stream,
+                "ack_pending": consumer.state.pending.len(),
+                "log": stream.log(Some(&consumer.name)),
+            })
+        }));
+        Ok(())
+    })?;
+
+    let accounts = streams.chunk_by(|a, b| a["account"] == b["account"]).map(account_row).collect();
+    report.add("accounts", "account streams consumers messages live_bytes disk_bytes", accounts);
+    let columns = "account stream messages first_seq last_seq live_bytes disk_bytes log orphan";
+    report.add("streams", columns, streams);
+    let columns = "account stream consumer delivered ack_floor ack_pending log orphan";
+    report.add("consumers", columns, consumers);
+    Ok(())
+}
+
+/// Sums up the rows of one account's streams.
+fn account_row(streams: &[Value]) -> Value {
+    let account = streams.first().map(|stream| &stream["account"]);
+    let mut row = json!({"account": account, "streams": streams.len()});
+    for field in ["consumers", "messages", "live_bytes", "disk_bytes"] {
+        let values = streams.iter().filter_map(|stream| stream[field].as_u64());
+        row[field] = json!(values.fold(0, u64::saturating_add));
+    }
+    row
+}
+
+pub(super) fn verify(session: &Session<'_>, report: &mut Report) -> Result<(), Error> {
+    let (inspector, findings) = (session.inspector(), report.findings());
+    let mut streams = Vec::new();
+    let mut replayed = BTreeSet::from([META_LOG.to_owned()]);
+    session.each_stream(Depth::Verify, findings, |stream, findings| {
+        let consumers = stream.consumers(findings).len();
+        streams.push(stream_row(stream, consumers));
+        replayed.extend(stream.logs().into_iter().map(str::to_owned));
+        Ok(())
+    })?;
+
+    for group in inspector.logs() {
+        let checked = if replayed.contains(group) {
+            inspector.audit_log(group, findings)
+        } else if session.source().selects_all() {
+            inspector.log(group, group, findings).and_then(|_| inspector.audit_log(group, findings))
+        } else {
+            continue;
+        };
+        findings.ok(group, checked);
+    }
+    report.add("streams", "account stream consumers messages first_seq last_seq orphan", streams);
+    Ok(())
+}

@@ -1,0 +1,88 @@
+//! `nats-server store`: reads the directory of a stopped server (docs/store.md).
+//! [`cluster::inspect`] does the reading; this module has the command line and the output.
+
+mod arguments;
+mod dump;
+mod export;
+mod list;
+mod report;
+mod session;
+
+use arguments::{Arguments, Command};
+use clap::Parser;
+use jetstream::store::error::StoreError;
+use report::Report;
+use session::Session;
+use std::ffi::OsString;
+use std::io::{self, BufWriter, Write};
+use std::process::ExitCode;
+
+/// The first argument that chooses this tool.
+pub const COMMAND: &str = "store";
+
+const DAMAGE_STATUS: u8 = 1;
+/// Also that of a mistake in the command line.
+const FAILURE_STATUS: u8 = 2;
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    /// The command cannot do what it was asked for.
+    #[error("{0}")]
+    Refused(String),
+    #[error("cannot write: {0}")]
+    Output(#[from] io::Error),
+    /// One stream or log cannot be read. That is damage, and the command goes on with the next.
+    #[error("{0}")]
+    Unreadable(#[from] cluster::inspect::Failure),
+}
+
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Error {
+        Error::Unreadable(error.into())
+    }
+}
+
+/// Runs the tool. `arguments` begin with [`COMMAND`].
+pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    match execute(&Arguments::parse_from(arguments).command) {
+        Ok(status) => status,
+        // The reader, such as `head`, has seen enough.
+        Err(Error::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+            ExitCode::from(FAILURE_STATUS)
+        }
+        Err(error) => {
+            // Nobody is left to be told of a closed stream.
+            let _ = writeln!(io::stderr(), "nats-server store: {error}");
+            ExitCode::from(FAILURE_STATUS)
+        }
+    }
+}
+
+fn execute(command: &Command) -> Result<ExitCode, Error> {
+    let mut out = BufWriter::new(io::stdout().lock());
+    let mut report = Report::default();
+    let session = Session::open(command.source(), report.findings())?;
+    let done = match command {
+        Command::List(_) => list::list(&session, &mut report),
+        Command::Verify(_) => list::verify(&session, &mut report),
+        Command::Dump(wanted) => dump::dump(&session, wanted, report.findings(), &mut out),
+        Command::Export(wanted) => export::export(&session, wanted, &mut report),
+    };
+    let closed = session.close(report.findings());
+
+    // The findings may tell why the command has failed.
+    out.flush()?;
+    if done.is_err() || matches!(command, Command::Dump(_)) {
+        report.print(command.source().json, &mut io::stderr())?;
+    } else {
+        report.print(command.source().json, &mut out)?;
+    }
+    done.and(closed)?;
+
+    let is_sound = report.findings().damages().next().is_none();
+    if is_sound && matches!(command, Command::Verify(source) if !source.json) {
+        writeln!(out, "No damage was found.")?;
+    }
+    out.flush()?;
+    Ok(if is_sound { ExitCode::SUCCESS } else { ExitCode::from(DAMAGE_STATUS) })
+}

@@ -1,0 +1,151 @@
+//! The directory that a command reads, and its progress bar.
+
+use super::Error;
+use super::arguments::Source;
+use super::report::printable;
+use crate::base::config::environment::ProcessEnvironment;
+use crate::base::config::options::Options;
+use crate::base::jwt::VerifiedClaims;
+use crate::services::jetstream::inspection::{check_unused, inspect, store_dir};
+use cluster::inspect::{Entries, Findings, InspectedStream, Inspector, Progress, StreamPlace};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use jetstream::disk::STORE_DIR_NAME;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const BAR: &str = "{spinner} {prefix} {msg} {wide_bar} {percent}% {elapsed}";
+
+/// How much of a stream is read when it is opened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    /// As much as a start reads.
+    Recover,
+    /// Every block.
+    Verify,
+}
+
+/// An open store directory.
+///
+/// Invariant: at most one of its streams is open at a time.
+pub(super) struct Session<'a> {
+    source: &'a Source,
+    dir: PathBuf,
+    inspector: Inspector,
+    /// On standard error, if that is a terminal.
+    bar: ProgressBar,
+}
+
+impl<'a> Session<'a> {
+    pub(super) fn open(source: &'a Source, findings: &mut Findings) -> Result<Session<'a>, Error> {
+        let options = options(source)?;
+        let dir = match &source.dir {
+            Some(dir) if is_store_dir(dir) => dir.join(STORE_DIR_NAME),
+            Some(dir) => dir.clone(),
+            None => store_dir(&options),
+        };
+        let dir = dir.canonicalize().map_err(|error| refused(&dir, error))?;
+        dir.read_dir().map_err(|error| refused(&dir, error))?;
+        check_unused(&dir).map_err(|error| Error::Refused(error.to_string()))?;
+
+        let entries = if source.committed { Entries::Committed } else { Entries::All };
+        let inspector = inspect(&dir, &options, entries, findings);
+        let inspector = inspector.map_err(|error| refused(&dir, error))?;
+        let is_empty = inspector.streams().next().is_none() && inspector.logs().next().is_none();
+        if is_empty && !dir.ends_with(STORE_DIR_NAME) {
+            return Err(refused(&dir, "it is no store directory"));
+        }
+
+        let style = ProgressStyle::with_template(BAR).expect("the template is valid");
+        let bar = ProgressBar::new(1).with_style(style).with_finish(ProgressFinish::AndClear);
+        bar.enable_steady_tick(Duration::from_millis(200));
+        Ok(Session { source, dir, inspector, bar })
+    }
+
+    pub(super) fn source(&self) -> &Source {
+        self.source
+    }
+
+    /// The canonical path of the directory of the accounts.
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub(super) fn inspector(&self) -> &Inspector {
+        &self.inspector
+    }
+
+    pub(super) fn bar(&self) -> &ProgressBar {
+        &self.bar
+    }
+
+    /// The streams that the command line selects.
+    pub(super) fn selected(&self) -> Vec<&StreamPlace> {
+        let is_selected =
+            |it: &&StreamPlace| self.source.selects(&it.account, it.orphan().unwrap_or(&it.name));
+        self.inspector.streams().filter(is_selected).collect()
+    }
+
+    /// Opens and visits each selected stream. One that cannot be read becomes a finding.
+    pub(super) fn each_stream(
+        &self,
+        depth: Depth,
+        findings: &mut Findings,
+        mut visit: impl FnMut(&mut InspectedStream<'_>, &mut Findings) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let selected = self.selected();
+        if selected.is_empty() && !self.source.selects_all() {
+            return Err(refused(&self.dir, "it has no such stream; `list` shows what it has"));
+        }
+
+        let progress: Progress<'_> = &|done, total| {
+            self.bar.set_length(total);
+            self.bar.set_position(done);
+        };
+        let verify = (depth == Depth::Verify).then_some(progress);
+        for (number, place) in (1..).zip(&selected) {
+            self.bar.set_prefix(printable(format!("{number}/{} {place}", selected.len())));
+            self.bar.set_message("reading");
+            progress(0, 1);
+
+            let opened = InspectedStream::open(&self.inspector, place, verify, findings);
+            let Some(mut stream) = findings.ok(place, opened).flatten() else { continue };
+            match visit(&mut stream, findings) {
+                Err(Error::Unreadable(error)) => findings.damage(place, error),
+                visited => visited?,
+            }
+            stream.close(findings);
+        }
+        Ok(())
+    }
+
+    /// Fails if a server has started on the directory meanwhile: the tool does not keep one out.
+    pub(super) fn close(self, findings: &mut Findings) -> Result<(), Error> {
+        self.bar.finish_and_clear();
+        self.inspector.finish(findings);
+        check_unused(&self.dir).map_err(|it| Error::Refused(format!("the result is void: {it}")))
+    }
+}
+
+pub(super) fn refused(path: &Path, why: impl Display) -> Error {
+    Error::Refused(format!("{}: {why}", path.display()))
+}
+
+/// Whether the accounts are one level further down. An account may be called `jetstream` too.
+fn is_store_dir(dir: &Path) -> bool {
+    let inner = dir.join(STORE_DIR_NAME);
+    inner.is_dir() && !(dir.ends_with(STORE_DIR_NAME) && inner.join("streams").is_dir())
+}
+
+fn options(source: &Source) -> Result<Options, Error> {
+    let mut options = Options::default();
+    if let Some(file) = &source.config {
+        let loaded = options.load_file(&ProcessEnvironment, &VerifiedClaims, file);
+        loaded.map_err(|error| Error::Refused(error.to_string()))?;
+    }
+    if let Some(file) = &source.key_file {
+        let key = std::fs::read_to_string(file).map_err(|error| refused(file, error))?;
+        options.jetstream.key = key.trim_end_matches(['\r', '\n']).to_owned().into();
+    }
+    Ok(options)
+}
