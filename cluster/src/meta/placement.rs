@@ -208,6 +208,7 @@ impl Choice<'_> {
         if wanted.replicas > 1 {
             found.sort_by_key(|(peer, node)| (!node.online, self.load(*peer).replicated));
         }
+        found.sort_by_key(|(_, node)| (!node.online, node.stalled_at.is_some()));
         self.keep_unique(&mut found, wanted, reasons);
         let missing = wanted.replicas.saturating_sub(wanted.present.len());
         let online = found.iter().filter(|(_, node)| node.online).count() + wanted.present.len();
@@ -224,7 +225,21 @@ impl Choice<'_> {
         Some(wanted.present.iter().copied().chain(new).collect())
     }
 
-    fn load(&self, peer: PeerId) -> Load {
+    /// Whether a server is online and may join the present peers of a stream.
+    pub(super) fn accepts(&self, peer: PeerId, wanted: &Wanted<'_>) -> bool {
+        let Some(node) = self.nodes.get(peer).filter(|node| node.online) else { return false };
+        let reasons = &mut NoPlace::default();
+        let is_near = self.members.contains(&peer) && wanted.clusters.contains(&node.cluster);
+        if !is_near || !self.fits((peer, node), wanted, reasons) {
+            return false;
+        }
+
+        let mut found = vec![(peer, node)];
+        self.keep_unique(&mut found, wanted, reasons);
+        !found.is_empty()
+    }
+
+    pub(super) fn load(&self, peer: PeerId) -> Load {
         self.loads.get(&peer).copied().unwrap_or_default()
     }
 
@@ -309,7 +324,7 @@ impl Choice<'_> {
     /// Picks the first leader at random, preferring online peers.
     pub fn preferred(&self, peers: &[PeerId], random: &mut Random) -> Option<PeerId> {
         let online = peers.iter().copied().filter(|peer| self.nodes.is_online(*peer));
-        let online: Vec<PeerId> = online.collect();
+        let online: Vec<PeerId> = online.filter(|peer| !self.nodes.is_stalled(*peer)).collect();
         let among = if online.is_empty() { peers } else { &online };
         let at = random.below(among.len().max(1) as u64);
         among.get(usize::try_from(at).unwrap_or(0)).copied()

@@ -34,7 +34,7 @@ const IN_BLOCKS: &str = "\
     cache_ttl_when_next_update_unset cert_file cert_match cert_match_by \
     cert_match_skip_invalid cert_store certificates certs cipher cipher_suites clients \
     cluster cluster_advertise cluster_traffic compress compression connect_backoff \
-    connect_retries connection_rate_limit connection_types consumer_auto_cleanup \
+    connect_retries connection_rate_limit connection_types console consumer_auto_cleanup \
     consumer_inactive_threshold consumer_memory_storage consumer_replicas consumers \
     credentials creds curve_preferences default_max_consumers default_permission default_permissions deny \
     deny_export deny_exports deny_import deny_imports dest destination dial_timeout disable \
@@ -48,6 +48,7 @@ const IN_BLOCKS: &str = "\
     max_buffered_msgs max_buffered_size max_bytes max_bytes_required max_concurrent_io \
     max_conn max_connections max_consumers max_disk max_file max_file_store max_ha_assets \
     max_inflight max_inflight_per_stream max_inflight_total max_leafnodes max_leafs max_mem \
+    max_catchup_rate \
     max_mem_store max_memory max_memory_store max_messages max_msgs max_outstanding_catchup \
     max_pay max_payload max_pending max_request_batch max_responses max_store \
     max_stream_bytes max_streams max_subs max_subscriptions mem mem_max_stream_bytes memory \

@@ -1,7 +1,9 @@
 //! The JetStream API of a cluster: which server serves a request, and how.
 
 pub(crate) mod admin;
+mod balance;
 pub(crate) mod consumer;
+mod delayed_replies;
 mod inbox;
 pub(crate) mod large_requests;
 pub(crate) mod lists;

@@ -12,6 +12,7 @@
 
 use super::admin::Admin;
 use super::consumer::ConsumerApi;
+use super::delayed_replies::{DelayedReplies, Until};
 use super::large_requests::LargeRequests;
 use super::lists::{self, Lists};
 use super::relay::{self, Relay};
@@ -23,6 +24,7 @@ use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::raft::types::Index;
 use crate::shard::assets::Assets;
+use crate::shard::assets::failures::Failures;
 use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
 use crate::shard::groups::partners::Suspicion;
@@ -33,6 +35,7 @@ use crate::shard::replica::reads::{Read, is_strong};
 use crate::shard::{ClusterContext, Settings};
 use jetstream::api::command::{self, Command};
 use jetstream::api::error::{ApiError, ErrorKind};
+use jetstream::api::responses::Success;
 use jetstream::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
 use jetstream::config::RetentionPolicy;
 use jetstream::shard::{ConsumerEntry, ConsumerId, Incoming, Requester as Sender, Target};
@@ -139,6 +142,7 @@ fn consumer_to_reset(request: &Request<'_>) -> Option<Asset> {
 /// The parts of a shard that requests are passed to.
 pub(crate) struct Handlers<'a> {
     pub assets: &'a mut Assets,
+    pub failures: &'a Failures,
     pub reconciler: &'a mut Reconciler,
     pub usage: &'a Usage,
 }
@@ -148,6 +152,7 @@ pub(crate) struct Router {
     relay: Relay,
     lists: Lists,
     admin: Admin,
+    delayed: DelayedReplies,
     waiting: Vec<WaitingRequest>,
     /// The budgets of accounts for what they send to this meta leader.
     large_requests: LargeRequests,
@@ -161,6 +166,7 @@ impl Router {
             relay: Relay::new(settings, random),
             lists: Lists::new(random),
             admin: Admin::default(),
+            delayed: DelayedReplies::default(),
             waiting: Vec::new(),
             large_requests: LargeRequests::default(),
             large_replies: LargeRequests::default(),
@@ -178,7 +184,7 @@ impl Router {
 
     /// The number of requests that wait.
     pub(crate) fn waiting(&self) -> usize {
-        self.waiting.len()
+        self.waiting.len() + self.delayed.count()
     }
 
     /// When [`Router::tick`] has something to do.
@@ -190,6 +196,15 @@ impl Router {
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         self.lists.tick(cx);
         self.relay.tick(cx.time, cx.out);
+    }
+
+    /// Goes on with a request to balance the cluster, if there is one.
+    pub(crate) fn tick_balance(
+        &mut self,
+        reconciler: &mut Reconciler,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        self.admin.balance_mut().tick(&mut self.lists, reconciler, cx);
     }
 
     /// Handles another server's reply; `false` if the message is none that this shard has asked
@@ -208,6 +223,7 @@ impl Router {
                 remote.received(subject, &message.payload);
             }
         }
+        self.admin.balance_mut().on_reply(subject, &message.payload);
         self.lists.listed(message, cx);
         true
     }
@@ -338,7 +354,7 @@ impl Router {
         if cx.shards.is_meta_shard() {
             self.serve_on_meta_shard(request, may_wait, to, cx);
         } else {
-            self.serve_on_stream_shard(request, may_wait, to.assets, cx);
+            self.serve_on_stream_shard(request, may_wait, to.assets, to.failures, cx);
         }
     }
 
@@ -364,7 +380,7 @@ impl Router {
             return self.wait(request, awaited, cx);
         }
         if is_for_cluster(request.subject) {
-            return self.admin.serve(request, to.assets, to.reconciler, cx);
+            return self.admin.serve(request, to.assets, to.reconciler, &mut self.delayed, cx);
         }
         let call = Call::parse(request.subject);
         let asset = match &call {
@@ -444,6 +460,7 @@ impl Router {
         request: &Request<'_>,
         may_wait: bool,
         assets: &mut Assets,
+        failures: &Failures,
         cx: &mut ClusterContext<'_>,
     ) {
         let Some(call) = Call::parse(request.subject) else {
@@ -455,6 +472,9 @@ impl Router {
             return;
         };
         let Some(asset) = asset_of(&call, &request.account) else { return };
+        if let Some(error) = failures.offline_error(&asset, cx) {
+            return request.refuse(&call, error, cx);
+        }
         if let Some(id) = assets.replicas().group_of(&asset, cx.engine) {
             cx.groups.wake(id, Suspicion::Orphaned, cx.time, cx.out);
         }
@@ -480,6 +500,7 @@ impl Router {
         to: &mut Handlers<'_>,
         cx: &mut ClusterContext<'_>,
     ) {
+        self.delayed.tick(cx);
         for WaitingRequest { awaited, request, until } in std::mem::take(&mut self.waiting) {
             let is_there = match &awaited {
                 Awaited::Account(account) => cx.engine.accounts().is_enabled(account),
@@ -592,9 +613,10 @@ impl Router {
             Command::ConsumerList(page) => self.lists.list_consumers(stream, &page, request, cx),
             Command::CreateConsumer(body) => consumers.create(body, cx),
             Command::DeleteConsumer => consumers.delete(consumer, cx),
-            Command::PauseConsumer(body) => consumers
-                .pause(consumer, &body, cx)
-                .map(|paused| request.respond(call.response_type(), None, paused, cx)),
+            Command::PauseConsumer(body) => consumers.pause(consumer, &body, cx).map(|paused| {
+                let (meta, kind) = (cx.meta.id(), call.response_type());
+                self.delayed.hold(meta, Until::Applied, request, kind, paused, cx);
+            }),
             // These go to an asset's leader (`asset_of`), or to `Admin::serve`.
             Command::StreamInfo(_)
             | Command::PurgeStream(_)
@@ -663,7 +685,18 @@ impl Router {
                     Command::StepDown(body) => assets.step_down(group, body, cx),
                     _ => Err(ErrorKind::BadRequest.into()),
                 });
-                request.reply_success(call, outcome, cx);
+                // The next request for a consumer waits through the election by itself.
+                match group.filter(|_| outcome.is_ok() && asset.consumer.is_none()) {
+                    Some(id) => self.delayed.hold(
+                        id,
+                        Until::Successor,
+                        request,
+                        call.response_type(),
+                        Success { success: true },
+                        cx,
+                    ),
+                    None => request.reply_success(call, outcome, cx),
+                }
             }
             Call::Stream { call: StreamCall::Info, .. }
             | Call::Consumer { call: ConsumerCall::Info, .. } => {

@@ -7,21 +7,22 @@
 //! committed.
 
 use super::retention::Release;
-use super::store_jobs::{Cost, Moment};
+use super::store_jobs::Cost;
 use crate::config::{AckPolicy, StorageType};
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::store::{ConsumerStore, codec};
-use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, Unserved};
+use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, OpenPull, Unserved};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::scheduler::job::JobClass;
+use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{
     AssetId, ConsumerEntry, ConsumerId, GroupId, Handover, Host, Job, Level, ShardContext,
     ShardEvent, StreamEntry,
 };
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
-use crate::types::StreamSequence;
+use crate::types::{SequencePair, StreamSequence};
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -150,21 +151,29 @@ impl ConsumerEntry {
         }
     }
 
-    /// The reply subjects of the pull requests that wait, or whose messages wait for a commit.
-    pub fn open_requests(&self) -> Vec<Bytes> {
+    /// Whether a pull request waits.
+    pub fn has_waiting_requests(&self) -> bool {
+        self.consumer.has_waiting_requests()
+    }
+
+    /// The last delivery, if another server needs nothing else to go on from there.
+    pub fn position(&self) -> Option<SequencePair> {
+        self.consumer.position()
+    }
+
+    /// The pull requests that wait, or whose messages wait for a commit.
+    pub fn open_requests(&self) -> Vec<OpenPull> {
         let mut replies = self.consumer.waiting_requests();
         if let Some(unsent) = self.unsent.as_ref().filter(|_| !self.consumer.config().is_push()) {
             replies.extend(unsent.effects.iter().filter_map(|(_, effect)| match effect {
-                ConsumerEffect::Deliver(delivery) => Some(delivery.to.clone()),
+                ConsumerEffect::Deliver(delivery) => Some(OpenPull::to(delivery.to.clone())),
                 ConsumerEffect::Send { subject, header, .. } if !header.is_empty() => {
-                    Some(subject.clone())
+                    Some(OpenPull::to(subject.clone()))
                 }
                 _ => None,
             }));
         }
-        replies.sort_unstable();
-        replies.dedup();
-        replies
+        OpenPull::merge(replies)
     }
 
     /// The operations that a leader proposes. The cluster must propose all, or end the leadership.
@@ -234,8 +243,11 @@ impl StreamEntry {
         let Some(id) = self.consumers.pop_elected() else { return false };
         let start = self.successor_of(id, true, cx);
         let search = move |store: &mut dyn Store| start?(store);
-        let moment = Moment::AfterFirstRound;
-        self.spawn_to_catch_up(Cost::Grows, moment, search, cx, move |entry, made, cx| {
+        let (StoreState::Free(store) | StoreState::Lagging(store)) = self.store_state() else {
+            self.consumers.push_elected(id);
+            return false;
+        };
+        store.spawn(Cost::Grows, search, cx, move |entry, made, cx| {
             let led = match made {
                 _ if !entry.consumers.is_elected(id) => Ok(()),
                 // Another leader has chosen the start meanwhile.
@@ -247,7 +259,8 @@ impl StreamEntry {
             if let Err(error) = led {
                 cx.for_cluster.push(ShardEvent::NotLed(id, error));
             }
-        })
+        });
+        true
     }
 
     /// Returns the function that creates a replica anew, as leader or follower, from its committed
@@ -307,9 +320,20 @@ impl StreamEntry {
     /// Makes a consumer's leader take no further work, so that it can step down without a loss once
     /// it [is drained](ConsumerEntry::is_drained).
     pub fn drain_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
-        if let Some(entry) = self.consumers.get_mut(id).filter(|entry| entry.unsent.is_some()) {
+        if let Some(entry) = self.consumers.get_mut(id).filter(|entry| entry.serves_clients()) {
             entry.handover = Handover::Draining;
             self.subscriptions.remove_consumer(id, cx.out);
+        }
+    }
+
+    /// Undoes [`StreamEntry::drain_consumer`], because no other server takes over.
+    pub fn resume_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        if let Some(entry) = self.consumers.get_mut(id)
+            && entry.handover == Handover::Draining
+        {
+            entry.handover = Handover::None;
+            self.connect_consumer(id, cx);
+            self.pump_consumer(id, cx);
         }
     }
 
@@ -320,9 +344,9 @@ impl StreamEntry {
 
     /// Has the clients of pull requests that a former leader held ask again, once the consumer has
     /// a leader.
-    pub fn end_requests(&self, id: ConsumerId, replies: &[Bytes], cx: &mut ShardContext<'_>) {
-        for reply in replies {
-            self.pass_on(id, Unserved::interrupted_pull(reply.clone()), cx);
+    pub fn end_requests(&self, id: ConsumerId, requests: &[OpenPull], cx: &mut ShardContext<'_>) {
+        for request in requests {
+            self.pass_on(id, Unserved::interrupted_pull(request.clone()), cx);
         }
     }
 

@@ -73,7 +73,8 @@ impl Store for FileStore {
     }
 
     fn try_again(&mut self) -> StoreResult<()> {
-        self.write_again()
+        let written = self.write_again();
+        if self.failed.can_retry() { written } else { written.map_err(StoreError::into_lasting) }
     }
 
     fn has_room(&mut self, bytes: u64) -> bool {
@@ -117,7 +118,7 @@ impl Store for FileStore {
     }
 
     fn durable_sequence(&self) -> StreamSequence {
-        StreamSequence::new(self.durable)
+        StreamSequence::new(self.syncs.durable())
     }
 
     fn meter(&self) -> &ReadMeter {
@@ -388,14 +389,15 @@ impl Store for FileStore {
         self.expiry.clock_stepped(step);
         self.maintenance.clock_stepped(step);
         self.reclaimer.clock_stepped(step);
-        self.windows.clock_stepped(step);
-        for block in &mut self.blocks {
-            step.shift_nanos([&mut block.used_at].into_iter().chain(&mut block.evicted_at));
-        }
+        self.cache.clock_stepped(&mut self.blocks, step);
     }
 
     fn poll_effect(&mut self) -> Option<StoreEffect> {
-        self.effects.pop_front()
+        self.effects.pop_front().or_else(|| {
+            let blocks = if self.closed { 0 } else { self.blocks.len() };
+            let bytes = self.surcharge.update(blocks, self.block_size, self.totals.bytes)?;
+            Some(StoreEffect::Usage { bytes })
+        })
     }
 
     fn freeze(&mut self, place: &Path) -> StoreResult<Frozen> {
@@ -442,14 +444,20 @@ impl Store for FileStore {
 }
 
 impl FileStore {
+    /// The bytes that its effects have reported for nearly empty blocks, besides its messages.
+    pub(crate) fn surcharge_bytes(&self) -> u64 {
+        self.surcharge.bytes()
+    }
+
     fn close(&mut self) {
         if self.closed {
             return;
         }
         self.closed = true;
-        if let Some(under_way) = self.under_way.take() {
+        if let Some(job) = self.syncs.job() {
             // The job must not touch the files of a new stream with the same path.
-            under_way.job.abandon();
+            job.abandon();
+            self.syncs.give_up();
         }
         if self.totals.bytes > 0 {
             let bytes = i64::try_from(self.totals.bytes).unwrap_or(i64::MAX);

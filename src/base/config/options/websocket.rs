@@ -33,6 +33,10 @@ pub struct WebsocketOptions {
     /// `authorization_header`, which the reference does not have: a bearer token in the upgrade
     /// logs in.
     pub authorization_header: bool,
+    /// `console`, which the Go server does not have: the port also serves the console.
+    pub console: bool,
+    /// `--console` has opened the port, for the console on this machine alone.
+    pub is_local: bool,
     /// `authorization { user }`.
     pub username: String,
     /// `authorization { password }`.
@@ -110,8 +114,9 @@ impl Loader<'_> {
                 "pass_cookie" => websocket.pass_cookie = string(value)?,
                 "token_cookie" => websocket.token_cookie = string(value)?,
                 "authorization_header" => {
-                    websocket.authorization_header = boolean(self.extension(key, value))?
+                    websocket.authorization_header = boolean(self.extension(key, value))?;
                 }
+                "console" => websocket.console = boolean(self.extension(key, value))?,
                 "no_auth_user" => websocket.no_auth_user = self.free_text(value)?,
                 "headers" => self.websocket_headers(websocket, value),
                 "ping_interval" => {

@@ -222,8 +222,7 @@ impl Leafnodes {
             let mut remotes = self.remotes.write();
             let mut engine = self.engine.lock();
             engine.remotes.set_reconnect(reconnect_interval(options));
-            let mut next = 1 + remotes.iter().map(|remote| remote.place).max().unwrap_or(0);
-            next = next.max(engine.remotes.places());
+            let mut next = engine.remotes.places();
             let mut left = std::mem::take(&mut *remotes);
             for (options, tls) in options.leafnode.remotes.iter().zip(&tls.remotes) {
                 let is_it = |old: &Arc<Remote>| identity(&old.options) == identity(options);
@@ -273,6 +272,14 @@ impl Leafnodes {
     /// The remote with that number, as it is configured now.
     pub fn remote(&self, place: usize) -> Option<Arc<Remote>> {
         self.remotes.read().iter().find(|remote| remote.place == place).cloned()
+    }
+
+    /// Returns the enabled remotes that have no established connection.
+    pub fn unconnected(&self) -> Vec<Arc<Remote>> {
+        let mut remotes = self.remotes.read().clone();
+        let engine = self.engine.lock();
+        remotes.retain(|it| !it.options.disabled && !engine.remotes.is_connected(it.place));
+        remotes
     }
 
     /// Records the reactor and token of a remote's connection. Returns `false` if a reload has
