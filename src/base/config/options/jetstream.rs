@@ -241,6 +241,7 @@ impl Loader<'_> {
                 }
                 "max_outstanding_catchup" => jetstream.max_catchup = size(&name, value)?,
                 "max_catchup_rate" => {
+                    self.extension(key, value);
                     let rate = usize::try_from(size(&name, value)?);
                     jetstream.max_catchup_rate =
                         Some(rate.map_err(|_| not_absolute(key, value, ""))?);
