@@ -1,6 +1,7 @@
 //! `--migrate`: the check before a change of servers.
 
 use crate::{client, config, consumer, create, start};
+use jetstream::store::file::record::NamedHash;
 use std::fs;
 use support::Server;
 use support::certificates::Authority;
@@ -72,10 +73,17 @@ fn streams_that_would_not_be_served_are_problems() {
         fs::create_dir_all(path.parent().expect("a parent")).expect("made");
         fs::write(path, text).expect("written");
     };
-    write("A/streams/NEW/meta.inf", r#"{"metadata":{"_nats.req.level":"99"}}"#);
-    write("A/streams/CUT/meta.inf", r#"{"name":"#);
+    let stream = |name: &str, rest: &str| {
+        let meta = format!(r#"{{"Created":"2026-01-01T00:00:00Z","name":"{name}"{rest}}}"#);
+        let sum = u64::from_be_bytes(NamedHash::new(name).sum(meta.as_bytes()));
+        write(&format!("A/streams/{name}/meta.inf"), &meta);
+        write(&format!("A/streams/{name}/meta.sum"), &format!("{sum:016x}"));
+    };
+    stream("NEW", r#","metadata":{"_nats.req.level":"99"}"#);
+    stream("CUT", r#","subjects":"#);
+    stream("THREE", r#","num_replicas":3"#);
+    stream("SECRET", "");
     write("A/streams/SECRET/meta.key", "key");
-    write("A/streams/THREE/meta.inf", r#"{"num_replicas":3}"#);
     write("A/streams/.DELETED/meta.inf", "");
     write(".journal/1", "entries");
     // Unlike a mode, a loop stops root too.
@@ -86,10 +94,10 @@ fn streams_that_would_not_be_served_are_problems() {
         &lines,
         &[
             ("store", "streams: 4,"),
-            ("problem", "B/streams cannot be read"),
+            ("problem", "jetstream/B cannot be read"),
             ("problem", "A > NEW needs a newer server"),
             ("problem", "meta.inf of A > CUT cannot be read"),
-            ("problem", "1 streams are encrypted, and no key"),
+            ("problem", "A > SECRET cannot be read: stream metafile is encrypted"),
             ("way back", "A > THREE with several replicas"),
             ("way back", "read the journal"),
         ],
@@ -103,7 +111,7 @@ fn settings_are_named_with_their_places() {
     let (cert, key) = authority.write("old", &expired);
     let (code, lines) = checked(&format!(
         "log_format: json\n\
-         authorization {{ users: [{{ user: a, password: plain, connection_types: [HTTP] }}] }}\n\
+         authorization {{ users: [{{ user: a, password: 1234, connection_types: [HTTP] }}] }}\n\
          max_connections: 2000000000\n\
          tls {{ cert_file: {cert:?}, key_file: {key:?}, \
                 cipher_suites: [TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA] }}"
@@ -112,6 +120,7 @@ fn settings_are_named_with_their_places() {
     expect(&lines, &[("way back", "connection type `HTTP`")]);
     for (kind, text, place) in [
         ("way back", "`log_format`", "server.conf:1:"),
+        ("way back", "without quotes", "server.conf:2:"),
         ("unwise", "plain text", "server.conf:2:"),
         ("unwise", "allow at least 2000000000", "server.conf:3:"),
         ("unwise", "has expired", "server.conf:4:"),

@@ -29,5 +29,6 @@ mod next_request;
 mod operator;
 mod peers;
 mod status_page;
+mod store_tool;
 mod super_cluster;
 mod traffic;

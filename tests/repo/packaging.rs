@@ -114,7 +114,10 @@ fn the_readme_and_the_page_on_installing_name_flags_and_files_that_exist() {
 fn the_configurations_of_the_package_and_of_the_compose_file_are_valid() {
     let store = tempfile::tempdir().expect("a directory");
     for file in ["packaging/debian/nats-server.conf", "packaging/compose/cluster.conf"] {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
+        // Only root could create the package's directory.
+        let text = read(file).replace("store_dir: \"/var/lib/nats\"", "");
+        let file = store.path().join("server.conf");
+        fs::write(&file, text).expect("written");
         let mut check = Command::new(SERVER);
         check.env("SERVER_NAME", "n1").env("ADMIN_PASSWORD", "secret");
         check.arg("-t").arg("-c").arg(file).arg("-sd").arg(store.path());

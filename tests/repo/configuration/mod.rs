@@ -117,6 +117,19 @@ fn every_key_takes_values_of_its_type_and_its_aliases_mean_the_same() {
     });
 }
 
+/// `--migrate` prints what the parser declares.
+#[test]
+fn the_parser_declares_exactly_the_extensions_of_the_page() {
+    check_rows(|row, samples| {
+        let Some(value) = samples.values(row).pop() else { return Ok(()) };
+        let text = samples.configuration(row, &format!("{}: {value}", row.key()));
+        let report = Options::default().load_text(&ProcessEnvironment, &text);
+        let extensions = report.map_err(|error| error.to_string())?.extensions;
+        let is_declared = extensions.iter().any(|it| it.text() == format!("`{}`", row.key()));
+        require(is_declared == row.meaning.starts_with("*Extension"), "they disagree")
+    });
+}
+
 #[test]
 fn writing_a_default_changes_nothing() {
     check_rows(|row, samples| {

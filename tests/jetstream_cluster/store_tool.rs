@@ -1,0 +1,334 @@
+//! `nats-server store` on the directories of real servers (docs/store.md).
+//!
+//! With `NATS_PEER_BIN`, exports are restored into that program too, and with `NATS_PEERS=0,1,2` it
+//! writes the directories.
+
+use crate::harness::{
+    Client, Cluster, Layout, TIMEOUT, assert_contains, contains, error_code, eventually, payloads,
+    peer_programs,
+};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::SystemTime;
+use support::Server;
+
+/// A server's store directory, and a working directory with its configuration.
+struct Store {
+    dir: PathBuf,
+    work: tempfile::TempDir,
+}
+
+impl Store {
+    fn of(cluster: &Cluster, n: usize) -> Store {
+        let work = tempfile::tempdir().expect("a directory");
+        fs::write(work.path().join("server.conf"), cluster.config(n)).expect("written");
+        Store { dir: cluster.nodes[n].store.path().join("jetstream"), work }
+    }
+
+    /// Returns the standard output and error of a command that must end with `status`.
+    #[track_caller]
+    fn output(&self, status: i32, arguments: &str) -> [String; 2] {
+        let mut command = Command::new(support::binary());
+        command.arg("store").args(arguments.split(' ')).args(["-c", "server.conf"]);
+        let output = command.current_dir(&self.work).output().expect("it runs");
+        assert_eq!(output.status.code(), Some(status), "{arguments}: {output:?}");
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("text"))
+    }
+
+    /// Returns the lines of JSON of a command, which must leave the directory as it is.
+    #[track_caller]
+    fn run(&self, status: i32, arguments: &str) -> Vec<Value> {
+        let before = tree(&self.dir);
+        let [lines, _] = self.output(status, &format!("{arguments} --json"));
+        assert!(tree(&self.dir) == before, "{arguments} has changed the directory");
+        lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    }
+
+    #[track_caller]
+    fn report(&self, status: i32, arguments: &str) -> Value {
+        self.run(status, arguments).remove(0)
+    }
+
+    #[track_caller]
+    fn dumped(&self, arguments: &str) -> Vec<Value> {
+        self.run(0, &format!("dump {arguments}")).iter().map(|it| it["seq"].clone()).collect()
+    }
+
+    /// Restores an export of the stream `S` into a new server of each kind.
+    fn restore(&self, backup: &str, check: impl Fn(&mut Client)) {
+        let read = |name| fs::read(self.work.path().join(backup).join(name)).expect("exported");
+        let mut request: Value = serde_json::from_slice(&read("backup.json")).expect("JSON");
+        request["config"]["num_replicas"] = json!(1);
+
+        for program in peer_programs().into_iter().map(Some).chain([None]) {
+            let mut server = plan_single("");
+            server.nodes[0].program = program;
+            server.launch(0);
+            let mut client = server.client(0);
+            let started = client.request("$JS.API.STREAM.RESTORE.S", &request.to_string()).json();
+            let subject = started["deliver_subject"].as_str().expect("a subject");
+            for chunk in read("stream.arc.s2").chunks(100_000).chain([&[][..]]) {
+                let reply = client.try_request(subject, &[], chunk, TIMEOUT).expect("a reply");
+                assert_eq!(error_code(&reply.json()), 0, "{}", reply.text());
+            }
+            check(&mut client);
+        }
+    }
+}
+
+/// When everything at and below `path` was modified, and the contents of the files.
+fn tree(path: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
+    let modified = path.metadata().and_then(|it| it.modified()).expect("a time");
+    if path.is_file() {
+        return [(path.to_owned(), (modified, fs::read(path).expect("read")))].into();
+    }
+    let below = path.read_dir().expect("listed").flat_map(|it| tree(&it.expect("read").path()));
+    below.chain([(path.to_owned(), (modified, Vec::new()))]).collect()
+}
+
+fn plan_single(jetstream: &str) -> Cluster {
+    let mut server = Cluster::plan(Layout { jetstream: jetstream.to_owned(), ..Layout::of(1) });
+    server.nodes[0].is_clustered = false;
+    server
+}
+
+fn start_single(jetstream: &str) -> Cluster {
+    let mut server = plan_single(jetstream);
+    server.launch(0);
+    server
+}
+
+/// Creates `S` with the messages 1 to 6 but 4, and its consumer `c`, which has acknowledged one of
+/// two.
+fn fill(client: &mut Client, replicas: usize) {
+    client.create_stream(json!({"name": "S", "subjects": ["s.*"], "num_replicas": replicas}));
+    let config = json!({"durable_name": "c", "ack_policy": "explicit", "ack_wait": 1_u64 << 42});
+    client.create_consumer("S", config);
+    for n in 1..=5 {
+        client.publish(&format!("s.{}", n % 2), &n.to_string());
+    }
+
+    let first = client.fetch("S", "c");
+    client.fetch("S", "c");
+    client.ack(&first);
+    client.wait_for("CONSUMER.INFO.S.c", json!({"ack_floor": {"stream_seq": 1}}));
+    client.api_ok("STREAM.MSG.DELETE.S", json!({"seq": 4}));
+    client.publish("s.0", "6");
+}
+
+fn assert_filled(client: &mut Client) {
+    assert_eq!(payloads(client, "S"), [1, 2, 3, 5, 6].map(|n: u64| (n, n.to_string())).into());
+    let position = json!({"ack_floor": {"stream_seq": 1}, "num_ack_pending": 1, "num_pending": 3});
+    assert_contains(&client.api_ok("CONSUMER.INFO.S.c", Value::Null), position);
+}
+
+#[track_caller]
+fn assert_any(rows: &Value, expected: Value) {
+    let mut all = rows.as_array().expect("rows").iter();
+    assert!(all.any(|row| contains(row, &expected)), "{expected} in {rows:#}");
+}
+
+#[test]
+fn a_store_is_listed_dumped_and_exported_with_either_cipher_or_none() {
+    for encryption in ["", "key: secret", "key: secret, cipher: aes"] {
+        let mut server = start_single(encryption);
+        fill(&mut server.client(0), 1);
+        server.stop(0);
+
+        let store = Store::of(&server, 0);
+        let list = store.report(0, "list");
+        assert_any(&list["accounts"], json!({"account": "A", "streams": 1, "consumers": 1}));
+        assert_any(&list["streams"], json!({"stream": "S", "messages": 5, "last_seq": 6}));
+        assert_any(&list["consumers"], json!({"consumer": "c", "delivered": 2, "ack_floor": 1}));
+        assert_eq!(store.report(0, "verify")["findings"], json!([]));
+
+        let third = store.report(0, "dump --from-seq 3");
+        assert_contains(&third, json!({"seq": 3, "subject": "s.1", "data": "3"}));
+        let time = third["time"].as_str().expect("a time");
+        assert_eq!(store.dumped("--subject s.0"), [2, 6]);
+        assert_eq!(store.dumped(&format!("--from-time {time} --to-seq 5")), [3, 5]);
+        assert_eq!(store.dumped(&format!("--to-time {time}")), [1, 2, 3]);
+
+        store.run(0, "export -o all");
+        store.restore("all/A/S", assert_filled);
+    }
+}
+
+#[test]
+fn a_consumer_that_is_ahead_of_a_partial_export_gets_the_next_message() {
+    let mut server = start_single("");
+    fill(&mut server.client(0), 1);
+    server.stop(0);
+
+    let store = Store::of(&server, 0);
+    let at_gap = store.report(0, "export -o gap --to-seq 4");
+    assert_any(&at_gap["streams"], json!({"messages": 3, "last_seq": 4}));
+    let nothing = store.report(0, "export -o none --to-time 2001-01-01T00:00:00Z");
+    assert_any(&nothing["streams"], json!({"messages": 0}));
+
+    store.run(0, "export -o part --to-seq 1");
+    store.restore("part/A/S", |client| {
+        assert_eq!(client.publish("s.0", "new"), 2);
+        assert_eq!(client.fetch("S", "c").text(), "new");
+    });
+}
+
+#[test]
+fn messages_beyond_their_age_are_still_read() {
+    let mut server = start_single("");
+    server.client(0).create_stream(json!({"name": "S", "max_age": 5_000_000_000_u64}));
+    server.client(0).publish("S", "old");
+    server.kill(0);
+
+    // The export tells when the message is too old.
+    let store = Store::of(&server, 0);
+    eventually("a note on the age", || {
+        let report = store.report(0, "export -o saved");
+        assert_any(&report["streams"], json!({"messages": 1}));
+        fs::remove_dir_all(store.work.path().join("saved")).expect("removed");
+        report.to_string().contains("max_age").then_some(()).ok_or(report.to_string())
+    });
+}
+
+#[test]
+fn what_could_do_harm_or_mislead_is_refused() {
+    let mut server = start_single("key: secret");
+    fill(&mut server.client(0), 1);
+    let store = Store::of(&server, 0);
+    let says = |status, arguments: &str, text| {
+        let output = store.output(status, arguments).concat();
+        assert!(output.contains(text), "{arguments}: {output}");
+    };
+    says(2, "list", "is in use");
+    server.kill(0);
+
+    std::os::unix::fs::symlink(&store.dir, store.work.path().join("link")).expect("linked");
+    says(2, "export -o link/saved", "inside the store directory");
+    says(0, "export -o saved", "saved/A/S");
+    says(2, "export -o saved", "has a backup already");
+    says(2, "verify --stream OTHER", "no such stream");
+    says(2, "verify saved", "no store directory");
+    says(1, "verify --key-file server.conf", "decrypting");
+    says(0, "--help", "Exit status");
+}
+
+#[test]
+fn damage_is_named_by_sequence_and_the_rest_is_saved() {
+    let mut server = start_single("");
+    let mut client = server.client(0);
+    // A stream this small has blocks of 32,000 bytes, so of three messages.
+    client.create_stream(json!({"name": "S", "max_bytes": 127_000}));
+    for _ in 0..12 {
+        client.publish("S", &"x".repeat(10_000));
+    }
+    server.stop(0);
+
+    let store = Store::of(&server, 0);
+    let msgs = store.dir.join("A/streams/S/msgs");
+    let is_found = |runs: Value| {
+        let damage = json!({"severity": "damage", "asset": "A > S", "sequences": runs});
+        assert_any(&store.report(1, "verify")["findings"], damage);
+        let (code, said) = Server::launch(Some(&server.config(0)), &["--recover"]).wait_for_exit();
+        assert!(code == Some(1) && said.contains("damage: A > S"), "{said}");
+    };
+    for block in 1..=4 {
+        let path = msgs.join(format!("{block}.blk"));
+        let content = fs::read(&path).expect("read");
+        fs::remove_file(&path).expect("removed");
+        is_found(json!([[3 * block - 2, 3 * block]]));
+        fs::write(&path, content).expect("written");
+    }
+
+    let first = fs::File::options().write(true).open(msgs.join("1.blk")).expect("opened");
+    first.write_all_at(b"y", 15_000).expect("written");
+    is_found(json!([[2, 2]]));
+    assert_eq!(store.run(1, "dump").len(), 11);
+
+    for name in ["3.blk", "index.db"] {
+        fs::remove_file(msgs.join(name)).expect("removed");
+    }
+    is_found(json!([[7, 9]]));
+
+    fs::write(msgs.with_file_name("meta.inf"), "garbage").expect("written");
+    store.run(1, "export -o saved");
+    store.restore("saved/A/S", |client| {
+        assert_eq!(Vec::from_iter(payloads(client, "S").into_keys()), [1, 3, 4, 5, 6, 10, 11, 12]);
+    });
+}
+
+#[test]
+fn each_member_of_a_dead_cluster_has_the_messages_and_consumers() {
+    let mut cluster =
+        Cluster::start_with(Layout { jetstream: "key: secret".to_owned(), ..Layout::of(2) });
+    // Of two members, both have all that is acknowledged.
+    let mut client = cluster.client(0);
+    fill(&mut client, 2);
+    let metadata = json!({"dead_letter_subject": "dead"});
+    let config = json!({"durable_name": "d", "ack_policy": "explicit", "metadata": metadata});
+    client.create_consumer("S", config);
+    (0..2).for_each(|n| cluster.kill(n));
+
+    for n in 0..2 {
+        let store = Store::of(&cluster, n);
+        store.run(0, "verify");
+        let report = store.report(0, "export -o saved");
+        store.restore("saved/A/S", assert_filled);
+
+        let dump = |what: &str| Value::from(store.run(0, &format!("dump {what}")));
+        let log = report["streams"][0]["log"].as_str().expect("a log");
+        assert_any(&dump(&format!("--log {log}")), json!({"op": "message", "data": "6"}));
+        assert_any(&dump("--log _meta_"), json!({"op": "assign_consumer"}));
+        assert_any(&dump("--assignments"), json!({"stream": "S", "consumer": "c"}));
+
+        let (_, said) = Server::launch(Some(&cluster.config(n)), &["--migrate"]).wait_for_exit();
+        assert!(said.contains("`dead_letter_subject` of A > S > d"), "{said}");
+    }
+}
+
+#[test]
+fn a_message_without_a_quorum_is_reported_and_can_be_left_out() {
+    const PAYLOAD: &[u8] = b"never acknowledged";
+    let mut cluster = Cluster::start_proxied(2);
+    fill(&mut cluster.client(0), 2);
+    let leader = cluster.stream_leader("S");
+    let (store, mut client) = (Store::of(&cluster, leader), cluster.client(leader));
+    let info = client.api_ok("STREAM.INFO.S", Value::Null);
+    let log = info["cluster"]["raft_group"].as_str().expect("a group");
+
+    cluster.stall(&[leader]);
+    client.send("s.1", "", &[], PAYLOAD);
+    eventually("the entry is written", || {
+        let block = fs::read(store.dir.join(format!("SYS/_js_/{log}/msgs/1.blk")));
+        let block = block.map_err(|error| error.to_string())?;
+        block.windows(PAYLOAD.len()).position(|it| it == PAYLOAD).ok_or(String::new())
+    });
+    cluster.kill(leader);
+
+    let doubt = json!({"severity": "uncommitted", "asset": "A > S", "sequences": [[7, 7]]});
+    assert_any(&store.report(0, "export -o saved")["findings"], doubt);
+    assert_eq!(store.dumped("--from-seq 6"), [6, 7]);
+    assert_eq!(store.dumped("--from-seq 6 --committed"), [6]);
+}
+
+#[test]
+fn an_orphan_is_exported_beside_the_stream_that_took_its_name() {
+    let mut single = start_single("key: secret");
+    fill(&mut single.client(0), 1);
+    single.stop(0);
+    let store = Store::of(&single, 0);
+    let orphans = store.dir.join("SYS/.orphans");
+    fs::create_dir_all(&orphans).expect("made");
+    fs::rename(store.dir.join("A/streams/S"), orphans.join("1700000000.A.S")).expect("moved");
+
+    single.launch(0);
+    single.client(0).create_stream(json!({"name": "S"}));
+    single.stop(0);
+
+    let report = store.report(0, "export -o saved");
+    assert_any(&report["streams"], json!({"backup": "saved/A/S", "messages": 0}));
+    store.restore("saved/orphans/1700000000.A.S", assert_filled);
+}
