@@ -39,6 +39,9 @@ impl ConsumerSources<'_> {
             let replayed = self.replay(assigned, state.as_ref(), findings);
             state = findings.ok(&self.label, replayed).flatten().or(state);
         }
+        if let Some(state) = &mut state {
+            state.drop_stray_pending();
+        }
         let state = state.filter(|state| findings.ok(&self.label, state.check()).is_some());
         if state.is_none() {
             findings.note(&self.label, "its position is not here, so it starts at the beginning");

@@ -220,6 +220,12 @@ impl<'a> InspectedStream<'a> {
             return Ok(());
         };
 
+        if self.files.has_saved_tail(now) {
+            let text = "it was recovering from a power loss, and may lack its last messages; only a \
+                        start takes them back from batches/tail";
+            findings.damage(self.place, text);
+        }
+
         let stored = self.stream.last_sequence();
         let log = self.inspector.log(group, self.place, findings);
         match log.and_then(|log| Replay::run(&mut self.stream, log, now)) {

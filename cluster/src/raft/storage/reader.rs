@@ -91,9 +91,10 @@ impl Iterator for LogReader {
     fn next(&mut self) -> Option<Self::Item> {
         let index = Some(self.next).filter(|next| *next <= self.last)?;
         self.next = index.next();
-        match self.read(index, index) {
-            Found::Entries(mut records) => records.pop().map(Ok),
-            _ => Some(Err(StoreError::Other(format!("entry {} cannot be read", index.0)))),
-        }
+        let record = match self.read(index, index) {
+            Found::Entries(mut records) => records.pop(),
+            _ => None,
+        };
+        Some(record.ok_or_else(|| StoreError::Other(format!("entry {} cannot be read", index.0))))
     }
 }

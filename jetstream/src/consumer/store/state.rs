@@ -83,7 +83,7 @@ impl ConsumerState {
     }
 
     /// Drops the pending entries that [`ConsumerState::check`] refuses. Stored states may have some.
-    pub(crate) fn drop_stray_pending(&mut self) {
+    pub fn drop_stray_pending(&mut self) {
         let possible = self.ack_floor.stream.next()..=self.delivered.stream;
         let kept = self.pending.iter().filter(|(stream, _)| possible.contains(*stream));
         self.pending = kept.map(|(stream, delivery)| (*stream, delivery)).collect();

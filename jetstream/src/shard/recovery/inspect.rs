@@ -7,7 +7,7 @@ use crate::config::{ConsumerMeta, StorageType, StreamConfig, StreamMeta};
 use crate::consumer::store::state::ConsumerState;
 use crate::disk::{Disk, OverlayDisk, remove_dir_if_exists};
 use crate::shard::assets::staging::FileStaging;
-use crate::shard::{Keys, Secrets, Settings};
+use crate::shard::{Keys, SavedTail, Secrets, Settings};
 use crate::store::Store;
 use crate::store::error::StoreResult;
 use crate::store::file::audit::BlockAudit;
@@ -123,6 +123,11 @@ impl StreamFiles {
         let Some((hash, stored)) = stream.unfinished_batch()? else { return Ok(()) };
         let mut stage = FileStaging::new(&self.files, &self.account, &self.dir, now).open(&hash)?;
         stream.recover_batch(&mut *stage, stored, now).map(drop)
+    }
+
+    /// Whether a replica ended while it recovered from a power loss, with a [`SavedTail`].
+    pub fn has_saved_tail(&self, now: Timestamp) -> bool {
+        SavedTail::of(&self.files, &self.account, &self.name, now).may_exist()
     }
 
     /// The names of the consumers that have a directory.
