@@ -229,8 +229,8 @@ func (a assets) waitForAcks() error {
 	})
 }
 
-// hostOfReader returns the server of the newest ordered consumer or watcher of a language.
-func (a assets) hostOfReader(language, workload string) (host string, err error) {
+// findReader returns the name and the server of the newest ordered consumer or watcher of a language.
+func (a assets) findReader(language, workload string) (name, host string, err error) {
 	stream, subject := eventStream, "soak.events."+language
 	if workload == "watcher" {
 		stream, subject = "KV_"+bucket, "$KV."+bucket+"."+language
@@ -242,8 +242,8 @@ func (a assets) hostOfReader(language, workload string) (host string, err error)
 	for _, c := range list.Consumers {
 		isReader := c.Config.Durable == "" && slices.Contains(append(c.Config.FilterSubjects, c.Config.FilterSubject), subject)
 		if isReader && c.Cluster != nil && c.Created.After(latest) {
-			host, latest = c.Cluster.Leader, c.Created
+			name, host, latest = c.Name, c.Cluster.Leader, c.Created
 		}
 	}
-	return host, err
+	return name, host, err
 }

@@ -113,27 +113,45 @@ func (s *soak) gatherLeaders(n *rig.Node) error {
 	}))
 }
 
+// reader is an ordered consumer or a watcher, with the name of its consumer.
+type reader struct{ language, workload, consumer string }
+
 // gatherReaders reopens ordered consumers and watchers until the victim has them, or a few times. They have a single
-// replica, and would otherwise all end up on the server that never stops. It returns how many the victim has.
-func (s *soak) gatherReaders(n *rig.Node) (count int, err error) {
+// replica, and would otherwise all end up on the server that never stops. It returns the consumers that the victim has.
+func (s *soak) gatherReaders(n *rig.Node) (gathered []reader, err error) {
 	for _, language := range languages {
 		for _, workload := range []string{"ordered", "watcher"} {
 			for attempt := 0; ; attempt++ {
-				host, err := s.assets.hostOfReader(language, workload)
+				name, host, err := s.assets.findReader(language, workload)
 				if host == n.Name {
-					count++
+					gathered = append(gathered, reader{language, workload, name})
 					break
 				}
 				if err == nil && attempt == 6 {
 					break
 				}
 				if err := errors.Join(err, s.reopen(language, workload)); err != nil {
-					return count, err
+					return gathered, err
 				}
 			}
 		}
 	}
-	return count, nil
+	return gathered, nil
+}
+
+// checkKept fails if the library has had to replace a reader's consumer. Most do not report the heartbeats that they miss.
+func (s *soak) checkKept(r reader) error {
+	var name string
+	err := retry("the consumer of "+r.language+" "+r.workload, func(context.Context) (err error) {
+		if name, _, err = s.assets.findReader(r.language, r.workload); err == nil && name == "" {
+			return errors.New("there is none")
+		}
+		return err
+	})
+	if err == nil && name != r.consumer {
+		return fmt.Errorf("%s %s has lost its consumer", r.language, r.workload)
+	}
+	return err
 }
 
 func (s *soak) reopen(language, workload string) error {

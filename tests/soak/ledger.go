@@ -210,7 +210,7 @@ func (l *ledger) turnPage(stalled []string, isPlanned bool, now time.Time) (map[
 		t := l.tracks[name]
 		l.measure(t, now)
 		t.Stalled = slices.Contains(stalled, name)
-		if isPlanned && strings.HasSuffix(name, "worker") && t.Redeliveries+t.Unsent+t.Heartbeats > 0 {
+		if isPlanned && t.workload != "subscriber" && t.Redeliveries+t.Unsent+t.Heartbeats > 0 {
 			const text = "%s: %d redeliveries, %d deliveries counted but not sent, %d missed heartbeats"
 			findings = append(findings, fmt.Sprintf(text, name, t.Redeliveries, t.Unsent, t.Heartbeats))
 		}

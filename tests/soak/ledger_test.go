@@ -30,6 +30,7 @@ func TestEachBrokenPromiseIsAFinding(t *testing.T) {
 		"worker ok 1 1; worker ok 1 2":                   "1 redeliveries, 0 deliveries",
 		"worker ok 1 2":                                  "1 deliveries counted but not sent",
 		"idle-worker heartbeat":                          "1 missed heartbeats",
+		"ordered heartbeat":                              "1 missed heartbeats",
 		"lock wrong twice":                               "twice",
 	} {
 		book, now := replay(lines)

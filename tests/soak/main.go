@@ -193,8 +193,12 @@ func (s *soak) play(name string, victim *rig.Node) error {
 	s.turnPage("reopening readers", nil, true)
 
 	var stalled []string
-	for _, e := range scenarios[slices.Index(scenarioNames(), name)] {
-		stalled = s.observe(e, victim, readers)
+	scenario := scenarios[slices.Index(scenarioNames(), name)]
+	for _, e := range scenario {
+		stalled = s.observe(e, victim, len(readers))
+	}
+	if scenario[0].isPlanned && !*roaming {
+		s.note(name, inParallel(readers, s.checkKept))
 	}
 	s.note("after "+name, inParallel(s.hub, func(n *rig.Node) error { return n.WaitUntilHealthy(rig.Readiness) }))
 	return s.replaceClients(stalled)

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 /// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
-/// A server whose disk hangs says so several times within this.
-const STALLED_FOR: Duration = Duration::from_secs(2);
+/// The report that a server is impaired is repeated within this.
+const IMPAIRED_FOR: Duration = Duration::from_secs(2);
 
 /// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {
@@ -86,8 +86,8 @@ pub struct Node {
     pub reports: u32,
     /// It has announced its shutdown or lame duck mode.
     pub has_left: bool,
-    /// When it has said that its disk hangs, if that was a moment ago.
-    pub stalled_at: Option<Time>,
+    /// When it was last reported as [impaired](Nodes::is_impaired), if that was a moment ago.
+    pub impaired_at: Option<Time>,
 }
 
 impl Node {
@@ -116,7 +116,7 @@ impl Node {
             started: statsz.start.map(DateTime::to_timestamp).unwrap_or_default(),
             reports: 1,
             has_left: false,
-            stalled_at: None,
+            impaired_at: None,
         })
     }
 
@@ -227,15 +227,16 @@ impl Nodes {
         self.get(peer).is_some_and(|node| node.online)
     }
 
-    /// Whether a server's disk hangs, so that others should get new work.
-    pub fn is_stalled(&self, peer: PeerId) -> bool {
-        self.get(peer).is_some_and(|node| node.stalled_at.is_some())
+    /// Whether other servers should get new work, because this one's disk hangs or it lacks the
+    /// route to a server that runs.
+    pub fn is_impaired(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(|node| node.impaired_at.is_some())
     }
 
-    /// Records that a server has reported its disk as hung.
-    pub fn record_stall(&mut self, peer: PeerId, now: Time) {
+    /// Records a report that a server is impaired.
+    pub fn mark_impaired(&mut self, peer: PeerId, now: Time) {
         if let Some(node) = self.nodes.get_mut(&peer) {
-            node.stalled_at = Some(now);
+            node.impaired_at = Some(now);
         }
     }
 
@@ -270,7 +271,7 @@ impl Nodes {
         let peer = peer_id(&node.name);
         if let Some(known) = self.nodes.get(&peer) {
             if known.server_id == node.server_id {
-                node.stalled_at = known.stalled_at;
+                node.impaired_at = known.impaired_at;
                 node.reports = known.reports.saturating_add(1);
                 (node.has_left, node.online) = (known.has_left, !known.has_left);
             } else if known.online
@@ -313,7 +314,7 @@ impl Nodes {
         mut is_reachable: impl FnMut(PeerId, &Node) -> bool,
     ) {
         for node in self.nodes.values_mut() {
-            node.stalled_at.take_if(|at| *at + STALLED_FOR <= now);
+            node.impaired_at.take_if(|at| *at + IMPAIRED_FOR <= now);
         }
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {
             node.online = !node.has_left

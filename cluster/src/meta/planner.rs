@@ -180,7 +180,7 @@ impl Planner<'_> {
         let mut peers = peers.to_vec();
         shuffle(&mut peers, self.random);
         let nodes = self.choice.nodes;
-        peers.sort_by_key(|peer| (!nodes.is_online(*peer), nodes.is_stalled(*peer)));
+        peers.sort_by_key(|peer| (!nodes.is_online(*peer), nodes.is_impaired(*peer)));
         peers
     }
 

@@ -5,7 +5,8 @@
 
 use super::api::consumer;
 use super::assets::{consumer_barrier, migration, restore, watchers};
-use super::meta::membership::STALLED_SUBJECT;
+use super::meta::broken_routes;
+use super::meta::membership::IMPAIRED_SUBJECT;
 use super::meta::results::Report;
 use super::meta::{legacy_leaders, move_queue};
 use super::monitor::usage;
@@ -69,10 +70,12 @@ impl ClusterState {
         let payload = &message.payload;
         if subject.starts_with("$SYS.SERVER.") {
             self.server_event(subject, payload, cx);
-        } else if subject == STALLED_SUBJECT
+        } else if subject == IMPAIRED_SUBJECT
             && let Ok(peer) = payload[..].try_into()
         {
-            cx.nodes.record_stall(PeerId(peer), cx.time);
+            cx.nodes.mark_impaired(PeerId(peer), cx.time);
+        } else if subject == broken_routes::SUBJECT {
+            self.servers.broken_routes_mut().received(payload, cx);
         } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {
             self.usage.received(source, payload, cx);
         } else if subject.starts_with(consumer_barrier::PREFIX) {
@@ -134,9 +137,13 @@ impl ClusterState {
         }
         let events =
             ["STATSZ", "SHUTDOWN", "LAMEDUCK"].map(|event| format!("$SYS.SERVER.*.{event}"));
-        let others =
-            [format!("{}>", usage::PREFIX), migrations.responses(), STALLED_SUBJECT.to_owned()];
-        [events, others].concat()
+        let others = [
+            format!("{}>", usage::PREFIX),
+            migrations.responses(),
+            IMPAIRED_SUBJECT.to_owned(),
+            broken_routes::SUBJECT.to_owned(),
+        ];
+        [&events[..], &others].concat()
     }
 
     /// Whether this shard is looking for orphans, or changing which groups it may lead.
@@ -180,7 +187,7 @@ impl ClusterState {
             self.orphan_sweeper.sweep(cx);
             self.usage.tick(cx);
         } else {
-            if cx.nodes.is_stalled(cx.own) {
+            if cx.nodes.is_impaired(cx.own) {
                 self.watchers.begin(cx);
             }
             self.owed_credit.forget_idle(cx.time);

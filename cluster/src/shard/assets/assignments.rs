@@ -27,6 +27,7 @@ use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use crate::shard::monitor::log::ClusterLog;
+use crate::shard::replica::pull_requests;
 use crate::shard::replica::reads::{Reads, is_strong};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
@@ -559,6 +560,11 @@ impl Hosting {
         {
             let marked = || file.read().map_err(|error| ErrorKind::ConsumerCreate.with(error));
             if !group.is_replicated() || (log != group.name && marked()?.as_ref() == Some(&log)) {
+                // Acknowledgements that the log has yet to commit would be lost with it.
+                if cx.groups.raft(number).is_some_and(|raft| raft.members().peers == [cx.own]) {
+                    assets.withdraw(number, cx);
+                    ready!(ready_if(!cx.work.is_draining(number)));
+                }
                 assets.stop_group(number, Files::Keep, cx);
                 retired = Some(log);
             } else if attempt.keeps_log(group) {
@@ -671,6 +677,9 @@ impl Hosting {
         assets.leave_replaced_group(id.into(), group, cx);
         let running = assets.replicas().group_id(id);
         if running.is_none() {
+            if is_replica && was_running && pull_requests::can_move(cx) {
+                cx.with_stream(id, |it, cx| it.pass_requests_on(id, cx));
+            }
             ready!(convert_consumer(id, is_replica, || Ok(()), cx))?;
         }
         match running {

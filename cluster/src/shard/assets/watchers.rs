@@ -1,4 +1,4 @@
-//! Moves watchers off a server that is about to stop, or whose disk hangs.
+//! Moves watchers off a server that is about to stop, or is impaired.
 //!
 //! A *watcher* is an unreplicated, ephemeral consumer without acknowledgements, such as an ordered
 //! consumer or the watch of a bucket. Its client would notice its loss only by missed heartbeats.
@@ -31,7 +31,7 @@ pub(crate) const SUBJECT: &str = "$SYS.JSC.CONSUMER.ASSIGNMENT.MOVE";
 const MAX_WAIT: Time = Time::from_secs(2);
 /// How often the moves are looked at, and how many are under way at once.
 const INTERVAL: Time = Time::from_millis(10);
-const MAX_MOVING: usize = 128;
+pub(crate) const MAX_MOVING: usize = 128;
 /// A request is lost if the meta leader changes.
 const REPEAT: Time = Time::from_millis(100);
 
@@ -145,7 +145,8 @@ impl Watcher {
     }
 }
 
-fn is_watcher_on(server: PeerId, assignment: &ConsumerAssignment) -> bool {
+/// Whether a consumer is a watcher that is assigned to this server.
+pub(crate) fn is_watcher_on(server: PeerId, assignment: &ConsumerAssignment) -> bool {
     let (group, config) = (&assignment.group, &assignment.consumer.config);
     group.peers == [server]
         && !group.is_replicated()
@@ -154,11 +155,11 @@ fn is_watcher_on(server: PeerId, assignment: &ConsumerAssignment) -> bool {
 }
 
 /// The peers of a stream that can take a watcher. One that is changing its peers moves its own.
-fn destinations(stream: &Group, from: PeerId, cx: &ClusterContext<'_>) -> Vec<PeerId> {
+pub(crate) fn destinations(stream: &Group, from: PeerId, cx: &ClusterContext<'_>) -> Vec<PeerId> {
     let suits = |peer: &PeerId| {
         *peer != from
             && cx.nodes.is_online(*peer)
-            && !cx.nodes.is_stalled(*peer)
+            && !cx.nodes.is_impaired(*peer)
             && cx.has_extensions(*peer)
     };
     stream.peers.iter().copied().filter(|peer| stream.desired.is_none() && suits(peer)).collect()
@@ -169,27 +170,37 @@ pub(crate) fn reassign(payload: &[u8], cx: &mut ClusterContext<'_>) -> Result<()
     let Move { account, stream, consumer, group, from, delivered } =
         serde_json::from_slice(payload).map_err(|error| Malformed(error.to_string()))?;
     let Ok(parent) = cx.meta.planned_stream(&account, &stream) else { return Ok(()) };
-    let Ok(mut moved) = cx.meta.planned_consumer(&account, &stream, &consumer) else {
+    let Ok(moved) = cx.meta.planned_consumer(&account, &stream, &consumer) else {
         return Ok(());
     };
-    let mut peers = destinations(&parent.group, PeerId(from), cx);
-    if moved.group.name != group || !is_watcher_on(PeerId(from), &moved) || peers.is_empty() {
-        return Ok(());
+    let peers = destinations(&parent.group, PeerId(from), cx);
+    if moved.group.name == group && is_watcher_on(PeerId(from), &moved) && !peers.is_empty() {
+        propose_move(moved, peers, delivered, cx);
     }
+    Ok(())
+}
 
+/// Assigns a watcher to one of `peers`, where it goes on after the delivery `delivered`.
+pub(crate) fn propose_move(
+    mut watcher: ConsumerAssignment,
+    mut peers: Vec<PeerId>,
+    delivered: SequencePair,
+    cx: &mut ClusterContext<'_>,
+) {
     shuffle(&mut peers, cx.random);
     peers.truncate(1);
-    moved.group.preferred = peers.first().copied();
-    moved.group.peers = peers;
+    watcher.group.preferred = peers.first().copied();
+    watcher.group.peers = peers;
+
     let state = json!({ "delivered": delivered, "ack_floor": delivered });
-    moved.state = Some(state.to_string().as_bytes().into());
-    cx.propose(Op::AssignConsumer(moved));
-    Ok(())
+    watcher.state = Some(state.to_string().as_bytes().into());
+    watcher.reply.clear();
+    cx.propose(Op::AssignConsumer(watcher));
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::meta::membership::STALLED_SUBJECT;
+    use crate::shard::meta::membership::IMPAIRED_SUBJECT;
     use crate::shard::tests::script::{SECOND, numbers, text};
     use crate::shard::tests::test_cluster::TestCluster;
     use serde_json::json;
@@ -202,7 +213,7 @@ mod tests {
         let host = cluster.leader("S.w");
         let peer = crate::meta::nodes::peer_id(&format!("s{host}"));
         for n in 0..12 {
-            cluster.drive_all(host, |_, _, out| out.send_system(STALLED_SUBJECT, &peer.0));
+            cluster.drive_all(host, |_, _, out| out.send_system(IMPAIRED_SUBJECT, &peer.0));
             cluster.seconds(1);
             cluster.add_consumer(watcher(&format!("w{n}")));
             assert_ne!(cluster.leader(&format!("S.w{n}")), host);

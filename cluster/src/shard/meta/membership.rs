@@ -3,6 +3,8 @@
 //! Invariant: a server of another domain is never known, and one whose connection has closed is
 //! offline from the next tick on.
 
+use super::broken_routes::BrokenRoutes;
+use super::lost_watchers::LostWatchers;
 use crate::meta::nodes::{Node, Nodes, peer_id};
 use crate::raft::types::{Index, PeerId};
 use crate::raft::{Raft, Time};
@@ -14,8 +16,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The subject on which a server repeats its peer id while its disk hangs.
-pub(crate) const STALLED_SUBJECT: &str = "$JSC.STALLED";
+/// The subject on which a server's peer id is repeated while it [is impaired](Nodes::is_impaired).
+pub(crate) const IMPAIRED_SUBJECT: &str = "$JSC.IMPAIRED";
 /// The meta leader marks a member offline that has not answered heartbeats for this long.
 const UNRESPONSIVE: Time = Time::from_secs(4);
 /// How long a server with an empty or damaged log keeps asking a newly seen server for its state.
@@ -46,6 +48,8 @@ pub(crate) struct Servers {
     saved_names: Vec<String>,
     names_file: Hint,
     not_extended_file: Hint,
+    broken_routes: BrokenRoutes,
+    lost_watchers: LostWatchers,
 }
 
 /// A small file that the server can do without. Jobs write it, in any order; the latest content
@@ -103,6 +107,10 @@ impl Servers {
         self.newcomers.insert(peer);
     }
 
+    pub(crate) fn broken_routes_mut(&mut self) -> &mut BrokenRoutes {
+        &mut self.broken_routes
+    }
+
     pub(crate) fn remember_extension(&mut self, extends: bool, cx: &mut ClusterContext<'_>) {
         let path = cx.logs_dir().join(NOT_EXTENDED_FILE);
         // Without the file the next start waits for its leafnode connection, as the first one did.
@@ -157,9 +165,12 @@ impl Servers {
             cx.with_raft(cx.meta.id(), |raft, time, effects| raft.peer_came(time, effects));
         }
         if cx.out.has_stalled_disk() {
-            cx.out.send_system(STALLED_SUBJECT, &cx.own.0);
+            report_impaired(cx.own, cx);
         }
         self.check_presence(cx);
+        self.broken_routes.tick(cx);
+        self.lost_watchers.tick(cx);
+
         leave_out_servers_without_jetstream(cx);
         self.save_names(cx);
         if cx.meta.leader().is_some() || cx.shards.is_disabled() {
@@ -203,6 +214,17 @@ impl Servers {
             self.saved_names = names;
         }
     }
+}
+
+/// Tells all servers, this one too, that a server is impaired.
+pub(super) fn report_impaired(peer: PeerId, cx: &mut ClusterContext<'_>) {
+    cx.nodes.mark_impaired(peer, cx.time);
+    cx.out.send_system(IMPAIRED_SUBJECT, &peer.0);
+}
+
+/// Whether a server is down or out of reach. One of ours in lame duck mode is neither.
+pub(super) fn is_missing(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
+    peer != cx.own && !cx.nodes.is_online(peer) && !cx.has_extensions(peer)
 }
 
 /// Two servers with one name have one peer id and would vote twice. The one that started later

@@ -182,6 +182,12 @@ impl ConsumerReplica {
                     self.fail(error.to_string(), cx);
                 }
             }
+            // A leader without a route to this server has dropped the requests of its clients, and
+            // has told the other followers so. Only this one still knows them.
+            GroupEvent::Leader(Some(_)) if cx.nodes.is_impaired(cx.own) => {
+                let requests = std::mem::take(&mut self.requests);
+                cx.with_stream(id, |it, cx| it.end_requests(id, &requests, cx));
+            }
             GroupEvent::Leader(_) => {}
             // The assignment decides whether the replica is removed.
             GroupEvent::Removed | GroupEvent::Notice(..) => {}

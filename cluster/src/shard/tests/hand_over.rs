@@ -95,3 +95,32 @@ fn an_idle_worker_learns_what_is_left_of_its_pull_when_the_leader_is_killed() {
     };
     assert_eq!(statuses, [("409 Leadership Change", 3), ("408 Request Timeout", 0)].map(status));
 }
+
+/// A scale-up ended the waiting pulls, and a scale-down dropped the last acknowledgements.
+#[test]
+fn a_busy_worker_notices_nothing_of_a_change_of_replicas() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    let settings = json!({ "ack_wait": 600 * SECOND, "max_ack_pending": 4 });
+    let mut config = cluster.add_consumer(settings)["config"].clone();
+    cluster.fill(0..900);
+    cluster.transit().job_time.extend((0..3).map(|server| (server, Duration::from_millis(10))));
+
+    let inbox = cluster.pull_at(0, "c", "worker", json!({ "batch": 1_000 }));
+    let mut payloads = Vec::new();
+    for round in 0..2_000 {
+        if round % 200 == 10 && round < 800 {
+            config["num_replicas"] = json!(if round % 400 == 10 { 1 } else { 3 });
+            let update = json!({ "stream_name": "S", "config": config }).to_string();
+            cluster.publish(0, "$JS.API.CONSUMER.CREATE.S.c", "nobody", "", &update);
+        }
+        cluster.run_for(Duration::from_millis(5));
+        for message in cluster.take(inbox) {
+            assert_eq!(text(&message.header), "");
+            payloads.push(text(&message.payload));
+            cluster.publish(0, &text(&message.reply), "", "", "+ACK");
+        }
+    }
+    assert_eq!(payloads, numbers(0..900));
+    assert_eq!(cluster.progress("S.c"), [900, 900, 0]);
+    assert_eq!(cluster.info_of("S.c")["config"]["num_replicas"], 3);
+}

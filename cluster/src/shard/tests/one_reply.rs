@@ -13,7 +13,7 @@ fn a_pull_moves_to_the_next_leader_or_is_told_once_of_it() {
         (1, "STREAM.PEER.REMOVE.S", false),
         (2, "CONSUMER.PEER.REMOVE.S.c", true),
         (1, "CONSUMER.PEER.REMOVE.S.c", false),
-        (1, "CONSUMER.PEER.EVACUATE.S.c", false),
+        (1, "CONSUMER.PEER.EVACUATE.S.c", true),
     ] {
         let mut cluster = TestCluster::new(4);
         cluster.add_stream(json!({}));

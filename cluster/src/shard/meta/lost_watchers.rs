@@ -1,0 +1,97 @@
+//! Has clients replace at once the ordered push consumers that have died with their server.
+//!
+//! Only the client still knows such a consumer's position. It starts a new one from there when
+//! heartbeats are missing, which takes 10 to 90 s, or when a delivery has an unexpected number. So
+//! the meta leader assigns the consumer to another server with a number that no client expects.
+//!
+//! Invariant: no message is skipped, because the consumer starts at the beginning of its stream.
+
+use super::membership::is_missing;
+use crate::meta::assignment::ConsumerAssignment;
+use crate::raft::types::PeerId;
+use crate::shard::ClusterContext;
+use crate::shard::assets::watchers::{MAX_MOVING, destinations, is_watcher_on, propose_move};
+use jetstream::config::ConsumerConfig;
+use jetstream::types::{SequencePair, StreamSequence};
+
+/// More deliveries than a consumer ever makes, and still exact as a number of JavaScript.
+const UNEXPECTED_SEQUENCE: u64 = 1 << 50;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct LostWatchers {
+    /// The missing servers whose consumers this meta leader has dealt with.
+    done: Vec<PeerId>,
+}
+
+impl LostWatchers {
+    /// Reassigns a bounded number of the consumers of a server that has gone missing.
+    pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        let is_lost = |peer: &PeerId| cx.meta.leads() && is_missing(*peer, cx);
+        self.done.retain(is_lost);
+        let mut lost = cx.meta_members().iter().copied().filter(is_lost);
+        let Some(server) = lost.find(|peer| !self.done.contains(peer)) else { return };
+
+        let mut moves = Vec::new();
+        for stream in cx.meta.planned().all() {
+            let group = &stream.assignment.group;
+            let consumers = stream.consumers.values();
+            let watchers =
+                consumers.filter(|it| is_watcher_on(server, it) && is_ordered(&it.consumer.config));
+            for watcher in watchers.take(MAX_MOVING - moves.len()) {
+                let peers = destinations(group, server, cx);
+                if peers.is_empty() {
+                    break;
+                }
+                moves.push((ConsumerAssignment::clone(watcher), peers));
+            }
+        }
+        if moves.len() < MAX_MOVING {
+            self.done.push(server);
+        }
+
+        let position =
+            SequencePair { consumer: UNEXPECTED_SEQUENCE.into(), stream: StreamSequence::ZERO };
+        for (watcher, peers) in moves {
+            propose_move(watcher, peers, position, cx);
+        }
+    }
+}
+
+/// Whether a watcher has the settings by which the client libraries ask for an ordered consumer.
+fn is_ordered(config: &ConsumerConfig) -> bool {
+    config.flow_control
+        && config.max_deliver == 1
+        && config.deliver_group.is_empty()
+        && !config.is_internal()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::script::{SECOND, text};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+
+    #[test]
+    fn only_an_ordered_consumer_shows_its_client_a_gap_when_its_server_is_killed() {
+        for is_ordered in [true, false] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_consumer(json!({
+                "name": "w", "ack_policy": "none", "num_replicas": 1, "deliver_subject": "watch",
+                "max_deliver": 1, "flow_control": is_ordered, "idle_heartbeat": 30 * SECOND,
+                "deliver_policy": "new",
+            }));
+            let host = cluster.leader("S.w");
+            let inbox = cluster.subscribe((host + 1) % 3, "watch");
+            cluster.fill(0..1);
+            assert_eq!(cluster.take(inbox).len(), 1);
+
+            cluster.kill(host, false);
+            cluster.seconds(3);
+            let gap = format!(".S.w.1.1.{}.", UNEXPECTED_SEQUENCE + 1);
+            let got: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.reply)).collect();
+            assert_eq!(got.iter().any(|reply| reply.contains(&gap)), is_ordered, "{got:?}");
+        }
+    }
+}
