@@ -190,6 +190,8 @@ func (s *soak) play(name string, victim *rig.Node) error {
 	}
 	readers, err := s.gatherReaders(victim)
 	s.note("reopening readers", err)
+	// Our servers spread the leaders again after one of them has returned.
+	s.note("gathering leaders", s.gatherLeaders(victim))
 	s.turnPage("reopening readers", nil, true)
 
 	var stalled []string

@@ -233,6 +233,11 @@ impl Nodes {
         self.get(peer).is_some_and(|node| node.impaired_at.is_some())
     }
 
+    /// Whether a server is online and not impaired.
+    pub fn takes_work(&self, peer: PeerId) -> bool {
+        self.is_online(peer) && !self.is_impaired(peer)
+    }
+
     /// Records a report that a server is impaired.
     pub fn mark_impaired(&mut self, peer: PeerId, now: Time) {
         if let Some(node) = self.nodes.get_mut(&peer) {

@@ -177,6 +177,10 @@ pub trait Host {
     /// are unsubscribed, for the messages in transit. A driver without links ignores it.
     fn retract(&mut self, _target: Target) {}
 
+    /// Records whether other servers have replicas of an asset, which can serve its clients while
+    /// this shard hangs. A driver without threads ignores it.
+    fn set_replicated(&mut self, _asset: AssetId, _is_replicated: bool) {}
+
     /// Whether a write or a sync has hung for seconds. A driver without a clock never knows.
     fn has_stalled_disk(&self) -> bool {
         false

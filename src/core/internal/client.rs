@@ -98,7 +98,25 @@ impl Interest {
 
     /// Ends the subscription. What is queued already still arrives.
     pub fn end(self) {
+        self.suspend();
+    }
+
+    /// Ends the subscription until [`Interest::resume`] is called.
+    pub fn suspend(&self) {
         self.account().unsubscribed_internally(&self.0);
+    }
+
+    /// Subscribes again, if the subscription was suspended.
+    ///
+    /// # Errors
+    /// The account's sublist is full.
+    pub fn resume(&mut self) -> Result<(), SublistError> {
+        use ::sublist::Subscription as _;
+        if self.0.is_closed() {
+            let Endpoint { client, tag, options } = self.endpoint();
+            *self = client.subscribe_as(self.0.subject(), self.0.queue(), *tag, *options)?;
+        }
+        Ok(())
     }
 }
 

@@ -1,5 +1,6 @@
 //! A shard's outside: the server's accounts, reached through the worker's publisher.
 
+use super::interests::{Interests, ShardInterests};
 use super::routing::ApiRouter;
 use super::timed_disk::DiskTimes;
 use super::warnings::Warnings;
@@ -20,10 +21,10 @@ use jetstream::api::subjects::is_served_by_asset;
 use jetstream::config::StreamConfig;
 use jetstream::rate_limit::RateLimit;
 use jetstream::shard::{
-    ClientId, ConsumerId, Delivery, GroupId, Host, Level, Outgoing, RestoreId, SnapshotId,
+    AssetId, ClientId, ConsumerId, Delivery, GroupId, Host, Level, Outgoing, RestoreId, SnapshotId,
     StreamId, Target, Watcher,
 };
-use smallvec::SmallVec;
+
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
@@ -31,7 +32,6 @@ use std::time::Instant;
 use sublist::Subscription as _;
 
 type Map<K, V> = HashMap<K, V, RandomState>;
-type Interests = SmallVec<[Interest; 2]>;
 
 /// The lowest bits of a tag tell what its number stands for; they are zero where it has to be
 /// looked up.
@@ -53,8 +53,7 @@ pub(super) struct Subscriptions {
     last_tag: u64,
     tags: Map<Target, u64>,
     targets: Map<u64, Target>,
-    /// The subscriptions of each stream and consumer, by what their tags have in common.
-    held: Map<u64, Interests>,
+    pub held: Arc<ShardInterests>,
     /// Subscriptions of streams that are gone and had very many, until they are ended.
     ending: Vec<Interest>,
     /// This shard's subscription for [`Target::Fallback`], by the name of the account.
@@ -104,7 +103,7 @@ fn tag_of(target: Target) -> Option<u64> {
 }
 
 /// What a tag is for that [`tag_of`] gave.
-fn target_of(tag: u64) -> Option<Target> {
+pub(super) fn target_of(tag: u64) -> Option<Target> {
     let id = tag >> KIND_BITS;
     Some(match tag & ((1 << KIND_BITS) - 1) {
         1 => Target::Publish(StreamId::new(id)),
@@ -181,7 +180,7 @@ impl Subscriptions {
             last_tag: 0,
             tags: Map::default(),
             targets: Map::default(),
-            held: Map::default(),
+            held: Arc::default(),
             ending: Vec::new(),
             fallbacks: Map::default(),
             watches: Map::default(),
@@ -409,7 +408,9 @@ impl Host for Driver<'_> {
         };
         let queue = queue.map(str::as_bytes);
         match client.subscribe_as(subject.as_bytes(), queue, tag, options) {
-            Ok(interest) => subscriptions.held.entry(tag >> KIND_BITS).or_default().push(interest),
+            Ok(interest) => {
+                subscriptions.held.lock().entry(tag >> KIND_BITS).or_default().push(interest)
+            }
             Err(error) => server
                 .log
                 .errorf(format_args!("JetStream could not subscribe to {subject:?}: {error}")),
@@ -425,7 +426,7 @@ impl Host for Driver<'_> {
                 && interest.account().name == account
         };
         // Of very many, those that came last go first.
-        if let Some(held) = self.subscriptions.held.get_mut(&(tag >> KIND_BITS))
+        if let Some(held) = self.subscriptions.held.lock().get_mut(&(tag >> KIND_BITS))
             && let Some(at) = held.iter().rposition(is_it)
         {
             held.swap_remove(at).end();
@@ -441,7 +442,8 @@ impl Host for Driver<'_> {
 
     fn retract(&mut self, target: Target) {
         let Some(tag) = self.subscriptions.known_tag(target) else { return };
-        let held = self.subscriptions.held.get(&(tag >> KIND_BITS)).into_iter().flatten();
+        let all = self.subscriptions.held.lock();
+        let held = all.get(&(tag >> KIND_BITS)).into_iter().flatten();
         for interest in held.filter(|it| it.tag() == tag).take(MAX_ENDED_PER_TURN) {
             interest.account().retract(interest.subscription());
         }
@@ -450,7 +452,8 @@ impl Host for Driver<'_> {
     fn unsubscribe_all(&mut self, target: Target) {
         let tag = self.subscriptions.known_tag(target);
         if let Some(tag) = tag
-            && let Entry::Occupied(mut entry) = self.subscriptions.held.entry(tag >> KIND_BITS)
+            && let Entry::Occupied(mut entry) =
+                self.subscriptions.held.lock().entry(tag >> KIND_BITS)
         {
             let held = entry.get_mut();
             let (gone, rest): (Interests, Interests) =
@@ -539,6 +542,10 @@ impl Host for Driver<'_> {
             ..TrafficBatch::default()
         };
         account.link_traffic.routes.add(&sent);
+    }
+
+    fn set_replicated(&mut self, asset: AssetId, is_replicated: bool) {
+        self.subscriptions.held.set_replicated(asset, is_replicated);
     }
 
     fn has_stalled_disk(&self) -> bool {

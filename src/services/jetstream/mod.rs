@@ -11,6 +11,7 @@ mod backlog;
 mod domain;
 mod driver;
 pub(crate) mod inspection;
+mod interests;
 pub mod recovery;
 mod relocation;
 mod requester;

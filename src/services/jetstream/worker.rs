@@ -22,6 +22,7 @@
 
 use super::backlog::{Backlog, COST_BETWEEN_CHECKS};
 use super::driver::{Driver, Subscriptions, watcher_of};
+use super::interests::ShardInterests;
 use super::requester::Sender;
 use super::routing::ApiRouter;
 use super::settings::{self, StartError, accounts, encryption_name};
@@ -34,6 +35,7 @@ use crate::base::process::scheduling::in_background;
 use crate::core::delivery::Kind;
 use crate::core::internal::{Client, Inbox, Publisher, Received, spawn_owner};
 use crate::core::message_trace::{self, Tracer};
+use crate::core::server::ServerCore;
 use crate::services::server::ServerServices;
 use cluster::raft::storage::StoredLogs;
 use cluster::raft::types::PeerId;
@@ -50,13 +52,17 @@ use jetstream::util::time::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 use std::thread::Scope;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// How long a pass works on each of priority messages, other messages and deliveries. Timers get
 /// half of that, the end of a job and the commit a quarter.
 const SLICE: Duration = Duration::from_millis(2);
+/// How often a clustered server looks for shards that hang on a stalled disk, and how long it waits
+/// for the lock of each.
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+const HUNG_AFTER: Duration = Duration::from_millis(200);
 /// What handing in a message costs besides its bytes.
 const COST_OF_MESSAGE: usize = 256;
 /// Longest that deliveries wait for one slow client.
@@ -266,10 +272,22 @@ pub(super) fn start(
         first.drive(|_, _, out| recovered.iter().for_each(|(level, text)| out.log(*level, text)));
     }
     recover(server, &mut workers).map_err(StartError)?;
+
+    let mut shards = Vec::new();
     for (worker, inbox) in workers.into_iter().zip(inboxes) {
+        let interests = worker.subscriptions.held.clone();
         let pool = Arc::new(WorkerPool { worker: Mutex::new(worker), inbox: inbox.clone() });
         pool.start().map_err(|error| StartError(error.to_string()))?;
+        shards.push((Arc::downgrade(&pool), interests));
     }
+    if clustered {
+        let (core, times, timer) = (server.core().clone(), handle.disk_times.clone(), Inbox::new());
+        spawn_owner(server.core(), "jetstream-watch", timer.clone(), move || {
+            watch(&shards, &times, &timer, &core)
+        })
+        .map_err(|error| StartError(error.to_string()))?;
+    }
+
     let (opener, commands) = (handle.clone(), handle.account_commands.inbox().clone());
     spawn_owner(server.core(), "jetstream-open", commands, move || opener.change_accounts())
         .map_err(|error| StartError(error.to_string()))?;
@@ -278,6 +296,28 @@ pub(super) fn start(
         parser::compat::duration::GoDuration(began.elapsed())
     ));
     Ok(handle)
+}
+
+/// The thread `jetstream-watch`. It suspends the subscriptions of shards while they hang on the
+/// disk, and runs until the shards have ended.
+fn watch(
+    shards: &[(Weak<WorkerPool>, Arc<ShardInterests>)],
+    disk: &DiskTimes,
+    timer: &Inbox,
+    server: &ServerCore,
+) {
+    timer.set_deadline(Instant::now() + WATCH_INTERVAL);
+    while timer.wait_for_deadline() {
+        for (pool, interests) in shards {
+            let Some(pool) = pool.upgrade() else { return };
+            if disk.is_stalled(Instant::now()) && pool.worker.try_lock_for(HUNG_AFTER).is_none() {
+                interests.suspend();
+            } else if let Err(error) = interests.resume() {
+                server.log.errorf(format_args!("JetStream could not subscribe again: {error}"));
+            }
+        }
+        timer.set_deadline(Instant::now() + WATCH_INTERVAL);
+    }
 }
 
 /// Brings back what is stored, account by account.

@@ -266,7 +266,7 @@ impl Leadership {
                 let is_current = replica.lag == 0
                     && now < replica.last_seen + Time::from_secs(2)
                     && assets.replicas().catch_up_lag(id, replica.peer).is_none();
-                if is_free && is_current && cx.nodes.is_online(replica.peer) {
+                if is_free && is_current && cx.nodes.takes_work(replica.peer) {
                     candidates.push(id);
                 }
             }
@@ -339,9 +339,10 @@ pub(super) fn best_successor(id: GroupId, cx: &mut ClusterContext<'_>) -> Option
     shuffle(&mut peers, cx.random);
     // Leafnodes that extend the domain never lead the meta group; they are in other clusters.
     let is_far = |peer| cx.nodes.get(peer).is_none_or(|node| node.cluster != cx.settings.cluster);
-    let best = peers
-        .iter()
-        .min_by_key(|found| (!cx.nodes.is_online(found.peer), is_far(found.peer), found.lag));
+    let best = peers.iter().min_by_key(|found| {
+        let peer = found.peer;
+        (!cx.nodes.is_online(peer), is_far(peer), cx.nodes.is_impaired(peer), found.lag)
+    });
     best.map(|found| found.peer)
 }
 

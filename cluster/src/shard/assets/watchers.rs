@@ -156,12 +156,8 @@ pub(crate) fn is_watcher_on(server: PeerId, assignment: &ConsumerAssignment) -> 
 
 /// The peers of a stream that can take a watcher. One that is changing its peers moves its own.
 pub(crate) fn destinations(stream: &Group, from: PeerId, cx: &ClusterContext<'_>) -> Vec<PeerId> {
-    let suits = |peer: &PeerId| {
-        *peer != from
-            && cx.nodes.is_online(*peer)
-            && !cx.nodes.is_impaired(*peer)
-            && cx.has_extensions(*peer)
-    };
+    let suits =
+        |peer: &PeerId| *peer != from && cx.nodes.takes_work(*peer) && cx.has_extensions(*peer);
     stream.peers.iter().copied().filter(|peer| stream.desired.is_none() && suits(peer)).collect()
 }
 

@@ -1,4 +1,4 @@
-//! Has clients replace at once the ordered push consumers that have died with their server.
+//! Has clients replace at once the ordered consumers whose server has died or hangs.
 //!
 //! Only the client still knows such a consumer's position. It starts a new one from there when
 //! heartbeats are missing, which takes 10 to 90 s, or when a delivery has an unexpected number. So
@@ -8,29 +8,37 @@
 
 use super::membership::is_missing;
 use crate::meta::assignment::ConsumerAssignment;
+use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::watchers::{MAX_MOVING, destinations, is_watcher_on, propose_move};
 use jetstream::config::ConsumerConfig;
 use jetstream::types::{SequencePair, StreamSequence};
+use std::collections::BTreeMap;
 
 /// More deliveries than a consumer ever makes, and still exact as a number of JavaScript.
 const UNEXPECTED_SEQUENCE: u64 = 1 << 50;
+/// How long a server that still runs has for moving its watchers itself, with their positions.
+const GRACE: Time = Time::from_secs(3);
 
 /// See the module.
 #[derive(Default)]
 pub(super) struct LostWatchers {
-    /// The missing servers whose consumers this meta leader has dealt with.
-    done: Vec<PeerId>,
+    /// When to deal with each server that takes no work; `None` once this meta leader has done so.
+    due: BTreeMap<PeerId, Option<Time>>,
 }
 
 impl LostWatchers {
-    /// Reassigns a bounded number of the consumers of a server that has gone missing.
+    /// Reassigns a bounded number of the consumers of a server that takes no work.
     pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
-        let is_lost = |peer: &PeerId| cx.meta.leads() && is_missing(*peer, cx);
-        self.done.retain(is_lost);
+        let is_lost = |peer: &PeerId| cx.meta.leads() && !cx.nodes.takes_work(*peer);
+        self.due.retain(|peer, _| is_lost(peer) && cx.meta_members().contains(peer));
+        let is_due = |peer: &PeerId| {
+            let due = self.due.entry(*peer).or_insert(Some(cx.time + GRACE));
+            due.is_some_and(|due| due <= cx.time || is_missing(*peer, cx))
+        };
         let mut lost = cx.meta_members().iter().copied().filter(is_lost);
-        let Some(server) = lost.find(|peer| !self.done.contains(peer)) else { return };
+        let Some(server) = lost.find(is_due) else { return };
 
         let mut moves = Vec::new();
         for stream in cx.meta.planned().all() {
@@ -47,7 +55,7 @@ impl LostWatchers {
             }
         }
         if moves.len() < MAX_MOVING {
-            self.done.push(server);
+            self.due.insert(server, None);
         }
 
         let position =
@@ -60,7 +68,7 @@ impl LostWatchers {
 
 /// Whether a watcher has the settings by which the client libraries ask for an ordered consumer.
 fn is_ordered(config: &ConsumerConfig) -> bool {
-    config.flow_control
+    (config.flow_control || !config.is_push())
         && config.max_deliver == 1
         && config.deliver_group.is_empty()
         && !config.is_internal()

@@ -40,6 +40,9 @@ const QUIESCENT_OPERATIONS: usize = 64;
 /// How long a leader that hands over waits for the commit of its last proposals.
 const MAX_DRAIN: Time = Time::from_secs(1);
 
+/// Longer than an election takes: a follower without a leader for so long may have been cut off.
+const CUT_OFF_AFTER: Time = Time::from_secs(2);
+
 /// A step-down that waits for the commit of the leader's last proposals. The successor would commit
 /// them too, but never send their deliveries and confirmations.
 struct Draining {
@@ -68,6 +71,7 @@ pub(crate) struct ConsumerReplica {
     draining: Option<Draining>,
     /// The pull requests that the leader holds.
     requests: Vec<OpenPull>,
+    leaderless_since: Option<Time>,
     /// When it was last in use; see [`IN_USE_FOR`].
     used_at: Option<Time>,
     /// The last entry that the log had when it was opened. A replay is no use.
@@ -182,13 +186,17 @@ impl ConsumerReplica {
                     self.fail(error.to_string(), cx);
                 }
             }
-            // A leader without a route to this server has dropped the requests of its clients, and
-            // has told the other followers so. Only this one still knows them.
-            GroupEvent::Leader(Some(_)) if cx.nodes.is_impaired(cx.own) => {
-                let requests = std::mem::take(&mut self.requests);
-                cx.with_stream(id, |it, cx| it.end_requests(id, &requests, cx));
+            GroupEvent::Leader(None) => _ = self.leaderless_since.get_or_insert(time),
+            GroupEvent::Leader(Some(leader)) => {
+                // A leader without a route to this server has dropped the requests of its clients,
+                // and has told the other followers so. Only this one still knows them.
+                let was_cut_off =
+                    self.leaderless_since.take().is_some_and(|at| at + CUT_OFF_AFTER <= time);
+                if was_cut_off && leader != cx.own {
+                    let requests = std::mem::take(&mut self.requests);
+                    cx.with_stream(id, |it, cx| it.end_requests(id, &requests, cx));
+                }
             }
-            GroupEvent::Leader(_) => {}
             // The assignment decides whether the replica is removed.
             GroupEvent::Removed | GroupEvent::Notice(..) => {}
             GroupEvent::Failed(error) => self.fail(error, cx),
@@ -394,7 +402,7 @@ impl ConsumerReplica {
             return;
         }
 
-        if is_drained && pull_requests::can_move(cx) {
+        if is_drained && pull_requests::can_move(cx) && !cx.out.has_stalled_disk() {
             cx.with_stream(self.consumer, |it, cx| it.pass_requests_on(self.consumer, cx));
         }
         self.end_hand_over(cx);
@@ -404,7 +412,12 @@ impl ConsumerReplica {
     pub(super) fn end_hand_over(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(Draining { successor, .. }) = self.draining.take() else { return };
         cx.work.draining.remove(&self.id);
-        pull_requests::send(self.id, &self.group, &[], cx);
+        if cx.out.has_stalled_disk() {
+            // This shard may hang before it has ended the requests, so the successor does so too.
+            self.send_requests(cx);
+        } else {
+            pull_requests::send(self.id, &self.group, &[], cx);
+        }
         cx.step_down(self.id, successor);
     }
 

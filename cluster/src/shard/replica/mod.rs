@@ -220,6 +220,7 @@ impl Replicas {
             [("type", "stream"), ("account", assignment.account()), ("stream", assignment.name())];
         let id = open_group(&assignment.group, &labels, is_starting, cx);
         self.groups_of.insert(stream.into(), id);
+        cx.out.set_replicated(stream.into(), true);
         let new_until = if is_starting { Time::ZERO } else { cx.time + streams::NEW_FOR };
         self.streams.insert(id, StreamReplica::new(id, stream, assignment, new_until));
         self.choose_traffic_account(id, cx);
@@ -239,6 +240,7 @@ impl Replicas {
             [("type", "consumer"), ("account", account), ("stream", stream), ("consumer", name)];
         let id = open_group(&assignment.group, &labels, is_starting, cx);
         self.groups_of.insert(consumer.into(), id);
+        cx.out.set_replicated(consumer.into(), true);
         self.consumer_groups.insert(assignment.group.name.clone(), id);
         let replica = ConsumerReplica::new(id, consumer, assignment, is_starting, cx.time);
         self.consumers.insert(id, replica);
@@ -263,6 +265,7 @@ impl Replicas {
     /// Leaves the group of a stream or consumer, and removes its log.
     pub(crate) fn leave(&mut self, local: AssetId, cx: &mut ClusterContext<'_>) {
         let Some(id) = self.groups_of.remove(&local) else { return };
+        cx.out.set_replicated(local, false);
         if let Some(mut replica) = self.consumers.remove(&id) {
             replica.end_hand_over(cx);
             self.consumer_groups.remove(replica.group());
