@@ -124,7 +124,7 @@ class Servers:
     def _proc(self, name):
         return [pathlib.Path(f"/proc/{it.pid}/{name}").read_text() for it in self.processes if it.poll() is None]
 
-    def _kill_all(self):
+    def kill_all(self):
         for process in filter(None, self.processes):
             process.kill()
             process.wait()
@@ -173,7 +173,7 @@ def start(binary, layout, jetstream="", environment=None):
         clients, monitors = ([reserve_address(stack) for _ in texts] for _ in range(2))
         address = {"websocket": f"ws://{ports[0]}", "mqtt": ports[0]}.get(layout, clients[0])
         running = Servers(address, clients[-1], directory, environment, clients, monitors, mqtt_ports, [None] * len(texts))
-        stack.callback(running._kill_all)
+        stack.callback(running.kill_all)
         for number, text in enumerate(texts):
             text += f'\nserver_name: n{number}\nlisten: "{clients[number]}"\nhttp: "{monitors[number]}"\n'
             if has_jetstream:

@@ -29,10 +29,11 @@ def api_result(message):
 class Connection:
     """Replies are told apart by a number, which is the last token of their subject. A wait ends the program after `timeout`."""
 
-    def __init__(self, address, timeout):
+    def __init__(self, address, timeout, login=None):
         self.socket, self.timeout = dial(address, timeout), timeout
         self.inbox, self.received = f"_INBOX.{uuid.uuid4().hex}", b""
-        self.out = [f'CONNECT {{"verbose":false,"headers":true,"no_responders":true}}\r\nSUB {self.inbox}.* 1\r\n'.encode()]
+        connect = json.dumps({"verbose": False, "headers": True, "no_responders": True, **(login or {})})
+        self.out = [f"CONNECT {connect}\r\nSUB {self.inbox}.* 1\r\n".encode()]
 
     def __enter__(self):
         return self

@@ -203,9 +203,8 @@ pub struct Member {
     pub online: bool,
     /// Entries of the log that it lacks.
     pub lag: u64,
-    /// Whether it has the whole state, for a stream also the messages that are not in the log any
-    /// more.
-    pub is_current: bool,
+    /// Whether its server has the stream's messages, also those that are in no log any more.
+    pub has_messages: bool,
 }
 
 /// What a group's leader knows when it looks for the next step.
@@ -278,8 +277,12 @@ impl View<'_> {
             || self.group.peers.iter().any(|peer| self.member(*peer).is_none())
     }
 
+    fn has_messages(&self, peer: PeerId) -> bool {
+        self.member(peer).is_some_and(|member| member.has_messages)
+    }
+
     fn is_current(&self, peer: PeerId) -> bool {
-        self.member(peer).is_some_and(|member| member.online && member.is_current)
+        self.member(peer).is_some_and(|it| it.online && it.has_messages && it.lag == 0)
     }
 
     /// Whether a majority of `peers` is online and caught up.
@@ -439,14 +442,17 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Step
         }
         let stays = view.group.peers.iter().copied();
         let stays: Vec<PeerId> = stays.filter(|peer| desired.peers.contains(peer)).collect();
-        // A paced move ends only with the copy, or the next one would start beside it.
+
+        // A paced move ends only with the copy, or the next one would start beside it. The new peer
+        // may lag in the log: the slowest member of a busy stream always does.
         let newcomer = desired.paced_move.and_then(|paced| paced.to);
-        if !view.majority_is_current(&stays) || newcomer.is_some_and(|it| !view.is_current(it)) {
+        if !view.majority_is_current(&stays) || newcomer.is_some_and(|it| !view.has_messages(it)) {
             let text = "waiting for desired peers to catch up".to_owned();
             return Step::Wait("catchup", text);
         }
         if unwanted.contains(&view.own) {
             // The lead goes with the replica, so that new servers get their share of leaders.
+            let newcomer = newcomer.filter(|peer| view.is_current(*peer));
             return match newcomer.or_else(|| view.successor(&stays)) {
                 Some(peer) => Step::StepDown(Some(peer)),
                 None => {
@@ -455,6 +461,9 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Step
                 }
             };
         }
+    } else if !desired.peers.iter().any(|peer| view.has_messages(*peer)) {
+        // The consumer could deliver nothing until the stream is copied.
+        return Step::Wait("catchup", "waiting for a desired peer to have the stream".to_owned());
     }
     drop_one(view, unwanted, &desired.peers).unwrap_or(Step::Done)
 }
@@ -462,6 +471,7 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Step
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::meta::group::PacedMove;
 
     const A: PeerId = PeerId(*b"aaaaaaaa");
     const B: PeerId = PeerId(*b"bbbbbbbb");
@@ -496,7 +506,7 @@ mod tests {
         for _ in 0..50 {
             let seen: Vec<Member> = members
                 .iter()
-                .map(|peer| Member { peer: *peer, online: true, lag: 0, is_current: true })
+                .map(|peer| Member { peer: *peer, online: true, lag: 0, has_messages: true })
                 .collect();
             let view = View {
                 own,
@@ -586,7 +596,7 @@ mod tests {
     fn nobody_leaves_before_the_others_have_everything() {
         let assigned = group(&[A, B], Some(Desired { term: 1, ..desired(&[B], false) }));
         let mut members =
-            [A, B].map(|peer| Member { peer, online: true, lag: 0, is_current: peer == A });
+            [A, B].map(|peer| Member { peer, online: true, lag: 0, has_messages: peer == A });
         let step = |members: &[Member]| {
             next(&View {
                 own: A,
@@ -602,8 +612,34 @@ mod tests {
             })
         };
         assert!(matches!(step(&members), Step::Wait("catchup", _)));
-        members[1].is_current = true;
+        members[1].has_messages = true;
         assert_eq!(step(&members), Step::StepDown(Some(B)));
+    }
+
+    #[test]
+    fn a_paced_move_waits_for_the_copy_but_not_for_a_pause_of_the_publishers() {
+        let paced = PacedMove { from: A, to: Some(D), is_evacuation: false, bytes: 0, total: 1 };
+        let desired = Desired { term: 1, paced_move: Some(paced), ..desired(&[B, C, D], false) };
+        let assigned = group(&[A, B, C, D], Some(desired));
+        let current = |peer| Member { peer, online: true, lag: 0, has_messages: true };
+        let step = |has_messages, lag| {
+            let newcomer = Member { has_messages, lag, ..current(D) };
+            next(&View {
+                own: A,
+                term: 1,
+                group: &assigned,
+                replicas: 3,
+                members: &[current(A), current(B), current(C), newcomer],
+                is_changing: false,
+                has_snapshot: true,
+                servers: &[A, B, C, D],
+                silence: &|_| None,
+                kind: Kind::Stream(&[]),
+            })
+        };
+        assert!(matches!(step(false, 0), Step::Wait("catchup", _)));
+        assert_eq!(step(true, 2), Step::StepDown(Some(B)));
+        assert_eq!(step(true, 0), Step::StepDown(Some(D)));
     }
 
     #[test]

@@ -198,7 +198,9 @@ impl Planner<'_> {
         // follows later.
         let origin = stream.group.desired.as_ref().and_then(|desired| desired.origin.as_ref());
         let mut peers = self.online_first(&stream.group.peers);
-        let is_new = |peer: &PeerId| origin.is_some_and(|origin| !origin.peers.contains(peer));
+        let is_new = |peer: &PeerId| {
+            stream.is_joining(*peer) || origin.is_some_and(|it| !it.peers.contains(peer))
+        };
         let leaves = |peer: &PeerId| !stream.target_peers().contains(peer);
         peers.sort_by_key(|peer| (!self.choice.nodes.is_online(*peer), is_new(peer), leaves(peer)));
         peers.truncate(replicas);

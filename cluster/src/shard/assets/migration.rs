@@ -3,7 +3,7 @@
 //! [`convergence`] finds the next step; this module gives it the facts and takes the step. A new
 //! peer confirms a stream's snapshot in the RAFT log before it has fetched the messages that the
 //! snapshot stands for, so the leader asks each peer whether it has them on disk before any other
-//! peer may leave.
+//! peer may leave. A consumer's leader asks the same, so that it keeps a server that can deliver.
 //!
 //! Invariant: each migrating group is in the schedule once, at the earliest time that was asked
 //! for.
@@ -18,6 +18,7 @@ use crate::raft::Time;
 use crate::raft::types::{Index, PeerId, Term};
 use crate::shard::control::asset;
 use crate::shard::replica::Replicas;
+use crate::shard::replica::streams::StreamReplica;
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::responses::MigrationStatus;
 use jetstream::shard::{AssetId, ClientId, GroupId, Incoming, Level, Outgoing, ShardEvent};
@@ -45,9 +46,15 @@ struct Migration {
     status: Option<MigrationStatus>,
     /// The last step that went to the meta leader, and when.
     requested: Option<(Step, Time)>,
-    /// When each peer last said that it has the stream's messages.
-    complete: BTreeMap<PeerId, Time>,
     preparation: Preparation,
+}
+
+/// Which peers have the messages of a stream. The stream and its consumers share one inquiry.
+#[derive(Default)]
+struct Inquiry {
+    asked_at: Time,
+    /// When each peer last said that it has them.
+    complete: BTreeMap<PeerId, Time>,
 }
 
 /// How far an asset is from doing without its log.
@@ -65,6 +72,8 @@ enum Preparation {
 pub(crate) struct Migrations {
     groups: BTreeMap<GroupId, Migration>,
     due: BTreeSet<(Time, GroupId)>,
+    /// By the group of the stream.
+    inquiries: BTreeMap<GroupId, Inquiry>,
     /// Groups whose preparation found no job free. The end of a job checks the next one at once.
     unprepared: BTreeSet<GroupId>,
     /// The prefix of the subjects on which peers answer.
@@ -116,6 +125,7 @@ impl Migrations {
     }
 
     pub(crate) fn forget(&mut self, id: GroupId) {
+        self.inquiries.remove(&id);
         self.unprepared.remove(&id);
         if let Some(migration) = self.groups.remove(&id) {
             self.due.remove(&(migration.due, id));
@@ -126,6 +136,7 @@ impl Migrations {
     pub(crate) fn status(&self, id: GroupId) -> Option<&MigrationStatus> {
         self.groups.get(&id)?.status.as_ref()
     }
+
     /// The prefix of the subjects on which peers answer.
     pub(crate) fn inbox(&self) -> &str {
         &self.inbox
@@ -136,13 +147,13 @@ impl Migrations {
         let response: Value = serde_json::from_slice(payload).unwrap_or_default();
         if let Some((id, peer)) = source.split_once('.')
             && let (Ok(id), Some(peer)) = (id.parse().map(GroupId::new), peer_of(peer))
-            && let Some(migration) = self.groups.get_mut(&id)
+            && let Some(inquiry) = self.inquiries.get_mut(&id)
             && let Some(raft) = cx.groups.raft(id)
         {
             if says_complete(&response, raft.log_start().index, raft.last().index) {
-                migration.complete.insert(peer, cx.time);
+                inquiry.complete.insert(peer, cx.time);
             } else {
-                migration.complete.remove(&peer);
+                inquiry.complete.remove(&peer);
             }
         }
     }
@@ -191,12 +202,25 @@ impl Migrations {
             let removed: Vec<PeerId> = removed.copied().filter(|peer| !group.has(*peer)).collect();
             return evict(id, asset, &removed, cx);
         };
-        let step = self.next_step(id, asset, (group, wanted), term, cx);
+
+        let stream = Asset { consumer: None, ..asset.clone() };
+        let stream_group = replicas.group_of(&stream, cx.engine);
+        let local = stream_group.and_then(|id| replicas.stream(id));
+        let has_messages = |peer| match asset.consumer {
+            None => peer == cx.own || self.has_confirmed(id, peer, cx.time),
+            Some(_) => local.is_none_or(|local| self.can_deliver(peer, &stream, local, cx)),
+        };
+        let step = Self::next_step(id, asset, (group, wanted), term, &has_messages, cx);
         if step == Step::Done {
             return false;
         }
-        if asset.consumer.is_none() && matches!(step, Step::Wait(..)) {
-            self.check_peers(id, asset, cx);
+
+        match (&step, stream_group) {
+            (Step::Wait(..), _) if asset.consumer.is_none() => self.check_peers(id, asset, cx),
+            (Step::Wait("catchup", _), Some(id)) if !self.has_just_asked(id, cx.time) => {
+                self.check_peers(id, &stream, cx);
+            }
+            _ => {}
         }
         if let Step::Add(_) = step {
             self.groups.entry(id).or_default().preparation = Preparation::No;
@@ -208,12 +232,46 @@ impl Migrations {
         true
     }
 
-    fn next_step(
+    fn has_just_asked(&self, stream: GroupId, now: Time) -> bool {
+        self.inquiries.get(&stream).is_some_and(|it| now < it.asked_at + INTERVAL)
+    }
+
+    /// Whether a peer has lately said that it has a stream's messages.
+    fn has_confirmed(&self, stream: GroupId, peer: PeerId, now: Time) -> bool {
+        let said = self.inquiries.get(&stream).and_then(|it| it.complete.get(&peer));
+        said.is_some_and(|at| now < *at + RECENT)
+    }
+
+    /// Whether a consumer on `peer` need not wait for a stream to be copied there. `local` is this
+    /// server's replica of it.
+    fn can_deliver(
         &self,
+        peer: PeerId,
+        stream: &Asset,
+        local: &StreamReplica,
+        cx: &ClusterContext<'_>,
+    ) -> bool {
+        let assigned = cx.meta.assignments().stream(&stream.account, &stream.stream);
+        let Some(desired) = assigned.and_then(|it| it.assignment.group.desired.as_ref()) else {
+            return true;
+        };
+        if desired.origin.as_ref().is_some_and(|origin| origin.peers.contains(&peer)) {
+            return true;
+        }
+        if peer == cx.own {
+            return local.current_at().is_some();
+        }
+        // A Go server's health may depend on this very consumer. An offline server only looks like one.
+        let is_go = cx.nodes.is_online(peer) && !cx.has_extensions(peer);
+        is_go || self.has_confirmed(local.id(), peer, cx.time)
+    }
+
+    fn next_step(
         id: GroupId,
         asset: &Asset,
         (group, replicas): (&Group, usize),
         term: Term,
+        has_messages: &dyn Fn(PeerId) -> bool,
         cx: &ClusterContext<'_>,
     ) -> Step {
         let now = cx.time;
@@ -222,21 +280,12 @@ impl Migrations {
         let progress = raft.replicas();
         let of = |peer: PeerId| progress.iter().find(|replica| replica.peer == peer);
         let silence = |peer: PeerId| of(peer).map(|replica| now.saturating_sub(replica.last_seen));
-        let complete = self.groups.get(&id).map(|found| &found.complete);
         let member = |peer: &PeerId| {
             let (peer, is_own) = (*peer, *peer == cx.own);
             let lag = if is_own { 0 } else { of(peer).map_or(u64::MAX, |replica| replica.lag) };
-            let said = complete.and_then(|complete| complete.get(&peer));
-            let has_messages =
-                asset.consumer.is_some() || said.is_some_and(|at| now < *at + RECENT);
             let responds =
                 cx.nodes.is_online(peer) && silence(peer).is_some_and(|ago| ago < RECENT);
-            Member {
-                peer,
-                online: is_own || responds,
-                lag,
-                is_current: is_own || (lag == 0 && has_messages),
-            }
+            Member { peer, online: is_own || responds, lag, has_messages: has_messages(peer) }
         };
         let members: Vec<Member> = raft.members().peers.iter().map(member).collect();
         let is_changing = group.desired.is_some() || group.peers.len() > replicas;
@@ -406,10 +455,12 @@ impl Migrations {
     }
 
     /// Asks the other members of a stream's group whether they have its messages.
-    fn check_peers(&self, id: GroupId, asset: &Asset, cx: &mut ClusterContext<'_>) {
+    fn check_peers(&mut self, id: GroupId, asset: &Asset, cx: &mut ClusterContext<'_>) {
         let (Some(raft), system) = (cx.groups.raft(id), &cx.settings.system_account) else {
             return;
         };
+        self.inquiries.entry(id).or_default().asked_at = cx.time;
+
         let (account, stream) = (asset.account.clone(), asset.stream.clone());
         let check = json!(Check { account, stream, applied: raft.log_start().index.0 }).to_string();
         // A Go server calls every stream healthy whose configuration has one replica, also while it

@@ -318,6 +318,11 @@ mod tests {
             assert_eq!(cluster.hosts("S").len(), replicas + 1);
             assert_has!(cluster.send("s.a", "", "new"), { "seq": 201 });
             assert_eq!(cluster.fetch("c", 201).len(), 201, "{replicas} replicas");
+            for name in ["d", "e", "f", "g"] {
+                cluster.add_consumer(json!({ "name": name, "num_replicas": 1 }));
+                assert_eq!(cluster.fetch(name, 201).len(), 201, "{name}, {replicas} replicas");
+            }
+            assert_eq!(cluster.hosts("S").len(), replicas + 1);
 
             assert_eq!(finish(&mut cluster)[leaving], 0);
             assert_eq!(cluster.content("S").len(), 201);

@@ -83,7 +83,7 @@ impl StreamReplica {
         }
     }
 
-    pub(super) fn id(&self) -> GroupId {
+    pub(crate) fn id(&self) -> GroupId {
         self.id
     }
 
