@@ -63,6 +63,14 @@ fn the_images_have_pinned_bases_and_the_user_that_the_helm_values_expect() {
 }
 
 #[test]
+fn packages_and_images_have_the_console() {
+    for file in ["packaging/build", "packaging/docker/Dockerfile"] {
+        assert!(read(file).contains("cargo build --locked --release --features console"), "{file}");
+    }
+    assert!(read(".dockerignore").lines().any(|line| line == "!console"));
+}
+
+#[test]
 fn the_unit_gives_the_server_what_it_needs() {
     let unit = read("packaging/systemd/nats-server.service");
     // Readiness, streams, `log_file`, `pid_file`, and a stop in lame duck mode with the time that
@@ -114,7 +122,10 @@ fn the_readme_and_the_page_on_installing_name_flags_and_files_that_exist() {
 fn the_configurations_of_the_package_and_of_the_compose_file_are_valid() {
     let store = tempfile::tempdir().expect("a directory");
     for file in ["packaging/debian/nats-server.conf", "packaging/compose/cluster.conf"] {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
+        // Only root could create the package's directory.
+        let text = read(file).replace("store_dir: \"/var/lib/nats\"", "");
+        let file = store.path().join("server.conf");
+        fs::write(&file, text).expect("written");
         let mut check = Command::new(SERVER);
         check.env("SERVER_NAME", "n1").env("ADMIN_PASSWORD", "secret");
         check.arg("-t").arg("-c").arg(file).arg("-sd").arg(store.path());

@@ -5,8 +5,10 @@ use crate::meta::Malformed;
 use crate::meta::assignment::Requester;
 use crate::meta::json::{Fields, Object};
 use bytes::{Buf, BufMut, Bytes};
+use jetstream::store;
+use jetstream::store::filter::SubjectFilter;
 use jetstream::store::limits::Limits;
-use jetstream::stream::{BatchPlace, Change, ReplicatedMessage};
+use jetstream::stream::{BatchPlace, Change, ReplicatedMessage, Stream};
 use jetstream::util::varint::{put_uvarint, take_uvarint};
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +38,9 @@ pub enum StreamOp {
     Marker(Marker),
     /// Committed entries before this one may be lost on all replicas.
     LossNotice,
+    /// The messages up to this sequence have passed `max_age`. It is a field in the deletion of
+    /// sequence 0, which earlier versions and the Go server ignore: they go by their own clocks.
+    Expiry(u64),
     /// A range of sequences is skipped.
     Gap {
         /// The first of them.
@@ -101,6 +106,24 @@ pub struct Purge {
     pub request: Option<PurgeRequest>,
 }
 
+impl Purge {
+    /// The purge of what a replica holds below its leader's `first` sequence, if it holds any.
+    pub(crate) fn of_expired(first: u64, replica: &Stream) -> Option<Purge> {
+        let last = first.saturating_sub(1).min(replica.last_sequence().get());
+        (last >= replica.state().first_seq.get().max(1)).then(|| Purge { last, ..Purge::default() })
+    }
+
+    /// The messages that a replica removes for this entry.
+    pub(crate) fn for_store(&self) -> store::PurgeRequest {
+        let PurgeRequest { sequence, filter, keep } = self.request.clone().unwrap_or_default();
+        // Messages that came after the request stay.
+        let below = if sequence == 0 && keep == 0 { self.last.saturating_add(1) } else { sequence };
+        let filter =
+            if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
+        store::PurgeRequest { filter, below: below.into(), keep }
+    }
+}
+
 /// What of a stream is purged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -133,6 +156,14 @@ struct Range {
     first: u64,
     #[serde(rename = "Num")]
     count: u64,
+}
+
+/// Begins the deletion of sequence 0, which carries an operation of our own.
+fn empty_deletion() -> Object {
+    // The Go server uses `client` when it logs that there is no such message.
+    let mut object = Object::new();
+    object.raw("client", b"{}").field("seq", &0).field("no_erase", &true);
+    object
 }
 
 fn is_zero(n: &u64) -> bool {
@@ -200,6 +231,7 @@ impl StreamOp {
                 sequence: sequence.get(),
                 no_erase: true,
             }),
+            Change::Expiry(last) => StreamOp::Expiry(last.get()),
             Change::Purge(last) => {
                 StreamOp::Purge(Purge { requested: requested(), last: last.get(), request: None })
             }
@@ -244,6 +276,9 @@ impl StreamOp {
                     Some(marker) => return Ok(StreamOp::Marker(marker)),
                     None if fields.take::<bool>("loss_notice")? => return Ok(StreamOp::LossNotice),
                     None => {}
+                }
+                if let Some(last) = fields.take("expired")? {
+                    return Ok(StreamOp::Expiry(last));
                 }
                 StreamOp::Delete(Delete {
                     requested: ClientRequest::take(&mut fields)?,
@@ -295,12 +330,8 @@ impl StreamOp {
                 out.extend_from_slice(LOSS_NOTICE);
                 return Ok(());
             }
-            StreamOp::Marker(marker) => {
-                // The reference uses `client` when it logs that there is no such message.
-                let mut object = Object::new();
-                object.raw("client", b"{}").field("seq", &0).field("no_erase", &true);
-                (DELETE, object.field("marker", marker).end())
-            }
+            StreamOp::Marker(marker) => (DELETE, empty_deletion().field("marker", marker).end()),
+            StreamOp::Expiry(last) => (DELETE, empty_deletion().field("expired", last).end()),
             StreamOp::Gap { first, count } => {
                 let range = Range { first: *first, count: *count };
                 (DELETE_RANGE, crate::meta::json::json_of(&range))

@@ -62,6 +62,7 @@ pub use context::ShardContext;
 pub use entry::StreamEntry;
 pub use entry::closing::Closing;
 pub use entry::consumer_replica::DecodedState;
+pub use entry::stream_replica::remove_absent;
 pub use exchange::{ShardId, ShardMessage, shard_of_request, shard_of_stream};
 pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Target};
 pub use ids::{
@@ -74,6 +75,7 @@ pub use monitor::{
 };
 pub use outbox::{ClusterOutbox, Removed, ShardEvent};
 pub use recovery::files::{Files, Unusable};
+pub use recovery::inspect::StreamFiles;
 pub use recovery::inventory::StoredStreams;
 pub use recovery::open::{AccountOpener, OpenedAccount, Openings};
 pub use scheduler::job::Job;
@@ -384,6 +386,17 @@ impl Shard {
         assert_eq!(self.backlog.queue_count(), busy as u64, "streams whose messages have to wait");
         let held: usize = self.streams.values().map(|entry| entry.held).sum();
         assert_eq!(self.replies.publish_acks(), held, "pending acknowledgements");
+    }
+
+    /// The sizes of what is empty on a shard without streams; for simulations.
+    pub fn table_sizes(&self) -> [(&'static str, usize); 5] {
+        [
+            ("streams", self.streams.len()),
+            ("consumers", self.streams.consumer_count()),
+            ("offline streams", self.offline.keys().count()),
+            ("waiting bytes", self.backlog.bytes() as usize),
+            ("blocked names", usize::from(self.backlog.has_names())),
+        ]
     }
 
     /// Checks the invariants in debug builds. The driver calls this after every call of the engine;
