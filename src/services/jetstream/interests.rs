@@ -69,7 +69,10 @@ impl ShardInterests {
 /// The stream or consumer whose clients a subscription serves.
 fn served_asset(interest: &Interest) -> Option<AssetId> {
     match target_of(interest.tag())? {
-        Target::Publish(id) | Target::DirectGet(id) | Target::DirectGetLast(id) => Some(id.into()),
+        Target::Publish(id)
+        | Target::StreamAck(id)
+        | Target::DirectGet(id)
+        | Target::DirectGetLast(id) => Some(id.into()),
         Target::Ack(id) | Target::FlowControl(id) | Target::Next(id) => Some(id.into()),
         _ => None,
     }
