@@ -144,6 +144,11 @@ impl Replay<'_> {
             StreamOp::Gap { first, count } => stream.apply_gap(*first, *count, now),
             StreamOp::LossNotice => stream.cut_tail(now),
             StreamOp::Purge(purge) => self.purge(purge),
+            StreamOp::Expiry(last) => {
+                stream.abandon_batch();
+                let last = StreamSequence::new(*last).min(stream.position());
+                stream.store().expire_through(last).map_err(NotApplied::Failed)
+            }
             StreamOp::Delete(delete) => {
                 let sequence = StreamSequence::new(delete.sequence);
                 if stream.begin_removal(sequence)
