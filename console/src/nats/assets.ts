@@ -61,6 +61,8 @@ export interface ConsumerConfig extends Config {
   filter_subjects?: string[];
   deliver_subject?: string;
   deliver_policy?: string;
+  opt_start_seq?: Int;
+  opt_start_time?: string;
   ack_wait?: Int;
   max_deliver?: Int;
   max_ack_pending?: Int;
@@ -71,6 +73,7 @@ export interface ConsumerInfo {
   stream_name: string;
   name: string;
   config: ConsumerConfig;
+  created: string;
   ts: string;
   delivered: { stream_seq: Int; consumer_seq: Int; last_active?: string };
   ack_floor: { stream_seq: Int; consumer_seq: Int; last_active?: string };
@@ -93,6 +96,16 @@ export const consumerInfo = (session: Session, stream: string, name: string) =>
 export const filtersOf = (config: ConsumerConfig) => config.filter_subjects ?? [config.filter_subject || ">"];
 export const reads = (config: ConsumerConfig, subject: string) =>
   filtersOf(config).some((filter) => matches(filter, subject));
+
+/**
+ * Where a consumer has started, unless that was with the last messages of the time. Its ack floor does not
+ * tell: that of a replicated consumer is 0 until its first message is acknowledged.
+ */
+export function startOf({ config, created }: ConsumerInfo): { sequence: bigint; time?: string } | undefined {
+  if (config.deliver_policy?.startsWith("last")) return undefined;
+  const time = config.deliver_policy === "new" ? created : config.opt_start_time;
+  return { sequence: BigInt(config.opt_start_seq ?? 1), time };
+}
 
 export function withFilters<C extends Config>(config: C, filters: string[]): C {
   return {

@@ -1,6 +1,6 @@
 // Says in words how a consumer is doing, and what has become of a message.
 import { count, localTime, many, nanos } from "../text/format";
-import { type ConsumerInfo, filtersOf, reads } from "./assets";
+import { type ConsumerInfo, filtersOf, reads, startOf } from "./assets";
 import type { Stored } from "./message";
 
 export type Tone = "good" | "warn" | "bad" | "plain";
@@ -19,7 +19,12 @@ export function diagnose(info: ConsumerInfo): Verdict {
   const { config, dead_letters: letters } = info;
   const backlog = many(info.num_pending, "message");
   const limit = config.max_ack_pending ?? -1;
-  const isRecent = (time?: string) => Date.parse(info.ts) - Date.parse(time ?? "") < IDLE_MS;
+  // A worker that holds a message may be silent for all of `ack_wait`.
+  const patienceMs = Math.max(IDLE_MS, info.num_ack_pending > 0 ? Number(config.ack_wait ?? 0) / 1e6 : 0);
+  const isRecent = (time?: string) => Date.parse(info.ts) - Date.parse(time ?? "") < patienceMs;
+  const isInTime =
+    isRecent(info.ack_floor.last_active) ||
+    (info.num_redelivered === 0 && isRecent(info.delivered.last_active));
 
   if (info.cluster?.replicas && !info.cluster.leader)
     return {
@@ -50,9 +55,7 @@ export function diagnose(info: ConsumerInfo): Verdict {
     };
   if (limit > 0 && info.num_ack_pending >= limit && info.num_pending > 0)
     return {
-      ...(isRecent(info.ack_floor.last_active)
-        ? { label: "At its limit", tone: "warn" }
-        : { label: "Stalled", tone: "bad" }),
+      ...(isInTime ? { label: "At its limit", tone: "warn" } : { label: "Stalled", tone: "bad" }),
       why: `Its limit of ${many(limit, "unacknowledged message")} is reached, so it delivers no new ones.`,
       advice:
         "Look at the oldest unacknowledged message: the workers may fail on it. If they are only slow, raise the limit.",
@@ -110,18 +113,28 @@ export function fate(info: ConsumerInfo, message: Stored): Verdict {
     return { label: "Not for it", tone: "plain", why: `It reads only ${filtersOf(config).join(", ")}` };
   if (message.sequence > info.delivered.stream_seq)
     return { label: "Not delivered yet", tone: "warn", why: diagnose(info).why };
-  if (message.sequence > info.ack_floor.stream_seq && info.num_ack_pending > 0)
-    return { label: "Delivered", tone: "warn", why: `It may still be unacknowledged. ${diagnose(info).why}` };
 
-  const ways = ["A worker acknowledged or rejected it"];
-  if ((config.max_deliver ?? -1) > 0) ways.push("it ran out of deliveries");
-  if (config.ack_policy === "none") ways[0] = "It was sent, with no acknowledgement asked for";
-  const why = `${ways.join(", ")}, or the consumer was started after it.`;
+  const start = startOf(info);
+  if (start && (message.sequence < start.sequence || Date.parse(message.time) < Date.parse(start.time ?? "")))
+    return {
+      label: "Before its start",
+      tone: "warn",
+      why: "It was set to start with later messages. To have this one processed, publish it again.",
+    };
+  const doubt = start ? "" : ", or the consumer has started after it";
+  if (message.sequence > info.ack_floor.stream_seq && info.num_ack_pending > 0)
+    return {
+      label: "Delivered",
+      tone: "warn",
+      why: `It may still be unacknowledged${doubt}. ${diagnose(info).why}`,
+    };
+
   // Only dead letters tell a failure from a success.
-  if (config.metadata?.dead_letter_subject) return { label: "Passed", tone: "good", why };
+  if (config.metadata?.dead_letter_subject)
+    return { label: "Passed", tone: "good", why: `It is done with this message${doubt}.` };
   return {
     label: "Passed",
     tone: "plain",
-    why: `${why} Without a dead-letter subject it keeps no record of which. If the message was not processed, publish it again.`,
+    why: `It is done with this message${doubt}. Without a dead-letter subject, nothing records whether a worker succeeded. If none did, publish it again.`,
   };
 }

@@ -87,8 +87,10 @@ export function Change({ verb, command, confirm, disabled, run, done, next, chil
     <Form submit={() => isReady && task.start(apply)}>
       {children}
       <Command text={command} />
-      {isDestructive && <Input label={`Type ${visible(confirm)} to confirm`} value={typed} set={setTyped} />}
       <div class="conclusion">
+        {isDestructive && (
+          <Input label={`Type ${visible(confirm)} to confirm`} value={typed} set={setTyped} />
+        )}
         {task.error && <Notice tone="bad">{task.error.message}</Notice>}
         <div class="actions">
           <button type="button" onClick={shell.closeDialog}>

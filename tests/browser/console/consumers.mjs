@@ -59,6 +59,8 @@ export default {
     held[1].respond("+ACK");
     held[0].respond("+ACK");
     await user.sees(/Oldest unacknowledged message[^]*#45\|/);
+    await user.go("message", { stream: "ORDERS", sequence: 30 });
+    await user.sees(/late\|Before its start/);
     await app.api("CONSUMER.DELETE.ORDERS.late");
   },
 
@@ -85,7 +87,7 @@ export default {
     await user.sees(/It is paused until/);
     await user.click("Resume");
     await user.submit("Resume");
-    assert.ok(!(await info()).paused);
+    await eventually(async () => assert.ok(!(await info()).paused));
     await user.click("Reset");
     await user.fill({ Sequence: "51" });
     const reset = await user.command();
@@ -94,12 +96,14 @@ export default {
     await user.click("Delete");
     const remove = await user.command();
     await user.submit("Delete", "mail");
-    await assert.rejects(info, /not found/);
+    await eventually(() => assert.rejects(info, /not found/));
 
     // The commands that it has shown do the same.
     await servers[0].shell(`${create} && ${edit} && ${pause} -f && ${reset} -f`);
-    const { config, paused, num_pending } = await info();
-    assert.deepEqual([config.ack_wait, config.max_deliver, paused, num_pending], [120e9, 4, true, 2]);
+    await eventually(async () => {
+      const { config, paused, num_pending } = await info();
+      assert.deepEqual([config.ack_wait, config.max_deliver, paused, num_pending], [120e9, 4, true, 2]);
+    });
     await servers[0].shell(`${remove} -f`);
   },
 

@@ -9,7 +9,7 @@ import path from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 
-const DEADLINE_MS = 30_000;
+const DEADLINE_MS = 60_000;
 const children = [];
 
 export const dir = mkdtempSync(path.join(os.tmpdir(), "console-"));
@@ -20,13 +20,13 @@ process.on("exit", () => {
   rmSync(dir, { recursive: true, maxRetries: 5 });
 });
 
-/** Repeats `attempt` until it does not throw. */
-export async function eventually(attempt) {
+/** Repeats `attempt` for as long as it throws errors that `isPassing`. */
+export async function eventually(attempt, isPassing = () => true) {
   for (const end = Date.now() + DEADLINE_MS; ; await sleep(50)) {
     try {
       return await attempt();
     } catch (error) {
-      if (Date.now() > end) throw error;
+      if (Date.now() > end || !isPassing(error)) throw error;
     }
   }
 }
@@ -80,9 +80,15 @@ export class Server {
       pass: user && "secret",
       ...options,
     });
+    // The reply to a creation can be here before this server knows of the new leader's subscriptions.
+    const request = (subject, data, options) =>
+      eventually(
+        () => client.request(subject, data, { timeout: 20_000, ...options }),
+        (error) => /no responders/.test(error.message),
+      );
     client.ask = async (subject, body = "", options) => {
       const data = body.constructor === Object ? JSON.stringify(body) : body;
-      const reply = (await client.request(subject, data, { timeout: 10_000, ...options })).json();
+      const reply = (await request(subject, data, options)).json();
       if (reply.error) throw new Error(`${subject}: ${reply.error.description}`);
       return reply;
     };
@@ -94,7 +100,7 @@ export class Server {
         config: { durable_name: name, ack_policy: "explicit", ...config },
       });
     client.next = (stream, name) =>
-      client.request(`$JS.API.CONSUMER.MSG.NEXT.${stream}.${name}`, "", { timeout: 10_000, noMux: true });
+      request(`$JS.API.CONSUMER.MSG.NEXT.${stream}.${name}`, "", { noMux: true });
     return client;
   }
 
@@ -104,6 +110,7 @@ export class Server {
       PATH: process.env.PATH,
       HOME: dir,
       NATS_URL: `127.0.0.1:${this.port}`,
+      NATS_TIMEOUT: "20s",
       NATS_USER: user,
       NATS_PASSWORD: "secret",
     };

@@ -71,7 +71,7 @@ export async function startShop() {
     metadata: { dead_letter_subject: "dead.billing" },
   });
   await app.consumer("ORDERS", "analytics", { filter_subject: "orders.>" });
-  await app.consumer("ORDERS", "shipping-eu", {
+  const shipping = await app.consumer("ORDERS", "shipping-eu", {
     filter_subject: "orders.eu",
     max_ack_pending: 2,
     ack_wait: 3600e9,
@@ -94,5 +94,7 @@ export async function startShop() {
   }
   await app.next("ORDERS", "shipping-eu");
   await app.next("ORDERS", "shipping-eu");
+  // Only now do the two become overdue, so the second was no redelivery of the first.
+  await app.consumer("ORDERS", "shipping-eu", { ...shipping.config, ack_wait: 2e9 });
   return { servers, app };
 }

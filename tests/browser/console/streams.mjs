@@ -72,7 +72,7 @@ export default {
     await user.inspect("replication");
 
     const leader = async () => (await app.api("STREAM.INFO.ARCHIVE", "", { timeout: 1000 })).cluster.leader;
-    const before = await leader();
+    const before = await eventually(leader);
     await user.click("Step down");
     await user.submit("Step down");
     await eventually(async () => assert.notEqual((await leader()) ?? before, before));
@@ -90,7 +90,8 @@ export default {
 
     await app.stream("SPARSE", { subjects: ["sparse.*"], storage: "memory" });
     const rare = [5500, 700, 699, 17, 1];
-    for (let n = 1; n < 6000; n++) app.publish(rare.includes(n) ? "sparse.rare" : "sparse.common", `<${n}>`);
+    await app.ask("sparse.rare", "<1>");
+    for (let n = 2; n < 6000; n++) app.publish(rare.includes(n) ? "sparse.rare" : "sparse.common", `<${n}>`);
     await app.ask("sparse.common");
     await user.go("stream", { stream: "SPARSE", subject: "sparse.rare" });
     await user.sees(new RegExp(`^#${rare.join("\n#")}$`), SEQUENCES);
@@ -141,7 +142,8 @@ export default {
     await user.go("stream", { stream: "CLICKS", tab: "live-tail" });
     await user.sees(/Waiting for messages/);
     for (let burst = 1; burst <= 3; burst++) {
-      for (let n = 0; n < 1000; n++) app.publish("clicks", `{"page":"/tea/${n}"}`);
+      await app.ask("clicks");
+      for (let n = 1; n < 1000; n++) app.publish("clicks", `{"page":"/tea/${n}"}`);
       await user.sees(new RegExp(`^#${burst}000\n`), SEQUENCES);
     }
     await user.sees(/Skipped 2,\d{3} messages/);

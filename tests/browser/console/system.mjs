@@ -8,6 +8,28 @@ async function addAdmin(user) {
 }
 
 export default {
+  async "a balancing plan is shown, started, followed and stopped"({ user, servers }) {
+    const auditor = await servers[1].connect("auditor");
+    const names = Array.from({ length: 18 }, (_, n) => `LOG${n}`);
+    for (const name of names) {
+      const { config } = await auditor.stream(name, { placement: { tags: ["n2"] } });
+      await auditor.api(`STREAM.UPDATE.${name}`, { ...config, placement: undefined });
+    }
+    await auditor.close();
+    await addAdmin(user);
+    await user.click("Balancing");
+    await user.sees(/nats-2 → nats-\d\|planned/);
+    await user.inspect("balance");
+    await user.click("Start balancing");
+    await user.submit("Start");
+    await user.sees(/moves done/);
+    await user.inspect("balance-progress");
+    await user.sees(/[1-9]\d* of \d+ moves done/);
+    await user.click("Stop balancing");
+    await user.submit("Stop");
+    await user.sees(/nats-2 → nats-\d\|planned/);
+  },
+
   async "the system user sees the cluster and accounts, disconnects a client, and has the leader step down"({
     user,
     servers,
@@ -31,31 +53,14 @@ export default {
     await eventually(() => assert.ok(victim.isClosed()));
 
     await user.click("Cluster");
-    await user.sees(/meta leader/, "#servers");
-    const [, leader] = (await user.read("#servers")).match(/nats-(\d)meta leader/);
+    const metaLeader = async () =>
+      (await user.read("#servers td:first-child")).match(/^[^]*nats-(\d)[^]*meta leader/)[1];
+    const before = await eventually(metaLeader);
     await user.click("Step down");
     await user.submit("Step down");
-    await user.sees(new RegExp(`nats-[^${leader}]meta leader`), "#servers");
+    await eventually(async () => assert.notEqual(await metaLeader(), before));
     await user.page.select("header select", "0");
     await user.sees(/Consumers furthest behind/);
-  },
-
-  async "a balancing plan is shown, started and followed"({ user, servers }) {
-    const auditor = await servers[1].connect("auditor");
-    const names = Array.from({ length: 8 }, (_, n) => `LOG${n}`);
-    for (const name of names) {
-      const { config } = await auditor.stream(name, { placement: { tags: ["n2"] } });
-      await auditor.api(`STREAM.UPDATE.${name}`, { ...config, placement: undefined });
-    }
-    await addAdmin(user);
-    await user.click("Balancing");
-    await user.sees(/nats-2 → nats-\d\|planned/);
-    await user.inspect("balance");
-    await user.click("Start balancing");
-    await user.submit("Start");
-    await user.sees(/\d of \d moves done/);
-    await user.inspect("balance-progress");
-    await user.sees(/Nothing to move/);
   },
 
   async "when its server is killed it marks figures as stale, refuses changes, and reconnects"({

@@ -60,7 +60,7 @@ export class User {
   }
 
   #drawn() {
-    return this.page.evaluate(() => new Promise(requestAnimationFrame));
+    return this.page.evaluate(() => new Promise((done) => setTimeout(requestAnimationFrame, 0, done)));
   }
 
   /** The text of the matching elements. The cells of a table are parted by "|". */

@@ -1,4 +1,4 @@
-import { type ConsumerInfo, consumerInfo, filtersOf } from "../../nats/assets";
+import { type ConsumerInfo, consumerInfo, filtersOf, startOf } from "../../nats/assets";
 import { diagnose } from "../../nats/diagnosis";
 import { Reader } from "../../nats/reader";
 import type { Session } from "../../nats/session";
@@ -127,8 +127,12 @@ function Oldest({ info: { stream_name: stream, name, num_ack_pending } }: { info
   async function load(session: Session) {
     const info = await consumerInfo(session, stream, name);
     const after = BigInt((isDelivered ? info.ack_floor : info.delivered).stream_seq);
+    const start = after > 0n || !isDelivered ? { sequence: after + 1n, time: undefined } : startOf(info);
+    if (!start) return undefined;
+
+    const readers = filtersOf(info.config).map((filter) => new Reader(session, stream, filter));
     const firsts = await Promise.all(
-      filtersOf(info.config).map((filter) => new Reader(session, stream, filter).next(after + 1n)),
+      readers.map((reader) => (start.time ? reader.since(start.time) : reader.next(start.sequence))),
     );
     return firsts
       .filter((it) => it !== undefined)
@@ -139,7 +143,17 @@ function Oldest({ info: { stream_name: stream, name, num_ack_pending } }: { info
   return (
     <Card title={isDelivered ? "Oldest unacknowledged message" : "Next message"}>
       <Loaded query={query}>
-        {(rows) => <Table rows={rows} columns={messageColumns(stream)} empty="There is none." />}
+        {(rows) => (
+          <Table
+            rows={rows ?? []}
+            columns={messageColumns(stream)}
+            empty={
+              rows
+                ? "There is none."
+                : "It is the first that this consumer has delivered. The server does not say which that was."
+            }
+          />
+        )}
       </Loaded>
     </Card>
   );

@@ -111,7 +111,8 @@ function Steps({ stream, letter, plan }: Props & { plan: Awaited<ReturnType<type
     >
       <p>
         The workers of <b>{visible(origin.consumer)}</b> get the message again, on the subject{" "}
-        <code>{visible(draft.subject)}</code>. Then the dead letter is removed.
+        <code>{visible(draft.subject)}</code>. Then the dead letter is removed. Mirrors and sources without a
+        filter copy the message too.
       </p>
       {newStream && (
         <Diff
