@@ -54,7 +54,7 @@ def eventually(what, attempt):
             return attempt()
         except (AssertionError, OSError) as error:
             if time.monotonic() > deadline:
-                raise AssertionError(f"waited in vain for {what}") from error
+                raise AssertionError(f"waited in vain for {what}: {error!r}") from None
             time.sleep(0.2)
 
 

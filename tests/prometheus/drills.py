@@ -589,9 +589,15 @@ def start_prometheus(stack, directory, port, sites):
         "rule_files": ["alerts.yml"],
         "scrape_configs": [{"job_name": "nats", "static_configs": targets}],
     }))
-    process = subprocess.Popen(["prometheus", f"--web.listen-address=127.0.0.1:{port}", "--log.level=error"], cwd=directory)
+    arguments = ["--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address=127.0.0.1:{port}"]
+    process = subprocess.Popen(["prometheus", *arguments, "--log.level=error"], cwd=directory)
     stack.callback(process.wait)
     stack.callback(process.kill)
+
+
+def last_warnings(log):
+    lines = [line for line in log.read_text().splitlines() if re.search("WRN|ERR|FTL|Problem", line)]
+    return "\n".join([line for line in lines if not re.search("Healthcheck|trying to connect", line)][-8:])
 
 
 def run(name, site):
@@ -607,7 +613,7 @@ def run(name, site):
     except Skipped as reason:
         result, text = "skip", reason
     except Exception:
-        logs = [f"--- {log.name}\n{log.read_text()[-1500:]}" for log in sorted(site.directory.glob("*.log"))]
+        logs = [f"--- {log.name}\n{last_warnings(log)}" for log in sorted(site.directory.glob("*.log"))]
         result, text = "FAIL", "\n".join([traceback.format_exc(), *logs])
 
     for server in site.servers:
