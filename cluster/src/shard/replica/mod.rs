@@ -92,6 +92,11 @@ impl Worklists {
         !self.draining.is_empty() || self.stream_drains.deadline().is_some()
     }
 
+    /// Whether a consumer's leader waits for its last commits.
+    pub(crate) fn is_draining(&self, id: GroupId) -> bool {
+        self.draining.contains(&id)
+    }
+
     pub(crate) fn repair_counts(&self) -> RepairCounts {
         self.repairs
     }
@@ -517,6 +522,20 @@ impl Replicas {
                 .iter()
                 .any(|id| self.can_resume(*id, engine) && !awaits_disk(*id))
             || self.senders.can_send(&self.streams, services, engine)
+    }
+
+    /// The lengths of the tables that are empty on a shard without replicas.
+    #[cfg(test)]
+    pub(crate) fn table_sizes(&self, work: &Worklists) -> [(&'static str, usize); 7] {
+        [
+            ("replicas", self.groups_of.len()),
+            ("stalled", work.stalled.len()),
+            ("cut", work.cut.len()),
+            ("reviewing", work.reviewing.len()),
+            ("draining", work.draining.len()),
+            ("decoding", work.decoding.len()),
+            ("inboxes", work.inboxes.len()),
+        ]
     }
 
     /// Checks that replicas, their groups and the engine's streams agree with each other.

@@ -14,11 +14,12 @@ const GROUPS: [&str; 3] = ["", "S", "S.c"];
 const MAX_PAUSE: u64 = 10;
 
 /// Three servers, of which the first leads the stream. The seed chooses the other leaders, and
-/// whether the groups are quiescent.
+/// whether the groups are quiescent. Every fifth has a `sync_interval`.
 fn prepare(seed: u64) -> TestCluster {
     let mut random = Random::new(seed);
     let mut cluster = TestCluster::with(3, Settings::default(), seed << 16);
-    cluster.add_stream(json!({}));
+    let interval = if seed % 5 == 1 { "2s" } else { "always" };
+    cluster.add_stream(json!({ "metadata": { "sync_interval": interval } }));
     cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
     cluster.fill(0..3);
     cluster.hand_over("S", 0);
@@ -68,6 +69,7 @@ fn work_goes_on_while_the_disk_of_a_leader_hangs() {
         assert_eq!(is_healthy, [false, true, true]);
         cluster.converge();
         assert_eq!(cluster.content("S"), ["job0", "job1", "job2"]);
+        cluster.assert_space_comes_back();
     });
 }
 
@@ -78,6 +80,8 @@ fn work_goes_on_at_every_server_while_one_route_is_broken() {
         cluster.transit().cuts.insert((0, 2));
         cluster.seconds(MAX_PAUSE);
         assert_progress(&mut cluster);
+        cluster.transit().cuts.clear();
+        cluster.assert_space_comes_back();
     });
 }
 
