@@ -89,7 +89,7 @@ kinds! {
     /// The disk of a store has no room.
     DiskFull = "disk_full", Critical, Operator, 0, "Disk is full",
         "Make room on the disk, or purge streams.";
-    /// A stream or consumer cannot open or write its files.
+    /// A stream or consumer cannot open, read or write its files, or the disk hangs.
     StoreFailed = "store_failed", Critical, Operator, 0, "Store has failed",
         "Mend the disk or the file, and restart the server if the problem stays.";
     /// Messages are damaged, and no replica has them.

@@ -108,7 +108,7 @@ groups:
         for: 1m
         labels: { severity: critical, owner: operator }
         annotations:
-          summary: "Store has failed: {{ $labels.account }} > {{ $labels.stream_name }} on {{ $labels.server_name }}"
+          summary: "Store has failed: {{ with $labels.account }}{{ . }} > {{ $labels.stream_name }} on {{ end }}{{ $labels.server_name }}"
           description: "Mend the disk or the file, and restart the server if the problem stays."
           runbook: docs/runbook.md#store_failed
 

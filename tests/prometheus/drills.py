@@ -35,7 +35,7 @@ ACCOUNTS = """
     system_account: SYS, no_auth_user: a
 """
 # Runs a command with a small disk of its own at the directory in its first argument.
-ON_SMALL_DISK = ["unshare", "-rm", "sh", "-c", 'mkdir -p "$0" && mount -t tmpfs -o size=48m disk "$0" && exec "$@"']
+ON_SMALL_DISK = ["unshare", "-rm", "sh", "-c", 'mkdir -p "$0" && mount -t tmpfs -o size=16m disk "$0" && exec "$@"']
 
 
 class Skipped(Exception):
@@ -98,7 +98,7 @@ class Server:
         body = body if isinstance(body, str) else json.dumps(body)
         login = json.dumps({"verbose": False, "user": user, "pass": "secret"})
         inbox = f"_INBOX.{os.urandom(8).hex()}"
-        with socket.create_connection(("127.0.0.1", self.client), timeout=30 if before else 5) as connection:
+        with socket.create_connection(("127.0.0.1", self.client), timeout=20) as connection:
             text = f"CONNECT {login}\r\nSUB {inbox} 1\r\n{before}PUB {subject} {inbox} {len(body)}\r\n{body}\r\n"
             connection.sendall(text.encode())
             lines = connection.makefile()
@@ -167,7 +167,7 @@ class Site:
         for server in self.servers:
             eventually(f"{server.name} to be ready", lambda: get(server.http, "/healthz"))
 
-    def run(self, command, **variables):
+    def run(self, command, attempts=3, **variables):
         environment = {
             "PATH": f"{Path(os.environ['NATS_CLI_BIN']).parent}:{os.environ['PATH']}", "HOME": str(self.directory),
             "NATS_URL": f"127.0.0.1:{self.viewer.client}", "NATS_TIMEOUT": "20s", "MONITOR": f"127.0.0.1:{self.viewer.http}",
@@ -177,7 +177,10 @@ class Site:
             ["bash", "-euo", "pipefail", "-c", command], cwd=self.directory, env=environment, timeout=60,
             stdin=subprocess.DEVNULL, capture_output=True, text=True,
         )
-        assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+        # A starved `nats` subscribes to a backup later than the two seconds for which a server waits.
+        if "snapshot failed: context canceled" in done.stderr and attempts > 1:
+            return self.run(command, attempts - 1, **variables)
+        assert done.returncode == 0, f"{command}\n{done.stdout[-500:]}{done.stderr}"
         return done.stdout
 
     def follow(self, kind, *servers):
@@ -272,6 +275,21 @@ def stream_limit(site, server):
     server.publish(1)
 
 
+@drill("stream_limit")
+def a_full_stream_does_not_blame_its_source(site, server):
+    site.start()
+    server.create()
+    server.publish(3)
+    server.create("COPY", sources=[{"name": "S"}], max_msgs=1, discard="new")
+    site.expect("stream_limit", stream="COPY")
+    # A wrong report about COPY would come before this one.
+    server.create("LATER", mirror={"name": "NONE"})
+    site.wait_for_page(True, kind="origin_unreachable", stream="LATER")
+    assert [it["kind"] for it in server.problems("a") if it["stream"] == "COPY"] == ["stream_limit"]
+    site.follow("stream_limit")
+    server.wait_for_messages("COPY", 3)
+
+
 @drill()
 def account_limit(site, server):
     server.edit("max_file: -1", "max_file: 1MB")
@@ -330,12 +348,45 @@ def store_failed(site, server):
     saved = file.rename(site.directory / "saved")
     file.mkdir()
     server.start()
-    assert "meta.inf" in site.expect("store_failed", stream="S")["detail"]
+    assert "streams/S" in site.expect("store_failed", stream="S")["detail"]
 
     file.rmdir()
     saved.rename(file)
     site.follow("store_failed")
     server.wait_for_messages("S", 3)
+
+
+def read_a_bad_block(site, server, make, **fields):
+    site.start()
+    # Three small blocks, of which a start does not read the second.
+    server.create(max_bytes=100_000, duplicate_window=10**8)
+    server.publish(80, "1" * 1000)
+    server.create_consumer()
+    server.stop()
+    time.sleep(0.1)  # The duplicate window.
+    server.start()
+    block = server.stream_directory() / "msgs/2.blk"
+    saved = block.rename(site.directory / "saved")
+    make(block)
+    client = site.stack.enter_context(socket.create_connection(("127.0.0.1", server.client)))
+    client.sendall(b"CONNECT {}\r\nSUB inbox 1\r\nPUB $JS.API.CONSUMER.MSG.NEXT.S.C inbox 2\r\n80\r\n")
+    site.expect("store_failed", **fields)
+
+    server.kill()
+    block.rename(site.directory / "bad")
+    saved.rename(block)
+    site.follow("store_failed")
+    server.succeed("$JS.API.STREAM.MSG.GET.S", {"seq": 40})
+
+
+@drill("store_failed")
+def a_block_cannot_be_read(site, server):
+    read_a_bad_block(site, server, os.mkdir, stream="S")
+
+
+@drill("store_failed")
+def the_disk_hangs(site, server):
+    read_a_bad_block(site, server, os.mkfifo, cause="Its disk does not answer.")
 
 
 def zero_a_page(server):
@@ -349,12 +400,13 @@ def messages_lost(site, server):
     site.start()
     server.create()
     server.publish(50, "1" * 1000)
+    server.create_consumer()
     site.run("nats backup stream S backup")
     server.stop()
     zero_a_page(server)
     server.start()
-    assert "error" in server.request("$JS.API.STREAM.MSG.GET.S", {"seq": 10})
-    site.expect("messages_lost", stream="S", cause="Damaged messages between sequences 8 and 12: 5.")
+    server.request("$JS.API.CONSUMER.MSG.NEXT.S.C")
+    site.expect("messages_lost", stream="S", cause="Damage has destroyed 5 of the messages from 8 to 12.")
     assert "stream 'A > S': Message block 1.blk is damaged" in server.log.read_text()
     site.follow("messages_lost")
     server.wait_for_messages("S", 50)

@@ -6,10 +6,13 @@
 use super::{ConsumerId, Shard, StreamId};
 use crate::problem::{Finding, Kind};
 use crate::util::time::Timestamp;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 /// The most streams and consumers that one step visits.
 const MAX_VISITED_PER_STEP: usize = 256;
+/// The most findings of one kind in one account: all of 100,000 consumers may be idle.
+const MAX_OF_KIND: usize = 1000;
 /// How many consumers a [`TopConsumers`] holds.
 const TOP_CONSUMERS: usize = 20;
 
@@ -41,6 +44,8 @@ pub struct Inspection {
     consumers: Vec<ConsumerId>,
     visited: usize,
     findings: Vec<Finding>,
+    /// The number of findings by kind and account.
+    counts: BTreeMap<(Kind, String), usize>,
     top: [TopConsumers; 3],
 }
 
@@ -71,9 +76,13 @@ impl Inspection {
         streams
     }
 
-    /// Adds what the cluster knows of a visited asset.
+    /// Adds a finding, unless its account has too many of that kind.
     pub fn add(&mut self, finding: Finding) {
-        self.findings.push(finding);
+        let count = self.counts.entry((finding.kind, finding.place.account.clone())).or_default();
+        if *count < MAX_OF_KIND {
+            *count += 1;
+            self.findings.push(finding);
+        }
     }
 
     /// How many streams and consumers were visited.
@@ -111,7 +120,9 @@ impl Inspection {
 
     fn visit_stream(&mut self, shard: &mut Shard, id: StreamId, now: Timestamp) {
         let Some(entry) = shard.entry_mut(id) else { return };
-        self.findings.extend(entry.stream.findings(now));
+        for finding in entry.stream.findings(now) {
+            self.add(finding);
+        }
         self.consumers.extend(entry.consumers.ids());
         for (consumer, reason) in entry.consumers.offline() {
             self.add(unopened().of([&entry.account, &entry.name, consumer]).with_detail(reason));
@@ -122,7 +133,9 @@ impl Inspection {
         let Some((stream, entry)) = shard.entry(id).zip(shard.consumer(id)) else { return };
         let Some(backlog) = entry.consumer.backlog() else { return };
         let names: [&str; 3] = [&stream.account, &stream.name, entry.name()];
-        self.findings.extend(entry.consumer.finding(now).map(|finding| finding.of(names)));
+        if let Some(finding) = entry.consumer.finding(now) {
+            self.add(finding.of(names));
+        }
         for (top, value) in self.top.iter_mut().zip(backlog) {
             top.offer(value, names);
         }
@@ -135,8 +148,40 @@ fn unopened() -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::{Inspection, MAX_VISITED_PER_STEP, TOP_CONSUMERS};
+    use super::{Finding, Inspection, Kind, MAX_OF_KIND, MAX_VISITED_PER_STEP, TOP_CONSUMERS};
     use crate::shard::tests::*;
+
+    fn kinds(bench: &mut Bench) -> Vec<Kind> {
+        let mut inspection = Inspection::default();
+        inspection.step(&mut bench.engine, bench.now);
+        inspection.finish().0.iter().map(|finding| finding.kind).collect()
+    }
+
+    #[test]
+    fn a_full_disk_is_found_until_a_message_is_stored() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        bench.create("S", "");
+        assert!(bench.stores("S", "x"));
+        disk.fill_up();
+        assert!(!bench.stores("S", "x"));
+        assert_eq!(kinds(&mut bench), [Kind::DiskFull]);
+
+        disk.set_capacity(None);
+        bench.after(2);
+        assert_eq!(kinds(&mut bench), [Kind::DiskFull]);
+        assert!(bench.stores("S", "x"));
+        assert_eq!(kinds(&mut bench), []);
+    }
+
+    #[test]
+    fn the_findings_of_one_account_are_bounded_and_leave_room_for_others() {
+        let mut inspection = Inspection::default();
+        for account in std::iter::repeat_n("A", 2 * MAX_OF_KIND).chain(["B"]) {
+            inspection.add(Finding::new(Kind::ConsumerBacklog, "").of([account, "S", "C"]));
+        }
+        assert_eq!(inspection.finish().0.len(), MAX_OF_KIND + 1);
+    }
 
     #[test]
     fn many_consumers_are_visited_in_steps_and_the_largest_backlog_is_kept() {

@@ -264,6 +264,8 @@ pub enum StoreEffect {
         /// The highest of their sequences.
         last: u64,
     },
+    /// The disk has refused to read messages, which may be intact. The reader gets the error too.
+    ReadFailed(StoreError),
     /// A warning for the log.
     Warn {
         /// The text, without a prefix.

@@ -435,6 +435,7 @@ impl Stream {
                 StoreEffect::Unreadable { messages, first, last } => {
                     self.record_unreadable(messages, first, last);
                 }
+                StoreEffect::ReadFailed(error) => self.incidents.read_failed(&error),
                 StoreEffect::Warn { text } => {
                     let (account, name) = (&self.context.account, &self.config.name);
                     self.warn(format!("JetStream stream '{account} > {name}': {text}"));

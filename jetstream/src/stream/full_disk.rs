@@ -79,6 +79,8 @@ impl Stream {
             }
             return;
         }
+
+        let trouble = self.trouble().cloned();
         if self.write_error().is_some() {
             self.failure.set_error(None);
             self.outbox.resume();
@@ -90,7 +92,11 @@ impl Stream {
         if self.failure.refusal().is_some_and(|(_, size)| !self.store.has_room(*size)) {
             return;
         }
+
         self.failure = Default::default();
+        if let Some(error) = trouble {
+            self.incidents.resumed(&error, self.last_sequence);
+        }
         let (account, name) = (&self.context.account, &self.config.name);
         self.warn(format!("JetStream stores messages on stream '{account} > {name}' again"));
         if self.leads() && (self.config.mirror.is_some() || !self.config.sources.is_empty()) {

@@ -14,6 +14,8 @@ use std::time::Duration;
 
 /// How long a refusal counts if no other message is published.
 const REFUSAL_KEPT: Duration = Duration::from_secs(10 * 60);
+/// How long a failed read counts. Consumers try again much sooner.
+const FAILED_READ_KEPT: Duration = Duration::from_secs(2 * 60);
 /// How long damage counts: over a weekend, and until replicas have been compared again.
 const DAMAGE_KEPT: Duration = Duration::from_secs(3 * 24 * 3600);
 /// A new value for this key in a stream's metadata ends the reports of its losses.
@@ -26,8 +28,9 @@ pub(super) struct Incidents {
 }
 
 struct Incident {
-    kind: Kind,
-    cause: String,
+    finding: Finding,
+    /// How long it counts.
+    kept: Duration,
     /// For a refusal, the stream's last sequence at that time.
     refused_after: Option<StreamSequence>,
     /// When it was first reported. Each incident is reported at least once.
@@ -35,16 +38,33 @@ struct Incident {
 }
 
 impl Incidents {
-    fn insert(&mut self, kind: Kind, cause: String, refused_after: Option<StreamSequence>) {
-        self.latest.retain(|incident| incident.kind != kind);
-        self.latest.push(Incident { kind, cause, refused_after, reported: None });
+    fn insert(&mut self, finding: Finding, kept: Duration, refused_after: Option<StreamSequence>) {
+        self.latest.retain(|incident| incident.finding.kind != finding.kind);
+        self.latest.push(Incident { finding, kept, refused_after, reported: None });
     }
 
     /// Records that a message was refused, if a limit was the reason.
     pub(super) fn refused(&mut self, error: &ApiError, last: StreamSequence) {
         if let Some(kind) = limit_of(error) {
-            self.insert(kind, format!("It refuses messages: {}.", error.description), Some(last));
+            let cause = format!("It refuses messages: {}.", error.description);
+            self.insert(Finding::new(kind, cause), REFUSAL_KEPT, Some(last));
         }
+    }
+
+    /// Records that the stream resumes after a failed write. On a nearly full disk it fails and
+    /// resumes all the time, so only a stored message shows that the trouble is over.
+    pub(super) fn resumed(&mut self, error: &StoreError, last: StreamSequence) {
+        self.insert(failed_write(error), REFUSAL_KEPT, Some(last));
+    }
+
+    /// Records that the disk has refused to read messages.
+    pub(super) fn read_failed(&mut self, error: &StoreError) {
+        let finding = Finding::new(Kind::StoreFailed, "It cannot read some of its messages.");
+        self.insert(finding.with_detail(error), FAILED_READ_KEPT, None);
+    }
+
+    fn has_refusal(&self) -> bool {
+        self.latest.iter().any(|incident| incident.refused_after.is_some())
     }
 
     /// Forgets what an update of the configuration has dealt with.
@@ -52,7 +72,7 @@ impl Incidents {
         let limits = |config: &StreamConfig| (config.max_msgs, config.max_bytes, config.discard);
         let accepted = new.metadata.get(LOSS_ACCEPTED);
         let is_accepted = accepted.is_some() && accepted != old.metadata.get(LOSS_ACCEPTED);
-        self.latest.retain(|incident| match incident.kind {
+        self.latest.retain(|incident| match incident.finding.kind {
             Kind::StreamLimit => limits(old) == limits(new),
             Kind::MessagesLost | Kind::StreamEmptied => !is_accepted,
             _ => true,
@@ -66,13 +86,10 @@ impl Incidents {
                 incident.reported = Some(now);
                 return true;
             };
-            let age = now.saturating_since(reported);
-            match incident.refused_after {
-                Some(before) => before == last && age < REFUSAL_KEPT,
-                None => age < DAMAGE_KEPT,
-            }
+            let has_stored = incident.refused_after.is_some_and(|before| before != last);
+            !has_stored && now.saturating_since(reported) < incident.kept
         });
-        self.latest.iter().map(|incident| Finding::new(incident.kind, &incident.cause)).collect()
+        self.latest.iter().map(|incident| incident.finding.clone()).collect()
     }
 }
 
@@ -90,10 +107,22 @@ fn limit_of(error: &ApiError) -> Option<Kind> {
     }
 }
 
+fn no_room() -> Finding {
+    Finding::new(Kind::DiskFull, "It refuses messages for lack of space.")
+}
+
+fn failed_write(error: &StoreError) -> Finding {
+    let finding = match error {
+        StoreError::NoSpace(_) => no_room(),
+        _ => Finding::new(Kind::StoreFailed, "It cannot write."),
+    };
+    finding.with_detail(error)
+}
+
 impl Stream {
     /// Records a loss or a difference, which [`Stream::findings`] then reports for some days.
     pub fn record_damage(&mut self, kind: Kind, cause: String) {
-        self.incidents.insert(kind, cause, None);
+        self.incidents.insert(Finding::new(kind, cause), DAMAGE_KEPT, None);
     }
 
     /// Records what the store cannot read as lost, unless other replicas may have it.
@@ -106,29 +135,29 @@ impl Stream {
             0 => {
                 "A damaged part of its files was dropped, which may have held messages.".to_owned()
             }
-            _ => format!("Damaged messages between sequences {first} and {last}: {messages}."),
+            _ => format!("Damage has destroyed {messages} of the messages from {first} to {last}."),
         };
         self.record_damage(Kind::MessagesLost, cause);
     }
 
     /// Returns what is wrong with the stream on this server. It does not use the store.
     pub fn findings(&mut self, now: Timestamp) -> Vec<Finding> {
-        let mut findings = self.incidents.report(self.last_sequence, now);
-        findings.extend(self.disk_finding());
-        findings.extend(self.origin_findings());
+        let mut findings = Vec::from_iter(self.disk_finding());
+        let cannot_write = !findings.is_empty();
+        findings.extend(self.incidents.report(self.last_sequence, now));
+        // A stream that refuses their messages drops the links to its origins itself.
+        if !cannot_write && !self.incidents.has_refusal() {
+            findings.extend(self.origin_findings());
+        }
 
         let names = [self.account(), self.config.name.as_str(), ""];
         findings.into_iter().map(|finding| finding.of(names)).collect()
     }
 
     fn disk_finding(&self) -> Option<Finding> {
-        let full = || Finding::new(Kind::DiskFull, "It has no room for messages.");
         match self.trouble() {
-            Some(error @ StoreError::NoSpace(_)) => Some(full().with_detail(error)),
-            Some(error) => {
-                Some(Finding::new(Kind::StoreFailed, "It cannot write.").with_detail(error))
-            }
-            None => (self.leads() && self.check_disk_space().is_err()).then(full),
+            Some(error) => Some(failed_write(error)),
+            None => (self.leads() && self.check_disk_space().is_err()).then(no_room),
         }
     }
 }
@@ -166,7 +195,7 @@ mod tests {
     #[test]
     fn a_loss_outlasts_new_messages_and_updates_but_not_its_time() {
         let mut incidents = Incidents::default();
-        incidents.insert(Kind::MessagesLost, String::new(), None);
+        incidents.insert(Finding::new(Kind::MessagesLost, ""), DAMAGE_KEPT, None);
         kinds(&mut incidents, 1, Duration::ZERO);
         let old = StreamConfig::default();
         incidents.updated(&old, &StreamConfig { max_msgs: 5, ..old.clone() });

@@ -126,7 +126,7 @@ impl Entries {
         // Other effects are dropped: logs do not count toward storage usage.
         while let Some(effect) = store.as_store().poll_effect() {
             if let StoreEffect::Warn { text } = effect {
-                self.warnings.push(text);
+                self.warnings.push(format!("RAFT [{}] {text}", self.location.group));
             }
         }
     }

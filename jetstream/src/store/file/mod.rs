@@ -391,7 +391,7 @@ impl FileStore {
                     content.data
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
-                Err(error) => return Err(disk_error("read", &path, &error)),
+                Err(error) => return Err(self.read_failed(disk_error("read", &path, &error))),
             };
         match &mut block.loaded {
             Some(loaded) => {
@@ -408,6 +408,14 @@ impl FileStore {
         }
         self.cache.shrink(&mut self.blocks, position, now);
         Ok(())
+    }
+
+    /// Tells the store's owner of a failed read, and returns its error.
+    fn read_failed(&mut self, error: StoreError) -> StoreError {
+        if !matches!(self.effects.back(), Some(StoreEffect::ReadFailed(_))) {
+            self.effects.push_back(StoreEffect::ReadFailed(error.clone()));
+        }
+        error
     }
 
     /// Loads a block whose subjects are then looked up in its index.

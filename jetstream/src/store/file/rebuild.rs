@@ -171,8 +171,8 @@ impl FileStore {
                 last = Mark { seq: prior.last_seq, timestamp: prior.last_time };
                 restore_last = true;
             }
-            let first = self.first_expected_block(prior, &numbers, findings.last.seq);
-            missing_from(prior, first, &numbers, findings.last.seq, restore_last, &mut findings);
+            let expected = self.expected_blocks(prior, &numbers, &findings);
+            missing_from(expected, &numbers, findings.last.seq, restore_last, &mut findings);
             self.find_shortened(prior, &mut findings);
         }
         self.totals.last = last;
@@ -202,18 +202,35 @@ impl FileStore {
         Ok(())
     }
 
-    /// Returns the first block of an index whose absence is a loss. The Go server keeps an outdated
-    /// index while limits or retention remove the oldest blocks. A replica can ask its peers.
-    fn first_expected_block(&self, prior: &IndexFile, numbers: &[u32], last: u64) -> u32 {
+    /// Returns the blocks of an index whose absence is a loss. The Go server keeps an outdated
+    /// index while limits or retention remove the oldest blocks.
+    fn expected_blocks<'a>(
+        &self,
+        prior: &'a IndexFile,
+        numbers: &[u32],
+        findings: &Findings,
+    ) -> &'a [IndexedBlock] {
+        let is_outdated = findings.last.seq > prior.last_seq;
+        let Some(first) = numbers.first().filter(|_| is_outdated) else { return &prior.blocks };
+
+        // The totals still count the messages that have tombstones.
         let config = &self.config;
-        let limits =
-            [config.max_msgs, config.max_bytes, config.max_age, config.max_msgs_per_subject];
-        let removes =
-            limits.iter().any(|limit| *limit > 0) || config.retention != RetentionPolicy::Limits;
-        match numbers.first() {
-            Some(first) if removes && last > prior.last_seq && config.num_replicas <= 1 => *first,
-            _ => 0,
-        }
+        let deleted = findings.tombstones.iter().filter(|it| self.position_of(it.seq).is_some());
+        let deleted = deleted.count() as u64;
+        let reaches = |held: u64, limit: i64| limit > 0 && held >= limit.unsigned_abs();
+        let is_full = reaches(self.totals.messages.saturating_sub(deleted), config.max_msgs)
+            || (deleted == 0 && reaches(self.totals.bytes, config.max_bytes));
+        // These removals leave no proof. A replica need not guess: it asks its peers.
+        let may_be_consumed = config.num_replicas <= 1
+            && (config.max_msgs_per_subject > 0 || config.retention != RetentionPolicy::Limits);
+
+        let was_dropped = |listed: &&IndexedBlock| {
+            let age = self.now.saturating_sub(listed.last_time);
+            let has_expired = config.max_age > 0 && age >= config.max_age;
+            listed.index < *first && (is_full || has_expired || may_be_consumed)
+        };
+        let dropped = prior.blocks.iter().take_while(was_dropped).count();
+        &prior.blocks[dropped..]
     }
 
     /// Finds blocks that are too short for the messages that an up-to-date index lists. An outdated
@@ -507,7 +524,11 @@ impl FileStore {
         let (messages, bytes) = (self.lost.sequences.len(), self.lost.bytes);
         let is_unexplained = bytes > 0 && findings.lost_ranges.is_empty() && prior.is_none();
         if messages > 0 || is_unexplained {
-            self.warn(format!("Recovery could not read {messages} messages ({bytes} bytes)"));
+            let mut text = format!("Recovery could not read {messages} messages ({bytes} bytes)");
+            if self.config.num_replicas > 1 {
+                text.push_str("; other replicas may have them, or know that they were removed");
+            }
+            self.warn(text);
             self.report_unreadable();
         }
     }
@@ -547,15 +568,14 @@ fn was_dead(prior: &IndexFile, seq: u64) -> bool {
 /// (dropping a block would have removed the index) and, with `behind`, those after the last
 /// sequence found.
 fn missing_from(
-    prior: &IndexFile,
-    first_block: u32,
+    expected: &[IndexedBlock],
     numbers: &[u32],
     last: u64,
     behind: bool,
     findings: &mut Findings,
 ) {
-    for listed in &prior.blocks {
-        if listed.messages() == 0 || listed.index < first_block {
+    for listed in expected {
+        if listed.messages() == 0 {
             continue;
         }
         let absent = numbers.binary_search(&listed.index).is_err();

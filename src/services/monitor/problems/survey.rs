@@ -32,6 +32,14 @@ impl Survey {
             survey.findings.push(stopped("It was disabled after an error or a removal."));
             return survey;
         };
+
+        let failed = |cause| Finding::new(Kind::StoreFailed, cause);
+        if handle.has_stalled_disk() {
+            survey.findings.push(failed("Its disk does not answer."));
+        } else if handle.needs_restart() {
+            survey.findings.push(failed("It needs a restart after a disk error."));
+        }
+
         survey.is_complete = survey.add_jetstream(&handle).is_some();
         if !survey.is_complete {
             survey.findings.push(stopped("A shard does not answer."));
@@ -70,11 +78,13 @@ impl Survey {
 
     /// Returns `None` if a shard does not answer in time.
     fn add_jetstream(&mut self, handle: &Handle) -> Option<()> {
+        let mut inspection = Inspection::default();
         if let Some(availability) = handle.ask(|shard, now, _| shard.availability(now))? {
-            self.findings.extend(availability.findings());
+            for finding in availability.findings() {
+                inspection.add(finding);
+            }
         }
 
-        let mut inspection = Inspection::default();
         for index in 0..handle.shard_count() {
             loop {
                 inspection = handle.call_shard(index, move |shard, now, _| {

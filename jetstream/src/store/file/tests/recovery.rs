@@ -293,7 +293,28 @@ fn dropped_blocks_are_not_taken_for_lost() {
 /// A killed Go server leaves such an index.
 #[test]
 fn blocks_that_a_limit_has_dropped_since_an_outdated_index_are_not_lost() {
-    let mut rig = Rig::small(250, |config| config.max_msgs = 5);
+    for (replicas, max_msgs, max_bytes) in [(1, 5, -1), (3, 5, -1), (3, -1, 150)] {
+        let mut rig = Rig::small(250, |config| {
+            config.num_replicas = replicas;
+            config.max_msgs = max_msgs;
+            config.max_bytes = max_bytes;
+        });
+        rig.put_many("foo", 20);
+        rig.reopen();
+        let outdated = rig.read_file("index.db");
+        rig.put_many("foo", 21);
+        rig.store().sync().unwrap();
+        let shape = rig.shape();
+        rig.close_roughly();
+        rig.write_file("index.db", &outdated);
+        rig.open();
+        assert_eq!((rig.shape(), rig.state().lost), (shape, None), "{replicas} {max_msgs}");
+    }
+}
+
+#[test]
+fn a_limit_that_is_not_reached_does_not_explain_a_missing_block() {
+    let mut rig = Rig::small(250, |config| config.max_msgs = 1000);
     rig.put_many("foo", 20);
     rig.reopen();
     let outdated = rig.read_file("index.db");
@@ -301,8 +322,9 @@ fn blocks_that_a_limit_has_dropped_since_an_outdated_index_are_not_lost() {
     rig.store().sync().unwrap();
     rig.close_roughly();
     rig.write_file("index.db", &outdated);
+    rig.disk.remove_file(&rig.file("1.blk")).unwrap();
     rig.open();
-    assert_eq!((rig.shape(), rig.state().lost), ((5, 36, 40), None));
+    assert!(rig.state().lost.is_some());
 }
 
 #[test]
