@@ -138,8 +138,9 @@ pub(crate) fn metrics(
     figures.numbers("gatewayz", &fields(&gatewayz(server, &GatewayzOptions::default())));
     let leafnodes = server.core().links.count(Kind::Leaf);
     figures.gauge("leafz_conn_nodes_total", leafnodes);
-    health(&mut figures, server);
-    problems::all(&mut figures, &server.monitor.problems.latest());
+    let report = server.monitor.problems.latest();
+    health(&mut figures, server, report.has_silent_shard);
+    problems::all(&mut figures, &report);
     accounts(&mut figures, server);
     if details {
         each_account(&mut figures, server);
@@ -148,7 +149,10 @@ pub(crate) fn metrics(
     if connections {
         each_connection(&mut figures, server)?;
     }
-    jetstream::all(&mut figures, server, consumers)?;
+    // Waiting for a silent shard would time the scrape out, and hide the problem from the alerts.
+    if !report.has_silent_shard {
+        jetstream::all(&mut figures, server, consumers)?;
+    }
     figures.histogram(
         "reactor_pass_seconds",
         &server.connections().reactors.pass_durations(),
@@ -198,7 +202,7 @@ fn process(families: &mut Families, start: SystemTime) {
     }
 }
 
-fn health(figures: &mut Figures, server: &ServerServices) {
+fn health(figures: &mut Figures, server: &ServerServices, has_silent_shard: bool) {
     let probes = [
         ("healthz", HealthzOptions::default()),
         (
@@ -211,9 +215,15 @@ fn health(figures: &mut Figures, server: &ServerServices) {
         ),
     ];
     for (probe, options) in probes {
-        let (status, document) = healthz(server, &options);
+        let asks_shards = options == HealthzOptions::default();
+        let (status, text) = if asks_shards && has_silent_shard {
+            (Status::ServiceUnavailable, "unavailable")
+        } else {
+            let (status, document) = healthz(server, &options);
+            (status, document.status)
+        };
         figures.gauge(&format!("{probe}_status"), u8::from(status != Status::Ok));
-        figures.text(&format!("{probe}_status_value"), document.status);
+        figures.text(&format!("{probe}_status_value"), text);
     }
 }
 

@@ -24,6 +24,10 @@ use tracker::Tracker;
 const PAUSE_PER_ASSET: Duration = Duration::from_millis(1);
 const MIN_PAUSE: Duration = Duration::from_secs(2);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// In a cluster the readiness probe costs more than the rest of a survey. While it passes, it has a
+/// longer pause.
+const PROBE_PAUSE_PER_ASSET: Duration = Duration::from_millis(10);
+const MAX_PROBE_PAUSE: Duration = Duration::from_secs(5 * 60);
 /// The most problems in one reply.
 const MAX_LISTED: usize = 200;
 
@@ -98,6 +102,8 @@ pub(crate) struct Report {
     pub problems: Vec<Problem>,
     /// The consumers with the most pending, unacknowledged and redelivered messages.
     pub top: [TopConsumers; 3],
+    /// Whether a shard of JetStream has not answered.
+    pub has_silent_shard: bool,
 }
 
 impl Report {
@@ -138,20 +144,28 @@ pub(crate) fn watch(server: &ServerServices) {
     let core = server.core();
     let mut tracker = Tracker::new(core.info().server_name.clone());
     let mut pause = MIN_PAUSE;
+    let mut next_probe = Instant::now();
     while !core.lifetime.sleep_unless_stopped(pause) {
-        let Survey { findings, top, assets, is_complete } = Survey::of(server);
+        let with_probe = Instant::now() >= next_probe;
+        let Survey { findings, top, assets, is_complete, has_passed_probe } =
+            Survey::of(server, with_probe);
         if core.lifetime.is_shutting_down() {
             // The survey has seen parts that were stopped on purpose.
             return;
         }
 
         core.log.lines(tracker.update(findings, is_complete, Instant::now(), wall_clock()));
-        let report = Arc::new(Report { problems: tracker.problems(), top });
+        let report =
+            Arc::new(Report { problems: tracker.problems(), top, has_silent_shard: !is_complete });
         // The previous report may be large, and is freed after the lock is released.
         let _previous = std::mem::replace(&mut *server.monitor.problems.0.lock(), report);
 
         let assets = u32::try_from(assets).unwrap_or(u32::MAX);
         pause = PAUSE_PER_ASSET.saturating_mul(assets).clamp(MIN_PAUSE, MAX_PAUSE);
+        if has_passed_probe {
+            let probe_pause = PROBE_PAUSE_PER_ASSET.saturating_mul(assets).min(MAX_PROBE_PAUSE);
+            next_probe = Instant::now() + probe_pause;
+        }
     }
 }
 

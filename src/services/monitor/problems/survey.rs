@@ -16,10 +16,12 @@ pub(super) struct Survey {
     pub assets: usize,
     /// False if a shard has not answered.
     pub is_complete: bool,
+    /// Whether the readiness probe was run, and has passed.
+    pub has_passed_probe: bool,
 }
 
 impl Survey {
-    pub(super) fn of(server: &ServerServices) -> Survey {
+    pub(super) fn of(server: &ServerServices, with_probe: bool) -> Survey {
         let findings = server.monitor.certificates.findings(&server.core().options());
         let mut survey = Survey { findings, is_complete: true, ..Survey::default() };
         survey.add_links(server);
@@ -43,16 +45,20 @@ impl Survey {
         survey.is_complete = survey.add_jetstream(&handle).is_some();
         if !survey.is_complete {
             survey.findings.push(stopped("A shard does not answer."));
-            return survey;
-        }
-
-        // Whatever fails the probe is on the list, also if it has no kind of its own.
-        let (_, health) = healthz(server, &HealthzOptions::default());
-        if !health.error.is_empty() && !server.core().lifetime.is_lame_duck() {
-            let finding = Finding::new(Kind::ServerUnhealthy, "It fails /healthz.");
-            survey.findings.push(finding.with_detail(health.error));
+        } else if with_probe {
+            survey.add_probe(server);
         }
         survey
+    }
+
+    /// Adds whatever fails the readiness probe, also if it has no kind of its own.
+    fn add_probe(&mut self, server: &ServerServices) {
+        let (_, health) = healthz(server, &HealthzOptions::default());
+        self.has_passed_probe = health.error.is_empty();
+        if !self.has_passed_probe && !server.core().lifetime.is_lame_duck() {
+            let finding = Finding::new(Kind::ServerUnhealthy, "It fails /healthz.");
+            self.findings.push(finding.with_detail(health.error));
+        }
     }
 
     fn add_links(&mut self, server: &ServerServices) {
