@@ -387,6 +387,11 @@ impl ClusterView<'_> {
             leader.is_none() && (member.is_some() || offline.len() * 2 >= group.peers.len());
         let mut behind = member.map(|(id, raft)| self.peers_behind(id, raft)).unwrap_or_default();
         behind.retain(|peer| !offline.contains(peer));
+        // While all old replicas are there, the stream does not lack the one that a move fills.
+        if group.peers.iter().filter(|peer| !stream.is_joining(**peer)).count() >= replicas {
+            behind.retain(|peer| !stream.is_joining(*peer));
+        }
+
         let unplaced = replicas.saturating_sub(group.target(replicas).len());
         let names = |peers: &[PeerId]| peers.iter().map(|peer| self.nodes.name(*peer)).collect();
         (unavailable || unplaced > 0 || !offline.is_empty() || !behind.is_empty()).then(|| {
