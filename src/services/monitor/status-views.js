@@ -207,7 +207,7 @@ function table(columns, rows, header) {
   const shown = columns.filter(Boolean);
   const cells = (row) => shown.map(([, , cell, isNumber]) => html("td", { class: isNumber && "number" }, cell(row)));
   const plain = ([title, , , isNumber]) => html("th", { class: isNumber && "number" }, title);
-  return html("div", { class: "scroll" }, html("table", {},
+  return html("div", { class: "scroll", tabindex: "0" }, html("table", {},
     html("thead", {}, html("tr", {}, shown.map(header ?? plain))),
     html("tbody", {}, rows.map((row) => html("tr", {}, cells(row))))));
 }

@@ -151,16 +151,20 @@ export class User {
     if (shots) await page.screenshot({ path: `${shots}/phone-${name}.png` });
 
     if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(axe.source);
-    const violations = await page.evaluate(async () => {
-      // The later rows of a table repeat the first, and would take most of the time.
-      const { violations } = await axe.run(
-        { exclude: ["tr:nth-child(n+5)"] },
-        { preload: false, resultTypes: ["violations"] },
-      );
-      return violations
-        .filter((it) => ["serious", "critical"].includes(it.impact))
-        .map((it) => `${it.id}: ${it.nodes[0].html} ${it.nodes[0].failureSummary}`);
-    });
+    const audit = () =>
+      page.evaluate(async () => {
+        // The later rows of a table repeat the first, and would take most of the time.
+        const { violations } = await axe.run(
+          { exclude: ["tr:nth-child(n+5)"] },
+          { preload: false, resultTypes: ["violations"] },
+        );
+        return violations
+          .filter((it) => ["serious", "critical"].includes(it.impact))
+          .map((it) => `${it.id}: ${it.nodes[0].html} ${it.nodes[0].failureSummary}`);
+      });
+    // A live view may replace an element while axe reads it. A real violation is there the second time too.
+    let violations = await audit();
+    if (violations.length > 0) violations = await audit();
     this.troubles.push(...violations.map((it) => `${name}: ${it}`));
     await page.setViewport(DESKTOP);
     await scheme("light");

@@ -44,7 +44,7 @@ export function Cluster() {
         <input
           type="search"
           aria-label="Search names and subjects"
-          placeholder="Search names and subjects"
+          placeholder="Search"
           defaultValue={parameter("q")}
           onChange={(event) => {
             search(event.currentTarget.value);
