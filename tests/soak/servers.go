@@ -82,8 +82,9 @@ func (s *soak) startServers() error {
 	}
 	leaf.Settings = fmt.Sprintf("leafnodes { remotes: [{ urls: [%s] }] }\n", strings.Join(remotes[from:to], ", "))
 	s.leaf = leaf
+	// The device knows only one address, so it stays on the server that never stops.
 	s.environment = []string{
-		"SOAK_HOME=" + urlsOf(s.hub[from:to]...), "SOAK_SERVERS=" + urlsOf(s.hub...), "SOAK_LEAF=" + urlsOf(leaf), "SOAK_MQTT=" + brokers[from],
+		"SOAK_HOME=" + urlsOf(s.hub[from:to]...), "SOAK_SERVERS=" + urlsOf(s.hub...), "SOAK_LEAF=" + urlsOf(leaf), "SOAK_MQTT=" + brokers[0],
 	}
 
 	if err := s.cluster.Start(); err != nil {
