@@ -229,6 +229,21 @@ func (a assets) waitForAcks() error {
 	})
 }
 
+// waitForGets returns when many direct gets in a row are answered. A workload that tries again would hide a replica that
+// takes its share of them and never replies.
+func (a assets) waitForGets() error {
+	return inParallel([]string{"KV_" + bucket, "OBJ_" + bucket}, func(stream string) error {
+		return rig.Eventually(*patience, func() error {
+			for range 20 {
+				if _, err := a.js.Conn().Request("$JS.API.DIRECT.GET."+stream, []byte(`{"seq":1}`), 3*time.Second); err != nil {
+					return fmt.Errorf("a direct get of %s: %w", stream, err)
+				}
+			}
+			return nil
+		})
+	})
+}
+
 // findReader returns the name and the server of the newest ordered consumer or watcher of a language.
 func (a assets) findReader(language, workload string) (name, host string, err error) {
 	stream, subject := eventStream, "soak.events."+language

@@ -262,7 +262,7 @@ func (s *soak) catchUp(during string) (stalled []string) {
 		time.Sleep(100 * time.Millisecond)
 	}
 	if len(stalled) == 0 {
-		s.note(during, s.assets.waitForAcks())
+		s.note(during, errors.Join(s.assets.waitForAcks(), s.assets.waitForGets()))
 	}
 	return stalled
 }
