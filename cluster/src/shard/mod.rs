@@ -668,7 +668,7 @@ impl ClusterState {
                     if let Some(replica) =
                         replicas.group_id(id).and_then(|id| replicas.consumer_mut(id))
                     {
-                        replica.fail(error.to_string(), cx);
+                        replica.store_failed(&error, cx);
                     }
                 }
                 ShardEvent::Saved(id, is_saved) => {

@@ -160,8 +160,8 @@ struct Outage {
     planned: Option<(u64, bool)>,
     /// The path of that call, once it was made.
     hit: Option<PathBuf>,
-    /// Every call fails for this path and all below it.
-    denied: Option<PathBuf>,
+    /// Every call fails for these paths and all below them.
+    denied: Vec<PathBuf>,
 }
 
 impl Outage {
@@ -170,10 +170,12 @@ impl Outage {
         self.accesses += 1;
         if let Some((_, lasts)) = planned {
             self.hit = Some(path.to_owned());
-            self.denied = lasts.then(|| path.to_owned());
+            if lasts {
+                self.denied.push(path.to_owned());
+            }
             return Err(io_error("simulated input/output error"));
         }
-        if self.denied.as_ref().is_some_and(|denied| path.starts_with(denied)) {
+        if self.denied.iter().any(|denied| path.starts_with(denied)) {
             return Err(io_error("simulated input/output error"));
         }
         Ok(())
@@ -459,7 +461,7 @@ impl SimDisk {
 
     /// Fails every call for `path` and all below it, until [`SimDisk::end_outage`].
     pub fn deny(&self, path: impl Into<PathBuf>) {
-        locked(&self.state).outage.denied = Some(path.into());
+        locked(&self.state).outage.denied.push(path.into());
     }
 
     /// Lets `passed` calls of any kind succeed, and fails the next. If the outage `lasts`, the path

@@ -10,7 +10,7 @@
 use crate::meta::convergence::Asset;
 use jetstream::disk::{Durability, SharedDisk, remove_file_if_exists};
 use jetstream::shard::{Shard, Unusable};
-use jetstream::store::error::{StoreError, StoreResult};
+use jetstream::store::error::StoreResult;
 use jetstream::store::file::disk_error;
 use std::path::PathBuf;
 
@@ -42,12 +42,16 @@ impl ScaleDownMarker {
 
     /// Records a log, and waits for the disk.
     pub(crate) fn write(&self, log: &str) -> StoreResult<()> {
-        if !self.disk.try_exists(&self.dir).map_err(|error| StoreError::Other(error.to_string()))? {
+        if !self
+            .disk
+            .try_exists(&self.dir)
+            .map_err(|error| disk_error("read", &self.dir, &error))?
+        {
             return Ok(());
         }
         let written =
             self.disk.write_atomic(&self.dir.join(FILE), log.as_bytes(), Durability::Synced);
-        written.map_err(|error| StoreError::Other(error.to_string()))
+        written.map_err(|error| disk_error("write to", &self.dir, &error))
     }
 
     /// Removes the record without waiting for the disk, which is enough while its log stays in use.

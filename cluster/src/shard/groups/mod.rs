@@ -846,6 +846,7 @@ impl Groups {
             Found::Snapshot(_) => drop(self.ready.insert(id)),
             Found::Nothing => {
                 let text = "entries that are to be applied cannot be read".to_owned();
+                self.failed.set_broken(id);
                 self.events.push_back((id, GroupEvent::Failed(text)));
             }
         }

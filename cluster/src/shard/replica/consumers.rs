@@ -21,6 +21,7 @@ use jetstream::consumer::{ConsumerOp, OpenPull};
 use jetstream::shard::{
     ConsumerEntry, ConsumerId, DecodedState, GroupId, JobId, Level, StreamEntry,
 };
+use jetstream::store::error::StoreError;
 use jetstream::stream::Stream;
 use std::sync::Arc;
 
@@ -183,7 +184,7 @@ impl ConsumerReplica {
                 if let Err(error) =
                     cx.with_stream(id, |it, cx| it.lead_consumer(id, false, cx)).unwrap_or(Ok(()))
                 {
-                    self.fail(error.to_string(), cx);
+                    self.store_failed(&error, cx);
                 }
             }
             GroupEvent::Leader(None) => _ = self.leaderless_since.get_or_insert(time),
@@ -233,7 +234,7 @@ impl ConsumerReplica {
         if let Err(error) =
             cx.with_stream(id, |it, cx| it.lead_consumer(id, true, cx)).unwrap_or(Ok(()))
         {
-            return self.fail(error.to_string(), cx);
+            return self.store_failed(&error, cx);
         }
         cx.with_stream(id, |it, cx| it.end_requests(id, &requests, cx));
         // Tell the followers to forget the ended requests.
@@ -259,11 +260,19 @@ impl ConsumerReplica {
         if let Err(error) = cx.try_with_stream(self.consumer, |it, cx| {
             it.restore_consumer_state(self.consumer, state, cx)
         }) {
-            self.fail(error.to_string(), cx);
+            self.store_failed(&error, cx);
         }
     }
 
-    pub(crate) fn fail(&mut self, error: String, cx: &mut ClusterContext<'_>) {
+    /// Stops the replica for good. After an error of the disk, a restart brings it back.
+    pub(crate) fn store_failed(&mut self, error: &StoreError, cx: &mut ClusterContext<'_>) {
+        self.fail(error.to_string(), cx);
+        if error.is_io() {
+            cx.groups.set_broken(self.id);
+        }
+    }
+
+    fn fail(&mut self, error: String, cx: &mut ClusterContext<'_>) {
         let text = format!("JetStream consumer {} critical write error: {error}", self.label);
         cx.out.log(Level::Error, &text);
         self.failure.get_or_insert(error);

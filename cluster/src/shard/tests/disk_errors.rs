@@ -77,39 +77,52 @@ fn is_live(cluster: &TestCluster, server: usize) -> bool {
     cluster.runs(server) && shards.all(|it| !it.needs_restart() && it.disabled_reason().is_none())
 }
 
+/// Fails one call of a start and a workload. Returns false if they make fewer calls.
+fn fail_call(replicas: usize, call: u64, lasts: bool) -> bool {
+    let (mut cluster, server) = prepared(replicas);
+    cluster.disk(server).plan_outage(call, lasts);
+    cluster.start(server);
+    cluster.seconds(6);
+    let acknowledged = work(&mut cluster, (server + 1) % 3);
+    let other = cluster.common_content("T");
+    let Some(path) = cluster.disk(server).end_outage() else {
+        assert!(call > 50 && acknowledged == [true; 2]);
+        return false;
+    };
+
+    let context = format!("call {call} for {path:?}, lasting: {lasts}");
+    println!("{context}");
+    assert!(has_block(cluster.disk(server)), "{context}");
+    if path.starts_with(DIR) {
+        assert_eq!(other.map(|it| it.len()), Ok(1), "{context}");
+    }
+    cluster.wait_until("health, or a failed liveness probe", |cluster| {
+        !is_live(cluster, server) || cluster.health_problem(server).is_none()
+    });
+
+    cluster.kill(server, false);
+    cluster.start(server);
+    cluster.converge();
+    let is_stored = ["S", "T"].map(|it| cluster.content(it).iter().any(|it| it == "5"));
+    assert!((0..2).all(|stream| is_stored[stream] || !acknowledged[stream]), "{context}");
+    check_healed(&mut cluster, server, 5 + usize::from(is_stored[0]), &context);
+    assert!(!cluster.log().contains("may lack confirmed entries"), "{context}");
+    true
+}
+
 fn fail_each_call(replicas: usize) {
     let stride = std::env::var("OUTAGE_STRIDE").map_or(61, |it| it.parse().expect("a number"));
+    let mut failed = Vec::new();
     // An odd stride alternates between failing once and lastingly.
     for case in (0..).step_by(stride) {
-        let (call, lasts) = (case / 2, case % 2 == 1);
-        let (mut cluster, server) = prepared(replicas);
-        cluster.disk(server).plan_outage(call, lasts);
-        cluster.start(server);
-        cluster.seconds(6);
-        let acknowledged = work(&mut cluster, (server + 1) % 3);
-        let other = cluster.common_content("T");
-        let Some(path) = cluster.disk(server).end_outage() else {
-            return assert!(call > 50 && acknowledged == [true; 2]);
-        };
-
-        let context = format!("call {call} for {path:?}, lasting: {lasts}");
-        println!("{context}");
-        assert!(has_block(cluster.disk(server)), "{context}");
-        if path.starts_with(DIR) {
-            assert_eq!(other.map(|it| it.len()), Ok(1), "{context}");
+        match std::panic::catch_unwind(|| fail_call(replicas, case / 2, case % 2 == 1)) {
+            Ok(true) => {}
+            Ok(false) => break,
+            Err(_) => failed.push(case),
         }
-        cluster.wait_until("health, or a failed liveness probe", |cluster| {
-            !is_live(cluster, server) || cluster.health_problem(server).is_none()
-        });
-
-        cluster.kill(server, false);
-        cluster.start(server);
-        cluster.converge();
-        let is_stored = ["S", "T"].map(|it| cluster.content(it).iter().any(|it| it == "5"));
-        assert!((0..2).all(|stream| is_stored[stream] || !acknowledged[stream]), "{context}");
-        check_healed(&mut cluster, server, 5 + usize::from(is_stored[0]), &context);
-        assert!(!cluster.log().contains("may lack confirmed entries"), "{context}");
+        assert!(failed.len() < 20, "failed cases: {failed:?}");
     }
+    assert!(failed.is_empty(), "failed cases: {failed:?}");
 }
 
 #[test]

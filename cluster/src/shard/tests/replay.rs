@@ -75,9 +75,10 @@ fn a_replica_that_has_not_heard_of_a_raised_age_keeps_its_messages() {
             "meta" => cluster.drop_messages("_meta_", Some(2)),
             _ => cluster.cut_off(2, true),
         }
-        cluster.seconds(12);
+        // Later, a server that hears no meta leader would refuse the update.
+        cluster.seconds(if fault == "meta" { 0 } else { 12 });
         update(&mut cluster, json!({ "storage": storage }));
-        cluster.seconds(45);
+        cluster.seconds(55);
         if fault == "restart" {
             cluster.stop(2);
             cluster.start(2);

@@ -13,6 +13,7 @@ use crate::config::{ConsumerConfig, ConsumerMeta};
 use crate::disk::{self, DiskJob, Durability, SharedDisk};
 use crate::gojson;
 use crate::store::error::{StoreError, StoreResult};
+use crate::store::file::disk_error;
 use crate::store::file::encryption::{AssetKey, EncryptionConfig, EncryptionError};
 use crate::store::file::record::NamedHash;
 use crate::util::time::{DateTime, Timestamp};
@@ -96,9 +97,11 @@ impl ConsumerFiles {
         let is_new = !files.exists(META)?;
         let is_empty = is_new && !files.exists(STATE)?;
         if is_new {
-            files.directory.disk.create_dir_all(&files.path()).map_err(|error| {
-                StoreError::Other(format!("could not create consumer directory - {error}"))
-            })?;
+            files
+                .directory
+                .disk
+                .create_dir_all(&files.path())
+                .map_err(|error| disk_error("create", &files.path(), &error))?;
         }
         let opened = if is_empty {
             files.create(config).map(|()| ConsumerState::default())

@@ -39,19 +39,6 @@ pub(super) fn encryption_error(error: EncryptionError) -> StoreError {
     }
 }
 
-/// The error for a directory that could not be created. A shortage keeps its kind, so that the
-/// caller tries again.
-fn not_created(what: &str, error: &std::io::Error) -> StoreError {
-    let text = format!("could not create {what} directory - {error}");
-    if is_full(error) {
-        StoreError::NoSpace(text)
-    } else if is_exhausted(error) {
-        StoreError::Exhausted(text)
-    } else {
-        StoreError::Other(text)
-    }
-}
-
 /// The configuration as a file store keeps it, if it is one for a file store.
 pub(super) fn checked_config(mut config: StreamConfig) -> StoreResult<StreamConfig> {
     if config.name.is_empty() {
@@ -199,7 +186,7 @@ impl FileStore {
         let dir = self.paths.dir.clone();
         let is_unsynced = |level: usize| unsynced_parents > 0 && level <= unsynced_parents;
         let absent = missing_levels(self.disk.as_ref(), &dir)
-            .map_err(|error| not_created("storage", &error))?;
+            .map_err(|error| disk_error("create", &dir, &error))?;
         let missing: Vec<PathBuf> = dir
             .ancestors()
             .enumerate()
@@ -215,9 +202,10 @@ impl FileStore {
                 return Err(StoreError::Other("storage directory is not a directory".into()));
             }
             Ok(_) => {}
-            Err(_) => {
-                self.disk.create_dir_all(&dir).map_err(|error| not_created("storage", &error))?
-            }
+            Err(_) => self
+                .disk
+                .create_dir_all(&dir)
+                .map_err(|error| disk_error("create", &dir, &error))?,
         }
         let probe = dir.join("_test_");
         let probed =
@@ -225,15 +213,13 @@ impl FileStore {
         match probed {
             Ok(()) => {}
             Err(error) if is_full(&error) || is_exhausted(&error) => {}
-            Err(_) => {
-                return Err(StoreError::Other("storage directory is not writable".into()));
-            }
+            Err(error) => return Err(disk_error("write to", &dir, &error)),
         }
         let staging = self.paths.new_msgs();
         if !self.has_file(&self.paths.msgs)? && !self.has_file(&staging)? {
             self.disk
                 .create_dir_all(&self.paths.msgs)
-                .map_err(|error| not_created("message storage", &error))?;
+                .map_err(|error| disk_error("create", &self.paths.msgs, &error))?;
             self.syncs.names_changed();
         }
         let consumers = self.paths.consumers();
@@ -241,7 +227,7 @@ impl FileStore {
         if !has_consumers {
             self.disk
                 .create_dir_all(&consumers)
-                .map_err(|error| not_created("consumer storage", &error))?;
+                .map_err(|error| disk_error("create", &consumers, &error))?;
         }
         // Outermost first: a durable entry is still lost if its directory is not durable.
         let parents = missing.iter().rev().filter_map(|made| made.parent());

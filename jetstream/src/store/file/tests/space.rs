@@ -264,7 +264,7 @@ fn blocks_that_cannot_be_rewritten_do_not_hold_up_later_ones() {
 
     rig.run_for(150).unwrap();
     assert!(rig.read_file("40.blk").len() < 200);
-    rig.disk.clear_faults();
+    rig.disk.end_outage();
     rig.run_for(15).unwrap();
     assert!(rig.block_bytes() < 40 * 200);
 }
