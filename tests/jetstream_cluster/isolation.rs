@@ -343,7 +343,7 @@ fn dates_and_sequences_at_the_end_of_their_range_stop_no_group() {
 
 #[test]
 fn a_consumer_leaves_room_on_a_route_for_other_accounts() {
-    let (mut cluster, _port) = start(&[3]);
+    let mut cluster = with_patient_routes();
     let _watcher = watcher(&cluster, "a");
     let mut tenant = cluster.client(0);
     tenant.create_stream(
@@ -355,6 +355,40 @@ fn a_consumer_leaves_room_on_a_route_for_other_accounts() {
 
     cluster.pause(1);
     tenant.publish("S", &"x".repeat(500_000));
+    assert_short_queue(&cluster);
+}
+
+#[test]
+fn direct_gets_leave_room_on_a_route_for_other_accounts_and_are_all_answered() {
+    const GETS: usize = 60;
+    let mut cluster = with_patient_routes();
+    let mut watcher = watcher(&cluster, "a");
+    let mut tenant = cluster.client(0);
+    let placement = json!({ "tags": ["n0"] });
+    tenant.create_stream(json!({ "name": "S", "allow_direct": true, "placement": placement }));
+    tenant.publish("S", &"x".repeat(500_000));
+
+    cluster.pause(1);
+    (0..GETS).for_each(|_| tenant.send("$JS.API.DIRECT.GET.S.S", "out", &[], b""));
+    assert_short_queue(&cluster);
+
+    cluster.resume(1);
+    let mut replies = 0;
+    while replies < GETS {
+        replies += usize::from(watcher.next_message().subject == "out");
+    }
+}
+
+/// Three servers, of which the first keeps its routes to one that is paused.
+fn with_patient_routes() -> Cluster {
+    let (mut cluster, _) = plan(&[3]);
+    cluster.nodes[0].extra = "ping_max: 10".to_owned();
+    cluster.start_all();
+    cluster
+}
+
+/// Waits until the routes of the first server are congested, and checks that they stay at that.
+fn assert_short_queue(cluster: &Cluster) {
     let queued = || {
         let routez = cluster[0].monitor("/routez");
         let routes = routez["routes"].as_array().expect("routes").iter();

@@ -12,6 +12,8 @@ use std::collections::{BTreeSet, HashMap};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) enum Asset {
     Stream(StreamId),
+    /// The direct gets of a stream that wait for their receivers.
+    HeldGets(StreamId),
     Consumer(ConsumerId),
     Snapshot(SnapshotId),
     Restore(RestoreId),

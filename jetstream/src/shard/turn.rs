@@ -198,6 +198,7 @@ impl Shard {
             match asset {
                 _ if served > 0 && out.is_turn_over() => self.schedule.arm(asset, Some(deadline)),
                 Asset::Stream(id) => _ = self.with_stream(id, now, out, StreamEntry::tick_stream),
+                Asset::HeldGets(id) => _ = self.with_stream(id, now, out, StreamEntry::retry_gets),
                 Asset::Snapshot(id) => self.context(now, out).with_snapshot(id, Snapshot::tick),
                 Asset::Restore(id) => _ = self.with_restore(id, now, out, Restoring::tick),
                 Asset::Consumer(id) => {

@@ -215,8 +215,27 @@ impl DirectGet {
     /// Refuses a new request with status 429, unless one lookup answers it.
     pub fn refuse_if_long(&mut self) {
         if matches!(self.step, Step::Start(_)) {
-            self.step = Step::Status(status(BUSY));
+            self.refuse();
         }
+    }
+
+    /// Replies only that there are too many requests.
+    pub fn refuse(&mut self) {
+        self.step = Step::Status(status(BUSY));
+    }
+
+    /// The reply subject, if the next step may wait until its receiver has room. A status is small,
+    /// and listed messages must be sent before the stream changes.
+    pub fn receiver_to_await(&self) -> Option<&[u8]> {
+        match self.step {
+            Step::Start(_) | Step::Single(_) | Step::Batch(_) => Some(&self.reply),
+            _ => None,
+        }
+    }
+
+    /// Copies the reply subject, so that a long wait does not keep the buffer of the request.
+    pub fn detach(&mut self) {
+        self.reply = Bytes::copy_from_slice(&self.reply);
     }
 
     /// Sends no more of the reply.

@@ -206,6 +206,22 @@ impl Publisher {
         })
     }
 
+    /// Whether `bytes` more for `subject` would bring a link close to being closed as a slow
+    /// consumer. The first time in a while, that is logged.
+    pub fn would_overrun_link(&self, account: &Account, subject: &[u8], bytes: usize) -> bool {
+        let limit =
+            || usize::try_from(self.server.options().max_pending / 8 * 7).unwrap_or(usize::MAX);
+        let is_full =
+            |link: &Link| link.egress.is_gated() && link.egress.pending_bytes() + bytes > limit();
+        let overruns = self
+            .fanout
+            .any_receiver(account, subject, |it| it.link().is_some_and(|link| is_full(link)));
+        if overruns {
+            self.warn_not_sent(account, "the queue of a link is nearly full");
+        }
+        overruns
+    }
+
     fn has_used_share(&self, account: &Account, link: &Link) -> bool {
         let mut shares = self.link_shares.borrow_mut();
         let pending = link.egress.pending_bytes();

@@ -33,6 +33,8 @@ use sublist::Subscription as _;
 
 type Map<K, V> = HashMap<K, V, RandomState>;
 
+/// A reply of more bytes is not queued on a link that is nearly full.
+const LARGE_REPLY_BYTES: usize = 4 << 10;
 /// The lowest bits of a tag tell what its number stands for; they are zero where it has to be
 /// looked up.
 const KIND_BITS: u32 = 4;
@@ -308,6 +310,14 @@ impl Host for Driver<'_> {
         let Some(client) = self.subscriptions.client(self.publisher.server(), account, from) else {
             return false;
         };
+
+        let bytes = message.header.len() + message.payload.len();
+        let is_large_reply = bytes > LARGE_REPLY_BYTES && message.reply.is_empty();
+        // Nothing paces such replies. To lose one is better than to lose the link with all its queue.
+        if is_large_reply && self.publisher.would_overrun_link(client.account(), message.to, bytes)
+        {
+            return false;
+        }
 
         // A backup or another account's origin may have written the header, and the next server
         // would publish a trace where that says.

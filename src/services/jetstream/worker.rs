@@ -59,6 +59,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// How long a pass works on each of priority messages, other messages and deliveries. Timers get
 /// half of that, the end of a job and the commit a quarter.
 const SLICE: Duration = Duration::from_millis(2);
+/// How long questions wait for the end of a round. One account's flood must not fail the probes.
+const MAX_QUESTION_WAIT: Duration = Duration::from_millis(500);
 /// How often a clustered server looks for shards that hang on a stalled disk, and how long it waits
 /// for the lock of each.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -168,6 +170,7 @@ struct Worker {
     backlog: Backlog,
     /// Questions that came with the backlog's round, and are answered after it.
     questions: Vec<ShardCall>,
+    round_began: Instant,
     /// The inbox was not read because the engine was congested.
     is_deferring: bool,
     slow: Vec<(Arc<Egress>, Instant)>,
@@ -256,6 +259,7 @@ pub(super) fn start(
             priority: Backlog::new(inbox.priority().clone()),
             backlog: Backlog::fair(inbox.clone(), server.core().clone()),
             questions: Vec::new(),
+            round_began: Instant::now(),
             is_deferring: false,
             slow: Vec::new(),
             changed: Vec::new(),
@@ -534,6 +538,9 @@ impl Worker {
     /// Returns whether there is more to do that need not wait for anything. The shard is held since
     /// `locked`.
     fn pass(&mut self, inbox: &Arc<Inbox>, locked: StepStart) -> bool {
+        if self.backlog.is_round_over() {
+            self.round_began = locked.wall;
+        }
         let time = self.dispatch(inbox);
         inbox.take_changed(&mut self.changed);
         let Worker { engine, subscriptions, publisher, changed, .. } = self;
@@ -563,7 +570,11 @@ impl Worker {
             let heavy = self.publisher.take_heavy();
             self.slow.extend(heavy.into_iter().map(|egress| (egress, since)));
         }
-        if self.backlog.is_round_over() {
+        let is_long_round = locked.wall >= self.round_began + MAX_QUESTION_WAIT;
+        if is_long_round {
+            self.questions.extend(self.handle.shards[self.shard].questions.take());
+        }
+        if self.backlog.is_round_over() || is_long_round {
             let Worker { engine, subscriptions, publisher, questions, .. } = self;
             for question in questions.drain(..) {
                 question(&mut *engine, time, &mut Driver::new(subscriptions, publisher));

@@ -106,10 +106,14 @@ impl CheckSchedule {
 impl Replicas {
     /// Does the checks that are due. For `is_settling` see [`trusts_assignments`].
     pub(crate) fn check(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
-        for id in cx.work.pulls.take_due(cx.time) {
+        for id in cx.work.pulls.due(cx.time) {
             if let Some(replica) = self.consumers.get_mut(&id) {
+                if !cx.work.pulls.has_credit(replica.account(), cx.time) {
+                    continue;
+                }
                 replica.send_requests(cx);
             }
+            cx.work.pulls.remove(id);
         }
         stream_drains::tick(&self.streams, cx);
         self.wake_suspects(cx);

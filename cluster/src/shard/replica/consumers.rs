@@ -425,7 +425,8 @@ impl ConsumerReplica {
     pub(super) fn send_requests(&mut self, cx: &mut ClusterContext<'_>) {
         if let Some(entry) = cx.engine.consumer(self.consumer).filter(|_| self.delivers) {
             self.used_at = Some(cx.time);
-            pull_requests::send(self.id, &self.group, &entry.open_requests(), cx);
+            let bytes = pull_requests::send(self.id, &self.group, &entry.open_requests(), cx);
+            cx.work.pulls.charge(&self.account, bytes, cx.time);
         }
     }
 

@@ -11,7 +11,8 @@
 //!
 //! Its header `Wanted` has a word for each request: `messages/bytes`, or `-` if that is unknown.
 //!
-//! Invariant: a request waits no longer than one interval to be shared, however many follow it.
+//! Invariant: a request waits no longer than one interval to be shared, however many follow it,
+//! unless the lists of its account exceed [`MAX_BYTES_PER_SECOND`].
 
 use crate::raft::Time;
 use crate::raft::types::PeerId;
@@ -20,7 +21,7 @@ use bytes::Bytes;
 use jetstream::consumer::{OpenPull, Wanted};
 use jetstream::headers;
 use jetstream::shard::{GroupId, Outgoing};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 /// The subject prefix of these messages.
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
@@ -31,6 +32,11 @@ const WANTED: &str = "Wanted";
 const INTERVAL: Time = Time::from_millis(50);
 /// Requests of one consumer that a follower keeps.
 pub(crate) const MAX_KEPT: usize = 4_096;
+/// The size at which a list is cut. The clients of further requests notice a dead leader later.
+const MAX_LIST_BYTES: usize = 256 << 10;
+/// What a shard sends in lists for one account. A small request repeats a whole list, on the route
+/// that all RAFT groups use.
+const MAX_BYTES_PER_SECOND: u64 = 2 << 20;
 
 /// The subject on which a server gets the lists.
 pub(crate) fn subject(peer: PeerId) -> String {
@@ -47,8 +53,11 @@ pub(crate) fn can_move(cx: &ClusterContext<'_>) -> bool {
 /// The consumers whose followers are to be told of new pull requests, and when.
 #[derive(Default)]
 pub(super) struct NewPulls {
-    groups: BTreeSet<GroupId>,
+    /// Each with the time since which it waits.
+    groups: BTreeMap<GroupId, Time>,
     due: Time,
+    /// Until when an account has used up its rate.
+    spent_until: BTreeMap<String, Time>,
 }
 
 impl NewPulls {
@@ -57,26 +66,58 @@ impl NewPulls {
         if self.groups.is_empty() {
             self.due = now + INTERVAL;
         }
-        self.groups.insert(id);
+        self.groups.entry(id).or_insert(now);
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
         (!self.groups.is_empty()).then_some(self.due)
     }
 
-    /// Takes the consumers whose lists are to be sent now.
-    pub(super) fn take_due(&mut self, now: Time) -> BTreeSet<GroupId> {
-        if now < self.due { BTreeSet::new() } else { std::mem::take(&mut self.groups) }
+    /// Returns the consumers whose lists are due, the longest waiting first. They stay until
+    /// [`NewPulls::remove`].
+    pub(super) fn due(&mut self, now: Time) -> Vec<GroupId> {
+        if now < self.due || self.groups.is_empty() {
+            return Vec::new();
+        }
+        self.due = now + INTERVAL;
+        self.spent_until.retain(|_, until| now < *until);
+
+        let mut due: Vec<_> = self.groups.iter().map(|(id, since)| (*since, *id)).collect();
+        due.sort_unstable();
+        due.into_iter().map(|(_, id)| id).collect()
+    }
+
+    pub(super) fn remove(&mut self, id: GroupId) {
+        self.groups.remove(&id);
+    }
+
+    /// Whether another list of the account may be sent now.
+    pub(super) fn has_credit(&self, account: &str, now: Time) -> bool {
+        self.spent_until.get(account).is_none_or(|until| *until < now + INTERVAL)
+    }
+
+    /// Counts sent bytes against the account's rate.
+    pub(super) fn charge(&mut self, account: &str, bytes: usize, now: Time) {
+        let cost = Time::from_nanos(bytes as u64 * 1_000_000_000 / MAX_BYTES_PER_SECOND);
+        *self.spent_until.entry(account.to_owned()).or_insert(now) += cost;
     }
 }
 
 /// Replaces the requests that the followers of a consumer keep. A leader that ends its requests
-/// itself sends none, so that its successor does not end them again.
-pub(crate) fn send(id: GroupId, group: &str, requests: &[OpenPull], cx: &mut ClusterContext<'_>) {
-    let Some(raft) = cx.groups.raft(id) else { return };
+/// itself sends none, so that its successor does not end them again. Returns the bytes sent.
+pub(crate) fn send(
+    id: GroupId,
+    group: &str,
+    requests: &[OpenPull],
+    cx: &mut ClusterContext<'_>,
+) -> usize {
+    let Some(raft) = cx.groups.raft(id) else { return 0 };
     let mut list = group.as_bytes().to_vec();
     let mut words = Vec::new();
     for OpenPull { reply, wanted } in requests.iter().take(MAX_KEPT) {
+        if list.len() >= MAX_LIST_BYTES {
+            break;
+        }
         list.push(b' ');
         list.extend_from_slice(reply);
         words.push(wanted.map_or("-".to_owned(), |it| format!("{}/{}", it.messages, it.bytes)));
@@ -86,11 +127,14 @@ pub(crate) fn send(id: GroupId, group: &str, requests: &[OpenPull], cx: &mut Clu
         headers::append(&mut header, WANTED, &words.join(" "));
     }
 
+    let mut sent_bytes = 0;
     for peer in raft.members().peers.iter().filter(|peer| **peer != cx.own) {
         let subject = subject(*peer);
         let message = Outgoing { header: &header, ..Outgoing::plain(subject.as_bytes(), &list) };
         cx.out.send(&cx.settings.system_account, id.client(), message);
+        sent_bytes += subject.len() + header.len() + list.len();
     }
+    sent_bytes
 }
 
 /// The group's name and the requests in a leader's list.
@@ -119,8 +163,25 @@ mod tests {
         let mut pulls = NewPulls::default();
         pulls.record(GroupId::new(1), Time::ZERO);
         pulls.record(GroupId::new(2), INTERVAL / 2);
-        assert!(pulls.take_due(INTERVAL / 2).is_empty());
-        assert_eq!((pulls.take_due(INTERVAL).len(), pulls.deadline()), (2, None));
+        assert!(pulls.due(INTERVAL / 2).is_empty());
+        assert_eq!(pulls.due(INTERVAL).len(), 2);
+    }
+
+    #[test]
+    fn long_lists_take_turns_within_the_rate_of_their_account() {
+        let (mut pulls, mut sent) = (NewPulls::default(), Vec::new());
+        for now in (0..20).map(|round| INTERVAL * round) {
+            (0..20).for_each(|id| pulls.record(GroupId::new(id), now));
+            for id in pulls.due(now) {
+                if pulls.has_credit("A", now) {
+                    pulls.charge("A", MAX_LIST_BYTES, now);
+                    pulls.remove(id);
+                    sent.push(id);
+                }
+            }
+            assert!(pulls.has_credit("V", now));
+        }
+        assert_eq!(sent, Vec::from_iter((0..8).map(GroupId::new)));
     }
 
     #[test]

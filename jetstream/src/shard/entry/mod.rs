@@ -36,12 +36,13 @@ use crate::consumer::store::files::ConsumerDirectory;
 use crate::consumer::subjects::{acked_consumer_v2, next_subscription};
 use crate::consumer::{ConsumerInfo, Unserved};
 use crate::stream::sourcing::StreamSourceInfo;
-use crate::stream::{Inbound, LARGE, Origin, Stream, SubscriptionId};
+use crate::stream::{DirectGet, Inbound, LARGE, Origin, Stream, SubscriptionId};
 use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
 use notifications::Notifications;
 use readers::Readers;
 use state_writes::StateWrites;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use store_jobs::Maintenance;
 use thin_vec::ThinVec;
@@ -71,6 +72,8 @@ pub struct StreamEntry {
     is_cut_short: bool,
     /// Its replies to direct gets that wait for a turn.
     unfinished_gets: usize,
+    /// The unfinished gets whose receivers are backed up.
+    held_gets: VecDeque<DirectGet>,
     /// What it has added to the usage of its server and its tier.
     pub(super) used_bytes: i64,
     /// The directory of its consumers' files, once the first consumer is created.
@@ -107,6 +110,7 @@ impl StreamEntry {
             burst: Burst::default(),
             is_cut_short: false,
             unfinished_gets: 0,
+            held_gets: VecDeque::new(),
             used_bytes: 0,
             consumer_directory: None,
             cluster: None,

@@ -16,10 +16,12 @@ use super::readers::Reader;
 use super::store_jobs::Cost;
 use crate::shard::scheduler::run_queue::Runnable;
 use crate::shard::scheduler::store_queue::StoreState;
+use crate::shard::timers::Asset;
 use crate::shard::{ConsumerId, Incoming, Outgoing, ShardContext, StreamEntry};
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{Access, Store};
 use crate::stream::{DirectGet, Reading};
+use std::time::Duration;
 
 /// Bytes of a reply to a direct get that are sent in one turn.
 const MAX_SENT_PER_TURN: usize = 256 << 10;
@@ -28,6 +30,11 @@ const COST_OF_SENDING: usize = 1 << 10;
 /// The most unfinished answers to direct gets of one stream. Further requests for several messages
 /// are refused.
 pub(crate) const MAX_UNFINISHED: usize = 4_096;
+/// A larger request is refused if it would have to wait for its receiver.
+const MAX_HELD_REQUEST_BYTES: usize = 4 << 10;
+/// How often the gets that wait for their receivers are tried again, and how many of them.
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_RETRIED: usize = 256;
 
 impl StreamEntry {
     /// Sends what follows from a direct get's `reading`. Returns its cost in bytes.
@@ -48,7 +55,8 @@ impl StreamEntry {
         let plain = Outgoing::plain(&response.subject, &response.payload);
         let message = Outgoing { reply: &response.reply, header: &response.header, ..plain };
         if !cx.out.send(&self.account, self.id.client(), message)
-            && !cx.out.has_interest(&self.account, &response.subject)
+            && (!cx.out.has_interest(&self.account, &response.subject)
+                || cx.out.is_backed_up(&self.account, &response.subject))
         {
             get.cancel();
         }
@@ -130,10 +138,44 @@ impl StreamEntry {
             Some(subject) => self.stream.direct_get_last(subject, reply, header, body),
         };
         let Some(mut get) = get else { return };
-        if self.unfinished_gets >= MAX_UNFINISHED {
+
+        let is_full = self.unfinished_gets >= MAX_UNFINISHED;
+        if is_full {
             get.refuse_if_long();
         }
+        if (is_full || body.len() > MAX_HELD_REQUEST_BYTES) && self.must_wait(&get, cx) {
+            get.refuse();
+        }
         self.send_direct(get, Reader::Message, cx);
+    }
+
+    /// Whether a get's receiver is backed up. A few bytes ask for a megabyte, on a route that other
+    /// accounts need too.
+    fn must_wait(&self, get: &DirectGet, cx: &ShardContext<'_>) -> bool {
+        get.receiver_to_await().is_some_and(|reply| cx.out.is_backed_up(&self.account, reply))
+    }
+
+    fn hold_get(&mut self, mut get: DirectGet, cx: &mut ShardContext<'_>) {
+        get.detach();
+        self.unfinished_gets += 1;
+        self.held_gets.push_back(get);
+        self.arm_held_gets(cx);
+    }
+
+    /// Gives a turn to the gets that have waited longest for their receivers.
+    pub(crate) fn retry_gets(&mut self, cx: &mut ShardContext<'_>) {
+        for get in self.held_gets.drain(..self.held_gets.len().min(MAX_RETRIED)) {
+            cx.ready.push(Runnable::DirectGet(self.id, Box::new(get)));
+        }
+        if self.held_gets.is_empty() {
+            self.held_gets.shrink_to_fit();
+        } else {
+            self.arm_held_gets(cx);
+        }
+    }
+
+    fn arm_held_gets(&self, cx: &mut ShardContext<'_>) {
+        cx.schedule.arm(Asset::HeldGets(self.id), Some(cx.now.saturating_add(RETRY_INTERVAL)));
     }
 
     /// Resumes an unfinished reply.
@@ -146,6 +188,10 @@ impl StreamEntry {
     fn send_direct(&mut self, mut get: DirectGet, borrower: Reader, cx: &mut ShardContext<'_>) {
         let (mut sent, mut allowance) = (0, ALLOWANCE);
         while !get.is_done() && sent <= MAX_SENT_PER_TURN {
+            if self.must_wait(&get, cx) {
+                return self.hold_get(get, cx);
+            }
+
             // With a whole allowance, it would give up in the next turn too.
             let is_deferred = allowance == ALLOWANCE
                 && (borrower == Reader::Message || self.queue.can_lend_to_reader());

@@ -456,9 +456,9 @@ fn a_backup_finds_room_or_is_refused() {
 
 #[test]
 fn the_blocks_of_a_sparse_backup_count_for_as_long_as_they_exist() {
-    const MESSAGES: u64 = 400;
+    const MESSAGES: u64 = 100;
     const GAP: u64 = 100_000;
-    let limits = AccountLimits { max_storage: 4 << 20, ..AccountLimits::UNLIMITED };
+    let limits = AccountLimits { max_storage: 2 << 20, ..AccountLimits::UNLIMITED };
     let disk = Arc::new(SimDisk::new(1));
     let start = || Bench::with(disk.clone(), settings(), &[("$G", tiers(limits))]);
     let used = |bench: &mut Bench| bench.api("INFO", "")["storage"].as_u64().expect("bytes");

@@ -5,9 +5,9 @@
 //!
 //! Invariant: the changes that [`Surcharge::update`] has returned add up to the current surcharge.
 
-/// So many blocks count only as their messages, so that usage is the Go server's for ordinary
-/// streams.
-const FREE_BLOCKS: usize = 128;
+/// So much is not charged, so that usage is the Go server's for ordinary streams. An account has it
+/// for each stream, so it is not much more than a stream's directories take.
+const FREE_BYTES: u64 = 96 << 10;
 /// A page, and the bitmap of 65,536 skipped sequences.
 const BLOCK_BYTES: u64 = 12 << 10;
 
@@ -31,7 +31,7 @@ impl Surcharge {
         live_bytes: u64,
     ) -> Option<i64> {
         let per_block = BLOCK_BYTES.min(block_size / 4);
-        let at_least = blocks.saturating_sub(FREE_BLOCKS) as u64 * per_block;
+        let at_least = (blocks as u64 * per_block).saturating_sub(FREE_BYTES);
 
         let before = std::mem::replace(&mut self.bytes, at_least.saturating_sub(live_bytes));
         let change = self.bytes.cast_signed() - before.cast_signed();
