@@ -16,10 +16,12 @@ pub(super) struct Survey {
     pub assets: usize,
     /// False if a shard has not answered.
     pub is_complete: bool,
+    /// Whether the readiness probe was run, and has passed.
+    pub has_passed_probe: bool,
 }
 
 impl Survey {
-    pub(super) fn of(server: &ServerServices) -> Survey {
+    pub(super) fn of(server: &ServerServices, with_probe: bool) -> Survey {
         let findings = server.monitor.certificates.findings(&server.core().options());
         let mut survey = Survey { findings, is_complete: true, ..Survey::default() };
         survey.add_links(server);
@@ -32,19 +34,31 @@ impl Survey {
             survey.findings.push(stopped("It was disabled after an error or a removal."));
             return survey;
         };
+
+        let failed = |cause| Finding::new(Kind::StoreFailed, cause);
+        if handle.has_stalled_disk() {
+            survey.findings.push(failed("Its disk does not answer."));
+        } else if handle.needs_restart() {
+            survey.findings.push(failed("It needs a restart after a disk error."));
+        }
+
         survey.is_complete = survey.add_jetstream(&handle).is_some();
         if !survey.is_complete {
             survey.findings.push(stopped("A shard does not answer."));
-            return survey;
-        }
-
-        // Whatever fails the probe is on the list, also if it has no kind of its own.
-        let (_, health) = healthz(server, &HealthzOptions::default());
-        if !health.error.is_empty() && !server.core().lifetime.is_lame_duck() {
-            let finding = Finding::new(Kind::ServerUnhealthy, "It fails /healthz.");
-            survey.findings.push(finding.with_detail(health.error));
+        } else if with_probe {
+            survey.add_probe(server);
         }
         survey
+    }
+
+    /// Adds whatever fails the readiness probe, also if it has no kind of its own.
+    fn add_probe(&mut self, server: &ServerServices) {
+        let (_, health) = healthz(server, &HealthzOptions::default());
+        self.has_passed_probe = health.error.is_empty();
+        if !self.has_passed_probe && !server.core().lifetime.is_lame_duck() {
+            let finding = Finding::new(Kind::ServerUnhealthy, "It fails /healthz.");
+            self.findings.push(finding.with_detail(health.error));
+        }
     }
 
     fn add_links(&mut self, server: &ServerServices) {
@@ -70,11 +84,13 @@ impl Survey {
 
     /// Returns `None` if a shard does not answer in time.
     fn add_jetstream(&mut self, handle: &Handle) -> Option<()> {
+        let mut inspection = Inspection::default();
         if let Some(availability) = handle.ask(|shard, now, _| shard.availability(now))? {
-            self.findings.extend(availability.findings());
+            for finding in availability.findings() {
+                inspection.add(finding);
+            }
         }
 
-        let mut inspection = Inspection::default();
         for index in 0..handle.shard_count() {
             loop {
                 inspection = handle.call_shard(index, move |shard, now, _| {
