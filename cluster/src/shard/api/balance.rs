@@ -387,8 +387,11 @@ mod tests {
         cluster
             .wait_until("a move", |it| it.assignments().all().any(|it| it.assignment.is_moving()));
         let cancelled = cluster.call_as_system("META.BALANCE.CANCEL", Value::Null);
-        assert_eq!(column(&cancelled, "target")[3..], [2, 2]);
-        assert_eq!(finish(&mut cluster)[3..], [2, 2]);
+        let begun = cancelled["moves"].as_array().expect("moves");
+        assert!(!begun.is_empty() && begun.iter().all(|it| it["state"] == "moving"), "{cancelled}");
+        let replicas = finish(&mut cluster);
+        assert_eq!(replicas, column(&cancelled, "target"));
+        assert_eq!(replicas[3] + replicas[4], 2 + begun.len() as u64);
 
         cluster.call_as_system("META.BALANCE", Value::Null);
         assert_eq!(finish(&mut cluster), [6; 5]);

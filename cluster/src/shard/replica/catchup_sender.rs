@@ -7,7 +7,7 @@
 
 use super::streams::catchup::{
     COMMIT_INDEX, MAX_BYTES_PER_TURN, MAX_REPAIR_BYTES_PER_TURN, OVERHEAD, SOURCE_POSITIONS,
-    SyncRequest,
+    SyncRequest, weight,
 };
 use super::streams::{StreamReplica, StreamReplicas, repair};
 use crate::entries::stream::StreamOp;
@@ -75,6 +75,13 @@ fn entry_of(message: &StoredMessage, limits: Limits) -> StreamOp {
         rules: Some(StoreRules { limits, ..StoreRules::default() }),
         ..ReplicatedMessage::default()
     })
+}
+
+/// An operation's entry, and its [`weight`].
+fn encode(op: &StreamOp) -> Result<(Bytes, usize), StoreError> {
+    let entry = op.encode().map_err(|error| StoreError::Other(error.to_string()))?;
+    let bytes = weight(op, &entry);
+    Ok((entry, bytes))
 }
 
 /// The senders, by the subjects of their acknowledgements.
@@ -237,8 +244,8 @@ impl CatchupSenders {
                     break;
                 }
                 let Some(stream) = cx.engine.replica(replica.stream()) else { break };
-                let entry = match served.next_entry(stream) {
-                    Ok(entry) => entry,
+                let (entry, bytes) = match served.next_entry(stream) {
+                    Ok(weighed) => weighed,
                     Err(error) => {
                         let text =
                             format!("Catchup for stream {} failed: {error}", replica.label());
@@ -247,7 +254,7 @@ impl CatchupSenders {
                         break;
                     }
                 };
-                let size = entry.len() + OVERHEAD;
+                let size = bytes + OVERHEAD;
                 let reply = format!("{acks}.{size}");
                 let mut header = Vec::new();
                 if served.takes_headers && served.next > served.last {
@@ -265,7 +272,7 @@ impl CatchupSenders {
                 served.in_flight += size;
                 sent += 1;
                 if let Some(rate) = rate {
-                    served.spend(entry.len(), *rate, cx.time);
+                    served.spend(bytes, *rate, cx.time);
                 }
             }
 
@@ -344,18 +351,18 @@ impl CatchupSender {
         replica.leads() || self.is_repair
     }
 
-    /// The next message, or the gap before it.
-    fn next_entry(&mut self, stream: &mut Stream) -> Result<Bytes, StoreError> {
+    /// The next message, or the gap before it, with its [`weight`].
+    fn next_entry(&mut self, stream: &mut Stream) -> Result<(Bytes, usize), StoreError> {
         let found = match stream.store().load_next(&SubjectFilter::All, self.next) {
             Err(StoreError::CorruptMessage { .. }) if self.is_repair => {
                 let sequence = self.next;
                 self.next = sequence.next();
                 if stream.is_lost(sequence) {
-                    return Ok(repair::also_lost(sequence));
+                    return Ok((repair::also_lost(sequence), 0));
                 }
                 // The search found no message before a lost one.
                 let gap = StreamOp::Gap { first: sequence.get(), count: 1 };
-                return gap.encode().map_err(|error| StoreError::Other(error.to_string()));
+                return encode(&gap);
             }
             found => found?,
         };
@@ -378,7 +385,7 @@ impl CatchupSender {
             }
         };
         self.next = StreamSequence::new(first.saturating_add(count));
-        op.encode().map_err(|error| StoreError::Other(error.to_string()))
+        encode(&op)
     }
 }
 

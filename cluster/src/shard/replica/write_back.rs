@@ -115,7 +115,7 @@ mod tests {
         (all, unsynced)
     }
 
-    /// A catch-up used to sync only at its end.
+    /// A catch-up used to sync only at its end. These messages are tiny on the route.
     #[test]
     fn a_refill_has_at_most_16_mib_unsynced() {
         let profiles = vec![Profile { shards: 2, ..Profile::default() }; 2];

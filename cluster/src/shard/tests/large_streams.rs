@@ -259,8 +259,7 @@ fn requests_for_many_streams_are_answered_after_their_last_part() {
 
 #[test]
 fn a_catch_up_is_sent_and_stored_in_parts() {
-    // Fewer than a whole turn may send.
-    const MESSAGES: usize = 150;
+    const MESSAGES: usize = 500;
     for shortens_sender in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
         let absent = cluster.follower("S");

@@ -57,6 +57,13 @@ pub(crate) const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
 /// entries up to there have replaced, so the replica must not be read before it has applied those.
 pub(crate) const COMMIT_INDEX: &str = "Nats-Commit-Index";
 
+/// The bytes that an entry counts with in turns, windows, the rate and what is unsynced. A large
+/// message travels compressed, but is read and stored whole.
+pub(crate) fn weight(op: &StreamOp, entry: &[u8]) -> usize {
+    let StreamOp::Message(message) = op else { return entry.len() };
+    entry.len().max(message.subject.len() + message.header.len() + message.payload.len())
+}
+
 /// The catch-up of a replica on this server.
 #[derive(Default)]
 pub(crate) struct CatchUp {
@@ -322,7 +329,8 @@ impl StreamReplica {
             };
             let Some(replica) = cx.engine.replica(self.stream) else { return };
             catch_up.bytes = catch_up.bytes.saturating_sub(payload.len() + OVERHEAD);
-            left = left.saturating_sub(payload.len() + OVERHEAD);
+            let size = op.as_ref().map_or(payload.len(), |op| weight(op, &payload)) + OVERHEAD;
+            left = left.saturating_sub(size);
             let stored = match op {
                 _ if payload.is_empty() => {
                     is_over = true;
@@ -333,7 +341,7 @@ impl StreamReplica {
                     Ok(())
                 }
                 Ok(StreamOp::Message(committed)) => {
-                    *filled_bytes += payload.len() + OVERHEAD;
+                    *filled_bytes += size;
                     replica.fill(&committed, cx.now)
                 }
                 Ok(StreamOp::Gap { first, count }) => replica.fill_gap(first, count, cx.now),
