@@ -478,9 +478,10 @@ impl Router {
         if let Some(id) = assets.replicas().group_of(&asset, cx.engine) {
             cx.groups.wake(id, Suspicion::Orphaned, cx.time, cx.out);
         }
-        if is_info(&call) && may_wait && assets.awaits_leader(&asset, cx) {
-            // A restore or a step-down is confirmed before the election, and tools ask for the info
-            // at once.
+        let is_get = matches!(call, Call::Stream { call: StreamCall::MessageGet, .. });
+        if (is_info(&call) || is_get) && may_wait && assets.awaits_leader(&asset, cx) {
+            // Nobody would answer. A purge or a deletion must not wait, since two leaders might both
+            // carry it out.
             return self.wait(request, Awaited::Election(asset), cx);
         }
         if may_wait
@@ -821,11 +822,16 @@ mod tests {
         cluster.transit().job_time =
             (0..3).map(|server| (server, Duration::from_millis(20))).collect();
         let inbox = cluster.subscribe(0, "info");
-        for (kind, name) in [("STREAM", "S"), ("CONSUMER", "S.c")] {
+        cluster.fill(0..1);
+        for (kind, name, call, body) in [
+            ("STREAM", "S", "INFO", ""),
+            ("CONSUMER", "S.c", "INFO", ""),
+            ("STREAM", "S", "MSG.GET", r#"{"seq":1}"#),
+        ] {
             cluster.publish(0, &format!("$JS.API.{kind}.LEADER.STEPDOWN.{name}"), "nobody", "", "");
             for _ in 0..50 {
                 cluster.run_for(Duration::from_millis(4));
-                cluster.publish(0, &format!("$JS.API.{kind}.INFO.{name}"), "info", "", "");
+                cluster.publish(0, &format!("$JS.API.{kind}.{call}.{name}"), "info", "", body);
             }
             cluster.seconds(4);
             assert_eq!(

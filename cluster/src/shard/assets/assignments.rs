@@ -561,10 +561,11 @@ impl Hosting {
         {
             let marked = || file.read().map_err(|error| ErrorKind::ConsumerCreate.with(error));
             if !group.is_replicated() || (log != group.name && marked()?.as_ref() == Some(&log)) {
-                // Acknowledgements that the log has yet to commit would be lost with it.
+                // Acknowledgements that the log has yet to commit would be lost with it. This server
+                // keeps leading meanwhile, or `unreplayed_log` would wait for another election.
                 if cx.groups.raft(number).is_some_and(|raft| raft.members().peers == [cx.own]) {
-                    assets.withdraw(number, cx);
-                    ready!(ready_if(!cx.work.is_draining(number)));
+                    cx.with_stream(id, |it, cx| it.drain_consumer(id, cx));
+                    ready!(ready_if(cx.engine.consumer(id).is_none_or(ConsumerEntry::is_drained)));
                 }
                 assets.stop_group(number, Files::Keep, cx);
                 retired = Some(log);

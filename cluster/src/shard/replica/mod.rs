@@ -92,11 +92,6 @@ impl Worklists {
         !self.draining.is_empty() || self.stream_drains.deadline().is_some()
     }
 
-    /// Whether a consumer's leader waits for its last commits.
-    pub(crate) fn is_draining(&self, id: GroupId) -> bool {
-        self.draining.contains(&id)
-    }
-
     pub(crate) fn repair_counts(&self) -> RepairCounts {
         self.repairs
     }
