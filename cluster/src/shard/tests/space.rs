@@ -14,6 +14,8 @@ const LAST_BLOCK_BYTES: u64 = 1 << 20;
 const LOG_BYTES: u64 = 256 << 10;
 /// For the index, metadata, snapshots and consumer states of one stream or log.
 const METADATA_BYTES: u64 = 32 << 10;
+/// For the one damaged journal that a server keeps; no simulation writes more.
+const DAMAGED_JOURNAL_BYTES: u64 = 16 << 20;
 /// For all else on a server: the journal and the meta group's log.
 const SERVER_BYTES: u64 = 2 << 20;
 
@@ -72,6 +74,7 @@ impl TestCluster {
         for log in self.stored_logs(server) {
             bounds.push((format!("{LOGS}/{log}"), LOG_BYTES + METADATA_BYTES));
         }
+        bounds.push(("/js/.snap-staging/damaged-journal".to_owned(), DAMAGED_JOURNAL_BYTES));
         bounds.push(("/js".to_owned(), SERVER_BYTES));
 
         let mut files = entries(self.disk(server), Path::new("/js"));
