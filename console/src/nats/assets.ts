@@ -20,6 +20,7 @@ export interface StreamConfig extends Config {
   max_msgs: Int;
   max_bytes: Int;
   max_msgs_per_subject: Int;
+  subject_transform?: { src?: string };
   mirror?: { name: string };
   sources?: { name: string }[];
 }

@@ -59,6 +59,12 @@ export async function planReplay(session: Session, letter: Stored) {
 
   const prefix = `retry.${origin.stream}.${origin.consumer}.`;
   const subject = literal(origin.subject.startsWith(prefix) ? origin.subject : prefix + origin.subject);
+  const transform = stream.config.subject_transform;
+  if (transform && matches(transform.src || ">", subject))
+    throw new Error(
+      `${origin.stream} would transform ${subject}, so the consumer might not get it. Open the dead letter, and publish it again.`,
+    );
+
   const id = header(letter, "Nats-Msg-Id") ?? `${letter.sequence}-${letter.time}`;
   const draft: Draft = {
     subject,

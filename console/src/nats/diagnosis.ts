@@ -129,12 +129,9 @@ export function fate(info: ConsumerInfo, message: Stored): Verdict {
       why: `It may still be unacknowledged${doubt}. ${diagnose(info).why}`,
     };
 
-  // Only dead letters tell a failure from a success.
-  if (config.metadata?.dead_letter_subject)
-    return { label: "Passed", tone: "good", why: `It is done with this message${doubt}.` };
   return {
     label: "Passed",
     tone: "plain",
-    why: `It is done with this message${doubt}. Without a dead-letter subject, nothing records whether a worker succeeded. If none did, publish it again.`,
+    why: "It has moved on. Nothing records whether this message succeeded, failed or was skipped. If it was not processed, publish it again.",
   };
 }

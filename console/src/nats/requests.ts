@@ -3,7 +3,7 @@
 import { type NatsConnection, createInbox } from "@nats-io/nats-core";
 import { NoReply, NoResponders, Refusal } from "./errors";
 import { type Draft, type Received, fromWire, toWire } from "./message";
-import { pattern } from "./subjects";
+import { sendable } from "./subjects";
 
 const TIMEOUT_MS = 10_000;
 /** Replies from many are complete when none has come for this long. */
@@ -137,7 +137,7 @@ export class Requests {
   #write({ subject, headers, data }: Draft, reply?: string) {
     if (this.#outage) throw this.#outage;
     if (this.#refused.has(subject)) throw Refusal.of("publish", subject);
-    this.connection.publish(pattern(subject), data, { reply, headers: toWire(headers) });
+    this.connection.publish(sendable(subject), data, { reply, headers: toWire(headers) });
   }
 }
 

@@ -24,6 +24,12 @@ export function pattern(subject: string): string {
   if (/[ \t\r\n]/.test(subject) || tokens.includes("") || tokens.slice(0, -1).includes(">")) {
     throw new Error(`“${subject}” is not a subject: write words with dots between them, and no spaces.`);
   }
+  return subject;
+}
+
+/** Checks a subject to publish or subscribe to. One in the body of a request may be longer. */
+export function sendable(subject: string): string {
+  pattern(subject);
   if (new TextEncoder().encode(subject).length > MAX_SUBJECT_BYTES)
     throw new Error("The subject is too long.");
   return subject;

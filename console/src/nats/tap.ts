@@ -4,7 +4,7 @@ import type { Subscription } from "@nats-io/nats-core";
 import { Refusal } from "./errors";
 import { type Message, abridged, fromWire } from "./message";
 import type { Session } from "./session";
-import { pattern } from "./subjects";
+import { sendable } from "./subjects";
 
 export const MAX_PER_SECOND = 200;
 export const MAX_KEPT = 100;
@@ -61,7 +61,7 @@ export class Tap {
   }
 
   #subscribe(): Subscription {
-    return this.session.connection.subscribe(pattern(this.subject), {
+    return this.session.connection.subscribe(sendable(this.subject), {
       max: MAX_PER_SECOND,
       callback: (error, msg) => {
         if (error) {

@@ -46,6 +46,29 @@ export default {
     await user.inspect("buckets");
   },
 
+  async "a watch outlasts a bucket that is created anew; a mirror and a long key are listed"({ user, app }) {
+    const create = () => app.stream("KV_odd", { subjects: ["$KV.odd.>"], placement: { tags: ["n1"] } });
+    await create();
+    await app.ask("$KV.odd.a", "old");
+    await user.go("bucket", { bucket: "odd", tab: "watch" });
+    await user.sees(/^old$/, "td.payload");
+    await user.click("Pause");
+    await app.api("STREAM.DELETE.KV_odd");
+    await create();
+    await app.ask("$KV.odd.a", "new");
+    await user.click("Go on");
+    await user.sees(/^new$/, "td.payload");
+
+    await app.ask(`$KV.odd.${"k".repeat(3900)}`, "long");
+    await app.stream("KV_copy", { mirror: { name: "KV_odd" }, placement: { tags: ["n1"] } });
+    await eventually(() => app.api("STREAM.MSG.GET.KV_copy", { seq: 2 }));
+    await user.go("bucket", { bucket: "copy" });
+    await user.sees(/^long\nnew$/, "td.payload");
+    await user.click("a");
+    await user.sees(/Value at revision 1/);
+    for (const name of ["KV_copy", "KV_odd"]) await app.api(`STREAM.DELETE.${name}`);
+  },
+
   async "objects are uploaded, downloaded, replaced and deleted"({ user, app, servers: [server] }) {
     const contents = randomBytes(600_000);
     const name = "März €.pdf";

@@ -107,6 +107,33 @@ export default {
     await servers[0].shell(`${remove} -f`);
   },
 
+  async "neither an edit nor a replay loses a message unasked"({ user, app }) {
+    await app.stream("MOVED", {
+      subjects: ["moved.*"],
+      retention: "interest",
+      subject_transform: { src: ">", dest: "eu.>" },
+    });
+    await app.consumer("MOVED", "mover", {
+      filter_subject: "eu.moved.*",
+      backoff: [600e9],
+      metadata: { dead_letter_subject: "dead.mover" },
+    });
+    await app.ask("moved.a");
+    (await app.next("MOVED", "mover")).respond("+TERM");
+    await eventually(() => app.api("STREAM.MSG.GET.DEAD", { last_by_subj: "dead.mover" }));
+    await user.go("consumer", { stream: "MOVED", consumer: "mover", tab: "dead-letters" });
+    await user.click("Replay");
+    await user.sees(/MOVED would transform/);
+    await user.click("×");
+
+    await user.click("Edit");
+    await user.fill({ "Time to acknowledge": "5 m" });
+    await user.sees(/`backoff` sets the times/);
+    await user.fill({ "Time to acknowledge": "10 m", Subjects: "eu.moved.b" });
+    await user.submit("Save", "mover");
+    await app.api("STREAM.DELETE.MOVED");
+  },
+
   async "many consumers are paged and searched"({ user, app }) {
     await app.stream("WIDE", { storage: "memory" });
     await Promise.all(Array.from({ length: 60 }, (_, n) => app.consumer("WIDE", `c${100 + n}`)));

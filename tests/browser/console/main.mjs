@@ -19,6 +19,7 @@ const [shop, browser] = await Promise.all([
     executablePath: process.env.CHROMIUM_BIN,
     // The checks run as root in CI, where Chromium has no sandbox.
     args: ["--no-sandbox", "--disable-gpu"],
+    timeout: 120_000,
     downloadBehavior: { policy: "allow", downloadPath: `${dir}/downloads` },
   }),
 ]);

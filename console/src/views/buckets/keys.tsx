@@ -1,3 +1,4 @@
+import { streamInfo } from "../../nats/assets";
 import { type Stored, header } from "../../nats/message";
 import { Reader } from "../../nats/reader";
 import { literal } from "../../nats/subjects";
@@ -7,7 +8,7 @@ import { useSession } from "../../ui/context";
 import { Filters } from "../../ui/form";
 import { Badge, Card, Link, Notice, Tabs, Title } from "../../ui/layout";
 import { Payload, preview } from "../../ui/payload";
-import { Loaded, useQuery } from "../../ui/query";
+import { Loaded, ONCE, useQuery } from "../../ui/query";
 import { address, parameter } from "../../ui/route";
 import type { Column } from "../../ui/table";
 import { MessageLink, SUBJECT_FILTER } from "../messages/list";
@@ -26,16 +27,23 @@ const revisionColumns = (stream: string): Column<Stored>[] => [
   ["Size", (it) => size(it.size), "number"],
 ];
 
+/** A mirror may have the subjects of its origin. A login that cannot ask takes the bucket for a plain one. */
+function useLayout(bucket: string) {
+  const query = useQuery((session) => streamInfo(session, `KV_${bucket}`), [bucket], ONCE);
+  const isMirror = Boolean(query.result?.value.config.mirror);
+  return { isMirror, prefix: `$KV.${isMirror ? "*" : bucket}.` };
+}
+
 export function Bucket() {
   const session = useSession();
   const bucket = parameter("bucket");
   const stream = `KV_${bucket}`;
-  const prefix = `$KV.${bucket}.`;
+  const { isMirror, prefix } = useLayout(bucket);
   const filter = prefix + (parameter("subject") || ">");
   const href = (key: string) => address("key", { bucket, key });
   const link = (key: string) => <a href={href(key)}>{visible(key)}</a>;
   const columns: Column<Stored>[] = [
-    ["Key", (it) => link(it.subject.slice(prefix.length))],
+    ["Key", (it) => link(it.subject.split(".").slice(2).join("."))],
     ...revisionColumns(stream),
   ];
   const isLatest = async (entry: Stored) =>
@@ -49,9 +57,11 @@ export function Bucket() {
         <Action label="Open key">
           <OpenByName what="Key" href={href} />
         </Action>
-        <Action label="New key" style="primary">
-          <PutKey bucket={bucket} />
-        </Action>
+        {!isMirror && (
+          <Action label="New key" style="primary">
+            <PutKey bucket={bucket} />
+          </Action>
+        )}
       </Title>
       <Tabs
         keep={{ bucket }}
@@ -84,8 +94,9 @@ export function Key() {
   const bucket = parameter("bucket");
   const name = parameter("key");
   const stream = `KV_${bucket}`;
-  const subject = `$KV.${bucket}.${name}`;
-  const query = useQuery((session) => new Reader(session, stream, literal(subject)).last(), [subject]);
+  const { isMirror, prefix } = useLayout(bucket);
+  const subject = prefix + name;
+  const query = useQuery((session) => new Reader(session, stream, prefix + literal(name)).last(), [subject]);
   const entry = query.result?.value;
   return (
     <>
@@ -98,12 +109,12 @@ export function Key() {
           </Link>,
         ]}
       >
-        {query.result && (
+        {query.result && !isMirror && (
           <Action label="Edit" title={`Edit ${name}`} style="primary">
             <PutKey bucket={bucket} name={name} entry={entry} />
           </Action>
         )}
-        {entry && !isRemoval(entry) && (
+        {entry && !isRemoval(entry) && !isMirror && (
           <Action label="Delete" title={`Delete ${name}`} style="danger">
             <DeleteKey bucket={bucket} name={name} entry={entry} />
           </Action>

@@ -1,13 +1,26 @@
 import { useState } from "preact/hooks";
-import { type Config, type ConsumerInfo, consumerInfo, saveConsumer, withFilters } from "../../nats/assets";
+import {
+  type Config,
+  type ConsumerInfo,
+  consumerInfo,
+  filtersOf,
+  saveConsumer,
+  withFilters,
+} from "../../nats/assets";
 import type { Session } from "../../nats/session";
 import { nats, withConfig } from "../../text/command";
 import { NANOS, PLAIN, readQuantity } from "../../text/format";
 import { Change } from "../../ui/change";
 import { ensureUnchanged, useEditor } from "../../ui/editor";
 import { Input } from "../../ui/form";
+import { Notice } from "../../ui/layout";
 import { address } from "../../ui/route";
 import { type Setting, metadata, quantity, text, words } from "../../ui/settings";
+
+const ACK_WAIT = quantity("ack_wait", "Time to acknowledge", NANOS, 0, {
+  placeholder: "30 s",
+  hint: "After it, a message is delivered again.",
+});
 
 export const CONSUMER_SETTINGS: Setting[] = [
   {
@@ -30,10 +43,16 @@ export const CONSUMER_SETTINGS: Setting[] = [
       last_per_subject: "The last of each subject",
     },
   }),
-  quantity("ack_wait", "Time to acknowledge", NANOS, 0, {
-    placeholder: "30 s",
-    hint: "After it, a message is delivered again.",
-  }),
+  {
+    ...ACK_WAIT,
+    write(config, typed) {
+      if (config.backoff && typed !== ACK_WAIT.read(config))
+        throw new Error(
+          "The list `backoff` sets the times of this consumer. Undo this, and edit that as JSON.",
+        );
+      return ACK_WAIT.write(config, typed);
+    },
+  },
   quantity("max_ack_pending", "Unacknowledged limit", PLAIN, -1, {
     hint: "How many messages workers may hold at once.",
   }),
@@ -71,21 +90,35 @@ export async function updateConsumer(session: Session, info: ConsumerInfo, confi
   await saveConsumer(session, info.stream_name, { ...config, name: info.name }, "update");
 }
 
+/** What an update may destroy, if anything. */
+function lossOf(before: Config, after: Config): string | undefined {
+  const kept = [filtersOf(after)].flat();
+  if (!kept.includes(">") && filtersOf(before).some((filter) => !kept.includes(filter)))
+    return "It skips the subjects that it no longer reads. A stream with interest retention removes their messages.";
+  const lifetime = (config: Config) => Number(config.inactive_threshold) || Infinity;
+  if (lifetime(after) < lifetime(before))
+    return "The server deletes the consumer once it has been idle for that long.";
+  return undefined;
+}
+
 export function EditConsumer({ info }: { info: ConsumerInfo }) {
   const { config, inputs, isReady } = useEditor(
     { ...info.config, name: info.name },
     CONSUMER_SETTINGS,
     false,
   );
+  const loss = lossOf(info.config, config);
   return (
     <Change
       verb="Save"
+      confirm={loss && info.name}
       disabled={!isReady}
       command={withConfig("consumer edit", [info.stream_name, info.name], config)}
       run={(session) => updateConsumer(session, info, config)}
       done={`Saved ${info.name}.`}
     >
       {inputs}
+      {loss && <Notice tone="warn">{loss}</Notice>}
     </Change>
   );
 }

@@ -88,7 +88,9 @@ function Steps({ stream, letter, plan }: Props & { plan: Awaited<ReturnType<type
   async function run(session: Session) {
     if (newStream) await updateStream(session, plan.stream.config, newStream);
     if (newConsumer) await updateConsumer(session, plan.consumer, newConsumer);
-    await session.store(draft);
+    const ack = await session.store(draft);
+    if (ack.stream !== origin.stream)
+      throw new Error(`The message went to ${ack.stream} instead, so its dead letter stays.`);
     await session
       .api("STREAM.MSG.DELETE", [stream], { seq: letter.sequence, no_erase: true })
       .catch((error) => {

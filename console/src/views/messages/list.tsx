@@ -29,7 +29,7 @@ export const messageColumns = (stream: string): Column<Stored>[] => [
   ["Size", (it) => size(it.size), "number"],
 ];
 
-export function Messages({ stream }: { stream: string }) {
+export function Messages({ stream, isQueue }: { stream: string; isQueue?: boolean }) {
   const subject = parameter("subject");
   return (
     <Card>
@@ -47,6 +47,12 @@ export function Messages({ stream }: { stream: string }) {
         columns={messageColumns(stream)}
         empty={subject ? "No message has such a subject." : "The stream is empty."}
       />
+      {isQueue && (
+        <div class="foot">
+          This stream removes what its consumers are done with. A message that has failed may be among a
+          consumer's dead letters.
+        </div>
+      )}
     </Card>
   );
 }

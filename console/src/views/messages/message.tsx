@@ -16,7 +16,9 @@ import { Fates } from "./fates";
 export function MessageView() {
   const stream = parameter("stream");
   const sequence = parameter("sequence");
-  const filter = parameter("subject") || ">";
+  const subject = parameter("subject");
+  // JSON has replaced the bytes that are not UTF-8, so such a subject would match nothing.
+  const filter = subject && !subject.includes("\ufffd") ? subject : ">";
   const query = useQuery(
     (session) => new Reader(session, stream, filter).at(readQuantity(sequence, PLAIN)),
     [stream, sequence, filter],

@@ -45,6 +45,12 @@ export function Tail({ stream, isQueue }: { stream: string; isQueue?: boolean })
   );
 }
 
+/** Whether the stream was created anew: a message that is younger than `newest` has no higher sequence. */
+async function hasRestarted(reader: Reader, newest: Stored) {
+  const younger = await reader.since(new Date(Date.parse(newest.time) + 1).toISOString());
+  return younger !== undefined && younger.sequence <= newest.sequence;
+}
+
 export function Follow({
   stream,
   filter,
@@ -62,6 +68,9 @@ export function Follow({
 
   async function load(session: Session, signal: AbortSignal, seen?: Seen): Promise<Seen> {
     if (seen && paused.current) return seen;
+    if (seen?.rows[0] && (await hasRestarted(new Reader(session, stream, filter), seen.rows[0])))
+      seen = { rows: [], skipped: 0n };
+
     const floor = (seen?.rows[0]?.sequence ?? 0n) + 1n;
     const walk = new Reader(session, stream, filter).backward(undefined, floor);
     const { found, next } = await scan(walk, seen ? MAX_PER_ROUND : 10, signal);

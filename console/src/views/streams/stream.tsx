@@ -18,6 +18,7 @@ export function Stream() {
   const stream = parameter("stream");
   const query = useQuery((session) => streamInfo(session, stream), [stream]);
   const info = query.result?.value;
+  const isQueue = info && info.config.retention !== "limits";
   const subject = info?.config.subjects?.[0]?.replace(/[*>].*/, "");
   return (
     <>
@@ -46,8 +47,8 @@ export function Stream() {
         <Tabs
           keep={{ stream }}
           tabs={{
-            Messages: <Messages stream={stream} />,
-            "Live tail": <Tail stream={stream} isQueue={info && info.config.retention !== "limits"} />,
+            Messages: <Messages stream={stream} isQueue={isQueue} />,
+            "Live tail": <Tail stream={stream} isQueue={isQueue} />,
             Consumers: <Consumers stream={stream} />,
             Subjects: info && <Subjects info={info} />,
             Replication: info && (
