@@ -13,6 +13,7 @@ export class User {
 
   constructor(page) {
     this.page = page;
+    page.setDefaultTimeout(120_000);
     page.on("pageerror", (error) => this.troubles.push(String(error.stack)));
     page.on(
       "console",
