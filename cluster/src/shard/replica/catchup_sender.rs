@@ -465,7 +465,6 @@ mod tests {
     #[test]
     fn a_catch_up_keeps_to_its_rate_until_the_quorum_depends_on_it() {
         let mut cluster = slow(3, 3);
-        cluster.discard_log(Some("S"));
         let followers = cluster.followers("S");
         let stored = |cluster: &TestCluster| {
             let engine = cluster.running(followers[0]).engine();

@@ -25,6 +25,9 @@ pub(crate) fn slow(servers: usize, replicas: usize) -> TestCluster {
     let mut cluster = TestCluster::with(servers, settings, 0);
     cluster.add_stream(json!({ "num_replicas": replicas }));
     cluster.send_all(&[("s.a", "", "x".repeat(950).as_str()); 200]);
+    if replicas > 1 {
+        cluster.discard_log(Some("S"));
+    }
     cluster
 }
 
