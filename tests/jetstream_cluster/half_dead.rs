@@ -54,7 +54,7 @@ fn a_hub_lets_go_of_an_edge_that_has_returned_to_its_other_server() {
     let mut client = hub.client(0);
     client.subscribe("replies.of.the.edge");
     hub.wait_for_monitor(0, "/leafz", json!({ "leafnodes": 0 }));
-    hub.wait_for_interest(0, "A", "work.of.the.edge");
+    hub.wait_for_interest(1, "A", "work.of.the.edge");
     client.send("work.of.the.edge", "", &[], b"job");
     assert_eq!(worker.next_message().text(), "job");
     assert!(!edge[0].log_lines().iter().any(|line| line.contains("Loop detected")));

@@ -356,8 +356,10 @@ fn leafnodes_with_a_meta_group_of_their_own_join_a_hub_one_by_one() {
             edge.wait_for_monitor(n, "/healthz", json!({ "status": "ok" }));
         }
         edge.client(0).wait_for_messages("HUB", 0);
-        for (name, _) in streams {
-            hub.client(0).wait_for_messages(name, 1);
+        hub.client(0).wait_for_messages("ONE", 1);
+        // No single replica stands for a whole stream, so each keeps its files.
+        for n in 0..3 {
+            edge.wait_for_log(n, "cannot take over stream 'A > THREE'");
         }
     });
 }

@@ -3,7 +3,7 @@
 //!
 //! Invariant: however often the shard ticks, that work runs at most once in [`TICK`].
 
-use super::api::consumer;
+use super::api::{consumer, interest_barrier};
 use super::assets::{consumer_barrier, migration, restore, watchers};
 use super::meta::broken_routes;
 use super::meta::membership::IMPAIRED_SUBJECT;
@@ -74,6 +74,8 @@ impl ClusterState {
             && let Ok(peer) = payload[..].try_into()
         {
             cx.nodes.mark_impaired(PeerId(peer), cx.time);
+        } else if subject.starts_with(interest_barrier::PREFIX) {
+            interest_barrier::answer(message, cx);
         } else if subject == broken_routes::SUBJECT {
             self.servers.broken_routes_mut().received(payload, cx);
         } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {
@@ -142,6 +144,7 @@ impl ClusterState {
             migrations.responses(),
             IMPAIRED_SUBJECT.to_owned(),
             broken_routes::SUBJECT.to_owned(),
+            interest_barrier::subject(cx.own),
         ];
         [&events[..], &others].concat()
     }

@@ -126,8 +126,8 @@ pub struct LinkState {
     heart: Heartbeat,
     /// Absent if the operator has chosen how long the peer may be silent.
     watchdog: Option<Watchdog>,
-    /// The reactor's tick of the watchdog's last check.
-    checked_at: u64,
+    /// The reactor's tick of the latest input that the watchdog knows of.
+    input_at: u64,
     /// All input that was parsed so far.
     pub(super) parsed_bytes: u64,
     /// The heartbeat's clock: that of the reactor is too coarse for round-trip times.
@@ -214,7 +214,7 @@ impl LinkState {
             host: None,
             heart: Heartbeat::new(interval, max, share, Duration::ZERO),
             watchdog,
-            checked_at: 0,
+            input_at: 0,
             parsed_bytes: 0,
             started: Instant::now(),
             limiter: interval.saturating_mul(max.saturating_add(1)),
@@ -476,10 +476,10 @@ impl LinkState {
         let traffic = Traffic {
             sent_bytes: io.egress().total_bytes(),
             parsed_bytes: self.parsed_bytes,
-            has_input: io.input_at > self.checked_at,
+            has_input: io.input_at > self.input_at,
             unanswered: self.heart.unanswered(),
         };
-        self.checked_at = io.now;
+        self.input_at = io.input_at;
 
         match watchdog.check(traffic) {
             Beat::Wait => {}

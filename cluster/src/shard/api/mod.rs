@@ -5,6 +5,7 @@ mod balance;
 pub(crate) mod consumer;
 mod delayed_replies;
 mod inbox;
+pub(crate) mod interest_barrier;
 pub(crate) mod large_requests;
 pub(crate) mod lists;
 pub(crate) mod relay;

@@ -12,8 +12,9 @@
 //! of another.
 
 use super::inbox::{Inbox, RequestId};
+use super::interest_barrier::InterestBarrier;
 use crate::raft::Time;
-use crate::shard::Settings;
+use crate::shard::{ClusterContext, Settings};
 use bytes::Bytes;
 use jetstream::api::subjects::PREFIX;
 use jetstream::headers;
@@ -29,8 +30,8 @@ const MAX_ACCOUNT_BYTES: usize = 8 << 20;
 /// What a request takes besides its reply subject.
 const OVERHEAD: usize = 256;
 
-/// The longest that a reply waits for interest, and how often the relay checks.
-const INTEREST_WAIT: (Time, Time) = (Time::from_millis(100), Time::from_millis(1));
+/// How often the replies that wait for interest are checked.
+const CHECK_INTERVAL: Time = Time::from_millis(1);
 
 /// A client that waits for a reply.
 struct Waiting {
@@ -38,6 +39,8 @@ struct Waiting {
     reply: Bytes,
     /// See [`creates`].
     creates: bool,
+    /// The stream whose leader it has asked to step down.
+    steps_down: Option<String>,
     sent: Time,
 }
 
@@ -48,19 +51,29 @@ struct AccountRequests {
     bytes: usize,
 }
 
-/// A reply that waits for interest in `subject`.
+/// A reply that waits for interest.
 struct Held {
     client: Waiting,
     response: Incoming,
-    subject: String,
-    until: Time,
+    barrier: InterestBarrier,
+}
+
+impl Held {
+    /// Sends the reply if its wait is over, and returns whether it did.
+    fn try_deliver(&mut self, cx: &mut ClusterContext<'_>) -> bool {
+        let is_over = self.barrier.poll(&self.client.account, &self.response.subject, cx);
+        if is_over {
+            deliver(&self.client, &self.response, cx.out);
+        }
+        is_over
+    }
 }
 
 /// The relayed requests that wait for replies, and the replies that wait for interest.
 pub(crate) struct Relay {
     inbox: Inbox,
     waiting: BTreeMap<RequestId, Waiting>,
-    held: Vec<Held>,
+    held: BTreeMap<RequestId, Held>,
     next_look: Time,
     accounts: BTreeMap<String, AccountRequests>,
 }
@@ -71,7 +84,7 @@ impl Relay {
         Relay {
             inbox: Inbox::new(format!("_R_.{hash}"), random),
             waiting: BTreeMap::new(),
-            held: Vec::new(),
+            held: BTreeMap::new(),
             next_look: Time::ZERO,
             accounts: BTreeMap::new(),
         }
@@ -89,12 +102,19 @@ impl Relay {
         }
         let (id, subject) = self.inbox.next();
         let creates = creates(&request.subject);
+        let stream = request.subject.strip_prefix(b"$JS.API.STREAM.LEADER.STEPDOWN.");
+        let steps_down = stream
+            .filter(|name| name.len() < OVERHEAD)
+            .map(|name| String::from_utf8_lossy(name).into_owned());
         // A copy, or the reply subject would keep its whole batch in memory.
         let reply = Bytes::copy_from_slice(&request.reply);
         let own = self.accounts.entry(account.to_owned()).or_default();
         own.numbers.insert(id);
         own.bytes += reply.len() + OVERHEAD;
-        self.waiting.insert(id, Waiting { account: account.to_owned(), reply, creates, sent: now });
+        self.waiting.insert(
+            id,
+            Waiting { account: account.to_owned(), reply, creates, steps_down, sent: now },
+        );
         while let Some(own) = self.accounts.get(account).filter(|own| own.bytes > MAX_ACCOUNT_BYTES)
             && let Some(oldest) = own.numbers.first()
         {
@@ -118,22 +138,29 @@ impl Relay {
     pub(crate) fn forward_reply(
         &mut self,
         response: &Incoming,
-        now: Time,
-        out: &mut dyn Host,
+        cx: &mut ClusterContext<'_>,
     ) -> bool {
         if !self.inbox.contains(&response.subject) {
             return false;
         }
-        let number = self.inbox.request_of(&response.subject);
-        let Some(client) = number.and_then(|number| self.remove(number)) else { return true };
-        let subject = client.creates.then(|| first_subject(&response.payload)).flatten();
-        match subject.filter(|subject| !out.has_interest(&client.account, subject.as_bytes())) {
-            Some(subject) => {
-                let response = response.clone();
-                self.held.push(Held { client, response, subject, until: now + INTEREST_WAIT.0 });
-                self.next_look = now + INTEREST_WAIT.1;
+        let Some(number) = self.inbox.request_of(&response.subject) else { return true };
+        let mut held = if let Some(client) = self.remove(number) {
+            let subjects = next_subjects(&client, &response.payload, cx).unwrap_or_default();
+            Held {
+                client,
+                response: response.clone(),
+                barrier: InterestBarrier::new(subjects, cx.time),
             }
-            None => deliver(&client, response, out),
+        } else if let Some(mut held) = self.held.remove(&number) {
+            held.barrier.confirm(&response.payload);
+            held
+        } else {
+            return true;
+        };
+
+        if !held.try_deliver(cx) {
+            self.held.insert(number, held);
+            self.next_look = cx.time + CHECK_INTERVAL;
         }
         true
     }
@@ -145,15 +172,10 @@ impl Relay {
 
     /// Forwards held replies whose interest has arrived or whose wait is over, and drops expired
     /// requests.
-    pub(crate) fn tick(&mut self, now: Time, out: &mut dyn Host) {
-        self.next_look = now + INTEREST_WAIT.1;
-        self.held.retain(|Held { client, response, subject, until }| {
-            let waits = now < *until && !out.has_interest(&client.account, subject.as_bytes());
-            if !waits {
-                deliver(client, response, out);
-            }
-            waits
-        });
+    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        let now = cx.time;
+        self.next_look = now + CHECK_INTERVAL;
+        self.held.retain(|_, held| !held.try_deliver(cx));
         while let Some((oldest, client)) = self.waiting.first_key_value()
             && client.sent + TIMEOUT < now
         {
@@ -195,22 +217,40 @@ fn creates(subject: &[u8]) -> bool {
     verbs.iter().any(|verb| call.starts_with(verb.as_bytes()))
 }
 
-/// A subject that the client may publish to as soon as it has the reply to such a request.
-fn first_subject(info: &[u8]) -> Option<String> {
+/// Subjects that the client may publish to as soon as it has the reply to such a request.
+fn first_subjects(info: &[u8]) -> Option<Vec<String>> {
     let info: Value = serde_json::from_slice(info).ok()?;
     if let Some(chunks) = info.get("deliver_subject").and_then(Value::as_str) {
-        return Some(chunks.to_owned());
+        return Some(vec![chunks.to_owned()]);
     }
     let config = info.get("config")?;
     if let Some(stream) = info.get("stream_name").and_then(Value::as_str) {
         let name =
             info.get("name")?.as_str().filter(|_| config.get("deliver_subject").is_none())?;
-        return Some(format!("{PREFIX}CONSUMER.MSG.NEXT.{stream}.{name}"));
+        return Some(vec![format!("{PREFIX}CONSUMER.MSG.NEXT.{stream}.{name}")]);
     }
     // The leader subscribes to the subjects in their order.
-    let subject = config.get("subjects")?.as_array()?.last()?.as_str()?;
-    let literal = |token| if matches!(token, "*" | ">") { "_" } else { token };
-    Some(subject.split('.').map(literal).collect::<Vec<_>>().join("."))
+    let mut subjects = vec![literal(config.get("subjects")?.as_array()?.last()?.as_str()?)];
+    if config.get("allow_direct") == Some(&Value::Bool(true)) {
+        subjects.push(format!("{PREFIX}DIRECT.GET.{}._", config.get("name")?.as_str()?));
+    }
+    Some(subjects)
+}
+
+/// The subjects whose interest a reply waits for, if there are any.
+fn next_subjects(client: &Waiting, reply: &[u8], cx: &ClusterContext<'_>) -> Option<Vec<String>> {
+    if client.creates {
+        return first_subjects(reply);
+    }
+    let stream = cx.meta.assignments().stream(&client.account, client.steps_down.as_ref()?)?;
+    Some(vec![literal(stream.assignment.stream.config.subjects.last()?)])
+}
+
+/// A subject without wildcards that `filter` matches.
+fn literal(filter: &str) -> String {
+    let tokens =
+        filter.split('.').map(|token| if matches!(token, "*" | ">") { "_" } else { token });
+    tokens.collect::<Vec<_>>().join(".")
 }
 
 #[cfg(test)]
@@ -223,7 +263,7 @@ mod tests {
         let chunks = "$JS.SNAPSHOT.RESTORE.S.x";
         let response = serde_json::to_vec(&RestoreStarted { deliver_subject: chunks.to_owned() });
         assert!(creates(b"$JS.API.STREAM.RESTORE.S") && !creates(b"$JS.API.STREAM.INFO.S"));
-        assert_eq!(first_subject(&response.expect("JSON")).as_deref(), Some(chunks));
+        assert_eq!(first_subjects(&response.expect("JSON")), Some(vec![chunks.to_owned()]));
     }
 
     #[test]

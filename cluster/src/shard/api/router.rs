@@ -195,7 +195,7 @@ impl Router {
     /// Ends the lists and the relayed requests that have waited long enough.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         self.lists.tick(cx);
-        self.relay.tick(cx.time, cx.out);
+        self.relay.tick(cx);
     }
 
     /// Goes on with a request to balance the cluster, if there is one.
@@ -216,7 +216,7 @@ impl Router {
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         if !self.lists.is_for(subject) {
-            return self.relay.forward_reply(message, cx.time, cx.out);
+            return self.relay.forward_reply(message, cx);
         }
         for request in &mut self.waiting {
             if let Awaited::Consumers(_, remote) = &mut request.awaited {

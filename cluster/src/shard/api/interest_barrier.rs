@@ -1,0 +1,125 @@
+//! Waits until all servers of this cluster know of new subscriptions. A client that is told "done"
+//! may send its next request through any of them.
+//!
+//! ```text
+//! $JSC.INTEREST.<peer id>:  JSON [account, [subjects]]    the reply, if it has interest: its peer id
+//! ```
+//!
+//! Invariant: a barrier opens within [`MAX_OWN_WAIT`] and [`MAX_PEER_WAIT`], whoever is silent.
+
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use crate::shard::ClusterContext;
+use jetstream::shard::Incoming;
+use serde_json::json;
+
+pub(crate) const PREFIX: &str = "$JSC.INTEREST.";
+/// How long the interest may take to this server, and then to the others. Permissions of a route
+/// can keep it away for good.
+const MAX_OWN_WAIT: Time = Time::from_millis(100);
+const MAX_PEER_WAIT: Time = Time::from_millis(250);
+/// How often a server is asked that has not confirmed.
+const REPEAT: Time = Time::from_millis(5);
+
+/// The subject on which a server is asked.
+pub(crate) fn subject(peer: PeerId) -> String {
+    format!("{PREFIX}{peer}")
+}
+
+/// See the module.
+pub(super) struct InterestBarrier {
+    subjects: Vec<String>,
+    /// The servers that have yet to confirm; `None` while this one lacks the interest itself.
+    unconfirmed: Option<Vec<PeerId>>,
+    ask_at: Time,
+    until: Time,
+}
+
+impl InterestBarrier {
+    pub(super) fn new(subjects: Vec<String>, now: Time) -> InterestBarrier {
+        InterestBarrier { subjects, unconfirmed: None, ask_at: now, until: now + MAX_OWN_WAIT }
+    }
+
+    /// Takes a server's reply.
+    pub(super) fn confirm(&mut self, reply: &[u8]) {
+        if let Some(peers) = &mut self.unconfirmed {
+            peers.retain(|peer| peer.0[..] != *reply);
+        }
+    }
+
+    /// Asks the other servers if that is due, with replies to `inbox`. Returns whether the wait is
+    /// over.
+    pub(super) fn poll(
+        &mut self,
+        account: &str,
+        inbox: &[u8],
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        if self.subjects.is_empty() || self.until <= cx.time {
+            return true;
+        }
+        if self.unconfirmed.is_none() && has_interest(account, &self.subjects, cx) {
+            self.unconfirmed = Some(answering_peers(cx));
+            self.until = cx.time + MAX_PEER_WAIT;
+        }
+
+        let Some(peers) = &self.unconfirmed else { return false };
+        if self.ask_at <= cx.time {
+            self.ask_at = cx.time + REPEAT;
+            let (question, inbox) =
+                (json!([account, self.subjects]).to_string(), String::from_utf8_lossy(inbox));
+            for peer in peers {
+                cx.send_request(&subject(*peer), &inbox, question.as_bytes());
+            }
+        }
+        peers.is_empty()
+    }
+}
+
+/// Confirms another server's question, unless the interest has yet to come. Without the account,
+/// this server has no client that could miss it.
+pub(crate) fn answer(question: &Incoming, cx: &mut ClusterContext<'_>) {
+    if let Ok((account, subjects)) =
+        serde_json::from_slice::<(String, Vec<String>)>(&question.payload)
+        && (!cx.engine.accounts().is_enabled(&account) || has_interest(&account, &subjects, cx))
+    {
+        let own = cx.own;
+        cx.send_response(&question.reply, &own.0);
+    }
+}
+
+fn has_interest(account: &str, subjects: &[String], cx: &ClusterContext<'_>) -> bool {
+    subjects.iter().all(|subject| cx.out.has_interest(account, subject.as_bytes()))
+}
+
+/// The other servers of this cluster that take such questions, which a Go server does not.
+fn answering_peers(cx: &ClusterContext<'_>) -> Vec<PeerId> {
+    let answers = |peer: &PeerId| {
+        *peer != cx.own
+            && cx.nodes.takes_work(*peer)
+            && cx.out.has_interest(&cx.settings.system_account, subject(*peer).as_bytes())
+    };
+    let near = cx.nodes.iter().filter(|(_, node)| node.cluster == cx.settings.cluster);
+    near.map(|(peer, _)| peer).filter(answers).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+    use std::time::Duration;
+
+    #[test]
+    fn a_reply_waits_for_the_other_servers_but_not_for_ever() {
+        for (muted, replies) in [(&[][..], [1, 0]), (&[super::PREFIX][..], [0, 1])] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            let inbox = cluster.subscribe(0, "reply");
+            cluster.mute(muted);
+            cluster.publish(0, "$JS.API.STREAM.CREATE.T", "reply", "", r#"{"name":"T"}"#);
+            for expected in replies {
+                cluster.run_for(Duration::from_millis(200));
+                assert_eq!(cluster.take(inbox).len(), expected);
+            }
+        }
+    }
+}
