@@ -10,7 +10,6 @@ use crate::harness::{
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
@@ -243,8 +242,9 @@ fn damage_is_named_by_sequence_and_the_rest_is_saved() {
         fs::write(&path, content).expect("written");
     }
 
-    let first = fs::File::options().write(true).open(msgs.join("1.blk")).expect("opened");
-    first.write_all_at(b"y", 15_000).expect("written");
+    let mut first = fs::read(msgs.join("1.blk")).expect("read");
+    first[15_000] ^= 1;
+    fs::write(msgs.join("1.blk"), first).expect("written");
     is_found(json!([[2, 2]]));
     assert_eq!(store.run(1, "dump").len(), 11);
 
@@ -275,14 +275,14 @@ fn each_member_of_a_dead_cluster_has_the_messages_and_consumers() {
     for n in 0..2 {
         let store = Store::of(&cluster, n);
         store.run(0, "verify");
-        let report = store.report(0, "export -o saved");
+        store.run(0, "export -o saved");
         store.restore("saved/A/S", assert_filled);
 
-        let dump = |what: &str| Value::from(store.run(0, &format!("dump {what}")));
-        let log = report["streams"][0]["log"].as_str().expect("a log");
-        assert_any(&dump(&format!("--log {log}")), json!({"op": "message", "data": "6"}));
-        assert_any(&dump("--log _meta_"), json!({"op": "assign_consumer"}));
-        assert_any(&dump("--assignments"), json!({"stream": "S", "consumer": "c"}));
+        let assignments = store.run(0, "dump --assignments").into();
+        assert_any(&assignments, json!({"stream": "S", "consumer": "c"}));
+        // A timer decides when a snapshot replaces the entry.
+        let has_stream = |line: &Value| line["op"] == "assign_stream" || line["streams"] == 1;
+        assert!(store.run(0, "dump --log _meta_").iter().any(has_stream));
 
         let (_, said) = Server::launch(Some(&cluster.config(n)), &["--migrate"]).wait_for_exit();
         assert!(said.contains("`dead_letter_subject` of A > S > d"), "{said}");
@@ -302,9 +302,10 @@ fn a_message_without_a_quorum_is_reported_and_can_be_left_out() {
     cluster.stall(&[leader]);
     client.send("s.1", "", &[], PAYLOAD);
     eventually("the entry is written", || {
-        let block = fs::read(store.dir.join(format!("SYS/_js_/{log}/msgs/1.blk")));
-        let block = block.map_err(|error| error.to_string())?;
-        block.windows(PAYLOAD.len()).position(|it| it == PAYLOAD).ok_or(String::new())
+        let files = store.dir.join(format!("SYS/_js_/{log}/msgs")).read_dir();
+        let files = files.map_err(|error| error.to_string())?.flatten();
+        let all: Vec<u8> = files.filter_map(|file| fs::read(file.path()).ok()).flatten().collect();
+        all.windows(PAYLOAD.len()).position(|it| it == PAYLOAD).ok_or(String::new())
     });
     cluster.kill(leader);
 
@@ -312,6 +313,8 @@ fn a_message_without_a_quorum_is_reported_and_can_be_left_out() {
     assert_any(&store.report(0, "export -o saved")["findings"], doubt);
     assert_eq!(store.dumped("--from-seq 6"), [6, 7]);
     assert_eq!(store.dumped("--from-seq 6 --committed"), [6]);
+    let entry = json!({"op": "message", "data": "never acknowledged", "known_committed": false});
+    assert_any(&store.run(0, &format!("dump --log {log}")).into(), entry);
 }
 
 #[test]
