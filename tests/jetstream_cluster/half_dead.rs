@@ -20,7 +20,9 @@ fn a_server_without_a_route_to_the_leader_reaches_its_successor() {
 #[test]
 fn the_routes_of_a_vanished_server_end_while_its_namesake_runs_elsewhere() {
     let mut cluster = Cluster::start(2);
-    let routes = cluster[0].monitor("/routez")["num_routes"].clone();
+    // The pool, and the route of the system account.
+    let routes = 4;
+    cluster.wait_for_monitor(0, "/routez", json!({ "num_routes": routes }));
     cluster.pause(1);
     let namesake = cluster.add("C0");
     cluster.nodes[namesake].name = "S1".to_owned();

@@ -60,6 +60,9 @@ type track struct {
 	deliveries map[int64]int64
 	// For the other promises: which reader is the current one, and its last number.
 	reader, position int64
+	// A fault has cost the current reader its consumer. nats.js then still counts on its old pull request, and misses
+	// heartbeats a second time.
+	isShaken bool
 }
 
 // ledger judges the lines of all clients. It is given the time, and any goroutine may call it.
@@ -154,6 +157,7 @@ func (l *ledger) succeed(t *track, number, detail int64, now time.Time) (err err
 		if detail == t.reader && (number <= t.position || promise == inOrder && number != t.position+1) {
 			err = fmt.Errorf("%d came after %d", number, t.position)
 		}
+		t.isShaken = t.isShaken && detail == t.reader
 		t.reader, t.position = detail, number
 		maps.DeleteFunc(t.owed, func(owed int64, _ time.Time) bool { return owed <= number })
 	}
@@ -210,7 +214,8 @@ func (l *ledger) turnPage(stalled []string, isPlanned bool, now time.Time) (map[
 		t := l.tracks[name]
 		l.measure(t, now)
 		t.Stalled = slices.Contains(stalled, name)
-		if isPlanned && t.workload != "subscriber" && t.Redeliveries+t.Unsent+t.Heartbeats > 0 {
+		t.isShaken = t.isShaken || !isPlanned && name == "js ordered" && t.Heartbeats > 0
+		if isPlanned && t.workload != "subscriber" && !t.isShaken && t.Redeliveries+t.Unsent+t.Heartbeats > 0 {
 			const text = "%s: %d redeliveries, %d deliveries counted but not sent, %d missed heartbeats"
 			findings = append(findings, fmt.Sprintf(text, name, t.Redeliveries, t.Unsent, t.Heartbeats))
 		}

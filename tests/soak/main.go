@@ -201,6 +201,9 @@ func (s *soak) play(name string, victim *rig.Node) error {
 	}
 	if scenario[0].isPlanned && !*roaming {
 		s.note(name, inParallel(readers, s.checkKept))
+	} else if len(stalled) == 0 {
+		// The next scenario must not be blamed for a second pause; see isShaken.
+		s.note(name, s.reopen("js", "ordered"))
 	}
 	s.note("after "+name, inParallel(s.hub, func(n *rig.Node) error { return n.WaitUntilHealthy(rig.Readiness) }))
 	return s.replaceClients(stalled)

@@ -21,6 +21,9 @@ const MAX_STALLED_AFTER: u32 = 30;
 /// Heartbeats for which a leader that did not reach a member makes no offers itself. Otherwise a
 /// member that nobody reaches would keep the leadership moving.
 const NO_OFFERS_FOR: u32 = 300;
+/// Heartbeats without a request for a pre-vote that end this time early. The member has found its
+/// leader then, and its next request is about another fault.
+const SETTLED_AFTER: u32 = 10;
 
 /// What a member knows of its fitness to lead.
 #[derive(Default)]
@@ -34,6 +37,8 @@ pub(super) struct Fitness {
     /// The first and the latest of a run of offers that this leader has got.
     offers: Option<(Time, Time)>,
     no_offers_until: Time,
+    /// When this member last learned that another one does not reach the leader.
+    unreached_at: Time,
     /// The last term in which this member has asked to hand over.
     resigned_in: Term,
 }
@@ -81,7 +86,12 @@ impl Raft {
     }
 
     /// Offers to lead, because `peer` asks for pre-votes while this member hears its leader.
-    pub(super) fn offer_to_lead(&self, peer: PeerId, now: Time, effects: &mut Effects) {
+    pub(super) fn offer_to_lead(&mut self, peer: PeerId, now: Time, effects: &mut Effects) {
+        if self.fitness.unreached_at + SETTLED_AFTER * self.parameters.heartbeat <= now {
+            self.fitness.no_offers_until = Time::ZERO;
+        }
+        self.fitness.unreached_at = now;
+
         let is_fit = matches!(self.role, Role::Follower(_))
             && !self.observer
             && !self.damaged()
@@ -112,6 +122,7 @@ impl Raft {
         self.fitness.offers = Some((first, now));
         if first + silence <= now && !leader.is_live(peer, silence, now) {
             self.fitness.no_offers_until = now + NO_OFFERS_FOR * self.parameters.heartbeat;
+            self.fitness.unreached_at = now;
             self.resign(Notice::Unreached { peer, successor: offer.from }, effects);
         }
     }

@@ -80,6 +80,13 @@ fn work_goes_on_at_every_server_while_one_route_is_broken() {
         cluster.transit().cuts.insert((0, 2));
         cluster.seconds(MAX_PAUSE);
         assert_progress(&mut cluster);
+
+        // The first leader once refused for five minutes to take the leadership back.
+        cluster.transit().cuts.clear();
+        cluster.seconds(MAX_PAUSE);
+        cluster.transit().cuts.insert((1, 2));
+        cluster.seconds(MAX_PAUSE);
+        assert_progress(&mut cluster);
         cluster.transit().cuts.clear();
         cluster.assert_space_comes_back();
     });
