@@ -111,7 +111,7 @@ fn every_consumer_delivers_once_while_a_server_restarts() {
     let mut cluster = Cluster::start(3);
     let mut worker = cluster.client(0);
     worker.create_stream(json!({ "name": "S", "num_replicas": 3 }));
-    worker.fill_stream("S", 2);
+    worker.publish("S", "");
     for n in 0..count {
         let hour = 3_600_000_000_000_u64;
         worker.create_consumer(
@@ -150,5 +150,7 @@ fn every_consumer_delivers_once_while_a_server_restarts() {
     cluster.wait_for_exit(1);
     cluster.launch(1);
     cluster.wait_for_monitor(1, "/healthz", json!({ "status": "ok" }));
+    // Only now: a 409 can come for a pull that was served, whose repetition then still waits.
+    cluster.client(0).publish("S", "");
     pull_from_all(2);
 }

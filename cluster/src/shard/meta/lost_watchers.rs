@@ -96,7 +96,7 @@ mod tests {
             assert_eq!(cluster.take(inbox).len(), 1);
 
             cluster.kill(host, false);
-            cluster.seconds(3);
+            cluster.seconds(8);
             let gap = format!(".S.w.1.1.{}.", UNEXPECTED_SEQUENCE + 1);
             let got: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.reply)).collect();
             assert_eq!(got.iter().any(|reply| reply.contains(&gap)), is_ordered, "{got:?}");

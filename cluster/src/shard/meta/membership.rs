@@ -224,7 +224,8 @@ pub(super) fn report_impaired(peer: PeerId, cx: &mut ClusterContext<'_>) {
 
 /// Whether a server is down or out of reach. One of ours in lame duck mode is neither.
 pub(super) fn is_missing(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
-    peer != cx.own && !cx.nodes.is_online(peer) && !cx.has_extensions(peer)
+    let is_running_go = cx.nodes.get(peer).is_some_and(|node| node.is_reference && node.online);
+    peer != cx.own && !is_running_go && !cx.has_extensions(peer)
 }
 
 /// Two servers with one name have one peer id and would vote twice. The one that started later
