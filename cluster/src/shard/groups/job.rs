@@ -141,7 +141,8 @@ fn open(options: LogOptions, now: Timestamp) -> StoreResult<Opened> {
     });
     match snapshot {
         Some(snapshot) => Ok((log, recovered, Some(snapshot))),
-        None => Err(StoreError::CorruptState),
+        // It was intact a moment ago. If it is damaged now, the next attempt finds that.
+        None => Err(StoreError::Io("its snapshot cannot be read".to_owned())),
     }
 }
 

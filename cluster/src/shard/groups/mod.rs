@@ -548,13 +548,12 @@ impl Groups {
         self.ready.remove(&id);
         self.events.retain(|(other, _)| *other != id);
         out.unsubscribe_all(Target::Group(id));
-        if self.kept.take() == Some(id) {
-            return;
-        }
-        if is_out {
-            self.work.remove_dir_when_returned(id, disk, dir);
-        } else {
-            self.work.remove_dir(disk, dir);
+        let is_kept = self.kept.take() == Some(id);
+        match (is_kept, is_out) {
+            (true, true) => self.work.keep_dir_until_returned(id, dir),
+            (true, false) => {}
+            (false, true) => self.work.remove_dir_when_returned(id, disk, dir),
+            (false, false) => self.work.remove_dir(disk, dir),
         }
     }
 

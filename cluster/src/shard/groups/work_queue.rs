@@ -52,6 +52,8 @@ pub(crate) struct WorkQueue {
     large_records: VecDeque<(GroupId, Arc<Record>)>,
     /// Directories of groups that were left while another thread had their files.
     leaving: BTreeMap<GroupId, (SharedDisk, PathBuf)>,
+    /// Directories that another thread has too, and whose removal nobody has asked for yet.
+    kept: BTreeMap<GroupId, PathBuf>,
     removals: VecDeque<(SharedDisk, PathBuf)>,
     /// Directories that jobs are removing.
     removing: Vec<PathBuf>,
@@ -100,8 +102,17 @@ impl WorkQueue {
         self.large_records.retain(|(other, _)| *other != id);
     }
 
+    /// Removes a directory, once no thread has the log in it.
     pub(crate) fn remove_dir(&mut self, disk: SharedDisk, dir: PathBuf) {
-        self.removals.push_back((disk, dir));
+        match self.kept.iter().find(|(_, kept)| **kept == dir) {
+            Some((&id, _)) => self.remove_dir_when_returned(id, disk, dir),
+            None => self.removals.push_back((disk, dir)),
+        }
+    }
+
+    /// Records that a group was left with its directory in place, while another thread has its log.
+    pub(crate) fn keep_dir_until_returned(&mut self, id: GroupId, dir: PathBuf) {
+        self.kept.insert(id, dir);
     }
 
     /// Removes the directory of a group's log after [`WorkQueue::returned`].
@@ -111,6 +122,7 @@ impl WorkQueue {
 
     /// What another thread had of a group that was left has come back.
     pub(crate) fn returned(&mut self, id: GroupId) {
+        self.kept.remove(&id);
         self.removals.extend(self.leaving.remove(&id));
     }
 
@@ -228,5 +240,16 @@ mod tests {
             queue.push_opening(Opening::new(GroupId::new(id), options, Timestamp::ZERO));
         }
         assert_eq!(take_all(&mut queue), ["open stream", "open consumer"]);
+    }
+
+    /// A consumer that was scaled down removed its log, and a job then wrote a snapshot there.
+    #[test]
+    fn a_log_that_was_kept_at_first_is_removed_only_when_it_has_returned() {
+        let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));
+        queue.keep_dir_until_returned(left, options.dir.clone());
+        queue.remove_dir(options.disk, options.dir);
+        assert!(!queue.has_work());
+        queue.returned(left);
+        assert_eq!(take_all(&mut queue), ["remove /g"]);
     }
 }
