@@ -158,6 +158,20 @@ mod tests {
     }
 
     #[test]
+    fn a_stream_that_was_emptied_is_no_longer_at_its_limit() {
+        let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
+        bench.create("S", r#","max_msgs":1,"discard":"new""#);
+        assert!(bench.stores("S", "x"));
+        assert!(!bench.stores("S", "x"));
+        for _ in 0..2 {
+            assert_eq!(kinds(&mut bench), [Kind::StreamLimit]);
+        }
+
+        bench.api("STREAM.PURGE.S", "");
+        assert_eq!(kinds(&mut bench), []);
+    }
+
+    #[test]
     fn a_full_disk_is_found_until_a_message_is_stored() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());

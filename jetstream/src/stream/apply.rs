@@ -445,6 +445,7 @@ impl Stream {
     }
 
     fn record_removed(&mut self, bytes: u64) {
+        self.incidents.made_room();
         self.removed_bytes = self.removed_bytes.saturating_add(bytes);
         self.outbox.add_usage(-signed(bytes));
     }

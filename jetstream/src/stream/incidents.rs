@@ -14,8 +14,8 @@ use std::time::Duration;
 
 /// How long a refusal counts if no other message is published.
 const REFUSAL_KEPT: Duration = Duration::from_secs(10 * 60);
-/// How long a failed read counts. Consumers try again much sooner.
-const FAILED_READ_KEPT: Duration = Duration::from_secs(2 * 60);
+/// How long a failed read or write counts. Clients that it holds up try again much sooner.
+const DISK_ERROR_KEPT: Duration = Duration::from_secs(2 * 60);
 /// How long damage counts: over a weekend, and until replicas have been compared again.
 const DAMAGE_KEPT: Duration = Duration::from_secs(3 * 24 * 3600);
 /// A new value for this key in a stream's metadata ends the reports of its losses.
@@ -52,15 +52,22 @@ impl Incidents {
     }
 
     /// Records that the stream resumes after a failed write. On a nearly full disk it fails and
-    /// resumes all the time, so only a stored message shows that the trouble is over.
+    /// resumes all the time, so this does not yet show that the trouble is over.
     pub(super) fn resumed(&mut self, error: &StoreError, last: StreamSequence) {
-        self.insert(failed_write(error), REFUSAL_KEPT, Some(last));
+        self.insert(failed_write(error), DISK_ERROR_KEPT, Some(last));
     }
 
     /// Records that the disk has refused to read messages.
     pub(super) fn read_failed(&mut self, error: &StoreError) {
         let finding = Finding::new(Kind::StoreFailed, "It cannot read some of its messages.");
-        self.insert(finding.with_detail(error), FAILED_READ_KEPT, None);
+        self.insert(finding.with_detail(error), DISK_ERROR_KEPT, None);
+    }
+
+    /// Ends the refusals, because messages were removed. If that is not enough, another follows.
+    pub(super) fn made_room(&mut self) {
+        for refusal in self.latest.iter_mut().filter(|it| it.refused_after.is_some()) {
+            refusal.kept = Duration::ZERO;
+        }
     }
 
     fn has_refusal(&self) -> bool {
