@@ -212,6 +212,7 @@ fn what_could_do_harm_or_mislead_is_refused() {
     says(2, "verify --stream OTHER", "no such stream");
     says(2, "verify saved", "no store directory");
     says(1, "verify --key-file server.conf", "decrypting");
+    says(2, "verify --key-file /dev/null", "give its key");
     says(0, "--help", "Exit status");
 }
 
@@ -258,6 +259,46 @@ fn damage_is_named_by_sequence_and_the_rest_is_saved() {
     store.restore("saved/A/S", |client| {
         assert_eq!(Vec::from_iter(payloads(client, "S").into_keys()), [1, 3, 4, 5, 6, 10, 11, 12]);
     });
+}
+
+#[test]
+fn only_a_limit_explains_a_missing_first_block_without_an_index() {
+    let mut server = start_single("");
+    let mut client = server.client(0);
+    for name in ["S", "LIMITED"] {
+        client.create_stream(json!({"name": name, "max_bytes": 127_000}));
+        for _ in 0..4 {
+            client.publish(name, &"x".repeat(10_000));
+        }
+    }
+    client.api_ok("STREAM.UPDATE.S", json!({"name": "S"}));
+    server.stop(0);
+
+    let store = Store::of(&server, 0);
+    for file in ["S/msgs/1.blk", "S/msgs/index.db", "LIMITED/msgs/1.blk", "LIMITED/msgs/index.db"] {
+        fs::remove_file(store.dir.join("A/streams").join(file)).expect("removed");
+    }
+    store.run(0, "verify --stream LIMITED");
+    assert_any(&store.report(1, "verify")["findings"], json!({"sequences": [[1, 3]]}));
+}
+
+#[test]
+fn a_stream_without_files_is_damage_on_its_peer_and_a_note_elsewhere() {
+    let mut cluster = Cluster::start(2);
+    cluster.client(0).create_stream(json!({"name": "S"}));
+    cluster.client(0).publish("S", "one");
+    let peer = cluster.stream_leader("S");
+    (0..2).for_each(|n| cluster.stop(n));
+
+    let report = Store::of(&cluster, 1 - peer).report(0, "export -o saved");
+    assert_any(&report["findings"], json!({"severity": "note", "asset": "A > S"}));
+
+    let store = Store::of(&cluster, peer);
+    fs::remove_dir_all(store.dir.join("A/streams/S")).expect("removed");
+    let report = store.report(1, "verify");
+    assert_any(&report["findings"], json!({"severity": "damage", "asset": "A > S"}));
+    let (code, said) = Server::launch(Some(&cluster.config(peer)), &["--recover"]).wait_for_exit();
+    assert!(code == Some(1) && said.contains("its files are missing"), "{said}");
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub(super) struct Layout {
     pub streams: BTreeSet<StreamPlace>,
     /// The directories of the logs in files, by the names of their groups.
     pub logs: BTreeMap<String, PathBuf>,
+    /// Whether a stream or a log has a key file.
+    pub is_encrypted: bool,
 }
 
 impl Layout {
@@ -63,7 +65,10 @@ impl Layout {
     }
 
     fn add_account(&mut self, disk: &dyn Disk, account: &str, dir: &Path, findings: &mut Findings) {
-        for (name, _) in subdirectories(disk, &dir.join("streams"), findings) {
+        // Opening the asset reports an error.
+        let has_key = |dir: &Path| matches!(disk.try_exists(&dir.join("meta.key")), Ok(true));
+        for (name, dir) in subdirectories(disk, &dir.join("streams"), findings) {
+            self.is_encrypted |= has_key(&dir);
             self.streams.insert(StreamPlace { account: account.to_owned(), name, set_aside: None });
         }
 
@@ -71,6 +76,7 @@ impl Layout {
             // A group in memory has neither.
             let lacks = |name| matches!(disk.try_exists(&dir.join(name)), Ok(false));
             if !(lacks("meta.inf") && lacks("msgs")) {
+                self.is_encrypted |= has_key(&dir);
                 self.logs.insert(group, dir);
             }
         }

@@ -15,6 +15,7 @@ pub use layout::StreamPlace;
 pub use stream::{InspectedStream, Progress};
 
 use crate::meta::Assignments;
+use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
 use crate::raft::storage::{LogOptions, LogReader, StoredLogs};
 use crate::raft::types::EntryKind;
@@ -96,6 +97,40 @@ impl Inspector {
     /// The streams in files, by account and name.
     pub fn streams(&self) -> impl Iterator<Item = &StreamPlace> {
         self.layout.streams.iter()
+    }
+
+    /// Whether the directory is encrypted, and no key was given.
+    pub fn lacks_key(&self) -> bool {
+        self.layout.is_encrypted && self.stored.keys.is_none()
+    }
+
+    /// Reports the selected streams of the cluster that are not in this directory. No file says
+    /// whose directory it is, so with an empty `server_name` none of them counts as lost.
+    pub fn report_absent(
+        &self,
+        server_name: &str,
+        is_selected: impl Fn(&StreamPlace) -> bool,
+        findings: &mut Findings,
+    ) {
+        for assigned in self.assignments.all().map(|stream| &stream.assignment) {
+            let (account, name) = (assigned.account().to_owned(), assigned.name().to_owned());
+            let place = StreamPlace { account, name, set_aside: None };
+            if self.layout.streams.contains(&place) || !is_selected(&place) {
+                continue;
+            }
+
+            let peers = &assigned.group.peers;
+            if assigned.stream.config.storage == StorageType::Memory {
+                findings.note(place, "it is left out: it was in memory");
+            } else if peers.contains(&peer_id(server_name)) {
+                let text = "its files are missing, unless it had only just been assigned here";
+                findings.damage(place, text);
+            } else {
+                let peers = Vec::from_iter(peers.iter().map(ToString::to_string)).join(", ");
+                let hint = if server_name.is_empty() { " (-c tells if this is one)" } else { "" };
+                findings.note(place, format!("it has no files here; its peers are {peers}{hint}"));
+            }
+        }
     }
 
     /// The names of the groups that have a log in files.

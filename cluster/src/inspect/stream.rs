@@ -199,9 +199,13 @@ impl<'a> InspectedStream<'a> {
         }
         scrub.advance(store, StreamSequence::MAX)?;
 
-        let first = store.fast_state().first_seq.get();
-        let gaps = audit.unexplained_gaps()?.into_iter().map(|gap| gap.into_inner());
-        let gaps: Vec<_> = gaps.filter(|(_, last)| *last >= first).collect();
+        // Limits remove the oldest blocks without a trace.
+        let stored_first = store.fast_state().first_seq.get();
+        let config = self.config();
+        let has_limit = config.max_age > 0 || config.max_bytes > 0 || config.max_msgs > 0;
+        let first = if has_limit { stored_first } else { config.first_seq };
+        let gaps = audit.unexplained_gaps()?.into_iter().filter(|gap| *gap.end() >= first);
+        let gaps: Vec<_> = gaps.map(|gap| (first.max(*gap.start()), *gap.end())).collect();
         if !gaps.is_empty() && removes_only_oldest(self.config()) {
             let text = "blocks are missing, unless a client has removed all their messages";
             findings.add(Severity::Damage, self.place, text, gaps);

@@ -55,6 +55,11 @@ impl<'a> Session<'a> {
         if is_empty && !dir.ends_with(STORE_DIR_NAME) {
             return Err(refused(&dir, "it is no store directory"));
         }
+        if inspector.lacks_key() {
+            return Err(refused(&dir, "it is encrypted; give its key with -c or --key-file"));
+        }
+        let is_selected = |it: &StreamPlace| source.selects(&it.account, &it.name);
+        inspector.report_absent(&options.server_name, is_selected, findings);
 
         let style = ProgressStyle::with_template(BAR).expect("the template is valid");
         let bar = ProgressBar::new(1).with_style(style).with_finish(ProgressFinish::AndClear);

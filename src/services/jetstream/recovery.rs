@@ -67,6 +67,7 @@ fn verify_streams(dir: &Path, options: &Options) -> io::Result<Findings> {
             stream.close(&mut findings);
         }
     }
+    inspector.report_absent(&options.server_name, |_| true, &mut findings);
     inspector.finish(&mut findings);
     Ok(findings)
 }

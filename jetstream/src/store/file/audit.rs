@@ -55,7 +55,9 @@ impl BlockAudit {
         numbers.sort_unstable();
 
         let (name, left) = (name.to_owned(), numbers.into_iter());
-        Ok(BlockAudit { disk, paths, name, encryption, left, previous: None, gaps: Vec::new() })
+        // Blocks and sequences both begin with 1.
+        let previous = Some((0, 0));
+        Ok(BlockAudit { disk, paths, name, encryption, left, previous, gaps: Vec::new() })
     }
 
     /// Checks the next block; `None` after the last.
