@@ -118,16 +118,21 @@ type reader struct{ language, workload, consumer string }
 
 // gatherReaders reopens ordered consumers and watchers until the victim has them, or a few times. They have a single
 // replica, and would otherwise all end up on the server that never stops. It returns the consumers that the victim has.
-func (s *soak) gatherReaders(n *rig.Node) (gathered []reader, err error) {
+func (s *soak) gatherReaders(n *rig.Node, sparesSlowest bool) (gathered []reader, err error) {
 	for _, language := range languages {
 		for _, workload := range []string{"ordered", "watcher"} {
+			isWanted := !sparesSlowest || language != "js" || workload != "ordered"
 			for attempt := 0; ; attempt++ {
-				name, host, err := s.assets.findReader(language, workload)
-				if host == n.Name {
+				var name, host string
+				err := retry("listing consumers", func(context.Context) (err error) {
+					name, host, err = s.assets.findReader(language, workload)
+					return err
+				})
+				if isWanted && host == n.Name {
 					gathered = append(gathered, reader{language, workload, name})
 					break
 				}
-				if err == nil && attempt == 6 {
+				if err == nil && (attempt == 6 || !isWanted && host != n.Name) {
 					break
 				}
 				if err := errors.Join(err, s.reopen(language, workload)); err != nil {

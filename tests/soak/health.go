@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
@@ -28,6 +29,15 @@ func publishThrough(n *rig.Node, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(background, limit)
 	defer cancel()
 	return errorOf(must(jetstream.New(conn)).Publish(ctx, "soak.events.probe", nil, jetstream.WithRetryAttempts(0)))
+}
+
+func waitUntilUnhealthy(n *rig.Node) error {
+	return rig.Eventually(*patience, func() error {
+		if _, err := n.Monitor(rig.Readiness); err == nil {
+			return errors.New("/healthz still passes")
+		}
+		return nil
+	})
 }
 
 // watchHealth probes the servers about once a second, until the function is called that it returns.

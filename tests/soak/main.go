@@ -35,6 +35,7 @@ var (
 	every      = flag.Duration("every", 0, "the least time from one of --events to the next")
 	interval   = flag.Duration("interval", 500*time.Millisecond, "the rest between two operations of a workload")
 	patience   = flag.Duration("patience", 100*time.Second, "how long the workloads may take to catch up after an event")
+	quick      = flag.Bool("quick", false, "keep the ordered consumer of nats.js, which takes up to 90 s to recover, off the victim of a fault")
 	roaming    = flag.Bool("roaming", false, "connect the clients and the leafnode to the victims, not to a server that stays")
 )
 
@@ -188,16 +189,19 @@ func (s *soak) play(name string, victim *rig.Node) error {
 	if err := s.replaceClients(s.observe(stepDown, victim, 0)); err != nil || name == stepDown.name {
 		return err
 	}
-	readers, err := s.gatherReaders(victim)
+	scenario := scenarios[slices.Index(scenarioNames(), name)]
+	readers, err := s.gatherReaders(victim, *quick && !scenario[0].isPlanned)
 	s.note("reopening readers", err)
 	// Our servers spread the leaders again after one of them has returned.
 	s.note("gathering leaders", s.gatherLeaders(victim))
 	s.turnPage("reopening readers", nil, true)
 
 	var stalled []string
-	scenario := scenarios[slices.Index(scenarioNames(), name)]
 	for _, e := range scenario {
 		stalled = s.observe(e, victim, len(readers))
+		if e.name == "hung-disk" {
+			s.note(e.name, waitUntilUnhealthy(victim))
+		}
 	}
 	if scenario[0].isPlanned && !*roaming {
 		s.note(name, inParallel(readers, s.checkKept))
