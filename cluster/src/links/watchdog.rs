@@ -2,7 +2,8 @@
 //!
 //! The watchdog follows output with a probe, which is a PING. The link is dead when neither the
 //! PONG nor any other byte comes. Slow is not dead: the wait grows with the output ahead of the
-//! probe, and the side that receives keeps sending PINGs.
+//! probe, and the side that receives keeps sending PINGs. The Go server does not, so its output is
+//! never expected to keep the rate that it has had.
 //!
 //! Time is counted in checks, so a server that was suspended itself does not blame its peer.
 
@@ -15,6 +16,8 @@ pub const INTERVAL: Duration = Duration::from_secs(1);
 const PATIENCE: u64 = 6;
 /// The least bytes that a link is expected to carry in an interval: 32 kbit/s.
 const MIN_RATE: u64 = 4_000;
+/// A peer that sends PINGs in so many intervals in a row has a watchdog too.
+const STEADY_PINGS: u8 = 3;
 /// A PING and a PONG. They are no traffic, or probes would cause each other.
 const IDLE_BYTES: u64 = 12;
 
@@ -54,6 +57,10 @@ pub struct Watchdog {
     confirmed_bytes: u64,
     /// The bytes per interval that the last probe has confirmed.
     rate: u64,
+    /// A PING has come since the last check.
+    was_pinged: bool,
+    /// The intervals in a row with a PING. It stays once it has reached [`STEADY_PINGS`].
+    ping_run: u8,
 }
 
 impl Watchdog {
@@ -67,12 +74,17 @@ impl Watchdog {
     pub fn check(&mut self, traffic: Traffic) -> Beat {
         let last = std::mem::replace(&mut self.last, traffic);
         self.has_output |= traffic.sent_bytes.saturating_sub(last.sent_bytes) > IDLE_BYTES;
+        let was_pinged = std::mem::take(&mut self.was_pinged);
+        if self.ping_run < STEADY_PINGS {
+            self.ping_run = if was_pinged { self.ping_run + 1 } else { 0 };
+        }
+        let expected_rate = if self.ping_run == STEADY_PINGS { self.rate / 2 } else { 0 };
 
         if let Some(probe) = &mut self.probe {
             probe.age += 1;
             probe.silence = if traffic.has_input { 0 } else { probe.silence + 1 };
             let ahead = probe.sent_bytes.saturating_sub(self.confirmed_bytes);
-            if probe.silence >= PATIENCE + ahead / (self.rate / 2).max(MIN_RATE) {
+            if probe.silence >= PATIENCE + ahead / expected_rate.max(MIN_RATE) {
                 return Beat::Stale;
             }
         } else if std::mem::take(&mut self.has_output) || self.probes_when_idle {
@@ -85,6 +97,11 @@ impl Watchdog {
         let parsed = traffic.parsed_bytes.saturating_sub(last.parsed_bytes);
         let is_receiving = traffic.has_input && !(1..=IDLE_BYTES).contains(&parsed);
         if is_receiving { Beat::Ping } else { Beat::Wait }
+    }
+
+    /// Records a PING of the peer.
+    pub fn ping(&mut self) {
+        self.was_pinged = true;
     }
 
     /// Records a PONG.
@@ -120,6 +137,11 @@ mod tests {
         let mut busy = Watchdog::new(false);
         assert_eq!(busy.check(sent(900_000)), Beat::Ping);
         busy.pong();
+        assert_eq!(checks_until_stale(busy.clone(), sent(1_800_000)), Some(232), "a Go server");
+        for _ in 0..STEADY_PINGS {
+            busy.ping();
+            busy.check(sent(900_000));
+        }
         assert_eq!(checks_until_stale(busy, sent(1_800_000)), Some(9));
     }
 

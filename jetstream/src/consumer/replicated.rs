@@ -182,8 +182,8 @@ impl Consumer {
 
     /// The last delivery, if another server needs nothing else to go on from there.
     pub(crate) fn position(&self) -> Option<SequencePair> {
-        let is_whole = self.config().ack_policy == AckPolicy::None && self.skip_list.is_none();
-        is_whole.then(|| self.progress.delivered())
+        // Without the list of `last_per_subject`, the other server delivers more, and skips nothing.
+        (self.config().ack_policy == AckPolicy::None).then(|| self.progress.delivered())
     }
 
     /// The pull requests that wait, by reply subject.

@@ -65,7 +65,7 @@ pub(super) fn read(
             }
             Ok(Some(Op::Ping)) => {
                 io.hand_over_others();
-                state.send(io, parser::encode::PONG);
+                state.answer_ping(io);
             }
             Ok(Some(op)) => link.operation(io, op),
             Ok(None) => break,

@@ -499,6 +499,14 @@ impl LinkState {
         self.close(io, ClosedState::StaleConnection);
     }
 
+    /// Answers a PING.
+    pub(super) fn answer_ping(&mut self, io: &mut Io<'_>) {
+        if let Some(watchdog) = &mut self.watchdog {
+            watchdog.ping();
+        }
+        self.send(io, encode::PONG);
+    }
+
     /// Handles a PONG: updates the round-trip time and the automatic compression level.
     pub fn pong(&mut self) {
         if let Some(watchdog) = &mut self.watchdog {

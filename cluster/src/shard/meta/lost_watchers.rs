@@ -18,6 +18,9 @@ use std::collections::BTreeMap;
 
 /// More deliveries than a consumer ever makes, and still exact as a number of JavaScript.
 const UNEXPECTED_SEQUENCE: u64 = 1 << 50;
+/// Settings of the libraries' ordered consumers, in nanoseconds: 22 hours and 5 minutes.
+const ORDERED_ACK_WAIT: i64 = 22 * 3_600 * 1_000_000_000;
+const ORDERED_INACTIVE_THRESHOLD: i64 = 300 * 1_000_000_000;
 /// How long a server that still runs has for moving its watchers itself, with their positions.
 const GRACE: Time = Time::from_secs(3);
 
@@ -44,8 +47,9 @@ impl LostWatchers {
         for stream in cx.meta.planned().all() {
             let group = &stream.assignment.group;
             let consumers = stream.consumers.values();
-            let watchers =
-                consumers.filter(|it| is_watcher_on(server, it) && is_ordered(&it.consumer.config));
+            let watchers = consumers.filter(|it| {
+                is_watcher_on(server, it) && is_ordered(&it.name, &it.consumer.config)
+            });
             for watcher in watchers.take(MAX_MOVING - moves.len()) {
                 let peers = destinations(group, server, cx);
                 if peers.is_empty() {
@@ -66,10 +70,20 @@ impl LostWatchers {
     }
 }
 
-/// Whether a watcher has the settings by which the client libraries ask for an ordered consumer.
-fn is_ordered(config: &ConsumerConfig) -> bool {
-    (config.flow_control || !config.is_push())
+/// Whether a watcher has exactly the settings that a client library gives an ordered consumer. The
+/// client of any other would take the replayed messages for new ones.
+fn is_ordered(name: &str, config: &ConsumerConfig) -> bool {
+    let is_of_go_or_python =
+        config.flow_control && config.mem_storage && config.ack_wait == ORDERED_ACK_WAIT;
+
+    let has_serial = name.rsplit_once('_').is_some_and(|(_, serial)| serial.parse::<u64>().is_ok());
+    let is_of_javascript = has_serial
+        && config.inactive_threshold == ORDERED_INACTIVE_THRESHOLD
+        && if config.is_push() { config.flow_control } else { config.mem_storage };
+
+    (is_of_go_or_python || is_of_javascript)
         && config.max_deliver == 1
+        && config.num_replicas == 1
         && config.deliver_group.is_empty()
         && !config.is_internal()
 }
@@ -82,13 +96,27 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    fn a_consumer_for_at_most_once_delivery_is_not_ordered() {
+        let once = ConsumerConfig {
+            max_deliver: 1,
+            num_replicas: 1,
+            mem_storage: true,
+            ..ConsumerConfig::default()
+        };
+        assert!(!is_ordered("worker_1", &once));
+        let lasting = ConsumerConfig { inactive_threshold: ORDERED_INACTIVE_THRESHOLD, ..once };
+        assert!(!is_ordered("worker", &lasting));
+        assert!(is_ordered("8zgCM3AC_1", &lasting));
+    }
+
+    #[test]
     fn only_an_ordered_consumer_shows_its_client_a_gap_when_its_server_is_killed() {
         for is_ordered in [true, false] {
             let mut cluster = TestCluster::with_stream(json!({}));
             cluster.add_consumer(json!({
                 "name": "w", "ack_policy": "none", "num_replicas": 1, "deliver_subject": "watch",
-                "max_deliver": 1, "flow_control": is_ordered, "idle_heartbeat": 30 * SECOND,
-                "deliver_policy": "new",
+                "max_deliver": 1, "flow_control": true, "idle_heartbeat": 30 * SECOND,
+                "deliver_policy": "new", "mem_storage": is_ordered, "ack_wait": ORDERED_ACK_WAIT,
             }));
             let host = cluster.leader("S.w");
             let inbox = cluster.subscribe((host + 1) % 3, "watch");
