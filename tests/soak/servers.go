@@ -18,6 +18,8 @@ const spare = "n3"
 const hubSettings = `server_tags: [%s]
 leafnodes { listen: %q, no_advertise: true }
 mqtt { listen: %q, stream_replicas: 3 }
+# The health probes would take hours to fill the default history, which looks like a leak.
+max_closed_clients: 100
 lame_duck_grace_period: "2s"
 lame_duck_duration: "30s"
 accounts {
