@@ -113,7 +113,7 @@ class Deployment:
             websocket {{ listen: "127.0.0.1:-1", no_tls: true, handshake_timeout: 5s, authorization {{ timeout: 5 }} }}
             mqtt {{ listen: "127.0.0.1:{own['mqtt']}", ack_wait: 10s, max_ack_pending: 10, authorization {{ timeout: 5 }} }}
             jetstream {{
-              store_dir: s{n}, sync_interval: 1m
+              store_dir: s{n}, sync_interval: "1m"
               limits {{ max_ack_pending: 9999, max_ha_assets: 99, max_request_batch: 99, duplicate_window: 1h }}
             }}
             accounts {{ SYS {{}}, A {{ jetstream: enabled, users: [{{ user: a, password: a }}] }} }}

@@ -293,7 +293,7 @@ fn dropped_blocks_are_not_taken_for_lost() {
 /// A killed Go server leaves such an index.
 #[test]
 fn blocks_that_a_limit_has_dropped_since_an_outdated_index_are_not_lost() {
-    for (replicas, max_msgs, max_bytes) in [(1, 5, -1), (3, 5, -1), (3, -1, 150)] {
+    for (replicas, max_msgs, max_bytes) in [(1, 5, -1), (3, 5, -1), (3, -1, 160)] {
         let mut rig = Rig::small(250, |config| {
             config.num_replicas = replicas;
             config.max_msgs = max_msgs;
