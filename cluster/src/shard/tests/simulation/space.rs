@@ -55,7 +55,10 @@ fn kill_after_snapshots_of_whole_logs(cluster: &mut TestCluster, random: &mut Ra
 
 fn run(seed: u64, coverage: &mut Coverage) {
     let mut random = Random::new(seed);
-    let mut cluster = TestCluster::with(3, settings(&mut random), seed << 16);
+    let mut settings = settings(&mut random);
+    // A log is never at rest if the marker of a digest follows each of its snapshots.
+    settings.scrub.pause = 2 * settings.compaction.interval;
+    let mut cluster = TestCluster::with(3, settings, seed << 16);
     let mut faults = Faults::choose(3, Random::new(random.next()));
     if seed % 2 == 1 {
         faults.use_sync_interval(&mut cluster);
