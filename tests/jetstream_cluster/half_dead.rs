@@ -20,7 +20,9 @@ fn a_server_without_a_route_to_the_leader_reaches_its_successor() {
 #[test]
 fn the_routes_of_a_vanished_server_end_while_its_namesake_runs_elsewhere() {
     let mut cluster = Cluster::start(2);
-    let routes = cluster[0].monitor("/routez")["num_routes"].clone();
+    // The pool, and the route of the system account.
+    let routes = 4;
+    cluster.wait_for_monitor(0, "/routez", json!({ "num_routes": routes }));
     cluster.pause(1);
     let namesake = cluster.add("C0");
     cluster.nodes[namesake].name = "S1".to_owned();
@@ -54,7 +56,7 @@ fn a_hub_lets_go_of_an_edge_that_has_returned_to_its_other_server() {
     let mut client = hub.client(0);
     client.subscribe("replies.of.the.edge");
     hub.wait_for_monitor(0, "/leafz", json!({ "leafnodes": 0 }));
-    hub.wait_for_interest(0, "A", "work.of.the.edge");
+    hub.wait_for_interest(1, "A", "work.of.the.edge");
     client.send("work.of.the.edge", "", &[], b"job");
     assert_eq!(worker.next_message().text(), "job");
     assert!(!edge[0].log_lines().iter().any(|line| line.contains("Loop detected")));

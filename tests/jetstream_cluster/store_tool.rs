@@ -10,7 +10,6 @@ use crate::harness::{
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
@@ -213,6 +212,7 @@ fn what_could_do_harm_or_mislead_is_refused() {
     says(2, "verify --stream OTHER", "no such stream");
     says(2, "verify saved", "no store directory");
     says(1, "verify --key-file server.conf", "decrypting");
+    says(2, "verify --key-file /dev/null", "give its key");
     says(0, "--help", "Exit status");
 }
 
@@ -243,8 +243,9 @@ fn damage_is_named_by_sequence_and_the_rest_is_saved() {
         fs::write(&path, content).expect("written");
     }
 
-    let first = fs::File::options().write(true).open(msgs.join("1.blk")).expect("opened");
-    first.write_all_at(b"y", 15_000).expect("written");
+    let mut first = fs::read(msgs.join("1.blk")).expect("read");
+    first[15_000] ^= 1;
+    fs::write(msgs.join("1.blk"), first).expect("written");
     is_found(json!([[2, 2]]));
     assert_eq!(store.run(1, "dump").len(), 11);
 
@@ -258,6 +259,46 @@ fn damage_is_named_by_sequence_and_the_rest_is_saved() {
     store.restore("saved/A/S", |client| {
         assert_eq!(Vec::from_iter(payloads(client, "S").into_keys()), [1, 3, 4, 5, 6, 10, 11, 12]);
     });
+}
+
+#[test]
+fn only_a_limit_explains_a_missing_first_block_without_an_index() {
+    let mut server = start_single("");
+    let mut client = server.client(0);
+    for name in ["S", "LIMITED"] {
+        client.create_stream(json!({"name": name, "max_bytes": 127_000}));
+        for _ in 0..4 {
+            client.publish(name, &"x".repeat(10_000));
+        }
+    }
+    client.api_ok("STREAM.UPDATE.S", json!({"name": "S"}));
+    server.stop(0);
+
+    let store = Store::of(&server, 0);
+    for file in ["S/msgs/1.blk", "S/msgs/index.db", "LIMITED/msgs/1.blk", "LIMITED/msgs/index.db"] {
+        fs::remove_file(store.dir.join("A/streams").join(file)).expect("removed");
+    }
+    store.run(0, "verify --stream LIMITED");
+    assert_any(&store.report(1, "verify")["findings"], json!({"sequences": [[1, 3]]}));
+}
+
+#[test]
+fn a_stream_without_files_is_damage_on_its_peer_and_a_note_elsewhere() {
+    let mut cluster = Cluster::start(2);
+    cluster.client(0).create_stream(json!({"name": "S"}));
+    cluster.client(0).publish("S", "one");
+    let peer = cluster.stream_leader("S");
+    (0..2).for_each(|n| cluster.stop(n));
+
+    let report = Store::of(&cluster, 1 - peer).report(0, "export -o saved");
+    assert_any(&report["findings"], json!({"severity": "note", "asset": "A > S"}));
+
+    let store = Store::of(&cluster, peer);
+    fs::remove_dir_all(store.dir.join("A/streams/S")).expect("removed");
+    let report = store.report(1, "verify");
+    assert_any(&report["findings"], json!({"severity": "damage", "asset": "A > S"}));
+    let (code, said) = Server::launch(Some(&cluster.config(peer)), &["--recover"]).wait_for_exit();
+    assert!(code == Some(1) && said.contains("its files are missing"), "{said}");
 }
 
 #[test]
@@ -275,14 +316,14 @@ fn each_member_of_a_dead_cluster_has_the_messages_and_consumers() {
     for n in 0..2 {
         let store = Store::of(&cluster, n);
         store.run(0, "verify");
-        let report = store.report(0, "export -o saved");
+        store.run(0, "export -o saved");
         store.restore("saved/A/S", assert_filled);
 
-        let dump = |what: &str| Value::from(store.run(0, &format!("dump {what}")));
-        let log = report["streams"][0]["log"].as_str().expect("a log");
-        assert_any(&dump(&format!("--log {log}")), json!({"op": "message", "data": "6"}));
-        assert_any(&dump("--log _meta_"), json!({"op": "assign_consumer"}));
-        assert_any(&dump("--assignments"), json!({"stream": "S", "consumer": "c"}));
+        let assignments = store.run(0, "dump --assignments").into();
+        assert_any(&assignments, json!({"stream": "S", "consumer": "c"}));
+        // A timer decides when a snapshot replaces the entry.
+        let has_stream = |line: &Value| line["op"] == "assign_stream" || line["streams"] == 1;
+        assert!(store.run(0, "dump --log _meta_").iter().any(has_stream));
 
         let (_, said) = Server::launch(Some(&cluster.config(n)), &["--migrate"]).wait_for_exit();
         assert!(said.contains("`dead_letter_subject` of A > S > d"), "{said}");
@@ -302,9 +343,10 @@ fn a_message_without_a_quorum_is_reported_and_can_be_left_out() {
     cluster.stall(&[leader]);
     client.send("s.1", "", &[], PAYLOAD);
     eventually("the entry is written", || {
-        let block = fs::read(store.dir.join(format!("SYS/_js_/{log}/msgs/1.blk")));
-        let block = block.map_err(|error| error.to_string())?;
-        block.windows(PAYLOAD.len()).position(|it| it == PAYLOAD).ok_or(String::new())
+        let files = store.dir.join(format!("SYS/_js_/{log}/msgs")).read_dir();
+        let files = files.map_err(|error| error.to_string())?.flatten();
+        let all: Vec<u8> = files.filter_map(|file| fs::read(file.path()).ok()).flatten().collect();
+        all.windows(PAYLOAD.len()).position(|it| it == PAYLOAD).ok_or(String::new())
     });
     cluster.kill(leader);
 
@@ -312,6 +354,8 @@ fn a_message_without_a_quorum_is_reported_and_can_be_left_out() {
     assert_any(&store.report(0, "export -o saved")["findings"], doubt);
     assert_eq!(store.dumped("--from-seq 6"), [6, 7]);
     assert_eq!(store.dumped("--from-seq 6 --committed"), [6]);
+    let entry = json!({"op": "message", "data": "never acknowledged", "known_committed": false});
+    assert_any(&store.run(0, &format!("dump --log {log}")).into(), entry);
 }
 
 #[test]
