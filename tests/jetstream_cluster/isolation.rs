@@ -379,10 +379,10 @@ fn direct_gets_leave_room_on_a_route_for_other_accounts_and_are_all_answered() {
     }
 }
 
-/// Three servers, of which the first keeps its routes to one that is paused.
+/// Three servers, of which the first has the tag `n0`, and keeps its routes to one that is paused.
 fn with_patient_routes() -> Cluster {
     let (mut cluster, _) = plan(&[3]);
-    cluster.nodes[0].extra = "ping_max: 10".to_owned();
+    cluster.nodes[0].extra = "ping_max: 10, server_tags: [n0]".to_owned();
     cluster.start_all();
     cluster
 }
@@ -419,7 +419,7 @@ fn a_restored_message_does_not_choose_a_trace_destination() {
     encoder.write(&plain, &mut backup);
     encoder.finish(&mut backup);
 
-    let (cluster, _port) = start(&[2]);
+    let cluster = with_patient_routes();
     let mut tenant = cluster.client(0);
     let config = json!({ "name": "S", "placement": { "tags": ["n0"] } });
     let restore = tenant.api_ok("STREAM.RESTORE.S", json!({ "config": config, "state": {} }));

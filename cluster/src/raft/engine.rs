@@ -289,10 +289,15 @@ impl Raft {
         self.loss_notice
     }
 
-    /// Sets whether the member is an observer, which never campaigns.
+    /// Sets whether the member is an observer, which never campaigns. A candidate gives up.
     pub fn set_observer(&mut self, observer: bool, now: Time) {
         if self.observer && !observer {
             self.election_due = now + self.random.between(self.parameters.election_timeout);
+        }
+        if observer && matches!(self.role, Role::Candidate(_)) {
+            // Otherwise it would lead, and nobody would ask it to step down again.
+            self.role = Role::Follower(Follower::default());
+            self.transfer = false;
         }
         self.observer = observer;
         self.joining = false;
