@@ -141,13 +141,15 @@ export default {
     await app.stream("CLICKS", { subjects: ["clicks"], storage: "memory" });
     await user.go("stream", { stream: "CLICKS", tab: "live-tail" });
     await user.sees(/Waiting for messages/);
-    for (let burst = 1; burst <= 3; burst++) {
+    // A round also ends by time, so a slow machine needs more bursts to overfill the list.
+    for (let burst = 1, taken = 0; taken <= 100; burst++) {
       await app.ask("clicks");
       for (let n = 1; n < 1000; n++) app.publish("clicks", `{"page":"/tea/${n}"}`);
       await user.sees(new RegExp(`^#${burst}000\n`), SEQUENCES);
+      const [, skipped] = (await user.read(".notice")).match(/Skipped ([\d,]+) messages/);
+      taken = burst * 1000 - Number(skipped.replaceAll(",", ""));
+      assert.equal((await user.read(SEQUENCES)).split("\n").length, Math.min(taken, 100));
     }
-    await user.sees(/Skipped 2,\d{3} messages/);
-    assert.equal((await user.read(SEQUENCES)).split("\n").length, 100);
     await user.inspect("tail");
   },
 };
