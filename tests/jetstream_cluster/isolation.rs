@@ -344,7 +344,9 @@ fn dates_and_sequences_at_the_end_of_their_range_stop_no_group() {
 #[test]
 fn a_consumer_leaves_room_on_a_route_for_other_accounts() {
     let mut cluster = with_patient_routes();
-    let _watcher = watcher(&cluster, "a");
+    let mut receiver = cluster.client(1);
+    receiver.subscribe("out");
+    cluster.wait_for_interest(1, "a", "out");
     let mut tenant = cluster.client(0);
     tenant.create_stream(
         json!({ "name": "S", "storage": "memory", "placement": { "tags": ["n0"] } }),
