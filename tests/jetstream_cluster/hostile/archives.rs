@@ -77,6 +77,7 @@ pub fn tar(files: &Value) -> Vec<u8> {
 }
 
 /// A tar of empty blocks, whose index claims so many `messages` and `bytes` for each.
+/// One real message follows, because opening a stream reads back to its last message.
 pub fn indexed_tar(stream: &str, claims: &Value) -> Vec<u8> {
     let [count, messages, bytes] = ["blocks", "messages", "bytes"].map(|key| number(&claims[key]));
     let count = count.clamp(1, 6);
@@ -89,21 +90,36 @@ pub fn indexed_tar(stream: &str, claims: &Value) -> Vec<u8> {
         last_seq: (before + 1) * messages,
         ..IndexedBlock::default()
     });
+
+    let (last_block, seq) = (count as u32 + 1, count * messages + 1);
+    let (kind, mut real) = (RecordKind::Message, Vec::new());
+    let record = NewRecord { seq, timestamp: 1, kind, subject: b"a", header: b"", payload: b"" };
+    record.encode(&mut real, &NamedHash::for_block(stream, last_block));
+    let last = IndexedBlock {
+        index: last_block,
+        bytes: real.len() as u64,
+        first_seq: seq,
+        last_seq: seq,
+        ..IndexedBlock::default()
+    };
+
     let index = IndexFile {
-        messages: count * messages,
-        bytes: bytes.wrapping_mul(count),
+        messages: seq,
+        bytes: bytes.wrapping_mul(count).wrapping_add(last.bytes),
         first_seq: 1,
-        last_seq: count * messages,
+        last_seq: seq,
         last_time: number(&claims["time"]).cast_signed(),
-        blocks: blocks.collect(),
-        last_block: count as u32,
+        blocks: blocks.chain([last]).collect(),
+        last_block,
+        last_checksum: *real.last_chunk().expect("a record ends with its checksum"),
         ..IndexFile::default()
     };
     let mut index = index.encode();
     index.extend(NamedHash::new(stream).sum(&index));
 
     let blocks = (1..=count).map(|number| (format!("msgs/{number}.blk"), Vec::new()));
-    compress(&tar_of(stream, blocks.chain([("msgs/index.db".to_owned(), index)])))
+    let rest = [(format!("msgs/{last_block}.blk"), real), ("msgs/index.db".to_owned(), index)];
+    compress(&tar_of(stream, blocks.chain(rest)))
 }
 
 /// A small tar of messages that are larger than `bytes` together. The blocks are compressed once
