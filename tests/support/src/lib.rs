@@ -609,7 +609,8 @@ impl Wire {
                 return None;
             }
         }
-        Some(self.buffer.drain(..n).collect())
+        // Unoptimised, collecting byte by byte would make a test a slow consumer.
+        Some(self.buffer.drain(..n).as_slice().to_vec())
     }
 
     /// Checks that exactly these bytes come next.
