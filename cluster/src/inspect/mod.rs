@@ -266,8 +266,10 @@ impl Inspector {
 }
 
 fn report_block(block: &AuditedBlock, asset: impl fmt::Display, findings: &mut Findings) {
-    let AuditedBlock { number, damaged_bytes, .. } = block;
-    if *damaged_bytes > 0 {
+    let AuditedBlock { number, damaged_bytes, key_error, .. } = block;
+    if let Some(error) = key_error {
+        findings.damage(asset, format!("{number}.key does not open: {error}"));
+    } else if *damaged_bytes > 0 {
         findings
             .damage(asset, format!("{damaged_bytes} bytes of {number}.blk fail their checksums"));
     }

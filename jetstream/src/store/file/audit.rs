@@ -7,7 +7,7 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use super::encryption::{AssetKey, EncryptionConfig};
+use super::encryption::{AssetKey, EncryptionConfig, EncryptionError};
 use super::files::{Paths, numbered, read_block};
 use super::index_db::IndexFile;
 use super::record::{NamedHash, RecordKind};
@@ -35,6 +35,8 @@ pub struct AuditedBlock {
     pub last: u64,
     /// The bytes that belong to no record with a valid checksum.
     pub damaged_bytes: u64,
+    /// Why its key file does not open. The block itself is then not read.
+    pub key_error: Option<EncryptionError>,
 }
 
 impl BlockAudit {
@@ -66,7 +68,17 @@ impl BlockAudit {
     /// Its file cannot be read.
     pub fn next_block(&mut self) -> io::Result<Option<AuditedBlock>> {
         let Some(number) = self.left.next() else { return Ok(None) };
-        let key = self.key(&self.paths.block_key(number), &format!("{}:{number}", self.name))?;
+        let mut block = AuditedBlock { number, last: 0, damaged_bytes: 0, key_error: None };
+        let context = format!("{}:{number}", self.name);
+        let key = match self.key(&self.paths.block_key(number), &context)? {
+            Ok(key) => key,
+            Err(error) => {
+                self.previous = None;
+                block.key_error = Some(error);
+                return Ok(Some(block));
+            }
+        };
+
         let hash = NamedHash::for_block(&self.name, number);
         let content = read_block(&*self.disk, &self.paths.block(number), key.as_ref(), &hash)?;
 
@@ -74,7 +86,7 @@ impl BlockAudit {
         let open_end = (self.left.len() == 0).then_some(content.data.len());
         let before_gap = self.previous.filter(|(previous, _)| number - previous > 1);
         let mut gap_from = before_gap.map(|(_, last)| last + 1);
-        let mut block = AuditedBlock { number, last: 0, damaged_bytes: content.missing };
+        block.damaged_bytes = content.missing;
         scan_verified(&content.data, &hash, &mut |item| match item {
             ScanItem::Damage(range) if Some(range.end) == open_end => {}
             ScanItem::Damage(range) => block.damaged_bytes += range.len() as u64,
@@ -99,12 +111,12 @@ impl BlockAudit {
     /// The sequences of missing blocks about which neither a tombstone nor the index file tells.
     ///
     /// # Errors
-    /// The index file cannot be read.
+    /// The index file cannot be read, or the key file of the store does not open.
     pub fn unexplained_gaps(mut self) -> io::Result<Vec<RangeInclusive<u64>>> {
         if !self.gaps.is_empty()
             && let Some(file) = self.disk.read_if_exists(&self.paths.index_db())?
         {
-            let key = self.key(&self.paths.meta_key(), &self.name)?;
+            let key = self.key(&self.paths.meta_key(), &self.name)?.map_err(io::Error::other)?;
             if let Ok(index) = IndexFile::open(&file, &NamedHash::new(&self.name), key.as_ref()) {
                 self.gaps.retain(|gap| *gap.end() > index.last_seq);
             }
@@ -112,10 +124,14 @@ impl BlockAudit {
         Ok(self.gaps)
     }
 
-    /// Opens a key file. Without its key, an encrypted file fails its checksums.
-    fn key(&self, path: &Path, context: &str) -> io::Result<Option<AssetKey>> {
-        let Some(encryption) = &self.encryption else { return Ok(None) };
-        let Some(file) = self.disk.read_if_exists(path)? else { return Ok(None) };
-        Ok(encryption.open_key_file(context, &file).ok().map(|(key, _)| key))
+    /// Reads and opens a key file; `None` if its file is not encrypted.
+    fn key(
+        &self,
+        path: &Path,
+        context: &str,
+    ) -> io::Result<Result<Option<AssetKey>, EncryptionError>> {
+        let Some(encryption) = &self.encryption else { return Ok(Ok(None)) };
+        let Some(file) = self.disk.read_if_exists(path)? else { return Ok(Ok(None)) };
+        Ok(encryption.open_key_file(context, &file).map(|(key, _)| Some(key)))
     }
 }

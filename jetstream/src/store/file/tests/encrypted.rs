@@ -3,7 +3,9 @@
 use super::*;
 use crate::config::StoreCompression;
 use crate::store::error::StoreError;
+use crate::store::file::audit::BlockAudit;
 use crate::store::file::encryption::Cipher;
+use crate::store::file::encryption::EncryptionError;
 
 fn rig(cipher: Cipher, edit: impl FnOnce(&mut StreamConfig)) -> Rig {
     let mut rig = Rig::with(edit);
@@ -227,4 +229,20 @@ fn upkeep_writes_the_key_of_the_next_block() {
         assert_eq!(rig.sequences()[..15], (16..=30).collect::<Vec<u64>>());
         assert_eq!(rig.files(".bad"), [""; 0]);
     }
+}
+
+#[test]
+fn an_audit_blames_a_damaged_key_file_and_not_its_block() {
+    let mut rig = rig(Cipher::ChaCha, |_| {});
+    rig.put("foo", "secret");
+    rig.store().sync().unwrap();
+    let mut key = rig.read_file("1.key");
+    key[30] ^= 1;
+    rig.write_file("1.key", &key);
+
+    let FileStoreOptions { disk, encryption, .. } = rig.options();
+    let mut audit = BlockAudit::new(disk, &Rig::dir(), &rig.config.name, encryption).unwrap();
+    let block = audit.next_block().unwrap().unwrap();
+    assert_eq!(block.key_error, Some(EncryptionError::UnableToRecoverKeys));
+    assert_eq!(block.damaged_bytes, 0);
 }
