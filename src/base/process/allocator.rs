@@ -91,9 +91,9 @@ mod imp {
 mod imp {
     pub use std::alloc::System as Allocator;
 
-    pub fn restart_threads() {}
+    pub(super) fn restart_threads() {}
 
-    pub fn read() -> Option<super::Heap> {
+    pub(super) fn read() -> Option<super::Heap> {
         None
     }
 }
