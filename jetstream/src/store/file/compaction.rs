@@ -122,7 +122,7 @@ impl FileStore {
         }
     }
 
-    fn unlink_unneeded(&mut self) -> StoreResult<()> {
+    pub(super) fn unlink_unneeded(&mut self) -> StoreResult<()> {
         self.maintenance.emptied = true;
         self.tidy()?;
         if self.syncs.has_dropped() {

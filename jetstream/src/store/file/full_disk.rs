@@ -31,6 +31,8 @@ const AMPLE_ROOM: u64 = 64 << 20;
 /// checked again.
 const UNASKED_BYTES: u64 = 1 << 20;
 const UNASKED_NANOS: i64 = 1_000_000_000;
+/// With less free space, a new block may find no room for its first record.
+const ROOM_FOR_NEW_BLOCK: u64 = 64 << 10;
 /// Room that is kept behind each message for tombstones.
 const FOR_TOMBSTONES: u64 = 4 << 10;
 /// The same for compressed stores, even with ample space: compressed records cannot be erased in
@@ -389,6 +391,27 @@ impl FileStore {
         self.syncs.forget_dropped();
         self.unlink(files)?;
         self.sync_names()?;
+        self.cut_first_block()
+    }
+
+    /// Cuts the only block of an empty store down to a tombstone, if the disk is full. That block
+    /// could not go otherwise: it records the last sequence, and a new one finds no room to do so.
+    pub(super) fn shrink_if_empty_and_full(&mut self) -> StoreResult<()> {
+        let is_full = |free| free < ROOM_FOR_NEW_BLOCK;
+        if self.totals.messages > 0 || !self.disk.free_bytes(&self.paths.dir).is_some_and(is_full) {
+            return Ok(());
+        }
+
+        // The cut forgets all tombstones, so the files of earlier blocks must be gone for good.
+        self.unlink_unneeded()?;
+        self.sync_now()?;
+        if self.blocks.len() != 1 {
+            return Ok(());
+        }
+
+        self.drop_index_file()?;
+        self.sync_names()?;
+        self.cache.forget_windows_of(self.blocks[0].index);
         self.cut_first_block()
     }
 

@@ -247,6 +247,7 @@ impl FileStore {
             .back()
             .is_some_and(|block| block.is_empty() && block.raw_len > IDLE_EMPTY_BLOCK);
         if idle {
+            self.shrink_if_empty_and_full()?;
             self.roll()?;
             self.index.mark_stale();
             self.maintenance.emptied = true;

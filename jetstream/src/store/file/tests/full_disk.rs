@@ -77,6 +77,44 @@ fn purge_of_a_full_disk_cut_short_never_goes_back_behind_the_last_sequence() {
     }
 }
 
+/// Leaves one large block in which all five messages are removed.
+fn empty_a_large_block(rig: &mut Rig) {
+    rig.block_size = 1 << 20;
+    rig.reopen();
+    for _ in 0..5 {
+        let sequence = rig.put("foo", &"x".repeat(20_000));
+        assert!(rig.remove(sequence));
+    }
+    rig.store().sync().unwrap();
+    rig.disk.set_reports_room(true);
+}
+
+#[test]
+fn emptied_store_frees_its_last_block_on_a_full_disk() {
+    let mut rig = Rig::new();
+    empty_a_large_block(&mut rig);
+    rig.disk.fill_up();
+    rig.tick_after(10.0);
+
+    assert_eq!(rig.put("foo", &"x".repeat(20_000)), 6);
+    rig.kill_after_sync();
+    assert_eq!(rig.sequences(), [6]);
+}
+
+#[test]
+fn freeing_the_last_block_cut_short_keeps_the_last_sequence_and_revives_nothing() {
+    crash_everywhere(
+        empty_a_large_block,
+        |rig| {
+            rig.disk.fill_up();
+            let now = rig.time();
+            rig.store().run_maintenance(now)?;
+            rig.store().sync().map(drop)
+        },
+        |rig, context| assert_eq!(rig.shape(), (0, 6, 5), "{context}"),
+    );
+}
+
 #[test]
 fn full_disk_can_be_compacted() {
     crash_everywhere(
