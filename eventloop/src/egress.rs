@@ -12,7 +12,8 @@
 //! - after [`Egress::close`] nothing is accepted, and the socket is released once the writer is
 //!   done.
 //!
-//! Implements pending bytes, slow consumers, write deadline, stall gate.
+//! The queue also counts pending bytes, detects slow consumers, keeps the write deadline, and tells
+//! producers when to stall.
 
 mod framing;
 
@@ -141,7 +142,7 @@ pub enum DeadlineCheck {
     Exceeded {
         /// Bytes still pending.
         bytes: usize,
-        /// Chunks they are in.
+        /// The number of chunks that hold the pending bytes.
         chunks: usize,
         /// Whether the batch made any progress.
         progress: bool,
@@ -161,11 +162,11 @@ pub struct Recovery {
 
 /// A batch that was kept although its deadline passed.
 #[derive(Clone, Copy)]
-struct Kept {
+struct OverdueBatch {
     since: u64,
     chunks: usize,
     bytes: usize,
-    /// All of it is written.
+    /// The whole batch is written.
     done: bool,
 }
 
@@ -199,7 +200,7 @@ struct Queue {
     /// A write failed: the connection is broken.
     broken: Option<io::Error>,
     /// Set from a missed deadline until the owner has taken the recovery.
-    kept: Option<Box<Kept>>,
+    kept: Option<Box<OverdueBatch>>,
     /// Bytes written since the start, wrapping: how far a blocked batch got.
     written: usize,
     /// See [`Egress::total_bytes`].
@@ -265,9 +266,9 @@ pub struct Egress {
 /// The role of the caller that hands output over.
 #[derive(Clone, Copy)]
 pub(crate) struct WriterRole {
-    /// It may write to the socket.
+    /// The caller may write to the socket.
     pub write: bool,
-    /// It is on the owner's thread.
+    /// The caller is on the owner's thread.
     pub owned: bool,
     /// The output is the connection's own, which passes any fence.
     pub is_connection: bool,
@@ -439,6 +440,7 @@ impl Egress {
             recycle_all(staged, recycle);
             return HandOver::Closed;
         }
+
         q.total_bytes += bytes as u64;
         if let Some(fenced) = &mut q.fenced
             && !is_connection
@@ -446,6 +448,7 @@ impl Egress {
             fenced.extend(staged.drain(..));
             return HandOver::Pending(self.pending_bytes());
         }
+
         if let Some(framer) = q.framer()
             && write
             && bytes <= FLUSH_BYTES
@@ -472,7 +475,8 @@ impl Egress {
         self.has_fence.load(Ordering::Acquire)
     }
 
-    /// The owner takes this before it collects what goes in front of the fenced output.
+    /// Marks the output that is behind the fence now. The owner calls this before it collects what
+    /// goes in front of that output.
     pub fn fence_mark(&self) -> FenceMark {
         let q = self.queue.lock();
         FenceMark { fences: q.fences, chunks: q.fenced.as_ref().map_or(0, Vec::len) }
@@ -483,12 +487,16 @@ impl Egress {
     pub fn pass_fence(&self, first: Vec<u8>, mark: FenceMark, now: u64) -> bool {
         let added = first.len() as u64;
         let direct = self.mode() == WriteMode::Direct;
-        let mut staged: Staged =
-            Some(first).filter(|b| !b.is_empty()).map(Chunk::Owned).into_iter().collect();
+        let mut staged = Staged::new();
+        if !first.is_empty() {
+            staged.push(Chunk::Owned(first));
+        }
+
         let mut q = self.queue.lock();
         if q.closed {
             return false;
         }
+
         q.total_bytes += added;
         let stands = q.fences != mark.fences;
         self.has_fence.store(stands && q.fenced.is_some(), Ordering::Release);
@@ -496,6 +504,7 @@ impl Egress {
             Some(fenced) if stands => staged.extend(fenced.drain(..mark.chunks.min(fenced.len()))),
             fenced => staged.extend(fenced.take().into_iter().flatten()),
         }
+
         let bytes = staged.iter().map(Chunk::len).sum();
         if bytes > 0 {
             self.write_or_queue(q, &mut staged, bytes, (direct, false), now, &mut drop);
@@ -519,11 +528,13 @@ impl Egress {
             let socket = q.socket.clone();
             self.pending.fetch_add(bytes, Ordering::Relaxed);
             drop(q);
+
             // The common case: the chunks go straight from the stage into the socket.
             let (written, result) = match &socket {
                 Some(s) => write_chunks(s, staged, 0),
                 None => (0, WriteResult::Broken(io::ErrorKind::NotConnected.into())),
             };
+
             let mut q = self.queue.lock();
             self.pending.fetch_sub(written, Ordering::Relaxed);
             q.written = q.written.wrapping_add(written);
@@ -552,12 +563,15 @@ impl Egress {
             }
             return self.finish_write(q, result, now, recycle);
         }
+
         let before = self.pending.fetch_add(bytes, Ordering::Relaxed);
         queue(&mut q.chunks, staged, recycle);
         let outcome = self.check_limit(&mut q, before + bytes);
         if outcome == HandOver::SlowConsumer {
             return outcome;
         }
+
+        // An idle queue has no writer that would find these chunks, so the owner must flush it.
         if idle && !q.flush_recorded {
             q.flush_recorded = true;
             drop(q);
@@ -596,6 +610,7 @@ impl Egress {
                 self.drop_queue(&mut q);
                 return HandOver::Closed;
             }
+
             match result {
                 WriteResult::Broken(error) => {
                     q.writing = false;
@@ -616,6 +631,7 @@ impl Egress {
                 }
                 WriteResult::Full | WriteResult::Done => q.writable_hint = false,
             }
+
             if q.chunks.is_empty() {
                 q.writing = false;
                 debug_assert_eq!(self.pending.load(Ordering::Relaxed), 0);
@@ -623,6 +639,7 @@ impl Egress {
                 self.wake_waiters(&mut q, 0);
                 return HandOver::Written;
             }
+
             // Take the queue out, write without the lock, put back what is left.
             let mut chunks = std::mem::take(&mut q.chunks);
             let head = std::mem::take(&mut q.head);
@@ -636,6 +653,7 @@ impl Egress {
                 }
             };
             result = r;
+
             q = self.queue.lock();
             let pending = self.pending.fetch_sub(written.bytes, Ordering::Relaxed) - written.bytes;
             q.head = written.head;
@@ -646,6 +664,7 @@ impl Egress {
                 chunks.append(&mut q.chunks);
                 q.chunks = chunks;
             }
+
             if q.chunks.is_empty() && q.chunks.capacity() > 256 {
                 q.chunks = VecDeque::new();
             }
@@ -683,13 +702,16 @@ impl Egress {
             q.writable_hint = true;
             return HandOver::Pending(self.pending.load(Ordering::Relaxed));
         }
+
         let batch = q.blocked.take();
         if q.chunks.is_empty() {
             return HandOver::Written;
         }
+
         q.writing = true;
         let before = q.written;
         let outcome = self.finish_write(q, WriteResult::Done, now, recycle);
+
         // A batch that is still not out keeps its deadline.
         if let Some(batch) = batch {
             let mut q = self.queue.lock();
@@ -717,12 +739,14 @@ impl Egress {
             // A direct write was under way when the mode changed: its end leaves a note.
             return 0;
         }
+
         if q.chunks.is_empty() {
             // Every flush ends here: free the queue's memory, so that an idle connection keeps
             // none.
             q.chunks = VecDeque::new();
             return 0;
         }
+
         let head = std::mem::take(&mut q.head);
         let mut bytes = 0;
         let mut count = 0;
@@ -849,7 +873,7 @@ impl Egress {
     pub fn restart_deadline(&self, now: u64) -> u64 {
         let mut q = self.queue.lock();
         let deadline = now + self.write_deadline_ms.load(Ordering::Relaxed);
-        q.kept = Some(Box::new(Kept {
+        q.kept = Some(Box::new(OverdueBatch {
             since: now,
             chunks: q.chunks.len().max(1),
             bytes: self.pending.load(Ordering::Relaxed),
@@ -887,7 +911,7 @@ impl Egress {
         self.lagging.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it is [marked as lagging](Self::mark_lagging) and has not drained since.
+    /// Whether the connection is [marked as lagging](Self::mark_lagging) and has not drained since.
     pub fn is_lagging(&self) -> bool {
         self.lagging.load(Ordering::Relaxed)
     }
@@ -1013,6 +1037,7 @@ pub(crate) fn write_chunks(
             offered += b.len();
             slices.push(IoSlice::new(b));
         }
+
         match write_once(socket, &slices) {
             Ok(0) if offered > 0 => return (written, WriteResult::nothing_taken()),
             Ok(n) => {
@@ -1053,6 +1078,7 @@ fn write_deque(
             offered += b.len();
             slices.push(IoSlice::new(b));
         }
+
         let r = write_once(socket, &slices);
         drop(slices);
         let n = match r {
@@ -1065,6 +1091,7 @@ fn write_deque(
             }
             Err(e) => return (Written { bytes, head }, WriteResult::Broken(e)),
         };
+
         bytes += n;
         let mut left = n;
         while let Some(c) = chunks.front() {
@@ -1082,6 +1109,7 @@ fn write_deque(
                 break;
             }
         }
+
         if n < offered {
             return (Written { bytes, head }, WriteResult::Full);
         }

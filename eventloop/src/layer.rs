@@ -158,7 +158,8 @@ impl Layers {
         received: usize,
     ) -> (io::Result<usize>, bool) {
         let mut responses = false;
-        let (mut from, mut filled) = (0, received);
+        let mut from = 0;
+        let mut filled = received;
         if self.unread != 0 {
             // Drain the highest layer first: its bytes are the oldest.
             debug_assert_eq!(received, 0);
@@ -167,6 +168,7 @@ impl Layers {
         } else if self.end.is_some() {
             return (self.take_end(), false);
         }
+
         for (at, layer) in self.stack.iter_mut().enumerate().skip(from) {
             match layer.decode(buffer, filled) {
                 Ok(decoded) => {
@@ -189,6 +191,7 @@ impl Layers {
                 break;
             }
         }
+
         match filled {
             0 if self.unread == 0 && self.end.is_some() => (self.take_end(), responses),
             0 => (Err(io::ErrorKind::WouldBlock.into()), responses),
@@ -206,7 +209,7 @@ impl Layers {
     }
 
     /// Sets the close message to send once everything queued is encoded.
-    pub(crate) fn say_farewell(&mut self, close_reason: CloseReason) {
+    pub(crate) fn set_close_reason(&mut self, close_reason: CloseReason) {
         self.close_reason = Some(Box::new(close_reason));
         self.is_closing = true;
     }
@@ -223,6 +226,8 @@ impl Layers {
         for layer in self.stack.iter_mut().rev() {
             layer.encode(chunks, recycle);
         }
+
+        // Closing bytes follow all other output, and each layer's pass through those below it.
         if plain == 0
             && chunks.is_empty()
             && let Some(close_reason) = self.close_reason.take()
@@ -236,6 +241,7 @@ impl Layers {
                 chunks.extend(last);
             }
         }
+
         egress.recount(plain, chunks.iter().map(Chunk::len).sum());
         plain
     }
@@ -255,13 +261,18 @@ impl Layers {
         };
         self.awaits_writer = unwritten.is_none();
         let Some(mut unwritten) = unwritten else { return Flushed::Done };
+
+        // The rest of a frame that another thread began must be written first.
         if !unwritten.chunks.is_empty() {
             debug_assert!(self.waiting.is_empty());
             let (done, head) = written_chunks(&unwritten.chunks, unwritten.written_bytes);
             unwritten.chunks.drain(..done).for_each(|chunk| chunk.recycle(recycle));
-            (self.waiting, self.head) = (unwritten.chunks, head);
+            self.waiting = unwritten.chunks;
+            self.head = head;
         }
+
         let flushed = self.write(egress, socket, recycle);
+
         let of_layer = || if let [only] = &self.stack[..] { only.framer() } else { None };
         if matches!(flushed, Flushed::Done)
             && !self.is_closing
@@ -299,6 +310,7 @@ impl Layers {
                 WriteResult::Broken(error) => return Flushed::Broken(error),
             }
         }
+
         let mut encoded = 0;
         // With nothing pending, only the close message can remain, which is cheap.
         while encoded < TURN_BYTES || egress.pending_bytes() == 0 {
@@ -307,6 +319,7 @@ impl Layers {
             if chunks.is_empty() {
                 return Flushed::Done;
             }
+
             let (written, result) = write_chunks(socket, &chunks, 0);
             egress.settle(written);
             match result {

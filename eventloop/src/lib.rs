@@ -4,6 +4,63 @@
 //! of the application (the type `Conn` of a [`Service`]); it reads into pooled blocks, hands the
 //! bytes to the state machine, and hands over what the state machine staged for any connection of
 //! the process when the read batch ends.
+//!
+//! # Example
+//!
+//! An echo server that stops when its first connection closes. The callbacks for TLS, timers and
+//! back-pressure are not shown.
+//!
+//! ```
+//! use eventloop::*;
+//! use std::io::{Read, Write};
+//! use std::net::SocketAddr;
+//! # use std::{sync::Arc, time::Duration};
+//!
+//! struct Echo;
+//!
+//! impl Service for Echo {
+//!     type Conn = ();
+//!     type Message = ();
+//!
+//!     fn accepted(&mut self, core: &mut Core<Self>, _: ListenerId, s: TcpStream, _: SocketAddr) {
+//!         let limits = Limits { max_pending_bytes: 1 << 20, write_deadline_ms: 10_000 };
+//!         core.adopt(s, limits, |_| ()).unwrap();
+//!         core.stop_when_drained();
+//!     }
+//!
+//!     fn input(&mut self, _: &mut (), io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
+//!         io.reply().extend_from_slice(input.bytes());
+//!         Taken { used: input.bytes().len(), wanted: 1, more: false, secure: false }
+//!     }
+//! #   fn accept_failed(&mut self, _: ListenerId, _: &std::io::Error, _: Duration) {}
+//! #   fn handshake(&mut self, _: Token, _: Handshake) {}
+//! #   fn secured(&mut self, _: &mut (), _: &mut Io<'_>, _: &eventloop::rustls::CommonState) {}
+//! #   fn timer(&mut self, _: &mut (), _: &mut Io<'_>, _: u8) {}
+//! #   fn write_deadline(&mut self, _: &mut (), _: usize, _: usize, _: bool) -> DeadlineAction {
+//! #       DeadlineAction::Close
+//! #   }
+//! #   fn stalled(&mut self, _: &mut (), _: &Arc<Egress>) {}
+//! #   fn holds_producer(&self, _: &()) -> bool { true }
+//! #   fn closed(&mut self, _: (), _: &mut Io<'_>, _: Cause) {}
+//! #   fn message(&mut self, _: &mut Core<Self>, _: ()) {}
+//! #   fn pass_ended(&mut self, _: Duration) {}
+//! }
+//!
+//! let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
+//! let mut client = std::net::TcpStream::connect(listener.local_addr()?)?;
+//! client.write_all(b"hello")?;
+//! client.shutdown(std::net::Shutdown::Write)?;
+//!
+//! let mut reactor = Reactor::<Echo>::new(Default::default())?;
+//! reactor.core().listen(ListenerId(0), listener)?;
+//! reactor.run(&mut Echo)?;
+//!
+//! let mut reply = String::new();
+//! client.read_to_string(&mut reply)?;
+//! assert_eq!(reply, "hello");
+//! # Ok::<(), std::io::Error>(())
+//! ```
+
 #![warn(unreachable_pub)]
 #![forbid(unsafe_code)]
 

@@ -2,10 +2,10 @@
 //! application is handed over in batches, like the bytes for a connection.
 //!
 //! A [`Stager`](crate::Stager) collects one batch for each [`BatchSink`] during a read batch, and
-//! hands it over with everything else: one lock and at most one wake-up per batch. When an intake
+//! hands it over with everything else: one lock and at most one wake-up per batch. When a sink
 //! is full, the connections whose input filled it are not read until it has room again. Unlike for
 //! an egress queue, this wait has no time limit: the owner is a thread of this process, not a peer
-//! that may stay slow forever. Connections that many producers share are exempt, unless the intake
+//! that may stay slow forever. Connections that many producers share are exempt, unless the sink
 //! asks for them.
 
 use crate::Token;
@@ -13,15 +13,15 @@ use crate::mailbox::{Mailbox, Note};
 use std::any::Any;
 use std::sync::Arc;
 
-/// The batch that an intake receives in one hand-over. The intake chooses its concrete type.
+/// The batch that a sink receives in one hand-over. The sink chooses its concrete type.
 pub type SinkBatch = Box<dyn Any + Send>;
 
 /// A queue of the application that messages are staged for.
 pub trait BatchSink: Send + Sync + 'static {
-    /// An empty parcel, to be filled by the staging thread.
+    /// An empty batch, to be filled by the staging thread.
     fn batch(&self) -> SinkBatch;
 
-    /// Takes a filled parcel. Returns whether the queue is now full, so that the producers should
+    /// Takes a filled batch. Returns whether the queue is now full, so that the producers should
     /// wait.
     fn hand_over(&self, batch: SinkBatch) -> bool;
 
@@ -36,7 +36,7 @@ pub trait BatchSink: Send + Sync + 'static {
     }
 }
 
-/// Tells intakes apart without keeping them alive.
+/// Tells sinks apart without keeping them alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SinkId(usize);
 
@@ -47,7 +47,7 @@ impl SinkId {
     }
 }
 
-/// A connection that is not read until an intake has room.
+/// A connection that is not read until a sink has room.
 pub struct Waiter {
     mailbox: Arc<Mailbox>,
     token: Token,

@@ -70,12 +70,12 @@ pub struct Stager {
     staged_bytes: usize,
     /// What is staged for queues of this process; a handful of them.
     batches: Vec<(Arc<dyn BatchSink>, SinkBatch)>,
-    /// The intakes that something was staged for since the list was last drained.
-    touched_intakes: SmallVec<[SinkId; 4]>,
+    /// The sinks that something was staged for since the list was last drained.
+    touched_sinks: SmallVec<[SinkId; 4]>,
     /// See [`Stager::keep_behind_fence`].
     meets_fence: bool,
-    /// Intakes that were full after a hand-over, until the list is taken.
-    full_intakes: SmallVec<[Arc<dyn BatchSink>; 2]>,
+    /// Sinks that were full after a hand-over, until the list is taken.
+    full_sinks: SmallVec<[Arc<dyn BatchSink>; 2]>,
     mailbox: Option<Arc<Mailbox>>,
     /// Connections of this reactor whose transport has something to write.
     pub(crate) to_flush: Vec<Token>,
@@ -129,12 +129,12 @@ impl Stager {
         (&mut self.stages[at - 1], &mut self.pool)
     }
 
-    /// The parcel for a queue of this process.
+    /// The batch for a queue of this process.
     #[inline]
     pub fn batch<I: BatchSink>(&mut self, sink: &Arc<I>) -> &mut (dyn Any + Send) {
         let wanted = SinkId::of(sink);
-        if !self.touched_intakes.contains(&wanted) {
-            self.touched_intakes.push(wanted);
+        if !self.touched_sinks.contains(&wanted) {
+            self.touched_sinks.push(wanted);
         }
         let found = self.batches.iter().position(|(known, _)| SinkId::of(known) == wanted);
         let at = found.unwrap_or_else(|| {
@@ -145,18 +145,18 @@ impl Stager {
     }
 
     /// The queues of this process that something was staged for since the last call.
-    pub(crate) fn take_touched_intakes(&mut self) -> impl Iterator<Item = SinkId> {
-        self.touched_intakes.drain(..)
+    pub(crate) fn take_touched_sinks(&mut self) -> impl Iterator<Item = SinkId> {
+        self.touched_sinks.drain(..)
     }
 
     /// Whether a queue of this process was full after a hand-over.
-    pub fn has_full_intakes(&self) -> bool {
-        !self.full_intakes.is_empty()
+    pub fn has_full_sinks(&self) -> bool {
+        !self.full_sinks.is_empty()
     }
 
     /// The queues of this process that were full after a hand-over, since this was last asked.
-    pub fn take_full_intakes(&mut self) -> SmallVec<[Arc<dyn BatchSink>; 2]> {
-        std::mem::take(&mut self.full_intakes)
+    pub fn take_full_sinks(&mut self) -> SmallVec<[Arc<dyn BatchSink>; 2]> {
+        std::mem::take(&mut self.full_sinks)
     }
 
     /// Whether anything is staged.
@@ -181,7 +181,7 @@ impl Stager {
         std::mem::take(&mut self.meets_fence)
     }
 
-    /// Destinations staged for.
+    /// The number of connections that output is staged for.
     pub fn destinations(&self) -> usize {
         self.stages.len()
     }
@@ -201,6 +201,7 @@ impl Stager {
         if self.stages.is_empty() {
             return;
         }
+
         let wide = self.stages.len() > WIDE_DESTINATIONS;
         let mut stages = std::mem::take(&mut self.stages);
         for stage in &stages {
@@ -212,6 +213,7 @@ impl Stager {
             let own = stages.remove(at);
             stages.push(own);
         }
+
         let mut writes = 0;
         for mut stage in stages.drain(..) {
             let owned = self.mailbox.as_ref().is_some_and(|m| Arc::ptr_eq(m, stage.egress.owner()));
@@ -222,6 +224,7 @@ impl Stager {
                 self.hand_over_stage(&mut stage, now, WriterRole { write, owned, is_connection });
             outcome(&stage.egress, result);
         }
+
         self.stages = stages;
         self.staged_bytes = 0;
     }
@@ -229,13 +232,13 @@ impl Stager {
     fn hand_over_batches(&mut self) {
         if self.mailbox.is_none() {
             // Only a reactor has connections to hold, and drains the list.
-            self.touched_intakes.clear();
+            self.touched_sinks.clear();
         }
         self.staged_bytes = 0;
         for (sink, batch) in self.batches.drain(..) {
             let full = sink.hand_over(batch);
-            if full && !self.full_intakes.iter().any(|known| Arc::ptr_eq(known, &sink)) {
-                self.full_intakes.push(sink);
+            if full && !self.full_sinks.iter().any(|known| Arc::ptr_eq(known, &sink)) {
+                self.full_sinks.push(sink);
             }
         }
     }
@@ -252,11 +255,13 @@ impl Stager {
         if bytes == 0 {
             return HandOver::Written;
         }
+
         stage.egress.count_delivered(stage.messages, stage.message_bytes, self.wall_nanos);
         let pool = &mut self.pool;
         let outcome = stage.egress.take_over(&mut stage.chunks, bytes, role, now, &mut |v| {
             pool.put_staging(v);
         });
+
         if !role.owned && matches!(outcome, HandOver::Pending(_)) {
             // The owner's thread keeps these buffers, so take one of its spares in exchange.
             if let Some(spare) = stage.egress.owner().take_spare() {

@@ -104,6 +104,7 @@ impl<T> TimerWheel<T> {
                 break;
             }
             self.elapsed = next;
+
             // From the top down: a slot that is entered spills into the levels below.
             for n in (0..LEVELS).rev() {
                 let shift = n as u32 * SLOT_BITS;
@@ -115,6 +116,7 @@ impl<T> TimerWheel<T> {
                 if l.occupied & (1 << slot) == 0 {
                     continue;
                 }
+
                 l.occupied &= !(1 << slot);
                 for (tick, entry) in std::mem::take(&mut l.slots[slot]) {
                     if tick <= next {

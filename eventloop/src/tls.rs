@@ -69,7 +69,7 @@ trait Side {
     ) -> UnbufferedStatus<'c, 'i, Self::Data>;
 
     /// Whether the session has TLS records of its own to send.
-    fn has_to_say(&self) -> bool;
+    fn has_output(&self) -> bool;
 }
 
 impl Side for UnbufferedServerConnection {
@@ -82,7 +82,7 @@ impl Side for UnbufferedServerConnection {
         self.process_tls_records(incoming)
     }
 
-    fn has_to_say(&self) -> bool {
+    fn has_output(&self) -> bool {
         self.wants_write()
     }
 }
@@ -97,7 +97,7 @@ impl Side for UnbufferedClientConnection {
         self.process_tls_records(incoming)
     }
 
-    fn has_to_say(&self) -> bool {
+    fn has_output(&self) -> bool {
         self.wants_write()
     }
 }
@@ -209,9 +209,10 @@ fn process<S: Side>(
             }
         };
         done.used += discard;
+
         // After a failure, call the session only to get its alert: while it has output, it does not
         // reread the bytes that it failed on.
-        let more = if done.result.is_err() { side.has_to_say() } else { more };
+        let more = if done.result.is_err() { side.has_output() } else { more };
         if !more {
             return done;
         }
@@ -295,7 +296,7 @@ pub(crate) struct Tls {
     outgoing: Outgoing,
     /// Plaintext taken from the egress queue and not encrypted yet.
     staged: Staged,
-    /// Bytes of the first of them that are encrypted already.
+    /// Bytes of the first chunk of `staged` that are encrypted already.
     head: usize,
     /// Plaintext bytes encrypted but not all written.
     unsettled: usize,
@@ -384,7 +385,7 @@ impl Tls {
     }
 
     /// Starts the handshake, if this side is the client.
-    pub(crate) fn greet(&mut self) {
+    pub(crate) fn start_handshake(&mut self) {
         if let TlsSession::Client(_) = &self.session {
             self.process_alone();
         }
@@ -433,6 +434,7 @@ impl Tls {
             }
             return TlsRead::of(Ok(n), true);
         }
+
         if let Some(e) = self.failed.take() {
             return TlsRead::of(Err(broken(e)), false);
         }
@@ -457,6 +459,7 @@ impl Tls {
             return TlsRead::of(Err(broken(e)), false);
         }
         incoming[..before].copy_from_slice(&self.incoming);
+
         let replay = std::mem::take(&mut self.replay);
         let mut more = replay;
         let mut read = 0;
@@ -475,6 +478,7 @@ impl Tls {
                 }
             }
         }
+
         let filled = before + read;
         if self.elsewhere && self.session().is_handshaking() {
             self.incoming = incoming.get(..filled).unwrap_or_default().to_vec();
@@ -484,6 +488,7 @@ impl Tls {
                 elsewhere: true,
             };
         }
+
         let n = self.process(&mut incoming[..filled], into);
         let more = more || !self.plaintext.is_empty() || self.failed.is_some() || self.ended;
         if n == 0 {
@@ -562,6 +567,7 @@ impl Tls {
             if !matches!(result, Flushed::Done) {
                 return result;
             }
+
             if std::mem::take(&mut self.blocked) || self.unsettled > 0 {
                 egress.settle(std::mem::take(&mut self.unsettled));
             }
@@ -570,6 +576,7 @@ impl Tls {
             if memory.len() > buffers.outgoing.memory.len() {
                 buffers.outgoing.memory = memory;
             }
+
             if self.dead {
                 // Nothing can be encrypted any more; the read path reports the error.
                 return Flushed::Done;
@@ -578,6 +585,7 @@ impl Tls {
                 // Plaintext waits in the egress queue until it can be encrypted.
                 return Flushed::Done;
             }
+
             if self.staged.is_empty() {
                 match &mut layers {
                     None => egress.take(&mut self.staged, usize::MAX),
@@ -591,6 +599,7 @@ impl Tls {
                     }
                 };
             }
+
             if self.staged.is_empty() {
                 if !std::mem::take(&mut self.closing) {
                     return Flushed::Done;
@@ -599,6 +608,7 @@ impl Tls {
                 self.close_notify();
                 continue;
             }
+
             self.outgoing.memory = std::mem::take(&mut buffers.outgoing.memory);
             if !self.encrypt_staged(&mut buffers.gathered, recycle) {
                 return Flushed::Broken(io::Error::other("the TLS session cannot encrypt"));
@@ -638,6 +648,7 @@ impl Tls {
             if !alone {
                 gathered.extend_from_slice(piece);
             }
+
             budget -= piece.len();
             self.unsettled += piece.len();
             if piece.len() == rest.len() {
@@ -646,6 +657,7 @@ impl Tls {
             } else {
                 self.head += piece.len();
             }
+
             let last = budget == 0 || done == chunks;
             if !gathered.is_empty() && (alone || last || gathered.len() >= RECORD_BYTES) {
                 good &= encrypt_with(
@@ -661,6 +673,7 @@ impl Tls {
                     encrypt_with(&mut self.session, &mut self.incoming, piece, &mut self.outgoing);
             }
         }
+
         self.staged.drain(..done).for_each(|chunk| chunk.recycle(recycle));
         good
     }

@@ -120,7 +120,7 @@ impl Service for Echo {
     }
 
     fn closed(&mut self, (): (), io: &mut Io<'_>, cause: Cause) {
-        io.set_farewell(CloseReason { code: 1, reason: "bye" });
+        io.set_close_reason(CloseReason { code: 1, reason: "bye" });
         self.ends.send(format!("{cause:?}")).unwrap();
     }
 

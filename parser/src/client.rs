@@ -136,7 +136,7 @@ pub struct PubLine<'a> {
     pub reply: &'a [u8],
     /// Whether the verb was HPUB.
     pub is_hpub: bool,
-    /// Whether the payload is only incomplete; the reference then checks the line twice.
+    /// Whether the payload is only incomplete; the Go server then checks the line twice.
     pub repeated: bool,
     /// The raw argument, for traces.
     pub arg: &'a [u8],
@@ -179,7 +179,7 @@ enum Phase {
 }
 
 /// The result of one step of the general path.
-enum Step<'a> {
+enum Progress<'a> {
     /// The phase changed; go on.
     Again,
     /// More bytes are needed.
@@ -265,9 +265,9 @@ impl Parser {
                 }
             };
             match step {
-                Step::Again => {}
-                Step::Done(op) => return Ok(Some(op)),
-                Step::Wait => {
+                Progress::Again => {}
+                Progress::Done(op) => return Ok(Some(op)),
+                Progress::Wait => {
                     self.carried = saturate(buf.len().saturating_sub(*pos));
                     self.rebased = true;
                     return Ok(None);
@@ -281,18 +281,19 @@ impl Parser {
         buf: &'a [u8],
         pos: &mut usize,
         limits: &Limits,
-    ) -> Result<Step<'a>, ParseError> {
+    ) -> Result<Progress<'a>, ParseError> {
         let rest = buf.get(*pos..).unwrap_or_default();
-        let Some(first) = rest.first() else { return Ok(Step::Wait) };
+        let Some(first) = rest.first() else { return Ok(Progress::Wait) };
         if limits.auth_pending && !first.eq_ignore_ascii_case(&b'c') {
             return Err(ParseError::AuthRequired);
         }
+
         let walk = match common_client_verb(rest) {
             Some((verb, len)) => Walk::Verb(verb, len),
             None => walk(rest, step_client),
         };
         match walk {
-            Walk::Partial => Ok(Step::Wait),
+            Walk::Partial => Ok(Progress::Wait),
             Walk::Unexpected { state, index } => Err(self.unexpected(state, *pos + index, buf)),
             Walk::Verb(verb, len) => {
                 *pos += len;
@@ -300,35 +301,35 @@ impl Parser {
                     ClientVerb::Ping | ClientVerb::Pong | ClientVerb::Ok => Phase::Discard(verb),
                     _ => Phase::Blanks(verb),
                 };
-                Ok(Step::Again)
+                Ok(Progress::Again)
             }
         }
     }
 
-    fn discard<'a>(&mut self, verb: ClientVerb, buf: &'a [u8], pos: &mut usize) -> Step<'a> {
+    fn discard<'a>(&mut self, verb: ClientVerb, buf: &'a [u8], pos: &mut usize) -> Progress<'a> {
         let rest = buf.get(*pos..).unwrap_or_default();
         let Some(line_end) = memchr::memchr(b'\n', rest) else {
             *pos += rest.len();
-            return Step::Wait;
+            return Progress::Wait;
         };
         *pos += line_end + 1;
         self.phase = Phase::Start;
-        Step::Done(match verb {
+        Progress::Done(match verb {
             ClientVerb::Ping => Op::Ping,
             ClientVerb::Pong => Op::Pong,
             _ => Op::Ok,
         })
     }
 
-    fn blanks<'a>(&mut self, verb: ClientVerb, buf: &'a [u8], pos: &mut usize) -> Step<'a> {
+    fn blanks<'a>(&mut self, verb: ClientVerb, buf: &'a [u8], pos: &mut usize) -> Progress<'a> {
         let rest = buf.get(*pos..).unwrap_or_default();
         let Some(blanks) = rest.iter().position(|byte| !is_blank(*byte)) else {
             *pos += rest.len();
-            return Step::Wait;
+            return Progress::Wait;
         };
         *pos += blanks;
         self.phase = Phase::Arg { verb, scanned: 0 };
-        Step::Again
+        Progress::Again
     }
 
     fn arg<'a>(
@@ -338,7 +339,7 @@ impl Parser {
         buf: &'a [u8],
         pos: &mut usize,
         limits: &Limits,
-    ) -> Result<Step<'a>, ParseError> {
+    ) -> Result<Progress<'a>, ParseError> {
         let limit = u64::from(limits.max_control_line);
         let line = scan_line(buf, *pos, scanned as usize, limit)
             .map_err(|_| ParseError::MaxControlLine)?;
@@ -346,9 +347,10 @@ impl Parser {
             Line::Complete { arg, end } => (arg, end),
             Line::Incomplete { scanned } => {
                 self.phase = Phase::Arg { verb, scanned: saturate(scanned) };
-                return Ok(Step::Wait);
+                return Ok(Progress::Wait);
             }
         };
+
         let op = match verb {
             ClientVerb::Pub | ClientVerb::Hpub | ClientVerb::Hmsg => {
                 return self.publication(verb, arg, end, buf, pos, limits);
@@ -363,9 +365,10 @@ impl Parser {
             ClientVerb::Pong => Op::Pong,
             ClientVerb::Ok => Op::Ok,
         };
+
         *pos = end;
         self.phase = Phase::Start;
-        Ok(Step::Done(op))
+        Ok(Progress::Done(op))
     }
 
     /// Validates a publication's complete line, and moves on to its payload.
@@ -377,7 +380,7 @@ impl Parser {
         buf: &'a [u8],
         pos: &mut usize,
         limits: &Limits,
-    ) -> Result<Step<'a>, ParseError> {
+    ) -> Result<Progress<'a>, ParseError> {
         let is_hpub = verb == ClientVerb::Hpub;
         let args = match verb {
             ClientVerb::Hmsg => PubArgs::NONE,
@@ -396,17 +399,19 @@ impl Parser {
                 payload_start: line_end,
             });
         }
+
         self.announced = false;
         let repeated = match frame_payload(buf, line_end, args.size) {
             Frame::Complete { payload, payload_crlf, end } => {
                 *pos = end;
                 self.phase = Phase::Start;
                 let framed = Framed { payload, payload_crlf, payload_start: line_end };
-                return Ok(Step::Done(args.into_op(verb, arg, framed, false)));
+                return Ok(Progress::Done(args.into_op(verb, arg, framed, false)));
             }
             Frame::Incomplete { .. } => true,
             Frame::Unterminated { .. } => false,
         };
+
         self.phase = Phase::Payload {
             verb,
             arg_len: saturate(arg.len()),
@@ -414,11 +419,11 @@ impl Parser {
             size: args.size,
         };
         if !limits.announce || verb == ClientVerb::Hmsg {
-            return Ok(Step::Again);
+            return Ok(Progress::Again);
         }
         self.announced = true;
         let PubArgs { subject, reply, .. } = args;
-        Ok(Step::Done(Op::PubLine(PubLine { subject, reply, is_hpub, repeated, arg })))
+        Ok(Progress::Done(Op::PubLine(PubLine { subject, reply, is_hpub, repeated, arg })))
     }
 
     /// Completes a publication whose line was validated earlier. Its arguments are split again,
@@ -431,24 +436,26 @@ impl Parser {
         size: u32,
         buf: &'a [u8],
         pos: &mut usize,
-    ) -> Result<Step<'a>, ParseError> {
+    ) -> Result<Progress<'a>, ParseError> {
         let payload_start = pos.saturating_add(line_len as usize);
         let (framed, end) = match frame_payload(buf, payload_start, size) {
             Frame::Complete { payload, payload_crlf, end } => {
                 (Framed { payload, payload_crlf, payload_start }, end)
             }
-            Frame::Incomplete { .. } => return Ok(Step::Wait),
+            Frame::Incomplete { .. } => return Ok(Progress::Wait),
             Frame::Unterminated { state, index } => return Err(self.unexpected(state, index, buf)),
         };
+
         let rest = buf.get(*pos..).unwrap_or_default();
         let arg = rest.get(..arg_len as usize).unwrap_or_default();
         let args = match verb {
             ClientVerb::Hmsg => PubArgs::NONE,
             _ => PubArgs::parse(arg, verb == ClientVerb::Hpub)?,
         };
+
         *pos = end;
         self.phase = Phase::Start;
-        Ok(Step::Done(args.into_op(verb, arg, framed, self.announced)))
+        Ok(Progress::Done(args.into_op(verb, arg, framed, self.announced)))
     }
 
     #[cold]
@@ -670,6 +677,7 @@ impl<'a> RegularLine<'a> {
         if !regular {
             return None;
         }
+
         let end = payload_start + size as usize + 2;
         let payload_crlf = buf.get(payload_start..end)?;
         let payload = payload_crlf.strip_suffix(b"\r\n")?;

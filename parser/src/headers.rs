@@ -27,7 +27,7 @@ const CR_LF: &[u8] = b"\r\n";
 /// One line of a header block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Line<'a> {
-    /// Its bytes without the line end. They may contain a bare CR or LF.
+    /// The line's bytes without the line end. They may contain a bare CR or LF.
     pub text: &'a [u8],
     /// Whether `CR LF` follows, which only the last line can lack.
     pub is_finished: bool,
@@ -67,7 +67,11 @@ impl<'a> Line<'a> {
 #[inline]
 pub fn lines(header: &[u8]) -> impl Iterator<Item = Line<'_>> {
     let mut next = fields_start(header);
-    std::iter::from_fn(move || Line::at(header, next).inspect(|line| next = line.end()))
+    std::iter::from_fn(move || {
+        let line = Line::at(header, next)?;
+        next = line.end();
+        Some(line)
+    })
 }
 
 /// The offset of the line after the version line.
@@ -259,7 +263,8 @@ pub fn remove_prefixed(header: &mut Vec<u8>, prefix: &[u8]) -> usize {
     }
 
     // Bytes before `kept` are final, and bytes from `rest` on are not moved yet.
-    let (mut kept, mut rest) = (0, 0);
+    let mut kept = 0;
+    let mut rest = 0;
     let mut next = fields_start(header);
     while let Some(line) = Line::at(header, next) {
         let start = line.start;

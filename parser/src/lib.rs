@@ -12,8 +12,36 @@
 //! - [`mqtt`]: packets of MQTT 3.1.1 and 5.
 //! - [`proxy`]: the PROXY protocol header before a client's bytes.
 //! - [`redact`]: removing secrets from a CONNECT for protocol traces.
-//! - [`compat`]: JSON, durations and quoting as the reference reads and writes them.
+//! - [`compat`]: JSON, durations and quoting as the Go server reads and writes them.
 //! - [`websocket`]: the frames of connections over WebSocket.
+//!
+//! # Example
+//!
+//! ```
+//! use parser::client::{Limits, Op, Parser};
+//!
+//! let limits = Limits {
+//!     max_control_line: 4096,
+//!     max_payload: 1024,
+//!     headers: true,
+//!     auth_pending: false,
+//!     announce: false,
+//! };
+//! let input = b"PUB orders.new 5\r\nhello\r\nPI";
+//! let mut parser = Parser::new();
+//! let mut pos = 0;
+//!
+//! let Some(Op::Pub(message)) = parser.next(input, &mut pos, &limits)? else {
+//!     panic!("the PUB is complete");
+//! };
+//! assert_eq!(message.subject, b"orders.new");
+//! assert_eq!(message.payload, b"hello");
+//!
+//! // The caller keeps an incomplete command, and passes it again with the next read.
+//! assert_eq!(parser.next(input, &mut pos, &limits)?, None);
+//! assert_eq!(&input[pos..], b"PI");
+//! # Ok::<(), parser::client::ParseError>(())
+//! ```
 
 #![warn(unreachable_pub)]
 #![forbid(unsafe_code)]

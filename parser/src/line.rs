@@ -156,7 +156,7 @@ pub struct ControlLineTooLong;
 /// The first byte of an argument belongs to it whatever it is, even a line end.
 /// If a CR follows it anywhere before the LF, the last byte before the LF is
 /// dropped: normally that is the CR itself. Unlike in the
-/// reference the outcome does not depend on where reads were cut.
+/// Go server the outcome does not depend on where reads were cut.
 ///
 /// # Errors
 /// [`ControlLineTooLong`] when the argument is longer than `limit` bytes, also while

@@ -165,17 +165,17 @@ impl Decoder {
                 Stage::Skip { what, left, addresses } => skip(what, left, addresses, rest, pos),
             };
             match step {
-                Step::To(stage) => self.stage = stage,
-                Step::Wait => {
+                Transition::To(stage) => self.stage = stage,
+                Transition::Wait => {
                     self.carried = buf.len().saturating_sub(*pos);
                     return Ok(Outcome::NeedMore);
                 }
-                Step::Skipping(stage) => {
+                Transition::Skipping(stage) => {
                     self.stage = stage;
                     self.carried = 0;
                     return Ok(Outcome::NeedMore);
                 }
-                Step::Done(outcome) => return Ok(outcome),
+                Transition::Done(outcome) => return Ok(outcome),
             }
         }
     }
@@ -222,7 +222,7 @@ impl Decoder {
     }
 }
 
-enum Step {
+enum Transition {
     To(Stage),
     Wait,
     /// Everything present was consumed, the rest is in the stage.
@@ -230,27 +230,27 @@ enum Step {
     Done(Outcome),
 }
 
-fn detect(rest: &[u8]) -> Step {
+fn detect(rest: &[u8]) -> Transition {
     match rest.get(..DETECT_LEN) {
-        None => Step::Wait,
-        Some(head) if head == V1_PREFIX => Step::To(Stage::V1Line),
-        Some(head) if V2_SIGNATURE.starts_with(head) => Step::To(Stage::V2Signature),
-        Some(_) => Step::Done(Outcome::Direct),
+        None => Transition::Wait,
+        Some(head) if head == V1_PREFIX => Transition::To(Stage::V1Line),
+        Some(head) if V2_SIGNATURE.starts_with(head) => Transition::To(Stage::V2Signature),
+        Some(_) => Transition::Done(Outcome::Direct),
     }
 }
 
-fn v1_line(rest: &[u8], pos: &mut usize) -> Result<Step, ProxyError> {
+fn v1_line(rest: &[u8], pos: &mut usize) -> Result<Transition, ProxyError> {
     let line = rest.get(..V1_MAX_LINE).unwrap_or(rest);
     let body = line.get(V1_PREFIX.len()..).unwrap_or_default();
     let Some(body_len) = memchr::memmem::find(body, b"\r\n") else {
         return match line.len() {
             V1_MAX_LINE => Err(ProxyError::LineTooLong),
-            _ => Ok(Step::Wait),
+            _ => Ok(Transition::Wait),
         };
     };
     let addresses = v1_addresses(body.get(..body_len).unwrap_or_default())?;
     *pos += V1_PREFIX.len() + body_len + 2;
-    Ok(Step::Done(Outcome::Done(addresses)))
+    Ok(Transition::Done(Outcome::Done(addresses)))
 }
 
 fn v1_addresses(body: &[u8]) -> Result<Option<Addresses>, ProxyError> {
@@ -262,10 +262,12 @@ fn v1_addresses(body: &[u8]) -> Result<Option<Addresses>, ProxyError> {
     let &[_, source, destination, source_port, destination_port] = fields.as_slice() else {
         return Err(ProxyError::Format);
     };
+
     let source_ip = ip(source)?;
     let destination_ip = ip(destination)?;
     let source_port = port(source_port).map_err(ProxyError::SourcePort)?;
     let destination_port = port(destination_port).map_err(ProxyError::DestinationPort)?;
+
     // The address text decides the family: a dual-stack proxy sends an IPv4-mapped IPv6 address as
     // TCP6.
     let is_v6 = |text: &[u8]| text.contains(&b':');
@@ -302,6 +304,7 @@ fn fields(body: &[u8]) -> Vec<&[u8]> {
         }
         at += chunk.invalid().len();
     }
+
     if let Some(start) = field_start {
         fields.extend(body.get(start..));
     }
@@ -330,16 +333,16 @@ fn port(text: &[u8]) -> Result<u16, String> {
     Ok(port)
 }
 
-fn v2_signature(rest: &[u8]) -> Result<Step, ProxyError> {
+fn v2_signature(rest: &[u8]) -> Result<Transition, ProxyError> {
     match rest.get(..V2_SIGNATURE.len()) {
-        None => Ok(Step::Wait),
-        Some(signature) if signature == V2_SIGNATURE => Ok(Step::To(Stage::V2Header)),
+        None => Ok(Transition::Wait),
+        Some(signature) if signature == V2_SIGNATURE => Ok(Transition::To(Stage::V2Header)),
         Some(_) => Err(ProxyError::Signature),
     }
 }
 
-fn v2_header(rest: &[u8], pos: &mut usize) -> Result<Step, ProxyError> {
-    let Some(header) = rest.first_chunk::<V2_HEADER_LEN>() else { return Ok(Step::Wait) };
+fn v2_header(rest: &[u8], pos: &mut usize) -> Result<Transition, ProxyError> {
+    let Some(header) = rest.first_chunk::<V2_HEADER_LEN>() else { return Ok(Transition::Wait) };
     let [.., version_command, family_transport, len_high, len_low] = *header;
     let len = u16::from_be_bytes([len_high, len_low]);
     let (version, command) = (version_command & 0xf0, version_command & 0x0f);
@@ -348,6 +351,7 @@ fn v2_header(rest: &[u8], pos: &mut usize) -> Result<Step, ProxyError> {
     if version != 0x20 {
         return Err(ProxyError::Version(version));
     }
+
     let skip = |what| Stage::Skip { what, left: len, addresses: None };
     let stage = match command {
         0 => skip(Skipped::Local),
@@ -362,14 +366,15 @@ fn v2_header(rest: &[u8], pos: &mut usize) -> Result<Step, ProxyError> {
         },
         _ => return Err(ProxyError::Command(command)),
     };
+
     *pos += V2_HEADER_LEN;
-    Ok(Step::To(stage))
+    Ok(Transition::To(stage))
 }
 
-fn v2_addresses(family: Family, len: u16, rest: &[u8], pos: &mut usize) -> Step {
+fn v2_addresses(family: Family, len: u16, rest: &[u8], pos: &mut usize) -> Transition {
     let (addresses, used) = match family {
         Family::Ipv4 => {
-            let Some(block) = rest.first_chunk::<V2_IPV4_LEN>() else { return Step::Wait };
+            let Some(block) = rest.first_chunk::<V2_IPV4_LEN>() else { return Transition::Wait };
             let [s0, s1, s2, s3, d0, d1, d2, d3, sp0, sp1, dp0, dp1] = *block;
             let source = IpAddr::V4(Ipv4Addr::new(s0, s1, s2, s3));
             let destination = IpAddr::V4(Ipv4Addr::new(d0, d1, d2, d3));
@@ -377,11 +382,11 @@ fn v2_addresses(family: Family, len: u16, rest: &[u8], pos: &mut usize) -> Step 
             (addresses(source, destination, ports), V2_IPV4_LEN)
         }
         Family::Ipv6 => {
-            let Some(block) = rest.first_chunk::<V2_IPV6_LEN>() else { return Step::Wait };
+            let Some(block) = rest.first_chunk::<V2_IPV6_LEN>() else { return Transition::Wait };
             let (Some(source), Some(destination)) =
                 (block.first_chunk::<16>(), block.get(16..).and_then(<[u8]>::first_chunk::<16>))
             else {
-                return Step::Wait;
+                return Transition::Wait;
             };
             let [.., sp0, sp1, dp0, dp1] = *block;
             let source = IpAddr::V6(Ipv6Addr::from(*source)).to_canonical();
@@ -390,10 +395,15 @@ fn v2_addresses(family: Family, len: u16, rest: &[u8], pos: &mut usize) -> Step 
             (addresses(source, destination, ports), V2_IPV6_LEN)
         }
     };
+
     *pos += used;
     // The header was refused if the announced length was below the used one.
     let left = len.saturating_sub(used as u16);
-    Step::To(Stage::Skip { what: Skipped::Extensions(family), left, addresses: Some(addresses) })
+    Transition::To(Stage::Skip {
+        what: Skipped::Extensions(family),
+        left,
+        addresses: Some(addresses),
+    })
 }
 
 fn addresses(source: IpAddr, destination: IpAddr, ports: [[u8; 2]; 2]) -> Addresses {
@@ -410,12 +420,12 @@ fn skip(
     addresses: Option<Addresses>,
     rest: &[u8],
     pos: &mut usize,
-) -> Step {
+) -> Transition {
     let present = u16::try_from(rest.len()).unwrap_or(u16::MAX).min(left);
     *pos += usize::from(present);
     match left - present {
-        0 => Step::Done(Outcome::Done(addresses)),
-        left => Step::Skipping(Stage::Skip { what, left, addresses }),
+        0 => Transition::Done(Outcome::Done(addresses)),
+        left => Transition::Skipping(Stage::Skip { what, left, addresses }),
     }
 }
 

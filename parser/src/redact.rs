@@ -11,7 +11,7 @@ const REDACTED: &[u8] = b"[REDACTED]";
 /// need not be valid JSON, so this looks for `key : value` and `key = value` anywhere; it is better
 /// to redact too much than too little.
 ///
-/// The reference misses keys in another case or with escapes, bearer tokens, and the rest of a
+/// The Go server misses keys in another case or with escapes, bearer tokens, and the rest of a
 /// password after a quote or comma.
 #[must_use]
 pub fn redact_connect(arg: &[u8]) -> Cow<'_, [u8]> {
@@ -86,6 +86,7 @@ fn next_prefixed_secret(text: &[u8], from: usize) -> Option<Span> {
             continue;
         };
         at += key_len;
+
         // The key goes on up to the first place where it can end.
         loop {
             if let Some(span) = value_after_key(text, at) {

@@ -84,12 +84,12 @@ pub(crate) fn common_client_verb(bytes: &[u8]) -> Option<(ClientVerb, usize)> {
 }
 
 /// Walks a verb from the first byte of `bytes`; `step` is the grammar.
-pub(crate) fn walk<V>(bytes: &[u8], step: impl Fn(State, u8) -> Option<Step<V>>) -> Walk<V> {
+pub(crate) fn walk<V>(bytes: &[u8], step: impl Fn(State, u8) -> Option<VerbStep<V>>) -> Walk<V> {
     let mut state = State::START;
     for (index, byte) in bytes.iter().enumerate() {
         match step(state, *byte) {
-            Some(Step::To(next)) => state = next,
-            Some(Step::Done(verb)) => return Walk::Verb(verb, index + 1),
+            Some(VerbStep::To(next)) => state = next,
+            Some(VerbStep::Done(verb)) => return Walk::Verb(verb, index + 1),
             None => return Walk::Unexpected { state, index },
         }
     }
@@ -97,15 +97,15 @@ pub(crate) fn walk<V>(bytes: &[u8], step: impl Fn(State, u8) -> Option<Step<V>>)
 }
 
 /// Where one byte of a verb leads.
-pub(crate) enum Step<V> {
+pub(crate) enum VerbStep<V> {
     To(State),
     Done(V),
 }
 
 /// One byte of the client grammar's verbs; `None` where it does not fit.
-pub(crate) fn step_client(state: State, byte: u8) -> Option<Step<ClientVerb>> {
+pub(crate) fn step_client(state: State, byte: u8) -> Option<VerbStep<ClientVerb>> {
     use ClientVerb::*;
-    use Step::*;
+    use VerbStep::*;
     let to = |number| Some(To(State(number)));
     match (state.0, byte.to_ascii_lowercase()) {
         (0, b'+') => to(1),

@@ -9,7 +9,7 @@
 //! The caller owns the bytes and passes them in as they arrive, cut anywhere; the decoder keeps
 //! only a partial header or control frame. Frame boundaries mean nothing to the protocols above, so
 //! payload is returned as it arrives, and the pass that unmasks it also moves it to the caller's
-//! target offset. Checks, their order and their texts are the reference's.
+//! target offset. Checks, their order and their texts are the Go server's.
 
 mod mask;
 
@@ -107,11 +107,11 @@ pub enum Violation {
 pub enum Event {
     /// Payload of a message, now at the caller's target offset.
     Data {
-        /// How many bytes.
+        /// The number of payload bytes.
         len: usize,
-        /// They belong to a compressed message.
+        /// The bytes belong to a compressed message.
         compressed: bool,
-        /// They are the last of the message.
+        /// The bytes are the last of the message.
         last: bool,
     },
     /// To be answered with a [`PONG`] of the same payload.
@@ -191,6 +191,7 @@ impl Decoder {
                     if here == 0 && self.left > 0 {
                         return Ok(None);
                     }
+
                     self.key = mask_into(bytes, *pos, to, here, self.key);
                     *pos += here;
                     self.left -= here as u64;
@@ -198,8 +199,8 @@ impl Decoder {
                     if ended {
                         self.phase = NEW_HEADER;
                     }
-                    let (compressed, last) = (self.compressed, self.last && ended);
-                    return Ok(Some(Event::Data { len: here, compressed, last }));
+                    let last = self.last && ended;
+                    return Ok(Some(Event::Data { len: here, compressed: self.compressed, last }));
                 }
                 Phase::Control { opcode, payload } => {
                     let before = payload.len();
@@ -210,7 +211,9 @@ impl Decoder {
                     if self.left > 0 {
                         return Ok(None);
                     }
-                    let (opcode, payload) = (*opcode, std::mem::take(payload));
+
+                    let opcode = *opcode;
+                    let payload = std::mem::take(payload);
                     self.phase = NEW_HEADER;
                     match opcode {
                         PING => return Ok(Some(Event::Ping(payload))),
@@ -233,6 +236,7 @@ impl Decoder {
             *pos += n;
             *len >= wanted
         };
+
         if len < 2 {
             if !take(&mut bytes, &mut len, 2) {
                 self.phase = Phase::Header { bytes, len };
@@ -240,6 +244,8 @@ impl Decoder {
             }
             self.validate(bytes[0], bytes[1])?;
         }
+
+        // The length codes 126 and 127 announce a length of two and of eight bytes.
         let short = bytes[1] & !MASKED;
         let key_at = match short {
             126 => 4,
@@ -251,6 +257,7 @@ impl Decoder {
             self.phase = Phase::Header { bytes, len };
             return Ok(false);
         }
+
         let mut length = [0; 8];
         match key_at {
             4 => length[6..].copy_from_slice(&bytes[2..4]),
@@ -261,6 +268,7 @@ impl Decoder {
         if self.left >> 63 != 0 {
             return Err(Violation::Length);
         }
+
         if self.masked {
             self.key.copy_from_slice(&bytes[key_at..end]);
         }
@@ -273,7 +281,8 @@ impl Decoder {
 
     /// Validates a frame by the first two bytes of its header.
     fn validate(&mut self, first: u8, second: u8) -> Result<(), Violation> {
-        let (last, compressed) = (first & FINAL != 0, first & COMPRESSED != 0);
+        let last = first & FINAL != 0;
+        let compressed = first & COMPRESSED != 0;
         if first & RESERVED != 0 {
             return Err(Violation::ReservedBits);
         }
@@ -283,6 +292,7 @@ impl Decoder {
         if self.masked && second & MASKED == 0 {
             return Err(Violation::NotMasked);
         }
+
         match first & OPCODE {
             CLOSE | PING | PONG => {
                 // Longer payloads have a length code above this limit too.
@@ -310,6 +320,7 @@ impl Decoder {
             }
             opcode => return Err(Violation::Opcode(opcode)),
         }
+
         self.open = !last;
         self.last = last;
         Ok(())

@@ -1,4 +1,4 @@
-//! The commands between servers: by hand, and as reference servers have said them.
+//! The commands between servers: by hand, and as Go servers sent them.
 //!
 //! The files in `recorded/` are what two servers of version 2.14.5 sent each other over a route of
 //! a pool, a route for one account, a gateway and a leafnode connection, while clients subscribed

@@ -2,6 +2,17 @@
 //!
 //! `linux` and `portable` have the same functions, and this crate exports one of the two sets.
 //! `portable` keeps to what Linux and macOS have in common, so Linux runs the same tests on both.
+//!
+//! # Example
+//!
+//! ```
+//! let file = tempfile::tempfile()?;
+//!
+//! // A full disk is reported now, before anything is written. The file keeps its length.
+//! platform::reserve(&file, 0, 4096)?;
+//! assert_eq!(file.metadata()?.len(), 0);
+//! # Ok::<(), std::io::Error>(())
+//! ```
 
 #[cfg(target_os = "linux")]
 mod linux;
@@ -22,7 +33,7 @@ use std::path::Path;
 /// The size of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// All its bytes.
+    /// The capacity of the file system, in bytes.
     pub total_bytes: u64,
     /// The bytes that a user without privileges can still write.
     pub free_bytes: u64,

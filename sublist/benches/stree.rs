@@ -1,6 +1,6 @@
 //! The subject tree at a million subjects, and the memory it takes for them.
 //!
-//! The subjects are those of the reference's own measurements, so that the figures can be put side
+//! The subjects are those of the Go server's own measurements, so that the figures can be put side
 //! by side: `subj.<1 to 100>.<n>` for matching and `account.<0 to 999>.stream.<n>` for memory.
 
 // The functions that criterion's macros make public carry no documentation.

@@ -87,7 +87,7 @@ impl<S: Subscriber> ResultCache<S> {
         self.enabled.load(Ordering::Acquire)
     }
 
-    /// The caller must hold the trie's write lock, as for all methods marked "Change".
+    /// Enables or disables the cache. The caller must hold the trie's write lock.
     pub(crate) fn set_enabled(&self, enabled: bool) {
         if enabled {
             self.shards.get_or_init(|| (0..SHARDS).map(|_| Shard::new()).collect());
@@ -176,7 +176,7 @@ impl<S: Subscriber> ResultCache<S> {
         self.reducing.store(false, Ordering::Release);
     }
 
-    /// Change: appends a new subscription to the entries that it matches.
+    /// Appends a new subscription to the entries that it matches. Needs the trie's write lock.
     pub(crate) fn add(&self, hash: u64, subscriber: &S, literal: bool) {
         self.for_affected(hash, subscriber.subject(), literal, |entry| {
             if entry.result.slots() > COPY_MAX && Arc::get_mut(&mut entry.result).is_none() {
@@ -187,13 +187,13 @@ impl<S: Subscriber> ResultCache<S> {
         });
     }
 
-    /// Change: drops the entries affected by a subscription to `subject` that was removed or
-    /// changed its weight.
+    /// Drops the entries affected by a subscription to `subject` that was removed or changed its
+    /// weight. Needs the trie's write lock.
     pub(crate) fn invalidate(&self, hash: u64, subject: &[u8], literal: bool) {
         self.for_affected(hash, subject, literal, |_| false);
     }
 
-    /// Change: drops all entries.
+    /// Drops all entries. Needs the trie's write lock.
     pub(crate) fn clear(&self) {
         if self.len() == 0 {
             return;
@@ -243,6 +243,7 @@ impl<S: Subscriber> ResultCache<S> {
         if self.len() == 0 {
             return;
         }
+
         if !literal {
             let prefix = literal_prefix(filter);
             for shard in self.shards() {
@@ -254,6 +255,7 @@ impl<S: Subscriber> ResultCache<S> {
             }
             return;
         }
+
         let Some(shard) = self.shard(hash) else { return };
         let mut table = shard.table.write();
         let is_it = |e: &Entry<S>| e.hash == hash && *e.subject == *filter;

@@ -56,6 +56,7 @@ impl Edges {
             return false;
         };
         self.len = self.len.saturating_sub(1);
+
         // Shift later entries of the cluster back into the hole where possible, so that no probe
         // ends early.
         let mask = self.mask();
@@ -73,6 +74,7 @@ impl Edges {
             }
         }
         self.set(hole, Slot::default());
+
         if self.slots.len() > SHRINK_FLOOR && self.len < self.slots.len() / 8 {
             self.resize(self.slots.len() / 4);
         }

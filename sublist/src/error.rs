@@ -1,6 +1,6 @@
 //! Sublist errors.
 
-/// Why a sublist refused a call. The texts are the reference's.
+/// Why a sublist refused a call. The texts are the Go server's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SublistError {
     /// The subject has an empty token or a `>` before the end, or a notification was requested for

@@ -122,7 +122,7 @@ impl<T: Ord> GenericSublist<T> {
     }
 
     /// Successful inserts minus successful removes. A value that is inserted twice under one
-    /// subject counts twice although it is kept once, as in the reference.
+    /// subject counts twice although it is kept once, as in the Go server.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -162,11 +162,14 @@ impl<T: Ord> GenericSublist<T> {
             path.push((at, token));
             at = self.nodes[at].child(token).ok_or(GenericSublistError::NotFound)?;
         }
+
         let node = &mut self.nodes[at];
         if !node.values.remove(value) {
             return Err(GenericSublistError::NotFound);
         }
         self.count -= 1;
+
+        // A node means interest, so prune those that no longer lead to a value.
         for (above, token) in path.into_iter().rev() {
             let node = &self.nodes[at];
             if node.has_values() || node.fanout() > 0 {
@@ -230,6 +233,7 @@ impl<T: Ord> GenericSublist<T> {
                     }
                     continue;
                 }
+
                 if let Some(full) = node.full()
                     && !self.nodes[full].values.keys().all(&mut visit)
                 {
@@ -244,6 +248,7 @@ impl<T: Ord> GenericSublist<T> {
             }
             active = next;
         }
+
         Some(active.iter().all(|id| self.nodes[*id].values.keys().all(&mut visit)))
     }
 
@@ -274,7 +279,7 @@ impl<T: Ord> GenericSublist<T> {
         !self.match_until(subject, |_| false)
     }
 
-    /// How many values [`match_subject`](Self::match_subject) would visit. The reference stops at
+    /// How many values [`match_subject`](Self::match_subject) would visit. The Go server stops at
     /// the first `>` and so counts fewer where subjects overlap.
     pub fn num_interest(&self, subject: &[u8]) -> usize {
         let mut found = 0;
@@ -320,6 +325,7 @@ impl<T: Ord> GenericSublist<T> {
         if subject::has_empty_token(subject) {
             return true;
         }
+
         let mut active: Active = SmallVec::from_slice(&[self.root]);
         let mut next = Active::new();
         let mut tokens = subject::tokens(subject).peekable();
@@ -338,6 +344,7 @@ impl<T: Ord> GenericSublist<T> {
                     }
                 }
             }
+
             std::mem::swap(&mut active, &mut next);
             next.clear();
             if active.is_empty() {

@@ -50,18 +50,18 @@ pub(crate) enum Added {
     First,
     /// Not the first of its kind.
     Further,
-    /// It was already present; nothing changed.
+    /// The subscription was already present; nothing changed.
     Duplicate,
 }
 
 /// What removing a subscription did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Removed {
-    /// It was the last plain subscription, or the last of its queue group.
+    /// The last plain subscription, or the last of its queue group, was removed.
     Last,
     /// Other plain subscriptions, or other members of its queue group, remain.
     OthersRemain,
-    /// It was not there; nothing changed.
+    /// The subscription was not there; nothing changed.
     NotFound,
 }
 

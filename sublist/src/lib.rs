@@ -1,4 +1,32 @@
 //! Subjects, the subscription trie and other subject-keyed structures.
+//!
+//! # Example
+//!
+//! ```
+//! use std::sync::Arc;
+//! use sublist::{Sublist, Subscription};
+//!
+//! struct Plain(&'static str);
+//!
+//! impl Subscription for Plain {
+//!     fn subject(&self) -> &[u8] {
+//!         self.0.as_bytes()
+//!     }
+//!
+//!     fn queue(&self) -> Option<&[u8]> {
+//!         None
+//!     }
+//! }
+//!
+//! let list: Sublist<Arc<Plain>> = Sublist::with_cache();
+//! list.insert(Arc::new(Plain("orders.*")))?;
+//! list.insert(Arc::new(Plain("orders.>")))?;
+//!
+//! assert_eq!(list.match_subject(b"orders.new").plain().len(), 2);
+//! assert_eq!(list.match_subject(b"orders.eu.new").plain().len(), 1);
+//! assert!(!list.has_interest(b"orders"));
+//! # Ok::<(), sublist::SublistError>(())
+//! ```
 
 #![warn(unreachable_pub)]
 #![forbid(unsafe_code)]

@@ -53,7 +53,7 @@ impl SubjectHash {
 #[derive(Debug, Default)]
 pub struct ScanCursor {
     /// The literal table's count of rehashes at the last step.
-    moves: Option<u64>,
+    rehashes: Option<u64>,
     /// The literal table is done, and `at` is a node of the trie.
     in_trie: bool,
     at: usize,
@@ -193,6 +193,7 @@ impl<S: Subscriber> Sublist<S> {
             // waits for the lock.
             self.cache.clear();
             self.generation.fetch_add(1, Ordering::Release);
+
             for subscriber in subscribers.by_ref().take(BATCH_STEP) {
                 let removed = match subscription_shape(subscriber.subject()) {
                     None => Err(SublistError::InvalidSubject),
@@ -243,6 +244,7 @@ impl<S: Subscriber> Sublist<S> {
         if has_empty_token(subject) {
             return Arc::clone(&self.empty);
         }
+
         let index = self.index.read();
         let mut matches = Matches::new();
         index.collect(&self.hasher, hash, subject, &mut matches);
@@ -428,22 +430,24 @@ impl<S: Subscriber> Sublist<S> {
     /// scan is visited at least once. `see` must not call the sublist.
     pub fn scan_step(&self, cursor: &mut ScanCursor, mut see: impl FnMut(&S)) -> ScanStep {
         let index = self.index.read();
-        let ScanCursor { moves, in_trie, at } = cursor;
+        let ScanCursor { rehashes, in_trie, at } = cursor;
         if !*in_trie {
-            let now = index.literals.moves();
-            if moves.replace(now).is_some_and(|before| before != now) {
+            let now = index.literals.rehashes();
+            if rehashes.replace(now).is_some_and(|before| before != now) {
                 *at = 0;
                 return ScanStep::Restarted;
             }
-            let places = index.literals.places();
-            let end = places.min(*at + SCAN_STEP);
+            let slots = index.literals.slot_count();
+            let end = slots.min(*at + SCAN_STEP);
             index.literals.at(*at..end).for_each(|interest| interest.for_each(&mut see));
-            (*in_trie, *at) = if end == places { (true, 0) } else { (false, end) };
+            *in_trie = end == slots;
+            *at = if *in_trie { 0 } else { end };
             return ScanStep::Advanced;
         }
+
         index.trie.at(*at..*at + SCAN_STEP).for_each(|interest| interest.for_each(&mut see));
         *at += SCAN_STEP;
-        if *at >= index.trie.places() { ScanStep::Finished } else { ScanStep::Advanced }
+        if *at >= index.trie.slot_count() { ScanStep::Finished } else { ScanStep::Advanced }
     }
 
     /// Notifies the listener of whether there is a plain subscription to exactly this subject, now
@@ -522,6 +526,7 @@ impl<S: Subscriber> Sublist<S> {
                 Err(TrieFull) => return Err(SublistError::Full),
             }
         };
+
         index.inserts = index.inserts.wrapping_add(1);
         if added != Added::Duplicate {
             index.count = index.count.saturating_add(1);

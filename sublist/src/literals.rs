@@ -15,7 +15,7 @@ use crate::subscription::Subscriber;
 pub(crate) struct Literals<S> {
     table: HashTable<Entry<S>>,
     /// How often the table may have been rehashed.
-    moves: u64,
+    rehashes: u64,
 }
 
 #[derive(Debug)]
@@ -29,10 +29,10 @@ const SHRINK_FLOOR: usize = 1024;
 
 impl<S: Subscriber> Literals<S> {
     pub(crate) fn new() -> Self {
-        Self { table: HashTable::new(), moves: 0 }
+        Self { table: HashTable::new(), rehashes: 0 }
     }
 
-    /// `hash` is the hash of `subject` by the sublist's hasher, here and below.
+    /// The subscriptions to `subject`, whose hash by the sublist's hasher is `hash`.
     pub(crate) fn get(&self, hash: u64, subject: &[u8]) -> Option<&Interest<S>> {
         self.table
             .find(hash, |e| e.hash == hash && e.interest.subject() == subject)
@@ -46,7 +46,7 @@ impl<S: Subscriber> Literals<S> {
             None => {
                 let entry = Entry { hash, interest: Interest::One(subscriber) };
                 if self.table.len() == self.table.capacity() {
-                    self.moves += 1;
+                    self.rehashes += 1;
                 }
                 self.table.insert_unique(hash, entry, |e| e.hash);
                 Added::First
@@ -67,7 +67,7 @@ impl<S: Subscriber> Literals<S> {
         entry.remove();
         let (len, capacity) = (self.table.len(), self.table.capacity());
         if capacity > SHRINK_FLOOR && len < capacity / 8 {
-            self.moves += 1;
+            self.rehashes += 1;
             self.table.shrink_to(len.saturating_mul(2), |e| e.hash);
         }
         Removed::Last
@@ -78,18 +78,18 @@ impl<S: Subscriber> Literals<S> {
     }
 
     /// A counter that changes whenever entries may have moved to other buckets.
-    pub(crate) fn moves(&self) -> u64 {
-        self.moves
+    pub(crate) fn rehashes(&self) -> u64 {
+        self.rehashes
     }
 
     /// The number of buckets.
-    pub(crate) fn places(&self) -> usize {
+    pub(crate) fn slot_count(&self) -> usize {
         self.table.num_buckets()
     }
 
     /// The interests in the given buckets.
-    pub(crate) fn at(&self, places: Range<usize>) -> impl Iterator<Item = &Interest<S>> {
-        places.filter_map(|place| self.table.get_bucket(place)).map(|e| &e.interest)
+    pub(crate) fn at(&self, slots: Range<usize>) -> impl Iterator<Item = &Interest<S>> {
+        slots.filter_map(|place| self.table.get_bucket(place)).map(|e| &e.interest)
     }
 
     /// Panics when an invariant does not hold. For tests and fuzzing.

@@ -137,6 +137,7 @@ pub fn subscription_shape(subject: &[u8]) -> Option<SubjectShape> {
         }
         token_len = 0;
     }
+
     match (token_len, token_first) {
         (0, _) => None,
         (1, FULL_WILDCARD | PARTIAL_WILDCARD) => Some(SubjectShape::Wildcard),
@@ -179,7 +180,8 @@ fn is_subject_whitespace(b: u8) -> bool {
 /// Whether a published subject, whose tokens are all treated as literals, matches a filter that may
 /// hold wildcards. A subject with an empty token matches nothing.
 pub fn match_literal(literal: &[u8], filter: &[u8]) -> bool {
-    let (mut rest, mut wanted) = (literal, filter);
+    let mut rest = literal;
+    let mut wanted = filter;
     loop {
         // `rest` and `wanted` both start at a token.
         let token_len = match wanted {
@@ -198,13 +200,15 @@ pub fn match_literal(literal: &[u8], filter: &[u8]) -> bool {
                 same
             }
         };
+
         if token_len == 0 {
             return false;
         }
         match (rest.get(token_len..).unwrap_or_default(), wanted) {
             ([], []) => return true,
             ([TOKEN_SEPARATOR, tail @ ..], [TOKEN_SEPARATOR, wanted_tail @ ..]) => {
-                (rest, wanted) = (tail, wanted_tail);
+                rest = tail;
+                wanted = wanted_tail;
             }
             _ => return false,
         }
@@ -213,7 +217,7 @@ pub fn match_literal(literal: &[u8], filter: &[u8]) -> bool {
 
 /// Whether everything `subject` can stand for is matched by `filter`; both may hold wildcards.
 ///
-/// Two edge cases follow the reference exactly: the tokens under the filter's `>` are not checked,
+/// Two edge cases follow the Go server exactly: the tokens under the filter's `>` are not checked,
 /// even for emptiness, and a filter token that merely starts with `*` accepts any literal token. An
 /// empty token elsewhere gives false.
 pub fn is_subset_match(subject: &[u8], filter: &[u8]) -> bool {
@@ -247,7 +251,7 @@ pub fn subject_matches_filter(subject: &[u8], filter: &[u8]) -> bool {
 
 /// Whether some literal subject could match both subjects.
 ///
-/// As in the reference, when both hold wildcards a token that merely starts with `*` or `>` counts
+/// As in the Go server, when both hold wildcards a token that merely starts with `*` or `>` counts
 /// as able to match: false positives are possible, false negatives are not.
 pub fn subjects_collide(a: &[u8], b: &[u8]) -> bool {
     if a == b {
@@ -470,7 +474,7 @@ mod tests {
             ("hall..7", "*.*", false),
             ("hall..7", "hall.*.7", false),
             ("*.*", "hall..7", false),
-            // The corners kept from the reference.
+            // The corners kept from the Go server.
             ("foo..bar", "foo.>", true),
             ("foo.baz", "foo.*bar", true),
             ("foo.*", "foo.*bar", false),

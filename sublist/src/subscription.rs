@@ -11,7 +11,7 @@ pub trait Subscription: Send + Sync + 'static {
     /// The subject subscribed to. It must not change while the subscription is in a sublist.
     fn subject(&self) -> &[u8];
 
-    /// The queue group, `None` for a plain subscription. It must not change either.
+    /// The queue group, `None` for a plain subscription. It must not change while in a sublist.
     fn queue(&self) -> Option<&[u8]>;
 
     /// How many members of the queue group this subscription stands for: the remote weight of a
@@ -223,6 +223,7 @@ impl<S: Subscriber> Matches<S> {
             };
             let more = more.min(MAX_WEIGHT_SLOTS.saturating_sub(self.extra_slots));
             self.extra_slots = self.extra_slots.saturating_add(more);
+
             let at = match position {
                 Some(at) => at,
                 None => {

@@ -49,7 +49,7 @@ impl Counts {
 
     /// The counts capped at 2, which is all that readers need for plain subscriptions: a peer that
     /// holds one itself only needs to know whether others exist.
-    fn told_of_plain(self) -> [u32; 4] {
+    fn capped(self) -> [u32; 4] {
         [self.own, self.leafs, self.routed, self.above].map(|count| count.min(2))
     }
 }
@@ -178,6 +178,7 @@ impl<S: Subscriber> Tally<S> {
                 at
             }
         };
+
         let Some(entry) = self.entries.get_mut(at) else { return false };
         let before = entry.counts;
         let count = entry.counts.part(part);
@@ -187,11 +188,12 @@ impl<S: Subscriber> Tally<S> {
             self.forget(at);
             return false;
         }
-        let told = match subscription.queue() {
+
+        let is_reported = match subscription.queue() {
             Some(_) => before != counts,
-            None => before.told_of_plain() != counts.told_of_plain(),
+            None => before.capped() != counts.capped(),
         };
-        if told {
+        if is_reported {
             if entry.changed != 0 {
                 self.order.remove(&entry.changed);
             }
@@ -199,7 +201,7 @@ impl<S: Subscriber> Tally<S> {
             entry.changed = self.last;
             self.order.insert(self.last, at);
         }
-        told && !self.readers.is_empty()
+        is_reported && !self.readers.is_empty()
     }
 
     fn forget(&mut self, at: usize) {
@@ -223,12 +225,12 @@ impl<S: Subscriber> Tally<S> {
             while word != 0 {
                 let at = word_at * 64 + word.trailing_zeros() as usize;
                 word &= word - 1;
-                self.forgotten_by_one(at);
+                self.release(at);
             }
         }
     }
 
-    fn forgotten_by_one(&mut self, at: usize) {
+    fn release(&mut self, at: usize) {
         let Some(entry) = self.entries.get_mut(at) else { return };
         entry.known_by -= 1;
         if entry.known_by == 0 && entry.counts.total() == 0 {
@@ -236,8 +238,8 @@ impl<S: Subscriber> Tally<S> {
         }
     }
 
-    /// Calls `tell` for at most `max` unread changes, oldest first. `tell` returns whether the peer
-    /// knows of the interest from now on. Returns whether more changes remain.
+    /// Calls `notify` for at most `max` unread changes, oldest first. `notify` returns whether the
+    /// peer knows of the interest from now on. Returns whether more changes remain.
     pub fn read(
         &mut self,
         reader: &Reader,
@@ -250,11 +252,13 @@ impl<S: Subscriber> Tally<S> {
         for (&changed, &at) in unread.take(max) {
             state.read_to = changed;
             let Some(entry) = self.entries.get_mut(at) else { continue };
-            let (known, there) = (state.knows(at), entry.counts.total() > 0);
-            if !known && !there {
+            let known = state.knows(at);
+            let exists = entry.counts.total() > 0;
+            if !known && !exists {
                 continue;
             }
-            let knows = notify(Change { like: &entry.like, counts: entry.counts, known }) && there;
+
+            let knows = notify(Change { like: &entry.like, counts: entry.counts, known }) && exists;
             if knows != known {
                 state.set(at, knows);
                 if knows {
@@ -264,9 +268,10 @@ impl<S: Subscriber> Tally<S> {
                 }
             }
         }
+
         let more = self.order.last_key_value().is_some_and(|(&last, _)| last > state.read_to);
         for at in ended {
-            self.forgotten_by_one(at);
+            self.release(at);
         }
         more
     }

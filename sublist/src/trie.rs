@@ -65,7 +65,7 @@ const _: () = assert!(std::mem::size_of::<Node<std::sync::Arc<u8>>>() == 64);
 
 /// Where a subscription is kept.
 #[derive(Clone, Copy)]
-struct Place {
+struct InterestSlot {
     node: NodeId,
     /// In the node's `full` interest, not in `exact`.
     full: bool,
@@ -90,7 +90,8 @@ impl<S: Subscriber> Trie<S> {
         if self.nodes.is_empty() {
             self.nodes.push(Node::new(&[], ROOT, 0));
         }
-        let mut place = Place { node: ROOT, full: false };
+
+        let mut place = InterestSlot { node: ROOT, full: false };
         let mut path = PathHash::ROOT;
         let shape = Shape::of(subscriber.subject());
         let mut depth = 0;
@@ -107,10 +108,13 @@ impl<S: Subscriber> Trie<S> {
                 place.full = shape.full;
                 break;
             }
+
+            // The subject parts from the `*` tokens folded into this node, so unfold one.
             if node.folded() > 0 {
                 place.node = self.unfold(place.node)?;
                 continue;
             }
+
             let Some(token) = rest.next() else { break };
             depth += 1;
             let child = match token {
@@ -131,6 +135,7 @@ impl<S: Subscriber> Trie<S> {
                 }
             }
         }
+
         let interest = self.node_mut(place.node).interest_mut(place.full);
         Ok(match interest {
             Some(interest) => interest.add(subscriber),
@@ -164,6 +169,7 @@ impl<S: Subscriber> Trie<S> {
         if self.nodes.is_empty() || has_empty_token(subject) {
             return;
         }
+
         // Branches still to be followed: a node, its path and the tokens below it.
         let mut branches: SmallVec<[(NodeId, PathHash, Tokens<'_>); 8]> = SmallVec::new();
         let mut at = (ROOT, PathHash::ROOT, tokens(subject));
@@ -204,6 +210,7 @@ impl<S: Subscriber> Trie<S> {
             {
                 return;
             }
+
             at = match next {
                 Some((child, path)) => (child, path, rest),
                 None => match branches.pop() {
@@ -242,14 +249,14 @@ impl<S: Subscriber> Trie<S> {
     }
 
     /// The number of arena slots. A node never moves to another slot.
-    pub(crate) fn places(&self) -> usize {
+    pub(crate) fn slot_count(&self) -> usize {
         self.nodes.len()
     }
 
     /// The interests in the given arena slots; slots past the end are ignored.
-    pub(crate) fn at(&self, places: Range<usize>) -> impl Iterator<Item = &Interest<S>> {
-        let places = places.start..places.end.min(self.nodes.len());
-        places
+    pub(crate) fn at(&self, slots: Range<usize>) -> impl Iterator<Item = &Interest<S>> {
+        let slots = slots.start..slots.end.min(self.nodes.len());
+        slots
             .map(|place| self.node(place as NodeId))
             .flat_map(|node| node.exact.iter().chain(&node.full))
     }
@@ -260,6 +267,7 @@ impl<S: Subscriber> Trie<S> {
             assert!(self.free.is_empty() && self.edges.len() == 0);
             return;
         }
+
         let mut literal_children = vec![0_u32; self.nodes.len()];
         for (hash, child) in self.edges.iter() {
             let node = self.node(child);
@@ -268,6 +276,7 @@ impl<S: Subscriber> Trie<S> {
             literal_children[node.parent as usize] += 1;
         }
         self.edges.check_invariants();
+
         let free: std::collections::HashSet<NodeId> = self.free.iter().copied().collect();
         assert_eq!(free.len(), self.free.len(), "a node is freed once");
         let mut in_use = 0;
@@ -288,6 +297,7 @@ impl<S: Subscriber> Trie<S> {
                 assert!(place.is_some_and(|p| p.node as usize == id && p.full == full));
             }
         }
+
         let partial = self.nodes.iter().filter(|n| n.partial_child() != NO_CHILD).count();
         assert_eq!(self.edges.len() + partial + 1, in_use, "every node has one parent");
         assert!(in_use > 1 || self.node(ROOT).full.is_some(), "an empty trie keeps no arena");
@@ -326,10 +336,11 @@ impl<S: Subscriber> Trie<S> {
         })
     }
 
-    fn find(&self, hasher: &RandomState, subject: &[u8]) -> Option<Place> {
+    fn find(&self, hasher: &RandomState, subject: &[u8]) -> Option<InterestSlot> {
         if self.nodes.is_empty() {
             return None;
         }
+
         let mut at = ROOT;
         let mut path = PathHash::ROOT;
         let shape = Shape::of(subject);
@@ -338,8 +349,9 @@ impl<S: Subscriber> Trie<S> {
         loop {
             let node = self.node(at);
             if shape.partials_from(depth) == Some(node.folded()) {
-                return Some(Place { node: at, full: shape.full });
+                return Some(InterestSlot { node: at, full: shape.full });
             }
+
             depth += 1;
             at = match rest.next()? {
                 [PARTIAL_WILDCARD] => {
@@ -398,14 +410,19 @@ impl<S: Subscriber> Trie<S> {
     /// Unfolds one `*`: inserts a parent that takes over the node's token, and makes the node its
     /// `*` child. The interests stay in their arena slot.
     fn unfold(&mut self, id: NodeId) -> Result<NodeId, TrieFull> {
-        let (parent, hash) = (self.node(id).parent, self.node(id).edge_hash);
+        let parent = self.node(id).parent;
+        let hash = self.node(id).edge_hash;
         let above = self.allocate(&[], parent, hash)?;
+
         let node = self.node_mut(id);
         let token = std::mem::replace(&mut node.token, NodeToken::new(&[PARTIAL_WILDCARD]));
-        (node.parent, node.edge_hash) = (above, 0);
+        node.parent = above;
+        node.edge_hash = 0;
         node.fold(node.folded().saturating_sub(1));
         let new = self.node_mut(above);
-        (new.token, new.below) = (token, id);
+        new.token = token;
+        new.below = id;
+
         if self.node(parent).partial_child() == id {
             self.node_mut(parent).below = above;
         } else if self.edges.remove(hash, id) {
@@ -417,7 +434,8 @@ impl<S: Subscriber> Trie<S> {
     /// Frees a node without interests or children, and then each ancestor left without any.
     fn prune(&mut self, mut id: NodeId) {
         while id != ROOT && self.node(id).is_bare() {
-            let (parent, hash) = (self.node(id).parent, self.node(id).edge_hash);
+            let parent = self.node(id).parent;
+            let hash = self.node(id).edge_hash;
             if self.node(parent).partial_child() == id {
                 self.node_mut(parent).below = NO_CHILD;
             } else if self.edges.remove(hash, id) {

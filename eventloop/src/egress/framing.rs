@@ -80,12 +80,15 @@ impl Egress {
             recycle_all(staged, recycle);
             return HandOver::Closed;
         };
+
         q.writing = true;
         self.pending.fetch_add(bytes, Ordering::Relaxed);
         drop(q);
+
         framer(staged, recycle);
         self.recount(bytes, staged.iter().map(Chunk::len).sum());
         let (written_bytes, result) = write_chunks(&socket, staged, 0);
+
         let chunks = match result {
             WriteResult::Done => {
                 recycle_all(staged, recycle);
@@ -109,6 +112,7 @@ impl Egress {
             self.drop_queue(&mut q);
             return HandOver::Closed;
         }
+
         let written = rest.written_bytes;
         let pending = self.pending.fetch_sub(written, Ordering::Relaxed) - written;
         if !rest.chunks.is_empty() {
@@ -116,8 +120,10 @@ impl Egress {
                 DirectWrites { framer: None, unwritten: rest };
         }
         self.wake_waiters(&mut q, pending);
+
         let is_owner_waiting = std::mem::take(&mut q.writable_hint);
-        if (pending > 0 || is_owner_waiting) && !std::mem::replace(&mut q.flush_recorded, true) {
+        if (pending > 0 || is_owner_waiting) && !q.flush_recorded {
+            q.flush_recorded = true;
             self.owner.record(Note::Flush(self.token));
         }
         if pending == 0 { HandOver::Written } else { self.check_limit(&mut q, pending) }

@@ -44,13 +44,13 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Accepts a connection, unless that would take a second reserved descriptor, from `kept_from`
-    /// up.
-    pub(super) fn accept(&mut self, kept_from: RawFd) -> io::Result<(TcpStream, SocketAddr)> {
+    /// Accepts a connection, unless that would take a second reserved descriptor, from
+    /// `reserved_from` up.
+    pub(super) fn accept(&mut self, reserved_from: RawFd) -> io::Result<(TcpStream, SocketAddr)> {
         if self.is_short {
             // The system gives the lowest number that is free.
             let next = self.socket.as_fd().try_clone_to_owned()?;
-            if next.as_raw_fd() >= kept_from {
+            if next.as_raw_fd() >= reserved_from {
                 return Err(io::Error::from_raw_os_error(libc::EMFILE));
             }
         }
@@ -58,7 +58,8 @@ impl Listener {
             Socket::Tcp(socket) => socket.accept(),
             Socket::Local(socket) => socket.accept(),
         };
-        self.is_short = accepted.as_ref().is_ok_and(|(stream, _)| stream.as_raw_fd() >= kept_from);
+        self.is_short =
+            accepted.as_ref().is_ok_and(|(stream, _)| stream.as_raw_fd() >= reserved_from);
         accepted
     }
 }
@@ -89,15 +90,15 @@ impl<S: Service> Core<S> {
         if self.listeners.len() <= at {
             self.listeners.resize_with(at + 1, || None);
         }
-        let (pause_ms, paused, ready, is_short) = (0, false, false, false);
-        self.listeners[at] = Some(Listener { socket, pause_ms, paused, ready, is_short });
+        self.listeners[at] =
+            Some(Listener { socket, pause_ms: 0, paused: false, ready: false, is_short: false });
         Ok(())
     }
 
     /// Reserves the file descriptors from `first` up for the rest of the process. While no lower
     /// one is free, accepting pauses as if there were none at all.
     pub fn keep_descriptors(&mut self, first: RawFd) {
-        self.kept_from = first;
+        self.reserved_from = first;
     }
 
     /// Stops listening and closes the socket.
@@ -113,7 +114,7 @@ impl<S: Service> Core<S> {
     pub(super) fn accept(&mut self, service: &mut S, id: ListenerId) {
         for _ in 0..ACCEPTS_PER_PASS {
             let Some(Some(l)) = self.listeners.get_mut(id.0 as usize) else { return };
-            match l.accept(self.kept_from) {
+            match l.accept(self.reserved_from) {
                 Ok((stream, peer)) => {
                     l.pause_ms = 0;
                     service.accepted(self, id, stream, peer);

@@ -15,9 +15,9 @@ const HOLD_TICKS: u64 = 10;
 
 #[derive(Default)]
 pub(super) struct Held {
-    /// The number of full intakes that it still waits for.
-    rooms: usize,
-    /// Since when, if a destination was nearly full.
+    /// The number of full sinks that the connection still waits for.
+    full_sinks: usize,
+    /// When the hold began, if a destination was nearly full.
     pub(super) stalled: Option<Instant>,
     /// The number of destinations that have not drained yet.
     outstanding: usize,
@@ -29,13 +29,15 @@ pub(super) struct Held {
 impl<S: Service> Core<S> {
     /// Stops reading a connection until the destinations it filled have drained.
     pub(super) fn hold(&mut self, service: &mut S, token: Token, log: HandOverLog) {
-        let (mailbox, until) = (self.mailbox.clone(), self.now + HOLD_TICKS);
+        let mailbox = self.mailbox.clone();
+        let until = self.now + HOLD_TICKS;
         let Some(entry) = self.entry(token) else { return };
         if !entry.conn.as_ref().is_some_and(|conn| service.holds_producer(conn)) {
             return;
         }
-        let rooms = entry.held.as_ref().map_or(0, |held| held.rooms);
-        let mut held = Held { rooms, until, ..Held::default() };
+
+        let full_sinks = entry.held.as_ref().map_or(0, |held| held.full_sinks);
+        let mut held = Held { full_sinks, until, ..Held::default() };
         for (egress, bytes, gated) in log.heavy {
             // A connection must not wait for itself: its output may drain only if its input is
             // read.
@@ -54,8 +56,9 @@ impl<S: Service> Core<S> {
                 held.destinations.push((egress, bytes));
             }
         }
+
         let wait = held.outstanding > 0;
-        if wait || rooms > 0 {
+        if wait || full_sinks > 0 {
             entry.held = Some(Box::new(held));
         }
         if wait {
@@ -65,9 +68,9 @@ impl<S: Service> Core<S> {
 
     /// Stops reading the connections that filled queues of this process, until those have room.
     #[cold]
-    pub(super) fn hold_fillers(&mut self, service: &S) {
-        let full = self.stager.take_full_intakes();
-        for (token, filled) in std::mem::take(&mut self.fillers) {
+    pub(super) fn hold_sink_producers(&mut self, service: &S) {
+        let full = self.stager.take_full_sinks();
+        for (token, filled) in std::mem::take(&mut self.sink_producers) {
             let mailbox = &self.mailbox;
             let Some(entry) = Entry::find(&mut self.conns, token) else { continue };
             let Some(conn) = &entry.conn else { continue };
@@ -77,18 +80,18 @@ impl<S: Service> Core<S> {
                     && (!is_shared || sink.pauses_shared_connections())
                     && sink.wait_for_room(Waiter::new(mailbox.clone(), token))
             };
-            let rooms = full.iter().filter(waits).count();
-            if rooms > 0 {
-                entry.held.get_or_insert_default().rooms += rooms;
+            let full_sinks = full.iter().filter(waits).count();
+            if full_sinks > 0 {
+                entry.held.get_or_insert_default().full_sinks += full_sinks;
             }
         }
     }
 
-    /// A queue of this process has room again.
-    pub(super) fn room(&mut self, token: Token) {
+    /// Ends the connection's wait for one sink, which has room again.
+    pub(super) fn release_for_sink(&mut self, token: Token) {
         let Some(entry) = self.entry(token) else { return };
         let Some(held) = &mut entry.held else { return };
-        held.rooms = held.rooms.saturating_sub(1);
+        held.full_sinks = held.full_sinks.saturating_sub(1);
         self.release_if_done(token);
     }
 
@@ -96,7 +99,7 @@ impl<S: Service> Core<S> {
     fn release_if_done(&mut self, token: Token) {
         let Some(entry) = self.entry(token) else { return };
         let Some(held) = &entry.held else { return };
-        if held.rooms > 0 || held.outstanding > 0 {
+        if held.full_sinks > 0 || held.outstanding > 0 {
             return;
         }
         entry.held = None;
@@ -105,11 +108,14 @@ impl<S: Service> Core<S> {
         }
     }
 
-    pub(super) fn release(&mut self, service: &mut S, token: Token, replied: bool) {
+    /// Ends the connection's wait for one destination that has `drained`, or else for all of them
+    /// if the hold has timed out.
+    pub(super) fn release(&mut self, service: &mut S, token: Token, drained: bool) {
         let now = self.now;
         let Some(entry) = self.entry(token) else { return };
         let Some(held) = &mut entry.held else { return };
-        if replied {
+
+        if drained {
             held.outstanding = held.outstanding.saturating_sub(1);
         } else if held.outstanding == 0 {
             return;
@@ -118,21 +124,23 @@ impl<S: Service> Core<S> {
             self.arm(token, KIND_HOLD, until);
             return;
         } else {
+            // The hold timed out. Destinations that barely drained must not throttle producers.
             for (egress, before) in &held.destinations {
-                let now = egress.pending_bytes();
-                if now > HOLD_UNTIL_BYTES
-                    && before.saturating_sub(now) < (HOLD_ABOVE_BYTES - HOLD_UNTIL_BYTES) / 2
+                let pending = egress.pending_bytes();
+                if pending > HOLD_UNTIL_BYTES
+                    && before.saturating_sub(pending) < (HOLD_ABOVE_BYTES - HOLD_UNTIL_BYTES) / 2
                 {
                     egress.mark_lagging();
                 }
             }
             held.outstanding = 0;
         }
+
         if held.outstanding == 0
             && let Some(since) = held.stalled.take()
             && let Some(conn) = &mut entry.conn
         {
-            let timed_out = (!replied).then_some(Duration::from_millis(HOLD_TICKS));
+            let timed_out = (!drained).then_some(Duration::from_millis(HOLD_TICKS));
             service.unstalled(conn, Stall { lasted: since.elapsed(), timed_out });
         }
         self.release_if_done(token);

@@ -9,8 +9,8 @@ use std::net::Shutdown;
 
 /// How often a closing connection's remaining output is looked at, in ticks.
 const DRAIN_CHECK_TICKS: u64 = 5;
-/// Longest that a closing connection's output is waited for: the write deadline of the reference's
-/// default, which ends a drain without progress anyway.
+/// The longest wait for a closing connection's output. It equals the Go server's default write
+/// deadline, which ends a drain without progress anyway.
 const DRAIN_LIMIT_TICKS: u64 = 10_000;
 
 impl<S: Service> Core<S> {
@@ -21,6 +21,7 @@ impl<S: Service> Core<S> {
         entry.held = None;
         entry.carry = Vec::new();
         entry.carry_more = false;
+
         let mut io = Io::new(
             now,
             &mut self.stager,
@@ -31,10 +32,11 @@ impl<S: Service> Core<S> {
         io.close(flush);
         service.closed(conn, &mut io, cause);
         io.hand_over_now();
+
         let close_reason = io.close_reason;
         if flush {
             if let Some(layers) = &mut entry.layers {
-                layers.say_farewell(close_reason);
+                layers.set_close_reason(close_reason);
             }
             if let Some(tls) = &mut entry.tls {
                 tls.close();
@@ -45,6 +47,7 @@ impl<S: Service> Core<S> {
             self.flush(token);
         }
         self.flush_own();
+
         let Some(entry) = self.entry(token) else { return };
         let may_write = flush && !entry.tls_away && !entry.egress.is_closed();
         if may_write && entry.has_output() {
@@ -67,7 +70,7 @@ impl<S: Service> Core<S> {
         self.slots.put(entry.egress.slot());
     }
 
-    pub(super) fn drain_check(&mut self, service: &mut S, token: Token) {
+    pub(super) fn check_drain(&mut self, service: &mut S, token: Token) {
         let now = self.now;
         let Some(entry) = self.entry(token) else { return };
         if entry.conn.is_some() {
@@ -88,7 +91,9 @@ impl<S: Service> Core<S> {
             && entry.conn.as_ref().is_some_and(|conn| service.reads_after_reset(conn))
         {
             // Nothing more arrives, so reading comes to the end and closes the connection.
-            (entry.readable, entry.read_closed, entry.write_closed) = (true, true, true);
+            entry.readable = true;
+            entry.read_closed = true;
+            entry.write_closed = true;
             return self.make_ready(token);
         }
         let cause = error.map_or(Cause::SlowConsumerPending, Cause::Write);

@@ -21,13 +21,14 @@ impl<S: Service> Core<S> {
         token
     }
 
-    /// Lets bytes arrive on such a connection, through its layers. The next pass reads them.
+    /// Lets bytes arrive on a detached connection, through its layers. The next pass reads them.
     pub fn inject(&mut self, token: Token, bytes: &[u8]) {
         let Some(entry) = self.entry(token) else { return };
         match &mut entry.layers {
             None => entry.carry.extend_from_slice(bytes),
             Some(layers) => {
-                let (mut buffer, mut received) = (bytes.to_vec(), bytes.len());
+                let mut buffer = bytes.to_vec();
+                let mut received = bytes.len();
                 buffer.resize(received.max(BLOCK_BYTES), 0);
                 while received > 0 || layers.has_unread() {
                     let decoded = layers.decode(&mut buffer, std::mem::take(&mut received)).0;
@@ -39,7 +40,7 @@ impl<S: Service> Core<S> {
         self.make_ready(token);
     }
 
-    /// Takes all that such a connection has sent, as its layers have encoded it.
+    /// Takes all that a detached connection has sent, as its layers have encoded it.
     pub fn take_output(&mut self, token: Token) -> Vec<u8> {
         let mut output = Vec::new();
         while let Some(entry) = self.entry(token) {

@@ -68,19 +68,29 @@ const KIND_ACCEPT: u8 = 253;
 /// The allocator of slots: small numbers that are unique among the open connections of all
 /// reactors.
 #[derive(Default)]
-pub struct Slots(Mutex<(Vec<u32>, u32)>);
+pub struct Slots(Mutex<FreeSlots>);
+
+#[derive(Default)]
+struct FreeSlots {
+    /// The slots of closed connections.
+    returned: Vec<u32>,
+    /// The lowest slot that was never used.
+    next: u32,
+}
 
 impl Slots {
     fn take(&self) -> u32 {
-        let mut s = self.0.lock();
-        s.0.pop().unwrap_or_else(|| {
-            s.1 += 1;
-            s.1 - 1
-        })
+        let mut free = self.0.lock();
+        if let Some(slot) = free.returned.pop() {
+            return slot;
+        }
+        let slot = free.next;
+        free.next += 1;
+        slot
     }
 
     fn put(&self, slot: u32) {
-        self.0.lock().0.push(slot);
+        self.0.lock().returned.push(slot);
     }
 }
 
@@ -161,10 +171,10 @@ pub struct Core<S: Service> {
     flushed: u64,
     /// Connections that staged something for a queue of this process since the last hand-over, with
     /// that queue.
-    fillers: Vec<(Token, SinkId)>,
+    sink_producers: Vec<(Token, SinkId)>,
     listeners: Vec<Option<Listener>>,
     /// File descriptors from this number up are reserved for other uses than connections.
-    kept_from: RawFd,
+    reserved_from: RawFd,
     stop: bool,
     stop_when_drained: bool,
 }
@@ -231,12 +241,16 @@ impl<S: Service> Core<S> {
             self.mailbox.clone(),
             limits,
         ));
+
         let mut layers = None;
         let mut io = Io::new(self.now, &mut self.stager, &egress, socket.as_deref(), &mut layers);
         let conn = make(&mut io);
         io.hand_over_now();
-        let (close, arm) = (io.close, std::mem::take(&mut io.arm));
-        let (tls, elsewhere) = (io.start_tls.take(), io.tls_elsewhere);
+
+        let close = io.close;
+        let arm = std::mem::take(&mut io.arm);
+        let tls = io.start_tls.take();
+        let elsewhere = io.tls_elsewhere;
         let is_layered = io.is_layered;
         self.conns.insert(Entry {
             generation: token.generation,
@@ -260,6 +274,7 @@ impl<S: Service> Core<S> {
             tls_away: false,
             armed: SmallVec::new(),
         });
+
         for (kind, tick) in arm {
             self.arm(token, kind, tick);
         }
@@ -348,6 +363,7 @@ impl<S: Service> Core<S> {
         }
         let session = entry.tls.as_ref().map(|t| t.session());
         let result = f(service, conn, &mut io, session);
+
         // Handed over with the output of another connection, its own would stay behind the fence.
         let is_fenced = |io: &Io<'_>| io.stager.destinations() > 0 && io.egress.is_fenced();
         if io.stager.take_meets_fence()
@@ -358,11 +374,17 @@ impl<S: Service> Core<S> {
         {
             io.hand_over_now();
         }
-        let (close, arm, log) =
-            (io.close, std::mem::take(&mut io.arm), std::mem::take(&mut io.hand_over));
-        let (tls, elsewhere, pause) = (io.start_tls.take(), io.tls_elsewhere, io.pause);
+
+        // `io` borrows parts of `self`, so take its requests out before applying them.
+        let close = io.close;
+        let arm = std::mem::take(&mut io.arm);
+        let log = std::mem::take(&mut io.hand_over);
+        let tls = io.start_tls.take();
+        let elsewhere = io.tls_elsewhere;
+        let pause = io.pause;
         let is_layered = io.is_layered;
-        self.fillers.extend(self.stager.take_touched_intakes().map(|sink| (token, sink)));
+
+        self.sink_producers.extend(self.stager.take_touched_sinks().map(|sink| (token, sink)));
         if !self.stager.to_flush_later.is_empty() {
             self.to_flush.extend(self.stager.to_flush_later.drain(..));
             let until = self.flushed + self.to_flush.len() as u64;
@@ -370,6 +392,7 @@ impl<S: Service> Core<S> {
                 entry.fans_out_until = until;
             }
         }
+
         for (kind, tick) in arm {
             self.arm(token, kind, tick);
         }
@@ -379,17 +402,19 @@ impl<S: Service> Core<S> {
         if let Some(session) = tls {
             self.start_tls(token, session, elsewhere);
         }
+
         self.flush_own();
         if is_layered {
             self.flush(token);
         }
+
         if let Some(flush) = close {
             self.begin_close(service, token, Cause::Requested, flush);
         } else if !log.heavy.is_empty() {
             self.hold(service, token, log);
         }
-        if self.stager.has_full_intakes() {
-            self.hold_fillers(service);
+        if self.stager.has_full_sinks() {
+            self.hold_sink_producers(service);
         }
         Some(result)
     }
@@ -449,16 +474,16 @@ impl<S: Service> Reactor<S> {
             ready: Vec::new(),
             to_flush: VecDeque::new(),
             flushed: 0,
-            fillers: Vec::new(),
+            sink_producers: Vec::new(),
             listeners: Vec::new(),
-            kept_from: RawFd::MAX,
+            reserved_from: RawFd::MAX,
             stop: false,
             stop_when_drained: false,
         };
         Ok(Reactor { poll, core, messages: Arc::new(Mutex::new(Vec::new())) })
     }
 
-    /// For other threads to reach this reactor.
+    /// A handle by which other threads send messages to this reactor.
     pub fn sender(&self) -> Sender<S::Message> {
         Sender::new(self.messages.clone(), self.core.mailbox.clone())
     }
@@ -481,6 +506,7 @@ impl<S: Service> Reactor<S> {
             if core.stop_when_drained && core.conns.is_empty() {
                 break;
             }
+
             let busy = core.is_busy();
             let timeout = if busy {
                 Some(Duration::ZERO)
@@ -493,6 +519,7 @@ impl<S: Service> Reactor<S> {
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
                 r => r?,
             }
+
             let began = Instant::now();
             core.now = began.duration_since(core.started).as_millis() as u64;
             core.stager.wall_nanos = wall_nanos();
@@ -506,6 +533,7 @@ impl<S: Service> Reactor<S> {
             } else {
                 trimmed = false;
             }
+
             for event in &events {
                 match event.token().0 {
                     WAKER => {}
@@ -532,6 +560,7 @@ impl<S: Service> Reactor<S> {
                     }
                 }
             }
+
             self.pass(service, &mut lists);
             service.pass_ended(began.elapsed());
         }
@@ -540,18 +569,21 @@ impl<S: Service> Reactor<S> {
 
     /// Everything of a pass that follows the poll.
     fn pass(&mut self, service: &mut S, lists: &mut Lists) {
-        let (core, Lists { notes, due, ready }) = (&mut self.core, lists);
+        let core = &mut self.core;
+        let Lists { notes, due, ready } = lists;
+
         core.mailbox.open();
         let messages = std::mem::take(&mut *self.messages.lock());
         for m in messages {
             service.message(core, m);
         }
+
         core.mailbox.take_notes(notes);
         for note in notes.drain(..) {
             match note {
                 Note::Flush(t) => core.to_flush.push_back(t),
                 Note::Resume(t) => core.release(service, t, true),
-                Note::Room(t) => core.room(t),
+                Note::Room(t) => core.release_for_sink(t),
                 Note::Blocked(t) => {
                     if let Some(tick) = core.entry(t).and_then(|e| e.egress.deadline()) {
                         core.arm(t, KIND_WRITE_DEADLINE, tick);
@@ -561,28 +593,32 @@ impl<S: Service> Reactor<S> {
                 Note::Close(t) => core.closed_elsewhere(service, t),
             }
         }
+
         core.flush_some();
         for n in 0..core.listeners.len() {
             if core.listeners[n].as_ref().is_some_and(|l| l.ready) {
                 core.accept(service, ListenerId(n as u16));
             }
         }
+
         std::mem::swap(&mut core.ready, ready);
         for token in ready.drain(..) {
             core.read(service, token);
         }
+
         core.read_clock();
         core.wheel.expire(core.now, |t| due.push(t));
         for timer in due.drain(..) {
             core.fire(service, timer);
         }
+
         core.stager.hand_over(core.now, None, |_, _| {});
-        if core.stager.has_full_intakes() {
-            core.hold_fillers(service);
+        if core.stager.has_full_sinks() {
+            core.hold_sink_producers(service);
         }
-        core.fillers.clear();
+        core.sink_producers.clear();
         // What the service staged outside a connection's turn is no connection's doing.
-        core.stager.take_touched_intakes().for_each(drop);
+        core.stager.take_touched_sinks().for_each(drop);
         core.flush_own();
     }
 }
@@ -607,13 +643,15 @@ impl<S: Service> Core<S> {
             }
             return;
         }
+
+        // The wheel cancels nothing: a timer that an earlier one replaced is no longer in `armed`.
         let Some(entry) = self.entry(token) else { return };
         let Some(at) = entry.armed.iter().position(|a| *a == (kind, tick)) else { return };
         entry.armed.swap_remove(at);
         match kind {
             KIND_WRITE_DEADLINE => self.write_deadline(service, token),
             KIND_HOLD => self.release(service, token, false),
-            KIND_DRAIN => self.drain_check(service, token),
+            KIND_DRAIN => self.check_drain(service, token),
             _ => {
                 self.run(service, token, |service, conn, io, _| service.timer(conn, io, kind));
             }

@@ -30,11 +30,13 @@ impl<S: Service> Core<S> {
         if entry.fans_out_until > self.flushed {
             return self.make_ready(token);
         }
+
         let carried = entry.carry.len();
         let mut carry = std::mem::take(&mut entry.carry);
         let feed_carried = std::mem::take(&mut entry.carry_more);
         let wanted = entry.wanted;
         let socket = entry.socket.clone();
+
         if carried > BLOCK_BYTES || (wanted > BLOCK_BYTES && !feed_carried) {
             // A payload larger than a block is gathered in a buffer of its own, which grows with
             // what has really arrived, and is then shared as it is.
@@ -52,6 +54,7 @@ impl<S: Service> Core<S> {
                     return;
                 }
             }
+
             let shared = Bytes::from(carry);
             let mut input = Input {
                 bytes: &shared,
@@ -64,6 +67,7 @@ impl<S: Service> Core<S> {
             }
             return;
         }
+
         let mut block = self.stager.pool.block();
         let room = match block.bytes_mut() {
             Some(b) if carried <= b.len() => b,
@@ -73,6 +77,7 @@ impl<S: Service> Core<S> {
         room[..carried].copy_from_slice(&carry);
         // The freed buffer goes to the allocator: an idle connection holds none.
         drop(carry);
+
         let mut n = 0;
         // Process leftover commands before reading, since the read may find the connection closed.
         if !feed_carried {
@@ -89,6 +94,7 @@ impl<S: Service> Core<S> {
                 }
             }
         }
+
         let mut input = Input {
             bytes: &block.bytes()[..carried + n],
             source: InputSource::Block(&block),
@@ -136,11 +142,13 @@ impl<S: Service> Core<S> {
         if entry.layers.is_some() {
             return self.read_layered(service, token, socket, into);
         }
+
         let Some(tls) = &mut entry.tls else {
             let read = socket.read(into);
             let full = read.as_ref().is_ok_and(|n| *n == into.len());
             return self.read_result(service, token, read, full);
         };
+
         let read = tls.read(socket, into, &mut self.tls_buffers);
         if read.elsewhere {
             let tls = entry.tls.take()?;
@@ -148,6 +156,7 @@ impl<S: Service> Core<S> {
             service.handshake(token, Handshake::new(tls));
             return None;
         }
+
         let established = tls.just_established();
         let handshaking = tls.session().is_handshaking();
         if established || handshaking || read.plaintext.is_err() {
@@ -191,6 +200,7 @@ impl<S: Service> Core<S> {
             }
             read
         };
+
         let received = below.plaintext.unwrap_or(0);
         let (read, responses) = layers.decode(into, received);
         // If nothing was decoded, read again: the end of the stream may follow directly.
@@ -260,6 +270,7 @@ impl<S: Service> Core<S> {
         let Some(taken) = taken else { return };
         let rest = input.bytes.get(taken.used..).unwrap_or_default();
         let Some(entry) = self.entry(token) else { return };
+
         if taken.secure
             && let Some(tls) = &mut entry.tls
         {
@@ -267,6 +278,7 @@ impl<S: Service> Core<S> {
             tls.replay(rest.to_vec());
             return self.make_ready(token);
         }
+
         // Input that was left early has not been parsed, so it may already hold a complete command.
         entry.wanted = if taken.more { 0 } else { taken.wanted };
         if !rest.is_empty() {
@@ -284,7 +296,7 @@ impl<S: Service> Core<S> {
     pub(super) fn start_tls(&mut self, token: Token, session: TlsSession, elsewhere: bool) {
         let Some(entry) = self.entry(token) else { return };
         let mut tls = Tls::new(session);
-        tls.greet();
+        tls.start_handshake();
         if elsewhere {
             tls.step_elsewhere();
         }

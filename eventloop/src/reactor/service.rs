@@ -37,7 +37,7 @@ pub enum Cause {
     SlowConsumerDeadline {
         /// Bytes pending.
         bytes: usize,
-        /// Chunks they are in.
+        /// The number of chunks that hold the pending bytes.
         chunks: usize,
     },
 }
@@ -130,12 +130,10 @@ pub trait Service: Sized {
     fn recovered(&mut self, conn: &mut Self::Conn, recovery: Recovery) {
         let _ = (conn, recovery);
     }
-    /// Whether that connection is held back for destinations that it fills.
+    /// Whether `conn` is held back for destinations that it fills.
     fn holds_producer(&self, conn: &Self::Conn) -> bool;
-    /// Whether that connection carries the traffic of many unrelated producers. A full intake
-    /// pauses it only if
-    /// [`BatchSink::pauses_shared_connections`](crate::BatchSink::pauses_shared_connections) says
-    /// so.
+    /// Whether `conn` carries the traffic of many unrelated producers. A full sink pauses it only
+    /// if the sink [asks for that](crate::BatchSink::pauses_shared_connections).
     fn is_shared(&self, conn: &Self::Conn) -> bool {
         let _ = conn;
         false

@@ -59,7 +59,7 @@ impl<'a> Input<'a> {
 pub struct Io<'a> {
     /// Ticks (milliseconds) since the reactor started.
     pub now: u64,
-    /// The tick at which the socket last had bytes. Those count that the state machine has not seen:
+    /// The tick at which the socket last had bytes, even if the state machine has not seen them:
     /// parts of a payload or frame, and the input of a connection that is held or paused.
     pub input_at: u64,
     /// The thread's stages.
@@ -86,16 +86,16 @@ pub(super) struct Turn {
     /// The time of the first clock check.
     pub(super) began: Option<Instant>,
     /// The bytes staged at the last clock check.
-    looked_at_bytes: usize,
+    checked_at_bytes: usize,
 }
 
 impl Turn {
     /// Whether it is time for other connections.
     fn is_over(&mut self, staged_bytes: usize, clock: impl FnOnce() -> Instant) -> bool {
-        if staged_bytes.saturating_sub(self.looked_at_bytes) < TURN_CHECK_BYTES {
+        if staged_bytes.saturating_sub(self.checked_at_bytes) < TURN_CHECK_BYTES {
             return false;
         }
-        self.looked_at_bytes = staged_bytes;
+        self.checked_at_bytes = staged_bytes;
         let now = clock();
         now.duration_since(*self.began.get_or_insert(now)) >= TURN
     }
@@ -103,6 +103,8 @@ impl Turn {
 
 #[derive(Default)]
 pub(super) struct HandOverLog {
+    /// The destinations left with much output: each with its pending bytes, and whether it is
+    /// nearly full.
     pub(super) heavy: SmallVec<[(Arc<Egress>, usize, bool); 2]>,
 }
 
@@ -203,7 +205,7 @@ impl<'a> Io<'a> {
     }
 
     /// Sets the close message that the layers send if the connection closes with a flush.
-    pub fn set_farewell(&mut self, close_reason: CloseReason) {
+    pub fn set_close_reason(&mut self, close_reason: CloseReason) {
         self.close_reason = close_reason;
     }
 
@@ -241,7 +243,7 @@ impl<'a> Io<'a> {
             return true;
         }
         self.hand_over_now();
-        self.hand_over.heavy.is_empty() && !self.stager.has_full_intakes()
+        self.hand_over.heavy.is_empty() && !self.stager.has_full_sinks()
     }
 
     /// Hands over everything staged so far, unless it is all for this connection. Output staged for
@@ -254,14 +256,14 @@ impl<'a> Io<'a> {
 
     /// Hands over everything staged so far.
     pub fn hand_over_now(&mut self) {
-        self.turn.looked_at_bytes = 0;
+        self.turn.checked_at_bytes = 0;
         let log = &mut self.hand_over;
-        self.stager.hand_over(self.now, Some(self.egress.slot()), |e, r| log.see(e, r));
+        self.stager.hand_over(self.now, Some(self.egress.slot()), |e, r| log.record(e, r));
     }
 }
 
 impl HandOverLog {
-    fn see(&mut self, egress: &Arc<Egress>, result: HandOver) {
+    fn record(&mut self, egress: &Arc<Egress>, result: HandOver) {
         if let HandOver::Pending(bytes) = result
             && (bytes > HOLD_ABOVE_BYTES || egress.is_gated())
             && !self.heavy.iter().any(|(e, ..)| Arc::ptr_eq(e, egress))
@@ -285,7 +287,7 @@ mod tests {
         assert!(!turn.is_over(2 * TURN_CHECK_BYTES, after(1)));
         assert!(!turn.is_over(2 * TURN_CHECK_BYTES + 1, || panic!("nor is little more")));
         // As much again, after it was handed over.
-        turn.looked_at_bytes = 0;
+        turn.checked_at_bytes = 0;
         assert!(turn.is_over(2 * TURN_CHECK_BYTES, after(2)));
     }
 }

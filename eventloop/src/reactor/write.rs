@@ -32,7 +32,9 @@ impl<S: Service> Core<S> {
         let now = self.now;
         let Some(entry) = Entry::find(&mut self.conns, token) else { return };
         let Some(socket) = entry.socket.as_ref().filter(|_| !entry.tls_away) else { return };
-        let (pool, buffers) = (&mut self.stager.pool, &mut self.tls_buffers);
+
+        let pool = &mut self.stager.pool;
+        let buffers = &mut self.tls_buffers;
         // These buffers mostly came from other threads, which will need buffers again.
         let mailbox = &self.mailbox;
         let mut recycle = |buffer| {
@@ -40,6 +42,7 @@ impl<S: Service> Core<S> {
                 pool.put_staging(buffer);
             }
         };
+
         let egress = &entry.egress;
         let layers = entry.layers.as_deref_mut();
         let flushed = match (&mut entry.tls, layers) {
@@ -50,6 +53,7 @@ impl<S: Service> Core<S> {
                 return;
             }
         };
+
         match flushed {
             Flushed::Done => {}
             Flushed::Full => egress.mark_blocked(now),

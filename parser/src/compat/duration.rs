@@ -15,19 +15,19 @@ const UNITS: [(&[u8], u64); 8] = [
 ];
 
 const SECOND: u64 = 1_000_000_000;
-/// That of the most negative duration.
+/// The magnitude of the most negative duration, in nanoseconds.
 const MAX_MAGNITUDE: u64 = 1 << 63;
 
 /// Why a text is no duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError<'a> {
-    /// It is malformed, or beyond 64 bits of nanoseconds.
+    /// The text is malformed, or beyond 64 bits of nanoseconds.
     #[error("time: invalid duration {}", quote_ascii(.0))]
     Invalid(&'a [u8]),
     /// A number has no unit.
     #[error("time: missing unit in duration {}", quote_ascii(.0))]
     MissingUnit(&'a [u8]),
-    /// The unit, and the whole text.
+    /// A unit is unknown. Holds the unit and the whole text.
     #[error("time: unknown unit {} in duration {}", quote_ascii(.0), quote_ascii(.1))]
     UnknownUnit(&'a [u8], &'a [u8]),
 }
@@ -59,6 +59,7 @@ pub fn parse(text: &[u8]) -> Result<i64, DurationError<'_>> {
         b"" => return Err(invalid),
         _ => {}
     }
+
     let mut total = 0_u64;
     while !rest.is_empty() {
         let (whole, mut tail) = rest.split_at(digits(rest));
@@ -70,6 +71,7 @@ pub fn parse(text: &[u8]) -> Result<i64, DurationError<'_>> {
             return Err(invalid);
         }
         let whole = number(whole).ok_or(invalid)?;
+
         let unit_len = tail.iter().position(|byte| *byte == b'.' || byte.is_ascii_digit());
         let (unit, tail) = tail.split_at(unit_len.unwrap_or(tail.len()));
         let scale = match UNITS.iter().find(|(name, _)| *name == unit) {
@@ -77,6 +79,7 @@ pub fn parse(text: &[u8]) -> Result<i64, DurationError<'_>> {
             None if unit.is_empty() => return Err(DurationError::MissingUnit(text)),
             None => return Err(DurationError::UnknownUnit(unit, text)),
         };
+
         total = whole
             .checked_mul(scale)
             .and_then(|nanos| nanos.checked_add(fraction_of(scale, fraction))?.checked_add(total))
@@ -84,17 +87,20 @@ pub fn parse(text: &[u8]) -> Result<i64, DurationError<'_>> {
             .ok_or(invalid)?;
         rest = tail;
     }
+
     let signed = if negative { 0_i64.checked_sub_unsigned(total) } else { total.try_into().ok() };
     signed.ok_or(invalid)
 }
 
-/// `0.digits` times `scale`. In floating point, since the reference's rounding shows in the result.
+/// `0.digits` times `scale`. In floating point, since the Go server's rounding shows in the result.
 fn fraction_of(scale: u64, digits: &[u8]) -> u64 {
-    let (mut value, mut divisor) = (0, 1.0);
+    let mut value = 0;
+    let mut divisor = 1.0;
     // Digits beyond the precision of 63 bits are dropped.
     for digit in digits {
         let Some(next) = push_digit(value, digit).filter(|n| *n < MAX_MAGNITUDE) else { break };
-        (value, divisor) = (next, divisor * 10.0);
+        value = next;
+        divisor *= 10.0;
     }
     (value as f64 * (scale as f64 / divisor)) as u64
 }
@@ -136,7 +142,8 @@ pub fn format(nanos: i64) -> String {
         };
         return format!("{sign}{}{unit}", decimal(nanos, scale));
     }
-    let (hours, minutes) = (nanos / (3600 * SECOND), nanos / (60 * SECOND) % 60);
+    let hours = nanos / (3600 * SECOND);
+    let minutes = nanos / (60 * SECOND) % 60;
     let seconds = decimal(nanos % (60 * SECOND), SECOND);
     match (hours, minutes) {
         (0, 0) => format!("{sign}{seconds}s"),

@@ -1,9 +1,9 @@
-//! JSON from peers, validated and decoded as the reference does: CONNECT and INFO.
+//! JSON from peers, validated and decoded as the Go server does: CONNECT and INFO.
 //!
 //! The whole text is validated first, then its fields are read: names match in any case, unknown
 //! ones are ignored, `null` changes nothing, the last of several duplicates wins, and a value of
 //! the wrong type is an error that does not affect later fields. Invalid UTF-8 and unpaired
-//! surrogates become U+FFFD. Errors have the wording that operators know from the reference's logs.
+//! surrogates become U+FFFD. Errors have the wording that operators know from the Go server's logs.
 //! Nothing here recurses: depth is bounded, and costs no stack.
 
 use crate::compat::quote::quote;
@@ -118,7 +118,8 @@ pub fn decode(
             "json: cannot unmarshal {found} into Go value of type server.{name}"
         )));
     }
-    let mut wrong = Wrong(None);
+
+    let mut wrong = FirstTypeError(None);
     reader.members(&mut |reader, key| {
         let exact = fields.iter().position(|(field, _)| own_name(field) == key);
         let field = exact.or_else(|| {
@@ -139,9 +140,9 @@ fn own_name(field: &str) -> &str {
 }
 
 /// The first value of a wrong type.
-struct Wrong(Option<JsonError>);
+struct FirstTypeError(Option<JsonError>);
 
-impl Wrong {
+impl FirstTypeError {
     fn record(&mut self, found: &str, place: &str, wanted: &str) {
         self.0.get_or_insert_with(|| {
             JsonError::new(format!(
@@ -165,7 +166,7 @@ impl<'a> Reader<'a> {
 
     /// Skips the next value, and returns its text.
     pub fn raw(&mut self) -> &'a [u8] {
-        self.blanks();
+        self.skip_blanks();
         let start = self.at;
         self.skip();
         self.json.get(start..self.at).unwrap_or_default()
@@ -175,7 +176,7 @@ impl<'a> Reader<'a> {
     pub fn elements(&mut self, each: &mut dyn FnMut(&mut Self)) {
         self.at += 1;
         loop {
-            self.blanks();
+            self.skip_blanks();
             match self.byte() {
                 b']' => break,
                 b',' => self.at += 1,
@@ -190,15 +191,15 @@ impl<'a> Reader<'a> {
         self.json.get(self.at).copied().unwrap_or(0)
     }
 
-    fn blanks(&mut self) {
+    fn skip_blanks(&mut self) {
         while is_blank(self.byte()) {
             self.at += 1;
         }
     }
 
-    /// The type of the value that comes next, by the reference's name.
+    /// The type of the value that comes next, by the Go server's name.
     pub fn peek_type(&mut self) -> &'static str {
-        self.blanks();
+        self.skip_blanks();
         match self.byte() {
             b'{' => "object",
             b'[' => "array",
@@ -213,11 +214,11 @@ impl<'a> Reader<'a> {
     pub fn members(&mut self, each: &mut dyn FnMut(&mut Self, &str)) {
         self.at += 1;
         loop {
-            self.blanks();
+            self.skip_blanks();
             match self.byte() {
                 b'"' => {
                     let key = self.text();
-                    self.blanks();
+                    self.skip_blanks();
                     // The colon.
                     self.at += 1;
                     each(self, &key);
@@ -229,7 +230,13 @@ impl<'a> Reader<'a> {
         self.at += 1;
     }
 
-    fn value(&mut self, kind: Kind, place: &str, field: &str, wrong: &mut Wrong) -> Option<Value> {
+    fn value(
+        &mut self,
+        kind: Kind,
+        place: &str,
+        field: &str,
+        wrong: &mut FirstTypeError,
+    ) -> Option<Value> {
         let found = self.peek_type();
         match (kind, found) {
             (Kind::Bool, "bool") => {
@@ -254,8 +261,11 @@ impl<'a> Reader<'a> {
                     let place = format!("SubjectPermission.{field}.{list}");
                     let taken = reader.value(Kind::Texts, &place, list, wrong);
                     if let Some(Value::Texts(subjects)) = taken {
-                        let allows = list == "allow";
-                        *(if allows { &mut lists.allow } else { &mut lists.deny }) = subjects;
+                        if list == "allow" {
+                            lists.allow = subjects;
+                        } else {
+                            lists.deny = subjects;
+                        }
                     }
                 });
                 return Some(Value::Permission(lists));
@@ -270,7 +280,7 @@ impl<'a> Reader<'a> {
     }
 
     /// An array whose elements must be strings.
-    fn texts(&mut self, place: &str, wrong: &mut Wrong) -> Vec<String> {
+    fn texts(&mut self, place: &str, wrong: &mut FirstTypeError) -> Vec<String> {
         let mut texts = Vec::new();
         self.elements(&mut |reader| {
             match reader.peek_type() {
@@ -285,11 +295,11 @@ impl<'a> Reader<'a> {
 
     /// Skips the next value.
     pub fn skip(&mut self) {
-        self.blanks();
+        self.skip_blanks();
         let mut depth = 0usize;
         loop {
             match self.byte() {
-                b'"' => self.pass_string(),
+                b'"' => self.skip_string(),
                 b'{' | b'[' => {
                     depth += 1;
                     self.at += 1;
@@ -312,7 +322,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn pass_string(&mut self) {
+    fn skip_string(&mut self) {
         self.at += 1;
         while self.at < self.json.len() && self.byte() != b'"' {
             self.at += if self.byte() == b'\\' { 2 } else { 1 };
@@ -323,12 +333,14 @@ impl<'a> Reader<'a> {
     /// The string that comes next.
     pub fn text(&mut self) -> String {
         let start = self.at + 1;
-        self.pass_string();
+        self.skip_string();
         let raw = self.json.get(start..self.at - 1).unwrap_or_default();
         if !raw.contains(&b'\\') {
             return String::from_utf8_lossy(raw).into_owned();
         }
+
         let mut out: Vec<u8> = Vec::with_capacity(raw.len());
+        // Consecutive `\u` escapes are decoded together, since two may form a surrogate pair.
         let mut units: Vec<u16> = Vec::new();
         let mut at = 0;
         while let Some(&b) = raw.get(at) {
@@ -339,6 +351,7 @@ impl<'a> Reader<'a> {
                 at += 6;
                 continue;
             }
+
             flush_units(&mut units, &mut out);
             if b == b'\\' {
                 out.push(match raw.get(at + 1) {
@@ -356,6 +369,7 @@ impl<'a> Reader<'a> {
                 at += 1;
             }
         }
+
         flush_units(&mut units, &mut out);
         String::from_utf8_lossy(&out).into_owned()
     }
@@ -422,7 +436,7 @@ fn is_blank(byte: u8) -> bool {
 /// Validates the next JSON value from `at` on, and returns the position after it.
 ///
 /// # Errors
-/// When the text is not JSON, in the reference's wording.
+/// When the text is not JSON, in the Go server's wording.
 pub fn check_next(json: &[u8], mut at: usize) -> Result<usize, JsonError> {
     // Whether each open level is an object.
     let mut open: Vec<bool> = Vec::new();
@@ -434,6 +448,7 @@ pub fn check_next(json: &[u8], mut at: usize) -> Result<usize, JsonError> {
         while json.get(at).copied().is_some_and(is_blank) {
             at += 1;
         }
+
         let next = json.get(at).copied();
         match (expect, next) {
             (Expect::ValueOrArrayEnd, Some(b']')) | (Expect::KeyOrObjectEnd, Some(b'}')) => {
@@ -543,6 +558,7 @@ fn number(json: &[u8], start: usize) -> Result<usize, JsonError> {
         Some(b'1'..=b'9') => digits(json, at),
         _ => return Err(unexpected_inside(json, at, "in numeric literal")),
     };
+
     if json.get(at) == Some(&b'.') {
         let end = digits(json, at + 1);
         if end == at + 1 {
@@ -550,6 +566,7 @@ fn number(json: &[u8], start: usize) -> Result<usize, JsonError> {
         }
         at = end;
     }
+
     if matches!(json.get(at), Some(b'e' | b'E')) {
         at += 1;
         if matches!(json.get(at), Some(b'+' | b'-')) {

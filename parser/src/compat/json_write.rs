@@ -1,7 +1,7 @@
-//! JSON as the reference writes it.
+//! JSON as the Go server writes it.
 //!
 //! Clients and tools compare and sometimes scan these texts, so besides being JSON they keep the
-//! reference's choices: `<`, `>`, `&`, U+2028 and U+2029 are escaped inside strings, and numbers
+//! Go server's choices: `<`, `>`, `&`, U+2028 and U+2029 are escaped inside strings, and numbers
 //! with a fraction use the shortest form without a trailing `.0`. Field order is the declaration
 //! order of the structs; maps must be ordered ones.
 
@@ -38,7 +38,7 @@ pub fn to_vec_indented<T: Serialize + ?Sized>(
     Ok(out)
 }
 
-/// Adds the reference's choices for strings and numbers to a layout.
+/// Adds the Go server's choices for strings and numbers to a layout.
 struct Escaping<F>(F);
 
 /// Hands the layout's events to the inner formatter.
@@ -104,6 +104,7 @@ fn write_fragment<W: ?Sized + io::Write>(out: &mut W, fragment: &str) -> io::Res
             },
             _ => (b"", 1),
         };
+
         if !escape.is_empty() {
             out.write_all(bytes.get(copied..at).unwrap_or_default())?;
             out.write_all(escape)?;

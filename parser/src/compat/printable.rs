@@ -1,5 +1,5 @@
 //! Which characters are printable: letters, marks, numbers, punctuation and
-//! symbols of Unicode 15.0, the version whose categories the reference's quoting
+//! symbols of Unicode 15.0, the version whose categories the Go server's quoting
 //! follows. A newer table would show characters that it escapes.
 
 /// Boundaries of the printable ranges above ASCII, ascending: an entry at an even index begins a

@@ -46,6 +46,7 @@ impl<'a> Words<'a> {
             if at >= arg.len() {
                 return words;
             }
+
             let start = at;
             // Other bytes below a space are part of a word.
             loop {
@@ -55,6 +56,7 @@ impl<'a> Words<'a> {
                     _ => break,
                 }
             }
+
             if let Some(place) = words.front.get_mut(words.count) {
                 *place = (start, at);
             }
@@ -87,6 +89,7 @@ pub(super) fn message<'a>(
     let subject_at = usize::from(has_origin) + usize::from(has_account);
     let sizes = if form == Form::Plain { 1 } else { 2 };
     let refused = |what: &str| ParseError::arguments(&format!("{} {what}", name(form, rules)), arg);
+
     let mut message = Message {
         verb: match form {
             Form::Plain if rules.kind != LinkKind::Leaf => "RMSG",
@@ -106,6 +109,7 @@ pub(super) fn message<'a>(
         payload_start: 0,
         arg,
     };
+
     let marker = words.front(subject_at + 1);
     match words.count.checked_sub(subject_at + 1 + sizes) {
         None => return Err(refused("Parse Error")),
@@ -125,6 +129,7 @@ pub(super) fn message<'a>(
             message.queues = Queues(arg.get(start..end).unwrap_or_default().trim_ascii());
         }
     }
+
     let size = parse_size(message.size_digits);
     if sizes == 2 {
         message.header_digits = words.slice(words.back[0]);

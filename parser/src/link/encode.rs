@@ -81,7 +81,7 @@ impl InterestLine<'_> {
         self.write(out, if leaf { b"LS+" } else { b"RS+" }, self.queue.map(|_| weight));
     }
 
-    /// Appends `RS-` or `LS-`, under the same condition.
+    /// Appends `RS-` or `LS-`, or nothing if [`InterestLine::check`] fails for [`MAX_LINE_BYTES`].
     pub fn unsubscribe(&self, out: &mut impl BufMut, leaf: bool) {
         self.write(out, if leaf { b"LS-" } else { b"RS-" }, None);
     }

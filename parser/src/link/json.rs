@@ -1,4 +1,4 @@
-//! The JSON of INFO and CONNECT between servers: read as the reference reads it, written byte for
+//! The JSON of INFO and CONNECT between servers: read as the Go server reads it, written byte for
 //! byte as it writes it.
 
 use crate::compat::json_read;
@@ -50,7 +50,7 @@ fields! {
 macro_rules! json_message {
     (
         $(#[$attribute:meta])*
-        $name:ident, $reference_name:literal {
+        $name:ident, $go_name:literal {
             $($(#[$field_attribute:meta])* $field:ident: $kind:ty = $key:literal $(if $optional:ident)?,)*
         }
     ) => {
@@ -67,10 +67,10 @@ macro_rules! json_message {
             /// Reads the JSON; fields that are absent keep their defaults.
             ///
             /// # Errors
-            /// It is no JSON, or a field has the wrong type.
+            /// The text is not JSON, or a field has the wrong type.
             pub fn decode(json: &[u8]) -> Result<Self, JsonError> {
                 let mut message = Self::default();
-                json_read::decode(json, $reference_name, Self::FIELDS, &mut |at, value| {
+                json_read::decode(json, $go_name, Self::FIELDS, &mut |at, value| {
                     message.set(at, value);
                 })?;
                 Ok(message)
@@ -84,7 +84,7 @@ macro_rules! json_message {
                 }
             }
 
-            /// The JSON.
+            /// Encodes the message as JSON.
             #[must_use]
             pub fn encode(&self) -> Vec<u8> {
                 // Plain structures in memory always serialise.
@@ -111,23 +111,23 @@ json_message! {
     Info, "Info" {
         /// The server's public nkey, or that of the third server which a route announces.
         server_id: String = "server_id",
-        /// Its name.
+        /// The server's name.
         server_name: String = "server_name",
-        /// Its version.
+        /// The server's version.
         version: String = "version",
-        /// Its protocol level: 2 for accounts, 3 for message traces.
+        /// The server's protocol level: 2 for accounts, 3 for message traces.
         proto: i64 = "proto",
-        /// The revision it was built from.
+        /// The revision that the server was built from.
         git_commit: String = "git_commit" if set,
-        /// What it was built with.
+        /// The toolchain that the server was built with.
         go: String = "go",
         /// The host on which it listens for this kind of connection.
         host: String = "host",
-        /// See `host`.
+        /// The port on which the server listens for this kind of connection.
         port: i64 = "port",
-        /// Whether it takes messages with headers.
+        /// Whether the server takes messages with headers.
         headers: bool = "headers",
-        /// Whether it wants credentials.
+        /// Whether the server wants credentials.
         auth_required: bool = "auth_required" if set,
         /// Whether the connection is encrypted.
         tls_required: bool = "tls_required" if set,
@@ -137,7 +137,7 @@ json_message! {
         tls_available: bool = "tls_available" if set,
         /// Largest payload that clients may send.
         max_payload: i32 = "max_payload",
-        /// Whether it has JetStream.
+        /// Whether the server has JetStream.
         jetstream: bool = "jetstream" if set,
         /// The address at which other servers reach it.
         ip: String = "ip" if set,
@@ -147,17 +147,17 @@ json_message! {
         client_ip: String = "client_ip" if set,
         /// A challenge to sign.
         nonce: String = "nonce" if set,
-        /// The name of its cluster.
+        /// The name of the server's cluster.
         cluster: String = "cluster" if set,
         /// The cluster name was generated.
         cluster_dynamic: bool = "cluster_dynamic" if set,
-        /// The domain of its JetStream.
+        /// The domain of the server's JetStream.
         domain: String = "domain" if set,
         /// Where clients can connect.
         connect_urls: Vec<String> = "connect_urls" if set,
-        /// The same over WebSocket.
+        /// Where clients can connect over WebSocket.
         ws_connect_urls: Vec<String> = "ws_connect_urls" if set,
-        /// It is in lame duck mode.
+        /// The server is in lame duck mode.
         ldm: bool = "ldm" if set,
         /// The mode of compression that it is configured for, or has chosen.
         compression: String = "compression" if set,
@@ -175,18 +175,18 @@ json_message! {
         /// The subjects that it exports to its peers; for a leafnode, those that the leafnode may
         /// publish to.
         export: Option<SubjectLists> = "export" if set,
-        /// It understands `LS+` and `LMSG` with the name of a leaf cluster.
+        /// The server understands `LS+` and `LMSG` with the name of a leaf cluster.
         lnoc: bool = "lnoc" if set,
-        /// It understands `LS-` with the name of a leaf cluster.
+        /// The server understands `LS-` with the name of a leaf cluster.
         lnocu: bool = "lnocu" if set,
-        /// It knows `_` as the origin of leafnodes without a cluster name. Implies both of the
-        /// above.
+        /// The server knows `_` as the origin of leafnodes without a cluster name. Implies `lnoc`
+        /// and `lnocu`.
         ln: bool = "ln" if set,
-        /// It answers a CONNECT with an INFO.
+        /// The server answers a CONNECT with an INFO.
         info_on_connect: bool = "info_on_connect" if set,
         /// The number of connections that it wants to each server of the cluster.
         route_pool_size: i64 = "route_pool_size" if set,
-        /// This connection's index in that pool.
+        /// This connection's index in the route pool.
         route_pool_idx: i64 = "route_pool_idx" if set,
         /// The account that this connection is for.
         route_account: String = "route_account" if set,
@@ -196,7 +196,7 @@ json_message! {
         gossip_mode: u8 = "gossip_mode" if set,
         /// The name of a gateway.
         gateway: String = "gateway" if set,
-        /// Where servers of that cluster listen for gateways.
+        /// Where the servers of the cluster `gateway` listen for gateways.
         gateway_urls: Vec<String> = "gateway_urls" if set,
         /// Where this server listens for gateways.
         gateway_url: String = "gateway_url" if set,
@@ -204,9 +204,9 @@ json_message! {
         gateway_cmd: u8 = "gateway_cmd" if set,
         /// The account that the command is for, in Base64.
         gateway_cmd_payload: String = "gateway_cmd_payload" if set,
-        /// It understands replies that begin with `_GR_.`.
+        /// The server understands replies that begin with `_GR_.`.
         gateway_nrp: bool = "gateway_nrp" if set,
-        /// It sends all interest of every account (interest-only mode).
+        /// The server sends all interest of every account (interest-only mode).
         gateway_iom: bool = "gateway_iom" if set,
         /// Where servers of its cluster listen for leafnodes.
         leafnode_urls: Vec<String> = "leafnode_urls" if set,
@@ -218,23 +218,23 @@ json_message! {
 json_message! {
     /// The CONNECT of a route or gateway.
     PeerConnect, "connectInfo" {
-        /// Whether it wants its own messages back.
+        /// Whether the server wants its own messages back.
         echo: bool = "echo",
-        /// Whether it wants an `+OK` for everything.
+        /// Whether the server wants an `+OK` for everything.
         verbose: bool = "verbose",
-        /// Whether it wants subjects to be checked.
+        /// Whether the server wants subjects to be checked.
         pedantic: bool = "pedantic",
-        /// Its user, if it has one.
+        /// The server's user, if it has one.
         user: String = "user" if set,
         /// The password.
         pass: String = "pass" if set,
         /// Whether the connection is encrypted.
         tls_required: bool = "tls_required",
-        /// Whether it takes messages with headers.
+        /// Whether the server takes messages with headers.
         headers: bool = "headers",
-        /// Its id.
+        /// The server's id.
         name: String = "name",
-        /// The name of its cluster.
+        /// The name of the server's cluster.
         cluster: String = "cluster",
         /// The cluster name was generated.
         cluster_dynamic: bool = "cluster_dynamic" if set,
@@ -242,7 +242,7 @@ json_message! {
         lnoc: bool = "lnoc" if set,
         /// See [`Info::lnocu`].
         lnocu: bool = "lnocu" if set,
-        /// The name of its gateway, if this is one.
+        /// The name of the server's gateway, if this is one.
         gateway: String = "gateway" if set,
         /// Only clients send a language, so it reveals a client on the wrong port.
         lang: String = "lang" if set,
@@ -256,7 +256,7 @@ json_message! {
 json_message! {
     /// The CONNECT of a leafnode.
     LeafConnect, "leafConnectInfo" {
-        /// Its version.
+        /// The server's version.
         version: String = "version" if set,
         /// A public user key.
         nkey: String = "nkey" if set,
@@ -264,29 +264,29 @@ json_message! {
         jwt: String = "jwt" if set,
         /// The signature of the nonce.
         sig: String = "sig" if set,
-        /// Its user.
+        /// The server's user.
         user: String = "user" if set,
         /// The password.
         pass: String = "pass" if set,
         /// A token.
         auth_token: String = "auth_token" if set,
-        /// Its id.
+        /// The server's id.
         server_id: String = "server_id" if set,
-        /// The domain of its JetStream.
+        /// The domain of the server's JetStream.
         domain: String = "domain" if set,
-        /// Its name.
+        /// The server's name.
         name: String = "name" if set,
-        /// It wants to be the hub.
+        /// The server wants to be the hub.
         is_hub: bool = "is_hub" if set,
-        /// The name of its cluster.
+        /// The name of the server's cluster.
         cluster: String = "cluster" if set,
-        /// Whether it takes messages with headers.
+        /// Whether the server takes messages with headers.
         headers: bool = "headers" if set,
         /// Whether its account has JetStream.
         jetstream: bool = "jetstream" if set,
         /// Subjects whose messages it does not want.
         deny_pub: Vec<String> = "deny_pub" if set,
-        /// It does not want the interest of other leafnodes.
+        /// The server does not want the interest of other leafnodes.
         isolate: bool = "isolate" if set,
         /// The mode of compression that it has chosen.
         compress_mode: String = "compress_mode" if set,

@@ -10,7 +10,7 @@
 //! argument counts towards the limit too.
 //!
 //! Peers are servers, so what only clients send (`PUB`, `SUB`, `UNSUB`) is refused, where the
-//! reference reads it as if it were meant for links.
+//! Go server reads it as if it were meant for links.
 
 mod arguments;
 pub mod encode;
@@ -66,7 +66,7 @@ pub struct Rules {
     pub max_payload: i64,
     /// The peer must send CONNECT before anything else.
     pub connect_pending: bool,
-    /// It may send INFO before CONNECT.
+    /// The peer may send INFO before CONNECT.
     pub info_before_connect: bool,
 }
 
@@ -245,6 +245,7 @@ impl Parser {
             self.same_buffer = true;
             self.read_start = saturate(*pos).saturating_add(self.carried);
         }
+
         let rest = buf.get(*pos..).unwrap_or_default();
         if rest.len() < self.wanted() {
             return Ok(self.wait(rest, self.wanted()));
@@ -253,8 +254,11 @@ impl Parser {
         if rules.connect_pending && first != b'c' && !(first == b'i' && rules.info_before_connect) {
             return Err(ParseError::ConnectRequired);
         }
-        let walk =
-            common_verb(rest).map_or_else(|| walk_verb(rest, rules.kind), |v| Walk::Verb(v.0, v.1));
+
+        let walk = match common_verb(rest) {
+            Some((verb, len)) => Walk::Verb(verb, len),
+            None => walk_verb(rest, rules.kind),
+        };
         let (verb, verb_len) = match walk {
             Walk::Verb(verb, len) => (verb, len),
             Walk::Partial => return Ok(self.wait(rest, rest.len() + 1)),
@@ -262,6 +266,7 @@ impl Parser {
                 return Err(self.unexpected(state, *pos + index, buf, rules));
             }
         };
+
         let after_verb = rest.get(verb_len..).unwrap_or_default();
         let blanks = match verb {
             Verb::Ping | Verb::Pong | Verb::Ok => 0,
@@ -274,6 +279,7 @@ impl Parser {
         if start >= rest.len() {
             return Ok(self.wait(rest, rest.len() + 1));
         }
+
         let (arg, line_end) = if let Verb::Ping | Verb::Pong | Verb::Ok = verb {
             match memchr::memchr(b'\n', after_verb) {
                 Some(end) => (after_verb.get(..end).unwrap_or_default(), start + end + 1),
@@ -293,6 +299,7 @@ impl Parser {
                 }
             }
         };
+
         let op = match verb {
             Verb::Message(form) => {
                 return self.message(form, arg, buf, pos, line_end, rules);
@@ -308,6 +315,7 @@ impl Parser {
             Verb::Pong => Op::Pong,
             Verb::Ok => Op::Ok,
         };
+
         *pos += line_end;
         self.begin();
         Ok(Some(op))
@@ -329,10 +337,12 @@ impl Parser {
         {
             return Err(ParseError::MaxPayload { size, limit: rules.max_payload });
         }
+
         let payload_start = *pos + line_end;
         match frame_payload(buf, payload_start, size) {
             Frame::Complete { payload, payload_crlf, end } => {
-                (message.payload, message.payload_crlf) = (payload, payload_crlf);
+                message.payload = payload;
+                message.payload_crlf = payload_crlf;
                 message.payload_start = payload_start;
                 *pos = end;
                 self.begin();
@@ -347,7 +357,8 @@ impl Parser {
     }
 
     fn begin(&mut self) {
-        (self.wanted, self.scanned) = (0, 0);
+        self.wanted = 0;
+        self.scanned = 0;
     }
 
     fn wait<'a>(&mut self, rest: &[u8], wanted: usize) -> Option<Op<'a>> {
@@ -393,6 +404,7 @@ fn interest<'a>(
         };
         ParseError::arguments(text, arg)
     };
+
     // At most: origin, account, subject, queue, weight.
     let words = Args::<5>::split_separators(arg);
     let mut words = words.get().ok_or_else(refused)?.iter().copied();
@@ -401,6 +413,7 @@ fn interest<'a>(
     let origin = next(route && leaf && (begins || rules.origin_in_unsubscribe))?;
     let account = next(rules.kind != LinkKind::Leaf && !rules.one_account)?;
     let subject = next(true)?;
+
     let (queue, weight) = match (words.next(), words.next(), words.next(), begins) {
         (None, ..) => (None, 1),
         (Some(queue), Some(weight), None, true) => {

@@ -2,7 +2,7 @@
 
 use super::LinkKind;
 use super::arguments::Form;
-use crate::state::{State, Step, Walk, walk};
+use crate::state::{State, VerbStep, Walk, walk};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
@@ -54,8 +54,8 @@ fn complete(verb: Verb, bytes: &[u8], kind: LinkKind) -> Verb {
 }
 
 /// One byte of the grammar of links; `None` where it does not fit.
-fn step(state: State, byte: u8, kind: LinkKind) -> Option<Step<Verb>> {
-    use Step::{Done, To};
+fn step(state: State, byte: u8, kind: LinkKind) -> Option<VerbStep<Verb>> {
+    use VerbStep::{Done, To};
     let to = |number| Some(To(State::numbered(number)));
     let blank = matches!(byte, b' ' | b'\t');
     match (state.number(), byte.to_ascii_lowercase()) {

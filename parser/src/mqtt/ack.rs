@@ -2,7 +2,7 @@
 
 use super::error::{PacketError, Reason};
 use super::fields::{Fields, check_end, check_flags, check_len};
-use super::property::{Place, Properties};
+use super::property::{PacketTypes, Properties};
 use super::{PacketId, Version};
 
 /// PUBACK, PUBREC, PUBREL or PUBCOMP.
@@ -30,7 +30,7 @@ impl<'a> Ack<'a> {
         }
         let mut fields = Fields::new(body);
         let packet_id = fields.packet_id()?;
-        let (reason, properties) = reason_and_properties(fields.rest(), Place::ACK, version)?;
+        let (reason, properties) = reason_and_properties(fields.rest(), PacketTypes::ACK, version)?;
         Ok(Ack { packet_id, reason, properties })
     }
 
@@ -59,7 +59,7 @@ impl<'a> Disconnect<'a> {
         if version == Version::V311 {
             check_len(first, body, 0)?;
         }
-        let (reason, properties) = reason_and_properties(body, Place::DISCONNECT, version)?;
+        let (reason, properties) = reason_and_properties(body, PacketTypes::DISCONNECT, version)?;
         Ok(Disconnect { reason, properties })
     }
 
@@ -81,14 +81,14 @@ pub struct Auth<'a> {
 impl<'a> Auth<'a> {
     pub(super) fn read(first: u8, body: &'a [u8]) -> Result<Auth<'a>, PacketError> {
         check_flags(first, 0)?;
-        let (reason, properties) = reason_and_properties(body, Place::AUTH, Version::V5)?;
+        let (reason, properties) = reason_and_properties(body, PacketTypes::AUTH, Version::V5)?;
         Ok(Auth { reason, properties })
     }
 }
 
 fn reason_and_properties(
     body: &[u8],
-    place: Place,
+    packet: PacketTypes,
     version: Version,
 ) -> Result<(u8, Properties<'_>), PacketError> {
     let mut fields = Fields::new(body);
@@ -99,7 +99,7 @@ fn reason_and_properties(
     if fields.is_empty() {
         return Ok((reason, Properties::NONE));
     }
-    let properties = Properties::read(&mut fields, place)?;
+    let properties = Properties::read(&mut fields, packet)?;
     check_end(fields, version)?;
     Ok((reason, properties))
 }

@@ -2,7 +2,7 @@
 
 use super::error::{PacketError, Reason};
 use super::fields::{Fields, check_end, check_flags, text};
-use super::property::{Place, Properties, Property, check_response_topic};
+use super::property::{PacketTypes, Properties, Property, check_response_topic};
 use super::{QoS, Version};
 use crate::compat::quote::quote_bytes;
 
@@ -11,7 +11,7 @@ mod connack {
     pub(super) const UNACCEPTABLE_PROTOCOL_VERSION: u8 = 1;
     pub(super) const IDENTIFIER_REJECTED: u8 = 2;
     pub(super) const BAD_USER_NAME_OR_PASSWORD: u8 = 4;
-    /// Not in the standard: the reference's code for a will with QoS 2 where that is switched off.
+    /// Not in the standard: the Go server's code for a will with QoS 2 where that is switched off.
     pub(super) const QOS2_WILL_REJECTED: u8 = 0x10;
 }
 
@@ -28,31 +28,31 @@ mod flags {
 /// A client's CONNECT packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connect<'a> {
-    /// Which version it speaks from now on.
+    /// The protocol version that the client speaks from now on.
     pub version: Version,
-    /// It is another broker, which sets the high bit of the protocol level of 3.1.1 as Mosquitto
-    /// does.
+    /// The client is another broker, which sets the high bit of the protocol level of 3.1.1 as
+    /// Mosquitto does.
     pub is_bridge: bool,
     /// Clean session of 3.1.1, clean start of 5.
     pub clean: bool,
-    /// Seconds; 0 for none.
+    /// The keep-alive interval in seconds; 0 for none.
     pub keep_alive: u16,
-    /// Empty if the server is to choose one.
+    /// The client id; empty if the server is to choose one.
     pub client_id: &'a str,
     /// What to publish if the connection ends without a DISCONNECT.
     pub will: Option<Will<'a>>,
-    /// Not empty in 3.1.1.
+    /// The user name, which is not empty in 3.1.1.
     pub user_name: Option<&'a str>,
-    /// Any bytes.
+    /// The password, which may be any bytes.
     pub password: Option<&'a [u8]>,
-    /// None in 3.1.1.
+    /// The connection's properties; none in 3.1.1.
     pub properties: Properties<'a>,
 }
 
 /// A client's will.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Will<'a> {
-    /// Not empty, and UTF-8 without NUL; otherwise unchecked.
+    /// The will's topic: not empty, and UTF-8 without NUL; otherwise unchecked.
     pub topic: &'a str,
     /// The payload.
     pub message: &'a [u8],
@@ -60,7 +60,7 @@ pub struct Will<'a> {
     pub qos: QoS,
     /// Whether the message is to be retained.
     pub retain: bool,
-    /// None in 3.1.1.
+    /// The will's properties; none in 3.1.1.
     pub properties: Properties<'a>,
 }
 
@@ -74,6 +74,7 @@ impl<'a> Connect<'a> {
         check_flags(first, 0)?;
         let mut fields = Fields::new(body);
         let (version, is_bridge) = protocol(&mut fields)?;
+
         let flags = fields.byte("flags")?;
         if flags & flags::RESERVED != 0 {
             return Err(PacketError::malformed("connect flags reserved bit not set to 0"));
@@ -84,18 +85,24 @@ impl<'a> Connect<'a> {
         if has_password && !has_user_name && version == Version::V311 {
             return Err(PacketError::protocol("password flag set but username flag is not"));
         }
+
         let keep_alive = fields.u16("keep alive")?;
-        let properties = read_properties(&mut fields, Place::CONNECT, version)?;
+        let properties = read_properties(&mut fields, PacketTypes::CONNECT, version)?;
         let clean = flags & flags::CLEAN != 0;
         let client_id = client_id(fields.bytes("client ID")?, clean, version)?;
+
         let will = match will_qos {
             Some(qos) => Some(will(&mut fields, qos, flags & flags::WILL_RETAIN != 0, version)?),
             None => None,
         };
-        let user_name =
-            has_user_name.then(|| user_name(fields.bytes("user name")?, version)).transpose()?;
-        let password = has_password.then(|| fields.bytes("password")).transpose()?;
+        let user_name = if has_user_name {
+            Some(user_name(fields.bytes("user name")?, version)?)
+        } else {
+            None
+        };
+        let password = if has_password { Some(fields.bytes("password")?) } else { None };
         check_end(fields, version)?;
+
         Ok(Connect {
             version,
             is_bridge,
@@ -136,7 +143,7 @@ fn protocol(fields: &mut Fields<'_>) -> Result<(Version, bool), PacketError> {
     }
 }
 
-/// `None` if there is no will.
+/// Reads the will's QoS from the connect flags; `None` if there is no will.
 fn will_qos(flags: u8, reject_qos2: bool) -> Result<Option<QoS>, PacketError> {
     let number = (flags >> 3) & 3;
     if flags & flags::WILL == 0 {
@@ -151,6 +158,7 @@ fn will_qos(flags: u8, reject_qos2: bool) -> Result<Option<QoS>, PacketError> {
         }
         return Ok(None);
     }
+
     let Some(qos) = QoS::from_number(number) else {
         return Err(PacketError::malformed(format!(
             "if Will flag is set to 1, Will QoS can be 0, 1 or 2, got {number}"
@@ -164,7 +172,7 @@ fn will_qos(flags: u8, reject_qos2: bool) -> Result<Option<QoS>, PacketError> {
     Ok(Some(qos))
 }
 
-/// Validates a client id. Blanks, dots and wildcards are allowed, unlike in the reference: users
+/// Validates a client id. Blanks, dots and wildcards are allowed, unlike in the Go server: users
 /// have such devices.
 fn client_id(id: &[u8], clean: bool, version: Version) -> Result<&str, PacketError> {
     let rejected = |error: PacketError| PacketError {
@@ -185,7 +193,7 @@ fn will<'a>(
     retain: bool,
     version: Version,
 ) -> Result<Will<'a>, PacketError> {
-    let properties = read_properties(fields, Place::WILL, version)?;
+    let properties = read_properties(fields, PacketTypes::WILL, version)?;
     let topic = fields.bytes("Will topic")?;
     if topic.is_empty() {
         return Err(PacketError::new(Reason::TopicNameInvalid, "empty Will topic not allowed"));
@@ -209,14 +217,15 @@ fn user_name(name: &[u8], version: Version) -> Result<&str, PacketError> {
 
 fn read_properties<'a>(
     fields: &mut Fields<'a>,
-    place: Place,
+    packet: PacketTypes,
     version: Version,
 ) -> Result<Properties<'a>, PacketError> {
     if version == Version::V311 {
         return Ok(Properties::NONE);
     }
-    let properties = Properties::read(fields, place)?;
-    let (mut method, mut data) = (false, false);
+    let properties = Properties::read(fields, packet)?;
+    let mut method = false;
+    let mut data = false;
     for property in properties.iter() {
         match property {
             Property::ResponseTopic(topic) => check_response_topic(topic)?,

@@ -72,7 +72,7 @@ pub fn disconnect(out: &mut Vec<u8>, reason: u8, properties: &[Property<'_>]) {
 /// Everything of a PUBLISH packet before its payload.
 #[derive(Debug, Clone, Copy)]
 pub struct PublishHead<'a> {
-    /// At most 65,535 bytes.
+    /// The topic, of at most 65,535 bytes.
     pub topic: &'a [u8],
     /// The quality of service.
     pub qos: QoS,
@@ -80,7 +80,7 @@ pub struct PublishHead<'a> {
     pub retain: bool,
     /// Whether it was sent before.
     pub dup: bool,
-    /// Required unless the QoS is 0.
+    /// The packet id, required unless the QoS is 0.
     pub packet_id: Option<PacketId>,
     /// `None` in 3.1.1; in MQTT 5 what [`put_properties`] has written.
     pub properties: Option<&'a [u8]>,
@@ -99,6 +99,7 @@ impl PublishHead<'_> {
         if remaining > super::MAX_REMAINING_LENGTH {
             return false;
         }
+
         let mut first = packet_type::PUBLISH | ((self.qos as u8) << 1);
         if self.retain {
             first |= publish_flags::RETAIN;
@@ -106,6 +107,7 @@ impl PublishHead<'_> {
         if self.dup {
             first |= publish_flags::DUP;
         }
+
         out.push(first);
         put_variable(out, remaining);
         out.put_u16(topic_len);
@@ -139,6 +141,7 @@ fn put_property(out: &mut Vec<u8>, property: &Property<'_>) {
         out.push(id);
         put_bytes(out, value);
     };
+
     match *property {
         Property::PayloadFormatIndicator(value) => flag(out, 0x01, value),
         Property::MessageExpiryInterval(value) => u32(out, 0x02, value),

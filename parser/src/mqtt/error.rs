@@ -78,7 +78,7 @@ impl PacketError {
         PacketError { text: text.into(), reason, connack: None }
     }
 
-    /// The same with a CONNACK for clients of 3.1.1.
+    /// Sets the return code of the CONNACK that a client of 3.1.1 gets before the close.
     #[must_use]
     pub fn with_connack(mut self, return_code: u8) -> PacketError {
         self.connack = Some(return_code);

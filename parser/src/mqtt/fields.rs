@@ -122,7 +122,7 @@ pub(super) fn check_len(first: u8, body: &[u8], expected: usize) -> Result<(), P
 }
 
 /// Refuses what follows the last field of a packet of MQTT 5. In 3.1.1 it is ignored, as the
-/// reference does.
+/// Go server does.
 pub(super) fn check_end(fields: Fields<'_>, version: Version) -> Result<(), PacketError> {
     if version == Version::V5 && !fields.is_empty() {
         let left = fields.rest().len();

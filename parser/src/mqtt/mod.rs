@@ -4,7 +4,7 @@
 //! Decoded packets borrow from the read buffer. Nothing here knows sessions: the connection's owner
 //! decides whether a packet is allowed at this point.
 //!
-//! Error texts are the reference's where it has any; each error also carries the reason code that
+//! Error texts are the Go server's where it has any; each error also carries the reason code that
 //! the standards ask for.
 
 mod ack;

@@ -49,23 +49,23 @@ const USER_PROPERTY: u8 = 0x26;
 
 /// A bit set of the packet types in which a property is allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place(u8);
+pub(super) struct PacketTypes(u8);
 
-impl Place {
-    pub(super) const CONNECT: Place = Place(1);
-    pub(super) const WILL: Place = Place(1 << 1);
-    pub(super) const PUBLISH: Place = Place(1 << 2);
-    pub(super) const SUBSCRIBE: Place = Place(1 << 3);
-    pub(super) const UNSUBSCRIBE: Place = Place(1 << 4);
-    pub(super) const ACK: Place = Place(1 << 5);
-    pub(super) const DISCONNECT: Place = Place(1 << 6);
-    pub(super) const AUTH: Place = Place(1 << 7);
+impl PacketTypes {
+    pub(super) const CONNECT: PacketTypes = PacketTypes(1);
+    pub(super) const WILL: PacketTypes = PacketTypes(1 << 1);
+    pub(super) const PUBLISH: PacketTypes = PacketTypes(1 << 2);
+    pub(super) const SUBSCRIBE: PacketTypes = PacketTypes(1 << 3);
+    pub(super) const UNSUBSCRIBE: PacketTypes = PacketTypes(1 << 4);
+    pub(super) const ACK: PacketTypes = PacketTypes(1 << 5);
+    pub(super) const DISCONNECT: PacketTypes = PacketTypes(1 << 6);
+    pub(super) const AUTH: PacketTypes = PacketTypes(1 << 7);
 
-    const fn or(self, other: Place) -> Place {
-        Place(self.0 | other.0)
+    const fn or(self, other: PacketTypes) -> PacketTypes {
+        PacketTypes(self.0 | other.0)
     }
 
-    const fn has(self, one: Place) -> bool {
+    const fn has(self, one: PacketTypes) -> bool {
         self.0 & one.0 != 0
     }
 }
@@ -132,26 +132,28 @@ impl<'a> Property<'a> {
     }
 
     /// The client packets that may have the property.
-    fn places(&self) -> Place {
+    fn allowed_in(&self) -> PacketTypes {
         use Property::*;
         match self {
             PayloadFormatIndicator(_)
             | MessageExpiryInterval(_)
             | ContentType(_)
             | ResponseTopic(_)
-            | CorrelationData(_) => Place::PUBLISH.or(Place::WILL),
-            TopicAlias(_) => Place::PUBLISH,
-            WillDelayInterval(_) => Place::WILL,
-            SubscriptionIdentifier(_) => Place::SUBSCRIBE,
-            SessionExpiryInterval(_) => Place::CONNECT.or(Place::DISCONNECT),
-            AuthenticationMethod(_) | AuthenticationData(_) => Place::CONNECT.or(Place::AUTH),
-            ReasonString(_) => Place::ACK.or(Place::DISCONNECT).or(Place::AUTH),
+            | CorrelationData(_) => PacketTypes::PUBLISH.or(PacketTypes::WILL),
+            TopicAlias(_) => PacketTypes::PUBLISH,
+            WillDelayInterval(_) => PacketTypes::WILL,
+            SubscriptionIdentifier(_) => PacketTypes::SUBSCRIBE,
+            SessionExpiryInterval(_) => PacketTypes::CONNECT.or(PacketTypes::DISCONNECT),
+            AuthenticationMethod(_) | AuthenticationData(_) => {
+                PacketTypes::CONNECT.or(PacketTypes::AUTH)
+            }
+            ReasonString(_) => PacketTypes::ACK.or(PacketTypes::DISCONNECT).or(PacketTypes::AUTH),
             RequestProblemInformation(_)
             | RequestResponseInformation(_)
             | ReceiveMaximum(_)
             | TopicAliasMaximum(_)
-            | MaximumPacketSize(_) => Place::CONNECT,
-            UserProperty(..) => Place(u8::MAX),
+            | MaximumPacketSize(_) => PacketTypes::CONNECT,
+            UserProperty(..) => PacketTypes(u8::MAX),
             // Only servers send these.
             AssignedClientIdentifier(_)
             | ServerKeepAlive(_)
@@ -161,7 +163,7 @@ impl<'a> Property<'a> {
             | RetainAvailable(_)
             | WildcardSubscriptionAvailable(_)
             | SubscriptionIdentifierAvailable(_)
-            | SharedSubscriptionAvailable(_) => Place(0),
+            | SharedSubscriptionAvailable(_) => PacketTypes(0),
         }
     }
 }
@@ -188,25 +190,26 @@ pub struct Properties<'a> {
 }
 
 impl<'a> Properties<'a> {
-    /// None.
+    /// The empty list of properties.
     pub const NONE: Properties<'static> = Properties { checked: &[] };
 
     /// Takes the length and the properties from the front of `fields`. Each may be there once, and
     /// only in packets that have it.
     pub(super) fn read(
         fields: &mut Fields<'a>,
-        place: Place,
+        packet: PacketTypes,
     ) -> Result<Properties<'a>, PacketError> {
         let len = fields.variable("properties")? as usize;
         let checked = fields
             .take(len)
             .ok_or_else(|| PacketError::malformed("error reading properties: unexpected EOF"))?;
+
         let mut seen = 0_u64;
         let mut rest = Fields::new(checked);
         while !rest.is_empty() {
             let id = rest.byte("property")?;
             let property = Property::read(id, &mut rest)?;
-            if !property.places().has(place) {
+            if !property.allowed_in().has(packet) {
                 let text = format!("property {id} is not allowed in this packet");
                 return Err(PacketError::protocol(text));
             }

@@ -2,13 +2,13 @@
 
 use super::error::{PacketError, Reason};
 use super::fields::{Fields, text};
-use super::property::{Place, Properties, Property, UserProperties, check_response_topic};
+use super::property::{PacketTypes, Properties, Property, UserProperties, check_response_topic};
 use super::{PacketId, QoS, Version, publish_flags};
 
 /// A message of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Publish<'a> {
-    /// UTF-8 without NUL; otherwise unchecked. Empty only if a topic alias stands for it.
+    /// The topic: UTF-8 without NUL, otherwise unchecked. Empty only with a topic alias.
     pub topic: &'a str,
     /// The quality of service.
     pub qos: QoS,
@@ -16,9 +16,9 @@ pub struct Publish<'a> {
     pub retain: bool,
     /// Whether the client has sent it before.
     pub dup: bool,
-    /// Present unless the QoS is 0.
+    /// The packet id, present unless the QoS is 0.
     pub packet_id: Option<PacketId>,
-    /// None in 3.1.1.
+    /// The message's properties; none in 3.1.1.
     pub properties: Properties<'a>,
     /// The payload.
     pub payload: &'a [u8],
@@ -57,6 +57,7 @@ impl<'a> Publish<'a> {
             let text = "QoS=2 is disabled for PUBLISH messages";
             return Err(PacketError::new(Reason::QoSNotSupported, text));
         }
+
         let mut fields = Fields::new(body);
         let topic = fields.bytes("topic")?;
         if topic.is_empty() && version == Version::V311 {
@@ -70,9 +71,10 @@ impl<'a> Publish<'a> {
                 PacketError::protocol(text)
             })?),
         };
+
         let properties = match version {
             Version::V311 => Properties::NONE,
-            Version::V5 => Properties::read(&mut fields, Place::PUBLISH)?,
+            Version::V5 => Properties::read(&mut fields, PacketTypes::PUBLISH)?,
         };
         let mut has_alias = false;
         for property in properties.iter() {
@@ -85,6 +87,7 @@ impl<'a> Publish<'a> {
         if topic.is_empty() && !has_alias {
             return Err(PacketError::protocol("neither a topic nor a topic alias"));
         }
+
         Ok(Publish {
             topic,
             qos,

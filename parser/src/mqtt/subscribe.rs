@@ -2,7 +2,7 @@
 
 use super::error::{PacketError, Reason};
 use super::fields::{Fields, check_end, check_flags, text};
-use super::property::{Place, Properties, Property};
+use super::property::{PacketTypes, Properties, Property};
 use super::{PacketId, QoS, Version};
 
 /// When a subscription gets the retained messages.
@@ -19,7 +19,7 @@ pub enum RetainHandling {
 /// A topic filter and how its messages are to be delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Filter<'a> {
-    /// Not empty, UTF-8 without NUL; otherwise unchecked.
+    /// The topic filter: not empty, UTF-8 without NUL; otherwise unchecked.
     pub topic: &'a str,
     /// The highest QoS that the client wants; always [`QoS::AtMostOnce`] in UNSUBSCRIBE.
     pub qos: QoS,
@@ -68,17 +68,14 @@ impl<'a> Subscribe<'a> {
         check_flags(first, 0b0010)?;
         let mut fields = Fields::new(body);
         let packet_id = fields.packet_id()?;
-        let identifier = match version {
-            Version::V311 => None,
-            Version::V5 => {
-                Properties::read(&mut fields, Place::SUBSCRIBE)?.iter().find_map(|property| {
-                    match property {
-                        Property::SubscriptionIdentifier(identifier) => Some(identifier),
-                        _ => None,
-                    }
-                })
-            }
+        let properties = match version {
+            Version::V311 => Properties::NONE,
+            Version::V5 => Properties::read(&mut fields, PacketTypes::SUBSCRIBE)?,
         };
+        let identifier = properties.iter().find_map(|property| match property {
+            Property::SubscriptionIdentifier(identifier) => Some(identifier),
+            _ => None,
+        });
         let filters = Filters::read(fields, true, version)?;
         Ok(Subscribe { packet_id, identifier, filters })
     }
@@ -94,7 +91,7 @@ impl<'a> Unsubscribe<'a> {
         let mut fields = Fields::new(body);
         let packet_id = fields.packet_id()?;
         if version == Version::V5 {
-            Properties::read(&mut fields, Place::UNSUBSCRIBE)?;
+            Properties::read(&mut fields, PacketTypes::UNSUBSCRIBE)?;
         }
         Ok(Unsubscribe { packet_id, filters: Filters::read(fields, false, version)? })
     }
@@ -127,6 +124,7 @@ impl<'a> Filters<'a> {
             return Err(PacketError::new(Reason::TopicFilterInvalid, text));
         }
         let topic = text(topic, "topic filter")?;
+
         let options = if self.has_options { fields.byte("QoS")? } else { 0 };
         let number = match self.version {
             Version::V311 => options,
@@ -145,6 +143,7 @@ impl<'a> Filters<'a> {
         if options & 0b1100_0000 != 0 {
             return Err(PacketError::malformed("reserved subscription options must be 0"));
         }
+
         Ok(Filter {
             topic,
             qos,

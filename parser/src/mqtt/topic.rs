@@ -1,7 +1,7 @@
 //! Topics of MQTT and subjects of NATS.
 //!
 //! Topic levels become tokens. A `/` escapes what NATS cannot have in a token: an empty level is
-//! `/`, a dot is `//`. Beyond the reference, a space is `/%20`, and the levels `*` and `>` are
+//! `/`, a dot is `//`. Unlike in the Go server, a space is `/%20`, and the levels `*` and `>` are
 //! `/%2A` and `/%3E`. No other topic has such a subject, since a single `/` otherwise ends its
 //! token.
 
@@ -55,12 +55,17 @@ pub fn from_subject(subject: &str) -> Cow<'_, str> {
     let mut rest = subject;
     while let Some((plain, special)) = rest.find(['.', '/']).map(|at| rest.split_at(at)) {
         topic.push_str(plain);
-        let (len, character) = match ESCAPES.iter().find(|(escape, _)| special.starts_with(escape))
-        {
-            Some((escape, character)) => (escape.len(), Some(*character)),
-            None => (1, special.starts_with('.').then_some('/')),
+        let len = match ESCAPES.iter().find(|(escape, _)| special.starts_with(escape)) {
+            Some((escape, character)) => {
+                topic.push(*character);
+                escape.len()
+            }
+            None if special.starts_with('.') => {
+                topic.push('/');
+                1
+            }
+            None => 1,
         };
-        topic.extend(character);
         rest = special.get(len..).unwrap_or_default();
     }
     topic.push_str(rest);
@@ -74,6 +79,7 @@ fn convert(topic: &str, reason: Reason) -> Result<Cow<'_, str>, PacketError> {
     if plain && !matches!(topic, "*" | ">") {
         return Ok(Cow::Borrowed(topic));
     }
+
     let mut subject = String::with_capacity(topic.len() + 10);
     let mut rest = topic.chars().peekable();
     while let Some(character) = rest.next() {
@@ -96,6 +102,7 @@ fn convert(topic: &str, reason: Reason) -> Result<Cow<'_, str>, PacketError> {
             other => subject.push(other),
         }
     }
+
     if subject.ends_with('.') {
         subject.push('/');
     }

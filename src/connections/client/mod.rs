@@ -1014,7 +1014,7 @@ impl Client {
             }
             Cause::SlowConsumerDeadline { .. } => ClosedState::SlowConsumerWriteDeadline,
         });
-        io.set_farewell(CloseReason { code: close_code(reason), reason: reason.text() });
+        io.set_close_reason(CloseReason { code: close_code(reason), reason: reason.text() });
         if !told {
             self.notify_closed(reason);
         }

@@ -237,7 +237,7 @@ impl Layer for Compression {
         (self.begun && self.level.get() == Mode::Uncompressed).then_some(frame)
     }
 
-    fn close(&mut self, _farewell: &CloseReason, _chunks: &mut Staged) {}
+    fn close(&mut self, _close_reason: &CloseReason, _chunks: &mut Staged) {}
 }
 
 /// Compresses a block, if that makes it shorter.

@@ -254,7 +254,7 @@ impl Publisher {
             }
         });
         // This thread cannot be paused for a full inbox, so discard the list.
-        self.stager.take_full_intakes();
+        self.stager.take_full_sinks();
         self.server.stats.client_traffic.add(&std::mem::take(&mut self.elsewhere));
         for (account, batch) in self.traffic.drain(..) {
             account.traffic.add(&batch);

@@ -183,8 +183,8 @@ fn a_full_inbox_says_so_and_refuses_only_what_cannot_wait() {
         publisher.hand_over();
         assert!(publish(&mut fanout, &mut stager, account, &large));
         stager.hand_over(0, None, |_, _| {});
-        assert!(stager.has_full_intakes());
-        stager.take_full_intakes();
+        assert!(stager.has_full_sinks());
+        stager.take_full_sinks();
     }
     // What connections have queued does not count against threads.
     let (own, message) = (thread.origin(), Message::plain(b"orders.new", &large));

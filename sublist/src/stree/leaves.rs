@@ -72,6 +72,7 @@ impl<V> Leaves<V> {
             self.free = next;
             return id;
         }
+
         if self.chunks.last().is_none_or(|chunk| chunk.len() == CHUNK) {
             let capacity = if self.chunks.is_empty() { 0 } else { CHUNK };
             self.chunks.push(Vec::with_capacity(capacity));

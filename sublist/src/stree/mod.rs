@@ -5,7 +5,7 @@
 //! it takes no locks, reads no clock, and iterates in bytewise order of subjects.
 //!
 //! Subjects are bytes. Nothing is assumed about UTF-8 or about tokens being non-empty; only a
-//! subject that holds the byte 127 is refused, because the reference keeps such subjects out of its
+//! subject that holds the byte 127 is refused, because the Go server keeps such subjects out of its
 //! indexes and their visibility in stream state follows from it.
 //!
 //! Memory: inner nodes are records in a byte arena, exactly as large as their contents, and link to
@@ -48,7 +48,7 @@ pub struct SubjectTree<V> {
 
 /// Where a link to a node or an entry is stored.
 #[derive(Clone, Copy)]
-enum Place {
+enum LinkSlot {
     Root,
     LinkOf(BlockRef, usize),
 }
@@ -110,7 +110,8 @@ impl<V> SubjectTree<V> {
         subject: &[u8],
         make: impl FnOnce() -> V,
     ) -> Option<(&mut V, bool)> {
-        let (before, full) = (self.leaves.len(), self.leaves.is_full());
+        let before = self.leaves.len();
+        let full = self.leaves.is_full();
         // Check only new subjects: existing ones were checked on insert.
         let make = || (!full && Self::is_indexable(subject)).then(make);
         let id = self.locate_or_insert(subject, make)?;
@@ -130,11 +131,11 @@ impl<V> SubjectTree<V> {
 
     /// Removes a literal subject and returns its value.
     pub fn delete(&mut self, subject: &[u8]) -> Option<V> {
-        let mut place = Place::Root;
+        let mut place = LinkSlot::Root;
         let mut link = self.root?;
         let mut rest = subject;
         // The node that holds the entry, the place that leads to it, and the entry within it.
-        let mut parent: Option<(Place, BlockRef, Member)> = None;
+        let mut parent: Option<(LinkSlot, BlockRef, Member)> = None;
         let id = loop {
             let at = match link {
                 Link::Leaf(id) if self.leaves.suffix(&self.arena, id) == rest => break id,
@@ -149,10 +150,11 @@ impl<V> SubjectTree<V> {
             };
             let index = node.find(key)?;
             parent = Some((place, at, Member::Link(index)));
-            place = Place::LinkOf(at, index);
+            place = LinkSlot::LinkOf(at, index);
             link = node.link(index);
             rest = after;
         };
+
         let value = self.leaves.remove(&mut self.arena, id);
         match parent {
             // That was the last subject: free the whole arena.
@@ -247,6 +249,7 @@ impl<V> SubjectTree<V> {
                 }
             }
         }
+
         assert_eq!(entries, self.leaves.len(), "every entry is linked once");
         assert_eq!(arena_bytes, self.arena.live_bytes(), "no block is lost or shared");
     }
@@ -292,7 +295,8 @@ impl<V> SubjectTree<V> {
             self.root = Some(Link::Leaf(id));
             return Some(id);
         };
-        let mut place = Place::Root;
+
+        let mut place = LinkSlot::Root;
         let mut rest = subject;
         loop {
             let at = match link {
@@ -300,6 +304,7 @@ impl<V> SubjectTree<V> {
                 Link::Leaf(id) => return Some(self.split_leaf(place, id, rest, make()?)),
                 Link::Node(at) => at,
             };
+
             let node = Node::read(&self.arena, at);
             let Some(below) = rest.strip_prefix(node.prefix) else {
                 return Some(self.split_node(place, at, rest, make()?));
@@ -312,6 +317,7 @@ impl<V> SubjectTree<V> {
                 },
                 Some((&key, after)) => node.find(key).map(|index| (index, after)),
             };
+
             let Some((index, after)) = found else {
                 // The node has no member for this subject yet.
                 let mut draft = node.to_draft();
@@ -323,7 +329,7 @@ impl<V> SubjectTree<V> {
                 }
                 return Some(id);
             };
-            place = Place::LinkOf(at, index);
+            place = LinkSlot::LinkOf(at, index);
             link = node.link(index);
             rest = after;
         }
@@ -331,7 +337,7 @@ impl<V> SubjectTree<V> {
 
     /// Replaces an entry whose suffix differs from `rest` with a node that holds both it and a new
     /// entry.
-    fn split_leaf(&mut self, place: Place, old: LeafId, rest: &[u8], value: V) -> LeafId {
+    fn split_leaf(&mut self, place: LinkSlot, old: LeafId, rest: &[u8], value: V) -> LeafId {
         let suffix: SmallVec<[u8; 64]> = SmallVec::from_slice(self.leaves.suffix(&self.arena, old));
         let shared = common_prefix_len(&suffix, rest);
         let mut draft = Draft::with_prefix(&rest[..shared]);
@@ -353,7 +359,7 @@ impl<V> SubjectTree<V> {
 
     /// Replaces a node whose prefix is not a prefix of `rest` with a node that holds both it and a
     /// new entry.
-    fn split_node(&mut self, place: Place, at: BlockRef, rest: &[u8], value: V) -> LeafId {
+    fn split_node(&mut self, place: LinkSlot, at: BlockRef, rest: &[u8], value: V) -> LeafId {
         let node = Node::read(&self.arena, at);
         let old_len = node.record_len();
         let mut lower = node.to_draft();
@@ -387,7 +393,7 @@ impl<V> SubjectTree<V> {
 
     /// Unlinks a removed entry from its node. If only one member remains, that member replaces the
     /// node.
-    fn remove_member(&mut self, place: Place, at: BlockRef, member: Member) {
+    fn remove_member(&mut self, place: LinkSlot, at: BlockRef, member: Member) {
         let node = Node::read(&self.arena, at);
         let old_len = node.record_len();
         if node.fanout() > 2 {
@@ -402,6 +408,8 @@ impl<V> SubjectTree<V> {
             }
             return;
         }
+
+        // A node must separate subjects, so merge this one's prefix into its last member.
         let mut path: SmallVec<[u8; 64]> = SmallVec::from_slice(node.prefix);
         let survivor = match (member, node.terminal) {
             (Member::Link(_), Some(id)) => Link::Leaf(id),
@@ -415,6 +423,7 @@ impl<V> SubjectTree<V> {
                 node.link(0)
             }
         };
+
         self.arena.release(at, old_len);
         let survivor = self.prepend(path, survivor);
         self.set_link(place, survivor);
@@ -439,10 +448,10 @@ impl<V> SubjectTree<V> {
         }
     }
 
-    fn set_link(&mut self, place: Place, link: Link) {
+    fn set_link(&mut self, place: LinkSlot, link: Link) {
         match place {
-            Place::Root => self.root = Some(link),
-            Place::LinkOf(at, index) => node::set_link(&mut self.arena, at, index, link),
+            LinkSlot::Root => self.root = Some(link),
+            LinkSlot::LinkOf(at, index) => node::set_link(&mut self.arena, at, index, link),
         }
     }
 }

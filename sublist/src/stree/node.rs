@@ -65,11 +65,11 @@ impl<'a> Node<'a> {
         let (header, mut rest) = bytes.split_at(HEADER);
         let shape = u16::from_le_bytes([header[0], header[1]]);
         let prefix_len = read_u32(&header[2..]) as usize;
-        let terminal = (shape & TERMINAL_FLAG != 0).then(|| {
-            let id = LeafId(read_u32(rest));
+        let mut terminal = None;
+        if shape & TERMINAL_FLAG != 0 {
+            terminal = Some(LeafId(read_u32(rest)));
             rest = &rest[4..];
-            id
-        });
+        }
         let count = usize::from(shape & !TERMINAL_FLAG);
         let (prefix, rest) = rest.split_at(prefix_len);
         let (keys, rest) = rest.split_at(count);

@@ -4,7 +4,7 @@
 //! whole token, `>` only as the last one; everywhere else they are ordinary bytes.
 //!
 //! Subjects with empty tokens are valid keys: `*` matches an empty token except at the end of a
-//! subject, and `foo.>` matches `foo.`, as in the reference.
+//! subject, and `foo.>` matches `foo.`, as in the Go server.
 
 use smallvec::SmallVec;
 
@@ -57,6 +57,7 @@ impl<'a> Pattern<'a> {
             }
             token_start = token_end + 1;
         }
+
         if literal_start < filter.len() {
             segments.push(Segment::Literal(&filter[literal_start..]));
         }

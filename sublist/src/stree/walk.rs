@@ -60,10 +60,10 @@ struct Frame<S> {
     /// Length of the key up to and including the node's prefix.
     key_len: usize,
     state: S,
-    step: Step,
+    next: NextMember,
 }
 
-enum Step {
+enum NextMember {
     Terminal,
     Link(usize),
     Done,
@@ -97,11 +97,12 @@ impl<F: Filter> Walk<F> {
                 return Some(id);
             }
         }
+
         while let Some(frame) = self.stack.last_mut() {
             let node = Node::read(arena, frame.node);
-            let index = match frame.step {
-                Step::Terminal => {
-                    frame.step = Step::Link(0);
+            let index = match frame.next {
+                NextMember::Terminal => {
+                    frame.next = NextMember::Link(0);
                     self.key.truncate(frame.key_len);
                     match node.terminal {
                         Some(id) if self.filter.accepts(&frame.state, &self.key) => {
@@ -110,23 +111,24 @@ impl<F: Filter> Walk<F> {
                         _ => continue,
                     }
                 }
-                Step::Link(index) => match self.filter.next(&frame.state) {
+                NextMember::Link(index) => match self.filter.next(&frame.state) {
                     NextByte::Any if index < node.keys.len() => {
-                        frame.step = Step::Link(index + 1);
+                        frame.next = NextMember::Link(index + 1);
                         Some(index)
                     }
                     NextByte::Only(byte) => {
-                        frame.step = Step::Done;
+                        frame.next = NextMember::Done;
                         node.find(byte)
                     }
                     NextByte::Any | NextByte::None => None,
                 },
-                Step::Done => None,
+                NextMember::Done => None,
             };
             let Some(index) = index else {
                 self.stack.pop();
                 continue;
             };
+
             let state = frame.state.clone();
             let key_len = frame.key_len;
             self.key.truncate(key_len);
@@ -158,7 +160,7 @@ impl<F: Filter> Walk<F> {
                 self.key.extend_from_slice(Node::read(arena, at).prefix);
                 let state = self.filter.advance(state, &self.key, from)?;
                 let key_len = self.key.len();
-                self.stack.push(Frame { node: at, key_len, state, step: Step::Terminal });
+                self.stack.push(Frame { node: at, key_len, state, next: NextMember::Terminal });
                 None
             }
         }

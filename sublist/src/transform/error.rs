@@ -1,4 +1,4 @@
-//! Subject transform errors, with the reference's texts.
+//! Subject transform errors, with the Go server's texts.
 
 use std::fmt;
 

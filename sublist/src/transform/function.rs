@@ -84,6 +84,7 @@ impl Placeholder {
         if !is_function(token) {
             return Ok(Self::Literal);
         }
+
         if let Some(args) = arguments(token, WILDCARD) {
             return match &args[..] {
                 [b""] => fail(DestinationFault::NotEnoughArguments),
@@ -94,6 +95,7 @@ impl Placeholder {
                 _ => fail(DestinationFault::TooManyArguments),
             };
         }
+
         if let Some(args) = arguments(token, PARTITION) {
             let Some((buckets, wildcards)) = args.split_first() else {
                 return fail(DestinationFault::NotEnoughArguments);
@@ -105,6 +107,7 @@ impl Placeholder {
                 _ => fail(DestinationFault::InvalidArgument),
             };
         }
+
         for (name, cut) in NUMBERED_CUTS {
             if let Some(args) = arguments(token, name) {
                 return match &args[..] {
@@ -124,6 +127,7 @@ impl Placeholder {
                 };
             }
         }
+
         if let Some(args) = arguments(token, SPLIT) {
             return match &args[..] {
                 [] | [_] => fail(DestinationFault::NotEnoughArguments),
@@ -138,6 +142,7 @@ impl Placeholder {
                 _ => fail(DestinationFault::TooManyArguments),
             };
         }
+
         if let Some(args) = arguments(token, RANDOM) {
             return match &args[..] {
                 [ceiling] => match parse_bound(ceiling) {
@@ -147,6 +152,7 @@ impl Placeholder {
                 _ => fail(DestinationFault::NotEnoughArguments),
             };
         }
+
         fail(DestinationFault::UnknownFunction)
     }
 }
@@ -283,7 +289,7 @@ fn parse_int(text: &[u8]) -> Option<i64> {
 }
 
 /// Parses a bucket count or a ceiling. Numbers above `i32::MAX` are rejected; those below
-/// `i32::MIN` are truncated to 32 bits, as in the reference.
+/// `i32::MIN` are truncated to 32 bits, as in the Go server.
 fn parse_bound(text: &[u8]) -> Option<i32> {
     let number = parse_int(trim_spaces(text))?;
     (number <= i64::from(i32::MAX)).then_some(number as i32)

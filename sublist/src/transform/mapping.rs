@@ -71,6 +71,7 @@ impl SubjectMapping {
         if !subject::is_valid_subject(source) {
             return Err(MappingError::InvalidSubject);
         }
+
         let mut seen = BTreeSet::new();
         let mut totals: BTreeMap<&str, u8> = BTreeMap::new();
         let mut by_cluster: BTreeMap<String, Shares> = BTreeMap::new();
@@ -88,17 +89,21 @@ impl SubjectMapping {
             if *total > WHOLE {
                 return Err(MappingError::TotalWeightTooLarge);
             }
+
             validate_mapping(source, &destination.subject)?;
             let transform = SubjectTransform::new(source, &destination.subject)?
                 .ok_or(MappingError::InvalidSubject)?;
             let shares = by_cluster.entry(destination.cluster.clone()).or_default();
             shares.push((destination.weight, transform));
         }
+
         if !seen.contains(source) {
             for shares in by_cluster.values_mut() {
                 add_remainder(source, shares)?;
             }
         }
+
+        // `select` compares one random number with cumulative weights.
         for shares in by_cluster.values_mut() {
             shares.sort_by_key(|&(weight, _)| weight);
             let mut end = 0;
@@ -107,6 +112,7 @@ impl SubjectMapping {
                 *weight = end;
             }
         }
+
         let everywhere = by_cluster.remove("").unwrap_or_default();
         let is_literal = subject::subject_is_literal(source);
         Ok(Self { source: source.to_vec(), is_literal, everywhere, by_cluster })
@@ -220,7 +226,8 @@ impl SubjectMappings {
         let found = self.mappings.iter().enumerate().find(|(_, mapping)| mapping.matches(subject));
         let Some((index, mapping)) = found else { return Mapped::Unchanged };
         let Some(transform) = mapping.select(cluster, &mut random) else { return Mapped::Dropped };
-        // The reference tokenizes the subject only when it first reaches a mapping whose source is
+
+        // The Go server tokenizes the subject only when it first reaches a mapping whose source is
         // not literally the subject. A literal mapping at the head of the list therefore gets no
         // tokens, and all its messages go to the partition of the empty key.
         let tokens: TokenList<'_> = if index == 0 && mapping.is_literal && mapping.source == subject

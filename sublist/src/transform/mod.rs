@@ -39,12 +39,12 @@ pub struct SubjectTransform {
     source: Box<[u8]>,
     destination: Box<[u8]>,
     source_token_count: usize,
-    steps: Box<[Step]>,
+    rules: Box<[TokenRule]>,
 }
 
 /// What one destination token becomes. Positions count the tokens of the subject from zero.
 #[derive(Clone, Debug)]
-enum Step {
+enum TokenRule {
     Literal(Box<[u8]>),
     Wildcard(usize),
     /// The partition of the tokens at `positions`, or of the whole subject if there are none.
@@ -90,9 +90,10 @@ impl SubjectTransform {
         if !to.wildcard_positions.is_empty() || from.ends_full != to.ends_full {
             return Err(TransformError::InvalidSubject);
         }
+
         let has_wildcard = !from.wildcard_positions.is_empty() || from.ends_full;
         let mut used_wildcards = 0;
-        let steps = subject::tokens(destination)
+        let rules = subject::tokens(destination)
             .map(|token| {
                 let placeholder = Placeholder::parse(token)?;
                 if !has_wildcard {
@@ -106,17 +107,19 @@ impl SubjectTransform {
                 resolve(token, placeholder, &from.wildcard_positions)
             })
             .collect::<Result<_, _>>()?;
+
         if strict && used_wildcards < from.wildcard_positions.len() {
             return Err(TransformError::at(destination, DestinationFault::NotUsingAllWildcards));
         }
         if strict && used_wildcards > MAX_STRICT_WILDCARDS {
             return Err(TransformError::at(b"", DestinationFault::TooManyWildcards));
         }
+
         Ok(Some(Self {
             source: source.into(),
             destination: destination.into(),
             source_token_count: subject::num_tokens(source),
-            steps,
+            rules,
         }))
     }
 
@@ -192,45 +195,48 @@ impl SubjectTransform {
         max_bytes: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), TransformError> {
-        let (start, mut read) = (out.len(), 0_usize);
+        let start = out.len();
+        let mut read = 0_usize;
         let token_at = |position: usize| tokens.get(position).copied().unwrap_or_default();
-        for (index, step) in self.steps.iter().enumerate() {
-            read = read.saturating_add(match step {
-                Step::Partition { positions, .. } if positions.is_empty() => {
+        for (index, rule) in self.rules.iter().enumerate() {
+            read = read.saturating_add(match rule {
+                TokenRule::Partition { positions, .. } if positions.is_empty() => {
                     tokens.iter().map(|token| token.len() + 1).sum()
                 }
-                Step::Partition { positions, .. } => {
+                TokenRule::Partition { positions, .. } => {
                     positions.iter().map(|&at| token_at(at).len()).fold(0, usize::saturating_add)
                 }
-                Step::Cut { position, .. } => token_at(*position).len(),
+                TokenRule::Cut { position, .. } => token_at(*position).len(),
                 _ => 0,
             });
             if read / MAX_READ_FACTOR > max_bytes || out.len() - start > max_bytes {
                 break;
             }
+
             if index > 0 {
                 out.push(TOKEN_SEPARATOR);
             }
-            match step {
-                Step::Literal(token) => out.extend_from_slice(token),
-                Step::Wildcard(position) => out.extend_from_slice(token_at(*position)),
-                Step::Partition { buckets, positions } if positions.is_empty() => {
+            match rule {
+                TokenRule::Literal(token) => out.extend_from_slice(token),
+                TokenRule::Wildcard(position) => out.extend_from_slice(token_at(*position)),
+                TokenRule::Partition { buckets, positions } if positions.is_empty() => {
                     let separators = std::iter::once(&b""[..]).chain(std::iter::repeat(&b"."[..]));
                     let joined = separators.zip(tokens).flat_map(|(s, &token)| [s, token]);
                     function::push_partition(out, joined, *buckets);
                 }
-                Step::Partition { buckets, positions } => {
+                TokenRule::Partition { buckets, positions } => {
                     let chosen = positions.iter().map(|&position| token_at(position));
                     function::push_partition(out, chosen, *buckets);
                 }
-                Step::Random { ceiling } => function::push_random(out, random(), *ceiling),
-                Step::Cut { position, cut } => cut.apply(token_at(*position), out),
-                Step::Rest => {
+                TokenRule::Random { ceiling } => function::push_random(out, random(), *ceiling),
+                TokenRule::Cut { position, cut } => cut.apply(token_at(*position), out),
+                TokenRule::Rest => {
                     let rest = tokens.get(self.source_token_count - 1..).unwrap_or_default();
                     function::push_joined(out, rest.iter().copied());
                 }
             }
         }
+
         if read / MAX_READ_FACTOR > max_bytes || out.len() - start > max_bytes {
             out.truncate(start);
             return Err(TransformError::ResultTooLong);
@@ -241,28 +247,31 @@ impl SubjectTransform {
     /// The inverse transform, from the destination back to the source. `None` if a function other
     /// than `wildcard` is used, or if a wildcard of the source is unused or used twice.
     ///
-    /// The reference pairs wildcards in written order, which is only correct if the destination at
+    /// The Go server pairs wildcards in written order, which is only correct if the destination at
     /// most swaps pairs. Here, every permutation is inverted correctly.
     pub fn reverse(&self) -> Option<Self> {
         let wildcard_positions = Outline::of(&self.source).ok()?.wildcard_positions;
         // For each wildcard of the destination, the source position it was taken from.
         let mut taken_from = Vec::new();
         let mut new_source = Vec::new();
-        for step in &self.steps {
-            let token = match step {
-                Step::Literal(token) => token,
-                Step::Rest => FULL,
-                Step::Wildcard(position) => {
+        for rule in &self.rules {
+            let token = match rule {
+                TokenRule::Literal(token) => token,
+                TokenRule::Rest => FULL,
+                TokenRule::Wildcard(position) => {
                     taken_from.push(*position);
                     PARTIAL
                 }
-                Step::Partition { .. } | Step::Random { .. } | Step::Cut { .. } => return None,
+                TokenRule::Partition { .. } | TokenRule::Random { .. } | TokenRule::Cut { .. } => {
+                    return None;
+                }
             };
             new_source.push(token);
         }
         if taken_from.len() != wildcard_positions.len() {
             return None;
         }
+
         let new_destination = subject::tokens(&self.source)
             .enumerate()
             .map(|(position, token)| {
@@ -339,7 +348,7 @@ pub fn transform_untokenize(destination: &[u8]) -> (Vec<u8>, Vec<Vec<u8>>) {
 
 /// The shape of a subject that may have wildcards.
 struct Outline {
-    /// Where its `*` tokens are, counted from zero.
+    /// The positions of the subject's `*` tokens, counted from zero.
     wildcard_positions: Vec<usize>,
     /// Whether it ends with `>`.
     ends_full: bool,
@@ -366,25 +375,27 @@ fn resolve(
     token: &[u8],
     placeholder: Placeholder,
     wildcard_positions: &[usize],
-) -> Result<Step, TransformError> {
+) -> Result<TokenRule, TransformError> {
     let position_of = |wildcard: i64| match usize::try_from(wildcard) {
         Ok(index @ 1..) => wildcard_positions.get(index - 1).copied().ok_or_else(|| {
             let token = [token, format!(": [{wildcard}]").as_bytes()].concat();
             TransformError::at(&token, DestinationFault::IndexOutOfRange)
         }),
-        // Numbers below one stand for the first token, as in the reference.
+        // Numbers below one stand for the first token, as in the Go server.
         Ok(0) | Err(_) => Ok(0),
     };
     Ok(match placeholder {
-        Placeholder::Literal if token == FULL => Step::Rest,
-        Placeholder::Literal => Step::Literal(token.into()),
-        Placeholder::Wildcard(wildcard) => Step::Wildcard(position_of(wildcard)?),
+        Placeholder::Literal if token == FULL => TokenRule::Rest,
+        Placeholder::Literal => TokenRule::Literal(token.into()),
+        Placeholder::Wildcard(wildcard) => TokenRule::Wildcard(position_of(wildcard)?),
         Placeholder::Partition { buckets, wildcards } => {
             let positions = wildcards.into_iter().map(position_of).collect::<Result<_, _>>()?;
-            Step::Partition { buckets, positions }
+            TokenRule::Partition { buckets, positions }
         }
-        Placeholder::Random { ceiling } => Step::Random { ceiling },
-        Placeholder::Cut { wildcard, cut } => Step::Cut { position: position_of(wildcard)?, cut },
+        Placeholder::Random { ceiling } => TokenRule::Random { ceiling },
+        Placeholder::Cut { wildcard, cut } => {
+            TokenRule::Cut { position: position_of(wildcard)?, cut }
+        }
     })
 }
 
@@ -393,13 +404,13 @@ fn resolve(
 fn resolve_for_literal_source(
     token: &[u8],
     placeholder: Placeholder,
-) -> Result<Step, TransformError> {
+) -> Result<TokenRule, TransformError> {
     match placeholder {
-        Placeholder::Literal => Ok(Step::Literal(token.into())),
+        Placeholder::Literal => Ok(TokenRule::Literal(token.into())),
         Placeholder::Partition { buckets, .. } => {
-            Ok(Step::Partition { buckets, positions: Box::default() })
+            Ok(TokenRule::Partition { buckets, positions: Box::default() })
         }
-        Placeholder::Random { ceiling } => Ok(Step::Random { ceiling }),
+        Placeholder::Random { ceiling } => Ok(TokenRule::Random { ceiling }),
         Placeholder::Wildcard(_) | Placeholder::Cut { .. } => {
             Err(TransformError::at(token, DestinationFault::IndexOutOfRange))
         }

@@ -132,7 +132,7 @@ fn the_close_frame_waits_for_a_direct_write_and_ends_them() {
     let mut connection = Connection::new();
     // Another thread is in the middle of `write_framed`.
     connection.egress.queue.lock().writing = true;
-    connection.layers.say_farewell(CloseReason::default());
+    connection.layers.set_close_reason(CloseReason::default());
     connection.flush();
     assert!(connection.layers.awaits_writer());
     assert_eq!(connection.egress.end_framed_write(Unwritten::default()), HandOver::Written);

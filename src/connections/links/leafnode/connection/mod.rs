@@ -733,7 +733,7 @@ impl Leaf {
                 let text = format_args!("Error soliciting websocket connection: {}", reason.text());
                 self.link_state.log(Level::Error, text);
             }
-            io.set_farewell(CloseReason { code: close_code(reason), reason: reason.text() });
+            io.set_close_reason(CloseReason { code: close_code(reason), reason: reason.text() });
         }
         server.core().leafnode_closed(&self.shared, reason, subscriptions);
         if let Some(events) = server.core().events() {
