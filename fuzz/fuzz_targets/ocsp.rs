@@ -23,7 +23,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
     if let Some(certificate) = Certificate::parse(bytes) {
         // Whoever looks at it asks these questions, whatever it is.
-        let _ = (certificate.check_signed_by(&certificate), certificate.is_in_time(0));
+        let _ = (certificate.check_signed_by(&certificate), certificate.is_valid_at(0));
         let _ = (certificate.fingerprint(), request(&certificate, &certificate));
     }
 });

@@ -11,7 +11,7 @@ pub(crate) fn join_host_port(host: &str, port: impl fmt::Display) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Why a `host:port` text is not one; shows the reference's wording.
+/// Why a `host:port` text is not one; shows the Go server's wording.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HostPortError {
     /// Nothing was given.
@@ -26,8 +26,8 @@ pub enum HostPortError {
 }
 
 /// Parses `host[:port]`. A port that is missing, 0 or -1 becomes the default; blanks around
-/// either part are dropped. Others may make something of a port that the network cannot express, so
-/// it is told like any other.
+/// either part are dropped. A port outside 1 to 65535 is returned like any other, because the
+/// receiver may give it a meaning.
 ///
 /// # Errors
 /// When there is no text, or it is not of that form.
@@ -38,6 +38,7 @@ pub(crate) fn parse_host_port(
     if text.is_empty() {
         return Err(HostPortError::Empty);
     }
+
     let completed;
     let (host, port) = match split_host_port(text) {
         Err(HostPortError::Address(_, MISSING_PORT)) => {
@@ -46,6 +47,7 @@ pub(crate) fn parse_host_port(
         }
         other => other?,
     };
+
     let port = port.trim();
     let number: i64 = match port.parse() {
         Ok(number) => number,
@@ -58,6 +60,7 @@ pub(crate) fn parse_host_port(
             return Err(HostPortError::Port(port.to_owned(), reason));
         }
     };
+
     let port = if matches!(number, 0 | -1) { default_port.into() } else { number };
     Ok((host.trim().to_owned(), port))
 }
@@ -82,6 +85,7 @@ fn split_host_port(text: &str) -> Result<(&str, &str), HostPortError> {
     } else {
         before
     };
+
     if host.contains('[') || before.get(1..).is_some_and(|rest| rest.contains('[')) {
         return Err(failed("unexpected '[' in address"));
     }
@@ -128,6 +132,7 @@ pub(crate) fn connect_urls(
         let (host, port) = parse_host_port(advertise, port)?;
         return Ok(ConnectUrls { urls: vec![join_host_port(&host, port)], is_unresolved: false });
     }
+
     let urls: Vec<String> = non_local_ips(host, interfaces)
         .unwrap_or_default()
         .iter()
@@ -136,6 +141,7 @@ pub(crate) fn connect_urls(
     if !urls.is_empty() {
         return Ok(ConnectUrls { urls, is_unresolved: false });
     }
+
     if host == "0.0.0.0" || host == "::" {
         return Ok(ConnectUrls { urls, is_unresolved: true });
     }

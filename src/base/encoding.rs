@@ -9,9 +9,9 @@ use std::io::Write;
 /// How a reply is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
-    /// As it is, without saying so.
+    /// Not compressed, and without a `Content-Encoding` header.
     Plain,
-    /// As it is, and saying so: what was asked for is not known.
+    /// Not compressed, and marked `identity`: the requested encoding is unknown.
     Identity,
     /// gzip.
     Gzip,

@@ -23,7 +23,7 @@ pub struct Snapshot {
     pub classes: Vec<(u64, u64)>,
     /// How many values there were.
     pub count: u64,
-    /// Their sum.
+    /// The sum of all values.
     pub sum: u64,
 }
 
@@ -51,10 +51,11 @@ impl Histogram {
         self.sum.fetch_add(value, Ordering::Relaxed);
     }
 
-    /// What it holds now.
+    /// Returns the current counts.
     pub(crate) fn snapshot(&self) -> Snapshot {
         let mut classes = Vec::with_capacity(CLASSES);
-        let (mut end, mut count) = (self.first, 0_u64);
+        let mut end = self.first;
+        let mut count = 0_u64;
         for (at, n) in self.counts.iter().enumerate() {
             count = count.saturating_add(n.load(Ordering::Relaxed));
             if at < CLASSES {
@@ -67,7 +68,7 @@ impl Histogram {
 }
 
 impl Snapshot {
-    /// Both together; they have the same classes.
+    /// Adds the counts of `other`, which must have the same classes.
     pub fn add(&mut self, other: &Snapshot) {
         for ((_, count), (_, more)) in self.classes.iter_mut().zip(&other.classes) {
             *count = count.saturating_add(*more);

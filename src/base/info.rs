@@ -91,7 +91,7 @@ pub struct Info {
     /// The connection's account, with `connect_info`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub remote_account: String,
-    /// Whether that is the system account.
+    /// Whether `remote_account` is the system account.
     #[serde(skip_serializing_if = "is_default")]
     pub acc_is_sys: bool,
     /// See [`API_LEVEL`].

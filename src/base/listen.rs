@@ -21,7 +21,7 @@ pub struct ListenError {
 
 #[derive(Debug)]
 enum Reason {
-    /// The port is none.
+    /// The port number is out of range.
     Port,
     /// The host has no address.
     Lookup(io::Error),
@@ -36,7 +36,7 @@ impl ListenError {
         join_host_port(&self.host, port)
     }
 
-    /// What to do about it; `option` says how another port is chosen.
+    /// Advice for the operator; `option` says how another port is chosen.
     pub fn hint(&self, option: &str) -> Option<String> {
         let Reason::System(_, error) = &self.reason else { return None };
         let port = self.port;
@@ -91,6 +91,7 @@ pub(crate) fn host_port(host: &str, port: u16) -> String {
 pub(crate) fn listen(host: &str, port: Port) -> Result<(TcpListener, SocketAddr), ListenError> {
     let failed = |reason| ListenError { host: host.to_owned(), port, reason };
     let number = port.to_bind().ok_or_else(|| failed(Reason::Port))?;
+
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     let any = matches!(bare, "" | "0.0.0.0" | "::");
     let result = if any {
@@ -107,6 +108,7 @@ pub(crate) fn listen(host: &str, port: Port) -> Result<(TcpListener, SocketAddr)
             .map_err(Reason::Lookup)
             .and_then(|first| open(first, false))
     };
+
     let listener = result.map_err(failed)?;
     let address = listener.local_addr().map_err(|e| failed(Reason::System("", e)))?;
     Ok((listener, address))

@@ -98,7 +98,7 @@ fn decode(text: &str) -> Result<Vec<u8>, KeyError> {
 }
 
 /// Decodes a public key of the given type to its payload (32 bytes for every key made by the
-/// NATS tools; the length is not part of the check, as in the reference).
+/// NATS tools; the length is not part of the check, as in the Go server).
 ///
 /// # Errors
 /// [`KeyError`] when the text is not a key, or a key of another type.
@@ -142,7 +142,7 @@ pub fn seed_type(text: &str) -> Result<KeyType, KeyError> {
 #[must_use]
 pub fn verifier(text: &str) -> Option<nkeys::KeyPair> {
     let kind = public_key_type(text).filter(|kind| *kind != KeyType::Curve)?;
-    // Of other lengths it is none that was ever made.
+    // An Ed25519 public key has 32 bytes.
     if decode_public(kind, text).ok()?.len() != 32 {
         return None;
     }

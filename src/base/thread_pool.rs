@@ -47,8 +47,14 @@ impl<J: Send + 'static> ThreadPool<J> {
         work: impl Fn(J) + Send + Sync + 'static,
     ) -> Self {
         let state = State { jobs: VecDeque::new(), threads: 0, idle: 0, stopped: false };
-        let (work, state, changed) = (Box::new(work), Mutex::new(state), Condvar::new());
-        ThreadPool(Arc::new(Shared { name, max_threads, order, work, state, changed }))
+        ThreadPool(Arc::new(Shared {
+            name,
+            max_threads,
+            order,
+            work: Box::new(work),
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+        }))
     }
 
     /// Queues a job, or drops it after a stop. Returns the job that was given up for it, if any.
@@ -60,6 +66,7 @@ impl<J: Send + 'static> ThreadPool<J> {
         if state.stopped {
             return Ok(None);
         }
+
         if state.idle <= state.jobs.len() && state.threads < self.0.max_threads {
             let shared = self.0.clone();
             let thread = std::thread::Builder::new().name(shared.name.to_owned());
@@ -70,6 +77,7 @@ impl<J: Send + 'static> ThreadPool<J> {
                 Err(error) => return Err(error),
             }
         }
+
         state.jobs.push_back(job);
         self.0.changed.notify_one();
         let overflows = matches!(self.0.order, Order::NewestFirst(max) if state.jobs.len() > max);

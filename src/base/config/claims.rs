@@ -73,6 +73,7 @@ impl ClaimsDecoder for UnverifiedClaims {
     fn user(&self, token: &str) -> Result<UserClaims, String> {
         let claims = decode(token, "user")?;
         let nats = claims.get("nats");
+
         // Everything beside these fields is a permission or a limit; the zero value of each is
         // the same as leaving it out.
         const NOT_PERMISSIONS: [&str; 4] = ["issuer_account", "tags", "type", "version"];
@@ -89,6 +90,7 @@ impl ClaimsDecoder for UnverifiedClaims {
                 .iter()
                 .all(|(name, value)| NOT_PERMISSIONS.contains(&name.as_str()) || is_zero(value))
         });
+
         Ok(UserClaims {
             bearer_token: boolean(nats, "bearer_token"),
             issuer_account: string(nats, "issuer_account"),
@@ -113,10 +115,12 @@ fn decode(token: &str, kind: &str) -> Result<Value, String> {
             "token size {length} exceeds maximum of {MAX_TOKEN_BYTES} bytes: token too large"
         ));
     }
+
     let chunks: Vec<&str> = token.split('.').collect();
     let [header, payload, signature] = chunks.as_slice() else {
         return Err("expected 3 chunks".to_owned());
     };
+
     let header = decode_json(header)?;
     let kind_of_token = string(Some(&header), "typ");
     if !kind_of_token.eq_ignore_ascii_case("jwt") {
@@ -126,8 +130,10 @@ fn decode(token: &str, kind: &str) -> Result<Value, String> {
     if !matches!(algorithm.to_ascii_lowercase().as_str(), "ed25519" | "ed25519-nkey") {
         return Err(format!("unexpected {} algorithm", super::text::quote(&algorithm)));
     }
+
     let claims = decode_json(payload)?;
     decode_base64(signature)?;
+
     // The first version of the format had the type beside the claims.
     let nats = claims.get("nats");
     let claimed = match string(nats, "type") {
@@ -164,6 +170,7 @@ pub fn undecorate(content: &str) -> &str {
             && line.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '-' | '.' | '='))
             && !is_rule(line)
     };
+
     let lines: Vec<&str> = content.lines().collect();
     let block = lines.windows(3).find(|window| match window {
         [before, token, after] => is_rule(before) && is_token(token) && is_rule(after),

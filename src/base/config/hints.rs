@@ -1,5 +1,5 @@
 //! What to do about a mistake in a configuration or on the command line: a line below the error,
-//! whose own text is the reference's.
+//! whose own text is the Go server's.
 
 use super::lang::{Kind, Value};
 use super::text::quote;
@@ -68,7 +68,7 @@ const IN_BLOCKS: &str = "\
     write_deadline write_timeout ws_no_masking xkey allowed_origins audience bytes jwks_file \
     jwks_url match msgs oidc rate_limit read_consistency refresh rules user_claim allow_sync_override";
 
-/// About a key that nobody knows where it stands.
+/// The hint for a key that is unknown in its block.
 pub(super) fn unknown_field(key: &str) -> Option<String> {
     if key.starts_with('}') {
         return Some("There is one \"}\" too many before this".to_owned());
@@ -83,7 +83,7 @@ pub(super) fn unknown_field(key: &str) -> Option<String> {
     nearest(key, known()).map(|word| format!("Did you mean {}?", quote(word)))
 }
 
-/// About a value of the wrong type; `expected` is the type's name in error texts.
+/// The hint for a value of the wrong type; `expected` is the type's name in error texts.
 pub(super) fn wrong_type(value: &Value, expected: &str) -> Option<String> {
     let hint = match expected {
         "int64" if matches!(value.kind, Kind::String(_)) => "A number belongs here, without quotes",

@@ -107,6 +107,7 @@ pub(super) fn storage_size(value: &Value) -> Result<i64, String> {
     let Some(size) = value.as_text() else {
         return Err("must be int64 or string".to_owned());
     };
+
     let Some(suffix) = size.chars().next_back() else {
         return Ok(0);
     };
@@ -165,16 +166,16 @@ impl Loader<'_> {
     }
 
     /// Warns about the use of a field.
-    pub(super) fn questionable(&mut self, field: &str, value: &Value, reason: &str) {
+    pub(super) fn warn_invalid_use(&mut self, field: &str, value: &Value, reason: &str) {
         self.warning(value, format!("invalid use of field {}: {reason}", quote(field)));
     }
 
-    /// Reports a key nobody knows, unless it defines a variable that is in use.
+    /// Reports an unknown key, unless it defines a variable that is in use.
     pub(super) fn unknown(&mut self, key: &str, value: &Value) {
         self.unknown_as(key, value, format!("unknown field {}", quote(key)));
     }
 
-    /// The same for blocks that word it in their own way.
+    /// Reports an unknown key with the error `text`, unless it defines a variable that is in use.
     pub(super) fn unknown_as(&mut self, key: &str, value: &Value, text: String) {
         if !value.used_as_variable {
             let hint = hints::unknown_field(key);
@@ -195,7 +196,8 @@ impl Loader<'_> {
     /// Sets host and port from a listener's address.
     pub(super) fn listen(&mut self, value: &Value, host: &mut String, port: &mut Port) {
         if let Some((new_host, new_port)) = self.ok_at(value, listen_address(value)) {
-            (*host, *port) = (new_host, new_port);
+            *host = new_host;
+            *port = new_port;
         }
     }
 
@@ -224,11 +226,11 @@ impl Loader<'_> {
                 .map_err(|error| format!("error parsing {field}: {error}"));
             return Ok(self.ok_at(value, parsed).unwrap_or_default());
         }
-        self.questionable(field, value, &format!("{field} should be converted to a duration"));
+        self.warn_invalid_use(field, value, &format!("{field} should be converted to a duration"));
         integer(value).map(SignedDuration::from_secs)
     }
 
-    /// The same where less than nothing means nothing.
+    /// A duration, or zero for a negative one; a bare number counts seconds and gets a warning.
     pub(super) fn duration(&mut self, field: &str, value: &Value) -> Result<Duration, Diagnostic> {
         self.signed_duration(field, value).map(SignedDuration::clamp_to_zero)
     }
@@ -245,7 +247,7 @@ impl Loader<'_> {
         })
     }
 
-    /// One text or an array of texts. `None` if it is neither, which is reported.
+    /// Reads a string or an array of strings. Anything else is reported, and gives `None`.
     pub(super) fn string_array(&mut self, field: &str, value: &Value) -> Option<Vec<String>> {
         if let Some(text) = value.as_text() {
             return Some(vec![text.into()]);
@@ -254,6 +256,7 @@ impl Loader<'_> {
             self.refuse(Diagnostic::unsupported(value, field));
             return None;
         };
+
         let mut texts = Vec::with_capacity(items.len());
         for item in items {
             match item.as_text() {
@@ -267,12 +270,13 @@ impl Loader<'_> {
         Some(texts)
     }
 
-    /// The same for fields that stop at the first element that is no text or comes from an
-    /// environment variable. Returns the texts before it.
+    /// Reads a string or an array of strings, up to the first element that is no string or comes
+    /// from an environment variable. That element is reported.
     pub(super) fn leading_strings(&mut self, field: &str, value: &Value) -> Vec<String> {
         let Some(items) = value.as_array() else {
             return self.string_array(field, value).unwrap_or_default();
         };
+
         let mut texts = Vec::new();
         for item in items {
             // Elements from environment variables are printed by their own type, others by that of
@@ -299,7 +303,7 @@ impl Loader<'_> {
         for item in items {
             let text = self.ok(string(item))?;
             if !seen.insert(text.clone()) {
-                self.questionable(&text, item, &format!("Duplicate {kind} entry detected"));
+                self.warn_invalid_use(&text, item, &format!("Duplicate {kind} entry detected"));
                 continue;
             }
             match self.ok_at(item, url(kind, &text)) {
@@ -310,7 +314,7 @@ impl Loader<'_> {
         complete.then_some(urls)
     }
 
-    /// `compression`. `on` is the mode that plain approval stands for.
+    /// Reads `compression`. `on` is the mode that `true` stands for.
     pub(super) fn compression(
         &mut self,
         options: &mut CompressionOptions,
@@ -359,8 +363,9 @@ impl Loader<'_> {
         let timeout = seconds(value).map_err(|error| {
             Diagnostic::at(value, format!("error parsing {block} config, 'timeout' {error}"))
         })?;
+
         if timeout > 60.0 {
-            self.questionable(
+            self.warn_invalid_use(
                 key,
                 value,
                 &format!(

@@ -4,13 +4,13 @@
 //! fails on those: a file that passes the Go server's check must pass ours.
 
 use super::environment::Environment;
-use super::report::Places;
+use super::report::KeyPositions;
 use std::fmt;
 
 /// A setting without effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoEffect {
-    /// The key as [`Places::find`] takes it, or the variable.
+    /// The key as [`KeyPositions::find`] takes it, or the variable.
     pub key: &'static str,
     reason: &'static str,
 }
@@ -48,12 +48,12 @@ pub const VARIABLES: [(NoEffect, &str); 3] = [
 ];
 
 impl NoEffect {
-    /// Those that a configuration has.
-    pub fn in_configuration(places: &Places) -> Vec<NoEffect> {
+    /// The keys without effect that a configuration has.
+    pub fn in_configuration(places: &KeyPositions) -> Vec<NoEffect> {
         KEYS.into_iter().filter(|setting| places.find(setting.key).is_some()).collect()
     }
 
-    /// Those that the environment has.
+    /// The variables without effect that are set in the environment.
     pub fn in_environment(environment: &dyn Environment) -> Vec<NoEffect> {
         let is_set = |(setting, text): &(NoEffect, &str)| {
             let value = environment.variable(setting.key);

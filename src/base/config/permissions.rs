@@ -35,6 +35,7 @@ pub(crate) fn check<'s>(
         if !queues {
             return invalid(subject);
         }
+
         let mut words = subject.split_whitespace();
         match (words.next(), words.next(), words.next()) {
             (Some(subject), Some(_), None) if !is_valid_subject(subject.as_bytes()) => {

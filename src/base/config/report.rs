@@ -1,6 +1,6 @@
 //! Errors and warnings of a configuration, collected and reported together.
 //!
-//! A value of the wrong type ends the block it is in, as it does in the reference, where it
+//! A value of the wrong type ends the block it is in, as it does in the Go server, where it
 //! surfaces as a recovered runtime error of the language it is written in. The first text of
 //! such an error is the same here; the follow-up errors it sometimes causes there are not
 //! reproduced, since they name no mistake of the operator's.
@@ -10,55 +10,55 @@ use super::lang::{LanguageError, Position, Table, Value};
 use std::collections::HashMap;
 use std::fmt;
 
-/// One error or warning.
+/// An error or a warning about a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     position: Option<Position>,
     text: String,
-    /// What to do about it.
+    /// Advice on how to correct the mistake.
     hint: Option<String>,
     /// Whether a value has a type that its key cannot take.
     wrong_type: bool,
 }
 
 impl Diagnostic {
-    /// About a value.
+    /// A diagnostic at the position of `value`.
     #[must_use]
     pub fn at(value: &Value, text: impl Into<String>) -> Diagnostic {
         Diagnostic::placed(value.position.clone(), text)
     }
 
-    /// About the configuration as a whole.
+    /// A diagnostic about the configuration as a whole.
     #[must_use]
     pub fn general(text: impl Into<String>) -> Diagnostic {
         Diagnostic::placed(None, text)
     }
 
-    /// About what stands at a place, if that is known.
+    /// A diagnostic at `position`, if that is known.
     #[must_use]
     pub fn placed(position: Option<Position>, text: impl Into<String>) -> Diagnostic {
         Diagnostic { position, text: text.into(), hint: None, wrong_type: false }
     }
 
-    /// The same with a line that says what to do.
+    /// Sets the line of advice that is printed below the text.
     #[must_use]
     pub fn with_hint(self, hint: Option<String>) -> Diagnostic {
         Diagnostic { hint, ..self }
     }
 
-    /// About a value that is not what was `expected`, naming its type.
+    /// An error for a value that is not what was `expected`, naming its type.
     #[must_use]
     pub fn got_type(value: &Value, expected: &str) -> Diagnostic {
         Diagnostic::at(value, format!("{expected}, got {}", value.type_name()))
     }
 
-    /// The same, showing the value.
+    /// An error for a value that is not what was `expected`, showing the value.
     #[must_use]
     pub fn got_value(value: &Value, expected: &str) -> Diagnostic {
         Diagnostic::at(value, format!("{expected}, got {value}"))
     }
 
-    /// About a value whose type `field` does not support.
+    /// An error for a value whose type `field` does not support.
     #[must_use]
     pub fn unsupported(value: &Value, field: &str) -> Diagnostic {
         let found = value.type_name();
@@ -80,7 +80,7 @@ impl Diagnostic {
         self.wrong_type
     }
 
-    /// Some blocks report wrong types inside of them at the block itself.
+    /// Moves an error about a wrong type to the position of `block`. Other errors stay as they are.
     #[must_use]
     pub fn wrong_type_of_block(self, block: &Value) -> Diagnostic {
         match self.wrong_type {
@@ -89,13 +89,13 @@ impl Diagnostic {
         }
     }
 
-    /// Some errors about a whole block are reported without a place.
+    /// Drops the position, as some errors about a whole block are reported without one.
     #[must_use]
     pub fn without_position(self) -> Diagnostic {
         Diagnostic { position: None, ..self }
     }
 
-    /// What it says, without its place.
+    /// The message, without position and hint.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
@@ -126,8 +126,8 @@ pub struct Report {
     pub errors: Vec<Diagnostic>,
     /// What a Go server would refuse, for `--migrate`.
     pub extensions: Vec<Diagnostic>,
-    /// For what is found out later.
-    pub places: Places,
+    /// The positions of the keys, for problems that are found after loading.
+    pub places: KeyPositions,
 }
 
 impl Report {
@@ -153,25 +153,27 @@ impl fmt::Display for Report {
 
 /// Where the keys of a configuration stand.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Places(HashMap<String, Position>);
+pub struct KeyPositions(HashMap<String, Position>);
 
-impl Places {
+impl KeyPositions {
     /// The keys of a table, and those of its blocks as `block.key`, and one key of each name at any
     /// depth as `*.key`.
     #[must_use]
-    pub fn of(table: &Table) -> Places {
+    pub fn of(table: &Table) -> KeyPositions {
         let mut places = HashMap::new();
         let mut add = |key: String, value: &Value| {
             if let Some(position) = &value.position {
                 places.insert(key.to_lowercase(), position.clone());
             }
         };
+
         for (key, value) in table.iter() {
             add(key.to_owned(), value);
             for (inner, value) in value.as_table().into_iter().flat_map(Table::iter) {
                 add(format!("{key}.{inner}"), value);
             }
         }
+
         let mut tables = vec![table];
         while let Some(table) = tables.pop() {
             for (key, value) in table.iter() {
@@ -180,10 +182,10 @@ impl Places {
                 tables.extend(elements.chain([value]).filter_map(Value::as_table));
             }
         }
-        Places(places)
+        KeyPositions(places)
     }
 
-    /// The place of the first key that is there; `|` stands between the keys.
+    /// The position of the first of `keys` that is present; `|` separates the keys.
     #[must_use]
     pub fn find(&self, keys: &str) -> Option<&Position> {
         keys.split('|').find_map(|key| self.0.get(key))
@@ -193,10 +195,10 @@ impl Places {
 /// Why a configuration file cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// It cannot be read, or is not in the configuration language.
+    /// The file cannot be read, or is not in the configuration language.
     #[error("{}{}", .0, .0.hint().map(|hint| format!("\n  {hint}")).unwrap_or_default())]
     Language(#[from] LanguageError),
-    /// It says something that makes no sense. There is at least one error.
+    /// The file has invalid settings. The report has at least one error.
     #[error("{0}")]
     Content(Report),
 }

@@ -1,4 +1,4 @@
-//! Textual forms the configuration shares with the reference: quoting, durations, numbers and
+//! Textual forms the configuration shares with the Go server: quoting, durations, numbers and
 //! system error texts.
 //!
 //! Operators' tools match on these texts, so they are spelled here once and tested by table.
@@ -33,7 +33,7 @@ pub fn quote_char(c: char) -> String {
 pub struct SignedDuration(i64);
 
 impl SignedDuration {
-    /// No time.
+    /// A duration of zero.
     pub const ZERO: SignedDuration = SignedDuration(0);
 
     /// From whole seconds, saturating.
@@ -54,7 +54,7 @@ impl SignedDuration {
         self.0
     }
 
-    /// Whether this is less than no time.
+    /// Whether the duration is below zero.
     #[must_use]
     pub const fn is_negative(self) -> bool {
         self.0 < 0
@@ -195,6 +195,7 @@ pub fn clean_path(path: &str) -> String {
             _ => parts.push(part),
         }
     }
+
     let joined = parts.join("/");
     match (rooted, joined.is_empty()) {
         (true, _) => format!("/{joined}"),

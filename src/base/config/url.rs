@@ -1,7 +1,7 @@
 //! URLs of routes, gateways, leafnode remotes and proxies.
 //!
 //! Configurations in the field hold URLs that stricter parsers refuse or rewrite, and error
-//! texts and remote names print them back. This parser therefore accepts what the reference
+//! texts and remote names print them back. This parser therefore accepts what the Go server
 //! accepts, keeps the parts as they were written, and prints them the same way.
 
 use super::secret::Secret;
@@ -80,11 +80,13 @@ impl Url {
         if text.is_empty() && request {
             return Err("empty url".to_owned());
         }
+
         let mut url = Url::default();
         if text == "*" {
             text.clone_into(&mut url.path);
             return Ok(url);
         }
+
         let (scheme, rest) = split_scheme(text)?;
         url.scheme = scheme.to_ascii_lowercase();
         let (rest, query) = match rest.split_once('?') {
@@ -92,6 +94,7 @@ impl Url {
             None => (rest, None),
         };
         url.query = query;
+
         if !rest.starts_with('/') {
             if !url.scheme.is_empty() {
                 rest.clone_into(&mut url.opaque);
@@ -104,6 +107,7 @@ impl Url {
                 return Err("first path segment in URL cannot contain colon".to_owned());
             }
         }
+
         let mut path = rest;
         let relative = url.scheme.is_empty();
         if let Some(authority) = rest.strip_prefix("//")
@@ -116,6 +120,7 @@ impl Url {
         } else if !relative && rest.starts_with('/') {
             url.omit_host = true;
         }
+
         unescape(path, Part::Path)?;
         path.clone_into(&mut url.path);
         Ok(url)
@@ -172,6 +177,7 @@ impl fmt::Display for Url {
             out.push_str(&self.scheme);
             out.push(':');
         }
+
         if self.opaque.is_empty() {
             let authority = !self.host.is_empty() || self.user.is_some();
             let empty_host = !self.scheme.is_empty() && !self.omit_host && !self.path.is_empty();
@@ -187,6 +193,7 @@ impl fmt::Display for Url {
                 out.push('@');
             }
             escape_into(&mut out, &self.host, Part::Host);
+
             let path = as_escaped(&self.path, Part::Path);
             if !path.is_empty() && !path.starts_with('/') && !self.host.is_empty() {
                 out.push('/');
@@ -198,6 +205,7 @@ impl fmt::Display for Url {
         } else {
             out.push_str(&self.opaque);
         }
+
         if let Some(query) = &self.query {
             out.push('?');
             out.push_str(query);
@@ -222,10 +230,11 @@ impl fmt::Debug for Url {
 /// The full text of the error: `address <text>: <reason>`.
 pub(crate) fn split_host_port(text: &str) -> Result<(&str, &str), String> {
     let fail = |reason: &str| Err(format!("address {text}: {reason}"));
-    let Some((host, port)) = text.rsplit_once(':') else {
+    let Some((mut host, port)) = text.rsplit_once(':') else {
         return fail("missing port in address");
     };
-    let (mut host, mut before_port) = (host, host);
+
+    let mut before_port = host;
     let mut opening_from = text;
     if let Some(inner) = text.strip_prefix('[') {
         let Some(end) = inner.find(']') else {
@@ -239,10 +248,13 @@ pub(crate) fn split_host_port(text: &str) -> Result<(&str, &str), String> {
         if after.len() != port.len() + 1 {
             return fail("too many colons in address");
         }
-        (host, before_port, opening_from) = (address, after, inner);
+        host = address;
+        before_port = after;
+        opening_from = inner;
     } else if host.contains(':') {
         return fail("too many colons in address");
     }
+
     if opening_from.contains('[') {
         return fail("unexpected '[' in address");
     }
@@ -299,6 +311,7 @@ fn parse_host(host: &str) -> Result<String, String> {
             if !is_optional_port(port) {
                 return bad_port(port);
             }
+
             let name = match name.find("%25") {
                 Some(zone) => {
                     let (address, zone) = name.split_at(zone);
@@ -306,6 +319,7 @@ fn parse_host(host: &str) -> Result<String, String> {
                 }
                 None => unescape(name, Part::Host)?,
             };
+
             let address = name.split('%').next().unwrap_or("");
             let empty_zone = name.ends_with('%');
             return match address.parse::<Ipv6Addr>() {
@@ -322,6 +336,7 @@ fn parse_host(host: &str) -> Result<String, String> {
         Some(_) => return Err("invalid IP-literal".to_owned()),
         None => {}
     }
+
     // Lists of hosts with ports are tolerated: only the last port is looked at.
     let port = host.rfind(':').and_then(|colon| host.get(colon..)).unwrap_or("");
     if !is_optional_port(port) {
@@ -397,6 +412,7 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
             at += 1;
             continue;
         }
+
         let escape = bytes.get(at..bytes.len().min(at + 3)).unwrap_or_default();
         let refuse = || {
             let escape = quote(&String::from_utf8_lossy(escape));
@@ -408,6 +424,7 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
         let Ok(value) = u8::try_from(high << 4 | low) else {
             return refuse();
         };
+
         // In a host only bytes beyond ASCII may be escaped, and the percent sign of a zone.
         let percent = value == b'%';
         if part == Part::Host && high < 8 && !percent
@@ -415,6 +432,7 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
         {
             return refuse();
         }
+
         out.push(value);
         at += 3;
     }

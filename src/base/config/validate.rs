@@ -1,7 +1,7 @@
 //! Checks of options against each other, and the adjustments that follow from them.
 //!
 //! Runs at start and on every reload, after [`Options::apply_defaults`]. The first failure is the
-//! result, in the order in which the reference checks.
+//! result, in the order in which the Go server checks.
 
 use super::claims::ClaimsDecoder;
 use super::options::Options;
@@ -29,14 +29,15 @@ const DEFAULT_RTT_THRESHOLDS: [SignedDuration; 3] = [
 /// Something wrong with options that belong together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// The keys it may be about, as [`Places::find`](super::report::Places::find) takes them.
+    /// The keys it may be about, as [`KeyPositions::find`](super::report::KeyPositions::find) takes
+    /// them.
     pub about: &'static str,
     /// The text for the operator.
     pub text: String,
 }
 
 impl Finding {
-    /// About these keys.
+    /// A finding about the keys `about`.
     pub fn new(about: &'static str, text: impl ToString) -> Finding {
         Finding { about, text: text.to_string() }
     }
@@ -44,7 +45,7 @@ impl Finding {
 
 type Check = fn(&mut Options, &dyn ClaimsDecoder) -> Result<(), String>;
 
-/// What is checked, in the reference's order, and which keys it is about.
+/// What is checked, in the Go server's order, and which keys it is about.
 const CHECKS: [(&str, Check); 15] = [
     ("lame_duck_grace_period|lame_duck_duration", |o, _| lame_duck(o)),
     ("max_payload|max_pending", |o, _| max_payload(o)),
@@ -71,7 +72,7 @@ pub fn validate(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(),
     CHECKS.iter().try_for_each(|(_, check)| check(options, claims))
 }
 
-/// The same, but tells the first failure of each check.
+/// Runs all checks of [`validate`], and returns the first failure of each.
 pub fn findings(options: &mut Options, claims: &dyn ClaimsDecoder) -> Vec<Finding> {
     let failed =
         |(about, check): (_, Check)| Some(Finding::new(about, check(options, claims).err()?));
@@ -79,7 +80,8 @@ pub fn findings(options: &mut Options, claims: &dyn ClaimsDecoder) -> Vec<Findin
 }
 
 fn lame_duck(options: &Options) -> Result<(), String> {
-    let (grace, lame_duck) = (options.lame_duck_grace_period, options.lame_duck_duration);
+    let grace = options.lame_duck_grace_period;
+    let lame_duck = options.lame_duck_duration;
     if !lame_duck.is_zero() && grace >= lame_duck {
         let (grace, lame_duck) = (duration(grace), duration(lame_duck));
         return Err(format!(
@@ -91,7 +93,8 @@ fn lame_duck(options: &Options) -> Result<(), String> {
 }
 
 fn max_payload(options: &Options) -> Result<(), String> {
-    let (payload, pending) = (options.max_payload, options.max_pending);
+    let payload = options.max_payload;
+    let pending = options.max_pending;
     if i64::from(payload) > pending {
         return Err(format!(
             "max_payload ({payload}) cannot be higher than max_pending ({pending})"
@@ -118,6 +121,7 @@ fn operators(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(), St
         }
         return Ok(());
     };
+
     if !options.default_sentinel.is_empty() {
         let Ok(user) = claims.user(&options.default_sentinel) else {
             return fail("default sentinel JWT not valid");
@@ -129,6 +133,7 @@ fn operators(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(), St
             return fail("default sentinel must be a bearer token");
         }
     }
+
     let Some(resolver) = &options.account_resolver else {
         return fail("operators require an account resolver to be configured");
     };
@@ -141,6 +146,7 @@ fn operators(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(), St
     if !options.trusted_keys.is_empty() {
         return fail("conflicting options for 'TrustedKeys' and 'TrustedOperators'");
     }
+
     let system = |account: &str| account == options.system_account;
     let all = || options.operators.iter().map(|operator| &operator.claims);
     if options.system_account.is_empty() {
@@ -156,9 +162,11 @@ fn operators(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(), St
     {
         return fail("system_account in config and operator JWT must be identical");
     }
+
     for claims in all() {
         operator_version(&claims.subject, &claims.assert_server_version)?;
     }
+
     let mut keys = Vec::new();
     for claims in all() {
         if !claims.strict_signing_key_usage {
@@ -173,6 +181,7 @@ fn operators(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(), St
         let key = quote(key);
         return Err(format!("trusted Keys {key} are required to be a valid public operator nkey"));
     }
+
     if !options.resolver_pinned_accounts.is_empty() {
         let pinned = &mut options.resolver_pinned_accounts;
         if let Some(key) = pinned.iter().find(|key| !nkey::is_public(KeyType::Account, key)) {
@@ -184,6 +193,7 @@ fn operators(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(), St
             pinned.insert(options.system_account.clone());
         }
     }
+
     if options.auth_callout.is_some() {
         return fail("operators do not allow authorization callouts to be configured directly");
     }
@@ -231,6 +241,7 @@ fn asserted_version(text: &str) -> Result<[i64; 3], String> {
 
 fn leafnodes(options: &mut Options) -> Result<(), String> {
     options.leafnode.check_authorization()?;
+
     let mut names = HashSet::new();
     for remote in &mut options.leafnode.remotes {
         if remote.local_account.is_empty() {
@@ -245,11 +256,13 @@ fn leafnodes(options: &mut Options) -> Result<(), String> {
             return Err(format!("duplicate remote {name}"));
         }
     }
+
     if options.operators.is_empty() {
         leafnode_accounts(options)?;
     } else {
         leafnodes_with_operators(options)?;
     }
+
     let leafnode = &mut options.leafnode;
     normalize_compression(&mut leafnode.compression, CompressionMode::S2Auto)?;
     for remote in &mut leafnode.remotes {
@@ -264,12 +277,14 @@ fn leafnodes(options: &mut Options) -> Result<(), String> {
         }
         normalize_compression(&mut remote.compression, CompressionMode::S2Auto)?;
     }
+
     if !leafnode.port.is_set() {
         return Ok(());
     }
     if !leafnode.min_version.is_empty() {
         leafnode::check_min_version(&leafnode.min_version)?;
     }
+
     if options.gateway.name.is_empty() && !options.gateway.port.is_set() {
         return Ok(());
     }
@@ -289,6 +304,7 @@ fn leafnode_accounts(options: &Options) -> Result<(), String> {
     if options.system_account.is_empty() && !options.no_system_account {
         known.insert(DEFAULT_SYSTEM_ACCOUNT);
     }
+
     let leafnode = &options.leafnode;
     let users = leafnode.users.iter().filter_map(|user| user.account.as_ref());
     let authorization = std::iter::once(&leafnode.account).chain(users);
@@ -393,6 +409,7 @@ fn gateway(options: &Options) -> Result<(), String> {
         }
         return Ok(());
     }
+
     if gateway.name.contains(' ') {
         return fail("gateway name cannot contain spaces");
     }
@@ -400,6 +417,7 @@ fn gateway(options: &Options) -> Result<(), String> {
         let name = quote(&gateway.name);
         return Err(format!("gateway {name} has no port specified (select -1 for random port)"));
     }
+
     for (index, remote) in gateway.remotes.iter().enumerate() {
         if remote.name.is_empty() {
             return Err(format!("gateway in the list {index} has no name"));
@@ -420,6 +438,7 @@ fn cluster(options: &mut Options) -> Result<(), String> {
         permissions.check()?;
     }
     normalize_compression(&mut cluster.compression, CompressionMode::S2Fast)?;
+
     let gateway = &options.gateway.name;
     if !gateway.is_empty() && *gateway != cluster.name {
         if !cluster.name.is_empty() {
@@ -427,11 +446,13 @@ fn cluster(options: &mut Options) -> Result<(), String> {
         }
         cluster.name.clone_from(gateway);
     }
+
     // A leafnode outside of a cluster sends its server name as that of its cluster.
     let is_single_leafnode =
         cluster.name.is_empty() && !cluster.port.is_set() && !options.leafnode.remotes.is_empty();
     let name = if is_single_leafnode { &options.server_name } else { &cluster.name };
     ::cluster::links::leafnodes::check_not_reserved(name)?;
+
     if cluster.pinned_accounts.is_empty() {
         return Ok(());
     }
@@ -440,7 +461,8 @@ fn cluster(options: &mut Options) -> Result<(), String> {
     }
     let mut seen = HashSet::new();
     if let Some(account) = cluster.pinned_accounts.iter().find(|account| !seen.insert(*account)) {
-        let (account, list) = (quote(account), quote_list(&cluster.pinned_accounts));
+        let account = quote(account);
+        let list = quote_list(&cluster.pinned_accounts);
         return Err(format!(
             "found duplicate account name {account} in pinned accounts list {list}"
         ));
@@ -453,18 +475,22 @@ fn mqtt(options: &Options) -> Result<(), String> {
     if !mqtt.port.is_set() {
         return Ok(());
     }
+
     let clustered = options.is_clustered();
     if options.server_name.is_empty() && clustered {
         return fail("mqtt requires server name to be explicitly set");
     }
+
     no_auth_user(options, &mqtt.no_auth_user)?;
     single_login(options, "mqtt", &mqtt.username, &mqtt.token)?;
+
     if mqtt.ack_wait.is_negative() {
         return fail("ack wait must be a positive value");
     }
     if mqtt.js_api_timeout.is_negative() {
         return fail("JS API timeout must be a positive value");
     }
+
     // A leafnode may use the JetStream of its hub.
     let leafnode = options.leafnode.port.is_set() || !options.leafnode.remotes.is_empty();
     if !options.jetstream.enabled && !clustered && !leafnode {
@@ -498,6 +524,7 @@ fn clustered_jetstream(options: &mut Options) -> Result<(), String> {
     if options.cluster.name.is_empty() {
         return fail("jetstream cluster requires `cluster.name` to be set");
     }
+
     let hint = options.jetstream.extension_hint.to_lowercase();
     if !matches!(hint.as_str(), "" | "will_extend" | "no_extend") {
         return Err(format!("expected 'no_extend' for string value, got '{hint}'"));
@@ -527,6 +554,7 @@ fn default_domains(options: &Options) -> Result<(), String> {
             }
             continue;
         }
+
         let configured: Option<&AccountOptions> =
             options.accounts.iter().find(|known| known.name == *account);
         match configured {
@@ -545,6 +573,7 @@ fn default_domains(options: &Options) -> Result<(), String> {
             Some(_) => {}
         }
     }
+
     let system = match options.system_account.as_str() {
         "" => DEFAULT_SYSTEM_ACCOUNT,
         system => system,
@@ -572,6 +601,7 @@ fn websocket(options: &Options) -> Result<(), String> {
     if websocket.tls.is_none() && !websocket.no_tls {
         return fail("websocket requires TLS configuration");
     }
+
     for origin in &websocket.allowed_origins {
         let url = Url::parse_request(origin)
             .map_err(|error| format!("unable to parse allowed origin: {error}"))?;
@@ -593,6 +623,7 @@ fn websocket(options: &Options) -> Result<(), String> {
             _ => {}
         }
     }
+
     no_auth_user(options, &websocket.no_auth_user)?;
     single_login(options, "websocket", &websocket.username, &websocket.token)?;
     if !websocket.jwt_cookie.is_empty()
@@ -605,6 +636,7 @@ fn websocket(options: &Options) -> Result<(), String> {
              via cookie {cookie}"
         ));
     }
+
     for name in websocket.headers.keys() {
         let quoted = quote(name);
         let lower = name.to_lowercase();
@@ -623,8 +655,8 @@ fn websocket(options: &Options) -> Result<(), String> {
     Ok(())
 }
 
-/// Turns a configured compression into one of the known modes. `on` is the mode that plain
-/// approval stands for.
+/// Turns a configured compression into one of the known modes. `on` is the mode that `on`,
+/// `enabled` and `true` stand for.
 fn normalize_compression(
     options: &mut CompressionOptions,
     on: CompressionMode,
@@ -635,6 +667,7 @@ fn normalize_compression(
         "on" | "enabled" | "true" => on.name().to_owned(),
         other => other.to_owned(),
     };
+
     options.mode = match name.as_str() {
         "not supported" | "not_supported" => CompressionMode::NotSupported,
         "disabled" | "off" | "false" => CompressionMode::Off,
@@ -658,10 +691,12 @@ fn rtt_thresholds(
     if configured.is_empty() {
         return Ok(DEFAULT_RTT_THRESHOLDS.to_vec());
     }
+
     let shown = || {
         let texts: Vec<String> = configured.iter().map(SignedDuration::to_string).collect();
         format!("[{}]", texts.join(" "))
     };
+
     let mut thresholds = Vec::with_capacity(configured.len());
     let mut highest = SignedDuration::ZERO;
     for threshold in configured {
@@ -676,6 +711,7 @@ fn rtt_thresholds(
     while thresholds.last() == Some(&SignedDuration::ZERO) {
         thresholds.pop();
     }
+
     let mode = quote(mode);
     match thresholds.len() {
         0 => Err(format!("compression mode {mode} requires at least one RTT threshold")),

@@ -6,9 +6,9 @@ const MAX_CHUNK_LINE_BYTES: usize = 1024;
 /// Why a body was not read. Nothing behind it can be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyError {
-    /// It is announced to be longer than the caller allows.
+    /// The body is announced to be longer than the caller allows.
     TooLong,
-    /// Its chunks are not framed properly.
+    /// The chunks are not framed properly.
     Malformed,
 }
 
@@ -30,7 +30,7 @@ impl Body {
     /// is complete.
     ///
     /// # Errors
-    /// It is malformed, or announced to be longer than `max_bytes`.
+    /// The body is malformed, or announced to be longer than `max_bytes`.
     pub fn read(
         &mut self,
         input: &mut &[u8],
@@ -52,6 +52,7 @@ impl Body {
             if *self == Body::Length(0) {
                 return Ok(true);
             }
+
             let start = input.get(..MAX_CHUNK_LINE_BYTES).unwrap_or(input);
             let Some(end) = memchr::memchr(b'\n', start) else {
                 return if start.len() < MAX_CHUNK_LINE_BYTES {
@@ -60,6 +61,7 @@ impl Body {
                     Err(BodyError::Malformed)
                 };
             };
+
             let line = input.split_off(..=end).unwrap_or_default();
             *self = match (*self, line) {
                 (Body::Chunk(_), b"\r\n") => Body::ChunkSize,

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 /// Redirections followed for one request.
 const MAX_REDIRECTIONS: usize = 10;
-/// Headers of a reply.
+/// The most header fields that a response may have.
 const MAX_HEADERS: usize = 256;
 
 /// A request.
@@ -33,7 +33,7 @@ pub(crate) struct Request<'a> {
     pub headers: &'a str,
     /// What is posted.
     pub body: &'a [u8],
-    /// Time for all of it.
+    /// The timeout of the whole request, redirections included.
     pub timeout: Duration,
     /// The longest answer that is taken, head included.
     pub max_response_bytes: usize,
@@ -44,7 +44,7 @@ pub(crate) struct Request<'a> {
 pub(crate) struct Response {
     /// The status code.
     pub status: u16,
-    /// The words behind it.
+    /// The reason phrase after the status code.
     pub reason: String,
     /// The body.
     pub body: Vec<u8>,
@@ -78,26 +78,26 @@ pub(crate) enum HttpError {
 }
 
 /// A stream whose reads and writes end at a deadline.
-struct Timed {
+struct DeadlineStream {
     stream: TcpStream,
     deadline: Instant,
 }
 
-impl Timed {
+impl DeadlineStream {
     fn left(&self) -> io::Result<Duration> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         if left.is_zero() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(left) }
     }
 }
 
-impl Read for Timed {
+impl Read for DeadlineStream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.stream.set_read_timeout(Some(self.left()?))?;
         self.stream.read(buffer)
     }
 }
 
-impl Write for Timed {
+impl Write for DeadlineStream {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
         self.stream.set_write_timeout(Some(self.left()?))?;
         self.stream.write(buffer)
@@ -108,7 +108,7 @@ impl Write for Timed {
     }
 }
 
-/// Asks, and waits for the reply. `tls` is for addresses with `https`.
+/// Sends a request and waits for the response. `tls` is for `https` URLs.
 ///
 /// # Errors
 /// When no whole reply comes; a status other than 200 is no error.
@@ -147,7 +147,7 @@ pub(crate) fn send_only(
     Err(HttpError::Redirections)
 }
 
-/// The address that a reply from another one leads to.
+/// Resolves the `location` of a redirection against the URL `from`.
 fn redirected(from: &str, location: &str) -> String {
     let (scheme, rest) = from.split_once("://").unwrap_or_default();
     let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
@@ -193,7 +193,8 @@ fn send_to(
         "" => 80,
         port => port.parse().map_err(|_| io::Error::other("invalid port"))?,
     };
-    let mut last = io::Error::other("no address");
+
+    let mut last_error = io::Error::other("no address");
     let mut connected = None;
     for socket_address in (host, port).to_socket_addrs()? {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -205,11 +206,12 @@ fn send_to(
                 connected = Some(stream);
                 break;
             }
-            Err(e) => last = e,
+            Err(e) => last_error = e,
         }
     }
-    let Some(stream) = connected else { return Err(last.into()) };
-    let stream = Timed { stream, deadline };
+    let Some(stream) = connected else { return Err(last_error.into()) };
+    let stream = DeadlineStream { stream, deadline };
+
     // The path as it was written: what is escaped in it stays so.
     let target = after_authority(address);
     let mut bytes = format!(
@@ -219,8 +221,8 @@ fn send_to(
     );
     if let Some(user) = &url.user {
         let password = user.password.as_ref().map_or("", |password| password.expose());
-        let both = BASE64.encode(format!("{}:{password}", user.name).as_bytes());
-        bytes.push_str(&format!("Authorization: Basic {both}\r\n"));
+        let credentials = BASE64.encode(format!("{}:{password}", user.name).as_bytes());
+        bytes.push_str(&format!("Authorization: Basic {credentials}\r\n"));
     }
     if request.method == "POST" {
         bytes.push_str(&format!("Content-Length: {}\r\n", request.body.len()));
@@ -228,6 +230,7 @@ fn send_to(
     bytes.push_str("\r\n");
     let mut bytes = bytes.into_bytes();
     bytes.extend_from_slice(request.body);
+
     match tls {
         None => exchange(stream, &bytes, request.max_response_bytes),
         Some(config) => {
@@ -257,6 +260,7 @@ fn exchange(
 ) -> Result<Response, HttpError> {
     stream.write_all(request)?;
     stream.flush()?;
+
     let mut input = Vec::new();
     // Returns whether more may come.
     let mut receive = |input: &mut Vec<u8>| {
@@ -272,12 +276,16 @@ fn exchange(
         input.extend_from_slice(chunk.get(..len).unwrap_or_default());
         if input.len() > max_bytes { Err(HttpError::TooLong) } else { Ok(true) }
     };
+
     let mut searched = 0;
     while head_len(&input, searched).is_none() {
         searched = input.len();
-        receive(&mut input)?.then_some(()).ok_or(HttpError::Malformed)?;
+        if !receive(&mut input)? {
+            return Err(HttpError::Malformed);
+        }
     }
     let (mut response, head) = parse_head(&input).ok_or(HttpError::Malformed)?;
+
     let mut used = head.len;
     match head.body {
         None => {
@@ -293,9 +301,12 @@ fn exchange(
                 Ok(false) if !matches!(body, Body::Trailer(_)) => used = input.len() - rest.len(),
                 Ok(_) => break,
             }
-            receive(&mut input)?.then_some(()).ok_or(HttpError::Malformed)?;
+            if !receive(&mut input)? {
+                return Err(HttpError::Malformed);
+            }
         },
     }
+
     // Nobody reads what comes with a refusal.
     if head.is_compressed && response.status == 200 && !response.body.is_empty() {
         response.body = decompress(&response.body, max_bytes)?;

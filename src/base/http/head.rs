@@ -24,12 +24,12 @@ impl<'a> Headers<'a> {
         named.map(|header| header.value.trim_ascii())
     }
 
-    /// Those of them that are UTF-8.
+    /// The trimmed values of all fields of that name, without those that are not UTF-8.
     pub(crate) fn all(self, name: &'static str) -> impl Iterator<Item = &'a str> {
         self.raw(name).filter_map(|value| std::str::from_utf8(value).ok())
     }
 
-    /// The first of those.
+    /// The first UTF-8 value of the fields of that name, trimmed.
     pub(crate) fn get(self, name: &'static str) -> Option<&'a str> {
         self.all(name).next()
     }

@@ -133,6 +133,7 @@ impl Limits {
             leafnodes: object.integer("leaf")?,
             ..Limits::default()
         };
+
         if version > 1 {
             for (tier, value) in object.object("tiered_limits")?.members().into_iter().flatten() {
                 let value = Object::of(value, "JetStreamLimits")?;
@@ -147,21 +148,21 @@ impl Limits {
     }
 }
 
-/// What is signed with a key of its own.
+/// A scoped signing key: the users that it signs get their permissions from its template.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename = "user_scope")]
 pub struct Scope {
     /// The key.
     pub key: String,
-    /// A name for people.
+    /// The name of the role, for display.
     pub role: String,
     /// What users signed with it may do.
     pub template: UserPermissions,
-    /// For people.
+    /// A description, for display.
     pub description: String,
 }
 
-/// Signing keys, with what is particular to each.
+/// Signing keys, each with its scope if it has one.
 pub type SigningKeys = BTreeMap<String, Option<Scope>>;
 
 fn write_signing_keys<S: Serializer>(keys: &SigningKeys, serializer: S) -> Result<S::Ok, S::Error> {
@@ -190,7 +191,8 @@ fn read_signing_keys(object: &Object<'_>) -> Result<SigningKeys, DecodeError> {
                 }
                 let key = scope.text("key")?;
                 let template = UserPermissions::read(&scope.object("template")?, UNLIMITED)?;
-                let (role, description) = (scope.text("role")?, scope.text("description")?);
+                let role = scope.text("role")?;
+                let description = scope.text("description")?;
                 keys.insert(key.clone(), Some(Scope { key, role, template, description }));
             }
             _ => {}
@@ -199,10 +201,10 @@ fn read_signing_keys(object: &Object<'_>) -> Result<SigningKeys, DecodeError> {
     Ok(keys)
 }
 
-/// One destination of a subject mapping.
+/// A destination of a subject mapping.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct WeightedMapping {
-    /// Where to.
+    /// The destination subject.
     pub subject: String,
     /// Percentage; 0 is 100.
     #[serde(skip_serializing_if = "is_default")]
@@ -220,10 +222,10 @@ impl WeightedMapping {
     }
 }
 
-/// Who decides about the account's users.
+/// The auth callout settings of an account.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ExternalAuthorization {
-    /// Users about whom nobody else decides.
+    /// The users that bypass the callout.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub auth_users: Vec<String>,
     /// Accounts that users may be put into; `*` for all.
@@ -248,35 +250,35 @@ pub struct Trace {
 /// The claims of an account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccountClaims {
-    /// What all tokens have.
+    /// The claims that all tokens have.
     pub base: Base,
-    /// The particular part.
+    /// The claims that only accounts have.
     pub account: Account,
 }
 
-/// What is particular to accounts.
+/// The `nats` object of an account JWT.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Account {
-    /// What it uses of others.
+    /// The streams and services that the account imports.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub imports: Vec<Import>,
-    /// What others may use.
+    /// The streams and services that the account exports.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exports: Vec<Export>,
     /// What the operator allows.
     pub limits: Limits,
-    /// Keys that sign for it.
+    /// The keys that may sign for the account.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", serialize_with = "write_signing_keys")]
     pub signing_keys: SigningKeys,
     /// Users whose tokens count no longer: key or `*`, and seconds since the epoch.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub revocations: BTreeMap<String, i64>,
-    /// Of users whose tokens say nothing.
+    /// The permissions of users whose JWTs have none.
     pub default_permissions: Permissions,
     /// Subject mappings.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub mappings: BTreeMap<String, Vec<WeightedMapping>>,
-    /// Who decides about its users.
+    /// The auth callout settings.
     pub authorization: ExternalAuthorization,
     /// Where message traces go.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -284,10 +286,10 @@ pub struct Account {
     /// `system` or `owner`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster_traffic: String,
-    /// For people.
+    /// A description, for display.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// For people.
+    /// A link to more information.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub info_url: String,
     /// Tags.
@@ -296,7 +298,7 @@ pub struct Account {
 }
 
 impl AccountClaims {
-    /// Of an account without limits, and without JetStream.
+    /// The claims of an account without limits, and without JetStream.
     #[must_use]
     pub fn new(subject: &str) -> AccountClaims {
         AccountClaims {
@@ -314,12 +316,14 @@ impl AccountClaims {
             tags: tags(claims, &nats, version)?,
             ..Account::default()
         };
+
         for item in nats.array("imports")?.unwrap_or_default() {
             account.imports.push(Import::read(item)?);
         }
         for item in nats.array("exports")?.unwrap_or_default() {
             account.exports.push(Export::read(item)?);
         }
+
         if version > 1 {
             let authorization = nats.object("authorization")?;
             account.default_permissions = Permissions::read(&nats.object("default_permissions")?)?;
@@ -387,7 +391,8 @@ fn mappings(nats: &Object<'_>) -> Result<BTreeMap<String, Vec<WeightedMapping>>,
                      WeightedMapping.weight of type uint8"
                 )));
             }
-            let (subject, cluster) = (mapping.text("subject")?, mapping.text("cluster")?);
+            let subject = mapping.text("subject")?;
+            let cluster = mapping.text("cluster")?;
             destinations.push(WeightedMapping { subject, weight, cluster });
         }
         mappings.insert(source.clone(), destinations);
@@ -396,7 +401,7 @@ fn mappings(nats: &Object<'_>) -> Result<BTreeMap<String, Vec<WeightedMapping>>,
 }
 
 impl Account {
-    /// Whether somebody else decides about its users.
+    /// Whether the account has an auth callout.
     #[must_use]
     pub fn has_external_authorization(&self) -> bool {
         !self.authorization.auth_users.is_empty()
@@ -413,11 +418,13 @@ impl Account {
                 issues.error("Tiered JetStream Limits can not contain a blank \"\" tier name");
             }
         }
+
         self.default_permissions.validate(issues);
         self.validate_mappings(issues);
         self.authorization.validate(issues);
         self.validate_trace(issues);
         self.validate_counts(issues);
+
         for (key, scope) in &self.signing_keys {
             match scope {
                 Some(scope) if !nkey::is_public(KeyType::Account, &scope.key) => {
@@ -429,6 +436,7 @@ impl Account {
                 _ => {}
             }
         }
+
         check::info(&self.description, &self.info_url, issues);
         if !matches!(self.cluster_traffic.as_str(), "" | "system" | "owner") {
             let option = quote(&self.cluster_traffic);
@@ -447,6 +455,7 @@ impl Account {
                 if percent > 100 {
                     issues.error(format!("Mapping {name} has a weight {percent} that exceeds 100"));
                 }
+
                 let cluster = destination.cluster.as_str();
                 let total = by_cluster.entry(cluster).or_default();
                 *total += percent;
@@ -458,6 +467,7 @@ impl Account {
                     ));
                 }
             }
+
             if by_cluster.get("").is_some_and(|total| *total > 100) {
                 issues.error(format!(
                     "Mapping {name} exceeds 100% among all of it's weighted to mappings"
@@ -499,6 +509,7 @@ impl Account {
         if limits.imports != UNLIMITED && too_many_imports {
             issues.error(text);
         }
+
         if limits.exports == UNLIMITED {
             return;
         }

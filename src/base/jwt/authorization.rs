@@ -8,22 +8,22 @@ use crate::base::nkey::{self, KeyType};
 use nkeys::KeyPair;
 use serde::Serialize;
 
-/// The server that asks.
+/// The server that sends an authorization request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ServerId {
-    /// Its name.
+    /// The server's name.
     pub name: String,
-    /// Where it listens.
+    /// Where the server listens.
     pub host: String,
-    /// Its public key.
+    /// The server's public key.
     pub id: String,
-    /// Its version.
+    /// The server's version.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub version: String,
-    /// Its cluster.
+    /// The server's cluster.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster: String,
-    /// Its tags.
+    /// The server's tags.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
     /// The key to seal the answer with.
@@ -31,16 +31,16 @@ pub struct ServerId {
     pub xkey: String,
 }
 
-/// The connection in question.
+/// The connection that an authorization request is about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ClientInformation {
-    /// Its address.
+    /// The client's address.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub host: String,
-    /// Its id.
+    /// The connection's id.
     #[serde(skip_serializing_if = "is_default")]
     pub id: u64,
-    /// As whom it presents itself.
+    /// The user that the client claims to be.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub user: String,
     /// Name of the application.
@@ -58,27 +58,27 @@ pub struct ClientInformation {
     /// `nats`, `websocket` or `mqtt`.
     #[serde(rename = "type", skip_serializing_if = "String::is_empty")]
     pub client_type: String,
-    /// Its MQTT client id.
+    /// The MQTT client id.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mqtt_id: String,
-    /// What it signed.
+    /// The nonce that the client signed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub nonce: String,
 }
 
-/// What it said in CONNECT.
+/// The options of the client's CONNECT.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ConnectInformation {
-    /// A token.
+    /// The user JWT.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub jwt: String,
     /// A public key.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub nkey: String,
-    /// A signature.
+    /// The signature of the nonce.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub sig: String,
-    /// A secret.
+    /// The authentication token.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub auth_token: String,
     /// A user's name.
@@ -100,7 +100,7 @@ pub struct ConnectInformation {
     pub protocol: i64,
 }
 
-/// What TLS says of it. Certificates are in PEM.
+/// The TLS state of the client's connection. Certificates are in PEM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct TlsInformation {
     /// Version of TLS.
@@ -112,15 +112,15 @@ pub struct TlsInformation {
     /// Certificates that were not verified.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub certs: Vec<String>,
-    /// Chains of certificates that were, the client's own first.
+    /// The verified certificate chains, each with the client's own certificate first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub verified_chains: Vec<Vec<String>>,
 }
 
-/// A server asks who a connection is.
+/// The request of an auth callout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct AuthorizationRequest {
-    /// What all tokens have.
+    /// The claims that all tokens have.
     #[serde(skip)]
     pub base: Base,
     /// The server.
@@ -129,9 +129,9 @@ pub struct AuthorizationRequest {
     pub user_nkey: String,
     /// The connection.
     pub client_info: ClientInformation,
-    /// What it said.
+    /// The options of the client's CONNECT.
     pub connect_opts: ConnectInformation,
-    /// What TLS says of it.
+    /// The TLS state of the connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_tls: Option<TlsInformation>,
 }
@@ -192,16 +192,16 @@ impl AuthorizationRequest {
     }
 }
 
-/// The reply.
+/// The response to an auth callout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct AuthorizationResponse {
-    /// What all tokens have.
+    /// The claims that all tokens have.
     #[serde(skip)]
     pub base: Base,
     /// The user's token, if it is let in.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub jwt: String,
-    /// Why not, if it is not.
+    /// The reason, if the user is refused.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
     /// The account, where one of its signing keys issued the reply.
@@ -212,7 +212,7 @@ pub struct AuthorizationResponse {
 impl AuthorizationResponse {
     pub(super) fn read(claims: &Object<'_>) -> Result<AuthorizationResponse, DecodeError> {
         let nats = claims.object("nats")?;
-        // Nobody reads the tags, but they have to be some.
+        // The tags are not used, but must have the right type.
         nats.texts("tags")?;
         Ok(AuthorizationResponse {
             base: Base::read(claims)?,

@@ -7,37 +7,37 @@ use parser::compat::quote::quote;
 pub enum Level {
     /// The claims cannot be used.
     Blocking,
-    /// They cannot be used at this time.
+    /// The claims cannot be used at this time.
     Time,
-    /// They can be used.
+    /// The claims can be used.
     Warning,
 }
 
-/// Something that was found.
+/// A problem that validation found in claims.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issue {
-    /// In words.
+    /// The message.
     pub text: String,
-    /// How much it matters.
+    /// The severity.
     pub level: Level,
 }
 
-/// All that was found.
+/// All problems that validation found in claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Issues(Vec<Issue>);
 
 impl Issues {
-    /// The claims cannot be used.
+    /// Records an issue that makes the claims unusable.
     pub fn error(&mut self, text: impl Into<String>) {
         self.0.push(Issue { text: text.into(), level: Level::Blocking });
     }
 
-    /// They cannot be used at this time.
+    /// Records an issue that makes the claims unusable at this time.
     pub fn time(&mut self, text: impl Into<String>) {
         self.0.push(Issue { text: text.into(), level: Level::Time });
     }
 
-    /// They can be used.
+    /// Records an issue that leaves the claims usable.
     pub fn warn(&mut self, text: impl Into<String>) {
         self.0.push(Issue { text: text.into(), level: Level::Warning });
     }
@@ -56,12 +56,12 @@ impl Issues {
         self.0.is_empty()
     }
 
-    /// In the order in which they were found.
+    /// The issues, in the order in which they were found.
     pub fn iter(&self) -> impl Iterator<Item = &Issue> {
         self.0.iter()
     }
 
-    /// The texts of those that block.
+    /// The texts of the blocking issues.
     #[must_use]
     pub fn errors(&self) -> Vec<String> {
         let blocking = self.0.iter().filter(|issue| issue.level == Level::Blocking);

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Share {
-    /// It does not say.
+    /// The claims name no type.
     #[default]
     Unknown,
     /// A stream.
@@ -39,7 +39,7 @@ impl Share {
         }
     }
 
-    /// As it is written.
+    /// The name of the type in a JWT.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -68,7 +68,7 @@ fn sampling<S: Serializer>(percent: &i64, serializer: S) -> Result<S::Ok, S::Err
     }
 }
 
-/// Something others may import.
+/// A stream or service that other accounts may import.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Export {
     /// The claims have `null` in its place, which is an error.
@@ -80,7 +80,7 @@ pub struct Export {
     /// The subject.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subject: String,
-    /// What it is.
+    /// Whether a stream or a service is exported.
     #[serde(rename = "type", skip_serializing_if = "is_default")]
     pub share: Share,
     /// An activation is needed.
@@ -92,10 +92,10 @@ pub struct Export {
     /// `Singleton`, `Stream` or `Chunked`; empty for the first.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub response_type: String,
-    /// Nanoseconds.
+    /// The response threshold of a service, in nanoseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub response_threshold: i64,
-    /// Measurements.
+    /// The latency tracking of a service.
     #[serde(rename = "service_latency", skip_serializing_if = "Option::is_none")]
     pub latency: Option<Latency>,
     /// Token of the subject that must be the importing account, counted from 1.
@@ -107,10 +107,10 @@ pub struct Export {
     /// Message traces go on into this account.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_trace: bool,
-    /// For people.
+    /// A description, for display.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// For people.
+    /// A link to more information.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub info_url: String,
 }
@@ -126,6 +126,7 @@ impl Export {
             let sampling = if by_headers { 0 } else { latency.integer("sampling")? };
             Ok(Latency { sampling, results: latency.text("results")? })
         })?;
+
         let position = object.integer("account_token_position")?;
         if position < 0 {
             return Err(DecodeError::other(format!(
@@ -133,6 +134,7 @@ impl Export {
                  Export.account_token_position of type uint"
             )));
         }
+
         Ok(Export {
             is_null: value.is_null(),
             name: object.text("name")?,
@@ -155,6 +157,7 @@ impl Export {
         if self.is_null {
             return issues.error("null export is not allowed");
         }
+
         let service = self.share == Share::Service;
         let response = quote(&self.response_type);
         match self.share {
@@ -173,6 +176,7 @@ impl Export {
                 }
             }
         }
+
         if let Some(latency) = &self.latency {
             if !service {
                 issues.error("latency tracking only permitted for services");
@@ -185,19 +189,22 @@ impl Export {
                 issues.error("results subject can not contain wildcards");
             }
         }
+
         if self.response_threshold < 0 {
             issues.error("negative response threshold is invalid");
         }
         if self.response_threshold > 0 && !service {
             issues.error("response threshold only valid for services");
         }
+
         check::subject(&self.subject, issues);
         self.validate_position(issues);
         check::info(&self.description, &self.info_url, issues);
     }
 
     fn validate_position(&self, issues: &mut Issues) {
-        let (position, subject) = (self.account_token_position, &self.subject);
+        let position = self.account_token_position;
+        let subject = &self.subject;
         if position <= 0 {
             return;
         }
@@ -227,6 +234,7 @@ pub(super) fn validate_exports(exports: &[Export], issues: &mut Issues) {
         let of_kind =
             exports.iter().filter(|e| !e.is_null && (e.share == Share::Service) == service);
         let subjects: Vec<&str> = of_kind.map(|e| e.subject.as_str()).collect();
+
         let mut reported: BTreeMap<&str, &str> = BTreeMap::new();
         let Ok(pairs) = overlaps(&subjects) else {
             issues.error(format!("{} export subjects overlap in too many ways", kind.name()));
@@ -237,14 +245,16 @@ pub(super) fn validate_exports(exports: &[Export], issues: &mut Issues) {
                 reported.entry(outer).or_insert(inner);
             }
         }
+
         for (outer, inner) in reported {
-            let (kind, outer, inner) = (kind.name(), quote(outer), quote(inner));
+            let kind = kind.name();
+            let (outer, inner) = (quote(outer), quote(inner));
             issues.error(format!("{kind} export subject {outer} already exports {inner}"));
         }
     }
 }
 
-/// Something of another account.
+/// A stream or service that is imported from another account.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Import {
     /// The claims have `null` in its place, which is an error.
@@ -268,7 +278,7 @@ pub struct Import {
     /// The subject here.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub local_subject: String,
-    /// What it is.
+    /// Whether a stream or a service is imported.
     #[serde(rename = "type", skip_serializing_if = "is_default")]
     pub share: Share,
     /// The service is told who asks.
@@ -296,12 +306,14 @@ impl Import {
         })
     }
 
-    /// What is wrong with it in the claims of account `importer`.
+    /// Adds to `issues` what is wrong with this import in the claims of account `importer`.
     pub fn validate(&self, importer: &str, issues: &mut Issues) {
         if self.is_null {
             return issues.error("null import is not allowed");
         }
-        let (service, subject) = (self.share == Share::Service, quote(&self.subject));
+
+        let service = self.share == Share::Service;
+        let subject = quote(&self.subject);
         if self.share == Share::Unknown {
             issues.error("invalid import type: \"unknown\"");
         }
@@ -314,6 +326,7 @@ impl Import {
         if !self.to.is_empty() {
             issues.warn("the field to has been deprecated (use LocalSubject instead)");
         }
+
         check::subject(&self.subject, issues);
         if !self.local_subject.is_empty() {
             validate_renaming(&self.local_subject, &self.subject, issues);
@@ -326,12 +339,14 @@ impl Import {
                 "sharing information (for latency tracking) is only valid for services: {subject}"
             ));
         }
+
         if self.token.is_empty() {
             return;
         }
         let Ok(activation) = super::decode_activation(&self.token) else {
             return issues.error(format!("import {subject} contains an invalid activation token"));
         };
+
         if activation.base.issuer != self.account && activation.issuer_account != self.account {
             issues.error(format!("activation token doesn't match account for import {subject}"));
         }
@@ -347,6 +362,7 @@ impl Import {
                 self.share.name()
             ));
         }
+
         activation.validate_without_times(issues);
         let imported = if service && !self.to.is_empty() { &self.to } else { &self.subject };
         if !check::is_contained_in(imported, &activation.subject) {
@@ -357,8 +373,8 @@ impl Import {
         }
     }
 
-    /// The subject here, for finding imports in each other's way.
-    fn here(&self) -> String {
+    /// The subject in the importing account, with `*` for each `$N`, for finding overlaps.
+    fn local_pattern(&self) -> String {
         if !self.to.is_empty() {
             return self.to.clone();
         }
@@ -388,6 +404,7 @@ fn validate_renaming(here: &str, there: &str, issues: &mut Issues) {
     if open(here) != open(there) {
         issues.error("both, renaming subject and subject, need to end or not end in >");
     }
+
     let wildcards = there.split('.').filter(|token| *token == "*").count();
     let mut references = 0;
     for token in here.split('.') {
@@ -405,6 +422,7 @@ fn validate_renaming(here: &str, there: &str, issues: &mut Issues) {
             }
         }
     }
+
     if references != wildcards {
         issues.error("subject does not contain enough * or reference wildcards $[0-9]");
     }
@@ -412,9 +430,9 @@ fn validate_renaming(here: &str, there: &str, issues: &mut Issues) {
 
 pub(super) fn validate_imports(imports: &[Import], importer: &str, issues: &mut Issues) {
     let mut overlapping = overlapping_imports(imports, issues);
-    for (place, import) in imports.iter().enumerate() {
-        let others = overlapping.remove(&place).unwrap_or_default();
-        let here = if others.is_empty() { String::new() } else { import.here() };
+    for (index, import) in imports.iter().enumerate() {
+        let others = overlapping.remove(&index).unwrap_or_default();
+        let here = if others.is_empty() { String::new() } else { import.local_pattern() };
         for other in &others {
             issues.error(format!(
                 "overlapping subject namespace for {} and {} in same account {}",
@@ -434,13 +452,14 @@ pub(super) fn validate_imports(imports: &[Import], importer: &str, issues: &mut 
     }
 }
 
-/// The imports of services in the way of former ones from the same account, by their places, and
-/// the subjects of those.
+/// Maps the index of each service import that overlaps earlier ones from the same account to the
+/// subjects of those.
 fn overlapping_imports(imports: &[Import], issues: &mut Issues) -> BTreeMap<usize, Vec<String>> {
     let mut by_account: BTreeMap<&str, Vec<(usize, String)>> = BTreeMap::new();
-    for (place, import) in imports.iter().enumerate().filter(|(_, i)| i.share == Share::Service) {
-        by_account.entry(&import.account).or_default().push((place, import.here()));
+    for (index, import) in imports.iter().enumerate().filter(|(_, i)| i.share == Share::Service) {
+        by_account.entry(&import.account).or_default().push((index, import.local_pattern()));
     }
+
     let mut overlapping: BTreeMap<usize, Vec<String>> = BTreeMap::new();
     for (account, services) in by_account {
         let subjects: Vec<&str> = services.iter().map(|(_, here)| here.as_str()).collect();
@@ -449,12 +468,13 @@ fn overlapping_imports(imports: &[Import], issues: &mut Issues) -> BTreeMap<usiz
             issues.error(format!("subjects imported from {account} overlap in too many ways"));
             continue;
         };
+
         let ordered = pairs.into_iter().map(|(one, other)| (one.max(other), one.min(other)));
         let pairs: BTreeSet<(usize, usize)> = ordered.collect();
         for (later, former) in pairs {
-            if let (Some((place, _)), Some((_, here))) = (services.get(later), services.get(former))
+            if let (Some((index, _)), Some((_, here))) = (services.get(later), services.get(former))
             {
-                overlapping.entry(*place).or_default().push(here.clone());
+                overlapping.entry(*index).or_default().push(here.clone());
             }
         }
     }
@@ -470,7 +490,7 @@ pub struct ActivationClaims {
     /// What may be imported.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subject: String,
-    /// And what that is.
+    /// Whether the subject is a stream or a service.
     #[serde(rename = "kind", skip_serializing_if = "is_default")]
     pub share: Share,
     /// The exporting account, where one of its signing keys issued the token.
@@ -484,12 +504,13 @@ pub struct ActivationClaims {
 impl ActivationClaims {
     pub(super) fn read(claims: &Object<'_>, version: i64) -> Result<ActivationClaims, DecodeError> {
         let nats = claims.object("nats")?;
-        let first = version == 1;
+        let is_version_1 = version == 1;
+        let with_issuer = if is_version_1 { claims } else { &nats };
         Ok(ActivationClaims {
             base: Base::read(claims)?,
             subject: nats.text("subject")?,
-            share: Share::read(&nats, if first { "type" } else { "kind" })?,
-            issuer_account: if first { claims } else { &nats }.text("issuer_account")?,
+            share: Share::read(&nats, if is_version_1 { "type" } else { "kind" })?,
+            issuer_account: with_issuer.text("issuer_account")?,
             tags: tags(claims, &nats, version)?,
         })
     }

@@ -1,4 +1,4 @@
-//! Reading JSON objects as the reference does: names match in any case, `null` counts as missing,
+//! Reading JSON objects as the Go server does: names match in any case, `null` counts as missing,
 //! and a value of another type than asked for is an error.
 
 use super::DecodeError;
@@ -43,7 +43,8 @@ impl<'a> Object<'a> {
     }
 
     fn wrong(&self, field: &str, value: &Value, wanted: &str) -> DecodeError {
-        let (found, name) = (type_name(value), self.name);
+        let found = type_name(value);
+        let name = self.name;
         DecodeError::other(format!(
             "json: cannot unmarshal {found} into Go struct field {name}.{field} of type {wanted}"
         ))

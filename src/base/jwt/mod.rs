@@ -36,28 +36,28 @@ use serde::{Serialize, Serializer};
 /// The claims that all tokens have. Times are seconds since the epoch, zero for none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Base {
-    /// For whom it is.
+    /// The intended recipient of the token.
     #[serde(rename = "aud", skip_serializing_if = "String::is_empty")]
     pub audience: String,
-    /// When it ends.
+    /// When the token expires.
     #[serde(rename = "exp", skip_serializing_if = "is_default")]
     pub expires: i64,
-    /// Its id, a hash of these claims.
+    /// The token's id, a hash of these claims.
     #[serde(rename = "jti", skip_serializing_if = "String::is_empty")]
     pub id: String,
-    /// When it was issued.
+    /// When the token was issued.
     #[serde(rename = "iat", skip_serializing_if = "is_default")]
     pub issued_at: i64,
-    /// Public key of who issued it.
+    /// The public key of the issuer.
     #[serde(rename = "iss", skip_serializing_if = "String::is_empty")]
     pub issuer: String,
     /// A name for people.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// When it begins.
+    /// When the token becomes valid.
     #[serde(rename = "nbf", skip_serializing_if = "is_default")]
     pub not_before: i64,
-    /// Public key of whom it is about.
+    /// The public key that the token is about.
     #[serde(rename = "sub", skip_serializing_if = "String::is_empty")]
     pub subject: String,
 }
@@ -76,7 +76,7 @@ impl Base {
         })
     }
 
-    /// Whether its time has not come, or is over.
+    /// Adds an issue if the token has expired or is not valid yet.
     pub fn check_times(&self, now: i64, issues: &mut Issues) {
         if self.expires > 0 && now > self.expires {
             issues.time("claim is expired");
@@ -89,7 +89,8 @@ impl Base {
 
 /// The tags of a token, which the first version has beside the particular claims.
 fn tags(claims: &Object<'_>, nats: &Object<'_>, version: i64) -> Result<Vec<String>, DecodeError> {
-    Ok(if version == 1 { claims } else { nats }.texts("tags")?.unwrap_or_default())
+    let with_tags = if version == 1 { claims } else { nats };
+    Ok(with_tags.texts("tags")?.unwrap_or_default())
 }
 
 /// The version of the format that is written.
@@ -126,7 +127,7 @@ impl Kind {
         }
     }
 
-    /// Who may issue it.
+    /// The types of keys that may issue this kind of token.
     fn issuers(self) -> &'static [(KeyType, &'static str)] {
         const OPERATOR: (KeyType, &str) = (KeyType::Operator, "operator");
         const ACCOUNT: (KeyType, &str) = (KeyType::Account, "account");
@@ -142,9 +143,9 @@ impl Kind {
 /// The claims of an operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorClaims {
-    /// What all tokens have.
+    /// The claims that all tokens have.
     pub base: Base,
-    /// Other keys that sign for it.
+    /// Other keys that sign for the operator.
     pub signing_keys: Vec<String>,
     /// Where account JWTs can be fetched.
     pub account_server_url: String,
@@ -154,7 +155,7 @@ pub struct OperatorClaims {
     pub system_account: String,
     /// The least version a server must have.
     pub assert_server_version: String,
-    /// Its own key signs nothing but itself.
+    /// The operator's identity key signs nothing but the operator JWT.
     pub strict_signing_key_usage: bool,
     /// Tags.
     pub tags: Vec<String>,
@@ -162,7 +163,7 @@ pub struct OperatorClaims {
     pub is_version_1: bool,
 }
 
-/// As they stand in the token.
+/// The `nats` object of an operator JWT.
 #[derive(Serialize)]
 struct OperatorNats<'a> {
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
@@ -256,26 +257,26 @@ impl Serialize for OperatorClaims {
 /// Claims that no other type is made for.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct GenericClaims {
-    /// What all tokens have.
+    /// The claims that all tokens have.
     pub base: Base,
-    /// The rest.
+    /// The members of the `nats` object.
     pub data: serde_json::Map<String, serde_json::Value>,
 }
 
 /// The claims of a token whose signature is that of its issuer.
 #[derive(Clone, Debug)]
 pub enum Claims {
-    /// Of an operator.
+    /// The claims of an operator.
     Operator(Box<OperatorClaims>),
-    /// Of an account.
+    /// The claims of an account.
     Account(Box<AccountClaims>),
-    /// Of a user.
+    /// The claims of a user.
     User(Box<UserClaims>),
     /// The permission to import something.
     Activation(Box<ActivationClaims>),
-    /// A server asks who a connection is.
+    /// The request of an auth callout.
     AuthorizationRequest(Box<AuthorizationRequest>),
-    /// The reply to that.
+    /// The response to an auth callout.
     AuthorizationResponse(Box<AuthorizationResponse>),
     /// Anything else.
     Generic(Box<GenericClaims>),
@@ -306,12 +307,15 @@ pub fn decode(token: &str) -> Result<Claims, DecodeError> {
     let json = json::parse(&parts.payload)?;
     let claims = Object::of(&json, "identifier")?;
     let nats = claims.object("nats")?;
+
+    // Version 1 of the format has the type outside the `nats` object.
     let outer = claims.text("type")?;
     let (kind, version) =
         if outer.is_empty() { (nats.text("type")?, nats.integer("version")?) } else { (outer, 1) };
     if version > VERSION {
         return Err(DecodeError::other("JWT was generated by a newer version "));
     }
+
     let known = Kind::ALL.into_iter().find(|k| k.name() == kind);
     let decoded = match known {
         None if kind == "cluster" => {
@@ -343,9 +347,11 @@ pub fn decode(token: &str) -> Result<Claims, DecodeError> {
             Claims::AuthorizationResponse(Box::new(AuthorizationResponse::read(&claims)?))
         }
     };
-    // What has no version of its own is signed as the first one was.
+
+    // Generic claims are signed as in version 1.
     let version = if known.is_none() { 1 } else { version };
     parts.verify(&decoded.base().issuer, version)?;
+
     if let Some(kind) = known {
         let issuer = &decoded.base().issuer;
         if !kind.issuers().iter().any(|(k, _)| nkey::is_public(*k, issuer)) {

@@ -18,7 +18,7 @@ pub(super) struct TooManyPatterns;
 #[derive(Default)]
 struct Node<'a> {
     next: BTreeMap<&'a str, usize>,
-    /// The subjects that end here, by their places in the list.
+    /// The subjects that end here, by their indexes in the list.
     subjects: Vec<usize>,
 }
 
@@ -31,7 +31,7 @@ struct Tree<'a> {
 impl<'a> Tree<'a> {
     fn of(subjects: &[&'a str]) -> Tree<'a> {
         let mut tree = Tree { nodes: vec![Node::default()], steps: 0 };
-        for (place, subject) in subjects.iter().enumerate() {
+        for (index, subject) in subjects.iter().enumerate() {
             let mut at = 0;
             for token in subject.split('.') {
                 let new = tree.nodes.len();
@@ -42,13 +42,13 @@ impl<'a> Tree<'a> {
                 }
             }
             if let Some(node) = tree.nodes.get_mut(at) {
-                node.subjects.push(place);
+                node.subjects.push(index);
             }
         }
         tree
     }
 
-    /// The places of the subjects that `subject` lies within, its own among them. Wildcards of its
+    /// The indexes of the subjects that `subject` lies within, its own among them. Wildcards of its
     /// own are tokens like others.
     fn around(&mut self, subject: &str) -> Result<Vec<usize>, TooManyPatterns> {
         let mut found = Vec::new();
@@ -65,12 +65,14 @@ impl<'a> Tree<'a> {
                     next.extend(child(token));
                 }
             }
+
             self.steps += next.len() + 1;
             if self.steps > MAX_STEPS {
                 return Err(TooManyPatterns);
             }
             active = next;
         }
+
         for node in active.iter().filter_map(|at| self.nodes.get(*at)) {
             found.extend(&node.subjects);
         }
@@ -80,14 +82,14 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Pairs of places in the list: the first subject lies within the second, or is the same. In the
+/// Pairs of indexes in the list: the first subject lies within the second, or is the same. In the
 /// order of the list.
 pub(super) fn overlaps(subjects: &[&str]) -> Result<Vec<(usize, usize)>, TooManyPatterns> {
     let mut tree = Tree::of(subjects);
     let mut pairs = Vec::new();
-    for (place, subject) in subjects.iter().enumerate() {
+    for (index, subject) in subjects.iter().enumerate() {
         let around = tree.around(subject)?;
-        pairs.extend(around.into_iter().filter(|other| *other != place).map(|o| (place, o)));
+        pairs.extend(around.into_iter().filter(|other| *other != index).map(|o| (index, o)));
         if pairs.len() > MAX_PAIRS {
             pairs.truncate(MAX_PAIRS);
             break;
@@ -134,8 +136,8 @@ mod tests {
             (0..8000).map(|n| format!("service.{}.*.{n}.>", n % 10)).collect();
         let subjects: Vec<&str> = subjects.iter().map(String::as_str).collect();
         let mut tree = Tree::of(&subjects);
-        for (place, subject) in subjects.iter().enumerate() {
-            assert_eq!(tree.around(subject), Ok(vec![place]));
+        for (index, subject) in subjects.iter().enumerate() {
+            assert_eq!(tree.around(subject), Ok(vec![index]));
         }
         assert!(tree.steps <= 20 * subjects.len(), "{}", tree.steps);
         assert_eq!(overlaps(&vec!["same"; 8000]).map(|pairs| pairs.len()), Ok(MAX_PAIRS));

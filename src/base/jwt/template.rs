@@ -1,4 +1,4 @@
-//! Permissions of scoped signing keys with places for what is particular to the user.
+//! Permissions of scoped signing keys with placeholders for what is particular to the user.
 
 use super::user::{SubjectLists, UserClaims, UserPermissions};
 use ::sublist::subject::is_valid_subject;
@@ -7,16 +7,16 @@ use parser::compat::quote::quote;
 /// The maximum number of subjects that one list may become.
 const MAX_SUBJECTS: usize = 4096;
 
-/// What the places of a template are filled with, besides the user's own claims.
+/// What the placeholders of a template are filled with, besides the user's own claims.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AccountSpec<'a> {
     /// The account's name for people.
     pub name: &'a str,
-    /// Its tags.
+    /// The account's tags.
     pub tags: &'a [String],
 }
 
-/// Fills the places of a template for a user.
+/// Fills the placeholders of a template for a user.
 ///
 /// # Errors
 /// The text for the log: an operation is unknown, a denial would deny nothing, or there would be
@@ -46,6 +46,7 @@ fn expand_lists(
     if let Some(deny) = &mut lists.deny {
         *deny = expand_list(deny, true, user, account)?;
     }
+
     // A list of which nothing is left would allow everything.
     if had_allow && lists.allow.as_ref().is_none_or(Vec::is_empty) {
         let deny = lists.deny.get_or_insert_default();
@@ -56,8 +57,8 @@ fn expand_lists(
     Ok(())
 }
 
-/// The places in a subject: `{{`, at least one character that is no `}`, `}}`.
-fn places(subject: &str) -> Vec<&str> {
+/// The placeholders in a subject: `{{`, at least one character that is no `}`, `}}`.
+fn placeholders(subject: &str) -> Vec<&str> {
     let mut found = Vec::new();
     let mut at = 0;
     while let Some(start) = subject.get(at..).and_then(|rest| rest.find("{{")).map(|n| at + n) {
@@ -77,18 +78,20 @@ fn places(subject: &str) -> Vec<&str> {
 /// What an operation stands for.
 enum Values {
     One(String),
-    /// Of a tag, whose name goes with it.
+    /// The name of a tag, and its values.
     Tag(String, Vec<String>),
 }
 
 fn values(
     subject: &str,
-    place: &str,
+    placeholder: &str,
     user: &UserClaims,
     account: AccountSpec<'_>,
 ) -> Result<Values, String> {
-    let inner = place.strip_prefix("{{").and_then(|p| p.strip_suffix("}}")).unwrap_or_default();
+    let inner =
+        placeholder.strip_prefix("{{").and_then(|p| p.strip_suffix("}}")).unwrap_or_default();
     let operation = inner.trim();
+
     for (name, value) in [
         ("name()", user.base.name.as_str()),
         ("subject()", user.base.subject.as_str()),
@@ -99,9 +102,11 @@ fn values(
             return Ok(Values::One(value.to_owned()));
         }
     }
+
     for (prefix, tags) in [("tag(", user.tags.as_slice()), ("account-tag(", account.tags)] {
-        let is = operation.get(..prefix.len()).is_some_and(|p| p.eq_ignore_ascii_case(prefix));
-        if !is || !operation.ends_with(')') {
+        let has_prefix =
+            operation.get(..prefix.len()).is_some_and(|p| p.eq_ignore_ascii_case(prefix));
+        if !has_prefix || !operation.ends_with(')') {
             continue;
         }
         // In other letters the prefix is part of the name, which no tag has then.
@@ -111,6 +116,7 @@ fn values(
         let found = tags.iter().filter_map(|tag| tag.strip_prefix(&key).map(str::to_owned));
         return Ok(Values::Tag(name.to_owned(), found.collect()));
     }
+
     let (subject, operation) = (quote(subject), quote(operation));
     Err(format!("template operation in {subject}: {operation} is not defined"))
 }
@@ -121,14 +127,15 @@ fn expand_list(
     user: &UserClaims,
     account: AccountSpec<'_>,
 ) -> Result<Vec<String>, String> {
-    if list.iter().all(|subject| places(subject).is_empty()) {
+    if list.iter().all(|subject| placeholders(subject).is_empty()) {
         return Ok(list.to_vec());
     }
+
     let mut expanded = Vec::new();
     for subject in list {
         let mut variants = vec![subject.clone()];
-        for place in places(subject) {
-            let fillings = match values(subject, place, user, account)? {
+        for placeholder in placeholders(subject) {
+            let fillings = match values(subject, placeholder, user, account)? {
                 Values::One(value) => vec![value],
                 Values::Tag(_, found) if !found.is_empty() => found,
                 Values::Tag(name, _) if denies => {
@@ -143,6 +150,7 @@ fn expand_list(
             if variants.len().saturating_mul(fillings.len()) > MAX_SUBJECTS {
                 return Err(too_many());
             }
+
             // A user called `*` must not get what belongs to all others.
             let is_wide = |value: &str| value.split('.').any(|token| matches!(token, "*" | ">"));
             let fillings: Vec<String> = fillings
@@ -150,10 +158,11 @@ fn expand_list(
                 .map(|value| if is_wide(&value) { " ".to_owned() } else { value })
                 .collect();
             let fill = |variant: &String| -> Vec<String> {
-                fillings.iter().map(|value| variant.replace(place, value)).collect()
+                fillings.iter().map(|value| variant.replace(placeholder, value)).collect()
             };
             variants = variants.iter().flat_map(fill).collect();
         }
+
         if expanded.len() + variants.len() > MAX_SUBJECTS {
             return Err(too_many());
         }

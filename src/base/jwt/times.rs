@@ -48,7 +48,7 @@ impl Network {
 pub(crate) fn allows_source(user: &UserPermissions, address: IpAddr) -> bool {
     let Some(sources) = user.sources.as_ref().filter(|s| !s.is_empty()) else { return true };
     for text in sources {
-        // One that makes no sense ends the search, and nobody is let in.
+        // A malformed network ends the search, and the user is refused.
         let Some(network) = Network::parse(text) else { return false };
         if network.contains(address) {
             return true;
@@ -66,7 +66,9 @@ pub(super) fn parse_time(text: &str) -> Option<Time> {
         let length = if two { part.len() == 2 } else { (1..=2).contains(&part.len()) };
         part.parse().ok().filter(|n| digits && length && *n <= max)
     };
-    let (hour, minute, second) = (next(23, false)?, next(59, true)?, next(59, true)?);
+    let hour = next(23, false)?;
+    let minute = next(59, true)?;
+    let second = next(59, true)?;
     if parts.next().is_some() {
         return None;
     }
@@ -89,7 +91,7 @@ pub(crate) struct OutsideTimes;
 /// For how long from `now` on a user may be connected; `None` is for ever.
 ///
 /// # Errors
-/// Not now.
+/// `now` is outside the user's time ranges, or a range or the time zone is invalid.
 pub(crate) fn allows_time(
     user: &UserPermissions,
     now: Timestamp,
@@ -102,6 +104,7 @@ pub(crate) fn allows_time(
         name => zone(name).map_err(|_| OutsideTimes)?,
     };
     let now = now.to_zoned(zone);
+
     let mut longest: Option<Duration> = None;
     for range in ranges {
         let (Some(start), Some(end)) = (parse_time(&range.start), parse_time(&range.end)) else {

@@ -80,7 +80,8 @@ pub(super) fn split(token: &str) -> Result<Parts<'_>, DecodeError> {
 fn check_header(json: &[u8]) -> Result<i64, DecodeError> {
     let json = super::json::parse(json)?;
     let header = Object::of(&json, "Header")?;
-    let (kind, algorithm) = (header.text("typ")?, header.text("alg")?);
+    let kind = header.text("typ")?;
+    let algorithm = header.text("alg")?;
     if !kind.eq_ignore_ascii_case("jwt") {
         return Err(DecodeError(format!("not supported type {}", quote(&kind))));
     }
@@ -125,16 +126,19 @@ pub fn encode(
     if base.subject.is_empty() {
         return Err("subject is not set".to_owned());
     }
+
     let mut base = base.clone();
     base.issuer = key.public_key();
     base.issued_at = now;
     base.id = String::new();
     let json = json_write::to_vec(&base).map_err(|e| e.to_string())?;
     base.id = BASE32_NOPAD.encode(&Sha512_256::digest(&json));
+
     let json = json_write::to_vec(&Token { base: &base, nats }).map_err(|e| e.to_string())?;
     let mut token = BASE64URL_NOPAD.encode(HEADER.as_bytes());
     token.push('.');
     BASE64URL_NOPAD.encode_append(&json, &mut token);
+
     let signature = key.sign(token.as_bytes()).map_err(|e| e.to_string())?;
     token.push('.');
     BASE64URL_NOPAD.encode_append(&signature, &mut token);

@@ -17,10 +17,10 @@ pub const UNLIMITED: i64 = -1;
 /// user must have none at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SubjectLists {
-    /// Allowed.
+    /// The allowed subjects.
     #[serde(skip_serializing_if = "has_none")]
     pub allow: Option<Vec<String>>,
-    /// Denied.
+    /// The denied subjects.
     #[serde(skip_serializing_if = "has_none")]
     pub deny: Option<Vec<String>>,
 }
@@ -68,7 +68,7 @@ impl SubjectLists {
 pub struct Responses {
     /// Messages per reply subject.
     pub max: i64,
-    /// Nanoseconds.
+    /// How long a reply subject may be used, in nanoseconds.
     pub ttl: i64,
 }
 
@@ -98,7 +98,7 @@ impl Permissions {
         })
     }
 
-    /// Whether nothing is said.
+    /// Whether no permission is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.publish.is_empty() && self.subscribe.is_empty() && self.responses.is_none()
@@ -113,10 +113,10 @@ impl Permissions {
 /// A time of the day, from and to, each `HH:MM:SS`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct TimeRange {
-    /// From.
+    /// The start of the range.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub start: String,
-    /// To.
+    /// The end of the range.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub end: String,
 }
@@ -133,7 +133,7 @@ pub struct UserPermissions {
     /// Times to be connected at.
     #[serde(skip_serializing_if = "has_none")]
     pub times: Option<Vec<TimeRange>>,
-    /// The time zone of these, of the IANA's names; empty for the server's.
+    /// The IANA name of the time zone of `times`; empty for the server's.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub times_location: String,
     /// Subscriptions; -1 is no limit, 0 is none.
@@ -168,7 +168,7 @@ impl UserPermissions {
         }
     }
 
-    /// `default` is the limit where none is said.
+    /// Reads permissions and limits. A missing limit becomes `default`.
     pub(super) fn read(object: &Object<'_>, default: i64) -> Result<UserPermissions, DecodeError> {
         let times = object.array("times")?.map(|items| {
             let ranges = items.iter().map(|item| {
@@ -198,6 +198,7 @@ impl UserPermissions {
                 issues.error(format!("invalid cidr {} in user src limits", quote(text)));
             }
         }
+
         for range in self.times.iter().flatten() {
             for (name, text) in [("start", &range.start), ("end", &range.end)] {
                 if text.is_empty() {
@@ -233,10 +234,10 @@ fn sources(object: &Object<'_>) -> Result<Option<Vec<String>>, DecodeError> {
 /// The claims of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct UserClaims {
-    /// What all tokens have.
+    /// The claims that all tokens have.
     #[serde(skip)]
     pub base: Base,
-    /// What it may do.
+    /// The user's permissions and limits.
     #[serde(flatten)]
     pub user: UserPermissions,
     /// The account, where one of its signing keys issued the token.
@@ -248,7 +249,7 @@ pub struct UserClaims {
 }
 
 impl UserClaims {
-    /// Of a user without any restriction.
+    /// The claims of a user without any restriction.
     #[must_use]
     pub fn new(subject: &str) -> UserClaims {
         UserClaims {
@@ -260,27 +261,28 @@ impl UserClaims {
 
     pub(super) fn read(claims: &Object<'_>, version: i64) -> Result<UserClaims, DecodeError> {
         let nats = claims.object("nats")?;
-        let first = version == 1;
-        let mut user = UserPermissions::read(&nats, if first { UNLIMITED } else { 0 })?;
-        if first {
+        let is_version_1 = version == 1;
+        let with_issuer = if is_version_1 { claims } else { &nats };
+        let mut user = UserPermissions::read(&nats, if is_version_1 { UNLIMITED } else { 0 })?;
+        if is_version_1 {
             user.proxy_required = false;
             user.allowed_connection_types = None;
         }
         Ok(UserClaims {
             base: Base::read(claims)?,
             user,
-            issuer_account: if first { claims } else { &nats }.text("issuer_account")?,
+            issuer_account: with_issuer.text("issuer_account")?,
             tags: tags(claims, &nats, version)?,
         })
     }
 
-    /// The account it belongs to.
+    /// The public key of the user's account.
     #[must_use]
     pub fn account(&self) -> &str {
         if self.issuer_account.is_empty() { &self.base.issuer } else { &self.issuer_account }
     }
 
-    /// Whether it says nothing of what the user may do: its signing key does.
+    /// Whether the claims set no permissions or limits, as with a scoped signing key.
     #[must_use]
     pub fn has_empty_permissions(&self) -> bool {
         self.user == UserPermissions::default()

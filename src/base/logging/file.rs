@@ -4,7 +4,7 @@
 //! bytes in the open file, those found when it was opened included. A file is rotated after the
 //! write that made it exceed the limit, never before, so no line is ever split.
 //!
-//! On purpose unlike the reference: it aborts the process when the new file cannot be opened
+//! On purpose unlike the Go server: it aborts the process when the new file cannot be opened
 //! after a rotation. Here the lines go to stderr and the file is tried again at every line.
 
 use std::fs::{self, File, OpenOptions};
@@ -138,6 +138,7 @@ impl RotatingFile {
             self.postpone("close", &error, format, now);
             return;
         }
+
         let mut backup = self.path.clone().into_os_string();
         backup.push(".");
         backup.push(format.backup_suffix(now));
@@ -145,6 +146,7 @@ impl RotatingFile {
             self.postpone("rename", &error, format, now);
             return;
         }
+
         self.limit = self.configured_limit;
         let message = format!(
             "Rotated log, backup saved as {}",
@@ -192,6 +194,7 @@ impl RotatingFile {
                 return;
             }
         };
+
         backups.sort_unstable();
         let keep = usize::try_from(self.max_files.saturating_sub(1)).unwrap_or(usize::MAX);
         let excess = backups.len().saturating_sub(keep);

@@ -152,7 +152,7 @@ impl ConnectionLabel {
         [label, Some(key), user].into_iter().flatten().collect::<Vec<_>>().join(" - ")
     }
 
-    /// The same as fields.
+    /// The connection's id, account and user, as fields of a JSON log line.
     pub fn about(&self) -> About<'_> {
         let user = self.user.as_deref().unwrap_or_default();
         About {

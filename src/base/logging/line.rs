@@ -5,10 +5,9 @@
 //! renders into a buffer the sink reuses; date and time down to the second are kept from one
 //! line to the next, since the conversion to local time is the dearest part of a line.
 //!
-//! With `log_format: json`, which the reference does not have, each line is an object instead:
-//! `{"time":"<RFC
-//! 3339>","level":"info","pid":<pid>,"msg":"<message>"}`, with what the line is about ([`About`])
-//! in fields of its own.
+//! With `log_format: json`, which the Go server does not have, each line is an object instead:
+//! `{"time":"<RFC 3339>","level":"info","pid":<pid>,"msg":"<message>"}`, with what the line is
+//! about ([`About`]) in fields of its own.
 
 use std::io::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -134,7 +133,7 @@ impl LineFormat {
         }
     }
 
-    /// The same with lines that are JSON objects, if `json` is set.
+    /// Makes each line a JSON object, if `json` is set.
     #[must_use]
     pub(crate) fn with_json(self, json: bool) -> Self {
         LineFormat { json, ..self }
@@ -150,6 +149,7 @@ impl LineFormat {
     ) {
         let message = message.strip_suffix(b"\n").unwrap_or(message);
         let message = serde_json::Value::from(String::from_utf8_lossy(message));
+
         out.push(b'{');
         if let Some(zone) = self.time {
             let time = self.stamps.rfc3339(now, zone);
@@ -175,6 +175,7 @@ impl LineFormat {
         if self.json {
             return self.json_line(out, level, now, about, message);
         }
+
         out.extend_from_slice(self.pid_prefix.as_bytes());
         if let Some(zone) = self.time {
             self.stamps.append(out, now, zone);
@@ -186,6 +187,7 @@ impl LineFormat {
         } else {
             append_label(out, level);
         }
+
         out.extend_from_slice(message);
         if message.last() != Some(&b'\n') {
             out.push(b'\n');
@@ -254,7 +256,7 @@ impl Stamps {
         debug_assert!(rendered.is_ok(), "a vector accepts every write");
     }
 
-    /// The same as RFC 3339 has it, with microseconds.
+    /// Formats `now` as in RFC 3339, with microseconds.
     fn rfc3339(&self, now: SystemTime, zone: Zone) -> String {
         let at = jiff::Timestamp::try_from(now).unwrap_or(jiff::Timestamp::UNIX_EPOCH);
         let zone = match zone {

@@ -49,7 +49,7 @@ pub struct LogOptions {
     pub log_max_num: i64,
 }
 
-/// Why a log destination could not be opened; the text is what the reference prints.
+/// Why a log destination could not be opened; the text is what the Go server prints.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The log file.
@@ -130,7 +130,7 @@ impl Logger {
     /// on reload. The order of precedence is file, remote syslog, local syslog, stderr.
     ///
     /// # Errors
-    /// When the destination cannot be opened; the present one then stays. The reference ends the
+    /// When the destination cannot be opened; the present one then stays. The Go server ends the
     /// process in this case, which is what the caller has to do at start.
     pub fn configure(&self, options: &LogOptions) -> Result<(), LogError> {
         self.install_opened(self.open(options)?);
@@ -171,7 +171,7 @@ impl Logger {
 
     /// Opens the log file anew, after it was moved away by an external rotation (SIGUSR1).
     ///
-    /// Unlike in the reference, `log_max_num` and the switches survive this.
+    /// Unlike in the Go server, `log_max_num` and the switches survive this.
     ///
     /// # Errors
     /// When the file cannot be opened; logging then goes on to the file that was moved.
@@ -360,12 +360,14 @@ impl Logger {
         if let Some(sink) = &self.custom {
             return sink(level, &String::from_utf8_lossy(message));
         }
+
         let now = SystemTime::now();
         let mut destination = self.destination.lock();
         // Another destination with other switches may have come while the line was rendered.
         if !self.is_wanted(level, verbose) {
             return;
         }
+
         let Destination { sink, line, .. } = &mut *destination;
         line.clear();
         match sink {
@@ -389,11 +391,13 @@ fn open_sink(options: &LogOptions) -> Result<Option<Sink>, LogError> {
     if options.no_log {
         return Ok(None);
     }
+
     let pid = Some(std::process::id());
     let format = |colors| {
         let format = LineFormat::new(pid, options.logtime, options.logtime_utc, colors);
         format.with_json(options.json)
     };
+
     if let Some(path) = &options.log_file {
         let limit = u64::try_from(options.log_size_limit).unwrap_or(0);
         let max_files = u64::try_from(options.log_max_num).unwrap_or(0);
@@ -401,6 +405,7 @@ fn open_sink(options: &LogOptions) -> Result<Option<Sink>, LogError> {
         let file = file.map_err(LogError::File)?;
         return Ok(Some(Sink::File { format: format(false), file }));
     }
+
     let argv0 = std::env::args_os().next().unwrap_or_default();
     let argv0 = argv0.to_string_lossy();
     if let Some(url) = &options.remote_syslog {
@@ -411,6 +416,7 @@ fn open_sink(options: &LogOptions) -> Result<Option<Sink>, LogError> {
         let syslog = Syslog::local(tag_of(&argv0)).map_err(LogError::Syslog)?;
         return Ok(Some(Sink::Syslog(syslog)));
     }
+
     let stderr = std::io::stderr();
     let colors = stderr_is_character_device();
     Ok(Some(Sink::Stream { format: format(colors), out: Box::new(stderr) }))

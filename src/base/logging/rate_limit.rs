@@ -6,7 +6,7 @@
 //! [`StatementLimiter::tick_if_due`] first, which ticks at most once per [`TICK`]: nothing has to
 //! run while nothing is logged.
 //!
-//! Unlike the reference's, the table is bounded: statements can carry text a peer controls, so a
+//! Unlike the Go server's, the table is bounded: statements can carry text a peer controls, so a
 //! peer could otherwise grow it at will within one second.
 
 use std::time::{Duration, Instant};

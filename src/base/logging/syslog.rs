@@ -74,7 +74,7 @@ impl RemoteAddress {
     /// Parses the value of `remote_syslog`.
     ///
     /// # Errors
-    /// The text the reference prints for an unusable value.
+    /// The text the Go server prints for an unusable value.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
         let (scheme, rest) = split_scheme(url)?;
         let after_authority = rest.strip_prefix("//");
@@ -152,7 +152,7 @@ impl Syslog {
     /// Connects to the daemon of this machine.
     ///
     /// # Errors
-    /// The reference's text, when no daemon listens.
+    /// The Go server's text, when no daemon listens.
     pub(crate) fn local(tag: &str) -> Result<Self, String> {
         let socket = connect_local(&LOCAL_SOCKETS).ok_or_else(|| {
             format!("error connecting to syslog: {}", quoted("Unix syslog delivery error"))
@@ -163,7 +163,7 @@ impl Syslog {
     /// Connects to the daemon a `remote_syslog` URL names.
     ///
     /// # Errors
-    /// The reference's text: a bad URL, a name that does not resolve, or no connection.
+    /// The Go server's text: a bad URL, a name that does not resolve, or no connection.
     pub(crate) fn remote(url: &str, tag: &str) -> Result<Self, String> {
         let address = RemoteAddress::parse(url)?;
         let failed = |reason: String| format!("error connecting to syslog: {}", quoted(&reason));
@@ -197,10 +197,12 @@ impl Syslog {
             return;
         }
         self.paused_until = None;
+
         self.render(level, now, message);
         if self.try_send().is_ok() {
             return;
         }
+
         // A daemon that restarted is found again at once; one that stalls is not tried twice.
         if started.elapsed() < STALLED_AFTER {
             self.socket = connect(&self.peer, RECONNECT_TIMEOUT).ok();
@@ -208,6 +210,7 @@ impl Syslog {
                 return;
             }
         }
+
         let ended = Instant::now();
         if ended.duration_since(started) >= STALLED_AFTER {
             self.paused_until = Some(ended + STALL_PAUSE);

@@ -1,5 +1,5 @@
 //! What responders said of peers' certificates (`ocsp_cache`), kept in memory and, with
-//! the type `local`, in a file that the reference reads and writes as well.
+//! the type `local`, in a file that the Go server reads and writes as well.
 //!
 //! The file is an object in JSON, indented by one blank. Its keys are the certificates'
 //! fingerprints; `resp` is the response in DER, in the S2 stream format and then in base64:
@@ -84,17 +84,17 @@ fn named_status<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Status, D:
 /// Numbers for monitoring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Questions that the cache could answer.
+    /// Lookups that the cache could answer.
     pub hits: i64,
-    /// Questions that it could not.
+    /// Lookups that the cache could not answer.
     pub misses: i64,
-    /// Responses in it.
+    /// All cached responses.
     pub responses: i64,
-    /// Those of revoked certificates.
+    /// Cached responses with the status `revoked`.
     pub revoked: i64,
-    /// Those of good ones.
+    /// Cached responses with the status `good`.
     pub good: i64,
-    /// Those of unknown ones.
+    /// Cached responses with the status `unknown`.
     pub unknown: i64,
 }
 
@@ -111,7 +111,7 @@ struct State {
     ended: bool,
 }
 
-/// A cache.
+/// The cache of OCSP responses about peers' certificates.
 #[derive(Debug)]
 pub struct Cache {
     options: OcspCacheOptions,
@@ -126,8 +126,13 @@ impl Cache {
     /// A cache that is not online yet.
     #[must_use]
     pub fn new(options: OcspCacheOptions, log: Arc<Logger>) -> Arc<Cache> {
-        let (state, ended, saving) = (Mutex::default(), Condvar::new(), Mutex::new(()));
-        Arc::new(Cache { options, log, state, ended, saving })
+        Arc::new(Cache {
+            options,
+            log,
+            state: Mutex::default(),
+            ended: Condvar::new(),
+            saving: Mutex::new(()),
+        })
     }
 
     /// `local` or `none`.
@@ -200,6 +205,7 @@ impl Cache {
             }
             entry
         };
+
         let Some(entry) = entry else {
             self.log.debugf(format_args!("OCSP peer cache miss for key [{key}]"));
             return None;
@@ -221,6 +227,7 @@ impl Cache {
         if !self.options.local || !self.state.lock().online {
             return;
         }
+
         self.log.debugf(format_args!("Caching OCSP response for [{subject}], key [{key}]"));
         let compressed = match compress(&response.raw) {
             Ok(compressed) => compressed,
@@ -232,6 +239,7 @@ impl Cache {
         };
         let ratio = compressed.len() as f64 / response.raw.len().max(1) as f64;
         self.log.debugf(format_args!("OCSP response compression ratio: [{ratio:.6}]"));
+
         let now = Timestamp::now();
         let seconds = now.round(jiff::Unit::Second).unwrap_or(now);
         let entry = Entry {
@@ -241,6 +249,7 @@ impl Cache {
             resp_expires: response.next_update.map_or_else(no_time, |at| at.to_string()),
             resp: BASE64.encode(&compressed),
         };
+
         let mut state = self.state.lock();
         if state.entries.len() >= MAX_RESPONSES && !state.entries.contains_key(key) {
             let holds = |entry: &Entry| {
@@ -255,7 +264,8 @@ impl Cache {
         state.dirty = true;
     }
 
-    /// Forgets a response that turned out to be of no use, so that finding it was none.
+    /// Removes an unusable response, unless `preserve_revoked` keeps it. The lookup that found it
+    /// then counts as a miss.
     pub fn forget(&self, key: &str) {
         let mut state = self.state.lock();
         if !state.online || !self.options.local {
@@ -270,6 +280,7 @@ impl Cache {
             state.dirty = true;
         }
         drop(state);
+
         if preserved {
             self.log.debugf(format_args!(
                 "Revoked OCSP response for key [{key}] preserved by cache policy"
@@ -317,6 +328,7 @@ impl Cache {
             Ok(path) => path,
             Err(e) => return warn(&error_text(&e)),
         };
+
         self.log.debugf(format_args!("Loading OCSP peer cache [{}]", path.display()));
         let text = match std::fs::read(&path) {
             Ok(text) => text,
@@ -327,6 +339,7 @@ impl Cache {
             }
             Err(e) => return warn(&format!("open {}: {}", path.display(), error_text(&e))),
         };
+
         let loaded = serde_json::from_slice::<Option<BTreeMap<String, Entry>>>(&text);
         let mut state = self.state.lock();
         match loaded {
@@ -349,6 +362,7 @@ impl Cache {
             state.dirty = false;
             state.entries.clone()
         };
+
         self.log.debugf(format_args!("OCSP peer cache is dirty, saving"));
         match self.write(&entries) {
             Ok(bytes) => {
@@ -363,7 +377,8 @@ impl Cache {
 
     /// Writes the file: another one first, which then takes its place.
     fn write(&self, entries: &BTreeMap<String, Entry>) -> io::Result<usize> {
-        let (path, directory) = (self.path()?, self.directory());
+        let path = self.path()?;
+        let directory = self.directory();
         self.log.debugf(format_args!("Saving OCSP peer cache [{}]", path.display()));
         match std::fs::create_dir(directory) {
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
@@ -379,7 +394,7 @@ impl Cache {
 /// name.
 ///
 /// # Errors
-/// Those of the file system; the file is gone then.
+/// Any error of the file system; the temporary file is then removed.
 pub(super) fn write_and_rename(
     directory: &Path,
     prefix: &str,

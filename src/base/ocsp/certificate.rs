@@ -16,10 +16,10 @@ const TLS_FEATURE: &str = "1.3.6.1.5.5.7.1.24";
 /// The TLS extension that asks for a status.
 const STATUS_REQUEST: u8 = 5;
 
-/// A certificate, taken apart.
+/// The fields of an X.509 certificate that OCSP needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// All of it.
+    /// The whole certificate in DER.
     pub der: Vec<u8>,
     /// The subject's name in DER.
     pub subject: Vec<u8>,
@@ -31,11 +31,11 @@ pub struct Certificate {
     pub key: PublicKey,
     /// The addresses of responders that know the status, whatever their scheme.
     pub responders: Vec<String>,
-    /// It may sign certificates.
+    /// The certificate may sign certificates.
     pub is_ca: bool,
-    /// It may sign responses for its issuer.
+    /// The certificate may sign responses for its issuer.
     pub signs_responses: bool,
-    /// It is to be used with a staple.
+    /// The certificate must be presented with a stapled status.
     pub must_staple: bool,
     /// The subject's name as text, see [`dn::regrouped`].
     pub subject_text: String,
@@ -53,6 +53,7 @@ impl Certificate {
     #[must_use]
     pub fn parse(der: &[u8]) -> Option<Certificate> {
         let (_, parsed) = X509Certificate::from_der(der).ok()?;
+
         let mut responders = Vec::new();
         let mut must_staple = false;
         for extension in parsed.extensions() {
@@ -69,6 +70,7 @@ impl Certificate {
                 must_staple = lists_status_request(extension.value);
             }
         }
+
         let constraints = parsed.basic_constraints().ok().flatten();
         let usage = parsed.extended_key_usage().ok().flatten();
         let validity = parsed.validity();
@@ -107,7 +109,7 @@ impl Certificate {
 
     /// Whether it is valid at that time, in seconds since the epoch.
     #[must_use]
-    pub fn is_in_time(&self, now: i64) -> bool {
+    pub fn is_valid_at(&self, now: i64) -> bool {
         (self.validity.0..=self.validity.1).contains(&now)
     }
 }

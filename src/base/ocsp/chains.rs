@@ -54,7 +54,7 @@ impl<'a> Search<'a> {
     }
 
     fn signs(&mut self, issuer: &Certificate, certificate: &Certificate) -> bool {
-        if issuer.subject != certificate.issuer || !issuer.is_ca || !issuer.is_in_time(self.now) {
+        if issuer.subject != certificate.issuer || !issuer.is_ca || !issuer.is_valid_at(self.now) {
             return false;
         }
         self.signatures += 1;

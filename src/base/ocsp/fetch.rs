@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// The longest answer, head included. Responses have some hundred bytes, and a certificate or two.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
-/// Whoever asks.
+/// The HTTP client for OCSP responders.
 #[derive(Debug, Default)]
 pub struct Fetcher {
     /// For responders with `https`, or that lead to such; made when the first one is asked.
@@ -27,7 +27,7 @@ impl Fetcher {
     /// `trying` is told of each address before it is asked.
     ///
     /// # Errors
-    /// Nobody has one: why the last one has not.
+    /// No responder gave a response. The text has the last one's error.
     pub fn get_from_any(
         &self,
         responders: &[String],
@@ -48,6 +48,7 @@ impl Fetcher {
                 Err(e) => last = e,
             }
         }
+
         if responders.is_empty() {
             return Err("no available OCSP servers".to_owned());
         }
@@ -58,7 +59,7 @@ impl Fetcher {
     /// the request in the address. `replied` is told of each reply.
     ///
     /// # Errors
-    /// Nobody has one: why the last one has not.
+    /// No responder gave a response. The text has the last one's errors.
     pub fn post_or_get_from_any(
         &self,
         responders: &[String],
@@ -69,6 +70,7 @@ impl Fetcher {
         if responders.is_empty() {
             return Err("no available ocsp servers".to_owned());
         }
+
         let encoded = BASE64.encode(request);
         let ask = |request: Request<'_>, length: usize| {
             let begun = Instant::now();
@@ -82,6 +84,7 @@ impl Fetcher {
             }
             Ok(body)
         };
+
         let mut last = String::new();
         for responder in responders {
             let base = responder.strip_suffix('/').unwrap_or(responder);

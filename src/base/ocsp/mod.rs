@@ -41,10 +41,10 @@ const CA_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each may wait for a responder that does not answer, and the others must go on.
 const MAX_THREADS: usize = 64;
 
-/// One step of a handshake.
+/// A step of a TLS handshake that may wait for a responder.
 type Job = Box<dyn FnOnce() + Send>;
 
-/// What a server has for all of this.
+/// A server's OCSP state: the response cache, and the threads on which handshakes wait.
 pub struct Ocsp {
     log: Arc<Logger>,
     fetcher: Arc<Fetcher>,
@@ -72,7 +72,7 @@ impl std::fmt::Debug for Ocsp {
 }
 
 impl Ocsp {
-    /// Without anything known.
+    /// Creates the state, without a cache until [`Ocsp::restart_cache`].
     #[must_use]
     pub fn new(log: Arc<Logger>) -> Arc<Ocsp> {
         Arc::new(Ocsp {
@@ -124,7 +124,7 @@ impl Ocsp {
     /// Whether a client that presented these certificates is let in. May wait for responders.
     ///
     /// # Errors
-    /// It is not: the text.
+    /// The reason, if the client is refused.
     pub fn check_client(
         &self,
         options: &OcspPeerOptions,
@@ -134,10 +134,11 @@ impl Ocsp {
         self.check_peer(("Client", REJECTED), options, presented, trusted)
     }
 
-    /// The same for any peer; events call it `kind`.
+    /// Checks the OCSP status of a peer's certificates. May wait for responders. Events call the
+    /// peer `kind`.
     ///
     /// # Errors
-    /// `rejected`.
+    /// The text `rejected`, if the peer is refused.
     pub fn check_peer(
         &self,
         (kind, rejected): (&'static str, &'static str),
@@ -148,14 +149,15 @@ impl Ocsp {
         let now = Timestamp::now();
         let chains = chains::chains(presented, trusted, now.as_second());
         let timeout = if options.ca_timeout.is_zero() { CA_TIMEOUT } else { options.ca_timeout };
-        let none = || {
+        let disabled_cache = || {
             let nothing = crate::base::config::options::ocsp::OcspCacheOptions {
                 local: false,
                 ..Default::default()
             };
             Cache::new(nothing, self.log.clone())
         };
-        let cache = self.cache().unwrap_or_else(none);
+        let cache = self.cache().unwrap_or_else(disabled_cache);
+
         let verifier = PeerVerifier {
             options,
             cache: &cache,
@@ -173,6 +175,7 @@ impl Ocsp {
             },
             now,
         };
+
         if verifier.admits(&chains) {
             return Ok(());
         }
@@ -186,8 +189,8 @@ impl Ocsp {
         Err(rejected)
     }
 
-    /// Has a handshake taken a step further where it may wait; `done` gets it, and what was
-    /// refused.
+    /// Runs the next step of a handshake on a thread that may wait. `done` gets the handshake and
+    /// what was refused.
     ///
     /// # Errors
     /// When the system has no thread to give: the handshake is lost.

@@ -52,12 +52,14 @@ impl PeerVerifier<'_> {
             log.errorf(format_args!("Peer certificate is nil, rejecting OCSP peer"));
             return false;
         };
+
         for (number, chain) in chains.iter().enumerate() {
             log.debugf(format_args!("Chain [{number}]: {} total link(s)", chain.len()));
             if chain.len() == 1 {
                 log.debugf(format_args!("Chain [{number}] is self-signed, thus peer is valid"));
                 return true;
             }
+
             // The last one is trusted, and nobody but itself could vouch for it.
             let eligible: Vec<Link<'_>> = chain
                 .windows(2)
@@ -73,6 +75,7 @@ impl PeerVerifier<'_> {
                 ));
                 return true;
             }
+
             let links = eligible.len();
             log.debugf(format_args!("Chain [{number}] has {links} OCSP eligible link(s)"));
             let bad = eligible
@@ -91,22 +94,25 @@ impl PeerVerifier<'_> {
                 }
             }
         }
+
         log.debugf(format_args!("No OCSP valid chains, thus peer is invalid"));
         false
     }
 
     /// Whether a link is good enough.
     fn check(&self, link: &Link<'_>) -> Result<(), String> {
-        let (log, subject) = (self.log, &link.certificate.subject_text);
+        let log = self.log;
+        let subject = &link.certificate.subject_text;
         let mut revoked_before = false;
         let response = match self.cached(link, &mut revoked_before) {
             Some(response) => response,
-            None => match self.fetched(link, revoked_before) {
+            None => match self.fetch(link, revoked_before) {
                 Ok(Some(response)) => response,
                 Ok(None) => return Ok(()),
                 Err(reason) => return self.unless_warn_only(subject, reason),
             },
         };
+
         let refused = match response.status {
             Status::Good => false,
             Status::Revoked => true,
@@ -135,24 +141,27 @@ impl PeerVerifier<'_> {
     /// What the cache knows, if that still holds; `revoked` is set if it knows of a revocation,
     /// even of one that does not hold any more.
     fn cached(&self, link: &Link<'_>, revoked: &mut bool) -> Option<Response> {
-        let (log, subject) = (self.log, &link.certificate.subject_text);
+        let log = self.log;
+        let subject = &link.certificate.subject_text;
         let key = link.certificate.fingerprint();
         log.debugf(format_args!("Checking OCSP peer cache for [{subject}], key [{key}]"));
         let raw = self.cache.get(&key)?;
-        let useless = || {
+
+        let discard = || {
             log.debugf(format_args!(
                 "Invalid cached OCSP response for [{subject}] with fingerprint [{key}]"
             ));
             self.cache.forget(&key);
         };
         let Ok(response) = Response::parse(&raw, link.certificate, link.issuer) else {
-            useless();
+            discard();
             return None;
         };
-        if !response.is_delegated_well(link.issuer, self.now.as_second()) {
-            useless();
+        if !response.has_authorized_signer(link.issuer, self.now.as_second()) {
+            discard();
             return None;
         }
+
         *revoked = response.status == Status::Revoked;
         let status = response.status.name();
         if is_current(&response, self.options, self.now, log) {
@@ -165,8 +174,9 @@ impl PeerVerifier<'_> {
     }
 
     /// What the responders say; `None` where the rules allow for there being nothing.
-    fn fetched(&self, link: &Link<'_>, revoked: bool) -> Result<Option<Response>, String> {
-        let (log, subject) = (self.log, &link.certificate.subject_text);
+    fn fetch(&self, link: &Link<'_>, revoked: bool) -> Result<Option<Response>, String> {
+        let log = self.log;
+        let subject = &link.certificate.subject_text;
         let requested = request(link.certificate, link.issuer);
         let raw = match (self.ask)(&link.responders, &requested) {
             Ok(raw) if !raw.is_empty() => raw,
@@ -190,11 +200,12 @@ impl PeerVerifier<'_> {
                 return Err("Failed OCSP response fetch".to_owned());
             }
         };
+
         let response = Response::parse(&raw, link.certificate, link.issuer).map_err(|e| {
             log.errorf(format_args!("Could not parse OCSP CA response for [{subject}]: {e}"));
             "Failed OCSP response parse".to_owned()
         })?;
-        if !response.is_delegated_well(link.issuer, self.now.as_second()) {
+        if !response.has_authorized_signer(link.issuer, self.now.as_second()) {
             let reason = format!("Invalid OCSP response delegation: {subject}");
             log.warnf(format_args!("{reason}"));
             return Err(reason);
@@ -205,6 +216,7 @@ impl PeerVerifier<'_> {
             ));
             return Err("OCSP response not in effectivity window".to_owned());
         }
+
         self.cache.put(&link.certificate.fingerprint(), &response, subject);
         Ok(Some(response))
     }
@@ -231,7 +243,8 @@ fn is_current(
     now: Timestamp,
     log: &Logger,
 ) -> bool {
-    let (skew, shown) = (options.allowed_clock_skew, GoDuration(options.allowed_clock_skew));
+    let skew = options.allowed_clock_skew;
+    let shown = GoDuration(skew);
     if let Some(next) = response.next_update {
         if next < earlier(now, skew) {
             log.debugf(format_args!(
@@ -248,6 +261,7 @@ fn is_current(
             return false;
         }
     }
+
     if response.this_update > later(now, skew) {
         let begin = response.this_update;
         log.debugf(format_args!(

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 /// Handshakes that wait for one responder.
 const MAX_REQUESTING: usize = 16;
-/// Others wait for this long for one of these places. A responder that goes on answering is waited
+/// Others wait for this long for one of these slots. A responder that goes on answering is waited
 /// for longer.
-const PLACE_WAIT: Duration = Duration::from_millis(250);
+const SLOT_WAIT: Duration = Duration::from_millis(250);
 /// A responder goes on answering if its last reply is not older than this.
 const STEADY: Duration = Duration::from_secs(1);
 /// How long a responder that was silent is left alone.
-const LEFT_ALONE: Duration = Duration::from_secs(5);
+const BACKOFF: Duration = Duration::from_secs(5);
 /// Responders that are remembered after they were silent. They stand in certificates of trusted
 /// authorities, so there are few.
 const MAX_SILENT: usize = 1024;
@@ -29,7 +29,7 @@ const CROWDED: &str = "too many wait for the responder";
 
 /// What is known of a responder.
 #[derive(Debug, Default)]
-struct Known {
+struct ResponderState {
     asking: usize,
     replied: Option<Instant>,
     /// It was silent, and is left alone until then.
@@ -39,8 +39,8 @@ struct Known {
 /// The responders that are being asked, or have been silent.
 #[derive(Debug, Default)]
 pub(crate) struct ResponderLimiter {
-    responders: Mutex<BTreeMap<String, Known>>,
-    place_is_free: Condvar,
+    responders: Mutex<BTreeMap<String, ResponderState>>,
+    slot_is_free: Condvar,
 }
 
 impl ResponderLimiter {
@@ -63,30 +63,31 @@ impl ResponderLimiter {
         response
     }
 
-    /// Takes a place among those who wait for the responder.
+    /// Takes a slot among those who wait for the responder.
     fn enter(&self, host: &str, timeout: Duration) -> Result<(), String> {
         let begun = Instant::now();
         let mut responders = self.responders.lock();
         loop {
             let now = Instant::now();
             let known = responders.entry(host.to_owned()).or_default();
-            let places = match known.silent_until {
+            let slots = match known.silent_until {
                 Some(until) if now < until => return Err(SILENT.to_owned()),
                 Some(_) if known.asking > 0 => return Err(SILENT.to_owned()),
                 Some(_) => 1,
                 None => MAX_REQUESTING,
             };
-            if known.asking < places {
+            if known.asking < slots {
                 known.asking += 1;
                 return Ok(());
             }
+
             let is_steady = known.replied.is_some_and(|at| now.duration_since(at) < STEADY);
-            let limiter = if is_steady { timeout } else { PLACE_WAIT.min(timeout) };
-            let until = begun + limiter;
+            let max_wait = if is_steady { timeout } else { SLOT_WAIT.min(timeout) };
+            let until = begun + max_wait;
             if now >= until {
                 return Err(CROWDED.to_owned());
             }
-            self.place_is_free.wait_until(&mut responders, until.min(now + PLACE_WAIT));
+            self.slot_is_free.wait_until(&mut responders, until.min(now + SLOT_WAIT));
         }
     }
 
@@ -100,9 +101,10 @@ impl ResponderLimiter {
             known.silent_until = None;
         } else if known.replied.is_none_or(|at| at < begun) {
             // Nobody else has got a reply meanwhile either.
-            known.silent_until = Some(now + LEFT_ALONE);
+            known.silent_until = Some(now + BACKOFF);
         }
-        let of_use = |known: &Known| {
+
+        let of_use = |known: &ResponderState| {
             let steady = known.replied.is_some_and(|at| now.duration_since(at) < STEADY);
             known.asking > 0 || known.silent_until.is_some_and(|until| now < until) || steady
         };
@@ -110,7 +112,7 @@ impl ResponderLimiter {
             responders.retain(|_, known| of_use(known));
         }
         drop(responders);
-        self.place_is_free.notify_all();
+        self.slot_is_free.notify_all();
     }
 }
 
@@ -151,7 +153,7 @@ mod tests {
         });
         assert_eq!(limiter.ask(URL, LONG, || Ok(())).unwrap_err(), SILENT);
         // When the moment is over, one of them tries again.
-        let over = |known: &mut Known| known.silent_until = Some(Instant::now());
+        let over = |known: &mut ResponderState| known.silent_until = Some(Instant::now());
         limiter.responders.lock().values_mut().for_each(over);
         let others = || limiter.ask(URL, LONG, || Ok(())).unwrap_err();
         assert_eq!(limiter.ask(URL, LONG, || Ok(others())), Ok(SILENT.to_owned()));

@@ -1,8 +1,8 @@
 //! Reading what a responder says (RFC 6960, 4.2): one status, signed by the certificate's issuer or
 //! by somebody who has a certificate of the issuer.
 //!
-//! Where this differs from the reference: a response must be about the certificate that was asked
-//! for. The reference takes the status of any certificate of the same issuer, with which whoever
+//! Where this differs from the Go server: a response must be about the certificate that was asked
+//! for. The Go server takes the status of any certificate of the same issuer, with which whoever
 //! sits between server and responder can pass off one status for another.
 
 use super::certificate::Certificate;
@@ -31,11 +31,11 @@ const ENUMERATED: u32 = 10;
 /// What a responder knows of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// It has not been revoked.
+    /// The certificate has not been revoked.
     Good,
-    /// It has.
+    /// The certificate has been revoked.
     Revoked,
-    /// The responder does not know it.
+    /// The responder does not know the certificate.
     Unknown,
 }
 
@@ -62,29 +62,29 @@ impl Status {
 }
 
 /// A response whose signature was checked. Whether it holds now is for the caller to say, and
-/// whether a delegate may sign it ([`Response::is_delegated_well`]).
+/// whether a delegate may sign it ([`Response::has_authorized_signer`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// All of it, in DER.
+    /// The whole response in DER.
     pub raw: Vec<u8>,
     /// The status.
     pub status: Status,
-    /// Since when it holds.
+    /// When the status becomes valid.
     pub this_update: Timestamp,
-    /// Until when it holds, if the responder says so.
+    /// When the status expires, if the responder says so.
     pub next_update: Option<Timestamp>,
-    /// Who signed it, unless that is the issuer without more words.
+    /// The signer's certificate, if the response embeds one. Otherwise the issuer signed.
     signer: Option<Box<Certificate>>,
 }
 
 impl Response {
     /// Whether whoever signed it may: the issuer, or one whom it has made a signer of responses, as
-    /// long as that certificate is valid. The reference does not look at the latter. `now` is in
+    /// long as that certificate is valid. The Go server does not look at the latter. `now` is in
     /// seconds since the epoch.
     #[must_use]
-    pub fn is_delegated_well(&self, issuer: &Certificate, now: i64) -> bool {
+    pub fn has_authorized_signer(&self, issuer: &Certificate, now: i64) -> bool {
         self.signer.as_ref().is_none_or(|signer| {
-            signer.der == issuer.der || (signer.signs_responses && signer.is_in_time(now))
+            signer.der == issuer.der || (signer.signs_responses && signer.is_valid_at(now))
         })
     }
 
@@ -102,7 +102,7 @@ impl Response {
     /// Reads a response about a certificate.
     ///
     /// # Errors
-    /// Why it says nothing about it, in the reference's words.
+    /// Why it says nothing about it, in the Go server's words.
     pub fn parse(
         raw: &[u8],
         certificate: &Certificate,
@@ -125,6 +125,7 @@ impl Response {
             }
             None => None,
         };
+
         let single = Single::of(signed.content)?;
         let kind = SignatureKind::of(&algorithm);
         let check =
@@ -137,6 +138,7 @@ impl Response {
             }
             None => check(issuer).map_err(forged)?,
         }
+
         if single.critical {
             return Err("unsupported critical extension".to_owned());
         }
@@ -146,6 +148,7 @@ impl Response {
         if trimmed(single.serial) != trimmed(&certificate.serial) {
             return Err("no response matching the supplied certificate".to_owned());
         }
+
         Ok(Response {
             raw: raw.to_vec(),
             status: single.status,
@@ -223,6 +226,7 @@ impl<'a> Single<'a> {
         }
         // When it was made.
         data.next()?;
+
         let mut responses = Elements(data.sequence()?.content);
         if responses.is_empty() {
             return Err("OCSP response contains bad number of responses".to_owned());
@@ -231,12 +235,15 @@ impl<'a> Single<'a> {
         if !responses.is_empty() {
             return Err("OCSP response contains bad number of responses".to_owned());
         }
+
         let mut id = Elements(single.sequence()?.content);
         let mut hash = Elements(id.sequence()?.content);
         let issuer_hash = hash.next()?.content;
+        // Skip the hashes of the issuer's name and key.
         id.tagged(OCTETS)?;
         id.tagged(OCTETS)?;
         let serial = id.tagged(INTEGER)?.content;
+
         let status = match single.next()?.context() {
             Some(0) => Status::Good,
             Some(1) => Status::Revoked,
@@ -308,7 +315,8 @@ impl<'a> Elements<'a> {
         let (rest, any) = Any::from_der(self.0).map_err(|_| broken())?;
         let length = self.0.len().saturating_sub(rest.len());
         let raw = self.0.get(..length).ok_or_else(broken)?;
-        let (class, tag) = (any.header.class(), any.header.tag().0);
+        let class = any.header.class();
+        let tag = any.header.tag().0;
         Ok((self.0, Element { raw, content: any.data, class, tag }))
     }
 
@@ -374,13 +382,16 @@ mod tests {
         assert_eq!(response.status, Status::Good);
         assert_eq!(response.this_update.to_string(), "2026-01-01T00:00:00Z");
         assert_eq!(response.next_update.unwrap().to_string(), "2026-01-08T00:00:00Z");
-        assert!(response.is_delegated_well(&issuer, i64::MAX));
+        assert!(response.has_authorized_signer(&issuer, i64::MAX));
         let delegated = include_bytes!("../../../fuzz/corpus/ocsp/good_by_delegate");
         let response = Response::parse(delegated, &leaf, &issuer).unwrap();
         assert_eq!((response.status, response.next_update), (Status::Good, None));
         let made = response.this_update.as_second();
-        assert!(response.is_delegated_well(&issuer, made));
-        assert!(!response.is_delegated_well(&issuer, i64::MAX), "whoever signed it has expired");
+        assert!(response.has_authorized_signer(&issuer, made));
+        assert!(
+            !response.has_authorized_signer(&issuer, i64::MAX),
+            "whoever signed it has expired"
+        );
         assert!(Response::parse(good, &leaf, &leaf).unwrap_err().starts_with("bad OCSP signature"));
         assert_eq!(
             Response::parse(good, &issuer, &issuer).unwrap_err(),

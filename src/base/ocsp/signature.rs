@@ -92,7 +92,7 @@ impl SignatureKind {
 /// Checks a signature.
 ///
 /// # Errors
-/// In the reference's words: the algorithm is none that counts, or does not go with the key, or the
+/// In the Go server's words: the algorithm is none that counts, or does not go with the key, or the
 /// signature is another one.
 pub(crate) fn check(
     kind: SignatureKind,
@@ -123,6 +123,7 @@ pub(crate) fn check(
             );
         }
     };
+
     UnparsedPublicKey::new(algorithm, &key.bits).verify(message, signature).map_err(
         |_| match kind {
             SignatureKind::Ecdsa(_) => "x509: ECDSA verification failure",

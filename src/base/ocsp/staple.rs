@@ -5,7 +5,7 @@
 //!
 //! No handshake waits for a responder. When the status does not hold any more, the certificate goes
 //! out without one, and the thread is told to ask again soon. Where this differs from the
-//! reference: there a responder that is silent for long enough stops every login.
+//! Go server: there a responder that is silent for long enough stops every login.
 
 use super::cache::write_and_rename;
 use super::certificate::Certificate;
@@ -28,13 +28,13 @@ use std::time::{Duration, Instant};
 
 /// Time for a request.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// When a responder does not say until when a status holds.
+/// The time until the next request if a response has no `nextUpdate`.
 const WITHOUT_NEXT_UPDATE: Duration = Duration::from_secs(24 * 3600);
 /// The shortest time between two requests, however soon the status ends.
 const SHORTEST: Duration = Duration::from_millis(500);
-/// When the status does not hold any more.
+/// The time between requests once the status has expired.
 const OVERDUE: Duration = Duration::from_secs(120);
-/// The same while clients come who would need one.
+/// The longest time between requests while clients connect and get no status.
 const WANTED: Duration = Duration::from_secs(2);
 /// The directory of statuses below the store directory, and what names of files being written in it
 /// begin with.
@@ -131,6 +131,7 @@ impl Staple {
             from.certified.cert.iter().map(|der| Certificate::parse(der)).collect();
         let leaf = parsed.as_ref().and_then(|all| all.first());
         let leaf = leaf.ok_or("error parsing certificate: x509: malformed certificate")?;
+
         let policy = Policy::of(from.options, leaf.must_staple);
         match policy {
             Policy::None => return Ok(None),
@@ -142,6 +143,7 @@ impl Staple {
             }
             Policy::Staple | Policy::StapleOrStop => {}
         }
+
         let directory = match from.store_dir {
             "" => None,
             store => Some(prepare_directory(store)?),
@@ -164,6 +166,7 @@ impl Staple {
             watch: Mutex::default(),
             watch_changed: Condvar::new(),
         });
+
         let status = staple
             .status()
             .map_err(|e| format!("bad OCSP status update for certificate at '{at}': {e}"))?
@@ -207,8 +210,7 @@ impl Staple {
     fn keep(&self, response: Response) -> Stapled {
         let mut certified = CertifiedKey::clone(&self.certified);
         certified.ocsp = Some(response.raw.clone());
-        let (response, certified) = (Arc::new(response), Arc::new(certified));
-        let stapled = Stapled { response, certified };
+        let stapled = Stapled { response: Arc::new(response), certified: Arc::new(certified) };
         *self.current.lock() = Some(stapled.clone());
         stapled
     }
@@ -224,7 +226,8 @@ impl Staple {
     fn stored(&self) -> Option<Response> {
         let raw = std::fs::read(self.file()?).ok()?;
         let response = Response::parse(&raw, &self.leaf, &self.issuer).ok()?;
-        check_time(&response, Timestamp::now()).is_ok().then_some(response)
+        check_time(&response, Timestamp::now()).ok()?;
+        Some(response)
     }
 
     fn fetch(&self) -> Result<Stapled, String> {
@@ -238,9 +241,11 @@ impl Staple {
         };
         let raw =
             self.fetcher.post_or_get_from_any(&self.responders, &requested, TIMEOUT, &replied)?;
+
         let response = Response::parse(&raw, &self.leaf, &self.issuer)
             .map_err(|e| format!("failed to get remote status: {e}"))?;
         check_time(&response, Timestamp::now())?;
+
         if let (Some(directory), Some(file)) = (&self.directory, self.file()) {
             write_and_rename(directory, TEMPORARY, &file, &raw)
                 .map_err(|e| format!("failed to write ocsp status: {}", error_text(&e)))?;
@@ -290,7 +295,8 @@ impl Staple {
 
     /// Keeps the status fresh; returns whether the server has to stop because of it.
     fn watch(&self) -> bool {
-        let (kind, at) = (self.kind, &self.cert_file);
+        let kind = self.kind;
+        let at = &self.cert_file;
         let mut next = Duration::ZERO;
         match self.status().map(|stapled| stapled.response) {
             Ok(response) if response.status == Status::Good => {
@@ -311,8 +317,9 @@ impl Staple {
             }
             _ => {}
         }
+
         loop {
-            if self.is_ended_within(next) {
+            if self.wait_for_stop(next) {
                 return false;
             }
             match self.fetch().map(|stapled| stapled.response) {
@@ -349,7 +356,7 @@ impl Staple {
 
     /// Waits for as long, or for less if a client gets no status meanwhile. Tells whether the
     /// thread has to end.
-    fn is_ended_within(&self, time: Duration) -> bool {
+    fn wait_for_stop(&self, time: Duration) -> bool {
         let begun = Instant::now();
         let mut watch = self.watch.lock();
         watch.wanted = false;

@@ -128,6 +128,7 @@ impl Key {
         if self.algorithm.as_ref().is_some_and(|own| own != algorithm) {
             return false;
         }
+
         let (scheme, key): (&dyn signature::VerificationAlgorithm, _) =
             match (&self.public, algorithm) {
                 (PublicKey::P256(key), "ES256") => (&signature::ECDSA_P256_SHA256_FIXED, key),

@@ -11,7 +11,7 @@ const MAX_SUBJECTS: usize = 1024;
 
 /// A text with its placeholders filled in.
 pub struct Expansion {
-    /// One text for each combination of fit values.
+    /// The texts, one for each combination of usable values.
     pub texts: Vec<String>,
     /// No claim was missing, and no value unfit.
     pub is_complete: bool,
@@ -51,7 +51,10 @@ pub fn expand(template: &str, claims: &Claims) -> Result<Expansion, String> {
         expansion.texts = filled.collect();
         rest = after;
     }
-    expansion.texts.iter_mut().for_each(|text| text.push_str(rest));
+
+    for text in &mut expansion.texts {
+        text.push_str(rest);
+    }
     Ok(expansion)
 }
 

@@ -85,6 +85,7 @@ impl<'a> UnverifiedToken<'a> {
         if !texts(self.claims.get("aud")).iter().any(|audience| audiences.contains(audience)) {
             return invalid("it is meant for another audience");
         }
+
         let seconds_until = |claim: &Value| Some(claim.as_f64()? - now as f64);
         let Some(left) = self.claims.get("exp").and_then(seconds_until) else {
             return invalid("it has no expiry time");
@@ -96,6 +97,7 @@ impl<'a> UnverifiedToken<'a> {
         if begins_in.is_none_or(|seconds| seconds > CLOCK_SKEW_SECONDS) {
             return invalid("it is not valid yet");
         }
+
         let Header { alg, kid, .. } = &self.header;
         match keys.verify(kid.as_deref(), alg, self.signed.as_bytes(), &self.signature) {
             Ok(()) => {

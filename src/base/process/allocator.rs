@@ -35,7 +35,10 @@ pub struct Heap {
 impl Heap {
     /// Asks the allocator. `None` where it does not tell.
     pub fn read() -> Option<Heap> {
-        IS_GLOBAL.load(Ordering::Relaxed).then(imp::read).flatten()
+        if !IS_GLOBAL.load(Ordering::Relaxed) {
+            return None;
+        }
+        imp::read()
     }
 
     /// Obtained, but not in use.

@@ -36,7 +36,7 @@ pub const KNOWN_FEATURE_FLAGS: [(&str, bool); 5] = [
 pub struct HeadFacts<'a> {
     /// Shown in brackets behind `Git:`; empty when built without version control.
     pub git: &'a str,
-    /// Shown behind `Go build:` on debug level, where the reference has its runtime's version.
+    /// Shown behind `Go build:` on debug level, where the Go server has its runtime's version.
     pub build: &'a str,
     /// Cluster name, where there is one to show.
     pub cluster: Option<&'a str>,
@@ -75,6 +75,7 @@ fn feature_flags(flags: &[(String, bool)]) -> Vec<Line> {
     if flags.is_empty() {
         return Vec::new();
     }
+
     let mut sorted: Vec<&(String, bool)> = flags.iter().collect();
     sorted.sort();
     let mut configured = Vec::new();
@@ -96,6 +97,7 @@ fn feature_flags(flags: &[(String, bool)]) -> Vec<Line> {
     if configured.is_empty() {
         configured.push("none".to_owned());
     }
+
     let mut lines = vec![
         notice("  Feature flags:"),
         notice(format!("    Configured:    {}", configured.join(", "))),
@@ -158,6 +160,7 @@ fn configuration_in_zone(facts: &ConfigurationFacts<'_>, zone: &TimeZone) -> Vec
         let digest = if digest.is_empty() { String::new() } else { format!("({digest})") };
         lines.push(notice(format!("Using configuration file: {path} {digest}")));
     }
+
     if !facts.operators.is_empty() {
         lines.push(notice("Trusted Operators"));
     }
@@ -174,6 +177,7 @@ fn configuration_in_zone(facts: &ConfigurationFacts<'_>, zone: &TimeZone) -> Vec
     if !facts.operators.is_empty() && !facts.has_system_account {
         lines.push(warn("Trusted Operators should utilize a System Account"));
     }
+
     if facts.max_payload > LARGE_PAYLOAD_BYTES {
         lines.push(warn(format!(
             "Maximum payloads over {} are generally discouraged and could lead to poor performance",
@@ -214,7 +218,7 @@ pub struct JetStreamFacts<'a> {
     pub encryption: Option<&'a str>,
     /// API level.
     pub api_level: u32,
-    /// Messages are on disk before they are acknowledged.
+    /// The time between syncs; `None` if messages are synced before they are acknowledged.
     pub sync_interval: Option<std::time::Duration>,
 }
 
@@ -233,6 +237,7 @@ pub fn jetstream(facts: &JetStreamFacts<'_>) -> Vec<Line> {
         ];
         lines.extend(art.map(notice));
     }
+
     lines.push(notice("---------------- JETSTREAM ----------------"));
     if facts.strict {
         lines.push(notice("  Strict:          true"));
@@ -248,6 +253,7 @@ pub fn jetstream(facts: &JetStreamFacts<'_>) -> Vec<Line> {
     }
     lines.push(notice(format!("  API Level:       {}", facts.api_level)));
     lines.push(notice("-------------------------------------------"));
+
     if let Some(interval) = facts.sync_interval {
         lines.push(notice(format!(
             "Messages are acknowledged before they are synced to disk, also those of replicated \

@@ -1,6 +1,6 @@
 //! The wording of operating-system errors.
 //!
-//! The reference's texts for error numbers are its own, the same on every C library, lower case
+//! The Go server's texts for error numbers are its own, the same on every C library, lower case
 //! and without a number; they appear in fatal lines and on stderr, where scripts match on them.
 
 use std::fmt::Display;
@@ -28,12 +28,12 @@ impl PathError {
     }
 }
 
-/// The text of an I/O error in the reference's words.
+/// The text of an I/O error in the Go server's words.
 pub(crate) fn error_text(error: &io::Error) -> String {
     error.raw_os_error().map_or_else(|| error.to_string(), errno_text)
 }
 
-/// A call on a connection that failed, in the reference's words: `<call> tcp <local>-><peer>: ` and
+/// A call on a connection that failed, in the Go server's words: `<call> tcp <local>-><peer>: ` and
 /// what the call came to.
 pub(crate) fn connection_error(
     call: &str,
@@ -47,7 +47,7 @@ pub(crate) fn connection_error(
     format!("{call} tcp {local}->{peer}: {outcome}")
 }
 
-/// The text of an error number in the reference's words.
+/// The text of an error number in the Go server's words.
 pub(crate) fn errno_text(number: i32) -> String {
     let known = KNOWN.iter().find(|(errno, _)| *errno == number);
     known.map_or_else(|| format!("errno {number}"), |(_, text)| (*text).to_owned())

@@ -39,7 +39,7 @@ pub fn open_files() -> Option<(u64, u64)> {
 /// Descriptors that clients leave to the rest of the process: files of streams, which are opened
 /// when they are needed, logs, configuration, answers to monitoring.
 const KEPT_FROM_CLIENTS: u64 = 48;
-/// The same for monitoring connections.
+/// Descriptors that monitoring connections leave to the rest of the process.
 const KEPT_FROM_MONITORING: u64 = 32;
 
 /// The first descriptor that clients do not get, and the first that monitoring connections do not
@@ -81,10 +81,12 @@ fn memory_limit(groups: &str, mounted: &Path) -> Option<u64> {
             }
             _ => continue,
         };
+
         let group = Path::new(group.trim_start_matches('/'));
         // Seen from a container, a group may lie outside of what is mounted.
         let inside = group.components().all(|part| matches!(part, Component::Normal(_)));
-        for group in if inside { group } else { Path::new("") }.ancestors() {
+        let innermost = if inside { group } else { Path::new("") };
+        for group in innermost.ancestors() {
             let text = std::fs::read_to_string(hierarchy.join(group).join(file));
             // "max" is no limit.
             limits.extend(text.ok().and_then(|text| text.trim().parse::<u64>().ok()));

@@ -22,7 +22,8 @@ pub(crate) fn exit_on_panic(log: Arc<Logger>) {
         let thread = std::thread::current();
         let text =
             format!("Thread {:?} {panic}", thread.name().unwrap_or_default()).replace('\n', " ");
-        let (log, (done, logged)) = (log.clone(), mpsc::channel());
+        let log = log.clone();
+        let (done, logged) = mpsc::channel();
         // This thread may hold the log's lock. If the other one fails, standard error has the
         // report.
         let _ = std::thread::Builder::new().spawn(move || {

@@ -60,7 +60,10 @@ mod imp {
         let has_slice = |found: &libc::sched_attr| {
             found.sched_policy == libc::SCHED_OTHER as u32 && found.sched_runtime > 0
         };
-        let Some(mut wanted) = IS_ALLOWED.then(attributes).flatten().filter(has_slice) else {
+        if !*IS_ALLOWED {
+            return false;
+        }
+        let Some(mut wanted) = attributes().filter(has_slice) else {
             return false;
         };
         wanted.sched_runtime = nanos;

@@ -3,7 +3,7 @@
 //! Decides which processes get which signal; listing processes and sending go through
 //! [`ProcessTable`]. Errors are the texts printed behind `nats-server: `.
 //!
-//! On purpose unlike the reference, which hands any number to `kill(2)`: a process id that is not
+//! On purpose unlike the Go server, which hands any number to `kill(2)`: a process id that is not
 //! positive would address whole groups, or every process there is, and is refused as invalid.
 
 use std::process::{Command, Stdio};
@@ -20,7 +20,7 @@ const PROCESS_NAME: &str = "nats-server";
 
 /// The processes of the machine.
 pub trait ProcessTable {
-    /// One process id per line for every process whose name holds `name`; empty when there is
+    /// Lists, one per line, the id of every process whose name holds `name`; empty when there is
     /// none, None when that cannot be found out.
     fn find(&self, name: &str) -> Option<String>;
     /// Sends a signal.
@@ -79,6 +79,7 @@ fn send(command: &str, expression: &str, processes: &dyn ProcessTable) -> Result
         "" => None,
         text => Some(text.parse().map_err(|_| format!("invalid pid: {text}"))?),
     };
+
     let pids = match given {
         Some(pid) if !is_glob => vec![pid],
         _ => resolve(processes)?,
@@ -90,6 +91,7 @@ fn send(command: &str, expression: &str, processes: &dyn ProcessTable) -> Result
     if pids.is_empty() {
         return Err(format!("no {PROCESS_NAME} processes running"));
     }
+
     let signal = signal_of(command).ok_or_else(|| format!("unknown signal {}", quoted(command)))?;
     let mut errors = String::new();
     for pid in pids {

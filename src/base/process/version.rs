@@ -15,6 +15,7 @@ fn components(version: &str) -> Option<(u64, u64, u64)> {
         Some((core, pre_release)) => (core, Some(pre_release)),
         None => (version, None),
     };
+
     let word = |part: &str| {
         !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
@@ -27,6 +28,7 @@ fn components(version: &str) -> Option<(u64, u64, u64)> {
     if !labels_are_valid {
         return None;
     }
+
     let mut parts = core.split('.');
     let major = parse(parts.next()?)?;
     let minor = parse(parts.next()?)?;

@@ -21,12 +21,12 @@ impl Certificates {
         Certificates { all: certificates, staple: None }
     }
 
-    /// The first one comes with a status, or not at all.
+    /// Sets the OCSP staple of the first certificate.
     pub(crate) fn set_staple(&mut self, staple: Option<Arc<Staple>>) {
         self.staple = staple;
     }
 
-    /// The first one.
+    /// The first certificate of the configuration.
     #[must_use]
     pub(crate) fn first(&self) -> Option<&Arc<CertifiedKey>> {
         self.all.first()

@@ -21,7 +21,7 @@ pub(crate) fn chain(pem: &[u8]) -> Vec<CertificateDer<'static>> {
 /// A chain with its key, checked to belong together.
 ///
 /// # Errors
-/// The text of the reference.
+/// The text of the Go server.
 pub(crate) fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, String> {
     let chain = chain(chain_pem);
     let Some(leaf) = chain.first() else {
@@ -33,10 +33,12 @@ pub(crate) fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, Str
         return Err(format!("tls: {text}"));
     }
     let algorithm = parsed.public_key().algorithm.algorithm.to_id_string();
+
     let key = PrivateKeyDer::from_pem_slice(key_pem)
         .map_err(|_| "tls: failed to parse private key".to_owned())?;
     let key = aws_lc_rs::sign::any_supported_type(&key)
         .map_err(|_| "tls: failed to parse private key".to_owned())?;
+
     let expected = match algorithm.as_str() {
         "1.2.840.113549.1.1.1" => SignatureAlgorithm::RSA,
         "1.2.840.10045.2.1" => SignatureAlgorithm::ECDSA,

@@ -23,7 +23,8 @@ struct Names {
 
 fn names(der: &CertificateDer<'_>) -> Option<Names> {
     let (_, parsed) = X509Certificate::from_der(der).ok()?;
-    let (subject, issuer) = (parsed.subject().as_raw(), parsed.issuer().as_raw());
+    let subject = parsed.subject().as_raw();
+    let issuer = parsed.issuer().as_raw();
     Some(Names { subject: subject.to_vec(), issuer: issuer.to_vec() })
 }
 

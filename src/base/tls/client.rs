@@ -28,6 +28,7 @@ pub(crate) fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, 
     } else {
         builder.with_root_certificates(certificates::roots(options.and_then(|o| o.ca.as_deref()))?)
     };
+
     // The other side may want to know who connects.
     let own = options.and_then(|o| o.certificates.first());
     Ok(Arc::new(match own {
@@ -44,7 +45,7 @@ pub(crate) fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, 
 /// usual one.
 ///
 /// # Errors
-/// The address is none.
+/// The address or the name is invalid.
 pub(crate) fn session(
     config: &Arc<ClientConfig>,
     verifier: Option<&ServerVerifier>,

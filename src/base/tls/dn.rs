@@ -38,9 +38,9 @@ fn name_of(oid: &str) -> Option<&'static str> {
 /// An attribute: a type and a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attribute {
-    /// Its name; case does not matter.
+    /// The attribute's name; case does not matter.
     pub kind: String,
-    /// Its value; case matters.
+    /// The attribute's value; case matters.
     pub value: String,
 }
 
@@ -59,7 +59,7 @@ impl Attribute {
     }
 
     fn matches(&self, other: &Attribute) -> bool {
-        // The reference folds case by Unicode's simple rules; names are ASCII.
+        // The Go server folds case by Unicode's simple rules; names are ASCII.
         self.kind.eq_ignore_ascii_case(&other.kind) && self.value == other.value
     }
 }
@@ -128,7 +128,9 @@ impl DistinguishedName {
         let mut left: Vec<&Vec<Attribute>> = other.parts.iter().collect();
         self.parts.iter().all(|part| {
             let at = left.iter().position(|candidate| same_part(part, candidate));
-            at.map(|at| left.swap_remove(at)).is_some()
+            let Some(at) = at else { return false };
+            left.swap_remove(at);
+            true
         })
     }
 }
@@ -192,7 +194,7 @@ fn text(value: &Any<'_>) -> Option<String> {
         Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::NumericString => {
             String::from_utf8(value.data.to_vec()).ok()
         }
-        // The sets of this ancient kind are not told apart; the reference reads Latin 1.
+        // The sets of this ancient kind are not told apart; the Go server reads Latin 1.
         Tag::T61String => Some(value.data.iter().map(|b| char::from(*b)).collect()),
         Tag::BmpString if value.data.len().is_multiple_of(2) => utf16(value.data),
         _ => None,

@@ -1,4 +1,4 @@
-//! What a failed handshake is called in the log: the texts of the reference, which operators search
+//! What a failed handshake is called in the log: the texts of the Go server, which operators search
 //! for and alert on.
 
 use super::verifier;

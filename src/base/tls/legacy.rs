@@ -1,6 +1,6 @@
 //! Clients' certificates that the TLS library refuses for what they are, whoever has signed them:
 //! those of version 1, which `openssl x509 -req` makes unless it is given extensions, and those of
-//! authorities, which `openssl req -x509` makes. The reference takes both, and they are in use.
+//! authorities, which `openssl req -x509` makes. The Go server takes both, and they are in use.
 //!
 //! Such a certificate is good if it is itself one of the trusted ones or if one of these has signed
 //! it; what may stand between them is for certificates of the usual kind. These are refused by the
@@ -59,7 +59,7 @@ impl LegacyVerifier {
         (is_first_version(&parsed) || certificate.is_ca || is_trusted)
             && understood
             && for_clients
-            && certificate.is_in_time(now)
+            && certificate.is_valid_at(now)
             && !chains(std::slice::from_ref(&certificate), &self.trusted, now).is_empty()
     }
 }

@@ -10,7 +10,7 @@ use eventloop::rustls::{Error, NamedGroup, PeerMisbehaved};
 /// What a point that is not compressed begins with; TLS knows no other form.
 const UNCOMPRESSED: u8 = 4;
 
-/// The group.
+/// The key exchange group secp521r1.
 #[derive(Debug)]
 pub struct Secp521r1;
 

@@ -26,13 +26,13 @@ pub struct PeerCertificate {
 /// The names in the peer's certificate that a user may be found by.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// Its e-mail addresses.
+    /// The certificate's e-mail addresses.
     pub emails: Vec<String>,
-    /// Its DNS names.
+    /// The certificate's DNS names.
     pub dns_names: Vec<String>,
-    /// Its URIs.
+    /// The certificate's URIs.
     pub uris: Vec<String>,
-    /// Its subject for matching; `None` where that is not possible.
+    /// The certificate's subject for matching; `None` where that is not possible.
     pub name: Option<DistinguishedName>,
     /// See [`dn::regrouped_with_domain_components`].
     pub subject_with_domain_components: Option<String>,
@@ -40,7 +40,7 @@ pub struct Peer {
     pub subject: String,
 }
 
-/// One way to find the user of a certificate.
+/// A way to find the user of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Candidate<'a> {
     /// The user is called like this e-mail address.
@@ -116,9 +116,9 @@ pub struct TlsState {
     pub first: bool,
     /// The certificates the peer presented, its own first.
     pub certificates: Vec<PeerCertificate>,
-    /// The same in DER.
+    /// The certificates that the peer presented, in DER, its own first.
     pub presented: Vec<Box<[u8]>>,
-    /// The names in the first of them.
+    /// The names in the peer's own certificate.
     pub peer: Option<Peer>,
 }
 

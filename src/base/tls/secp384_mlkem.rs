@@ -13,7 +13,7 @@ const NAME: NamedGroup = NamedGroup::Unknown(0x11ed);
 /// Bytes of a point of the curve.
 const POINT_LEN: usize = 97;
 
-/// The group.
+/// The key exchange group SecP384r1MLKEM1024.
 #[derive(Debug)]
 pub struct Secp384r1MlKem1024;
 
@@ -27,7 +27,8 @@ fn join(of_curve: &SharedSecret, of_mlkem: &SharedSecret) -> SharedSecret {
 
 impl SupportedKxGroup for Secp384r1MlKem1024 {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
-        let (curve, mlkem) = (SECP384R1.start()?, MLKEM1024.start()?);
+        let curve = SECP384R1.start()?;
+        let mlkem = MLKEM1024.start()?;
         let share = [curve.pub_key(), mlkem.pub_key()].concat();
         Ok(Box::new(Exchange { curve, mlkem, share }))
     }

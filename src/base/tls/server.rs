@@ -3,7 +3,7 @@
 //! A [`ServerTls`] does not change; a reload builds another one and swaps it, so that handshakes
 //! under way and connections end with what they began with.
 //!
-//! Where this differs from the reference: suites with CBC, RC4, 3DES or without forward secrecy are
+//! Where this differs from the Go server: suites with CBC, RC4, 3DES or without forward secrecy are
 //! not offered, because the TLS library has none of them on purpose. Naming them in a configuration
 //! is accepted with a warning, as clients have others in common with the server.
 
@@ -72,7 +72,7 @@ pub struct ServerTls {
     pub warnings: Vec<String>,
     /// The certificate's status, if it is handed out with it.
     pub staple: Option<Arc<Staple>>,
-    /// Why there is none although there should be.
+    /// Why there is no staple although one is required.
     pub staple_error: Option<String>,
     /// The status of clients' certificates is asked for.
     pub verifies_status: bool,
@@ -82,7 +82,7 @@ pub struct ServerTls {
 pub struct Session {
     /// The session.
     pub session: UnbufferedServerConnection,
-    /// Its handshake may have to wait for a responder.
+    /// The handshake may have to wait for a responder.
     pub may_wait: bool,
 }
 
@@ -103,6 +103,7 @@ impl ServerTls {
         if verified.is_some() {
             ocsp.log().debugf(format_args!("Plugging TLS OCSP peer for [Client]"));
         }
+
         let mut warnings = Vec::new();
         let suites = suites(options, &mut warnings);
         let provider = Arc::new(CryptoProvider {
@@ -110,8 +111,10 @@ impl ServerTls {
             cipher_suites: suites.iter().chain(&SUITES_13).copied().collect(),
             ..aws_lc_rs::default_provider()
         });
+
         let mut certificates = load(options)?;
-        let (mut staple, mut staple_error) = (None, None);
+        let mut staple = None;
+        let mut staple_error = None;
         if let Some(certified) = certificates.first() {
             let made = Staple::make(&StapleConfig {
                 kind: "Client",
@@ -130,6 +133,7 @@ impl ServerTls {
         }
         certificates.set_staple(staple.clone());
         let certificates = Arc::new(certificates);
+
         let only_13 = options.min_version == TlsVersion::Tls13 || suites.is_empty();
         let versions: &[&SupportedProtocolVersion] =
             if only_13 { &[&TLS13] } else { &[&TLS13, &TLS12] };
@@ -145,7 +149,7 @@ impl ServerTls {
                 let mut verifier =
                     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
                 if options.ca.is_none() {
-                    // Like the reference, do not list the system's authorities to clients. A Go
+                    // Like the Go server, do not list the system's authorities to clients. A Go
                     // client would withhold a certificate from another issuer, and the log would
                     // not say what is wrong with it.
                     verifier = verifier.clear_root_hint_subjects();
@@ -154,6 +158,7 @@ impl ServerTls {
                     verifier = verifier.allow_unauthenticated();
                 }
                 let verifier = verifier.build().map_err(|e| format!("tls: {e}"))?;
+
                 let trusted = certificates::trusted(options.ca.as_deref());
                 let status = verified.map(|options_of_peer| StatusCheck {
                     ocsp: ocsp.clone(),
@@ -167,6 +172,7 @@ impl ServerTls {
             } else {
                 builder.with_no_client_auth()
             };
+
             let mut config = builder.with_cert_resolver(certificates.clone());
             // Sessions are resumed with tickets alone, so that nothing is kept per client.
             config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -181,6 +187,7 @@ impl ServerTls {
             config.ignore_client_order = true;
             Ok(Arc::new(config))
         };
+
         let config = build(options.requests_certificates())?;
         let unverified =
             if options.requests_certificates() { build(false)? } else { config.clone() };
@@ -207,8 +214,8 @@ impl ServerTls {
         session(&self.config, self.verifies_status)
     }
 
-    /// The same for monitoring, which does not ask for a client's certificate unless the status of
-    /// those is to be checked.
+    /// A session for a monitoring connection. It asks for a client certificate only if `ocsp_peer`
+    /// checks those.
     ///
     /// # Errors
     /// See [`ServerTls::session`].

@@ -22,7 +22,7 @@ const CLOCK_SKEW: i64 = 30;
 /// Seconds for which a status holds that does not say so.
 const DEFAULT_VALIDITY: i64 = 3600;
 
-/// See the module.
+/// Verifies the certificate chain and the OCSP status of a server that this one connects to.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerVerifier {
     /// Checks signatures, times and names.
@@ -65,7 +65,7 @@ impl ServerVerifier {
         })
     }
 
-    /// The same for one connection, which may be made to an IP address.
+    /// A copy for one connection, which also accepts a certificate for the dialed IP `address`.
     #[must_use]
     pub(crate) fn for_address(&self, address: Option<IpAddr>) -> ServerVerifier {
         ServerVerifier { address, ..self.clone() }
@@ -81,6 +81,7 @@ impl ServerVerifier {
         if staple.is_empty() {
             return Err(format!("{kind} peer missing OCSP Staple"));
         }
+
         let (own, others) =
             presented.split_first().ok_or(format!("{kind} peer missing TLS verified chains"))?;
         let issuer =
@@ -88,11 +89,12 @@ impl ServerVerifier {
         let issuer = issuer.ok_or(format!("failed to get issuer certificate for {kind} peer"))?;
         let response = Response::parse(staple, own, issuer)
             .map_err(|e| format!("failed to parse OCSP response from {kind} peer: {e}"))?;
-        if !response.is_delegated_well(issuer, now) {
+        if !response.has_authorized_signer(issuer, now) {
             return Err(
                 "OCSP staple's signer missing authorization by CA to act as OCSP signer".to_owned()
             );
         }
+
         let from = response.this_update.as_second();
         let until = response.next_update.map_or(from + DEFAULT_VALIDITY, |next| next.as_second());
         if !(from - CLOCK_SKEW..=until + CLOCK_SKEW).contains(&now) {
@@ -119,12 +121,14 @@ impl ServerCertVerifier for ServerVerifier {
         };
         let by_address = || verify(&self.address?.into()).ok();
         let verified = verify(server_name).or_else(|error| by_address().ok_or(error))?;
+
         let all = std::iter::once(end_entity).chain(intermediates);
         let presented: Vec<Certificate> = all.filter_map(|der| Certificate::parse(der)).collect();
         let refuse = |text: &str| {
             refuse_as(text);
             Error::from(CertificateError::ApplicationVerificationFailure)
         };
+
         if let Some(kind) = self.needs_staple {
             let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
             self.check_staple(kind, staple, &presented, now).map_err(|text| refuse(&text))?;

@@ -24,7 +24,7 @@ use x509_parser::prelude::FromDer;
 
 /// What the log says of certificates that are not good.
 const REFUSED: &str = "tls: failed to verify certificate: x509";
-/// The reference's words for chains that take too long to find.
+/// The Go server's words for chains that take too long to find.
 const TANGLED: &str = "signature check attempts limit reached while verifying certificate chain";
 
 /// What the log says of a handshake that failed, beyond the error of the session.
@@ -60,7 +60,7 @@ pub(crate) fn refuse_as(text: &str) {
 /// Clients whose certificates' status is asked for.
 #[derive(Debug)]
 pub(crate) struct StatusCheck {
-    /// Who asks.
+    /// The server's OCSP state, which asks the responders.
     pub ocsp: Arc<Ocsp>,
     /// The rules.
     pub options: OcspPeerOptions,
@@ -79,7 +79,7 @@ impl StatusCheck {
         let presented: Vec<Certificate> = all.filter_map(|der| Certificate::parse(der)).collect();
         self.ocsp.check_client(&self.options, &presented, &self.trusted).map_err(|text| {
             refuse_as(text);
-            // The error whose alert is the one that clients of the reference get.
+            // The error whose alert is the one that clients of the Go server get.
             Error::InvalidCertificate(CertificateError::NotValidForName)
         })
     }
@@ -90,9 +90,9 @@ impl StatusCheck {
 pub(crate) struct RecordingVerifier {
     /// Checks signatures and times.
     pub inner: Arc<dyn ClientCertVerifier>,
-    /// Is asked about certificates that the former refuses.
+    /// Checks the certificates that `inner` refuses.
     pub legacy: LegacyVerifier,
-    /// Then this is asked for, if at all.
+    /// The OCSP check of verified certificates, if it is configured.
     pub status: Option<StatusCheck>,
 }
 
@@ -135,12 +135,14 @@ impl ClientCertVerifier for RecordingVerifier {
             refuse_as(&format!("{REFUSED}: {TANGLED} ({own})"));
             return Err(CertificateError::UnknownIssuer.into());
         }
+
         let verified =
             self.inner.verify_client_cert(end_entity, intermediates, now).or_else(|error| {
                 let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
                 let good = self.legacy.is_good(end_entity, now);
                 if good { Ok(ClientCertVerified::assertion()) } else { Err(error) }
             });
+
         if verified.is_err() {
             let all = || std::iter::once(end_entity).chain(intermediates);
             let issuers = all().filter_map(|der| self.legacy.issuer_of(der));
@@ -172,7 +174,7 @@ impl ClientCertVerifier for RecordingVerifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let verified = self.inner.verify_tls13_signature(message, cert, dss);
-        // That padding went with TLS 1.2.
+        // TLS 1.3 does not allow PKCS #1 padding in handshake signatures.
         if matches!(
             dss.scheme,
             SignatureScheme::RSA_PKCS1_SHA256
@@ -189,7 +191,7 @@ impl ClientCertVerifier for RecordingVerifier {
     }
 }
 
-/// The error whose alert is the one that clients of the reference get: a foreign authority of the
+/// The error whose alert is the one that clients of the Go server get: a foreign authority of the
 /// same name as ours is unknown like any other.
 fn with_known_alert(error: Error) -> Error {
     use CertificateError as E;

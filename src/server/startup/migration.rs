@@ -6,7 +6,7 @@ use super::{check, has_plaintext_password};
 use crate::base::config::cli::{Exit, Startup};
 use crate::base::config::options::Options;
 use crate::base::config::options::tls::TlsOptions;
-use crate::base::config::report::Places;
+use crate::base::config::report::KeyPositions;
 use crate::base::logging::Logger;
 use crate::base::ocsp::Ocsp;
 use crate::base::ocsp::certificate::Certificate;
@@ -63,7 +63,7 @@ impl Kind {
 
 /// The lines to print.
 struct Notes {
-    places: Places,
+    places: KeyPositions,
     lines: Vec<(Kind, String)>,
 }
 

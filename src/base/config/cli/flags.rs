@@ -96,7 +96,7 @@ fn setter(name: &str) -> Option<Setter> {
 }
 
 /// A line that names the flag that was probably meant.
-fn meant(name: &str) -> String {
+fn flag_suggestion(name: &str) -> String {
     let words = USAGE.split([' ', ',', '=', '\n']).filter_map(|word| word.strip_prefix("--"));
     match nearest(name, words) {
         Some(flag) => format!("\n  Did you mean --{flag}?"),
@@ -133,6 +133,7 @@ impl Parsed {
             if flag == "-" {
                 break;
             }
+
             let flag = flag.strip_prefix('-').unwrap_or(flag);
             if flag.is_empty() || flag.starts_with(['-', '=']) {
                 return Err(format!("bad flag syntax: {argument}"));
@@ -142,8 +143,10 @@ impl Parsed {
                 None => (flag, None),
             };
             let Some(setter) = setter(name) else {
-                return Err(format!("flag provided but not defined: -{name}{}", meant(name)));
+                let suggestion = flag_suggestion(name);
+                return Err(format!("flag provided but not defined: -{name}{suggestion}"));
             };
+
             let mut with_value = || {
                 let value = value.clone().or_else(|| arguments.next().cloned());
                 value.ok_or_else(|| format!("flag needs an argument: -{name}"))
@@ -168,16 +171,20 @@ impl Parsed {
                     Box::new(move |flags| set(flags, text.clone()))
                 }
             };
+
             parsed.assignments.push(assignment);
             parsed.names.insert(name.to_owned());
         }
+
         parsed.rest.extend(arguments.cloned());
         Ok(parsed)
     }
 
     /// Sets everything that was given, leaving the rest as it is.
     pub(super) fn apply(&self, flags: &mut Flags) {
-        self.assignments.iter().for_each(|assign| assign(flags));
+        for assign in &self.assignments {
+            assign(flags);
+        }
     }
 }
 
@@ -208,6 +215,7 @@ fn parse_number(text: &str) -> Result<i64, &'static str> {
     } else {
         (10, lower.as_str())
     };
+
     let plain: String = body.chars().filter(|c| *c != '_').collect();
     let separated = body.len() != plain.len();
     let misplaced = separated
@@ -215,6 +223,7 @@ fn parse_number(text: &str) -> Result<i64, &'static str> {
     if misplaced || plain.is_empty() || !plain.chars().all(|c| c.is_digit(radix)) {
         return Err("parse error");
     }
+
     let magnitude = u64::from_str_radix(&plain, radix).map_err(|_| "value out of range")?;
     let number =
         if negative { 0i64.checked_sub_unsigned(magnitude) } else { i64::try_from(magnitude).ok() };

@@ -38,11 +38,13 @@ pub enum Action {
     Signal(SignalRequest),
     /// Start the server.
     Run(Box<Startup>),
-    /// Check whether it would start.
+    /// Check whether the server would start.
     Check(Box<Startup>),
-    /// Check that, and list what to know before it replaces a Go server or is replaced by one.
+    /// Check whether the server would start, and list what to know before it replaces a Go server
+    /// or is replaced by one.
     CheckMigration(Box<Startup>),
-    /// Check that, and whether a reload can change the first configuration to the second.
+    /// Check whether the server would start, and whether a reload can change the first
+    /// configuration to the second.
     CheckReload(Box<Startup>, Box<Startup>),
     /// Recover the store directory without serving.
     Recover(Box<Startup>),
@@ -85,7 +87,7 @@ pub struct SignalRequest {
 pub struct Startup {
     /// The options of flags and file, before the defaults are applied.
     pub options: Options,
-    /// What the file gave reason to warn of.
+    /// The warnings about the configuration file.
     pub report: Report,
 }
 
@@ -102,8 +104,8 @@ pub fn evaluate(
     }
 }
 
-/// Evaluates the arguments of a running server again, for the file may have changed. Warnings are
-/// dropped.
+/// Evaluates the arguments of a running server again, because the file may have changed. Warnings
+/// are dropped.
 ///
 /// # Errors
 /// What is wrong with the file.
@@ -137,6 +139,7 @@ fn try_evaluate(
             return Ok(Action::Exit(Exit { stderr, code: 1, ..Exit::default() }));
         }
     };
+
     let mut flags = Flags::default();
     flags.options.logtime = true;
     parsed.apply(&mut flags);
@@ -146,7 +149,10 @@ fn try_evaluate(
     if !flags.signal.is_empty() {
         return signal(&flags.signal).map(Action::Signal);
     }
-    let (check, migrate, recover) = (flags.options.check_config, flags.migrate, flags.recover);
+
+    let check = flags.options.check_config;
+    let migrate = flags.migrate;
+    let recover = flags.recover;
     if check && flags.config.is_empty() {
         let text = "must specify [-c, --config] option to check configuration file syntax";
         return Err(text.to_owned());
@@ -154,6 +160,7 @@ fn try_evaluate(
     if recover && (migrate || check) {
         return Err("--recover changes the store directory: use it without -t and --migrate".into());
     }
+
     let read = |path: &str| load(flags.clone(), &parsed, path, environment, claims).map(Box::new);
     let startup = read(&flags.config)?;
     if !flags.test_reload.is_empty() {
@@ -162,6 +169,7 @@ fn try_evaluate(
         }
         return Ok(Action::CheckReload(startup, read(&flags.test_reload)?));
     }
+
     Ok(match (migrate, check) {
         (true, _) => Action::CheckMigration(startup),
         (false, true) => Action::Check(startup),
@@ -170,7 +178,7 @@ fn try_evaluate(
     })
 }
 
-/// The options of the file at `path`, if that is not empty, under those of the flags.
+/// Loads the file at `path`, unless that is empty, and applies the flags over it.
 fn load(
     mut flags: Flags,
     parsed: &Parsed,
@@ -182,12 +190,15 @@ fn load(
     if !path.is_empty() {
         let loaded = flags.options.load_file(environment, claims, path);
         report = loaded.map_err(|error| error.to_string())?;
+        // Flags win over the file.
         parsed.apply(&mut flags);
     }
+
     apply_groups(&mut flags, parsed, environment)?;
     if flags.console || flags.console_port.is_set() {
         open_console(&mut flags.options, flags.console_port)?;
     }
+
     let options = flags.options;
     if !options.routes_text.is_empty()
         && options.cluster.listen_text.is_empty()
@@ -223,7 +234,7 @@ fn open_console(options: &mut Options, port: Port) -> Result<(), String> {
     Ok(())
 }
 
-/// Requests for nothing but a text.
+/// The output of `--version`, `--help` and the like, if the command line asks for one.
 fn information(flags: &Flags, rest: &[String]) -> Result<Option<Exit>, String> {
     if flags.show_version {
         return Ok(Some(Exit::printing(version())));
@@ -254,7 +265,7 @@ fn signal(text: &str) -> Result<SignalRequest, String> {
     }
 }
 
-/// Flags that stand for several options, in lexical order.
+/// Applies the flags that stand for several options, in lexical order.
 fn apply_groups(
     flags: &mut Flags,
     parsed: &Parsed,
@@ -289,6 +300,7 @@ fn apply_groups(
             _ => {}
         }
     }
+
     if override_tls {
         flags.options.tls = Some(tls_of_flags(flags, environment)?);
     }
@@ -313,6 +325,7 @@ fn tls_of_flags(flags: &Flags, environment: &dyn Environment) -> Result<TlsOptio
     if flags.tls_key.is_empty() {
         return Err("TLS Server private key must be present and valid".to_owned());
     }
+
     let configured = flags.options.tls.clone().unwrap_or_default();
     let mut tls = TlsOptions {
         cert_file: flags.tls_cert.clone(),
@@ -344,7 +357,8 @@ pub fn override_cluster(options: &mut Options) -> Result<(), String> {
         cluster.port = Port::UNSET;
         return Ok(());
     }
-    // A random port is no port a URL can have.
+
+    // The URL parser refuses -1, which asks for a random port.
     let random = match cluster.listen_text.strip_suffix(":-1") {
         Some(host) => {
             cluster.listen_text = format!("{host}:0");
@@ -352,6 +366,7 @@ pub fn override_cluster(options: &mut Options) -> Result<(), String> {
         }
         None => false,
     };
+
     let url = Url::parse(&cluster.listen_text)?;
     let (host, port) = split_host_port(&url.host)?;
     host.clone_into(&mut cluster.host);
@@ -366,6 +381,7 @@ pub fn override_cluster(options: &mut Options) -> Result<(), String> {
             format!("strconv.ParseInt: parsing {port}: value out of range")
         })?)
     };
+
     match url.user {
         Some(user) => {
             let Some(password) = user.password else {

@@ -18,12 +18,14 @@ pub fn redact_arguments(arguments: &mut [String]) {
             Some((name, value)) => (name, Some(value)),
             None => (flag, None),
         };
+
         let redact: fn(&str) -> String = match name {
             "user" | "pass" | "auth" => |_| REDACTED.to_owned(),
             "routes" => |list| list.split(',').map(redact_url).collect::<Vec<_>>().join(","),
             "cluster" | "cluster_listen" => redact_url,
             _ => continue,
         };
+
         if let Some(value) = value {
             let end = argument.len() - value.len();
             let redacted = format!("{}{}", argument.get(..end).unwrap_or(""), redact(value));
@@ -40,7 +42,8 @@ fn redact_url(text: &str) -> String {
     if !text.contains('@') {
         return text.to_owned();
     }
-    // A random port is no port a URL can have.
+
+    // The URL parser refuses -1, which asks for a random port.
     let trimmed = text.trim();
     let (parsed, random) = match trimmed.strip_suffix(":-1") {
         Some(host) => (format!("{host}:0"), true),
@@ -52,6 +55,7 @@ fn redact_url(text: &str) -> String {
     if url.user.is_none() {
         return text.to_owned();
     }
+
     url.user = Some(UserInfo { name: PLACEHOLDER.to_owned(), password: None });
     if random {
         url.host = format!("{}:-1", url.host.strip_suffix(":0").unwrap_or(&url.host));

@@ -34,7 +34,7 @@ impl LanguageError {
         self.line
     }
 
-    /// What to do about it.
+    /// Advice on how to correct the error.
     #[must_use]
     pub fn hint(&self) -> Option<&str> {
         self.hint.as_deref()

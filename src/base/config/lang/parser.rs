@@ -27,6 +27,7 @@ pub(super) fn parse(
         waiting_keys: Vec::new(),
         brackets: Brackets::default(),
     };
+
     match parser.document() {
         Ok(()) | Err(Stop::Truncated(_)) => Ok(parser.table),
         Err(Stop::Failed(error)) => Err(*error),

@@ -208,7 +208,7 @@ impl Value {
         }
     }
 
-    /// The text for a key that takes any: a password `0123` or `4k` is none but itself.
+    /// The text for a key that takes any text: a password `0123` or `4k` stays as it is written.
     #[must_use]
     pub fn as_free_text(&self) -> Option<Cow<'_, str>> {
         self.as_text().or_else(|| self.written.as_deref().map(String::from_utf8_lossy))

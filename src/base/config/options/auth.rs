@@ -21,7 +21,7 @@ pub struct User {
     pub allowed_connection_types: ConnectionTypes,
     /// `proxy_required`.
     pub proxy_required: bool,
-    /// `rate_limit`, which the reference does not have.
+    /// `rate_limit`, which the Go server does not have.
     pub rate_limit: RateLimit,
 }
 
@@ -38,7 +38,7 @@ pub struct NkeyUser {
     pub allowed_connection_types: ConnectionTypes,
     /// `proxy_required`.
     pub proxy_required: bool,
-    /// `rate_limit`, which the reference does not have.
+    /// `rate_limit`, which the Go server does not have.
     pub rate_limit: RateLimit,
 }
 
@@ -94,12 +94,12 @@ pub enum ConnectionType {
     MqttWs,
     /// Connection inside the process.
     InProcess,
-    /// Connection to the HTTP gateway, which the reference does not have.
+    /// Connection to the HTTP gateway, which the Go server does not have.
     Http,
 }
 
 impl ConnectionType {
-    /// All of them.
+    /// All connection types.
     pub const ALL: [ConnectionType; 8] = [
         ConnectionType::Standard,
         ConnectionType::Websocket,

@@ -91,6 +91,7 @@ impl Loader<'_> {
                 _ => self.unknown(key, value),
             }
         }
+
         if let Some(users) = &mut auth.users {
             users.apply_default_permissions(auth.default_permissions.as_ref());
         }
@@ -167,6 +168,7 @@ impl Loader<'_> {
                 _ => self.unknown(key, value),
             }
         }
+
         let fail = |text: &str| Err(Diagnostic::at(last, text));
         if nkey.is_empty() {
             if user.username.is_empty() {
@@ -175,6 +177,7 @@ impl Loader<'_> {
             list.users.push(user);
             return Ok(());
         }
+
         if !nkey::is_public(KeyType::User, &nkey) {
             return fail("Not a valid public nkey for a user");
         }
@@ -202,6 +205,7 @@ impl Loader<'_> {
                 None => unknown.push(name),
             }
         }
+
         if !types.is_empty() && types.allows(ConnectionType::Http) {
             self.report.extensions.push(Diagnostic::at(value, "the connection type `HTTP`"));
         }
@@ -216,6 +220,7 @@ impl Loader<'_> {
             let expected = "Expected authorization callout to be a map/struct";
             return Err(Diagnostic::got_value(block, expected));
         };
+
         let mut callout = AuthCallout::default();
         let mut last = block;
         let names =
@@ -225,6 +230,7 @@ impl Loader<'_> {
                 let names = value.as_array().ok_or(Diagnostic::at(value, text))?;
                 names.iter().map(|name| loader.free_text(name)).collect()
             };
+
         for (key, value) in fields.iter() {
             last = value;
             match key.to_lowercase().as_str() {
@@ -258,6 +264,7 @@ impl Loader<'_> {
                 }
             }
         }
+
         if callout.account.is_empty() {
             GLOBAL_ACCOUNT.clone_into(&mut callout.account);
         }
@@ -282,6 +289,7 @@ impl Loader<'_> {
         let Some(fields) = block.as_table() else {
             return Err(Diagnostic::got_value(block, "Expected permissions to be a map/struct"));
         };
+
         let mut permissions = Permissions::default();
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
@@ -306,7 +314,8 @@ impl Loader<'_> {
                 }
             }
         }
-        // Who may only reply must not publish anything else.
+
+        // Without an allow list, a user who may reply must not publish anything else.
         if permissions.responses.is_some() {
             permissions.publish.get_or_insert_default().allow.get_or_insert_default();
         }
@@ -327,6 +336,7 @@ impl Loader<'_> {
         if fields.is_empty() {
             return None;
         }
+
         let mut permission = SubjectPermission::default();
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
@@ -364,6 +374,7 @@ impl Loader<'_> {
             let text = "error parsing response permissions, expected a boolean or a map";
             return Err(Diagnostic::at(block, text));
         };
+
         let mut permission = ResponsePermission::default();
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {

@@ -135,6 +135,7 @@ impl Loader<'_> {
         block: &Value,
     ) -> Result<(), Diagnostic> {
         let fields = table_or(block, "Expected map to define cluster")?;
+
         // Permissions of the block win over those of its authorization, wherever they stand.
         let mut authorization_permissions = None;
         for (key, value) in fields.iter() {
@@ -197,6 +198,7 @@ impl Loader<'_> {
                 _ => self.unknown(key, value),
             }
         }
+
         if options.cluster.permissions.is_none() {
             options.cluster.permissions = authorization_permissions;
         }
@@ -213,6 +215,7 @@ impl Loader<'_> {
         cluster.username = auth.username;
         cluster.password = auth.password;
         cluster.auth_timeout = auth.timeout;
+
         let Some(permissions) = auth.default_permissions else {
             return Ok(None);
         };
@@ -221,7 +224,7 @@ impl Loader<'_> {
             return Ok(None);
         }
         let text = "setting \"permissions\" within cluster authorization block is deprecated";
-        self.questionable(key, value, text);
+        self.warn_invalid_use(key, value, text);
         Ok(Some(permissions))
     }
 }

@@ -28,23 +28,23 @@ pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(120);
 pub(crate) const PING_MAX: i64 = 2;
 /// Largest ping interval of routes.
 pub(crate) const ROUTE_MAX_PING_INTERVAL: Duration = Duration::from_secs(30);
-/// The same for gateways.
+/// Largest ping interval of gateways.
 pub(crate) const GATEWAY_MAX_PING_INTERVAL: Duration = Duration::from_secs(15);
-/// TLS handshake.
+/// Timeout of a TLS handshake.
 pub(crate) const TLS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Authentication without TLS; with TLS it is a second more than the handshake may take.
 pub(crate) const AUTH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Waiting for a TLS handshake with `handshake_first: auto`.
 pub(crate) const HANDSHAKE_FIRST_FALLBACK: Duration = Duration::from_millis(50);
-/// Writing to a connection.
+/// Timeout of a write to a connection.
 pub(crate) const WRITE_DEADLINE: Duration = Duration::from_secs(10);
-/// Closing all clients.
+/// Time in which lame duck mode closes all clients.
 pub(crate) const LAME_DUCK_DURATION: Duration = Duration::from_secs(120);
-/// Before the first client is closed.
+/// Time before lame duck mode closes the first client.
 pub(crate) const LAME_DUCK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Connections per route.
 pub(crate) const ROUTE_POOL_SIZE: i64 = 3;
-/// Between attempts to reach a leafnode remote.
+/// Time between attempts to reach a leafnode remote.
 pub(crate) const LEAFNODE_RECONNECT: Duration = Duration::from_secs(1);
 /// TLS handshake with a leafnode remote.
 pub(crate) const LEAFNODE_TLS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,7 +54,7 @@ pub(crate) const LEAFNODE_INFO_WAIT: Duration = Duration::from_secs(1);
 pub(crate) const CONNECT_ERROR_REPORTS: i64 = 3600;
 /// Failed reconnects between two reports.
 pub(crate) const RECONNECT_ERROR_REPORTS: i64 = 1;
-/// Looking up an account.
+/// Timeout of an account lookup.
 pub(crate) const ACCOUNT_FETCH_TIMEOUT: Duration = Duration::from_millis(1900);
 /// Syncing of stores with `sync_interval: always`, and if not configured.
 pub(crate) const SYNC_INTERVAL: Duration = Duration::from_secs(120);
@@ -104,8 +104,10 @@ impl Options {
         default_to(&mut self.tls_timeout, TLS_TIMEOUT);
         let auth_timeout = default_auth_timeout(self.tls.is_some(), self.tls_timeout);
         default_to(&mut self.auth_timeout, auth_timeout);
+
         self.apply_cluster_defaults();
         self.apply_leafnode_defaults();
+
         default_to(&mut self.max_control_line, MAX_CONTROL_LINE);
         default_to(&mut self.max_payload, MAX_PAYLOAD);
         default_to(&mut self.max_pending, MAX_PENDING);
@@ -113,6 +115,7 @@ impl Options {
         default_to(&mut self.max_closed_clients, MAX_CLOSED_CLIENTS);
         default_to(&mut self.lame_duck_duration, LAME_DUCK_DURATION);
         default_to(&mut self.lame_duck_grace_period, LAME_DUCK_GRACE_PERIOD);
+
         let gateway = &mut self.gateway;
         if gateway.port.is_set() {
             default_to(&mut gateway.host, HOST);
@@ -120,6 +123,7 @@ impl Options {
             let timeout = default_auth_timeout(gateway.tls.is_some(), gateway.tls_timeout);
             default_to(&mut gateway.auth_timeout, timeout);
         }
+
         default_to(&mut self.connect_error_reports, CONNECT_ERROR_REPORTS);
         default_to(&mut self.reconnect_error_reports, RECONNECT_ERROR_REPORTS);
         if self.websocket.port.is_set() {
@@ -129,6 +133,7 @@ impl Options {
             default_to(&mut self.mqtt.host, HOST);
             default_to(&mut self.mqtt.tls_timeout, TLS_TIMEOUT);
         }
+
         self.apply_jetstream_defaults();
     }
 
@@ -137,11 +142,13 @@ impl Options {
         if !cluster.port.is_set() && cluster.listen_text.is_empty() {
             return;
         }
+
         default_to(&mut cluster.host, HOST);
         default_to(&mut cluster.tls_timeout, TLS_TIMEOUT);
         let timeout = default_auth_timeout(cluster.tls.is_some(), cluster.tls_timeout);
         default_to(&mut cluster.auth_timeout, timeout);
         default_to(&mut cluster.pool_size, ROUTE_POOL_SIZE);
+
         if cluster.pool_size > 0 {
             // The system account gets a route of its own, so that its traffic is never behind
             // that of others.
@@ -156,6 +163,7 @@ impl Options {
                 cluster.pinned_accounts.push(system.to_owned());
             }
         }
+
         default_mode(&mut cluster.compression, CompressionMode::Accept);
     }
 

@@ -112,6 +112,7 @@ impl Loader<'_> {
             let text = format!("Expected gateways field to be an array, got {found}");
             return Err(Diagnostic::general(text));
         };
+
         let mut remotes = Vec::with_capacity(items.len());
         for item in items {
             let Some(fields) = item.as_table() else {
@@ -119,6 +120,7 @@ impl Loader<'_> {
                 self.error(item, text);
                 continue;
             };
+
             let mut remote = RemoteGatewayOptions::default();
             for (key, value) in fields.iter() {
                 match key.to_lowercase().as_str() {

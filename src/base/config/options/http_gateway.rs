@@ -1,4 +1,4 @@
-//! `http_gateway {}`, which the reference does not have (docs/extensions.md).
+//! `http_gateway {}`, which the Go server does not have (docs/extensions.md).
 
 use super::listen::Port;
 use super::tls::TlsOptions;
@@ -31,7 +31,8 @@ impl HttpGatewayOptions {
 impl Loader<'_> {
     pub(super) fn http_gateway(&mut self, block: &Value) -> Result<HttpGatewayOptions, Diagnostic> {
         let mut gateway = HttpGatewayOptions::default();
-        let (mut no_tls, mut has_tls) = (false, false);
+        let mut no_tls = false;
+        let mut has_tls = false;
         for (key, value) in table(block)?.iter() {
             match key.to_lowercase().as_str() {
                 "listen" => self.listen(value, &mut gateway.host, &mut gateway.port),
@@ -56,6 +57,7 @@ impl Loader<'_> {
                 _ => self.unknown(key, value),
             }
         }
+
         if !gateway.port.is_set() {
             return Err(Diagnostic::at(block, "http_gateway requires a port"));
         }

@@ -34,7 +34,7 @@ pub struct JetStreamOptions {
     pub sync_set: bool,
     /// `allow_sync_override`. The Go server does not have it.
     pub allow_sync_override: bool,
-    /// `read_consistency`. The reference does not have it.
+    /// `read_consistency`. The Go server does not have it.
     pub read_consistency: ReadConsistency,
     /// `domain`.
     pub domain: String,
@@ -72,7 +72,7 @@ pub struct JetStreamOptions {
     pub meta_compact_sync: bool,
     /// `max_concurrent_io`.
     pub max_concurrent_io: i64,
-    /// `shards`, from 1 to [`MAX_SHARDS`]; `None` is one for each processor. The reference does not
+    /// `shards`, from 1 to [`MAX_SHARDS`]; `None` is one for each processor. The Go server does not
     /// have it.
     pub shards: Option<usize>,
 }
@@ -96,7 +96,7 @@ impl JetStreamOptions {
     }
 }
 
-/// What was configured, if that is a limit: zero is one only where it was said.
+/// The configured limit, if any. Zero is a limit only if it was set explicitly.
 fn configured(is_set: bool, bytes: i64) -> Option<i64> {
     (bytes > 0 || (is_set && bytes == 0)).then_some(bytes)
 }
@@ -112,7 +112,7 @@ pub enum StoreCipher {
 }
 
 impl StoreCipher {
-    /// As the log shows it.
+    /// The cipher's name in the log.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -326,7 +326,7 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// A duration whose error is reported without a position, as the reference does here.
+    /// A duration whose error is reported without a position, as the Go server does here.
     fn bare_duration(&mut self, value: &Value) -> Result<Duration, Diagnostic> {
         let duration = duration_text(value)?.map_err(Diagnostic::general);
         Ok(self.ok(duration).unwrap_or_default().clamp_to_zero())

@@ -69,7 +69,7 @@ pub struct Options {
     pub port: Port,
     /// The client port stays closed. Only a program that embeds the server sets this.
     pub no_client_port: bool,
-    /// `unix_socket`, which the reference does not have: a path where clients connect too.
+    /// `unix_socket`, which the Go server does not have: a path where clients connect too.
     pub unix_socket: String,
     /// `client_advertise`: `host[:port]` told to clients and cluster instead of the listener's.
     pub client_advertise: String,
@@ -90,7 +90,7 @@ pub struct Options {
     pub logtime: bool,
     /// `logtime_utc`.
     pub logtime_utc: bool,
-    /// `log_format`, which the reference does not have.
+    /// `log_format`, which the Go server does not have.
     pub log_format: LogFormat,
     /// `log_file`; empty logs to standard error.
     pub log_file: String,
@@ -174,13 +174,13 @@ pub struct Options {
     pub auth_timeout: Duration,
     /// `authorization { auth_callout {} }`.
     pub auth_callout: Option<AuthCallout>,
-    /// `authorization { oidc {} }`, which the reference does not have.
+    /// `authorization { oidc {} }`, which the Go server does not have.
     pub oidc: Vec<OidcOptions>,
     /// `authorization { default_permissions }`; its `users` have them already.
     pub default_permissions: Option<Arc<Permissions>>,
-    /// `read_permissions`, which the reference does not have.
+    /// `read_permissions`, which the Go server does not have.
     pub read_permissions: bool,
-    /// `rate_limit {}` of the global account, which the reference does not have.
+    /// `rate_limit {}` of the global account, which the Go server does not have.
     pub rate_limit: RateLimit,
     /// `authorization { proxy_required }`.
     pub proxy_required: bool,
@@ -230,7 +230,7 @@ pub struct Options {
     pub websocket: WebsocketOptions,
     /// `mqtt {}`.
     pub mqtt: MqttOptions,
-    /// `http_gateway {}`, which the reference does not have.
+    /// `http_gateway {}`, which the Go server does not have.
     pub http_gateway: HttpGatewayOptions,
     /// `jetstream {}`.
     pub jetstream: JetStreamOptions,
@@ -257,7 +257,7 @@ pub struct Options {
 /// How lines of the log are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
-    /// `text`: as the reference writes them.
+    /// `text`: as the Go server writes them.
     #[default]
     Text,
     /// `json`: one object a line.

@@ -88,7 +88,7 @@ impl Loader<'_> {
                 "stream_replicas" => mqtt.stream_replicas = integer(value)?,
                 "consumer_replicas" => {
                     let text = "consumer replicas setting ignored in this server version";
-                    self.questionable(key, value, text);
+                    self.warn_invalid_use(key, value, text);
                 }
                 "consumer_memory_storage" => mqtt.consumer_memory_storage = boolean(value)?,
                 "consumer_inactive_threshold" | "consumer_auto_cleanup" => {

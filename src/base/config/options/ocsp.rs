@@ -80,7 +80,7 @@ impl Loader<'_> {
                             }
                         },
                         "url" => options.override_urls = vec![text(value)?],
-                        // The reference knows this key but can take no value for it.
+                        // The Go server knows this key but can take no value for it.
                         "urls" => {
                             let found = value.type_name();
                             let text = format!(
@@ -98,6 +98,7 @@ impl Loader<'_> {
             }
             _ => return Err(Diagnostic::unsupported(block, "ocsp config")),
         }
+
         *ocsp = Some(options);
         Ok(())
     }
@@ -111,6 +112,7 @@ impl OcspCacheOptions {
             Kind::Table(fields) => fields,
             _ => return Err(Diagnostic::unsupported(value, "tags")),
         };
+
         for (key, value) in fields.iter() {
             let unknown = || {
                 let key = quote(key);

@@ -1,4 +1,4 @@
-//! `authorization { oidc {} }`, which the reference does not have (docs/extensions.md).
+//! `authorization { oidc {} }`, which the Go server does not have (docs/extensions.md).
 
 use super::Options;
 use super::account::{DEFAULT_SYSTEM_ACCOUNT, GLOBAL_ACCOUNT};
@@ -19,7 +19,7 @@ use std::time::Duration;
 const DEFAULT_REFRESH: Duration = Duration::from_secs(600);
 const MIN_REFRESH: Duration = Duration::from_secs(1);
 
-/// One provider whose tokens let clients in.
+/// An OpenID Connect provider whose tokens let clients in.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OidcOptions {
     /// `issuer`, exactly as tokens name it.
@@ -37,7 +37,7 @@ pub struct OidcOptions {
 /// Where and how often the keys of a provider are fetched.
 #[derive(Clone, Debug, PartialEq)]
 pub struct KeySource {
-    /// The place.
+    /// Where the key set is read from.
     pub location: KeyLocation,
     /// `tls`: whom to trust there, if not the system's authorities.
     pub tls: Option<TlsOptions>,
@@ -45,7 +45,7 @@ pub struct KeySource {
     pub refresh: Duration,
 }
 
-/// The place of a key set.
+/// Where a key set is read from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyLocation {
     /// Where the discovery document of this issuer says.
@@ -80,7 +80,7 @@ pub(crate) fn is_secure_url(text: &str) -> bool {
 }
 
 impl Loader<'_> {
-    /// One block, or a list of them.
+    /// Reads `oidc`: the block of one provider, or a list of such blocks.
     pub(super) fn oidc(&mut self, value: &Value) -> Vec<OidcOptions> {
         let mut providers: Vec<OidcOptions> = Vec::new();
         for block in value.as_array().unwrap_or(std::slice::from_ref(value)) {
@@ -95,9 +95,14 @@ impl Loader<'_> {
     }
 
     fn oidc_provider(&mut self, block: &Value) -> Result<OidcOptions, Diagnostic> {
-        let (mut issuer, mut audiences, mut rules) = (String::new(), Vec::new(), Vec::new());
-        let (mut locations, mut tls, mut refresh) = (Vec::new(), None, DEFAULT_REFRESH);
+        let mut issuer = String::new();
+        let mut audiences = Vec::new();
+        let mut rules = Vec::new();
+        let mut locations = Vec::new();
+        let mut tls = None;
+        let mut refresh = DEFAULT_REFRESH;
         let mut user_claim = "sub".to_owned();
+
         for (key, value) in table(block)?.iter() {
             match key.to_lowercase().as_str() {
                 "issuer" => issuer = string(value)?,
@@ -122,6 +127,7 @@ impl Loader<'_> {
                 _ => self.unknown(key, value),
             }
         }
+
         let fail = |text: &str| Err(Diagnostic::at(block, format!("oidc {text}")));
         if issuer.is_empty() || audiences.is_empty() || audiences.iter().any(String::is_empty) {
             return fail("requires an issuer and an audience");
@@ -129,6 +135,7 @@ impl Loader<'_> {
         if rules.is_empty() {
             return fail("requires rules that say who may connect");
         }
+
         let location = locations.pop().unwrap_or_else(|| KeyLocation::Discovery(issuer.clone()));
         if !locations.is_empty() {
             return fail("takes jwks_url or jwks_file, not both");
@@ -138,6 +145,7 @@ impl Loader<'_> {
         {
             return fail("fetches keys over https only, or over http from this machine");
         }
+
         let keys = KeySource { location, tls, refresh };
         Ok(OidcOptions { issuer, audiences, keys, user_claim, rules })
     }
@@ -157,6 +165,7 @@ impl Loader<'_> {
                 _ => self.unknown(key, value),
             }
         }
+
         let lists =
             rule.permissions.iter().flat_map(|all| [&all.publish, &all.subscribe]).flatten();
         let subjects = lists.flat_map(|list| list.allow.iter().flatten().chain(&list.deny));
@@ -173,11 +182,11 @@ impl Loader<'_> {
     /// Checks what depends on other blocks, once all are read.
     pub(super) fn check_oidc(&mut self, options: &Options) {
         let mut fail = |text: String| self.report.errors.push(Diagnostic::general(text));
-        if !(options.oidc.is_empty()
-            || options.operators.is_empty() && options.trusted_keys.is_empty())
-        {
+        let is_operator_mode = !options.operators.is_empty() || !options.trusted_keys.is_empty();
+        if !options.oidc.is_empty() && is_operator_mode {
             return fail("oidc cannot be used in operator mode".to_owned());
         }
+
         for OidcRule { account, .. } in options.oidc.iter().flat_map(|provider| &provider.rules) {
             let has_default_system =
                 options.system_account.is_empty() && !options.no_system_account;
@@ -191,7 +200,7 @@ impl Loader<'_> {
     }
 }
 
-/// One text or a list of them; numbers and switches count as they are written.
+/// Reads a string or a list of strings; numbers and booleans count as they are written.
 fn texts(value: &Value) -> Result<Vec<String>, Diagnostic> {
     value.as_array().unwrap_or(std::slice::from_ref(value)).iter().map(any_text).collect()
 }

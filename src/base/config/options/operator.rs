@@ -16,7 +16,7 @@ use std::time::Duration;
 pub struct Operator {
     /// The JWT.
     pub jwt: String,
-    /// What it says, as far as the configuration depends on it.
+    /// The claims of the JWT that the configuration depends on.
     pub claims: OperatorClaims,
 }
 
@@ -91,6 +91,7 @@ impl Loader<'_> {
             let operator = operator.map_err(|error| format!("error parsing operator JWT: {error}"));
             options.operators.extend(self.ok_at(value, operator));
         }
+
         let [operator] = options.operators.as_slice() else { return };
         // What is configured explicitly wins, whether it stands before or after.
         if options.account_resolver.is_none()
@@ -147,6 +148,7 @@ impl Loader<'_> {
                 return Err(Diagnostic::at(value, text));
             }
         };
+
         if options.account_resolver.is_none() {
             self.error(
                 value,
@@ -169,6 +171,7 @@ impl Loader<'_> {
             Some(Err(error)) => Err(Diagnostic::at(value, error)),
             None => Ok(None),
         };
+
         let directory = text("dir")?.unwrap_or_default();
         let kind = text("type")?.unwrap_or_default().to_uppercase();
         let allow_delete = switch("allow_delete")?.unwrap_or_default();
@@ -177,11 +180,13 @@ impl Loader<'_> {
         let ttl = duration("ttl")?.unwrap_or_default();
         let interval = duration("interval")?.unwrap_or_default();
         let timeout = duration("timeout")?;
+
         match kind.as_str() {
             "MEM" | "MEMORY" => return Ok(Some(AccountResolver::Memory)),
             "CACHE" | "FULL" => {}
             _ => return Ok(None),
         }
+
         self.check_directory(value, &directory);
         let mut resolver = DirectoryResolver {
             directory,
@@ -191,6 +196,7 @@ impl Loader<'_> {
             delete: DeleteMode::None,
             fetch_timeout: defaults::ACCOUNT_FETCH_TIMEOUT,
         };
+
         let cache = kind == "CACHE";
         if cache {
             if interval != SignedDuration::ZERO {
@@ -202,6 +208,7 @@ impl Loader<'_> {
             if hard_delete.is_some() {
                 self.error(value, "CACHE does not accept hard_delete");
             }
+
             if resolver.limit <= 0 {
                 resolver.limit = CACHE_LIMIT;
             }
@@ -213,6 +220,7 @@ impl Loader<'_> {
             if hard_delete.is_some() && !allow_delete {
                 self.error(value, "hard_delete has no effect without delete");
             }
+
             resolver.delete = match (allow_delete, hard_delete) {
                 (false, _) => DeleteMode::None,
                 (true, Some(true)) => DeleteMode::Hard,
@@ -225,6 +233,7 @@ impl Loader<'_> {
                 resolver.interval = Duration::from_secs(60);
             }
         }
+
         self.create_directory(&resolver.directory).map_err(|error| Diagnostic::at(value, error))?;
         if let Some(timeout) = timeout {
             if timeout <= SignedDuration::ZERO {
@@ -233,6 +242,7 @@ impl Loader<'_> {
             }
             resolver.fetch_timeout = timeout.clamp_to_zero();
         }
+
         let variant = if cache { AccountResolver::Cache } else { AccountResolver::Full };
         Ok(Some(variant(resolver)))
     }
@@ -298,7 +308,7 @@ fn url_with_slash(mut url: String) -> String {
 }
 
 /// `MEM` or `URL(…)`, found anywhere in the text in any case. A URL that contains the former is
-/// taken for a memory resolver, as in the reference.
+/// taken for a memory resolver, as in the Go server.
 fn resolver_from_text(text: &str) -> Result<Option<AccountResolver>, String> {
     let lower = text.to_ascii_lowercase();
     if lower.contains("mem") {
@@ -307,6 +317,7 @@ fn resolver_from_text(text: &str) -> Result<Option<AccountResolver>, String> {
     let Some(at) = lower.find("url") else {
         return Ok(None);
     };
+
     let after = text.get(at + 3..).unwrap_or_default();
     let url = after.strip_prefix('(').map_or("", |inner| {
         let inner = inner.trim_start();
@@ -320,6 +331,7 @@ fn resolver_from_text(text: &str) -> Result<Option<AccountResolver>, String> {
         // Without quotes or space the closing parenthesis is part of what was read.
         url.rsplit_once(')').map_or("", |(url, _)| url)
     });
+
     Url::parse(url.trim())
         .map_err(|_| format!("error parsing account resolver url [{}]", quote(url)))?;
     Ok(Some(AccountResolver::Url(url_with_slash(url.to_owned()))))

@@ -27,6 +27,7 @@ impl Loader<'_> {
                 self.refuse(Diagnostic::got_type(value, expected));
                 continue;
             };
+
             proxies.trusted.clear();
             for item in items {
                 let Some(fields) = item.as_table() else {
@@ -34,6 +35,7 @@ impl Loader<'_> {
                     self.refuse(Diagnostic::got_type(item, expected));
                     continue;
                 };
+
                 let mut trusted = String::new();
                 for (key, value) in fields.iter() {
                     match key.to_lowercase().as_str() {

@@ -1,4 +1,4 @@
-//! `rate_limit {}` of users and accounts, which the reference does not have (docs/extensions.md).
+//! `rate_limit {}` of users and accounts, which the Go server does not have (docs/extensions.md).
 
 use crate::base::config::lang::Value;
 use crate::base::config::load::{Loader, integer, table};

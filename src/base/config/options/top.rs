@@ -12,7 +12,7 @@ use crate::base::config::environment::Environment;
 use crate::base::config::lang::{self, Table, Value};
 use crate::base::config::load::{Loader, boolean, duration_text, integer, integer32, port, string};
 use crate::base::config::no_effect::NoEffect;
-use crate::base::config::report::{ConfigError, Diagnostic, Places, Report};
+use crate::base::config::report::{ConfigError, Diagnostic, KeyPositions, Report};
 use crate::base::config::text::{SignedDuration, quote};
 
 impl Options {
@@ -67,13 +67,14 @@ impl Options {
         path: &str,
         table: &Table,
     ) -> Result<Report, ConfigError> {
-        let report = Report { places: Places::of(table), ..Report::default() };
+        let report = Report { places: KeyPositions::of(table), ..Report::default() };
         self.without_effect = NoEffect::in_configuration(&report.places);
         let mut loader = Loader { environment, claims, report };
         if table.is_empty() {
             let text = format!("{path}: config has no values or is empty");
             loader.report.warnings.push(Diagnostic::general(text));
         }
+
         // Other blocks depend on whether there is a system account.
         if let Some(value) = table.get("system_account").or_else(|| table.get("system")) {
             match loader.free_text(value) {
@@ -81,6 +82,7 @@ impl Options {
                 Err(_) => loader.error(value, "system account name must be a string"),
             }
         }
+
         // Accounts are connected to each other if nothing is wrong anywhere, and refer to options
         // of the top level: they come last.
         let is_accounts = |key: &str| key.eq_ignore_ascii_case("accounts");
@@ -91,6 +93,7 @@ impl Options {
         for (_, value) in table.iter().filter(|(key, _)| is_accounts(key)) {
             loader.accounts(self, value);
         }
+
         loader.check_oidc(self);
         if let Some(callout) = &self.auth_callout {
             for name in &callout.allowed_accounts {
@@ -102,6 +105,7 @@ impl Options {
                 }
             }
         }
+
         if loader.report.errors.is_empty() {
             Ok(loader.report)
         } else {
@@ -298,6 +302,7 @@ impl Loader<'_> {
         let fail = |text: String| Err(Diagnostic::at(block, text));
         let auth = self.authorization(block)?;
         let has_password = !auth.username.is_empty() || !auth.password.is_empty();
+
         options.authorization_defined = true;
         options.username = auth.username;
         options.password = auth.password;
@@ -307,6 +312,7 @@ impl Loader<'_> {
         options.oidc = auth.oidc;
         options.default_permissions = auth.default_permissions;
         options.proxy_required = auth.proxy_required;
+
         if has_password && !options.authorization.is_empty() {
             return fail("Cannot have a user/pass and token".to_owned());
         }
@@ -320,6 +326,7 @@ impl Loader<'_> {
                 return fail("Can not have a token and a users array".to_owned());
             }
         }
+
         let UserList { users, nkeys } = auth.users.unwrap_or_default();
         if let Some(user) = users.iter().find(|user| !names.insert(user.username.clone())) {
             return fail(format!("Duplicate user {} detected", quote(&user.username)));

@@ -30,7 +30,7 @@ pub struct WebsocketOptions {
     pub pass_cookie: String,
     /// `token_cookie`.
     pub token_cookie: String,
-    /// `authorization_header`, which the reference does not have: a bearer token in the upgrade
+    /// `authorization_header`, which the Go server does not have: a bearer token in the upgrade
     /// logs in.
     pub authorization_header: bool,
     /// `console`, which the Go server does not have: the port also serves the console.
@@ -135,7 +135,9 @@ impl Loader<'_> {
         websocket.headers.clear();
         for (name, value) in headers.iter() {
             match string(value) {
-                Ok(text) => _ = websocket.headers.insert(name.to_owned(), text),
+                Ok(text) => {
+                    websocket.headers.insert(name.to_owned(), text);
+                }
                 Err(_) => {
                     self.refuse(Diagnostic::unsupported(value, &format!("header key {name}")))
                 }

@@ -1,4 +1,4 @@
-//! Templates and times in every form that the reference knows.
+//! Templates and times in every form that the Go server knows.
 
 use super::super::template::AccountSpec;
 use super::super::user::{Permissions, SubjectLists, TimeRange};

@@ -47,6 +47,7 @@ impl Loader<'_> {
         let mut threshold: Option<Directive<Option<std::time::Duration>>> = None;
         let mut latency: Option<Directive<Option<ServiceLatency>>> = None;
         let mut trace: Option<Directive<bool>> = None;
+
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
                 "stream" => self.export_name(&mut shared, true, value),
@@ -84,6 +85,7 @@ impl Loader<'_> {
                 _ => self.unknown(key, value),
             }
         }
+
         match shared {
             None => {}
             Some(Shared::Stream(subject)) => {
@@ -116,7 +118,8 @@ impl Loader<'_> {
     }
 
     fn export_name(&mut self, shared: &mut Option<Shared>, stream: bool, value: &Value) {
-        let (kind, name) = (if stream { "stream" } else { "service" }, value.quoted());
+        let kind = if stream { "stream" } else { "service" };
+        let name = value.quoted();
         match shared {
             Some(Shared::Service(_)) if stream => {
                 self.error(value, format!("Detected stream {name} but already saw a service"));
@@ -169,9 +172,11 @@ impl Loader<'_> {
     fn import(&mut self, item: &Value) -> Result<Option<Import>, Diagnostic> {
         let fields = table_or(item, "Import Items should be a map with type entry")?;
         let mut source: Option<(bool, String, String)> = None;
-        let (mut prefix, mut share) = (String::new(), false);
+        let mut prefix = String::new();
+        let mut share = false;
         let mut to: Option<Directive<String>> = None;
         let mut trace: Option<Directive<bool>> = None;
+
         for (key, value) in fields.iter() {
             let name = key.to_lowercase();
             match name.as_str() {
@@ -189,7 +194,7 @@ impl Loader<'_> {
                         continue;
                     };
                     let parsed = self.import_source(entry);
-                    // Of what cannot be read it is also said that something is missing.
+                    // An unreadable entry is also reported as incomplete.
                     let (account, subject) = self.ok(parsed).unwrap_or_default();
                     if account.is_empty() || subject.is_empty() {
                         self.error(value, "Expect an account name and a subject");
@@ -206,6 +211,7 @@ impl Loader<'_> {
                 _ => self.unknown(key, value),
             }
         }
+
         let Some((stream, account, subject)) = source else { return Ok(None) };
         if stream {
             if let Some(to) = &to
@@ -222,6 +228,7 @@ impl Loader<'_> {
                 allow_trace: trace.is_some_and(|trace| trace.value),
             })));
         }
+
         if let Some(trace) = trace {
             self.error(trace.at, "Detected allow_trace directive on a non-stream");
         }
@@ -232,7 +239,8 @@ impl Loader<'_> {
 
     /// The account and subject an import comes from.
     fn import_source(&mut self, fields: &Table) -> Result<(String, String), Diagnostic> {
-        let (mut account, mut subject) = (String::new(), String::new());
+        let mut account = String::new();
+        let mut subject = String::new();
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
                 "account" => account = self.free_text(value)?,
@@ -284,15 +292,17 @@ fn service_latency(block: &Value) -> Result<ServiceLatency, Diagnostic> {
             return Err(Diagnostic::got_type(block, expected));
         }
     };
+
     let sampling = match fields.get("sampling") {
         Some(value) => latency_sampling(value)?,
         None => DEFAULT_SAMPLING,
     };
+
     let Some(value) = fields.get("subject") else {
         return Err(Diagnostic::at(block, "Latency subject required, but missing"));
     };
     let subject = string(value).map_err(|_| {
-        // The reference prints the type of the variable it failed to fill.
+        // The Go server prints the type of the variable it failed to fill.
         Diagnostic::at(value, "Expected latency subject to be a string, got string")
     })?;
     Ok(ServiceLatency { sampling, subject })
@@ -316,6 +326,7 @@ fn latency_sampling(value: &Value) -> Result<u8, Diagnostic> {
             return Err(Diagnostic::got_type(value, expected));
         }
     };
+
     match u8::try_from(number) {
         Ok(sampling @ 1..=100) => Ok(sampling),
         _ => Err(Diagnostic::at(value, "bad sampling percentage, should be 1-100")),

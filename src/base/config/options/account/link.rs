@@ -20,8 +20,8 @@ use std::collections::HashMap;
 
 const INVALID_SUBJECT: &str = "sublist: invalid subject";
 
-/// An import that was found to be in order.
-struct Linked {
+/// An import that passed the checks.
+struct LinkedImport {
     /// The exporting account.
     account: usize,
     /// For a service the subject here; for a stream the subject there.
@@ -30,9 +30,9 @@ struct Linked {
     to: String,
 }
 
-impl Linked {
-    /// The exporter, if the import has to do with a subject, and the subject that goes on to it:
-    /// `narrowed` if that is a part of it.
+impl LinkedImport {
+    /// If `to` overlaps `subject`, returns the exporter and the subject to follow there: `narrowed`
+    /// if that is a subset of `subject`, else `subject` itself.
     fn behind(
         &self,
         subject: &[u8],
@@ -40,37 +40,38 @@ impl Linked {
         narrowed: &str,
     ) -> Option<(Numbered<usize>, Vec<u8>)> {
         let narrowed = narrowed.as_bytes();
-        subjects_collide(subject, to.as_bytes()).then(|| {
-            let next = if is_subset_match(narrowed, subject) { narrowed } else { subject };
-            ((self.account, self.account), next.to_vec())
-        })
+        if !subjects_collide(subject, to.as_bytes()) {
+            return None;
+        }
+        let next = if is_subset_match(narrowed, subject) { narrowed } else { subject };
+        Some(((self.account, self.account), next.to_vec()))
     }
 }
 
-/// The imports of an account that were found to be in order.
+/// The imports of an account that passed the checks.
 #[derive(Default)]
-struct Links {
-    links: Vec<Linked>,
-    /// Their places by the subjects that lead there.
+struct LinkedImports {
+    links: Vec<LinkedImport>,
+    /// Indexes into `links`, by the subject `to`.
     by_subject: SubjectIndex,
-    /// The same by the exporting account and the subject that must not be there twice.
+    /// Indexes into `links`, by exporting account and the subject `from`, which must be unique.
     known: HashMap<(usize, String), usize>,
 }
 
-impl Links {
-    fn find(&self, exporter: usize, from: &str) -> Option<&Linked> {
+impl LinkedImports {
+    fn find(&self, exporter: usize, from: &str) -> Option<&LinkedImport> {
         self.links.get(*self.known.get(&(exporter, from.to_owned()))?)
     }
 
-    fn push(&mut self, link: Linked) {
+    fn push(&mut self, link: LinkedImport) {
         self.known.entry((link.account, link.from.clone())).or_insert(self.links.len());
         self.by_subject.push(link.to.as_bytes());
         self.links.push(link);
     }
 
-    fn colliding(&self, subject: &[u8]) -> impl Iterator<Item = &Linked> {
-        let places = self.by_subject.colliding(subject).into_iter();
-        places.filter_map(|place| self.links.get(place))
+    fn colliding(&self, subject: &[u8]) -> impl Iterator<Item = &LinkedImport> {
+        let indexes = self.by_subject.colliding(subject).into_iter();
+        indexes.filter_map(|index| self.links.get(index))
     }
 }
 
@@ -94,24 +95,25 @@ struct Linker<'o> {
     /// Of several accounts of one name the last is meant.
     by_name: HashMap<&'o str, usize>,
     exports: Vec<Exports>,
-    streams: Vec<Links>,
-    services: Vec<Links>,
+    streams: Vec<LinkedImports>,
+    services: Vec<LinkedImports>,
 }
 
 /// Checks exports and imports of the accounts from `first` on. Returns the errors.
 pub(super) fn check(options: &Options, first: usize) -> Vec<String> {
     let accounts = options.accounts.as_slice();
     let by_name = accounts.iter().enumerate().map(|(i, a)| (a.name.as_str(), i)).collect();
-    let empty = || accounts.iter().map(|_| Links::default()).collect();
+    let empty = || accounts.iter().map(|_| LinkedImports::default()).collect();
     let exports = accounts.iter().map(Exports::of).collect();
     let mut linker = Linker { accounts, by_name, exports, streams: empty(), services: empty() };
     let mut errors = Vec::new();
     let own = || accounts.iter().enumerate().skip(first);
+
     for (_, account) in own() {
         for export in &account.stream_exports {
             linker.check_accounts(&mut errors, "stream", export.accounts.as_deref());
-            let (subject, position) = (&export.subject, export.account_token_position);
-            if let Err(error) = check_token_position(subject, position) {
+            let subject = &export.subject;
+            if let Err(error) = check_token_position(subject, export.account_token_position) {
                 errors.push(format!("Error adding stream export {}: {error}", quote(subject)));
             }
         }
@@ -119,9 +121,12 @@ pub(super) fn check(options: &Options, first: usize) -> Vec<String> {
     for (_, account) in own() {
         for export in &account.service_exports {
             linker.check_accounts(&mut errors, "service", export.accounts.as_deref());
-            errors.extend(check_service_export(options, account, export).err());
+            if let Err(error) = check_service_export(options, account, export) {
+                errors.push(error);
+            }
         }
     }
+
     for (index, account) in own() {
         for import in &account.stream_imports {
             if let Err(reason) = linker.stream_import(index, import) {
@@ -136,14 +141,27 @@ pub(super) fn check(options: &Options, first: usize) -> Vec<String> {
             }
         }
     }
+
     errors
 }
 
-/// The text for an import that failed for a `reason`, or without one because there is no `account`.
-fn import_error(kind: &str, account: &str, subject: &str, reason: Option<String>) -> String {
+/// Why an import is refused.
+enum ImportError {
+    /// The exporting account is not defined.
+    UnknownAccount,
+    /// Any other reason, as text for the operator.
+    Invalid(String),
+}
+
+/// The error text for a refused import of `subject` from `account`.
+fn import_error(kind: &str, account: &str, subject: &str, reason: ImportError) -> String {
     match reason {
-        None => format!("{} account not defined for {kind} import", quote(account)),
-        Some(reason) => format!("Error adding {kind} import {}: {reason}", quote(subject)),
+        ImportError::UnknownAccount => {
+            format!("{} account not defined for {kind} import", quote(account))
+        }
+        ImportError::Invalid(reason) => {
+            format!("Error adding {kind} import {}: {reason}", quote(subject))
+        }
     }
 }
 
@@ -180,12 +198,14 @@ fn check_service_export(
     let subject = quote(&export.subject);
     check_token_position(&export.subject, export.account_token_position)
         .map_err(|error| format!("Error adding service export {subject}: {error}"))?;
+
     let Some(latency) = &export.latency else { return Ok(()) };
     if options.no_system_account {
         return Err(format!(
             "Error adding service latency sampling for {subject}: system account not setup"
         ));
     }
+
     let results = latency.subject.as_str();
     let exported = |results: &str| {
         let known = account.service_exports.iter();
@@ -195,6 +215,7 @@ fn check_service_export(
                 || is_subset_match(results.as_bytes(), other.subject.as_bytes())
         })
     };
+
     // Measurements must not be requests of the service that is measured.
     let error = if !is_valid_publish_subject(results.as_bytes()) || exported(results) {
         "invalid publish subject"
@@ -223,7 +244,7 @@ impl Linker<'_> {
     }
 
     /// Whether the export that has the subject admits the importer. `terms` gives the accounts and
-    /// the token position of the export at a place of `exports`.
+    /// the token position of the export at an index of `exports`.
     fn may_import<'e>(
         &self,
         importer: usize,
@@ -232,14 +253,16 @@ impl Linker<'_> {
         terms: impl Fn(usize) -> Option<(&'e Option<Vec<String>>, u64)>,
     ) -> bool {
         let exact = exports.exact(subject.as_bytes());
-        let place = exact.or_else(|| exports.covering(subject.as_bytes()));
-        let Some((accounts, position)) = place.and_then(terms) else { return false };
+        let export = exact.or_else(|| exports.covering(subject.as_bytes()));
+        let Some((accounts, position)) = export.and_then(terms) else { return false };
+
         let name = self.name(importer);
         if position > 0 {
             // An exact match names no account in that place.
             let index = usize::try_from(position - 1).unwrap_or(usize::MAX);
             return exact.is_none() && subject.split('.').nth(index) == Some(name);
         }
+
         let is_known = |name: &&String| self.by_name.contains_key(name.as_str());
         let known: Vec<_> = accounts.iter().flatten().filter(is_known).collect();
         known.is_empty() || known.iter().any(|known| *known == name)
@@ -248,61 +271,62 @@ impl Linker<'_> {
     fn may_import_stream(&self, importer: usize, exporter: usize, subject: &str) -> bool {
         let Some(exports) = self.exports.get(exporter) else { return false };
         is_valid_subject(subject.as_bytes())
-            && self.may_import(importer, subject, &exports.streams, |place| {
-                let export = self.accounts.get(exporter)?.stream_exports.get(place)?;
+            && self.may_import(importer, subject, &exports.streams, |index| {
+                let export = self.accounts.get(exporter)?.stream_exports.get(index)?;
                 Some((&export.accounts, export.account_token_position))
             })
     }
 
     fn may_import_service(&self, importer: usize, exporter: usize, subject: &str) -> bool {
         let Some(exports) = self.exports.get(exporter) else { return false };
-        self.may_import(importer, subject, &exports.services, |place| {
-            let export = self.accounts.get(exporter)?.service_exports.get(place)?;
+        self.may_import(importer, subject, &exports.services, |index| {
+            let export = self.accounts.get(exporter)?.service_exports.get(index)?;
             Some((&export.accounts, export.account_token_position))
         })
     }
 
-    /// `Err(None)` means that there is no such account.
-    fn stream_import(
-        &mut self,
-        importer: usize,
-        import: &StreamImport,
-    ) -> Result<(), Option<String>> {
-        let exporter = *self.by_name.get(import.account.as_str()).ok_or(None)?;
+    /// Checks a stream import, and records it for the checks of later imports.
+    fn stream_import(&mut self, importer: usize, import: &StreamImport) -> Result<(), ImportError> {
+        let exporter =
+            *self.by_name.get(import.account.as_str()).ok_or(ImportError::UnknownAccount)?;
         let from = import.subject.as_str();
         if !self.may_import_stream(importer, exporter, from) {
-            return Err(Some("stream import not authorized".to_owned()));
+            return Err(ImportError::Invalid("stream import not authorized".to_owned()));
         }
+
         let to = if import.prefix.is_empty() {
             if import.to.is_empty() { from.to_owned() } else { import.to.clone() }
         } else {
             if subject_has_wildcard(import.prefix.as_bytes()) {
                 let text = "stream import prefix can not contain wildcard tokens";
-                return Err(Some(text.to_owned()));
+                return Err(ImportError::Invalid(text.to_owned()));
             }
             format!("{}.{from}", import.prefix.strip_suffix('.').unwrap_or(&import.prefix))
         };
+
         for subject in [to.as_str(), from] {
             let behind = |account: &usize, to: &[u8]| self.streams_behind(*account, to);
             cycle::check(importer, (exporter, exporter), subject.as_bytes(), behind)
-                .map_err(Some)?;
+                .map_err(ImportError::Invalid)?;
         }
+
         let mut here = to.clone();
         if subject_has_wildcard(from.as_bytes()) && to != from {
             check_reversible(from, &to).map_err(|error| {
                 let (from, to) = (quote(from), quote(&to));
-                Some(format!(
+                ImportError::Invalid(format!(
                     "failed to create mapping transform for stream import subject from {from} to \
                      {to}: {error}"
                 ))
             })?;
             here = with_wildcards(&to);
         }
+
         let Some(linked) = self.streams.get_mut(importer) else { return Ok(()) };
         if linked.find(exporter, from).is_some() {
-            return Err(Some("stream import already exists".to_owned()));
+            return Err(ImportError::Invalid("stream import already exists".to_owned()));
         }
-        linked.push(Linked { account: exporter, from: from.to_owned(), to: here });
+        linked.push(LinkedImport { account: exporter, from: from.to_owned(), to: here });
         Ok(())
     }
 
@@ -316,47 +340,54 @@ impl Linker<'_> {
         linked.filter_map(|linked| linked.behind(to, &linked.to, &linked.to)).collect()
     }
 
-    /// `Err(None)` means that there is no such account.
+    /// Checks a service import, and records it for the checks of later imports.
     fn service_import(
         &mut self,
         importer: usize,
         import: &ServiceImport,
-    ) -> Result<(), Option<String>> {
-        let exporter = *self.by_name.get(import.account.as_str()).ok_or(None)?;
-        let (mut from, mut to) = (import.to.clone(), import.subject.clone());
+    ) -> Result<(), ImportError> {
+        let exporter =
+            *self.by_name.get(import.account.as_str()).ok_or(ImportError::UnknownAccount)?;
+        let mut from = import.to.clone();
+        let mut to = import.subject.clone();
         if !is_valid_subject(from.as_bytes()) || !is_valid_subject(to.as_bytes()) {
-            return Err(Some(INVALID_SUBJECT.to_owned()));
+            return Err(ImportError::Invalid(INVALID_SUBJECT.to_owned()));
         }
         if !self.may_import_service(importer, exporter, &to) {
-            return Err(Some("service import not authorized".to_owned()));
+            return Err(ImportError::Invalid("service import not authorized".to_owned()));
         }
+
         let searched =
             if subject_has_wildcard(to.as_bytes()) { with_wildcards(&from) } else { from.clone() };
         let behind = |account: &usize, from: &[u8]| self.services_behind(*account, from);
-        cycle::check(importer, (exporter, exporter), searched.as_bytes(), behind).map_err(Some)?;
+        cycle::check(importer, (exporter, exporter), searched.as_bytes(), behind)
+            .map_err(ImportError::Invalid)?;
+
         let name = self.name(exporter).to_owned();
         let linked = self.services.get(importer);
         if let Some(duplicate) = linked.and_then(|linked| linked.find(exporter, &from)) {
             let (from, to) = (quote(&from), quote(&duplicate.to));
-            return Err(Some(format!(
+            return Err(ImportError::Invalid(format!(
                 "duplicate service import subject {from}, previously used in import for account \
                  {}, subject {to}",
                 quote(&name)
             )));
         }
+
         if subject_has_wildcard(to.as_bytes()) && to != from {
             to = with_wildcards(&to);
             check_reversible(&to, &from).map_err(|error| {
                 let (from, to) = (quote(&from), quote(&to));
-                Some(format!(
+                ImportError::Invalid(format!(
                     "failed to create mapping transform for service import subject from {from} to \
                      {to}: {error}"
                 ))
             })?;
             from = with_wildcards(&from);
         }
+
         if let Some(linked) = self.services.get_mut(importer) {
-            linked.push(Linked { account: exporter, from, to });
+            linked.push(LinkedImport { account: exporter, from, to });
         }
         Ok(())
     }

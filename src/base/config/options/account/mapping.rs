@@ -20,6 +20,7 @@ impl Loader<'_> {
                 self.error(block, format!("Subject {source} is not a valid subject"));
                 continue;
             }
+
             let mut mapping = Mapping { source: source.to_owned(), destinations: Vec::new() };
             let direct = match &value.kind {
                 Kind::String(_) => {
@@ -41,6 +42,7 @@ impl Loader<'_> {
                     false
                 }
             };
+
             match mapping.resolve() {
                 Ok(_) => {
                     account.mappings.retain(|other| other.source != mapping.source);
@@ -74,6 +76,7 @@ fn parse_destination(value: &Value) -> Result<MapDestination, Diagnostic> {
     let Some(fields) = value.as_table() else {
         return Err(Diagnostic::at(value, "Expected an entry for the mapping destination"));
     };
+
     let mut destination = MapDestination::default();
     let mut weight = None;
     for (key, value) in fields.iter() {
@@ -87,6 +90,7 @@ fn parse_destination(value: &Value) -> Result<MapDestination, Diagnostic> {
             }
         }
     }
+
     let Some(weight) = weight else {
         let subject = quote(&destination.subject);
         let text = format!("Missing weight for mapping destination {subject}");

@@ -17,7 +17,7 @@ pub const GLOBAL_ACCOUNT: &str = "$G";
 /// The name of the system account if none is configured.
 pub const DEFAULT_SYSTEM_ACCOUNT: &str = "$SYS";
 
-/// One account.
+/// An account of the configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AccountOptions {
     /// The key of the account in `accounts {}`.
@@ -26,7 +26,7 @@ pub struct AccountOptions {
     pub nkey: String,
     /// `limits`.
     pub limits: AccountLimits,
-    /// `rate_limit`, which the reference does not have.
+    /// `rate_limit`, which the Go server does not have.
     pub rate_limit: RateLimit,
     /// `jetstream`; `None` if the account may not use it.
     pub jetstream: Option<JetStreamAccountLimits>,
@@ -127,7 +127,7 @@ pub struct Mapping {
     pub destinations: Vec<MapDestination>,
 }
 
-/// One weighted destination of a mapping.
+/// A weighted destination of a mapping.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapDestination {
     /// The subject, possibly with transform functions.
@@ -139,8 +139,8 @@ pub struct MapDestination {
 }
 
 impl AccountOptions {
-    /// Adds an export. One of a subject that is exported already changes that export, and what it
-    /// does not say stays: whoever was kept out is not let in by naming the subject again.
+    /// Adds a stream export. If the subject is exported already, the two are merged, so that naming
+    /// a subject again does not lift its restrictions.
     pub fn export_stream(&mut self, export: StreamExport) {
         match self.stream_exports.iter_mut().find(|known| known.subject == export.subject) {
             Some(known) => restrict(
@@ -151,7 +151,8 @@ impl AccountOptions {
         }
     }
 
-    /// The same for a service.
+    /// Adds a service export. If the subject is exported already, the two are merged, so that
+    /// naming a subject again does not lift its restrictions.
     pub fn export_service(&mut self, export: ServiceExport) {
         let Some(known) = self.service_exports.iter_mut().find(|e| e.subject == export.subject)
         else {
@@ -170,13 +171,13 @@ impl AccountOptions {
     }
 }
 
-/// Adds to the accounts that may import, and replaces the place of their name, if either is said.
+/// Adds to the accounts that may import, and replaces the token position, if either is given.
 fn restrict(
     (accounts, position): (&mut Option<Vec<String>>, &mut u64),
-    (more, place): (Option<Vec<String>>, u64),
+    (more, new_position): (Option<Vec<String>>, u64),
 ) {
-    if more.is_some() || place > 0 {
-        *position = place;
+    if more.is_some() || new_position > 0 {
+        *position = new_position;
     }
     if let Some(more) = more {
         accounts.get_or_insert_default().extend(more);
@@ -218,12 +219,12 @@ pub struct ServiceExport {
 /// How many messages a service answers with.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ResponseType {
-    /// One.
+    /// A single response.
     #[default]
     Singleton,
-    /// Any number.
+    /// Any number of responses.
     Streamed,
-    /// One answer in pieces.
+    /// A single response in several chunks.
     Chunked,
 }
 

@@ -70,12 +70,14 @@ impl Loader<'_> {
                 self.error(value, format!("{} is a Reserved Account", quote(name)));
                 continue;
             }
+
             let mut account = AccountOptions::new(name);
             let mut users: Option<(UserList, &Value)> = None;
             let result = self.account(&mut account, &mut users, fields);
             let permissions = account.default_permissions.clone();
             options.accounts.push(account);
             result?;
+
             if let Some((mut list, at)) = users {
                 list.apply_default_permissions(permissions.as_ref());
                 self.add_account_users(options, &mut names, name, list, at);
@@ -103,6 +105,7 @@ impl Loader<'_> {
             self.error(at, "Can not have a token and accounts");
             return;
         }
+
         for mut user in list.nkeys {
             if !names.insert(user.nkey.clone()) {
                 self.error(at, format!("Duplicate nkey {} detected", quote(&user.nkey)));
@@ -214,6 +217,7 @@ impl Loader<'_> {
             Kind::Table(fields) => fields,
             _ => return Err(Diagnostic::got_type(block, EXPECTED_JETSTREAM).without_position()),
         };
+
         let mut limits = JetStreamAccountLimits::default();
         for (key, value) in fields.iter() {
             let expected = |what: &str| {
@@ -248,6 +252,7 @@ impl Loader<'_> {
                 _ => self.unknown(key, value),
             }
         }
+
         account.jetstream = Some(limits);
         Ok(())
     }
@@ -284,6 +289,7 @@ impl Loader<'_> {
                 return Err(Diagnostic::got_type(block, &expected));
             }
         }
+
         if account.trace_destination.is_empty() {
             if account.trace_sampling > 0 {
                 let text = "Trace destination sampling ignored since no destination was set";
@@ -327,6 +333,7 @@ fn trace_sampling(key: &str, value: &Value) -> Result<u8, Diagnostic> {
             return Err(Diagnostic::got_type(value, &expected));
         }
     };
+
     match u8::try_from(number) {
         Ok(sampling @ 1..=100) => Ok(sampling),
         // The misspelling is part of the known text.

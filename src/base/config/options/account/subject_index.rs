@@ -7,11 +7,11 @@ use ::sublist::subject::is_subset_match;
 use ahash::RandomState;
 use std::collections::HashMap;
 
-/// Subjects by their places in a list.
+/// The subjects of a list, for finding their indexes in it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SubjectIndex {
     subjects: Vec<Box<[u8]>>,
-    /// The last place of each.
+    /// The last index of each subject.
     last: HashMap<Box<[u8]>, usize, RandomState>,
     list: GenericSublist<usize>,
 }
@@ -19,58 +19,60 @@ pub(crate) struct SubjectIndex {
 impl SubjectIndex {
     /// Adds the subject that comes next in the list.
     pub(crate) fn push(&mut self, subject: &[u8]) {
-        let place = self.subjects.len();
+        let index = self.subjects.len();
         self.subjects.push(subject.into());
-        self.last.insert(subject.into(), place);
-        // One that is no subject has nothing to do with any.
-        let _ = self.list.insert(subject, place);
+        self.last.insert(subject.into(), index);
+        // An invalid subject matches nothing.
+        let _ = self.list.insert(subject, index);
     }
 
-    /// The last place of exactly that subject.
+    /// The last index of exactly this subject.
     #[must_use]
     pub(crate) fn exact(&self, subject: &[u8]) -> Option<usize> {
         self.last.get(subject).copied()
     }
 
-    /// The first place whose subject has all that the given one matches.
+    /// The first index whose subject matches all that `subject` matches.
     #[must_use]
     pub(crate) fn covering(&self, subject: &[u8]) -> Option<usize> {
         let mut first = None;
-        self.list.match_subject(subject, |place| {
-            compared();
-            let is_earlier = first.is_none_or(|first| *place < first);
-            if is_earlier && self.subjects.get(*place).is_some_and(|s| is_subset_match(subject, s))
+        self.list.match_subject(subject, |index| {
+            count_comparison();
+            let is_earlier = first.is_none_or(|first| *index < first);
+            if is_earlier && self.subjects.get(*index).is_some_and(|s| is_subset_match(subject, s))
             {
-                first = Some(*place);
+                first = Some(*index);
             }
         });
         first
     }
 
-    /// The places of subjects that match something that the given one matches, too.
+    /// The indexes of the subjects that overlap `subject`, lowest first.
     #[must_use]
     pub(crate) fn colliding(&self, subject: &[u8]) -> Vec<usize> {
-        let mut places = Vec::new();
-        self.list.overlapping_until(subject, |place| {
-            compared();
-            places.push(*place);
+        let mut indexes = Vec::new();
+        self.list.overlapping_until(subject, |index| {
+            count_comparison();
+            indexes.push(*index);
             true
         });
-        places.sort_unstable();
-        places
+        indexes.sort_unstable();
+        indexes
     }
 }
 
 impl<S: AsRef<[u8]>> FromIterator<S> for SubjectIndex {
     fn from_iter<I: IntoIterator<Item = S>>(subjects: I) -> SubjectIndex {
         let mut index = SubjectIndex::default();
-        subjects.into_iter().for_each(|subject| index.push(subject.as_ref()));
+        for subject in subjects {
+            index.push(subject.as_ref());
+        }
         index
     }
 }
 
 /// Counts subjects that were looked at, for tests.
-fn compared() {
+fn count_comparison() {
     #[cfg(test)]
     COMPARED.set(COMPARED.get() + 1);
 }
@@ -102,17 +104,17 @@ mod tests {
         let index: SubjectIndex = all.iter().collect();
         for subject in &all {
             let subject = subject.as_bytes();
-            let places = |is_it: &dyn Fn(&[u8]) -> bool| -> Vec<usize> {
+            let indexes = |is_it: &dyn Fn(&[u8]) -> bool| -> Vec<usize> {
                 all.iter()
                     .enumerate()
                     .filter(|(_, s)| is_it(s.as_bytes()))
                     .map(|(n, _)| n)
                     .collect()
             };
-            assert_eq!(index.colliding(subject), places(&|s| subjects_collide(s, subject)));
-            let first = places(&|s| is_subset_match(subject, s)).first().copied();
+            assert_eq!(index.colliding(subject), indexes(&|s| subjects_collide(s, subject)));
+            let first = indexes(&|s| is_subset_match(subject, s)).first().copied();
             assert_eq!(index.covering(subject), first, "{}", String::from_utf8_lossy(subject));
-            assert_eq!(index.exact(subject), places(&|s| s == subject).last().copied());
+            assert_eq!(index.exact(subject), indexes(&|s| s == subject).last().copied());
         }
         assert_eq!(index.exact(b"c"), None);
         assert_eq!(index.covering(b"c..d"), None);

@@ -105,12 +105,14 @@ impl Loader<'_> {
         let Some(items) = value.as_array() else {
             return Err(Diagnostic::got_value(value, "Expected users field to be an array"));
         };
+
         let mut users = Vec::with_capacity(items.len());
         for item in items {
             let Some(fields) = item.as_table() else {
                 self.error(item, format!("Expected user entry to be a map/struct, got {item}"));
                 continue;
             };
+
             let mut user = LeafUser::default();
             for (key, value) in fields.iter() {
                 match key.to_lowercase().as_str() {

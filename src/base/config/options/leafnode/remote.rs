@@ -24,6 +24,7 @@ impl Loader<'_> {
         let Some(items) = value.as_array() else {
             return Err(Diagnostic::got_type(value, "Expected remotes field to be an array"));
         };
+
         let mut names = HashSet::new();
         let mut remotes = Vec::with_capacity(items.len());
         for item in items {
@@ -32,6 +33,7 @@ impl Loader<'_> {
                 self.error(item, text);
                 continue;
             }
+
             let mut remote = RemoteLeafOptions::default();
             let (last, proxy) = self.leafnode_remote(&mut remote, item)?;
             match remote.check_proxy() {
@@ -42,6 +44,7 @@ impl Loader<'_> {
                 Ok(None) => {}
                 Ok(Some(warning)) => self.warning(proxy.unwrap_or(item), warning),
             }
+
             if !names.insert(remote.identity()) {
                 self.error(last, format!("duplicate remote {}", remote.safe_name()));
                 continue;
@@ -225,7 +228,7 @@ impl RemoteLeafOptions {
         self.name_with(self.urls.iter().map(Url::to_string), &optional)
     }
 
-    /// The same without secrets, for logs and messages.
+    /// The remote's URLs, account and credentials file, without secrets, for logs and messages.
     #[must_use]
     pub fn safe_name(&self) -> String {
         let optional = if !self.credentials.is_empty() {
@@ -255,6 +258,7 @@ impl RemoteLeafOptions {
         if proxy.url.is_empty() {
             return Ok(None);
         }
+
         let url = Url::parse(proxy.url.expose())
             .map_err(|error| format!("invalid proxy URL: {error}"))?;
         if url.scheme != "http" && url.scheme != "https" {
@@ -271,6 +275,7 @@ impl RemoteLeafOptions {
                 "proxy username and password must both be specified or both be empty".to_owned()
             );
         }
+
         let websocket = |url: &&Url| url.scheme == "ws" || url.scheme == "wss";
         if let Some(url) = self.urls.iter().find(|url| url.scheme == "wss")
             && self.tls.is_none()
@@ -281,6 +286,7 @@ impl RemoteLeafOptions {
                  for the leafnode remote"
             ));
         }
+
         let proxied = self.urls.iter().filter(websocket).count();
         Ok(if self.urls.is_empty() || proxied == self.urls.len() {
             None
@@ -305,6 +311,7 @@ fn expand_path(environment: &dyn Environment, path: &str) -> Result<String, Stri
         let value = environment.variable(name).unwrap_or_default();
         String::from_utf8_lossy(&value).into_owned()
     };
+
     let mut expanded = String::with_capacity(path.len());
     let mut rest = path;
     while let Some((before, after)) = rest.split_once('$') {
@@ -319,6 +326,7 @@ fn expand_path(environment: &dyn Environment, path: &str) -> Result<String, Stri
         rest = remaining;
     }
     expanded.push_str(rest);
+
     let Some(below_home) = expanded.strip_prefix('~') else {
         return Ok(expanded);
     };

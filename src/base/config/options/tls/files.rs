@@ -38,6 +38,7 @@ pub(in crate::base::config) fn read(
             }
         }
     }
+
     if !options.ca_file.is_empty() {
         let ca = environment::read(environment, &options.ca_file)?;
         if !block_types(&ca).iter().any(|kind| kind == CERTIFICATE) {

@@ -115,7 +115,7 @@ pub enum Curve {
 }
 
 impl Curve {
-    /// All of them, in the default order of preference.
+    /// All key exchange groups, in the default order of preference.
     pub const ALL: [Curve; 7] = [
         Curve::X25519MlKem768,
         Curve::P384MlKem1024,

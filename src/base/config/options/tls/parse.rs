@@ -154,6 +154,7 @@ impl TlsOptions {
                 }
             }
         }
+
         if options.verify_optional && options.verify {
             let text =
                 "cannot combine 'verify: optional' with options requiring client certificates";
@@ -168,6 +169,7 @@ impl TlsOptions {
             let text = "insecure cipher suites configured without 'allow_insecure_cipher_suites'";
             return fail(block, format!("{text} option set: {}", insecure.join(", ")));
         }
+
         if options.cipher_suites.is_empty() {
             options.cipher_suites = CipherSuite::defaults();
         }
@@ -261,7 +263,8 @@ fn handshake_first(options: &mut TlsOptions, key: &str, value: &Value) -> Result
             }
         }
         _ => {
-            let (key, found) = (quote(key), value.type_name());
+            let key = quote(key);
+            let found = value.type_name();
             return fail(format!("field {key} should be a boolean or a string, got {found}"));
         }
     }
@@ -273,6 +276,7 @@ fn certificates(block: &Value, value: &Value) -> Result<Vec<CertificatePair>, Di
         let text = format!("error parsing certificates config: unsupported type {found}");
         Diagnostic::at(at, text)
     };
+
     let items = value.as_array().ok_or_else(|| unsupported(value, block.type_name()))?;
     let mut pairs = Vec::with_capacity(items.len());
     for item in items {
@@ -292,6 +296,7 @@ fn certificates(block: &Value, value: &Value) -> Result<Vec<CertificatePair>, Di
                 }
             }
         }
+
         if pair.cert_file.is_empty() || pair.key_file.is_empty() {
             let text = "error parsing certificates config: both 'cert_file' and 'cert_key' \
                         options are required";
@@ -326,6 +331,7 @@ fn ocsp_peer(fields: &Table) -> Result<OcspPeerOptions, Diagnostic> {
                 Diagnostic::at(value, text)
             })
         };
+
         match key.to_lowercase().as_str() {
             "verify" => options.verify = switch()?,
             "warn_only" => options.warn_only = switch()?,
