@@ -1,14 +1,41 @@
-//! nats-server: configuration, accounts, connection kinds, delivery and monitoring.
+//! A drop-in replacement for the NATS server, which a Rust program can run inside itself.
 //!
-//! The modules are layers, from the bottom up: [`base`], [`core`], [`connections`], [`services`]
-//! and [`server`]. A program that embeds the server needs only [`embed`].
+//! The API is the module [`embed`]. This starts a server on a free loopback port, and reads the
+//! INFO that it sends to a new client:
+//!
+//! ```
+//! use nats_server::embed::{Builder, Config};
+//! use std::io::{BufRead, BufReader};
+//! use std::net::TcpStream;
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let config = Config::from_text(r#"listen: "127.0.0.1:-1""#)?;
+//! let server = Builder::new(config).start()?;
+//!
+//! let address = server.client_address().ok_or("no client port")?;
+//! let mut line = String::new();
+//! BufReader::new(TcpStream::connect(address)?).read_line(&mut line)?;
+//! assert!(line.starts_with("INFO "));
+//!
+//! server.shutdown();
+//! # Ok(())
+//! # }
+//! ```
 
 #![warn(unreachable_pub)]
 
+// The layers (see ARCHITECTURE.md) are public only for the command, tests, benches and fuzz
+// targets, and may change. A plain `doc(hidden)` would also turn off `missing_docs` in them.
+#[cfg_attr(doc, doc(hidden))]
 pub mod base;
+#[cfg_attr(doc, doc(hidden))]
 pub mod connections;
+#[cfg_attr(doc, doc(hidden))]
 pub mod core;
+#[cfg_attr(doc, doc(hidden))]
 pub mod server;
+#[cfg_attr(doc, doc(hidden))]
 pub mod services;
 
+#[doc(inline)]
 pub use server::embed;

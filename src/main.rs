@@ -24,6 +24,7 @@ fn main() -> ExitCode {
     let mut arguments: Vec<String> =
         std::env::args_os().map(|a| a.to_string_lossy().into_owned()).collect();
     let argv0 = if arguments.is_empty() { String::new() } else { arguments.remove(0) };
+
     match cli::evaluate(&arguments, &ProcessEnvironment, &VerifiedClaims) {
         Action::Exit(exit) => finish(&exit),
         Action::Signal(request) => {

@@ -76,7 +76,7 @@ impl Kind {
 pub struct Origin<'a> {
     /// The kind of connection.
     pub kind: Kind,
-    /// Its id.
+    /// The id of the connection.
     pub id: u64,
     /// Whether it wants its own messages back.
     pub echo: bool,
@@ -239,11 +239,11 @@ pub struct Delivered {
 /// case for scattered subjects, touches little memory. A tag is part of the subject's hash; zero
 /// means none.
 #[derive(Clone, Copy, Default)]
-struct Place {
+struct SlotTags {
     cached: u32,
     /// The tag of the last subject that found the slot taken. A subject evicts another only when it
     /// comes twice, so that scattered subjects do not pay for storing results.
-    knocked: u32,
+    candidate: u32,
 }
 
 /// An entry of one thread's match cache: a subject and its matches.
@@ -283,7 +283,7 @@ fn slot_of(hash: SubjectHash) -> usize {
 
 /// A thread's delivery context.
 pub struct Fanout {
-    places: Vec<Place>,
+    slot_tags: Vec<SlotTags>,
     cache: Vec<Option<Arc<CachedMatch>>>,
     inboxes: replies::InboxCache,
     random: u64,
@@ -314,7 +314,7 @@ impl Fanout {
     /// Creates a context; `seed` seeds its choice of queue members.
     pub fn new(seed: u64, drop_when_gated: bool) -> Fanout {
         Fanout {
-            places: vec![Place::default(); CACHE_ENTRIES],
+            slot_tags: vec![SlotTags::default(); CACHE_ENTRIES],
             cache: vec![None; CACHE_ENTRIES],
             inboxes: replies::InboxCache::default(),
             random: seed | 1,
@@ -363,9 +363,9 @@ impl Fanout {
         let hash = account.sublist().subject_hash(subject);
         let at = slot_of(hash);
         let tag = (hash.bits() >> 32) as u32 | 1;
-        let place = &mut self.places[at];
-        if place.cached != tag && place.cached != 0 && place.knocked != tag {
-            place.knocked = tag;
+        let tags = &mut self.slot_tags[at];
+        if tags.cached != tag && tags.cached != 0 && tags.candidate != tag {
+            tags.candidate = tag;
             return Err(hash);
         }
         Ok(self.matches_at(at, tag, account, hash, subject))
@@ -385,15 +385,19 @@ impl Fanout {
         {
             return cached.clone();
         }
+
         // Read before matching: a change that comes after makes the entry stale, never wrong.
         let generation = account.sublist().generation();
         let matches = account.sublist().match_hashed(hash, subject);
-        self.places[at] = Place { cached: tag, knocked: tag };
+        self.slot_tags[at] = SlotTags { cached: tag, candidate: tag };
+
         // Reuse the memory of the old entry, unless a connection still holds it.
         if let Some(cached) = slot
             && let Some(old) = Arc::get_mut(cached)
         {
-            (old.account, old.generation, old.matches) = (account.id, generation, matches);
+            old.account = account.id;
+            old.generation = generation;
+            old.matches = matches;
             subject.clone_into(&mut old.subject);
             return cached.clone();
         }
@@ -477,6 +481,7 @@ impl Fanout {
         {
             return Delivered { any: true };
         }
+
         let mut any = false;
         let mut crosses = false;
         let mut links = LinkTargets::new();
@@ -528,13 +533,15 @@ impl Fanout {
                 Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => {
                     // Reset the count here, so that messages that stay in the account do not pay
                     // for it.
-                    if !std::mem::replace(&mut crosses, true) && self.hops.is_empty() {
+                    if !crosses && self.hops.is_empty() {
                         self.crossings = 0;
                     }
+                    crosses = true;
                     any |= self.serve_import(stager, sub, origin, message, &mut *share);
                 }
             }
         }
+
         for group in matched.queues() {
             any |= self.serve_queue_group(
                 stager,
@@ -547,6 +554,8 @@ impl Fanout {
                 &mut links,
             );
         }
+
+        // Links come last, so that each gets one copy with all the queue groups chosen for it.
         if !links.is_empty() {
             any |= self.forward(stager, account, origin, message, &mut links, &mut *share);
         }
@@ -556,7 +565,7 @@ impl Fanout {
         Delivered { any }
     }
 
-    /// One member of the group gets the message.
+    /// Delivers the message to one member of a queue group. Returns whether a member takes it.
     #[allow(clippy::too_many_arguments)] // One hot function: a struct would only be taken apart.
     fn serve_queue_group<'m>(
         &mut self,
@@ -577,6 +586,7 @@ impl Fanout {
         if chosen && !all_count && !origin.queues.contains(&group.name()) {
             return false;
         }
+
         let members = group.members();
         let exports = self.hops.is_empty();
         let start = self.pick(members.len());
@@ -590,6 +600,7 @@ impl Fanout {
             }
             refused = Some(first);
         }
+
         let seed = self.random;
         let deliver = |sub: &'m Arc<Subscription>| match &sub.to {
             _ if refused.is_some_and(|refused| Arc::ptr_eq(refused, sub)) => false,
@@ -609,9 +620,13 @@ impl Fanout {
         };
         let has_plain = |sub: &'m Arc<Subscription>| {
             let Destination::Link(remote) = &sub.to else { return false };
-            let is_same = |plain: &Arc<Subscription>| matches!(&plain.to, Destination::Link(other) if Arc::ptr_eq(&other.link, &remote.link));
+            let is_same = |plain: &Arc<Subscription>| match &plain.to {
+                Destination::Link(other) => Arc::ptr_eq(&other.link, &remote.link),
+                _ => false,
+            };
             matched.plain().iter().any(is_same)
         };
+
         let source = origin.source();
         match serve_group(
             &source,
@@ -710,8 +725,8 @@ impl Fanout {
         self.serve_client_as::<true>(stager, account, sub, client, origin, message, share)
     }
 
-    /// Without `COUNTS`, the caller counts the delivery on the subscription, which must have no
-    /// limit.
+    /// Stages the message for a client. Without `COUNTS`, the caller counts the delivery on the
+    /// subscription, which must have no limit.
     #[allow(clippy::too_many_arguments)] // Those of `serve_client`.
     #[inline]
     fn serve_client_as<const COUNTS: bool>(
@@ -727,6 +742,7 @@ impl Fanout {
         if self.tracer.is_some() {
             return self.serve_client_traced(stager, account, sub, client, origin, message, share);
         }
+
         if sub.is_closed() || (!origin.echo && client.cid == origin.id) {
             return false;
         }
@@ -735,10 +751,11 @@ impl Fanout {
         }
         let traits = client.traits();
         if traits.holds_denied()
-            && !client.passes_screen(message.shown_as(), sub.queue().unwrap_or_default())
+            && !client.passes_filter(message.shown_as(), sub.queue().unwrap_or_default())
         {
             return false;
         }
+
         let (count, max) = if COUNTS { (sub.count(), sub.max()) } else { (0, 0) };
         let last = max > 0 && count >= max;
         if last {
@@ -748,9 +765,11 @@ impl Fanout {
                 return false;
             }
         }
+
         let size = stage_message(stager, sub, client, traits, message, share);
         self.traffic.out_messages += 1;
         self.traffic.out_bytes += size as i64;
+
         if origin.client.is_none() && Requests::is_measured(message.reply) {
             account.results().requests.delivered(message.reply);
         }
@@ -784,7 +803,7 @@ impl Fanout {
         let queue = sub.queue().unwrap_or_default();
         let undelivered = if !origin.echo && client.cid == origin.id {
             Some(Undelivered::NoEcho)
-        } else if client.traits().holds_denied() && !client.passes_screen(message.shown_as(), queue)
+        } else if client.traits().holds_denied() && !client.passes_filter(message.shown_as(), queue)
         {
             Some(Undelivered::Denied)
         } else if sub.is_closed() {
@@ -798,6 +817,7 @@ impl Fanout {
         } else {
             Some(Undelivered::AutoUnsubscribe)
         };
+
         tracer.reached(client, account, sub, undelivered);
         self.tracer = Some(tracer);
         undelivered.is_none()

@@ -31,7 +31,7 @@ pub trait Events: Send + Sync {
     /// The number of an account's connections has changed.
     fn connections_changed(&self, account: &Account);
 
-    /// A leafnode is connected: the reference sends other clusters all interest of its account from
+    /// A leafnode is connected: the Go server sends other clusters all interest of its account from
     /// then on.
     fn leafnode_connected(&self, account: &Account);
 
@@ -80,7 +80,8 @@ const FLAG_ACCOUNT_TRAFFIC: u64 = 4;
 impl ServerInfo {
     /// The block of message number `seq`.
     pub(crate) fn stamp(server: &ServerCore, seq: u64) -> ServerInfo {
-        let (info, options) = (server.info(), server.options());
+        let info = server.info();
+        let options = server.options();
         let jetstream = options.jetstream.enabled;
         let cluster = match options.gateway.name.as_str() {
             "" => &info.cluster,

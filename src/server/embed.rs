@@ -1,17 +1,26 @@
 //! The server as a part of another program; see docs/embedding.md.
 //!
-//! Unlike [`startup`](super::startup), nothing here touches what belongs to the process: signals,
-//! the panic hook, the allocator, resource limits or the exit status.
+//! Unlike the `nats-server` command, nothing here touches what belongs to the process: signals, the
+//! panic hook, the allocator, resource limits or the exit status.
 
+#[doc(inline)]
 pub use crate::base::config::options::Options;
-pub use crate::base::config::options::auth::{ConnectionType, Permissions, SubjectPermission};
+#[doc(inline)]
+pub use crate::base::config::options::auth::{
+    ConnectionType, Permissions, ResponsePermission, SubjectPermission,
+};
+#[doc(inline)]
 pub use crate::base::logging::Level;
+#[doc(inline)]
+pub use crate::base::tls::peer::Peer;
+#[doc(inline)]
 pub use crate::core::auth::custom::{Grant, LoginRequest};
-pub use crate::core::auth::verify_signature;
+#[doc(inline)]
+pub use crate::core::auth::{ConnectOptions, verify_signature};
 
 use super::Server;
 use super::reload::reload_from;
-use super::startup::{announce, introduce, log_options};
+use super::startup::{log_banner, log_configuration, log_options};
 use crate::base::config::environment::ProcessEnvironment;
 use crate::base::config::report::Report;
 use crate::base::config::validate::validate;
@@ -80,10 +89,13 @@ impl Config {
 
     fn validated(self, log: &Logger) -> Result<Options, String> {
         let Config { mut options, report } = self;
-        report.to_string().lines().for_each(|line| log.warnf(format_args!("{line}")));
+        for line in report.to_string().lines() {
+            log.warnf(format_args!("{line}"));
+        }
         if !options.pid_file.is_empty() || !options.ports_file_dir.is_empty() {
             return Err("an embedded server has no pid_file and no ports_file_dir".to_owned());
         }
+
         options.apply_defaults();
         validate(&mut options, &VerifiedClaims)?;
         Ok(options)
@@ -134,10 +146,12 @@ impl Builder {
         let log = Arc::new(self.log.map_or_else(Logger::new, Logger::to_sink));
         log.configure(&log_options(&self.config.options)).map_err(Error::of)?;
         let options = Arc::new(self.config.validated(&log).map_err(Error)?);
+
         // From here on, an early return stops what has started.
         let embedded =
             EmbeddedServer(Server::new(options.clone(), log.clone()).map_err(Error::of)?);
         let server = &embedded.0;
+
         if self.authenticator.is_some() {
             if server.core().authenticator().operators().is_some() {
                 return Err(Error::of("a custom authenticator cannot be used in operator mode"));
@@ -149,9 +163,10 @@ impl Builder {
                 Arc::new(configured.with_custom(self.authenticator)),
             );
         }
-        introduce(server.core(), &options, &log);
+
+        log_banner(server.core(), &options, &log);
         server.start_profiling().map_err(Error)?;
-        announce(server.services(), &options, &log);
+        log_configuration(server.services(), &options, &log);
         server.start().map_err(Error::of)?;
         Ok(embedded)
     }
@@ -185,6 +200,7 @@ impl EmbeddedServer {
         if !self.0.core().is_ready() {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
+
         let (own, other) = eventloop::local_pair()?;
         let reactors = &self.0.connections().reactors;
         let reactor = reactors.get(reactors.choose()).ok_or(io::ErrorKind::ConnectionRefused)?;
@@ -239,6 +255,8 @@ impl EmbeddedServer {
 impl Drop for EmbeddedServer {
     fn drop(&mut self) {
         self.0.shutdown();
-        self.0.core().accounts().iter().for_each(|account| account.dissolve());
+        for account in &self.0.core().accounts() {
+            account.dissolve();
+        }
     }
 }

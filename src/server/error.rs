@@ -9,7 +9,7 @@ use std::io;
 /// What went wrong at start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A listener could not be opened; the text is what the reference prints.
+    /// A listener could not be opened; the text is what the Go server prints.
     #[error("Error listening on port: {}, {}", .0.address(), quote(&.0.to_string()))]
     Listen(ListenError),
     /// The monitoring port cannot be served.
@@ -18,13 +18,13 @@ pub enum StartError {
     /// `client_advertise` is not a valid address.
     #[error("Error setting server INFO with ClientAdvertise value of {0}, err={1}")]
     Advertise(String, HostPortError),
-    /// Accounts, TLS or another port cannot work; the text is what the reference prints.
+    /// Accounts, TLS or another port cannot work; the text is what the Go server prints.
     #[error("{0}")]
     Other(String),
     /// The Unix socket at that path could not be opened.
     #[error("Unable to listen on Unix socket {0}: {1}")]
     UnixSocket(String, io::Error),
-    /// JetStream cannot run; the text is what the reference prints.
+    /// JetStream cannot run; the text is what the Go server prints.
     #[error("Can't start JetStream: {0}")]
     JetStream(String),
     /// The system refused a thread, a poll or randomness.

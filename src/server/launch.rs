@@ -48,6 +48,7 @@ impl Server {
         let urls = |scheme: &str, address: Option<SocketAddr>| {
             address.map(|a| ports_file::urls(scheme, a, &interfaces)).unwrap_or_default()
         };
+
         let nats = if self.core().info().tls_required { "tls" } else { "nats" };
         let monitoring = if self.core().options().https_port.is_set() { "https" } else { "http" };
         let ports = Ports {
@@ -66,6 +67,7 @@ impl Server {
                 urls(scheme, cluster.map(|cluster| cluster.address()))
             },
         };
+
         let path = ports_file::path(directory, &launch.argv0, std::process::id());
         ports_file::write(&path, &ports)?;
         Ok(path)

@@ -45,6 +45,7 @@ impl Server {
     pub fn new(options: Arc<Options>, log: Arc<Logger>) -> Result<Arc<Server>, StartError> {
         let core = ServerCore::new(options.clone(), log.clone()).map_err(StartError::Other)?;
         let connections = ServerConnections::new(core.clone()).map_err(StartError::Other)?;
+
         let authenticator = core.authenticator();
         let mut resolver = None;
         let mut bootstraps = false;
@@ -64,6 +65,7 @@ impl Server {
                     .map_err(StartError::Other)?;
             }
         }
+
         Ok(Arc::new(Server {
             services: ServerServices::new(connections),
             reloading: Mutex::new(()),

@@ -22,6 +22,7 @@ impl Server {
         let (listener, address) = listen(&port.host, options.websocket.port).map_err(|e| {
             StartError::Other(format!("Unable to listen for websocket connections: {e}"))
         })?;
+
         let tls = port.tls().is_some();
         let on = listen::host_port(&port.host, address.port());
         self.core().log.lines(banner::websocket_listener(tls, &on));
@@ -33,6 +34,7 @@ impl Server {
                 self.core().log.warnf(format_args!("{}", console::NOT_BUILT));
             }
         }
+
         port.listens(address)
             .map_err(|e| StartError::Other(format!("Unable to get websocket connect URLs: {e}")))?;
         Ok(Some(TcpListener::from_std(listener)))
@@ -96,18 +98,22 @@ impl Server {
         if !cluster.port.is_set() {
             return Ok(None);
         }
+
         let (listener, address) = listen(&cluster.host, cluster.port).map_err(|e| {
             StartError::Other(format!("Error listening on router port: {} - {e}", cluster.port))
         })?;
+
         if options.cluster.name.is_empty() {
             let name = self.core().random_text(22);
             self.core().change_info(|info| info.cluster = name);
         }
+
         let tls = cluster
             .tls
             .as_ref()
             .map(|tls| LinkTls::new(self.connections(), "Router", tls, options, &options.routes));
         let tls = tls.transpose().map_err(StartError::Other)?.map(Arc::new);
+
         let text = &cluster.advertise;
         if !text.is_empty()
             && let Err(e) = crate::base::advertise::parse_host_port(text, address.port())
@@ -116,6 +122,7 @@ impl Server {
                 format!("Error setting route INFO with Cluster.Advertise value of {text}, err={e}");
             return Err(StartError::Other(text));
         }
+
         let settings = route::manager::settings(self.connections(), options, address);
         let seed = self.core().random_below(u64::MAX);
         let _ =
@@ -126,7 +133,8 @@ impl Server {
     /// Connects to the other servers of the cluster, if there is one.
     pub(super) fn start_cluster(self: &Arc<Server>) -> io::Result<()> {
         let Some(cluster) = self.connections().cluster.get().cloned() else { return Ok(()) };
-        let (log, options) = (&self.core().log, self.core().options());
+        let log = &self.core().log;
+        let options = self.core().options();
         log.noticef(format_args!("Cluster name is {}", self.core().info().cluster));
         if options.cluster.name.is_empty() {
             log.warnf(format_args!("Cluster name was dynamically generated, consider setting one"));
@@ -162,7 +170,8 @@ impl Server {
     pub(super) fn start_gateways(self: &Arc<Server>) -> io::Result<()> {
         let Some(gateways) = self.connections().gateways.get().cloned() else { return Ok(()) };
         let configured = &self.core().options().gateway;
-        let (name, url) = (&gateways.name, gateways.url());
+        let name = &gateways.name;
+        let url = gateways.url();
         self.core().log.noticef(format_args!("Gateway name is {name}"));
         self.announce_port(banner::Listener::Gateway, &configured.host, gateways.address.port());
         self.core().log.noticef(format_args!("Address for gateway \"{name}\" is {url}"));

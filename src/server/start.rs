@@ -29,12 +29,13 @@ impl Server {
         for warning in self.connections().all_tls().iter().flat_map(|tls| &tls.warnings) {
             self.core().log.warnf(format_args!("{warning}"));
         }
+
         let server = Arc::downgrade(self);
-        let _ = self.services().reload.set(Box::new(move || {
-            server
-                .upgrade()
-                .map_or_else(|| Err("server has stopped".to_owned()), |server| reload(&server))
+        let _ = self.services().reload.set(Box::new(move || match server.upgrade() {
+            Some(server) => reload(&server),
+            None => Err("server has stopped".to_owned()),
         }));
+
         // Start monitoring first, so that the rest of the startup can be observed.
         if let Some((port, thread)) =
             monitoring::start(self.services()).map_err(StartError::Monitor)?
@@ -42,6 +43,7 @@ impl Server {
             self.core().lifetime.add_thread(thread);
             let _ = self.services().monitor.port.set(port);
         }
+
         if let Some(system) = System::start(self.services())? {
             self.connections().ocsp.set_events(system.clone());
             let events = Arc::downgrade(&system);
@@ -52,6 +54,7 @@ impl Server {
             let _ = self.core().hooks.events.set(system.clone());
             let _ = self.services().system.set(system);
         }
+
         let started = self.start_jetstream().and_then(|()| self.start_clients());
         if started.is_err() {
             self.close_monitoring();
@@ -75,7 +78,8 @@ impl Server {
 
     /// Starts JetStream, if it is configured.
     pub(crate) fn start_jetstream(self: &Arc<Server>) -> Result<(), StartError> {
-        let (options, system) = (self.core().options(), self.core().system_account_name());
+        let options = self.core().options();
+        let system = self.core().system_account_name();
         let mut accounts = options.accounts.iter();
         if options.jetstream.enabled
             && accounts.any(|account| account.name == system && account.jetstream.is_some())
@@ -92,7 +96,8 @@ impl Server {
         let http = self.open_http_gateway(&options)?;
         let mut unix = self.open_unix_socket(&options)?;
         let clients =
-            (!options.no_client_port).then(|| self.open_client_port(&options)).transpose()?;
+            if options.no_client_port { None } else { Some(self.open_client_port(&options)?) };
+
         self.core().hash_pool.start()?;
         self.core().authenticator().oidc().start(&self.core().log);
         let server = self.clone();
@@ -100,12 +105,14 @@ impl Server {
             server.core().account_registry().expiry().run(|| server.core().accounts());
         })?;
         self.start_account_loader()?;
+
         let slots = Arc::new(Slots::default());
         self.core().start_ticks();
         let reactors =
             (0..self.connections().reactors.count()).map(|_| Reactor::<Worker>::new(slots.clone()));
         let reactors = reactors.collect::<io::Result<Vec<_>>>()?;
         self.connections().reactors.set_senders(reactors.iter().map(Reactor::sender).collect());
+
         let mut listeners = vec![
             (Listener::Client, clients),
             (Listener::WebSocket, websocket),
@@ -117,6 +124,7 @@ impl Server {
         ];
         // Routes, gateways and leafnodes have their TLS only now.
         self.start_staples(&self.connections().all_tls());
+
         for (index, mut reactor) in reactors.into_iter().enumerate() {
             reactor.core().keep_descriptors(limits::kept_descriptors().0);
             // The first reactor accepts for all.
@@ -137,14 +145,16 @@ impl Server {
                 }
             })?;
         }
+
         let server = self.clone();
-        self.core().lifetime.spawn("upkeep", move || server.look_around())?;
+        self.core().lifetime.spawn("upkeep", move || server.run_upkeep())?;
         let server = self.clone();
         self.core().lifetime.spawn("problems", move || problems::watch(server.services()))?;
         if self.connections().tls_rate().is_some() {
             let server = self.clone();
             self.core().lifetime.spawn("tls-rate", move || server.report_tls_rejections())?;
         }
+
         self.connections().follow_accounts();
         self.core().log.noticef(format_args!("{}", banner::READY));
         self.start_cluster()?;
@@ -210,7 +220,7 @@ impl Server {
 
     /// Runs the `upkeep` thread: samples traffic for the status page, and picks up renewed
     /// certificates.
-    fn look_around(self: &Arc<Server>) {
+    fn run_upkeep(self: &Arc<Server>) {
         let mut certificates = CertificateFiles::default();
         loop {
             let now = Instant::now();

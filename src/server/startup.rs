@@ -67,7 +67,7 @@ struct Target {
     early: Vec<ServerSignal>,
 }
 
-fn obey(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
+fn handle_signal(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
     log.noticef(format_args!("Trapped \"{}\" signal", signal.name()));
     match signal {
         ServerSignal::Interrupt => server.shutdown(),
@@ -103,11 +103,14 @@ fn obey(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
 pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     options.apply_defaults();
     validate(&mut options, &VerifiedClaims).map_err(|e| refused(&e, &options))?;
+
     let log = Arc::new(Logger::new());
     panic::exit_on_panic(log.clone());
+
     let target = Arc::new(Mutex::new(Target::default()));
     let signals = {
-        let (log, target) = (log.clone(), target.clone());
+        let log = log.clone();
+        let target = target.clone();
         SignalThread::spawn(move |signal| {
             let server = {
                 let mut target = target.lock();
@@ -116,31 +119,35 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
                     None => return target.early.push(signal),
                 }
             };
-            obey(&server, &log, signal);
+            handle_signal(&server, &log, signal);
         })
     };
     let failed = |e: &dyn std::fmt::Display| Exit::failure(&e.to_string());
     // The thread lives as long as this value.
     let _signals = signals.map_err(|e| failed(&e))?;
+
     log.configure(&log_options(&options)).map_err(|e| match own_directory("LOGS_DIRECTORY") {
         Some(hint) => Exit::failure(&format!("{e}\n  {hint}")),
         None => failed(&e),
     })?;
+
     let limit = limits::raise_open_files();
     let options = Arc::new(options);
     let server = Server::new(options.clone(), log.clone()).map_err(|e| failed(&e))?;
     server.set_launch(launch);
-    introduce(server.core(), &options, &log);
+
+    log_banner(server.core(), &options, &log);
     if let Err(e) = server.start_profiling() {
         return Err(fatal(&log, &format!("error starting profiler: {e}")));
     }
-    announce(server.services(), &options, &log);
+    log_configuration(server.services(), &options, &log);
     for variable in NoEffect::in_environment(&ProcessEnvironment) {
         log.warnf(format_args!("{variable}"));
     }
     if let Err(e) = limit {
         log.debugf(format_args!("The limit of open files could not be raised: {e}"));
     }
+
     if !options.pid_file.is_empty() {
         let path = Path::new(&options.pid_file);
         if let Err(e) = pid_file::write(path, std::process::id()) {
@@ -151,6 +158,7 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
             return Err(exit);
         }
     }
+
     if let Err(e) = server.start() {
         let exit = fatal(&log, &e.to_string());
         if let Some(hint) = e.hint() {
@@ -162,14 +170,16 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     if let Err(e) = notify::ready() {
         log.warnf(format_args!("systemd could not be told that the server is ready: {e}"));
     }
+
     {
         // Under the lock, so that later signals wait: a stop must not overtake a reload.
         let mut target = target.lock();
         target.server = Some(server.clone());
         for signal in std::mem::take(&mut target.early) {
-            obey(&server, &log, signal);
+            handle_signal(&server, &log, signal);
         }
     }
+
     server.wait_for_shutdown();
     server.remove_ports_file();
     Ok(())
@@ -198,7 +208,7 @@ fn fatal(log: &Logger, text: &str) -> Exit {
 }
 
 /// Logs the startup banner with the server's name and id.
-pub(super) fn introduce(server: &ServerCore, options: &Options, log: &Logger) {
+pub(super) fn log_banner(server: &ServerCore, options: &Options, log: &Logger) {
     let info = server.info();
     let flags: Vec<(String, bool)> =
         options.feature_flags.iter().map(|(name, on)| (name.clone(), *on)).collect();
@@ -215,7 +225,7 @@ pub(super) fn introduce(server: &ServerCore, options: &Options, log: &Logger) {
 }
 
 /// Logs the notices and warnings about the configuration.
-pub(super) fn announce(server: &ServerServices, options: &Options, log: &Logger) {
+pub(super) fn log_configuration(server: &ServerServices, options: &Options, log: &Logger) {
     let file = (!options.config_file.is_empty())
         .then_some((options.config_file.as_str(), options.config_digest.as_str()));
     let claims: Vec<_> =
@@ -229,6 +239,7 @@ pub(super) fn announce(server: &ServerServices, options: &Options, log: &Logger)
             expires_at: claims.base.expires,
         })
         .collect();
+
     log.lines(banner::configuration(&banner::ConfigurationFacts {
         plaintext_passwords: has_plaintext_password(options),
         profile_port: server.profiling_address().map(|address| address.port()),
@@ -239,6 +250,7 @@ pub(super) fn announce(server: &ServerServices, options: &Options, log: &Logger)
         max_payload: i64::from(options.max_payload),
         has_default_js_domain: !options.default_js_domain.is_empty(),
     }));
+
     for error in server.core().authenticator().errors() {
         log.errorf(format_args!("{error}"));
     }

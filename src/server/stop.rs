@@ -18,12 +18,14 @@ impl Server {
             return self.wait_for_shutdown();
         }
         self.core().log.noticef(format_args!("Initiating Shutdown..."));
+
         // Before closing connections, so that subscribers still receive the shutdown event.
         if let Some(system) = self.services().system() {
             system.shut_down();
         }
         self.close_mqtt_clients();
         self.hand_over_leadership();
+
         self.close_monitoring();
         self.core().hash_pool.stop();
         for staple in self.connections().all_tls().iter().filter_map(|tls| tls.staple.as_ref()) {
@@ -40,12 +42,14 @@ impl Server {
         if let Some(gateways) = self.connections().gateways() {
             gateways.stop();
         }
+
         // Stop services while connections are still open: JetStream notifies waiting pull requests.
         self.services().stop_jetstream();
         self.core().lifetime.close_inboxes();
         self.connections().reactors.notify_all(|| Message::Shutdown);
         self.core().lifetime.join_threads();
         self.core().log.noticef(format_args!("Server Exiting.."));
+
         self.core().lifetime.end_shutdown();
     }
 
@@ -81,6 +85,7 @@ impl Server {
         self.core()
             .log
             .noticef(format_args!("Entering lame duck mode, stop accepting new clients"));
+
         let options = self.core().options();
         if let Some(system) = self.services().system() {
             system.lame_duck();
@@ -92,6 +97,7 @@ impl Server {
         if let Some(cluster) = self.connections().cluster() {
             cluster.lame_duck(self.connections());
         }
+
         if self.core().client_count() == 0 {
             return self.shutdown();
         }
@@ -99,6 +105,8 @@ impl Server {
             return;
         }
         self.core().log.noticef(format_args!("Closing existing clients"));
+
+        // Spread the closes over the remaining time, so that clients do not all reconnect at once.
         let mut clients = self.core().clients();
         let budget = match options.lame_duck_duration.checked_sub(options.lame_duck_grace_period) {
             Some(d) if !d.is_zero() => d,
@@ -112,6 +120,7 @@ impl Server {
         } else {
             1
         };
+
         while !clients.is_empty() {
             let at = clients.len().saturating_sub(batch.max(1));
             for client in clients.drain(at..) {

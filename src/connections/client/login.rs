@@ -6,7 +6,7 @@ use crate::base::closed::ClosedState;
 use crate::base::logging::ConnectIdentity;
 use crate::base::logging::label::user_label;
 use crate::core::account::{Account, AccountLimits};
-use crate::core::auth::login::{Login, LoginTrigger, Step};
+use crate::core::auth::login::{Login, LoginStep, LoginTrigger};
 use crate::core::auth::{Denial, User};
 use crate::core::server::{Notice, TOO_MANY_CONNECTIONS};
 use eventloop::Io;
@@ -30,7 +30,7 @@ impl Client {
             self.shared.error(format_args!("{e}"));
             return self.close(io, ClosedState::ProtocolViolation);
         }
-        self.login.presents_anew();
+        self.login.reset_credential_cache();
         if let Some(cookies) = &self.cookies {
             cookies.fill_in(&mut self.login.options);
         }
@@ -63,11 +63,11 @@ impl Client {
     }
 
     /// Carries out the login's next step. The connection is not read while the login waits.
-    pub(super) fn resume(&mut self, io: &mut Io<'_>, step: Step) {
+    pub(super) fn resume(&mut self, io: &mut Io<'_>, step: LoginStep) {
         match step {
-            Step::Waits => io.pause(),
-            Step::Granted(trigger, user) => self.logged_in(io, user.as_ref(), trigger),
-            Step::Refused(denial, hears) => {
+            LoginStep::Waits => io.pause(),
+            LoginStep::Granted(trigger, user) => self.logged_in(io, user.as_ref(), trigger),
+            LoginStep::Refused(denial, hears) => {
                 self.update_details();
                 if let Some(events) = self.shared.server.events() {
                     let account = hears.as_ref().unwrap_or(&self.account);
@@ -75,7 +75,7 @@ impl Client {
                 }
                 self.auth_violation(io, &denial);
             }
-            Step::RefusedByService(denial, account) => {
+            LoginStep::RefusedByService(denial, account) => {
                 let account = account.unwrap_or_else(|| self.account.clone());
                 self.refuse(io, &denial, &account);
             }

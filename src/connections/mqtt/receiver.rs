@@ -343,7 +343,7 @@ fn live(
         return false;
     }
     let queue = sub.queue().unwrap_or_default();
-    if client.traits().holds_denied() && !client.passes_screen(message.shown_as(), queue) {
+    if client.traits().holds_denied() && !client.passes_filter(message.shown_as(), queue) {
         return false;
     }
     let (header, payload) = parts(message);
@@ -510,7 +510,7 @@ impl Consumed<'_> {
         // The client may hold the packet id of an earlier attempt until its PUBREL [MQTT-4.3.3-7].
         let may_expire = qos != QoS::ExactlyOnce || info.deliveries == 1;
         let is_denied = client.traits().holds_denied()
-            && !client.passes_screen(subject, group.unwrap_or_default());
+            && !client.passes_filter(subject, group.unwrap_or_default());
         if is_denied && group.is_some() {
             // Another member may be allowed to take it.
             return false;

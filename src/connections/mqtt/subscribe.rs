@@ -366,7 +366,7 @@ impl Connection {
         let screens = session.client.traits().holds_denied();
         for (at, subject, retained) in &messages {
             let Some(requested) = subscribing.requested.get(*at) else { continue };
-            if screens && !session.client.passes_screen(subject.as_bytes(), b"") {
+            if screens && !session.client.passes_filter(subject.as_bytes(), b"") {
                 continue;
             }
             if self.hub.reject_qos2_publish

@@ -39,7 +39,7 @@ impl Expiry {
 
     /// Queues a check for an ended subscription to `subject`, in an account that awaits too many
     /// responses to check inline.
-    pub(super) fn look_at(&self, account: u32, subject: &[u8]) {
+    pub(super) fn queue_check(&self, account: u32, subject: &[u8]) {
         let mut state = self.state.lock();
         if state.ended_interest.len() < MAX_ENDED_INTEREST {
             state.ended_interest.push((account, subject.into()));
@@ -60,7 +60,7 @@ impl Expiry {
             let accounts = accounts();
             for (id, subject) in ended_interest {
                 if let Some(account) = accounts.iter().find(|account| account.id == id) {
-                    account.look_at_all_awaited(&subject);
+                    account.prune_all_awaited(&subject);
                 }
             }
             let next = accounts.iter().filter_map(|a| a.existing_responses()?.expire(now)).min();

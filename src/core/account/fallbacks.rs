@@ -1,4 +1,4 @@
-//! Who takes the pull requests and acknowledgements of consumers that have no leader.
+//! The subscriptions that take pull requests and acknowledgements for consumers without a leader.
 
 use crate::core::subscription::Subscription;
 use parking_lot::RwLock;

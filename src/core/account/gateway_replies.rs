@@ -21,7 +21,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const CROSSES_WITHIN: Duration = Duration::from_secs(2);
 /// The most routed replies remembered per account; further replies depend on interest alone.
 const MAX_REPLIES: usize = 1 << 16;
-/// A longer reply subject is not remembered either.
+/// The length of the longest routed reply subject that is remembered.
 const MAX_REPLY_BYTES: usize = 512;
 
 /// The return route of one reply.
@@ -112,7 +112,7 @@ impl Account {
 
     /// Whether this cluster has interest in `reply` that may be too recent for other clusters to
     /// know.
-    pub fn waits_newly(&self, reply: &[u8]) -> bool {
+    pub fn has_recent_interest(&self, reply: &[u8]) -> bool {
         let since =
             milliseconds().saturating_sub(self.gateway_replies.subscribed.load(Ordering::Relaxed));
         if u128::from(since) > CROSSES_WITHIN.as_millis() {

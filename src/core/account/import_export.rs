@@ -1,6 +1,6 @@
 //! The exports and imports of accounts, from configuration or claims.
 //!
-//! A [`Definition`] lists everything that one account exports and imports. [`ExportAuth`] decide
+//! A [`Definition`] lists everything that one account exports and imports. [`ExportAuth`] decides
 //! who may import.
 
 use crate::base::config::options::account::subject_index::SubjectIndex;
@@ -28,7 +28,7 @@ pub(crate) const DEFAULT_RESPONSE_THRESHOLD: Duration = Duration::from_secs(120)
 /// The rules for which accounts may import an export.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExportAuth {
-    /// These accounts; empty for all.
+    /// The accounts that may import; empty for all.
     pub accounts: Vec<String>,
     /// Token of the subject that must be the importing account's name, counted from 1; 0 for none.
     pub token_position: u64,
@@ -151,6 +151,7 @@ impl Definition {
                 ..ExportAuth::default()
             }
         };
+
         let service = |e: &ConfiguredService| {
             let threshold = e.response_threshold.unwrap_or(DEFAULT_RESPONSE_THRESHOLD);
             Arc::new(ServiceExport {
@@ -166,6 +167,7 @@ impl Definition {
             let terms = terms(&e.accounts, e.account_token_position);
             Arc::new(StreamExport { subject: e.subject.clone(), terms })
         });
+
         let wanted_streams = configured.stream_imports.iter().cloned();
         let wanted_services = configured.service_imports.iter().cloned();
         Definition {
@@ -192,6 +194,7 @@ impl Definition {
             share: true,
         };
         let own_info = user_info(format!("$SYS.REQ.USER.{account}.INFO"));
+
         if account == system {
             for (subject, response_type, token_position) in SYSTEM_EXPORTS {
                 let covered = |e: &Arc<ServiceExport>| {
@@ -207,6 +210,7 @@ impl Definition {
             }
             return;
         }
+
         if !is_token {
             return;
         }
@@ -222,6 +226,7 @@ impl Definition {
             about("$SYS.REQ.ACCOUNT.PING.STATZ", "STATZ"),
             own_info,
         ];
+
         for import in imports {
             let taken =
                 |w: &Wanted<ServiceImport>| w.import.account == system && w.import.to == import.to;
@@ -241,8 +246,12 @@ impl Definition {
         let uses_other_api =
             |w: &Wanted<ServiceImport>| is_subset_match(b"$JS.API.INFO", w.import.to.as_bytes());
         if account != system && !self.service_imports.iter().any(uses_other_api) {
-            let (account, subject, to) = (system.to_owned(), API.to_owned(), API.to_owned());
-            let import = ServiceImport { account, subject, to, share: true };
+            let import = ServiceImport {
+                account: system.to_owned(),
+                subject: API.to_owned(),
+                to: API.to_owned(),
+                share: true,
+            };
             self.service_imports.push(Wanted::automatic(import));
         }
     }

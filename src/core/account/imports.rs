@@ -87,6 +87,7 @@ impl ServiceImport {
         if !is_valid_subject(&from) || !is_valid_subject(&to) {
             return Err("invalid subject".to_owned());
         }
+
         let target = if !subject_has_wildcard(&to) {
             Target::Fixed(to.clone())
         } else if from == to {
@@ -102,6 +103,7 @@ impl ServiceImport {
             from = transform_untokenize(&from).0;
             Target::Transformed(transform)
         };
+
         Ok(ServiceImport {
             importer_name: importer.name.clone(),
             importer: Arc::downgrade(importer),
@@ -164,8 +166,14 @@ impl StreamImport {
             let reverse = transform.reverse();
             (Target::Transformed(transform), reverse, transform_untokenize(&here).0)
         };
-        let (exporter, wanted) = (exporter.clone(), wanted.clone());
-        Ok(StreamImport { exporter, wanted, from, to, target, reverse })
+        Ok(StreamImport {
+            exporter: exporter.clone(),
+            wanted: wanted.clone(),
+            from,
+            to,
+            target,
+            reverse,
+        })
     }
 
     /// Returns the configured subject in the importing account.
@@ -278,6 +286,7 @@ impl Shadowed {
         if subscription.is_closed() {
             return;
         }
+
         let mut current = self.take(subscription);
         let of = |shadow: &Arc<Subscription>| match &shadow.to {
             Destination::Shadow(s) => Some(s.import.clone()),
@@ -289,6 +298,7 @@ impl Shadowed {
         };
         let gone: Vec<_> = current.extract_if(.., |shadow| !stays(shadow)).collect();
         remove_shadows(gone);
+
         let present: Vec<_> = current.iter().filter_map(of).collect();
         let present: HashSet<_, RandomState> = present.iter().map(Arc::as_ptr).collect();
         let is_new = |import: &&Arc<StreamImport>| !present.contains(&Arc::as_ptr(import));
@@ -299,6 +309,7 @@ impl Shadowed {
                 current.push(shadow);
             }
         }
+
         if !current.is_empty() {
             self.shadows.insert(Arc::as_ptr(subscription) as usize, current);
         }

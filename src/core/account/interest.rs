@@ -67,10 +67,12 @@ impl State {
                 self.scan = None;
             }
         }
+
         for _ in 0..COUNT_STEP {
             let Some(subscription) = self.uncounted.pop() else { break };
             self.count(&subscription, false);
         }
+
         let more = self.scan.is_some() || !self.uncounted.is_empty();
         if !more {
             self.uncounted = Vec::new();
@@ -157,7 +159,7 @@ impl Account {
         &self.sublist
     }
 
-    /// The number of subscriptions that monitoring shows. As in the reference, the interest of
+    /// The number of subscriptions that monitoring shows. As in the Go server, the interest of
     /// other clusters counts only in `/gatewayz`.
     pub fn subscription_count(&self) -> u64 {
         let removes = self.interest.gateway_removes.load(Ordering::Relaxed);
@@ -219,7 +221,9 @@ impl Account {
     /// Lets a leafnode's subscriptions also get the streams that the account imports, now or later.
     pub fn add_shadows(self: &Arc<Self>, subscriptions: &[Arc<Subscription>]) {
         let mut shadowed = self.shadowed.lock();
-        subscriptions.iter().for_each(|subscription| shadowed.add(self, subscription));
+        for subscription in subscriptions {
+            shadowed.add(self, subscription);
+        }
     }
 
     /// Removes the shadows of subscriptions that have been closed.
@@ -245,7 +249,9 @@ impl Account {
     pub fn unsubscribe_many(&self, subscriptions: &[Arc<Subscription>]) {
         let _ = self.sublist.remove_batch(subscriptions);
         count_of_gateway(&self.interest.gateway_removes, subscriptions);
-        subscriptions.chunks(COUNT_STEP).for_each(|some| self.interest.changed(some, true));
+        for chunk in subscriptions.chunks(COUNT_STEP) {
+            self.interest.changed(chunk, true);
+        }
         for subscription in subscriptions {
             self.interest_ended(subscription.subject());
         }
@@ -276,8 +282,8 @@ impl Account {
         }
     }
 
-    /// Calls `tell` for at most `max` changes that the follower has not read yet, see
-    /// [`Tally::read`]. Returns whether more remain. `tell` must not subscribe.
+    /// Calls `notify` for at most `max` changes that the follower has not read yet, see
+    /// [`Tally::read`]. Returns whether more remain. `notify` must not subscribe.
     pub fn read_interest(
         &self,
         follower: &Follower,

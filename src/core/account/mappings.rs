@@ -109,7 +109,7 @@ impl DomainMappings {
         DomainMappings { added: RwLock::default(), defaults }
     }
 
-    /// Adds these to the mappings that are set from now on.
+    /// Sets the domain mappings that are added whenever an account's mappings are set.
     pub(super) fn set(&self, system_account: String, to_system: Pairs, to_others: Pairs) {
         *self.added.write() = Some(Added { system_account, to_system, to_others });
     }

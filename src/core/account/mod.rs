@@ -154,44 +154,45 @@ impl LinkTraffic {
 
 /// An account.
 pub struct Account {
-    /// Its name.
+    /// The account's name.
     pub name: String,
     /// A small number that is never given to another account: the key of match caches.
     pub id: u32,
-    /// Its subscriptions. Changed only by the methods of [`interest`].
+    /// The account's subscriptions. Changed only by the methods of [`interest`].
     sublist: Sublist<Arc<Subscription>>,
     interest: interest::Interest,
     /// Leafnode connections that are bound to it.
     pub leafnodes: AtomicUsize,
-    /// Its connection counts on other servers.
+    /// The account's connection counts on other servers.
     pub remote_connections: RemoteConnections,
     /// The return routes of replies to other clusters.
     pub gateway_replies: GatewayReplyMap,
-    /// Its first claims are in force, but JetStream is still opening its streams: logins wait.
+    /// The account's first claims are in force, but JetStream is still opening its streams: logins
+    /// wait.
     pub is_opening: std::sync::atomic::AtomicBool,
     limits: Mutex<AccountLimits>,
     updated: Mutex<SystemTime>,
     /// The publish rate limits of its clients.
     pub rate_limits: RateLimits,
-    /// Who takes the messages for its consumers while those have no leader.
+    /// The subscriptions that take the messages for consumers without a leader.
     pub fallbacks: Fallbacks,
-    /// Counters.
+    /// The account's message and byte counters.
     pub traffic: Traffic,
     /// Counters of what it exchanges with other servers. A delivering thread holds them until it
     /// has added its sum.
     pub link_traffic: Arc<LinkTraffic>,
-    /// Its slow consumers since the start.
+    /// The account's slow consumers since the start.
     pub slow_consumers: AtomicI64,
     /// Ids of the client connections in it.
     clients: Mutex<HashSet<u64>>,
-    /// Its trace destination, for messages with an external trace header.
+    /// The account's trace destination, for messages with an external trace header.
     trace_destination: Mutex<AccountDestination>,
-    /// Its exports and imports.
+    /// The account's exports and imports.
     definition: RwLock<Arc<Definition>>,
     /// The user-related part of its claims; `None` outside operator mode, or until claims are
     /// loaded.
     trust: RwLock<Option<Arc<Trust>>>,
-    /// It has expired or was deleted.
+    /// The account has expired or was deleted.
     expired: AtomicBool,
     /// An import of its definition could not be made.
     has_unlinked_imports: AtomicBool,
@@ -288,7 +289,7 @@ impl Account {
         }
     }
 
-    /// Its name for log lines.
+    /// The account's name for log lines.
     pub fn trace_label(&self) -> String {
         match self.trust() {
             Some(trust) if !trust.name.is_empty() => format!("{}/{}", self.name, trust.name),
@@ -359,7 +360,7 @@ impl Account {
         *self.limits.lock() = limits;
     }
 
-    /// Its trace destination, for messages with an external trace header.
+    /// The account's trace destination, for messages with an external trace header.
     pub fn trace_destination(&self) -> AccountDestination {
         self.trace_destination.lock().clone()
     }
@@ -379,7 +380,7 @@ impl Account {
         *self.updated.lock() = SystemTime::now();
     }
 
-    /// Its exports and imports.
+    /// The account's exports and imports.
     pub fn definition(&self) -> Arc<Definition> {
         self.definition.read().clone()
     }
@@ -420,12 +421,12 @@ impl Account {
 
     /// Creates the shadows of an internal client's subscription, and keeps them current until it
     /// ends.
-    pub(crate) fn subscribed_internally(self: &Arc<Self>, subscription: &Arc<Subscription>) {
+    pub(crate) fn add_internal_shadows(self: &Arc<Self>, subscription: &Arc<Subscription>) {
         self.shadowed.lock().add(self, subscription);
     }
 
     /// Removes an internal client's subscription and its shadows.
-    pub(crate) fn unsubscribed_internally(&self, subscription: &Arc<Subscription>) {
+    pub(crate) fn unsubscribe_internal(&self, subscription: &Arc<Subscription>) {
         subscription.close();
         imports::remove_shadows(self.shadowed.lock().take(subscription));
         self.unsubscribe(subscription);

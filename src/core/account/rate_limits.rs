@@ -32,11 +32,15 @@ pub struct Limiter {
 impl Limiter {
     /// Creates a limiter, or returns `None` if `limit` is unlimited.
     fn new(limit: RateLimit) -> Option<Arc<Limiter>> {
-        (!limit.is_unlimited()).then(|| {
-            let (messages_spent_until, bytes_spent_until) = Default::default();
-            let created = Instant::now();
-            Arc::new(Limiter { limit, created, messages_spent_until, bytes_spent_until })
-        })
+        if limit.is_unlimited() {
+            return None;
+        }
+        Some(Arc::new(Limiter {
+            limit,
+            created: Instant::now(),
+            messages_spent_until: AtomicU64::new(0),
+            bytes_spent_until: AtomicU64::new(0),
+        }))
     }
 
     /// The configured limit.
@@ -74,13 +78,13 @@ impl Limiter {
 /// The rate limits of a connection, as `/connz` shows them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct RateLimitInfo {
-    /// That of its user.
+    /// The limit of the connection's user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<RateLimit>,
-    /// That of its account.
+    /// The limit of the connection's account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub account: Option<RateLimit>,
-    /// How often it has waited for these, or for the limit of a stream.
+    /// How often the connection has waited for the limit of its user, its account or a stream.
     pub delays: u64,
 }
 
@@ -106,7 +110,7 @@ struct Users {
 }
 
 impl RateLimits {
-    /// Connections compare this once a read to notice changes.
+    /// A counter of changes to the limits, which connections compare once per read.
     #[inline]
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)

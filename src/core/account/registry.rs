@@ -66,12 +66,14 @@ impl Accounts {
             made.set_mappings(None);
             Arc::new(made)
         };
+
         // Of several entries of one name the last is meant, but there is only one `$G`.
         for account in &o.accounts {
             by_name.entry(account.name.clone()).or_insert_with(|| empty(&account.name));
         }
         let global = by_name.entry(GLOBAL_ACCOUNT.to_owned());
         let global = global.or_insert_with(|| empty(GLOBAL_ACCOUNT)).clone();
+
         let name = match o.system_account.as_str() {
             "" if by_name.contains_key(SYSTEM_ACCOUNT) => Some(SYSTEM_ACCOUNT),
             "" => None,
@@ -106,6 +108,7 @@ impl Accounts {
                 Some(entry.or_insert_with(|| empty(SYSTEM_ACCOUNT)).clone())
             }
         };
+
         let accounts = Accounts {
             by_name: RwLock::new(by_name),
             global,
@@ -135,10 +138,13 @@ impl Accounts {
     /// Returns a message for the operator if mappings are invalid; nothing is changed then.
     pub fn configure(&self, o: &Options) -> Result<Changes, String> {
         let _changing = self.changing.lock();
+
+        // Mappings are the only part that can fail, so build them before anything changes.
         let mut mappings = Vec::new();
         for account in &o.accounts {
             mappings.push(Mappings::new(&account.mappings, &o.cluster.name)?);
         }
+
         self.global.rate_limits.set_account_limit(o.rate_limit);
         let mut changes = Changes::default();
         let names: BTreeSet<&str> = o.accounts.iter().map(|a| a.name.as_str()).collect();
@@ -157,6 +163,8 @@ impl Accounts {
             made.set_definition(self.complete(&account.name, Definition::of(account, exists)));
             made.touch();
         }
+
+        // Reset the accounts that the configuration does not name; remove all but permanent ones.
         let with_operators = !o.trusted_keys.is_empty() || !o.operators.is_empty();
         for account in self.all() {
             if names.contains(account.name.as_str()) || account.trust().is_some() {
@@ -179,6 +187,8 @@ impl Accounts {
                 changes.removed.push(account);
             }
         }
+
+        // Imports are resolved last, because they depend on the definitions of other accounts.
         let paths = Paths::default();
         for account in &changes.removed {
             self.link(account, &NoActivations, &paths);
@@ -194,6 +204,7 @@ impl Accounts {
             changes.unlinked.extend(self.link(&account, &NoActivations, &paths).unlinked);
             changes.affected.push(account);
         }
+
         if !changes.removed.is_empty() {
             self.changed();
         }
@@ -229,12 +240,14 @@ impl Accounts {
             self.complete(&account.name, definition)
         });
         account.touch();
+
         let paths = Paths::default();
         let mut changes = Changes {
             unlinked: self.link(account, activations, &paths).unlinked,
             affected: vec![account.clone()],
             removed: Vec::new(),
         };
+
         for other in self.all() {
             let imports = other.definition().exporters().any(|name| name == account.name);
             if other.id == account.id || !imports {

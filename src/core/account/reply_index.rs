@@ -46,7 +46,7 @@ impl ReplyIndex {
         self.count.store(responses.len(), Ordering::Relaxed);
     }
 
-    /// How many there are.
+    /// The number of awaited responses.
     pub(super) fn len(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
@@ -65,6 +65,7 @@ impl ReplyIndex {
             Some(last) => Bound::Excluded(last),
             None => Bound::Included((prefix.into(), Box::default())),
         };
+
         let responses = self.responses.lock();
         let mut found = Vec::new();
         let mut last: Option<&AwaitedReply> = None;
@@ -105,29 +106,29 @@ impl Account {
     #[inline]
     pub fn interest_ended(&self, subject: &[u8]) {
         if self.reply_index.len() > 0 {
-            self.look_at_awaited(subject);
+            self.prune_awaited(subject);
         }
     }
 
     #[cold]
-    fn look_at_awaited(&self, subject: &[u8]) {
+    fn prune_awaited(&self, subject: &[u8]) {
         // Responses that are forwarded to a third account expire only by their timeout.
         if subject.starts_with(REPLY_PREFIX) {
             return;
         }
         let (found, more) = self.reply_index.matching(subject, None, MAX_EXAMINED_PER_TURN);
         if more.is_some() {
-            return self.expiry.look_at(self.id, subject);
+            return self.expiry.queue_check(self.id, subject);
         }
-        self.forget_silent(found);
+        self.forget_without_interest(found);
     }
 
     /// Like `interest_ended`, but checks all matching responses however many there are.
-    pub(super) fn look_at_all_awaited(&self, subject: &[u8]) {
+    pub(super) fn prune_all_awaited(&self, subject: &[u8]) {
         let mut last = None;
         loop {
             let (found, more) = self.reply_index.matching(subject, last, STEP);
-            self.forget_silent(found);
+            self.forget_without_interest(found);
             last = more;
             if last.is_none() {
                 return;
@@ -135,7 +136,7 @@ impl Account {
         }
     }
 
-    fn forget_silent(&self, replies: Vec<(AwaitedReply, Arc<Account>)>) {
+    fn forget_without_interest(&self, replies: Vec<(AwaitedReply, Arc<Account>)>) {
         for ((reply, subject), by) in replies {
             if self.sublist().has_interest(&reply) {
                 continue;

@@ -97,7 +97,7 @@ impl Activations for NoActivations {
 pub(crate) struct Linked {
     /// The imports that could not be made.
     pub unlinked: Vec<Unlinked>,
-    /// Its stream imports changed, so shadow subscriptions must be renewed.
+    /// The account's stream imports changed, so shadow subscriptions must be renewed.
     pub streams_changed: bool,
 }
 
@@ -127,7 +127,7 @@ impl Paths {
 }
 
 /// The imports that were made so far of the account that is being linked.
-struct Made<T> {
+struct ResolvedImports<T> {
     imports: Vec<Arc<T>>,
     /// The imports, indexed by their `to` subject.
     by_subject: SubjectIndex,
@@ -135,18 +135,22 @@ struct Made<T> {
     known: HashMap<(u32, Vec<u8>), usize>,
 }
 
-impl<T> Made<T> {
-    fn new() -> Made<T> {
-        Made { imports: Vec::new(), by_subject: SubjectIndex::default(), known: HashMap::new() }
+impl<T> ResolvedImports<T> {
+    fn new() -> ResolvedImports<T> {
+        ResolvedImports {
+            imports: Vec::new(),
+            by_subject: SubjectIndex::default(),
+            known: HashMap::new(),
+        }
     }
 
     fn find(&self, exporter: &Account, subject: &[u8]) -> Option<&Arc<T>> {
         self.imports.get(*self.known.get(&(exporter.id, subject.to_vec()))?)
     }
 
-    fn push(&mut self, import: Arc<T>, exporter: &Account, subject: &[u8], leads_by: &[u8]) {
+    fn push(&mut self, import: Arc<T>, exporter: &Account, subject: &[u8], to_subject: &[u8]) {
         self.known.entry((exporter.id, subject.to_vec())).or_insert(self.imports.len());
-        self.by_subject.push(leads_by);
+        self.by_subject.push(to_subject);
         self.imports.push(import);
     }
 }
@@ -163,7 +167,8 @@ pub(super) fn link(
     let before = account.stream_imports();
     let of_before = before.iter().map(|import| ((import.exporter.id, &*import.from), import));
     let known: HashMap<(u32, &[u8]), &Arc<StreamImport>> = of_before.collect();
-    let mut made: Made<StreamImport> = Made::new();
+
+    let mut made: ResolvedImports<StreamImport> = ResolvedImports::new();
     for import in &definition.stream_imports {
         let wanted = &import.import;
         let failed =
@@ -174,19 +179,21 @@ pub(super) fn link(
         };
         let there = wanted.subject.as_bytes();
         let known = known.get(&(exporter.id, there)).copied();
-        match stream(account, &exporter, import, known, &made, activations, paths) {
+        match resolve_stream(account, &exporter, import, known, &made, activations, paths) {
             Ok(import) => {
-                let leads_by = import.to.clone();
-                made.push(import, &exporter, there, &leads_by);
+                let to_subject = import.to.clone();
+                made.push(import, &exporter, there, &to_subject);
             }
             Err(reason) => linked.unlinked.push(failed(Some(reason))),
         }
     }
+
     let streams = made.imports;
     linked.streams_changed = !before.iter().map(Arc::as_ptr).eq(streams.iter().map(Arc::as_ptr));
     if linked.streams_changed {
         account.set_stream_imports(streams);
     }
+
     link_services(account, find, activations, paths, &mut linked);
     account.has_unlinked_imports.store(!linked.unlinked.is_empty(), Ordering::Relaxed);
     paths.forget(account);
@@ -211,12 +218,12 @@ fn unlinked(
     }
 }
 
-fn stream(
+fn resolve_stream(
     importer: &Arc<Account>,
     exporter: &Arc<Account>,
     import: &Wanted<wanted::StreamImport>,
     before: Option<&Arc<StreamImport>>,
-    made: &Made<StreamImport>,
+    made: &ResolvedImports<StreamImport>,
     activations: &dyn Activations,
     paths: &Paths,
 ) -> Result<Arc<StreamImport>, String> {
@@ -240,12 +247,15 @@ fn stream(
             return Err("stream import not authorized".to_owned());
         }
     }
+
     let here = StreamImport::local_subject(wanted)?;
     for subject in [here.as_bytes(), there.as_bytes()] {
-        let behind =
-            |account: &Arc<Account>, to: &[u8]| streams_behind(importer, made, account, to, paths);
-        cycle::check(importer.id as usize, numbered(exporter), subject, behind)?;
+        let next_hop = |account: &Arc<Account>, to: &[u8]| {
+            next_stream_hops(importer, made, account, to, paths)
+        };
+        cycle::check(importer.id as usize, numbered(exporter), subject, next_hop)?;
     }
+
     if made.find(exporter, there.as_bytes()).is_some() {
         return Err("stream import already exists".to_owned());
     }
@@ -258,38 +268,38 @@ fn stream(
 
 /// Returns the next hops of the cycle check: the stream imports that deliver `to` into `account`.
 /// `made` holds the imports of `importer` that are not installed yet.
-fn streams_behind(
+fn next_stream_hops(
     importer: &Account,
-    made: &Made<StreamImport>,
+    made: &ResolvedImports<StreamImport>,
     account: &Account,
     to: &[u8],
     paths: &Paths,
-) -> Vec<Behind> {
+) -> Vec<NextHop> {
     if account.definition().exported_streams().covering(to).is_none() {
         return Vec::new();
     }
-    let behind = |i: &Arc<StreamImport>| behind(&i.exporter, to, &i.to, &i.to);
+    let next_hop = |i: &Arc<StreamImport>| next_hop(&i.exporter, to, &i.to, &i.to);
     if account.id == importer.id {
-        return found(&made.imports, &made.by_subject, to, behind);
+        return found(&made.imports, &made.by_subject, to, next_hop);
     }
     let live = account.stream_imports();
     let index = Paths::of(&paths.streams, account, live.iter().map(|import| &import.to));
-    found(&live, &index, to, behind)
+    found(&live, &index, to, next_hop)
 }
 
-/// Applies `behind` to the imports whose subjects collide with `subject`.
+/// Applies `next_hop` to the imports whose subjects collide with `subject`.
 fn found<T>(
     imports: &[Arc<T>],
     index: &SubjectIndex,
     subject: &[u8],
-    behind: impl Fn(&Arc<T>) -> Option<Behind>,
-) -> Vec<Behind> {
+    next_hop: impl Fn(&Arc<T>) -> Option<NextHop>,
+) -> Vec<NextHop> {
     let places = index.colliding(subject).into_iter();
-    places.filter_map(|place| behind(imports.get(place)?)).collect()
+    places.filter_map(|place| next_hop(imports.get(place)?)).collect()
 }
 
 /// A hop of the cycle check: an exporting account, and the subject to follow there.
-type Behind = (Numbered<Arc<Account>>, Vec<u8>);
+type NextHop = (Numbered<Arc<Account>>, Vec<u8>);
 
 fn numbered(account: &Arc<Account>) -> Numbered<Arc<Account>> {
     (account.id as usize, account.clone())
@@ -297,7 +307,12 @@ fn numbered(account: &Arc<Account>) -> Numbered<Arc<Account>> {
 
 /// Returns the hop to `exporter` if the import's subject `to` collides with `subject`. The hop
 /// follows `narrowed` if that is a subset of `subject`.
-fn behind(exporter: &Arc<Account>, subject: &[u8], to: &[u8], narrowed: &[u8]) -> Option<Behind> {
+fn next_hop(
+    exporter: &Arc<Account>,
+    subject: &[u8],
+    to: &[u8],
+    narrowed: &[u8],
+) -> Option<NextHop> {
     subjects_collide(subject, to).then(|| {
         let next = if is_subset_match(narrowed, subject) { narrowed } else { subject };
         (numbered(exporter), next.to_vec())
@@ -320,7 +335,8 @@ fn link_services(
             known.entry((import.exporter.id, &import.wanted.to)).or_default().push(place);
         }
     }
-    let mut services: Made<Subscription> = Made::new();
+
+    let mut services: ResolvedImports<Subscription> = ResolvedImports::new();
     for import in &definition.service_imports {
         let wanted = &import.import;
         let failed =
@@ -329,7 +345,8 @@ fn link_services(
             linked.unlinked.push(failed(None));
             continue;
         };
-        let export = service(account, &exporter, import, &services, activations, paths);
+
+        let export = check_service(account, &exporter, import, &services, activations, paths);
         let made = export.and_then(|export| {
             let same = |old: &Arc<Subscription>| match &old.to {
                 Destination::Service(s) => {
@@ -346,6 +363,7 @@ fn link_services(
             {
                 return Ok(old.clone());
             }
+
             let import = ServiceImport::new(account, &exporter, export, wanted, import.automatic)?;
             let subject = import.from.clone();
             let to = Destination::Service(Arc::new(import));
@@ -362,6 +380,7 @@ fn link_services(
             Err(reason) => linked.unlinked.push(failed(Some(reason))),
         }
     }
+
     account.set_service_imports(services.imports);
     for (old, kept) in before.iter().zip(kept) {
         if !kept {
@@ -373,11 +392,11 @@ fn link_services(
 }
 
 /// Checks a service import and returns the export that allows it.
-fn service(
+fn check_service(
     importer: &Arc<Account>,
     exporter: &Arc<Account>,
     import: &Wanted<wanted::ServiceImport>,
-    made: &Made<Subscription>,
+    made: &ResolvedImports<Subscription>,
     activations: &dyn Activations,
     paths: &Paths,
 ) -> Result<Arc<super::import_export::ServiceExport>, String> {
@@ -386,6 +405,7 @@ fn service(
     if !is_valid_subject(here) || !is_valid_subject(there) {
         return Err("invalid subject".to_owned());
     }
+
     let definition = exporter.definition();
     let found = definition.service_export(&wanted.subject);
     let allowed = found.filter(|(export, exact)| {
@@ -403,11 +423,14 @@ fn service(
     let Some((export, _)) = allowed else {
         return Err("service import not authorized".to_owned());
     };
+
     let searched =
         if subject_has_wildcard(there) { transform_untokenize(here).0 } else { here.to_vec() };
-    let behind =
-        |account: &Arc<Account>, from: &[u8]| services_behind(importer, made, account, from, paths);
-    cycle::check(importer.id as usize, numbered(exporter), &searched, behind)?;
+    let next_hop = |account: &Arc<Account>, from: &[u8]| {
+        next_service_hops(importer, made, account, from, paths)
+    };
+    cycle::check(importer.id as usize, numbered(exporter), &searched, next_hop)?;
+
     if let Some(duplicate) = made.find(exporter, here).and_then(service_of) {
         return Err(format!(
             "duplicate service import subject {}, previously used in import for account {}, \
@@ -429,24 +452,24 @@ fn service_of(subscription: &Arc<Subscription>) -> Option<&Arc<ServiceImport>> {
 
 /// Returns the next hops of the cycle check: the service imports that forward `from` out of
 /// `account`. `made` holds the imports of `importer` that are not installed yet.
-fn services_behind(
+fn next_service_hops(
     importer: &Account,
-    made: &Made<Subscription>,
+    made: &ResolvedImports<Subscription>,
     account: &Account,
     from: &[u8],
     paths: &Paths,
-) -> Vec<Behind> {
-    let behind = |import: &Arc<Subscription>| {
+) -> Vec<NextHop> {
+    let next_hop = |import: &Arc<Subscription>| {
         let import = service_of(import)?;
-        behind(&import.exporter, from, &import.to, &import.from)
+        next_hop(&import.exporter, from, &import.to, &import.from)
     };
     if account.id == importer.id {
-        return found(&made.imports, &made.by_subject, from, behind);
+        return found(&made.imports, &made.by_subject, from, next_hop);
     }
     let live = account.service_imports();
     let subjects = live.iter().map(|import| service_of(import).map_or(&[][..], |i| &i.to));
     let index = Paths::of(&paths.services, account, subjects);
-    found(&live, &index, from, behind)
+    found(&live, &index, from, next_hop)
 }
 
 #[cfg(test)]

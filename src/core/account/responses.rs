@@ -35,7 +35,7 @@ pub struct Response {
     pub requestor: Arc<Account>,
     /// The account that answers.
     pub responder: Arc<Account>,
-    /// Its reply subject.
+    /// The reply subject of the request.
     pub reply: Arc<[u8]>,
     /// The service.
     pub export: Arc<ServiceExport>,
@@ -143,8 +143,10 @@ impl Responses {
             subject.extend_from_slice(response.responder.results().suffix());
         }
         let deadline = response.deadline();
+
         // Index it first: any thread that finds it in the table may remove it from both places.
-        let (requestor, reply) = (response.requestor.clone(), response.reply.clone());
+        let requestor = response.requestor.clone();
+        let reply = response.reply.clone();
         requestor.reply_index.add(&response, &subject);
         let recorded = {
             let mut waiting = self.waiting.lock();
@@ -167,6 +169,7 @@ impl Responses {
                 return None;
             }
         }
+
         self.expiry.wake_by(deadline);
         Some(subject)
     }

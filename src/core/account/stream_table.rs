@@ -55,10 +55,12 @@ impl<T> StreamTable<T> {
     }
 
     pub(super) fn remove(&self, name: &str) {
-        self.0.write().take_if(|streams| {
-            streams.remove(name);
-            streams.by_name.is_empty()
-        });
+        let mut all = self.0.write();
+        let Some(streams) = all.as_mut() else { return };
+        streams.remove(name);
+        if streams.by_name.is_empty() {
+            *all = None;
+        }
     }
 }
 

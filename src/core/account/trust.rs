@@ -30,7 +30,7 @@ pub struct Trust {
     pub disallow_bearer: bool,
     /// The permissions of users whose JWTs have none.
     pub default_permissions: Option<Arc<Permissions>>,
-    /// Its JetStream limits; `None` if it may not use JetStream.
+    /// The account's JetStream limits; `None` if it may not use JetStream.
     pub jetstream: Option<Tiers>,
     /// `cluster_traffic: owner`: its streams and consumers replicate in this account.
     pub owns_cluster_traffic: bool,

@@ -72,7 +72,7 @@ impl Policy {
 /// The login details that the connection's reactor passes to the callout thread.
 #[derive(Clone, Debug)]
 pub struct Presented {
-    /// Its CONNECT options.
+    /// The connection's CONNECT options.
     pub options: ConnectOptions,
     /// The challenge in its INFO.
     pub nonce: String,
@@ -88,10 +88,10 @@ pub struct Presented {
 pub struct CalloutRequest {
     /// The connection.
     pub client: Arc<ClientShared>,
-    /// Its login details.
+    /// The connection's login details.
     pub presented: Presented,
     /// The callout that applies.
-    pub subjected: CalloutTarget,
+    pub callout_target: CalloutTarget,
 }
 
 /// The result of an auth callout.

@@ -11,13 +11,14 @@ use std::sync::Arc;
 /// What a connection presents.
 #[non_exhaustive]
 pub struct LoginRequest<'a> {
-    /// Its CONNECT, with user, password, token, nkey and signature. Nothing of it is verified.
+    /// The connection's CONNECT, with user, password, token, nkey and signature. Nothing of it is
+    /// verified.
     pub connect: &'a ConnectOptions,
     /// The challenge in its INFO.
     pub nonce: &'a str,
     /// How it is connected.
     pub kind: ConnectionType,
-    /// Its address; `None` in the process and on the Unix socket.
+    /// The connection's address; `None` in the process and on the Unix socket.
     pub address: Option<IpAddr>,
     /// The names in its TLS certificate, if it presented one.
     pub certificate: Option<&'a Peer>,

@@ -1,7 +1,7 @@
 //! Permission checks at delivery: filters out denied subjects that a wildcard subscription would
 //! match, and tracks the reply subjects that the connection may respond to.
 //!
-//! Any thread may deliver to a connection, so a screen is behind a lock; connections without such
+//! Any thread may deliver to a connection, so a filter is behind a lock; connections without such
 //! permissions have none, and a flag says so (see `ClientShared`).
 
 use super::permission_cache::PermissionCache;
@@ -26,7 +26,7 @@ struct Reply {
     uses: i64,
 }
 
-/// The screen of one connection.
+/// The delivery filter of one connection.
 pub struct DeliveryFilter {
     permissions: Arc<Permissions>,
     /// Set once a subscription can match denied messages.
@@ -45,7 +45,7 @@ impl DeliveryFilter {
         &self.permissions
     }
 
-    /// A screen that lets everything pass.
+    /// Creates a filter that lets everything pass.
     pub fn new(permissions: Arc<Permissions>) -> DeliveryFilter {
         DeliveryFilter {
             permissions,
@@ -57,8 +57,8 @@ impl DeliveryFilter {
         }
     }
 
-    /// The screen of a connection whose permissions have changed: it keeps the replies it may
-    /// answer to, within the limits of the new permissions.
+    /// Creates the filter of a connection whose permissions have changed. It keeps the reply
+    /// subjects that the connection may respond to, within the limits of the new permissions.
     pub fn after(
         before: Option<Box<DeliveryFilter>>,
         permissions: Arc<Permissions>,
@@ -104,7 +104,7 @@ impl DeliveryFilter {
     pub fn delivered(&mut self, reply: &[u8], now: Instant) {
         if self.permissions.responses().is_none()
             || self.permissions.may_publish(reply)
-            // As in the reference, a grant that is still good is used once instead of renewed.
+            // As in the Go server, a grant that is still good is used once instead of renewed.
             || self.takes_reply(reply, now)
         {
             return;

@@ -78,6 +78,7 @@ pub(crate) fn decide(
         }
         Err(_) => return Err(denied("Authentication requires a user JWT")),
     };
+
     if claims.user.proxy_required && !trusted_proxy {
         return Err(Denial::proxy_required());
     }
@@ -87,6 +88,7 @@ pub(crate) fn decide(
         let issues = texts.join(" ");
         return Err(denied(format!("User JWT no longer valid: &{{Issues:[{issues}]}}")));
     }
+
     let name = claims.account().to_owned();
     if !operators.pinned.is_empty() && !operators.pinned.contains(&name) {
         let text = format!("Account {name} not listed as operator pinned account");
@@ -97,22 +99,25 @@ pub(crate) fn decide(
     {
         return Err(denied(format!("Account JWT lookup error: {error}")));
     }
-    let known = (attempt.find)(&name);
-    let known = known.and_then(|account| account.trust().map(|trust| (account, trust)));
-    let Some((account, trust)) = known.filter(|(account, _)| {
+
+    let is_usable = |account: &Account| {
         let is_opening = account.is_opening.load(std::sync::atomic::Ordering::Relaxed);
         // An account that is still expired after the fetch is rejected below.
         (!account.is_expired() && !is_opening) || attempt.fetched.is_some()
-    }) else {
+    };
+    let known = (attempt.find)(&name);
+    let known = known.and_then(|account| account.trust().map(|trust| (account, trust)));
+    let Some((account, trust)) = known.filter(|(account, _)| is_usable(account)) else {
         if attempt.fetched.is_some() {
             return Err(denied("Account JWT lookup error: account missing"));
         }
         return Ok(Decision::Fetch(name));
     };
+
     if !operators.trusted.contains(&trust.issuer) {
         return Err(denied("Account JWT not signed by trusted operator"));
     }
-    let scope = sign_off(&mut claims, &trust)?;
+    let scope = check_signer(&mut claims, &trust)?;
     // Check again: the signing key's scope may require a proxy too.
     if claims.user.proxy_required && !trusted_proxy {
         return Err(Denial::proxy_required());
@@ -123,6 +128,7 @@ pub(crate) fn decide(
     if claims.user.bearer_token && trust.disallow_bearer {
         return Err(denied("Account does not allow bearer tokens"));
     }
+
     check_connection(&claims, attempt)?;
     if trust.is_revoked(&claims.base.subject, claims.base.issued_at) {
         return Err(denied("User authentication revoked"));
@@ -135,10 +141,11 @@ pub(crate) fn decide(
         let text = "Outside connect times".to_owned();
         return Err(Denial { error: Some(text), ..Denial::plain() });
     };
+
     // The service is asked about users of the account only: whoever is refused here never reaches
     // it.
     if let Some(external) = &trust.external {
-        attempt.subjected = Some(CalloutTarget {
+        attempt.callout_target = Some(CalloutTarget {
             policy: Policy::Account(account.clone(), external.clone()),
             single_user: None,
             kind: attempt.kind,
@@ -146,6 +153,7 @@ pub(crate) fn decide(
             trusted_proxy,
         });
     }
+
     let user = user_of(claims, account, &trust, scope, now, range);
     Ok(Decision::Granted(Some(Arc::new(user))))
 }
@@ -156,7 +164,7 @@ fn denied(text: impl Into<String>) -> Denial {
 
 /// Checks that one of the account's keys signed the user, and applies that key's scope to the
 /// claims.
-fn sign_off(claims: &mut UserClaims, trust: &Trust) -> Result<Option<Scope>, Denial> {
+fn check_signer(claims: &mut UserClaims, trust: &Trust) -> Result<Option<Scope>, Denial> {
     let Some(scope) = trust.signer(&claims.base.issuer) else {
         return Err(denied("User JWT issuer is not known"));
     };
@@ -220,6 +228,7 @@ pub(crate) fn user_of(
         Some(configured) => Some(Arc::new(Permissions::compile(&configured).0)),
         None => trust.default_permissions.clone(),
     };
+
     let expires = (claims.base.expires != 0).then(|| {
         let seconds = claims.base.expires.saturating_sub(now);
         Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
@@ -228,6 +237,7 @@ pub(crate) fn user_of(
         (Some(a), Some(b)) => Some(a.min(b)),
         (a, b) => a.or(b),
     };
+
     let (connection_types, _) = connection_types(&claims);
     let proxy_required = claims.user.proxy_required;
     // An authorization service signs for accounts that it has no key of.
@@ -245,6 +255,7 @@ pub(crate) fn user_of(
         max_payload: clamp(claims.user.max_payload),
         valid_for,
     };
+
     let user = User::new(claims.base.subject, account);
     User { permissions, connection_types, proxy_required, token: Some(Box::new(token)), ..user }
 }
@@ -266,6 +277,7 @@ pub(crate) fn permissions(claimed: &Claimed) -> Option<Configured> {
             deny: lists.deny.clone().unwrap_or_default(),
         })
     };
+
     let mut publish = lists(&claimed.publish);
     let responses = claimed.responses.map(|responses| {
         // A response permission denies all other publishing, unless there is an allow list.

@@ -71,7 +71,9 @@ impl KeyCache {
     pub fn start(&self, log: &Arc<Logger>) -> &SyncSender<Waiter> {
         self.waiters.get_or_init(|| {
             let (sender, waiters) = mpsc::sync_channel(MAX_WAITING);
-            let (source, state, own_log) = (self.source.clone(), self.state.clone(), log.clone());
+            let source = self.source.clone();
+            let state = self.state.clone();
+            let own_log = log.clone();
             let thread = std::thread::Builder::new().name("oidc-keys".to_owned());
             if let Err(error) = thread.spawn(move || renew(&source, &state, &waiters, &own_log)) {
                 log.errorf(format_args!("No thread to fetch OIDC keys: {error}"));
@@ -107,12 +109,16 @@ fn renew(source: &KeySource, state: &State, waiters: &Receiver<Waiter>, log: &Lo
                 last_error = Some(error);
             }
         }
+
         // Logins that arrived during the fetch may need a newer key, so they wait for the next one.
         // The first fetch is the exception: it most likely brought their keys.
         if before.count() == 0 {
             waiting.extend(waiters.try_iter().take(MAX_WAITING));
         }
-        waiting.drain(..).for_each(|waiter| waiter());
+        for waiter in waiting.drain(..) {
+            waiter();
+        }
+
         std::thread::sleep(MIN_INTERVAL);
         let interval =
             if last_error.is_some() { source.refresh.min(RETRY_AFTER) } else { source.refresh };

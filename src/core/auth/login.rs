@@ -1,8 +1,8 @@
 //! A login: authenticates a connection's credentials and yields its user.
 //!
 //! Every connection that logs in owns a [`Login`], whatever its protocol. Most logins are decided
-//! at once. Otherwise the connection is not read ([`Step::Waits`]) until the result arrives through
-//! its reactor: of a password hash ([`Login::password_checked`]), an account fetch
+//! at once. Otherwise the connection is not read ([`LoginStep::Waits`]) until the result arrives
+//! through its reactor: of a password hash ([`Login::password_checked`]), an account fetch
 //! ([`Login::account_fetched`]) or an auth callout ([`Login::callout_replied`]).
 //!
 //! Routes and gateways use the simple case ([`Login::begin_simple`]): one configured user, and no
@@ -26,7 +26,7 @@ use std::sync::Arc;
 /// What made a connection authenticate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoginTrigger {
-    /// Its first CONNECT.
+    /// The connection's first CONNECT.
     FirstConnect,
     /// A repeated CONNECT.
     LaterConnect,
@@ -41,7 +41,7 @@ pub enum LoginTrigger {
 enum Phase {
     /// No credentials have been presented yet.
     Awaited,
-    /// Its password is being compared with a hash.
+    /// The connection's password is being compared with a hash.
     Hashing(Box<Hashing>),
     /// The account of its user, or the keys of its token's issuer, are being fetched.
     Fetching(LoginTrigger),
@@ -60,7 +60,7 @@ struct Hashing {
     trigger: LoginTrigger,
     hash: Secret,
     /// The auth callout that applies afterwards.
-    subjected: Option<CalloutTarget>,
+    callout_target: Option<CalloutTarget>,
     /// The configuration changed during the check, so the login must be decided again.
     outdated: bool,
 }
@@ -72,7 +72,7 @@ struct Compared {
 }
 
 /// What the connection must do next.
-pub enum Step {
+pub enum LoginStep {
     /// Stop reading the connection until the pending result arrives.
     Waits,
     /// The connection is let in, as that user.
@@ -156,7 +156,7 @@ impl Login {
 
     /// Discards what is cached about the previous credentials, because the connection presents new
     /// ones.
-    pub fn presents_anew(&mut self) {
+    pub fn reset_credential_cache(&mut self) {
         self.identity_filled_in = false;
         self.compared = None;
     }
@@ -172,7 +172,7 @@ impl Login {
     }
 
     /// Logs in again, after a change of the configuration.
-    pub fn renew(&mut self, client: &Arc<ClientShared>) -> Step {
+    pub fn renew(&mut self, client: &Arc<ClientShared>) -> LoginStep {
         if std::mem::take(&mut self.identity_filled_in) {
             self.options.user.clear();
             self.options.pass.clear();
@@ -182,7 +182,7 @@ impl Login {
     }
 
     /// Logs in with what the connection presents.
-    pub fn begin(&mut self, client: &Arc<ClientShared>, trigger: LoginTrigger) -> Step {
+    pub fn begin(&mut self, client: &Arc<ClientShared>, trigger: LoginTrigger) -> LoginStep {
         self.decide(client, trigger, None)
     }
 
@@ -195,7 +195,8 @@ impl Login {
         configured: (&str, &Secret),
         by_certificate: Option<bool>,
     ) -> Check {
-        (self.options.user, self.options.pass) = (user.to_owned(), pass.to_owned());
+        self.options.user = user.to_owned();
+        self.options.pass = pass.to_owned();
         let check = by_certificate.map_or_else(|| self.compare(configured), Check::Done);
         let configured = Box::new((configured.0.to_owned(), configured.1.clone()));
         self.phase = Phase::Simple { configured, is_hashing: matches!(check, Check::Slow(_)) };
@@ -229,7 +230,7 @@ impl Login {
         client: &Arc<ClientShared>,
         trigger: LoginTrigger,
         fetched: Option<Fetched>,
-    ) -> Step {
+    ) -> LoginStep {
         self.phase = Phase::Decided;
         let server = client.server.clone();
         let nobody = |o: &ConnectOptions| o.user.is_empty() && o.nkey.is_empty();
@@ -245,11 +246,12 @@ impl Login {
             address: client.peer().ip().to_canonical(),
             now: Timestamp::now(),
             find: &|name| server.account(name),
-            subjected: None,
+            callout_target: None,
             fetched,
         };
         let decision = server.authenticator().decide(&mut attempt);
-        let Attempt { warning, proxy, debug, subjected, .. } = attempt;
+
+        let Attempt { warning, proxy, debug, callout_target, .. } = attempt;
         if let Some(text) = debug {
             client.debug(format_args!("{text}"));
         }
@@ -260,24 +262,27 @@ impl Login {
             client.set_proxy_key(&key);
         }
         self.identity_filled_in |= came_as_nobody && !nobody(&self.options);
+
         match decision {
-            Decision::Granted(user) => self.decided(client, trigger, Ok(user), subjected),
-            Decision::Denied(denial) => self.decided(client, trigger, Err(denial), subjected),
+            Decision::Granted(user) => self.decided(client, trigger, Ok(user), callout_target),
+            Decision::Denied(denial) => self.decided(client, trigger, Err(denial), callout_target),
             Decision::Fetch(account) => {
                 if server.fetch_account(account, client.clone()) {
                     self.phase = Phase::Fetching(trigger);
-                    return Step::Waits;
+                    return LoginStep::Waits;
                 }
                 self.decide(client, trigger, Some(Err("account missing".to_owned())))
             }
             Decision::FetchKeys(keys) => {
                 // Capture only the token: a client that hangs up must not be kept alive until the
                 // fetch ends.
-                let (owner, reactor, token) = (server.clone(), client.reactor, client.token());
+                let owner = server.clone();
+                let reactor = client.reactor;
+                let token = client.token();
                 let done = move || owner.notify(reactor, token, Notice::AccountFetched(Ok(())));
                 if keys.refresh(&server.log, Box::new(done)) {
                     self.phase = Phase::Fetching(trigger);
-                    return Step::Waits;
+                    return LoginStep::Waits;
                 }
                 self.decide(client, trigger, Some(Ok(())))
             }
@@ -286,13 +291,13 @@ impl Login {
                     && compared.hash == *hashed.hash()
                 {
                     let result = if compared.matches { Ok(user) } else { Err(Denial::plain()) };
-                    return self.decided(client, trigger, result, subjected);
+                    return self.decided(client, trigger, result, callout_target);
                 }
                 let hash = hashed.hash().clone();
-                let hashing = Hashing { user, trigger, hash, outdated: false, subjected };
+                let hashing = Hashing { user, trigger, hash, outdated: false, callout_target };
                 self.phase = Phase::Hashing(Box::new(hashing));
                 server.hash_pool.check(client.clone(), hashed);
-                Step::Waits
+                LoginStep::Waits
             }
         }
     }
@@ -303,14 +308,18 @@ impl Login {
         &mut self,
         client: &Arc<ClientShared>,
         fetched: Fetched,
-    ) -> Option<Step> {
+    ) -> Option<LoginStep> {
         let Phase::Fetching(trigger) = self.phase else { return None };
         Some(self.decide(client, trigger, Some(fetched)))
     }
 
     /// Continues with the result of a password check. Returns `None` if the login is not waiting
     /// for one.
-    pub fn password_checked(&mut self, client: &Arc<ClientShared>, matches: bool) -> Option<Step> {
+    pub fn password_checked(
+        &mut self,
+        client: &Arc<ClientShared>,
+        matches: bool,
+    ) -> Option<LoginStep> {
         if !self.is_hashing() {
             return None;
         }
@@ -324,7 +333,7 @@ impl Login {
             return Some(self.begin(client, hashing.trigger));
         }
         let result = if matches { Ok(hashing.user) } else { Err(Denial::plain()) };
-        Some(self.decided(client, hashing.trigger, result, hashing.subjected))
+        Some(self.decided(client, hashing.trigger, result, hashing.callout_target))
     }
 
     /// Takes the server's own decision, which an auth callout may have to confirm or override.
@@ -333,25 +342,29 @@ impl Login {
         client: &Arc<ClientShared>,
         trigger: LoginTrigger,
         result: Result<Option<Arc<User>>, Denial>,
-        subjected: Option<CalloutTarget>,
-    ) -> Step {
+        callout_target: Option<CalloutTarget>,
+    ) -> LoginStep {
         let user = result.as_ref().ok().and_then(Option::as_ref);
-        // The account that gets the event if the server itself refuses the connection.
         let server = &client.server;
-        let hears = subjected.as_ref().and_then(|subjected| subjected.policy.account(server));
-        let requested = subjected.filter(|subjected| {
+        // The account that gets the event if the server itself refuses the connection.
+        let event_account = callout_target
+            .as_ref()
+            .and_then(|callout_target| callout_target.policy.account(server));
+
+        let requested = callout_target.filter(|callout_target| {
             let account = user.map(|user| user.account.name.as_str());
             let account = account.filter(|name| *name != GLOBAL_ACCOUNT);
             // Use the authenticated identity. Other fields of the CONNECT prove nothing: they could
             // name one of the service's own users and so bypass the callout.
             let known_as = match (&result, user) {
                 (Ok(_), Some(user)) => user.name.clone(),
-                (Ok(_), None) => subjected.single_user.clone().unwrap_or_default(),
+                (Ok(_), None) => callout_target.single_user.clone().unwrap_or_default(),
                 (Err(_), _) => self.presents_as(None),
             };
-            subjected.policy.delegates(&known_as, account)
+            callout_target.policy.delegates(&known_as, account)
         });
-        if let Some(subjected) = requested {
+
+        if let Some(callout_target) = requested {
             let token = user.and_then(|user| user.token.as_ref());
             let presented = Presented {
                 options: (*self.options).clone(),
@@ -361,17 +374,18 @@ impl Login {
                 tags: token.map(|token| token.tags.clone()).unwrap_or_default(),
             };
             let account = user.map(|user| user.account.clone());
-            let ask = CalloutRequest { client: client.clone(), presented, subjected };
+            let ask = CalloutRequest { client: client.clone(), presented, callout_target };
             if server.call_out(ask) {
                 self.phase = Phase::CallingOut(trigger, account);
-                return Step::Waits;
+                return LoginStep::Waits;
             }
             let denial = Denial::of(ClosedState::AuthenticationViolation);
-            return Step::RefusedByService(denial, account);
+            return LoginStep::RefusedByService(denial, account);
         }
+
         match result {
             Ok(user) => self.granted(client, trigger, user),
-            Err(denial) => Step::Refused(denial, hears),
+            Err(denial) => LoginStep::Refused(denial, event_account),
         }
     }
 
@@ -397,12 +411,13 @@ impl Login {
         &mut self,
         client: &Arc<ClientShared>,
         outcome: Outcome,
-    ) -> Option<Step> {
+    ) -> Option<LoginStep> {
         let Phase::CallingOut(trigger, account) = &mut self.phase else { return None };
-        let (trigger, account) = (*trigger, account.take());
+        let trigger = *trigger;
+        let account = account.take();
         self.phase = Phase::Decided;
         Some(match outcome {
-            Outcome::Refused(reason) => Step::RefusedByService(Denial::of(reason), account),
+            Outcome::Refused(reason) => LoginStep::RefusedByService(Denial::of(reason), account),
             Outcome::Granted(user, name) => {
                 self.options.jwt.clear();
                 if !name.is_empty() {
@@ -420,7 +435,7 @@ impl Login {
         client: &ClientShared,
         trigger: LoginTrigger,
         user: Option<Arc<User>>,
-    ) -> Step {
+    ) -> LoginStep {
         if let Some(user) = &user
             && user.token.is_none()
             && user.name != self.options.nkey
@@ -428,6 +443,7 @@ impl Login {
             // That nkey was never verified.
             self.options.nkey.clear();
         }
+
         self.user = user.as_ref().filter(|user| user.token.is_some()).cloned();
         let issuer = match user.as_ref().map(|user| (&user.token, user)) {
             Some((Some(token), _)) => token.issuer.clone(),
@@ -438,12 +454,13 @@ impl Login {
             _ => String::new(),
         };
         client.update_details(|d| d.update_token(|token| token.shown.issuer_key = issuer));
-        self.say_authenticated(client);
-        Step::Granted(trigger, user)
+
+        self.log_authenticated(client);
+        LoginStep::Granted(trigger, user)
     }
 
     /// Logs the details of a JWT user at debug level.
-    fn say_authenticated(&self, client: &ClientShared) {
+    fn log_authenticated(&self, client: &ClientShared) {
         if self.options.jwt.is_empty() || !client.server.log.debug_enabled() {
             return;
         }
@@ -463,6 +480,7 @@ impl Login {
             quote(&trust.issuer),
             user.account.mappings().is_some()
         ));
+
         let denied = user.permissions.as_ref().map(|permissions| permissions.denied_jetstream());
         if let Some([publish, subscribe]) = denied
             && !(publish.is_empty() && subscribe.is_empty())

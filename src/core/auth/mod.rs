@@ -172,7 +172,7 @@ fn certified_kinds(o: &Options) -> Vec<ConnectionType> {
 
 /// A connection that wants to authenticate.
 pub struct Attempt<'a> {
-    /// Its CONNECT options; the credentials of `no_auth_user` may be filled in.
+    /// The connection's CONNECT options; the credentials of `no_auth_user` may be filled in.
     pub options: &'a mut ConnectOptions,
     /// The challenge in its INFO, empty if there was none.
     pub nonce: &'a str,
@@ -193,7 +193,7 @@ pub struct Attempt<'a> {
     /// Finds accounts by name.
     pub find: &'a dyn Fn(&str) -> Option<Arc<Account>>,
     /// Output: the auth callout that applies.
-    pub subjected: Option<CalloutTarget>,
+    pub callout_target: Option<CalloutTarget>,
     /// The result of an earlier [`Decision::Fetch`] or [`Decision::FetchKeys`] for the same
     /// attempt.
     pub fetched: Option<Fetched>,
@@ -202,8 +202,8 @@ pub struct Attempt<'a> {
 impl Attempt<'_> {
     /// Records for the auth callout whether the user must connect through a trusted proxy.
     fn needs_proxy(&mut self, required: bool) {
-        if let Some(subjected) = &mut self.subjected {
-            subjected.proxy_required = required;
+        if let Some(callout_target) = &mut self.callout_target {
+            callout_target.proxy_required = required;
         }
     }
 }
@@ -315,6 +315,7 @@ impl Authenticator {
             });
             users.insert(user.username.clone(), entry);
         }
+
         let mut nkeys = HashMap::new();
         for user in &o.nkeys {
             let entry = Arc::new(User {
@@ -326,6 +327,7 @@ impl Authenticator {
             });
             nkeys.insert(user.nkey.clone(), entry);
         }
+
         let single = Single::new(&o.authorization, &o.username, &o.password);
         let trusted = o.proxies.as_ref().map(|p| p.trusted.as_slice()).unwrap_or_default();
         let no_auth_user = internal_user.unwrap_or(&o.no_auth_user).to_owned();
@@ -337,6 +339,7 @@ impl Authenticator {
             };
             users.insert(name.to_owned(), Arc::new(entry));
         }
+
         let mut errors = compiled.errors;
         if let Some(callout) = &o.auth_callout {
             let account = &callout.account;
@@ -351,6 +354,7 @@ impl Authenticator {
                     .map(|name| format!("Authorization callout user {} not valid", quote(name))),
             );
         }
+
         let standard = ListenerAuth {
             single,
             no_auth_user,
@@ -369,6 +373,7 @@ impl Authenticator {
             leafnode_over_websocket.no_auth_user.clone_from(&w.no_auth_user);
         }
         let http = ListenerAuth::own(&standard, &o.http_gateway.tls, Single::None, "");
+
         Authenticator {
             users,
             nkeys,
@@ -502,8 +507,9 @@ impl Authenticator {
         if let Some(custom) = &self.custom {
             return custom::decide(custom, attempt);
         }
+
         if let Some(callout) = &self.callout {
-            attempt.subjected = Some(CalloutTarget {
+            attempt.callout_target = Some(CalloutTarget {
                 policy: Policy::Configured(callout.clone()),
                 single_user: None,
                 kind: attempt.kind,
@@ -514,6 +520,7 @@ impl Authenticator {
         if !self.required_for(attempt.kind) {
             return Decision::Granted(None);
         }
+
         if let Some(operators) = &self.operators {
             return jwt_user::decide(operators, attempt, trusted_proxy)
                 .unwrap_or_else(Decision::Denied);
@@ -521,6 +528,7 @@ impl Authenticator {
         if let Some(decision) = self.oidc.decide(attempt, self.proxy_required && !trusted_proxy) {
             return decision;
         }
+
         let anonymous = attempt.options.user.is_empty()
             && attempt.options.pass.is_empty()
             && attempt.options.auth_token.is_empty();
@@ -529,6 +537,7 @@ impl Authenticator {
             Ok(None) => {}
             Err(denial) => return Decision::Denied(denial),
         }
+
         if !self.users.is_empty() {
             let listener_auth = self.listener_auth(attempt.kind);
             if listener_auth.maps_certificates {
@@ -545,6 +554,7 @@ impl Authenticator {
                 return self.decide_user(attempt, trusted_proxy);
             }
         }
+
         self.decide_single(attempt, trusted_proxy)
     }
 
@@ -647,6 +657,7 @@ impl Authenticator {
                 Candidate::Name(name) => self.user_of_name(name, kind),
             })
         });
+
         let Some(user) = found else {
             let text = match peer {
                 Some(peer) => format!("User in cert [{}], not found", quote(&peer.subject)),
@@ -654,6 +665,7 @@ impl Authenticator {
             };
             return Decision::Denied(Denial::because(text));
         };
+
         attempt.warning = ignored_user_warning(&attempt.options.user);
         attempt.options.user.clone_from(&user.name);
         self.decide_user(attempt, trusted)
@@ -699,8 +711,8 @@ impl Authenticator {
             Single::Token(token) => compare(token, &attempt.options.auth_token, None),
             Single::User { name, password } => {
                 if *name == attempt.options.user {
-                    if let Some(subjected) = &mut attempt.subjected {
-                        subjected.single_user = Some(name.clone());
+                    if let Some(callout_target) = &mut attempt.callout_target {
+                        callout_target.single_user = Some(name.clone());
                     }
                     compare(password, &attempt.options.pass, None)
                 } else {

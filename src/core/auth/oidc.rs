@@ -84,7 +84,7 @@ impl Providers {
         }
     }
 
-    /// Whether there are none.
+    /// Whether no provider is configured.
     pub fn is_empty(&self) -> bool {
         self.providers.is_empty()
     }
@@ -126,6 +126,7 @@ impl Providers {
         if self.is_empty() || is_leaf {
             return None;
         }
+
         let options = &*attempt.options;
         let text = if options.auth_token.is_empty() { &options.pass } else { &options.auth_token };
         let token = UnverifiedToken::parse(text)?;
@@ -134,6 +135,7 @@ impl Providers {
         if lacks_proxy {
             return Some(Decision::Denied(Denial::proxy_required()));
         }
+
         let user = match token.verify(&keys.keys(), &options.audiences, attempt.now.as_second()) {
             Ok(claims) => self.user(options, &claims, attempt),
             Err(TokenError::UnknownKey) if attempt.fetched.is_none() => {
@@ -142,6 +144,7 @@ impl Providers {
             Err(TokenError::UnknownKey) => Err("no key of the issuer has signed it".to_owned()),
             Err(TokenError::Invalid(reason)) => Err(reason.to_owned()),
         };
+
         Some(match user {
             Ok(user) => {
                 self.counters.accepted.fetch_add(1, Ordering::Relaxed);
@@ -151,7 +154,7 @@ impl Providers {
                 attempt.options.nkey.clear();
                 attempt.options.pass.clear();
                 // The provider has decided, so an authorization service is not asked.
-                attempt.subjected = None;
+                attempt.callout_target = None;
                 Decision::Granted(Some(Arc::new(user)))
             }
             Err(reason) => {
@@ -172,6 +175,7 @@ impl Providers {
         };
         let name = only(claims.values(&provider.user_claim)).filter(is_name);
         let name = name.ok_or_else(|| format!("claim {} is no name", provider.user_claim))?;
+
         let matches = |rule: &&OidcRule| {
             rule.conditions.iter().all(|(claim, wanted)| {
                 claims.values(claim).iter().any(|value| wanted.contains(value))
@@ -179,6 +183,7 @@ impl Providers {
         };
         let rule = provider.rules.iter().find(matches);
         let rule = rule.ok_or_else(|| format!("no rule matches user {}", quote(&name)))?;
+
         let expansion = template::expand(&rule.account, claims)?;
         let is_by_claim = rule.account.contains("{{");
         let account = only(expansion.texts)
@@ -187,6 +192,7 @@ impl Providers {
             })
             .and_then(|name| (attempt.find)(&name))
             .ok_or_else(|| format!("the claims of {} name no account for it", quote(&name)))?;
+
         let permissions = match &rule.permissions {
             Some(own) => Some(Permissions::compile(&template::permissions(own, claims)?).0),
             None => self.defaults.get(&account.name).map(|default| Permissions::compile(default).0),
@@ -203,7 +209,8 @@ impl Providers {
             max_payload: -1,
             valid_for: Some(claims.valid_for),
         };
-        let (permissions, token) = (permissions.map(Arc::new), Some(Box::new(token)));
+        let permissions = permissions.map(Arc::new);
+        let token = Some(Box::new(token));
         let user = User::new(name, account);
         Ok(User { permissions, rate_limit: rule.rate_limit, is_oidc: true, token, ..user })
     }

@@ -22,7 +22,7 @@ pub struct Operators {
 }
 
 impl Operators {
-    /// Builds them from the options; `None` without operators and trusted keys.
+    /// Reads the trusted operators from the options; `None` without operators and trusted keys.
     #[must_use]
     pub fn of(o: &Options) -> Option<Operators> {
         if o.trusted_keys.is_empty() {

@@ -8,7 +8,7 @@
 //!   to allows everything; loading the configuration has already turned lists that are *written*
 //!   empty into none.
 //! * A subscription is allowed if one entry covers all that it can match: `foo.*` does not allow
-//!   `foo.>`. The reference takes the `>` for a token like others and allows it.
+//!   `foo.>`. The Go server takes the `>` for a token like others and allows it.
 //! * A subscription is denied if an entry matches it token by token, its own wildcards being
 //!   ordinary tokens: `foo.*` denies `foo.>`. What a subscription covers beyond a denied subject is
 //!   filtered when messages are delivered, see [`super::delivery_filter`].
@@ -93,7 +93,7 @@ pub struct Permissions {
     /// The subjects of `subscribe_deny`, for finding subscriptions that overlap them.
     denied_subjects: Vec<Box<[u8]>>,
     responses: Option<ResponsePermission>,
-    /// What they were compiled from.
+    /// The configuration that these permissions were compiled from.
     configured: Configured,
 }
 
@@ -106,7 +106,7 @@ const MQTT_COPIES_BY_TOPIC: [&str; 2] = ["$MQTT.msgs.>", "$MQTT.rmsgs.>"];
 const MQTT_COPIES_OF_ANY_TOPIC: [&str; 2] = ["$MQTT.qos2.in.*.>", "$MQTT.JSA.*.*.>"];
 
 impl Permissions {
-    /// What they were compiled from.
+    /// Returns the configuration that these permissions were compiled from.
     pub fn configured(&self) -> &Configured {
         &self.configured
     }
@@ -154,6 +154,7 @@ impl Permissions {
             }
             self.publish_allow = Some(entries);
         }
+
         if !publish.deny.is_empty() {
             let entries = Entries::new();
             for text in &publish.deny {
@@ -201,6 +202,7 @@ impl Permissions {
             }
             (!texts.is_empty()).then_some(entries)
         };
+
         let allow = subscribe.allow.as_deref().unwrap_or_default();
         self.subscribe_allow = compile(allow, "allow", &mut Vec::new());
         self.subscribe_deny = compile(&subscribe.deny, "deny", &mut self.denied_subjects);
@@ -309,7 +311,8 @@ fn insert(entries: &Entries, subject: &[u8], queue: Option<&str>) -> Result<(), 
 /// The subject and the queue group of an entry.
 fn split(text: &str) -> Result<(&str, Option<&str>), String> {
     let mut words = text.split_whitespace();
-    let (subject, queue) = (words.next(), words.next());
+    let subject = words.next();
+    let queue = words.next();
     match subject {
         Some(subject)
             if words.next().is_none()

@@ -153,9 +153,10 @@ impl HashPool {
 
     /// Checks the password of a connection; its reactor gets [`Notice::PasswordChecked`].
     pub fn check(&self, client: Arc<ClientShared>, hashed: Hashed) {
-        let (address, id) = (client.peer().ip(), client.cid);
-        let (egress, notify) =
-            (client.egress.clone(), Box::new(move |notice| client.notify(notice)));
+        let address = client.peer().ip();
+        let id = client.cid;
+        let egress = client.egress.clone();
+        let notify = Box::new(move |notice| client.notify(notice));
         self.queue.lock().clients.push(address, id, Job { egress, hashed, notify });
         self.changed.notify_one();
     }

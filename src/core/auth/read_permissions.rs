@@ -52,13 +52,13 @@ impl Refusal {
 /// A message that a client publishes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Published<'a> {
-    /// Its subject, after the account's mappings.
+    /// The message's subject, after the account's mappings.
     pub subject: &'a [u8],
-    /// Its reply subject, or empty.
+    /// The message's reply subject, or empty.
     pub reply: &'a [u8],
-    /// Its header block, or empty.
+    /// The message's header block, or empty.
     pub header: &'a [u8],
-    /// Its payload.
+    /// The message's payload.
     pub body: &'a [u8],
 }
 
@@ -133,17 +133,17 @@ fn api_call(subject: &[u8]) -> Option<&[u8]> {
 /// Which stored messages a call can show or copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reads<'a> {
-    /// None, or only deliveries, which are checked one by one.
+    /// No messages, or only deliveries, which are checked one by one.
     Nothing,
-    /// Those of the subject at the end of the request's subject.
+    /// The messages of the subject at the end of the request's subject.
     Subject(&'a [u8]),
-    /// Those that a [`GetRequest`] names.
+    /// The messages that a [`GetRequest`] names.
     Get { is_direct: bool },
-    /// Those that a [`ConsumerRequest`] names.
+    /// The messages that a [`ConsumerRequest`] names.
     Consumer,
-    /// Those that a [`StreamRequest`] names.
+    /// The messages that a [`StreamRequest`] names.
     Stream,
-    /// Any.
+    /// Any message.
     Everything,
 }
 
@@ -173,7 +173,7 @@ impl<'a> Reads<'a> {
         }
     }
 
-    /// It has no wildcard arm, so that the compiler asks about each new call.
+    /// Classifies a call. There is no wildcard arm, so that the compiler asks about each new call.
     fn of_call(call: Call<'_>) -> Reads<'a> {
         match call {
             Call::ConsumerCreate { .. } | Call::ConsumerDurableCreate { .. } => Reads::Consumer,
@@ -395,9 +395,12 @@ impl StreamRequest {
                 transform.other.check()?;
                 filters.push(transform.src.unwrap_or_default());
             }
-            subjects.extend(source.consumer.map(|_| EVERYTHING.to_owned()));
+            if source.consumer.is_some() {
+                subjects.push(EVERYTHING.to_owned());
+            }
             subjects.extend(named(source.filter_subject, Some(filters)));
         }
+
         // The first token must be literal, or else it could become `$JS`. So could what follows a
         // gateway's routing prefix.
         let may_reach_api = |dest: &str| {
@@ -409,6 +412,7 @@ impl StreamRequest {
         if self.republish.as_ref().is_some_and(|to| to.dest.as_deref().is_none_or(may_reach_api)) {
             return Err(INTO_THE_API.to_owned());
         }
+
         // The stream's subjects do not bound these: consumers deliver into a stream under other
         // subjects.
         for transform in self.subject_transform.into_iter().chain(self.republish) {

@@ -27,12 +27,14 @@ pub(super) fn stage_message(
     } else {
         message.len()
     };
+
     let (stage, pool) = stager.stage(&client.egress);
     stage.count(size);
     let out = stage.buffer();
     if !traits.knows_rtt() && message.reply.len() > MEASURED_REPLY_BYTES {
         client.ping_for_rtt(out);
     }
+
     let before = out.len();
     let subject = message.shown_as();
     let framed_sid = sub.framed_sid();
@@ -41,6 +43,7 @@ pub(super) fn stage_message(
     out.extend_from_slice(if with_headers { b"HMSG " } else { b"MSG " });
     out.extend_from_slice(subject);
     out.extend_from_slice(framed_sid);
+
     let large = message.payload_crlf.len() > SHARE_ABOVE_BYTES;
     if let Some(tail) = message.tail
         && !large

@@ -100,9 +100,11 @@ impl Fanout {
         if !self.hops.is_empty() {
             return false;
         }
+
         let subject = shadow.import.delivered_subject(message.routed_by());
         let Some(message) = message.imported(shadow, &subject) else { return false };
         let (importer, parent) = (&shadow.importer, &shadow.parent);
+
         let mut untraced = None;
         if let Some(tracer) = &mut self.tracer {
             tracer.exported(&importer.name, &subject, sub.subject());
@@ -116,6 +118,7 @@ impl Fanout {
                 untraced = self.tracer.take();
             }
         }
+
         let taken = match &parent.to {
             Destination::Client(client) => {
                 self.serve_client(stager, importer, parent, client, origin, &message, share)
@@ -138,6 +141,7 @@ impl Fanout {
             | Destination::Service(_)
             | Destination::Responses(_) => false,
         };
+
         if untraced.is_some() {
             self.tracer = untraced;
         }
@@ -161,6 +165,7 @@ impl Fanout {
         {
             return false;
         }
+
         let Some(importer) = import.importer() else { return false };
         let exporter = &import.exporter;
         let mut subject = import.target(message.routed_by());
@@ -186,7 +191,6 @@ impl Fanout {
             &published
         };
 
-        let original = message;
         let tracked = self.track(stager, import, origin, message);
         let keeps_reply = message.reply.is_empty() || message.reply.starts_with(ACK_PREFIX);
         let expected = if keeps_reply {
@@ -195,17 +199,18 @@ impl Fanout {
             }
             None
         } else {
-            let (export, now) = (&import.export, Instant::now());
-            let response = Response::new(&importer, exporter, message.reply, export, now);
+            let now = Instant::now();
+            let response = Response::new(&importer, exporter, message.reply, &import.export, now);
             let reply = self.expect(response.to_request(import.share, tracked));
             if reply.is_none() {
                 return false;
             }
             reply
         };
+
         let hops = self.tracer.as_ref().map_or(0, |tracer| tracer.hops());
-        let (message, (untraced, traces)) = match self.trace_request(import, message, &subject) {
-            Traced::Not => (None, (None, None)),
+        let (replaced, untraced, traces) = match self.trace_request(import, message, &subject) {
+            Traced::Not => (None, None, None),
             Traced::Stops => {
                 if let Some(reply) = expected
                     && let Some(response) = exporter.responses(0).forget(&reply)
@@ -215,10 +220,8 @@ impl Fanout {
                 // Unlike a stream, a service that is not asked has no responder.
                 return false;
             }
-            Traced::Goes { owned, untraced, responses } => (Some(owned), (untraced, responses)),
+            Traced::Goes { owned, untraced, responses } => (Some(owned), untraced, responses),
         };
-        let replaced = message;
-        let message = original;
         let traced_message;
         let mut own_share;
         let (message, share): (&Message<'_>, Share<'_>) = match &replaced {
@@ -229,6 +232,7 @@ impl Fanout {
                 (&traced_message, &mut own_share)
             }
         };
+
         let mut info = self.request_info(import, origin);
         if let Some(info) = &mut info
             && self.hops.is_empty()
@@ -236,14 +240,16 @@ impl Fanout {
         {
             info.reply = String::from_utf8_lossy(message.reply).into_owned();
         }
+
         let is_stored =
-            self.store_for_devices(stager, exporter, origin, message, &subject, &mut *share);
+            self.store_for_mqtt(stager, exporter, origin, message, &subject, &mut *share);
         let hop = Hop {
             export: import.export.clone(),
             share: self.hops.first().map_or(import.share, |first| first.share),
             info: info.clone(),
             is_stored,
         };
+
         let reply = expected.as_deref().unwrap_or(message.reply);
         let any = match info {
             Some(info) => {
@@ -259,6 +265,7 @@ impl Fanout {
                 self.cross(stager, exporter, hop, origin, &message, share)
             }
         };
+
         if untraced.is_some() {
             self.tracer = untraced;
         }
@@ -268,6 +275,7 @@ impl Fanout {
             // The request was not forwarded, so no other server will send traces.
             exporter.responses(0).forget(&traces);
         }
+
         // A trace-only message is not delivered, so there will be no response.
         let unheard = !any || self.tracer.as_ref().is_some_and(|tracer| tracer.only);
         if unheard
@@ -282,7 +290,7 @@ impl Fanout {
 
     /// Stores an MQTT client's QoS 1 or 2 message for the MQTT sessions of an account that it
     /// enters through a service import. Returns whether it was stored.
-    fn store_for_devices(
+    fn store_for_mqtt(
         &mut self,
         stager: &mut Stager,
         exporter: &Account,
@@ -335,9 +343,11 @@ impl Fanout {
         if self.tracer.is_none() {
             return Traced::Not;
         }
-        let (own, random) = (self.random_number(), self.random_number());
+        let own = self.random_number();
+        let random = self.random_number();
         let Some(tracer) = &mut self.tracer else { return Traced::Not };
         tracer.requested(&import.exporter.name, message.routed_by(), to);
+
         let mut responses = None;
         let destination = if import.export.allow_trace {
             // Other servers publish their traces of the request in the service's account; route
@@ -346,7 +356,8 @@ impl Fanout {
             let told = headers::get(header, DESTINATION.as_bytes());
             let wanted = told.unwrap_or_else(|| tracer.destination().as_bytes());
             let exporter = &import.exporter;
-            let (export, now) = (&import.export, Instant::now());
+            let export = &import.export;
+            let now = Instant::now();
             responses = import.importer().and_then(|importer| {
                 let response = Response::new(&importer, exporter, wanted, export, now).of_traces();
                 exporter.responses(own).expect(response, random)
@@ -357,6 +368,7 @@ impl Fanout {
         } else {
             DISABLED.as_bytes().to_vec()
         };
+
         let untraced = if import.export.allow_trace { None } else { self.tracer.take() };
         let (header, rest) = message.payload_crlf.split_at(message.header_len);
         let header = headers::set_unique(header, DESTINATION.as_bytes(), &destination);
@@ -378,6 +390,7 @@ impl Fanout {
         if self.went_through(export) {
             return false;
         }
+
         if let Some(tracked) = &response.tracked {
             let results = responder.results();
             match origin.client {
@@ -388,6 +401,7 @@ impl Fanout {
                 None => {}
             }
         }
+
         // The response may have a reply subject itself, which is then mapped in the other
         // direction. A delivery stays as it is: the requestor may have pulled it.
         let keeps_reply = message.reply.is_empty() || message.reply.starts_with(ACK_PREFIX);
@@ -397,6 +411,7 @@ impl Fanout {
             let now = Instant::now();
             self.expect(Response::new(responder, requestor, message.reply, export, now))
         };
+
         let crossing = Message {
             reply: expected.as_deref().unwrap_or(if keeps_reply { message.reply } else { b"" }),
             far_reply: message.far_reply.filter(|_| keeps_reply),
@@ -409,6 +424,7 @@ impl Fanout {
         let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
         let origin = &Origin { redirected, identified: false, ..*origin };
         let any = self.cross(stager, requestor, hop, origin, &crossing, share);
+
         if !any && let Some(reply) = expected {
             requestor.responses(0).forget(&reply);
         }
@@ -428,7 +444,8 @@ impl Fanout {
 
     /// Registers a pending response and returns its reply subject.
     fn expect(&mut self, response: Response) -> Option<Vec<u8>> {
-        let (own, random) = (self.random_number(), self.random_number());
+        let own = self.random_number();
+        let random = self.random_number();
         let account = response.responder.clone();
         account.responses(own).expect(response, random)
     }
@@ -453,6 +470,7 @@ impl Fanout {
         if self.hops.len() >= MAX_HOPS || !Sender::OnBehalf.may_publish(message.routed_by()) {
             return false;
         }
+
         let here = std::mem::take(&mut self.traffic);
         self.hops.push(hop);
         let delivered = self.deliver(stager, account, origin, message, share);
@@ -479,6 +497,7 @@ impl Fanout {
             info.set_service(&import.importer_name);
             return Some(info);
         };
+
         let to_system = client.server.is_system_account(&import.exporter);
         let last = self.hops.last();
         let is_shared = last.map_or(import.share, |last| last.share);

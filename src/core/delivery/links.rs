@@ -159,7 +159,7 @@ impl Fanout {
     ///
     /// That is normal for a stream on a restricted leafnode, so the consumer's subscriber gets the
     /// message. But the leafnode can make the shown subject up, so streams, and subscriptions that
-    /// match the shown subject, do not get it. The reference delivers to all of them.
+    /// match the shown subject, do not get it. The Go server delivers to all of them.
     pub fn deliver_with_forbidden_subject(
         &mut self,
         stager: &mut Stager,
@@ -294,6 +294,7 @@ impl Fanout {
         const NO_TRACE: &str = "Message delivered but remote does not support message tracing so \
                                 no trace event generated from there";
         const DENIED: &str = "Not delivered because publish denied for this subject";
+
         let mut tracer = self.tracer.take()?;
         let (sent, hop, error) = if link.traces {
             let hop = tracer.next_hop();
@@ -310,6 +311,7 @@ impl Fanout {
             let sent = link.send(stager, account, origin, message, queues, share);
             (sent, String::new(), if sent.is_some() { NO_TRACE } else { DENIED })
         };
+
         tracer.forwarded(link, account, hop, error);
         self.tracer = Some(tracer);
         sent

@@ -51,7 +51,8 @@ impl Entry {
     fn renew(&mut self, account: &Account, inbox: &[u8], subject: &[u8]) {
         self.count();
         // Read before matching: a change that comes after makes the entry stale, never wrong.
-        (self.account, self.generation) = (account.id, account.sublist().generation());
+        self.generation = account.sublist().generation();
+        self.account = account.id;
         inbox.clone_into(&mut self.inbox);
         self.is_uniform = account.sublist().match_inbox(subject, &mut self.matches);
     }
@@ -79,6 +80,7 @@ impl Fanout {
         let Some(inbox) = inbox_of(message.routed_by()) else {
             return self.deliver(stager, account, origin, message, share);
         };
+
         if self.inboxes.slots.is_empty() {
             self.inboxes.slots.resize_with(CACHE_ENTRIES, || None);
         }
@@ -92,6 +94,7 @@ impl Fanout {
         if !is_last && !entry.is_for(account, inbox) {
             entry.renew(account, inbox, message.routed_by());
         }
+
         let delivered = if !entry.is_uniform {
             self.deliver(stager, account, origin, message, share)
         } else if let ([only], []) = (entry.matches.plain(), entry.matches.queues())
@@ -120,7 +123,9 @@ impl Fanout {
     pub fn count_replies(&mut self) {
         let InboxCache { slots, uncounted, .. } = &mut self.inboxes;
         for slot in uncounted.drain(..) {
-            slots[slot].iter_mut().for_each(|entry| entry.count());
+            if let Some(entry) = &mut slots[slot] {
+                entry.count();
+            }
         }
     }
 

@@ -1,8 +1,9 @@
 //! The two subjects of a JetStream delivery, and what becomes of them in another account.
 //!
 //! Permissions, exports and imports check only the routed subject. The sender's account is free to
-//! choose the shown subject and the `$JS.ACK` reply. So a receiver in another account gets those two
-//! only if it expects deliveries; for all others the delivery is a publish on the routed subject.
+//! choose the shown subject and the `$JS.ACK` reply. So a receiver in another account gets those
+//! two only if it expects deliveries; for all others the delivery is a publish on the routed
+//! subject.
 
 use super::Message;
 use crate::core::account::{Account, ServiceImport};
@@ -103,15 +104,16 @@ fn imports_service(importer: &Account, exporter: &Account, subject: &[u8]) -> bo
 
 /// Whether the exporter of a service expects a delivery of `sender` that comes through `import`.
 ///
-/// It does if its acknowledgement goes to `sender` and to no consumer of its own, and if no receiver
-/// can take the shown subject for a publish that the import does not cover. A receiver may be on
-/// another server, so no more than its subscription is known here.
+/// It does if its acknowledgement goes to `sender` and to no consumer of its own, and if no
+/// receiver can take the shown subject for a publish that the import does not cover. A receiver may
+/// be on another server, so no more than its subscription is known here.
 pub(super) fn expects_delivery(
     import: &ServiceImport,
     sender: &Account,
     delivery: &Message<'_>,
 ) -> bool {
-    let (account, subject) = (&import.exporter, delivery.routed_by());
+    let account = &import.exporter;
+    let subject = delivery.routed_by();
     if subject_has_wildcard(subject)
         || !imports_service(account, sender, delivery.reply)
         || reaches_own_consumer(account, delivery.reply)

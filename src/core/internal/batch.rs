@@ -43,7 +43,7 @@ struct Item {
 pub struct Batch {
     /// The buffer while the batch is being filled.
     data: Vec<u8>,
-    /// The same bytes after sealing, so that slices of them can outlive the batch.
+    /// The buffer after sealing, so that slices of it can outlive the batch.
     frozen: Bytes,
     items: Vec<Item>,
     shared: Vec<Bytes>,
@@ -158,6 +158,7 @@ impl Batch {
         let header_len = message.header_len.min(len);
         let large = len > SHARE_ABOVE_BYTES;
         let copied = if large { 0 } else { len };
+
         self.data.reserve(message.shown_as().len() + message.reply.len() + copied);
         self.data.extend_from_slice(message.shown_as());
         self.data.extend_from_slice(message.reply);
@@ -169,10 +170,12 @@ impl Batch {
         } else {
             self.data.extend_from_slice(&message.payload_crlf[..len]);
         }
+
         if !matches!(origin.kind, Kind::Client | Kind::Leaf) {
             self.unpaused_bytes +=
                 message.shown_as().len() + message.reply.len() + len + ITEM_BYTES;
         }
+
         let subscription = self.subscription_index(subscription);
         let client = origin.client.map_or(NONE, |client| self.client_index(client));
         self.items.push(Item {
@@ -225,7 +228,7 @@ impl Batch {
         self.items.len()
     }
 
-    /// Whether there are none.
+    /// Whether the batch has no messages.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
@@ -235,7 +238,7 @@ impl Batch {
         self.account
     }
 
-    /// Its memory use, for the bounds of queues.
+    /// The batch's memory use, for the bounds of queues.
     pub fn bytes(&self) -> usize {
         self.data.len() + self.frozen.len() + self.shared_bytes + self.items.len() * ITEM_BYTES
     }
@@ -310,7 +313,8 @@ impl Batch {
         self.account = None;
         self.clients.clear();
         self.traces.clear();
-        (self.shared_bytes, self.unpaused_bytes) = (0, 0);
+        self.shared_bytes = 0;
+        self.unpaused_bytes = 0;
         self.data.capacity() <= KEPT_BYTES
     }
 }

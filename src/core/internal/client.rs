@@ -65,7 +65,7 @@ pub struct SubscribeOptions {
     pub is_everywhere: bool,
     /// The client's [`Router`] chooses the inbox of each message.
     pub is_routed: bool,
-    /// Its messages must always be read: they go to [`Inbox::priority`].
+    /// The subscription's messages must always be read: they go to [`Inbox::priority`].
     pub has_priority: bool,
 }
 
@@ -103,7 +103,7 @@ impl Interest {
 
     /// Ends the subscription until [`Interest::resume`] is called.
     pub fn suspend(&self) {
-        self.account().unsubscribed_internally(&self.0);
+        self.account().unsubscribe_internal(&self.0);
     }
 
     /// Subscribes again, if the subscription was suspended.
@@ -142,7 +142,8 @@ impl Client {
     }
 
     fn on_behalf(id: u64, kind: Kind, account: &Arc<Account>, inbox: &Arc<Inbox>) -> Client {
-        let (account, inbox) = (account.clone(), inbox.clone());
+        let account = account.clone();
+        let inbox = inbox.clone();
         Client { id, kind, sender: Sender::OnBehalf, account, inbox, router: None }
     }
 
@@ -164,7 +165,7 @@ impl Client {
         self.sender
     }
 
-    /// Its id, of the series of connection ids.
+    /// The client's id, of the series of connection ids.
     pub fn id(&self) -> u64 {
         self.id
     }
@@ -219,7 +220,7 @@ impl Client {
         let sid = tag.to_string();
         let subscription = Arc::new(Subscription::new(subject, queue, sid.as_bytes(), to));
         self.account.subscribe(&subscription)?;
-        self.account.subscribed_internally(&subscription);
+        self.account.add_internal_shadows(&subscription);
         Ok(Interest(subscription))
     }
 }
@@ -288,6 +289,7 @@ impl Endpoint {
         if self.options.refuses.is_some_and(|refuses| refuses(message.routed_by())) {
             return Err(NotTaken::Unwanted);
         }
+
         let inbox = match &client.router {
             Some(router) if self.options.is_routed => {
                 router.inbox(&client.account, message.routed_by())
@@ -299,6 +301,7 @@ impl Endpoint {
             return Err(NotTaken::Unwanted);
         }
         inbox.takes(origin.kind, &client.account, self.stores())?;
+
         let batch = stager.batch(inbox);
         let Some(batch) = batch.downcast_mut::<super::Batch>() else {
             return Err(NotTaken::Unwanted);
@@ -325,6 +328,7 @@ impl Endpoint {
         if !self.stores() {
             return self.serve(stager, subscription, origin, message, share);
         }
+
         let storage = tracer.stored();
         if let Err(reason) = self.serve(stager, subscription, origin, message, share) {
             tracer.not_stored(&storage);

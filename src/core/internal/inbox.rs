@@ -22,13 +22,13 @@ const INBOX_HOLD_ALL_BYTES: usize = 4 * INBOX_HOLD_BYTES;
 /// All paused connections resume when the inbox has drained to this size.
 const INBOX_RESUME_BYTES: usize = 4 * 1024 * 1024;
 /// When senders that are not paused have queued this much, an inbox refuses messages for streams
-/// from routes and gateways. It is the reference's limit for the queue of a stream, and leaves room
+/// from routes and gateways. It is the Go server's limit for the queue of a stream, and leaves room
 /// for acknowledgements, requests and the server's own threads during such a flood.
 pub const INBOX_REFUSE_LINKS_BYTES: usize = 128 * 1024 * 1024;
 /// The limit of such publishes for an account that has no more than [`INBOX_HOLD_BYTES`] queued:
 /// the flood is another's.
 const INBOX_REFUSE_BYSTANDERS_BYTES: usize = 192 * 1024 * 1024;
-/// When they have queued this much, it refuses all their messages.
+/// When senders that are not paused have queued this much, an inbox refuses all their messages.
 pub const INBOX_REFUSE_BYTES: usize = 256 * 1024 * 1024;
 /// The number of empty batches that an inbox keeps for reuse.
 const FREE_KEPT: usize = 16;
@@ -106,8 +106,8 @@ pub struct Inbox {
     closed: AtomicBool,
     /// A copy of the value in `state`, readable without the lock.
     pending_bytes: AtomicUsize,
-    /// The part of it from senders that are not paused. Only that counts towards refusing them:
-    /// thousands of clients with one read each must not lock routes out.
+    /// The part of `pending_bytes` from senders that are not paused. Only that counts towards
+    /// refusing them: thousands of clients with one read each must not lock routes out.
     unpaused_bytes: AtomicUsize,
     refused: AtomicU64,
     /// See [`Inbox::with_priority`].
@@ -209,7 +209,9 @@ impl Inbox {
             if !state.batches.is_empty() {
                 std::mem::swap(&mut state.batches, into);
                 drop(state);
-                into.iter_mut().for_each(|batch| batch.seal());
+                for batch in into.iter_mut() {
+                    batch.seal();
+                }
                 return Wake::Messages;
             }
             if std::mem::take(&mut state.woken) {
@@ -218,6 +220,7 @@ impl Inbox {
             if state.closed {
                 return Wake::Closed;
             }
+
             match deadline {
                 None => self.arrived.wait(&mut state),
                 Some(deadline) => {
@@ -238,7 +241,7 @@ impl Inbox {
     /// and makes the caller the attending owner. Returns `false` when the inbox is closed and
     /// empty.
     pub fn wait_for_turn(&self) -> bool {
-        let bell = Arc::new(Condvar::new());
+        let wakeup = Arc::new(Condvar::new());
         let mut state = self.state.lock();
         loop {
             let has_some = state.has_work();
@@ -249,9 +252,9 @@ impl Inbox {
             if state.closed && !has_some {
                 return false;
             }
-            state.asleep.push(bell.clone());
-            bell.wait(&mut state);
-            state.asleep.retain(|other| !Arc::ptr_eq(other, &bell));
+            state.asleep.push(wakeup.clone());
+            wakeup.wait(&mut state);
+            state.asleep.retain(|other| !Arc::ptr_eq(other, &wakeup));
         }
     }
 
@@ -270,7 +273,9 @@ impl Inbox {
         let sealed = into.len();
         into.append(&mut state.batches);
         drop(state);
-        into.range_mut(sealed..).for_each(|batch| batch.seal());
+        for batch in into.range_mut(sealed..) {
+            batch.seal();
+        }
     }
 
     /// Like [`Inbox::take`], for an owner that cannot take messages now. They stay queued, and
@@ -278,7 +283,9 @@ impl Inbox {
     /// inbox wake an owner.
     pub fn defer(&self) {
         let mut state = self.state.lock();
-        (state.attended, state.woken, state.deferred) = (true, false, true);
+        state.attended = true;
+        state.woken = false;
+        state.deferred = true;
     }
 
     /// Ends the caller's turn and returns `true`, unless more work has arrived.
@@ -354,6 +361,7 @@ impl Inbox {
                     pending.remove();
                 }
             }
+
             let resumed = if state.pending_bytes <= INBOX_RESUME_BYTES {
                 state.waiters.len()
             } else {
@@ -361,7 +369,10 @@ impl Inbox {
             };
             state.waiters.drain(..resumed).collect::<Vec<_>>()
         };
-        waiters.into_iter().for_each(|(_, waiter)| waiter.resume());
+        for (_, waiter) in waiters {
+            waiter.resume();
+        }
+
         if batch.clear() {
             let mut free = self.free.lock();
             if free.len() < FREE_KEPT {
@@ -387,7 +398,7 @@ impl Inbox {
         state.attended = last.is_some();
         drop(state);
         match last {
-            Some(bell) => bell.notify_one(),
+            Some(wakeup) => wakeup.notify_one(),
             None => self.arrived.notify_one(),
         };
     }
@@ -396,9 +407,9 @@ impl Inbox {
     fn wake_all(mut state: MutexGuard<'_, State>) {
         let asleep = std::mem::take(&mut state.asleep);
         drop(state);
-        asleep.iter().for_each(|bell| {
-            bell.notify_one();
-        });
+        for wakeup in &asleep {
+            wakeup.notify_one();
+        }
     }
 
     /// Stops accepting messages. The owner still gets the queued ones, and then [`Wake::Closed`].
@@ -416,7 +427,9 @@ impl Inbox {
         };
         self.arrived.notify_all();
         self.clock.notify_all();
-        waiters.into_iter().for_each(|(_, waiter)| waiter.resume());
+        for (_, waiter) in waiters {
+            waiter.resume();
+        }
     }
 
     /// Whether it was closed.
@@ -492,17 +505,22 @@ impl BatchSink for Inbox {
         if state.closed {
             return false;
         }
+
         self.unpaused_bytes.fetch_add(batch.unpaused_bytes(), Ordering::Relaxed);
-        let is_light = batch.account().filter(|_| self.priority.is_some()).is_some_and(|account| {
+        let mut is_light = false;
+        if let Some(account) = batch.account()
+            && self.priority.is_some()
+        {
             let pending = state.pending_by_account.entry(account).or_default();
             *pending += bytes;
-            *pending <= LIGHT_ACCOUNT_BYTES
-        });
+            is_light = *pending <= LIGHT_ACCOUNT_BYTES;
+        }
         state.batches.push_back(batch);
         state.pending_bytes += bytes;
         self.pending_bytes.store(state.pending_bytes, Ordering::Relaxed);
-        let full =
-            state.pending_bytes > if is_light { INBOX_HOLD_ALL_BYTES } else { INBOX_HOLD_BYTES };
+
+        let limit = if is_light { INBOX_HOLD_ALL_BYTES } else { INBOX_HOLD_BYTES };
+        let full = state.pending_bytes > limit;
         self.notify(state);
         if let Some(main) = self.main.upgrade() {
             main.wake();

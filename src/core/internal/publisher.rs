@@ -33,7 +33,7 @@ pub struct Outgoing<'a> {
 
 /// Stages the messages of one thread, and hands them over.
 ///
-/// Traffic is counted as in the reference: messages from internal clients do not count as received,
+/// Traffic is counted as in the Go server: messages from internal clients do not count as received,
 /// but their deliveries count for the account and the server.
 pub struct Publisher {
     server: Arc<ServerCore>,
@@ -135,7 +135,8 @@ impl Publisher {
         self.link_shares.get_mut().charge(account.id, subject.len() + reply.len() + size);
 
         // Written in place: moving freshly written digits stalls the processor.
-        let (mut of_size, mut of_header) = (itoa::Buffer::new(), itoa::Buffer::new());
+        let mut of_size = itoa::Buffer::new();
+        let mut of_header = itoa::Buffer::new();
         let size_digits = of_size.format(size);
         let header_digits = if header.is_empty() { "0" } else { of_header.format(header.len()) };
         let large = (given.is_none() && size > KEPT_BYTES)
@@ -163,6 +164,7 @@ impl Publisher {
             tail.extend_from_slice(b"\r\n");
             (Some(&tail[..]), tail.get(payload_start..).unwrap_or_default())
         };
+
         let header_len = header.len();
         let shown = route.map(|_| ShownSubject(subject));
         let message =
@@ -170,15 +172,18 @@ impl Publisher {
         let mut shared = given.cloned();
         let mut share =
             || shared.get_or_insert_with(|| Bytes::copy_from_slice(payload_crlf)).clone();
+
         self.fanout.trace = self.server.log.trace_enabled();
         let stager = &mut self.stager;
         let delivered = self.fanout.deliver_reply(stager, account, origin, &message, &mut share);
+
         let (batch, elsewhere) = self.fanout.take_traffic();
         self.elsewhere.add(&elsewhere);
         match self.traffic.iter_mut().find(|(known, _)| Arc::ptr_eq(known, account)) {
             Some((_, sum)) => sum.add(&batch),
             None => self.traffic.push((account.clone(), batch)),
         }
+
         if self.stager.staged_bytes() >= eventloop::STAGING_BUDGET_BYTES {
             self.hand_over();
         }
@@ -242,6 +247,7 @@ impl Publisher {
         if self.stager.is_empty() {
             return;
         }
+
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.stager.wall_nanos = u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX);
         let heavy = &mut self.heavy;
@@ -255,6 +261,7 @@ impl Publisher {
         });
         // This thread cannot be paused for a full inbox, so discard the list.
         self.stager.take_full_intakes();
+
         self.server.stats.client_traffic.add(&std::mem::take(&mut self.elsewhere));
         for (account, batch) in self.traffic.drain(..) {
             account.traffic.add(&batch);

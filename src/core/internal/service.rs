@@ -13,7 +13,7 @@ use std::time::Instant;
 /// The resources of a server component on its thread.
 ///
 /// A component's loop: call [`Context::wait`] with the next deadline; take each batch, handle its
-/// messages and settle it; check the mail and changed interest; repeat until [`Wake::Closed`].
+/// messages and settle it; check for commands and changed interest; repeat until [`Wake::Closed`].
 pub struct Context {
     inbox: Arc<Inbox>,
     /// For sending messages.
@@ -57,7 +57,7 @@ impl Context {
     }
 }
 
-/// A queue of orders from other threads to a server component. It is bounded because the senders
+/// A queue of commands from other threads to a server component. It is bounded because the senders
 /// are few and wait for their results.
 pub struct CommandQueue<T> {
     commands: Mutex<Vec<T>>,
@@ -65,35 +65,35 @@ pub struct CommandQueue<T> {
 }
 
 impl<T> CommandQueue<T> {
-    /// Mail for the owner of that inbox.
+    /// Creates a queue of commands for the owner of `inbox`.
     pub fn new(inbox: Arc<Inbox>) -> CommandQueue<T> {
         CommandQueue { commands: Mutex::new(Vec::new()), inbox }
     }
 
-    /// Queues an order and wakes the thread.
+    /// Queues a command and wakes the thread.
     ///
     /// # Errors
-    /// Returns the order if the inbox is closed.
-    pub fn send(&self, order: T) -> Result<(), T> {
+    /// Returns the command if the inbox is closed.
+    pub fn send(&self, command: T) -> Result<(), T> {
         if self.inbox.is_closed() {
-            return Err(order);
+            return Err(command);
         }
-        self.commands.lock().push(order);
+        self.commands.lock().push(command);
         self.inbox.wake();
         Ok(())
     }
 
-    /// The inbox of the thread that takes these orders.
+    /// The inbox of the thread that takes these commands.
     pub fn inbox(&self) -> &Arc<Inbox> {
         &self.inbox
     }
 
-    /// Whether no order waits.
+    /// Whether no command waits.
     pub fn is_empty(&self) -> bool {
         self.commands.lock().is_empty()
     }
 
-    /// Takes all queued orders.
+    /// Takes all queued commands.
     pub fn take(&self) -> Vec<T> {
         std::mem::take(&mut *self.commands.lock())
     }

@@ -5,7 +5,7 @@
 //! the system account's thread, which publishes it in the service's account. No measurement is
 //! built if its subject has no subscribers.
 //!
-//! Responses of internal clients are not measured, as in the reference.
+//! Responses of internal clients are not measured, as in the Go server.
 
 mod partial;
 pub(crate) mod sampling;
@@ -106,7 +106,8 @@ impl Tracked {
 
     /// Measures a response from a local client.
     fn replied(&self, responder: &ClientShared) -> Measurement {
-        let (now, elapsed) = (Instant::now(), self.since.elapsed());
+        let now = Instant::now();
+        let elapsed = self.since.elapsed();
         let responder = ClientInfo::shown(responder, true);
         let mut measured = self.measurement(200, "");
         let requestor_rtt = measured.requestor.as_ref().map(ClientInfo::rtt).unwrap_or_default();
@@ -207,7 +208,7 @@ impl Results {
         tracked: &Tracked,
         responder: &ClientShared,
     ) {
-        self.leave(account, export, || tracked.replied(responder));
+        self.publish(account, export, || tracked.replied(responder));
     }
 
     /// Reports a response from another server to a request of `export` that had that reply subject.
@@ -244,10 +245,10 @@ impl Results {
         why: Failure,
     ) {
         let (status, description) = why.status();
-        self.leave(account, export, || tracked.measurement(status, description));
+        self.publish(account, export, || tracked.measurement(status, description));
     }
 
-    fn leave(
+    fn publish(
         &self,
         account: &Arc<Account>,
         export: &ServiceExport,

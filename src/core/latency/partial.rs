@@ -136,15 +136,15 @@ impl PartialLatencies {
         message: &[u8],
         now: Instant,
     ) -> Result<Option<Report>, String> {
-        let last_seen: ReceivedLatency =
+        let received: ReceivedLatency =
             serde_json::from_slice(message).map_err(|e| e.to_string())?;
-        // Reference servers include the gateway routing prefix in the request id.
-        let named = last_seen.req_id.as_bytes();
+        // Go servers include the gateway routing prefix in the request id.
+        let named = received.req_id.as_bytes();
         let reply = routed_reply(named).map_or(named, |way| way.subject).to_vec();
         Ok(match self.0.remove(&reply) {
-            Some((_, Known::Ours(report))) => Some(merged(*report, last_seen.m2)),
+            Some((_, Known::Ours(report))) => Some(merged(*report, received.m2)),
             _ => {
-                self.add(reply, Known::Theirs(last_seen.m2), now);
+                self.add(reply, Known::Theirs(received.m2), now);
                 None
             }
         })
@@ -159,7 +159,7 @@ impl PartialLatencies {
         }
     }
 
-    /// Forgets those whose other half will not come any more.
+    /// Drops the partial measurements whose other half has timed out.
     pub(crate) fn expire(&mut self, now: Instant) {
         self.0.retain(|_, (since, _)| now.saturating_duration_since(*since) < TIMEOUT);
     }

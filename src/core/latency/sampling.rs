@@ -19,7 +19,7 @@ const TRACE_PARENT: &str = "Traceparent";
 const TRACE_STATE: &str = "Tracestate";
 
 /// Decides whether a request is measured, and returns the headers that triggered it. `percent` is 0
-/// if only headers decide; `random` is below 100. As in the reference, one percent too many is
+/// if only headers decide; `random` is below 100. As in the Go server, one percent too many is
 /// sampled.
 pub(crate) fn sample(percent: u8, random: u64, header: &[u8]) -> Option<HeaderMap> {
     if percent >= 100 || (percent > 0 && random <= u64::from(percent)) {
@@ -35,6 +35,7 @@ fn asked_for(all: &HeaderMap) -> Option<HeaderMap> {
         let of = |name: &&str| Some(((*name).to_owned(), all.get(*name)?.clone()));
         Some(names.iter().filter_map(of).collect())
     };
+
     if let Some(id) = first(UBER) {
         if !is_uber_sampled(id) {
             return None;
@@ -43,6 +44,7 @@ fn asked_for(all: &HeaderMap) -> Option<HeaderMap> {
         let kept = all.iter().filter(|(name, _)| goes_along(name));
         return Some(kept.map(|(name, values)| (name.clone(), values.clone())).collect());
     }
+
     let b3 = [B3_SAMPLED, B3_TRACE, B3_PARENT, B3_SPAN];
     match first(B3_SAMPLED) {
         Some("1") => return copy(&b3),
@@ -57,6 +59,7 @@ fn asked_for(all: &HeaderMap) -> Option<HeaderMap> {
         let denied = matches!(parts[..], ["0"] | [_, _, "0", ..]);
         return if denied { None } else { copy(&[B3]) };
     }
+
     let parent = first(TRACE_PARENT)?;
     if is_sampled(parent.as_bytes()) { copy(&[TRACE_PARENT, TRACE_STATE]) } else { None }
 }
@@ -95,6 +98,7 @@ fn canonical(header: &[u8]) -> Option<HeaderMap> {
     if !ended {
         return None;
     }
+
     let mut map = HeaderMap::new();
     for line in joined {
         let colon = memchr::memchr(b':', &line)?;

@@ -23,7 +23,7 @@ pub(crate) struct Message {
 /// The message that is traced.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Request {
-    /// Its headers.
+    /// The message's headers.
     #[serde(skip_serializing_if = "HeaderMap::is_empty")]
     pub header: HeaderMap,
     /// Bytes of headers and body.
@@ -57,7 +57,7 @@ pub(crate) enum Detail {
         #[serde(skip_serializing_if = "String::is_empty")]
         error: String,
     },
-    /// Its subject was mapped.
+    /// The message's subject was mapped.
     SubjectMapping { to: String },
     /// It crossed into an account that imports a stream.
     StreamExport { acc: String, to: String },

@@ -19,14 +19,14 @@ struct State {
     /// The number of streams that have not reported yet.
     waiting: usize,
     /// The streams' reports, each with the index of its event in the trace.
-    told: Vec<(usize, Event)>,
+    reports: Vec<(usize, Event)>,
 }
 
 impl State {
     /// Returns the tracer with all reports filled in, if none is missing.
     fn complete(&mut self) -> Option<Box<Tracer>> {
         let mut tracer = self.parked.take_if(|_| self.waiting == 0)?;
-        for (at, event) in self.told.drain(..) {
+        for (at, event) in self.reports.drain(..) {
             if let Some(place) = tracer.events.get_mut(at) {
                 *place = event;
             }
@@ -85,7 +85,7 @@ impl Storage {
             error: traced.error.clone(),
         });
         let mut state = self.storing.0.lock();
-        state.told.push((self.event, event));
+        state.reports.push((self.event, event));
         state.waiting = state.waiting.saturating_sub(1);
         state.complete()
     }

@@ -52,7 +52,7 @@ pub struct AccountDestination {
 }
 
 impl AccountDestination {
-    /// Whether a message is sampled; `random` is below 100. As in the reference, one percent too
+    /// Whether a message is sampled; `random` is below 100. As in the Go server, one percent too
     /// many is sampled.
     pub fn samples(&self, random: u64) -> bool {
         matches!(self.sampling, 0 | 100..) || random <= u64::from(self.sampling)
@@ -110,7 +110,7 @@ pub enum Begun {
 pub struct Ingress<'a> {
     /// The kind of connection.
     pub kind: Kind,
-    /// Its id.
+    /// The connection's id.
     pub cid: u64,
     /// The name of the client, or of the server at the other end.
     pub name: String,
@@ -164,6 +164,7 @@ impl Tracer {
             ));
             return if only { Begun::Dropped } else { Begun::Disabled };
         }
+
         let destination = if headers.external {
             let wanted = account.trace_destination();
             if wanted.subject.is_empty() {
@@ -176,6 +177,7 @@ impl Tracer {
         } else {
             headers.first(DESTINATION).unwrap_or_default().to_owned()
         };
+
         if !::sublist::subject::is_valid_publish_subject(destination.as_bytes()) {
             (from.error)(format_args!(
                 "Destination {} is not valid, won't be able to trace events",
@@ -186,6 +188,7 @@ impl Tracer {
         if !may_publish(&destination) {
             return Begun::Forbidden(destination);
         }
+
         let encoding = Encoding::of(header);
         let ingress = Detail::Ingress {
             kind: kind_number(from.kind),
@@ -238,8 +241,9 @@ impl Tracer {
 
     /// Records a request to a service of another account.
     pub fn requested(&mut self, exporter: &str, from: &[u8], to: &[u8]) {
-        let (acc, from, to) = (exporter.to_owned(), text(from), text(to));
-        self.events.push(Event::now(Detail::ServiceImport { acc, from, to }));
+        let detail =
+            Detail::ServiceImport { acc: exporter.to_owned(), from: text(from), to: text(to) };
+        self.events.push(Event::now(detail));
     }
 
     /// Records a request to a service of the system account, which does not allow tracing. Returns

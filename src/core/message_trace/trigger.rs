@@ -21,7 +21,7 @@ pub(crate) fn is_sampled(value: &[u8]) -> bool {
     let Some(&[high, low]) = flags else { return false };
     let digit = |b: u8| char::from(b).to_digit(16);
     match (digit(high), digit(low)) {
-        // The reference parses the flags as a signed 8-bit number.
+        // The Go server parses the flags as a signed 8-bit number.
         (Some(high), Some(low)) => high < 8 && low & 1 == 1,
         _ => false,
     }
@@ -40,7 +40,8 @@ impl Headers {
     /// The headers of a message, if they ask for a trace.
     pub(crate) fn parse(header: &[u8]) -> Option<Headers> {
         let mut map = HeaderMap::new();
-        let (mut requested, mut external) = (false, false);
+        let mut requested = false;
+        let mut external = false;
         for (key, value) in headers::fields(header) {
             if key.eq_ignore_ascii_case(TRACE_PARENT) {
                 external |= is_sampled(value);

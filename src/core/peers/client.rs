@@ -40,11 +40,11 @@ pub struct Details {
     pub account: String,
     /// Whether it understands asynchronous INFO.
     pub protocol: i64,
-    /// Its user JWT. Boxed, since most connections have none.
+    /// The connection's user JWT. Boxed, since most connections have none.
     pub token: Option<Box<UserToken>>,
-    /// Its client id in MQTT.
+    /// The connection's client id in MQTT.
     pub mqtt_client: String,
-    /// Its rate limits, if it has any.
+    /// The connection's rate limits, if it has any.
     pub rate_limit: Option<Box<RateLimitInfo>>,
 }
 
@@ -63,12 +63,12 @@ const TRACKS_REPLIES: u8 = 4;
 const HAS_SHADOWS: u8 = 8;
 const KNOWS_RTT: u8 = 16;
 const HAD_FIRST_PONG: u8 = 32;
+const TAKES_ASYNC_INFO: u8 = 64;
+const HAS_ENDED: u8 = 128;
 
 /// A client gets no round-trip PING this soon after it was accepted, unless it has had its first
 /// PONG: many libraries expect that PONG before anything else.
 const NO_PING_BEFORE: Duration = Duration::from_secs(2);
-const TAKES_ASYNC_INFO: u8 = 64;
-const HAS_ENDED: u8 = 128;
 
 /// The flags of a connection that delivery needs, read once per message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,16 +102,16 @@ impl Traits {
 }
 
 /// The number of hash table buckets that monitoring scans under one lock.
-const PLACES_AT_A_TIME: usize = 1024;
-/// How often such a scan restarts after a rehash before it takes the lock for the whole table.
-const LOOKS: usize = 8;
+const BUCKETS_AT_A_TIME: usize = 1024;
+/// How often monitoring restarts its scan after a rehash before it locks the whole table.
+const MAX_SCAN_RESTARTS: usize = 8;
 
 /// The subscriptions of a connection.
 #[derive(Default)]
 struct Subscriptions {
     by_id: HashTable<Arc<Subscription>>,
     /// Incremented whenever the table may rehash.
-    moves: u64,
+    rehashes: u64,
 }
 
 /// Subscriptions in other accounts; most connections have none.
@@ -132,7 +132,7 @@ pub struct ClientShared {
     proxy_key: OnceLock<Box<str>>,
     /// The result of the TLS handshake, once it is complete.
     tls: OnceLock<Box<TlsState>>,
-    /// Its output.
+    /// The connection's output.
     pub egress: Arc<Egress>,
     /// Which reactor owns it.
     pub reactor: usize,
@@ -236,7 +236,7 @@ impl ClientShared {
         matches!(self.kind, ConnectionType::Leafnode | ConnectionType::LeafnodeWs)
     }
 
-    /// Its `kind` in monitoring and events.
+    /// The connection's `kind` in monitoring and events.
     pub fn kind_name(&self) -> &'static str {
         if self.is_leafnode() { "Leafnode" } else { "Client" }
     }
@@ -251,7 +251,7 @@ impl ClientShared {
         !matches!(self.kind, ConnectionType::Mqtt | ConnectionType::MqttWs)
     }
 
-    /// Its client type in monitoring and events.
+    /// The connection's client type in monitoring and events.
     pub fn client_type(&self) -> &'static str {
         match self.kind {
             ConnectionType::Mqtt | ConnectionType::MqttWs => "mqtt",
@@ -278,7 +278,7 @@ impl ClientShared {
         self.proxy_key.get().map(|key| &**key)
     }
 
-    /// Records that key; a connection comes through one proxy.
+    /// Records the key of the trusted proxy; a connection comes through only one.
     pub(crate) fn set_proxy_key(&self, key: &str) {
         self.proxy_key.get_or_init(|| key.into());
     }
@@ -369,7 +369,7 @@ impl ClientShared {
 
     /// Whether a message may go to a subscription of that queue group (empty for none).
     #[cold]
-    pub fn passes_screen(&self, subject: &[u8], queue: &[u8]) -> bool {
+    pub fn passes_filter(&self, subject: &[u8], queue: &[u8]) -> bool {
         match &mut *self.delivery_filter.lock() {
             Some(delivery_filter) => delivery_filter.passes(subject, queue),
             None => self.traits().0 & HAS_ENDED == 0,
@@ -483,21 +483,22 @@ impl ClientShared {
 
     /// Returns its subscriptions for monitoring, without blocking the connection for the whole
     /// scan. Concurrent changes may or may not be included.
-    pub fn look_at_subscriptions(&self) -> Vec<Arc<Subscription>> {
-        'again: for _ in 0..LOOKS {
-            let (mut all, mut at) = (Vec::new(), 0);
-            let moves = self.subscriptions.lock().moves;
+    pub fn scan_subscriptions(&self) -> Vec<Arc<Subscription>> {
+        'again: for _ in 0..MAX_SCAN_RESTARTS {
+            let mut all = Vec::new();
+            let mut at = 0;
+            let rehashes = self.subscriptions.lock().rehashes;
             loop {
                 let subscriptions = self.subscriptions.lock();
-                if subscriptions.moves != moves {
+                if subscriptions.rehashes != rehashes {
                     continue 'again;
                 }
-                let places = subscriptions.by_id.num_buckets();
-                let end = places.min(at + PLACES_AT_A_TIME);
-                let found = (at..end).filter_map(|place| subscriptions.by_id.get_bucket(place));
+                let buckets = subscriptions.by_id.num_buckets();
+                let end = buckets.min(at + BUCKETS_AT_A_TIME);
+                let found = (at..end).filter_map(|bucket| subscriptions.by_id.get_bucket(bucket));
                 all.extend(found.cloned());
                 at = end;
-                if at == places {
+                if at == buckets {
                     return all;
                 }
             }
@@ -510,7 +511,7 @@ impl ClientShared {
         let hash = self.hash(sub.sid());
         let mut subscriptions = self.subscriptions.lock();
         if subscriptions.by_id.len() == subscriptions.by_id.capacity() {
-            subscriptions.moves += 1;
+            subscriptions.rehashes += 1;
         }
         subscriptions.by_id.insert_unique(hash, sub.clone(), |s| self.hash(s.sid()));
     }
@@ -549,6 +550,7 @@ impl ClientShared {
         if !self.traits().has_shadows() {
             return Vec::new();
         }
+
         let wanted: HashSet<_> = imports.iter().map(Arc::as_ptr).collect();
         let stays = |shadow: &Arc<Subscription>| match &shadow.to {
             Destination::Shadow(s) if wanted.contains(&Arc::as_ptr(&s.import)) => {
@@ -556,6 +558,7 @@ impl ClientShared {
             }
             _ => None,
         };
+
         let mut gone = Vec::new();
         let mut present = Vec::new();
         let mut all = self.shadows.lock();
@@ -571,6 +574,7 @@ impl ClientShared {
             }
         }
         drop(all);
+
         remove_shadows(gone);
         present
     }

@@ -129,7 +129,7 @@ impl ClientInfo {
         account.clone_into(&mut self.svc);
     }
 
-    /// Its account.
+    /// The client's account.
     pub fn account(&self) -> &str {
         &self.acc
     }

@@ -25,9 +25,9 @@ const MAX_BYTES: usize = 32 * 1024 * 1024;
 pub struct ClosedClient {
     /// The connection's id.
     pub cid: u64,
-    /// Its `kind`, as monitoring shows it.
+    /// The connection's `kind`, as monitoring shows it.
     pub kind: &'static str,
-    /// Its client type, as monitoring shows it.
+    /// The connection's client type, as monitoring shows it.
     pub client_type: &'static str,
     /// The client's address.
     pub peer: SocketAddr,
@@ -49,7 +49,7 @@ pub struct ClosedClient {
     pub pending_bytes: usize,
     /// How often a publisher was held back for it.
     pub stalls: i64,
-    /// Its CONNECT details and identity.
+    /// The connection's CONNECT details and identity.
     pub details: Details,
     /// Version, cipher suite and whether the handshake came first, where it spoke TLS.
     pub tls: Option<(&'static str, String, bool)>,
@@ -57,7 +57,7 @@ pub struct ClosedClient {
     pub proxy_key: Option<Box<str>>,
     /// How many subscriptions it had.
     pub subscription_count: usize,
-    /// Its subscriptions, until their memory is needed for later connections.
+    /// The connection's subscriptions, until their memory is needed for later connections.
     subscriptions: Arc<ClosedSubscriptions>,
 }
 
@@ -95,7 +95,7 @@ impl ClosedClient {
         }
     }
 
-    /// Its subscriptions, in no order.
+    /// The connection's subscriptions, in no order.
     pub fn subscriptions(&self) -> impl Iterator<Item = ShownSubscription<'_>> {
         self.subscriptions.iter()
     }

@@ -30,7 +30,7 @@ pub struct Shown {
     pub peer: SocketAddr,
     /// The id of the server there.
     pub server_id: String,
-    /// Its name.
+    /// The name of the server at the other end.
     pub server_name: String,
     /// The account that the connection is for, if it is for one.
     pub account: String,
@@ -133,7 +133,7 @@ pub struct Link {
     pub id: u64,
     /// The index of the reactor that owns it.
     pub reactor: usize,
-    /// Its output.
+    /// The link's output.
     pub egress: Arc<Egress>,
     /// The peer takes headers.
     pub headers: bool,
@@ -173,7 +173,7 @@ fn is_unreadable(peer: &ClientShared, message: &Message<'_>) -> bool {
         return false;
     }
     if message.shown_as() != message.routed_by() {
-        return !peer.passes_screen(message.shown_as(), b"");
+        return !peer.passes_filter(message.shown_as(), b"");
     }
     message.shown_as().starts_with(b"$MQTT.")
         && peer.permissions().is_some_and(|of| !of.may_read_mqtt_copies(message.shown_as()))
@@ -223,6 +223,7 @@ impl Link {
         if *accepted || message.reply.is_empty() || !(is_renamed || hub_accounts.is_some()) {
             return None;
         }
+
         let (header, rest) = message.payload_crlf.split_at_checked(message.header_len)?;
         let mut info: serde_json::Value =
             serde_json::from_slice(headers::get(header, REQUEST_INFO)?).ok()?;
@@ -234,6 +235,7 @@ impl Link {
         if remote.is_empty() || *named == *remote {
             return None;
         }
+
         *named = remote.into();
         let header = headers::replace(header, REQUEST_INFO, info.to_string().as_bytes());
         Some(OwnedMessage::with_rest(&header, rest))
@@ -258,6 +260,7 @@ impl Link {
         {
             return None;
         }
+
         if self.kind == Kind::Leaf && message.header_len > 0 {
             if self.keeps_session_state(message) {
                 return None;
@@ -269,6 +272,7 @@ impl Link {
                     .stage(stager, account, origin, &message, queues, &mut || renamed.payload());
             }
         }
+
         self.stage(stager, account, origin, message, queues, share)
     }
 
@@ -289,19 +293,21 @@ impl Link {
             let reply = message.far_reply.filter(|_| self.hub).unwrap_or(message.reply);
             responses.lock().delivered(reply, Instant::now());
         }
+
         let with_headers = message.header_len > 0 && self.headers;
         let skip = if with_headers { 0 } else { message.header_len };
         let size = message.len() - skip;
         // On a route, a message from a leafnode carries its origin cluster.
         let from_leaf =
             self.takes_origins && origin.kind == Kind::Leaf && !origin.cluster.is_empty();
+
         let prefixed;
         let reply = match (self.kind, message.far_reply) {
             (Kind::Router, Some(far)) => far,
             // Keep the routing prefix: the leafnode's reply comes back through this hub.
             (Kind::Leaf, Some(far)) if self.hub => far,
             (Kind::Gateway, _)
-                if !message.reply.is_empty() && account.waits_newly(message.reply) =>
+                if !message.reply.is_empty() && account.has_recent_interest(message.reply) =>
             {
                 prefixed = [&*self.reply_prefix, message.reply].concat();
                 &prefixed
@@ -318,6 +324,7 @@ impl Link {
         } else {
             reply
         };
+
         let leaf = self.kind == Kind::Leaf;
         let line = MessageLine {
             leaf,
@@ -334,6 +341,7 @@ impl Link {
             let payload = message.payload_crlf.get(skip..message.len()).unwrap_or_default();
             self.log.sent_message(checked, payload, line.header_len);
         }
+
         stager.keep_behind_fence(&self.egress);
         let (stage, pool) = stager.stage(&self.egress);
         stage.count(size);
@@ -349,6 +357,7 @@ impl Link {
             stager.account(staged);
             return Some(size);
         }
+
         checked.write(out);
         if large {
             stage.append_shared(share().slice(skip..), pool);

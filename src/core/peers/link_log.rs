@@ -36,7 +36,7 @@ impl LinkLog {
         self.server.log.trace_enabled()
     }
 
-    /// Traces what the peer has sent. As in the reference, INFO is left out.
+    /// Traces what the peer has sent. As in the Go server, INFO is left out.
     #[cold]
     pub fn received(&self, op: &Op<'_>) {
         let trace =

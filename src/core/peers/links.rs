@@ -40,7 +40,7 @@ impl Links {
         gateways.iter().map(|link| link.shown.cluster.clone()).collect()
     }
 
-    /// How many there are of a kind.
+    /// The number of links of a kind.
     pub fn count(&self, kind: Kind) -> usize {
         self.in_use.lock().values().filter(|link| link.kind == kind).count()
     }

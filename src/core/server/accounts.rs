@@ -64,7 +64,8 @@ impl ServerCore {
     pub fn configure_accounts(&self, options: &Options) -> Result<(), String> {
         let changes = self.accounts.configure(options)?;
         for unlinked in changes.unlinked {
-            let (kind, subject) = (unlinked.kind.name(), quoted(&unlinked.subject));
+            let kind = unlinked.kind.name();
+            let subject = quoted(&unlinked.subject);
             let reason = unlinked.reason;
             self.log.errorf(format_args!("Error adding {kind} import {subject}: {reason}"));
         }

@@ -106,7 +106,8 @@ impl ServerCore {
     /// Closes the newest connections of an account that exceed its cluster-wide limits. Other
     /// servers do the same, so more than necessary may be closed; those reconnect.
     pub fn expel_over_limit(&self, account: &Account) {
-        let (limits, elsewhere) = (account.limits(), account.remote_connections.total());
+        let limits = account.limits();
+        let elsewhere = account.remote_connections.total();
         let leafnodes = account.leafnodes.load(Ordering::Relaxed);
         let expel =
             || Notice::Expel(ClosedState::MaxAccountConnectionsExceeded, TOO_MANY_CONNECTIONS);
@@ -119,8 +120,8 @@ impl ServerCore {
         }
         if let Ok(limit) = usize::try_from(limits.max_leafnodes) {
             let over = (leafnodes + elsewhere.leafnodes).saturating_sub(limit);
-            let its = if over > 0 { self.leafnodes_of(account) } else { Vec::new() };
-            for link in its.iter().rev().take(over) {
+            let links = if over > 0 { self.leafnodes_of(account) } else { Vec::new() };
+            for link in links.iter().rev().take(over) {
                 self.notify(link.reactor, link.egress.token(), expel());
             }
         }

@@ -1,10 +1,10 @@
 //! The part of the server that all layers share: options, accounts, the list of connections,
 //! threads.
 //!
-//! Each layer has a struct like this one, which adds its own state and dereferences to the one
-//! below: `Server`, `ServerServices`, `ServerConnections`, [`ServerCore`]. The core reaches upwards
-//! only through its [`Hooks`]. Locks here are taken one at a time, never under another, and never
-//! per message.
+//! Each layer has a struct like this one, which adds its own state and owns the one below:
+//! `Server`, `ServerServices`, `ServerConnections`, [`ServerCore`]. The core reaches upwards only
+//! through its [`Hooks`]. Locks here are taken one at a time, never under another, and never per
+//! message.
 
 mod accounts;
 mod clients;
@@ -119,6 +119,7 @@ impl ServerCore {
             };
             Authenticator::new(&options, account, accounts.internal_user())
         };
+
         let name =
             if options.server_name.is_empty() { identity.id() } else { &options.server_name };
         let info = Info {
@@ -138,6 +139,7 @@ impl ServerCore {
             xkey: identity.xkey_public().to_owned(),
             ..Info::default()
         };
+
         let start = SystemTime::now();
         let max_closed = usize::try_from(options.max_closed_clients).unwrap_or(0);
         Ok(Arc::new(ServerCore {
@@ -216,7 +218,10 @@ impl ServerCore {
     pub(crate) fn listens(&self, address: SocketAddr) -> Result<(), HostPortError> {
         let _ = self.address.set(address);
         let (host, port) = self.advertised(&self.options())?;
-        self.change_info(|info| (info.host, info.port) = (host, port));
+        self.change_info(|info| {
+            info.host = host;
+            info.port = port;
+        });
         Ok(())
     }
 

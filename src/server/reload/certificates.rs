@@ -1,4 +1,4 @@
-//! Reloads certificates as soon as their files change. Unlike with the reference, renewing them
+//! Reloads certificates as soon as their files change. Unlike with the Go server, renewing them
 //! needs no configuration reload.
 
 use super::{LinksTls, make_tls, restart_ocsp};
@@ -80,6 +80,7 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
     if blocks(&old).eq(blocks(&new)) {
         return Ok(false);
     }
+
     // Keep an unchanged configuration, so that TLS sessions can be resumed.
     let tls = match new.tls == old.tls {
         true => server.connections().tls(),
@@ -88,6 +89,7 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
     let tls = PortsTls::new(server.connections(), tls, &old, &new)?;
     let links_changed = link_blocks(&old).ne(link_blocks(&new));
     let links_tls = links_changed.then(|| LinksTls::new(server.connections(), &new)).transpose()?;
+
     let before = server.connections().all_tls();
     server.replace(Arc::new(new), tls, server.core().authenticator());
     if let Some(tls) = links_tls {

@@ -1,11 +1,11 @@
 //! Finds the changed options, and checks that a running server can apply them.
 //!
-//! A pure function from old and new options to the changes or the reference's error. Options are
-//! compared in the reference's order, because only the first unsupported change is reported.
+//! A pure function from old and new options to the changes or the Go server's error. Options are
+//! compared in the Go server's order, because only the first unsupported change is reported.
 //!
-//! Differences from the reference: a missing `proxies {}` block counts as an empty list (the
-//! reference crashes when the block is added or removed). For a block that cannot be changed, the
-//! error names the field; the reference prints both blocks, including memory addresses.
+//! Differences from the Go server: a missing `proxies {}` block counts as an empty list (the
+//! Go server crashes when the block is added or removed). For a block that cannot be changed, the
+//! error names the field; the Go server prints both blocks, including memory addresses.
 
 use super::change::Change;
 use crate::base::advertise::parse_host_port;
@@ -42,7 +42,7 @@ fn fixed_duration(field: &str, old: Duration, new: Duration) -> Result<(), Strin
     if old == new { Ok(()) } else { Err(refused(field, duration(old), duration(new))) }
 }
 
-/// A map as the reference prints one.
+/// A map as the Go server prints one.
 fn map_text(map: &BTreeMap<String, impl Display>) -> String {
     let entries: Vec<String> = map.iter().map(|(key, value)| format!("{key}:{value}")).collect();
     format!("map[{}]", entries.join(" "))
@@ -57,7 +57,9 @@ impl Changes {
     }
 
     fn push_if(&mut self, differs: bool, change: Change) {
-        self.0.extend(differs.then_some(change));
+        if differs {
+            self.0.push(change);
+        }
     }
 }
 
@@ -70,7 +72,7 @@ macro_rules! fixed_fields {
     };
 }
 
-/// The name of the system account as the reference keeps it: an account called `$SYS` is one.
+/// The name of the system account as the Go server keeps it: an account called `$SYS` is one.
 fn system_account(o: &Options) -> &str {
     if o.system_account.is_empty() && o.accounts.iter().any(|a| a.name == DEFAULT_SYSTEM_ACCOUNT) {
         DEFAULT_SYSTEM_ACCOUNT
@@ -98,27 +100,27 @@ fn handshake(tls: &TlsOptions) -> TlsOptions {
     }
 }
 
-/// Lists the changes in the reference's order. Both options must have their defaults applied, and
+/// Lists the changes in the Go server's order. Both options must have their defaults applied, and
 /// `new` must be validated.
 ///
 /// # Errors
 /// Returns a message for the operator that names the first unsupported change.
 pub fn compare(old: &Options, new: &Options, running: Running) -> Result<Vec<Change>, String> {
     let mut changes = Changes(Vec::new());
-    listening(old, new, running, &mut changes)?;
-    authentication(old, new, &mut changes)?;
-    limits(old, new, &mut changes)?;
-    links(old, new, &mut changes)?;
-    jetstream(old, new, running, &mut changes)?;
-    process(old, new, &mut changes)?;
-    tls(old, new, &mut changes)?;
-    rest(old, new, &mut changes)?;
-    extensions(old, new, &mut changes)?;
+    compare_listening(old, new, running, &mut changes)?;
+    compare_authentication(old, new, &mut changes)?;
+    compare_limits(old, new, &mut changes)?;
+    compare_links(old, new, &mut changes)?;
+    compare_jetstream(old, new, running, &mut changes)?;
+    compare_process(old, new, &mut changes)?;
+    compare_tls(old, new, &mut changes)?;
+    compare_rest(old, new, &mut changes)?;
+    compare_extensions(old, new, &mut changes)?;
     Ok(changes.0)
 }
 
-/// Options that the reference does not have.
-fn extensions(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
+/// Options that the Go server does not have.
+fn compare_extensions(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     let (was, is) = (&old.http_gateway, &new.http_gateway);
     fixed_fields!("HTTPGateway", was, is, "Host" host, "Port" port,);
     // Connections that are being accepted have decided already whether they wait for a handshake.
@@ -133,7 +135,7 @@ fn extensions(old: &Options, new: &Options, changes: &mut Changes) -> Result<(),
     Ok(())
 }
 
-fn listening(
+fn compare_listening(
     old: &Options,
     new: &Options,
     running: Running,
@@ -145,6 +147,7 @@ fn listening(
     if !new.port.is_random() && !new.no_client_port {
         fixed("Port", &i64::from(running.port), &new.port.configured())?;
     }
+
     if old.client_advertise != new.client_advertise {
         let text = &new.client_advertise;
         if !text.is_empty() {
@@ -153,6 +156,7 @@ fn listening(
         }
         changes.push(Change::ClientAdvertise);
     }
+
     changes.push_if(old.trace != new.trace, Change::Trace);
     changes.push_if(old.debug != new.debug, Change::Debug);
     changes.push_if(old.trace_verbose != new.trace_verbose, Change::TraceVerbose);
@@ -162,17 +166,23 @@ fn listening(
     changes.push_if(old.logtime != new.logtime, Change::Logtime);
     changes.push_if(old.logtime_utc != new.logtime_utc, Change::LogtimeUtc);
     changes.push_if(old.log_format != new.log_format, Change::LogFormat);
+
     changes.push_if(old.max_connections != new.max_connections, Change::MaxConnections);
     fixed("MaxSubs", &old.max_subscriptions, &new.max_subscriptions)?;
     fixed("MaxSubTokens", &old.max_sub_tokens, &new.max_sub_tokens)
 }
 
-fn authentication(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
+fn compare_authentication(
+    old: &Options,
+    new: &Options,
+    changes: &mut Changes,
+) -> Result<(), String> {
     let by_nkey = |o: &Options| sorted(&o.nkeys, |user| user.nkey.clone());
     changes.push_if(by_nkey(old) != by_nkey(new), Change::Nkeys);
     // Users and accounts are not compared: every reload rechecks all connections.
     changes.push(Change::Users);
     changes.push(Change::Accounts);
+
     if old.no_auth_user != new.no_auth_user {
         let removed = new.no_auth_user.is_empty()
             && !new.users.iter().any(|user| user.username == old.no_auth_user);
@@ -181,11 +191,13 @@ fn authentication(old: &Options, new: &Options, changes: &mut Changes) -> Result
         }
     }
     changes.push_if(old.default_sentinel != new.default_sentinel, Change::DefaultSentinel);
+
     let (was, is) = (system_account(old), new.system_account.as_str());
     if was != is && !(was == DEFAULT_SYSTEM_ACCOUNT && is.is_empty()) {
         return Err(refused("SystemAccount", was, is));
     }
     fixed("NoSystemAccount", &old.no_system_account, &new.no_system_account)?;
+
     changes.push_if(old.username != new.username, Change::Username);
     changes.push_if(old.password != new.password, Change::Password);
     fixed("ProxyRequired", &old.proxy_required, &new.proxy_required)?;
@@ -198,7 +210,7 @@ fn authentication(old: &Options, new: &Options, changes: &mut Changes) -> Result
     Ok(())
 }
 
-fn limits(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
+fn compare_limits(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     changes.push_if(old.ping_interval != new.ping_interval, Change::PingInterval);
     changes.push_if(old.ping_max != new.ping_max, Change::PingMax);
     fixed("HTTPHost", &old.http_host, &new.http_host)?;
@@ -215,7 +227,7 @@ fn limits(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), Str
     Ok(())
 }
 
-fn links(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
+fn compare_links(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     let (was, is) = (&old.cluster, &new.cluster);
     if was != is {
         fixed("cluster host", &was.host, &is.host)?;
@@ -240,6 +252,7 @@ fn links(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), Stri
         }
         changes.push(Change::Cluster);
     }
+
     let (was, is) = (&old.gateway, &new.gateway);
     fixed_fields!("Gateway", was, is,
         "Name" name, "Host" host, "Port" port, "Username" username, "Password" password,
@@ -248,6 +261,7 @@ fn links(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), Stri
         "RejectUnknown" reject_unknown, "WriteDeadline" write_deadline,
         "WriteTimeout" write_timeout, "PingInterval" ping_interval, "MaxPingsOut" ping_max,
     );
+
     let remotes = |o: &Options| {
         let address = |r: &crate::base::config::options::gateway::RemoteGatewayOptions| {
             (r.name.clone(), r.tls_timeout, r.urls.iter().map(Url::to_string).collect::<Vec<_>>())
@@ -261,6 +275,7 @@ fn links(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), Stri
     if remotes(old) != remotes(new) {
         return Err(refused("Gateway", "{Gateways}", "{Gateways changed}"));
     }
+
     let (was, is) = (&old.leafnode, &new.leafnode);
     let leafnode = |field: &str, old: &dyn Display, new: &dyn Display| {
         format!("config reload not supported for LeafNode: field \"{field}\": old={old}, new={new}")
@@ -278,6 +293,7 @@ fn links(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), Stri
     if was.ping_max != is.ping_max {
         return Err(leafnode("MaxPingsOut", &was.ping_max, &is.ping_max));
     }
+
     // Remotes can be added and removed. The settings for accepted leafnodes are negotiated at
     // connect time and cannot change.
     for (field, changed) in [
@@ -296,7 +312,7 @@ fn links(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), Stri
     Ok(())
 }
 
-fn jetstream(
+fn compare_jetstream(
     old: &Options,
     new: &Options,
     running: Running,
@@ -307,6 +323,7 @@ fn jetstream(
         changes.push(Change::JetStream(is.enabled));
     }
     fixed("NoJetStreamStrict", &was.no_strict, &is.no_strict)?;
+
     let mut limits_unset = false;
     for (change, was, is) in [
         (Change::JetStreamMaxMemory, was.max_memory, is.max_memory),
@@ -327,6 +344,7 @@ fn jetstream(
             }
         }
     }
+
     fixed("JetStreamDomain", &was.domain, &is.domain)?;
     fixed("JetStreamExtHint", &was.extension_hint, &is.extension_hint)?;
     let key = |field: &str, differs: bool| {
@@ -340,6 +358,7 @@ fn jetstream(
         return Err(refused("JetStreamCipher", old, new));
     }
     fixed("JetStreamUniqueTag", &was.unique_tag, &is.unique_tag)?;
+
     if (was.meta_compact, was.meta_compact_size) != (is.meta_compact, is.meta_compact_size) {
         changes.push(Change::JetStreamMetaCompaction);
     }
@@ -364,6 +383,7 @@ fn jetstream(
         };
         return Err(refused("JetStreamLimits", text(old), text(new)));
     }
+
     key("JetStreamTpm", was.tpm != is.tpm)?;
     fixed("JetStreamMaxCatchup", &was.max_catchup, &is.max_catchup)?;
     fixed("JetStreamRequestQueueLimit", &was.request_queue_limit, &is.request_queue_limit)?;
@@ -379,6 +399,7 @@ fn jetstream(
     }
     fixed("StreamMaxBufferedMsgs", &was.max_buffered_messages, &is.max_buffered_messages)?;
     fixed("StreamMaxBufferedSize", &was.max_buffered_size, &is.max_buffered_size)?;
+
     if running.jetstream && old.store_dir != new.store_dir {
         if !new.store_dir.is_empty() {
             return Err("config reload not supported for jetstream storage directory".to_owned());
@@ -391,12 +412,14 @@ fn jetstream(
         let text = "config reload not supported for jetstream max memory and max store";
         return Err(text.to_owned());
     }
+
     fixed_duration("SyncInterval", was.sync_interval, is.sync_interval)?;
     fixed("SyncAlways", &was.sync_always, &is.sync_always)?;
     if old.default_js_domain != new.default_js_domain {
         let (was, is) = (map_text(&old.default_js_domain), map_text(&new.default_js_domain));
         return Err(refused("JsAccDefaultDomain", was, is));
     }
+
     let (was, is) = (&old.websocket, &new.websocket);
     fixed_fields!("Websocket", was, is,
         "Host" host, "Port" port, "Advertise" advertise, "NoAuthUser" no_auth_user,
@@ -406,6 +429,7 @@ fn jetstream(
         "AllowedOrigins" allowed_origins, "Compression" compression,
         "HandshakeTimeout" handshake_timeout, "PingInterval" ping_interval, "Headers" headers,
     );
+
     let (was, is) = (&old.mqtt, &new.mqtt);
     fixed_fields!("MQTT", was, is,
         "Host" host, "Port" port, "NoAuthUser" no_auth_user, "Username" username,
@@ -417,7 +441,7 @@ fn jetstream(
     Ok(())
 }
 
-fn process(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
+fn compare_process(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     fixed("ProfPort", &old.prof_port, &new.prof_port)?;
     changes.push_if(old.prof_block_rate != new.prof_block_rate, Change::ProfBlockRate);
     changes.push_if(old.pid_file != new.pid_file, Change::PidFile);
@@ -432,7 +456,7 @@ fn process(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), St
     Ok(())
 }
 
-fn tls(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
+fn compare_tls(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     changes.push_if(old.tls_timeout != new.tls_timeout, Change::TlsTimeout);
     let none = TlsOptions::default();
     let was = old.tls.as_ref().unwrap_or(&none);
@@ -450,7 +474,7 @@ fn tls(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String
     fixed("AllowNonTLS", &old.allow_non_tls, &new.allow_non_tls)
 }
 
-fn rest(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
+fn compare_rest(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), String> {
     changes.push_if(old.write_deadline != new.write_deadline, Change::WriteDeadline);
     if old.write_timeout != new.write_timeout {
         // The default has no name here.
@@ -462,6 +486,7 @@ fn rest(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), Strin
     fixed_duration("LameDuckDuration", old.lame_duck_duration, new.lame_duck_duration)?;
     fixed_duration("LameDuckGracePeriod", old.lame_duck_grace_period, new.lame_duck_grace_period)?;
     changes.push_if(old.max_traced_msg_len != new.max_traced_msg_len, Change::MaxTracedMsgLen);
+
     // In operator mode the trusted keys derive from the operators, so report the operators instead.
     let by_operators = !old.operators.is_empty() && !old.trusted_keys.is_empty();
     if !by_operators && old.trusted_keys != new.trusted_keys {
@@ -478,6 +503,7 @@ fn rest(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), Strin
     }
     changes.push_if(old.account_resolver != new.account_resolver, Change::Accounts);
     changes.push_if(old.account_resolver_tls != new.account_resolver_tls, Change::Accounts);
+
     if old.connect_error_reports != new.connect_error_reports {
         changes.push(Change::ConnectErrorReports);
     }
@@ -494,6 +520,7 @@ fn rest(old: &Options, new: &Options, changes: &mut Changes) -> Result<(), Strin
         ));
     }
     changes.push_if(old.ocsp != new.ocsp, Change::Ocsp);
+
     let trusted = |o: &Options| o.proxies.as_ref().map_or_else(Vec::new, |p| p.trusted.clone());
     let (was, is) = (trusted(old), trusted(new));
     let removed: Vec<String> = was.iter().filter(|key| !is.contains(key)).cloned().collect();

@@ -8,10 +8,10 @@
 //!
 //! `client::reload` applies a reload to one connection.
 //!
-//! Where this differs from the reference:
-//! * The whole command line overrides the file again, as at startup. The reference forgets most
+//! Where this differs from the Go server:
+//! * The whole command line overrides the file again, as at startup. The Go server forgets most
 //!   flags here: a server started with `-n` or `-tls` refuses every reload.
-//! * A log file that cannot be opened is an error of the reload; the reference exits.
+//! * A log file that cannot be opened is an error of the reload; the Go server exits.
 
 pub(crate) mod certificates;
 pub(crate) mod change;
@@ -64,25 +64,29 @@ pub(super) fn reload_from(
     if server.core().lifetime.is_shutting_down() {
         return Err("the server is shutting down".to_owned());
     }
+
     let old = server.core().options();
     let mut new = load()?;
     if !new.jetstream.enabled {
         // Keep this non-reloadable value for when JetStream is enabled again.
         new.jetstream.max_concurrent_io = old.jetstream.max_concurrent_io;
     }
+
     let running = Running {
         port: server.core().address().map_or(0, |a| a.port()),
         jetstream: server.services().jetstream().is_some(),
     };
     let changes = compare(&old, &new, running)?;
+
     let log = if changes.iter().any(Change::concerns_log) {
         Some(server.core().log.open(&log_options(&new)).map_err(|e| e.to_string())?)
     } else {
         None
     };
-    let tls = made_tls(server, &old, &new, &changes)?;
+    let tls = make_client_tls(server, &old, &new, &changes)?;
     let tls = PortsTls::new(server.connections(), tls, &old, &new)?;
     let links_tls = LinksTls::new(server.connections(), &new)?;
+
     let resolver = if old.account_resolver != new.account_resolver
         || old.account_resolver_tls != new.account_resolver_tls
     {
@@ -93,6 +97,7 @@ pub(super) fn reload_from(
     if resolver.is_none() {
         fetch_pinned_accounts(server.core(), &old, &new)?;
     }
+
     server.core().configure_accounts(&new)?;
     let new = Arc::new(new);
     let authenticator = {
@@ -100,6 +105,7 @@ pub(super) fn reload_from(
         Authenticator::new(&new, account, server.core().internal_user())
             .following(&server.core().authenticator())
     };
+
     // From here on nothing fails.
     let before = server.connections().all_tls();
     server.replace(new.clone(), tls, Arc::new(authenticator));
@@ -109,6 +115,7 @@ pub(super) fn reload_from(
     for setting in new.without_effect.iter().filter(|new| !old.without_effect.contains(new)) {
         server.core().log.warnf(format_args!("{setting}"));
     }
+
     links_tls.apply(server.connections(), &new);
     if server.connections().leafnodes().is_none()
         && !new.leafnode.remotes.is_empty()
@@ -121,10 +128,12 @@ pub(super) fn reload_from(
             |options: &Options| options.cluster.tls.as_ref().is_some_and(|tls| tls.insecure);
         server.warn_of_insecure_links("routes", insecure(&new) && !insecure(&old));
     }
+
     restart_ocsp(server, &before);
     if let Some(log) = log {
         server.core().log.install_opened(log);
     }
+
     for change in &changes {
         match change {
             Change::JetStream(true) => {
@@ -137,6 +146,7 @@ pub(super) fn reload_from(
             _ => {}
         }
     }
+
     for error in server.core().authenticator().errors() {
         server.core().log.errorf(format_args!("{error}"));
     }
@@ -150,11 +160,13 @@ pub(super) fn reload_from(
     for account in server.core().accounts() {
         server.core().expel_over_limit(&account);
     }
+
     if changes.iter().any(|c| matches!(c, Change::Tags | Change::Metadata))
         && let Some(system) = server.services().system()
     {
         system.send_stats();
     }
+
     server.core().set_configured(SystemTime::now());
     let digest = if new.config_digest.is_empty() {
         String::new()
@@ -244,6 +256,7 @@ fn restart_ocsp(server: &Arc<Server>, before: &[Arc<ServerTls>]) {
     for staple in without(before, &now).iter().filter_map(|tls| tls.staple.as_ref()) {
         staple.stop();
     }
+
     let new = without(&now, before);
     for error in new.iter().filter_map(|tls| tls.staple_error.as_ref()) {
         server.core().log.warnf(format_args!("Can't restart OCSP features: {error}"));
@@ -254,7 +267,7 @@ fn restart_ocsp(server: &Arc<Server>, before: &[Arc<ServerTls>]) {
 
 /// Returns the client port's TLS configuration after the reload. An unchanged one is kept, so that
 /// sessions can be resumed; one with OCSP stapling is always rebuilt.
-fn made_tls(
+fn make_client_tls(
     server: &Server,
     old: &Options,
     new: &Options,
@@ -277,7 +290,8 @@ fn made_tls(
 }
 
 impl PortsTls {
-    /// Like `made_tls`, which has made that of the `client` port, for the other ports.
+    /// Adds the TLS configurations of the other ports to that of the `client` port. Unchanged ones
+    /// are kept, unless they use OCSP stapling.
     fn new(
         server: &ServerConnections,
         client: Option<Arc<ServerTls>>,
@@ -291,6 +305,7 @@ impl PortsTls {
                 }
                 make_tls(server, is.as_ref(), new)
             };
+
         let websocket = match server.websocket() {
             Some(port) => made(port.tls(), &old.websocket.tls, &new.websocket.tls)?,
             None => None,
@@ -361,7 +376,8 @@ fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
         }
         Change::JetStreamMaxMemory | Change::JetStreamMaxStore => {
             if let Some(jetstream) = server.services().jetstream() {
-                let (o, usage) = (&new.jetstream, jetstream.usage());
+                let o = &new.jetstream;
+                let usage = jetstream.usage();
                 // A limit that is not configured keeps its automatically chosen value.
                 let memory = o.memory_limit().unwrap_or_else(|| usage.max(StorageType::Memory));
                 let store = o.store_limit().unwrap_or_else(|| usage.max(StorageType::File));

@@ -33,9 +33,9 @@ pub fn check(startup: Startup) -> Exit {
     let Startup { mut options, mut report } = startup;
     options.apply_defaults();
     let mut found = findings(&mut options, &VerifiedClaims);
-    found.extend(addresses(&options));
-    found.extend(parts(&options));
-    found.extend(files(&options));
+    found.extend(check_addresses(&options));
+    found.extend(check_components(&options));
+    found.extend(check_files(&options));
     for Finding { about, text } in found {
         let place = report.places.find(about).cloned();
         report.errors.push(Diagnostic::placed(place, text));
@@ -51,17 +51,20 @@ pub fn check_reload(old: Startup, new: Startup) -> Exit {
     let [was, is] = [&old, &new].map(|startup| {
         let mut options = startup.options.clone();
         options.apply_defaults();
-        // It completes the options, as at a start. `check` reports what it finds.
+        // This completes the options, as at a start. `check` reports the findings below.
         findings(&mut options, &VerifiedClaims);
         options
     });
-    let (mut exit, of_new) = (check(old), check(new));
+
+    let mut exit = check(old);
+    let of_new = check(new);
     if exit.code != 0 {
         return exit;
     }
     if of_new.code != 0 {
         return of_new;
     }
+
     let port = was.port.to_bind().unwrap_or(0);
     if let Err(error) = compare(&was, &is, Running { port, jetstream: was.jetstream.enabled }) {
         return Exit { code: NEEDS_RESTART, ..Exit::failure(&error) };
@@ -83,7 +86,7 @@ fn conclude(options: &Options, report: &Report) -> Exit {
 }
 
 /// Checks the listen and advertise addresses.
-fn addresses(options: &Options) -> Vec<Finding> {
+fn check_addresses(options: &Options) -> Vec<Finding> {
     const WEBSOCKET: &str = "websocket.port|websocket.listen|websocket|ws";
     const MONITOR: &str = "http_port|monitor_port|http|https_port|https";
     let monitor = if options.https_port.is_set() { options.https_port } else { options.http_port };
@@ -100,6 +103,7 @@ fn addresses(options: &Options) -> Vec<Finding> {
             options.http_gateway.port,
         ),
     ];
+
     let mut found = Vec::new();
     let is_any = |host: &str| matches!(host, "" | "0.0.0.0" | "::" | "[::]");
     for (n, (about, _, host, port)) in listeners.into_iter().enumerate() {
@@ -118,12 +122,14 @@ fn addresses(options: &Options) -> Vec<Finding> {
             found.push(Finding::new(about, format!("port {port} is that for {other} already")));
         }
     }
+
     if options.http_port.is_set() && options.https_port.is_set() {
         let (http, https) = (options.http_port.configured(), options.https_port.configured());
         found.push(Finding::new(MONITOR, MonitorError::BothPorts(http, https)));
     } else if options.https_port.is_set() && options.tls.is_none() {
         found.push(Finding::new(MONITOR, MonitorError::NoCertificate));
     }
+
     let advertised = &options.client_advertise;
     if !advertised.is_empty()
         && let Err(error) = parse_host_port(advertised, 0)
@@ -135,7 +141,7 @@ fn addresses(options: &Options) -> Vec<Finding> {
 }
 
 /// Checks the components that are built from the options alone.
-fn parts(options: &Options) -> Vec<Finding> {
+fn check_components(options: &Options) -> Vec<Finding> {
     let mut found = Vec::new();
     // Disable stapling, so that no OCSP responder is contacted.
     let alone = Options { ocsp: None, ..options.clone() };
@@ -152,6 +158,7 @@ fn parts(options: &Options) -> Vec<Finding> {
             found.push(Finding::new(about, error));
         }
     }
+
     match Accounts::new(options, 0) {
         Ok(accounts) => {
             let system = accounts.system().map(|account| account.name.as_str());
@@ -164,6 +171,7 @@ fn parts(options: &Options) -> Vec<Finding> {
         }
         Err(error) => found.push(Finding::new("system_account|system|accounts", error)),
     }
+
     let tokens = &options.resolver_preload;
     let now = jiff::Timestamp::now().as_second();
     // With any resolver, the preloaded entries must be valid claims.
@@ -182,7 +190,7 @@ fn parts(options: &Options) -> Vec<Finding> {
 }
 
 /// Checks the files that the server would write.
-fn files(options: &Options) -> Vec<Finding> {
+fn check_files(options: &Options) -> Vec<Finding> {
     let mut found = Vec::new();
     let written =
         [("log_file|logfile", &options.log_file), ("pid_file|pidfile", &options.pid_file)];

@@ -88,19 +88,21 @@ pub fn check_migration(startup: Startup) -> Exit {
 
     let mut exit = check(startup);
     options.apply_defaults();
-    configuration(&options, &mut notes);
+    check_configuration(&options, &mut notes);
     for (keys, tls) in tls_blocks(&options) {
-        tls_block(keys, tls, &options, &mut notes);
+        check_tls_block(keys, tls, &options, &mut notes);
     }
     if options.jetstream.enabled {
         let survey = Survey::of(&options);
-        jetstream(&options, &mut notes);
-        store(&survey, &options, &mut notes);
-        assets(&survey, &options, &mut notes);
-        let (dir, streams) = (survey.dir.display(), survey.streams.len());
+        check_jetstream(&options, &mut notes);
+        check_store(&survey, &options, &mut notes);
+        check_assets(&survey, &options, &mut notes);
+        let dir = survey.dir.display();
+        let streams = survey.streams.len();
         let consumers: usize = survey.streams.values().map(|stream| stream.consumers.len()).sum();
         exit.stdout = format!("store: {dir}, streams: {streams}, consumers: {consumers}\n");
     }
+
     notes.lines.sort_by_key(|(kind, _)| *kind);
     for (kind, text) in &notes.lines {
         // Writing to a string cannot fail.
@@ -115,7 +117,8 @@ pub fn check_migration(startup: Startup) -> Exit {
 /// Recovers the store directory, and prints what was done. The status is 1 unless a Go server may
 /// take it over.
 pub fn recover(startup: Startup) -> Exit {
-    let (mut options, mut lines) = (startup.options, Vec::new());
+    let mut options = startup.options;
+    let mut lines = Vec::new();
     options.apply_defaults();
     let exit = match recover_store(&options, &mut lines) {
         Ok(()) => Exit::default(),
@@ -124,7 +127,7 @@ pub fn recover(startup: Startup) -> Exit {
     Exit { stdout: lines.into_iter().map(|line| line + "\n").collect(), ..exit }
 }
 
-fn configuration(options: &Options, notes: &mut Notes) {
+fn check_configuration(options: &Options, notes: &mut Notes) {
     if has_plaintext_password(options) {
         let text = "passwords stand in the configuration as plain text; use bcrypt hashes or nkeys";
         notes.add(Kind::Unwise, "*.password|*.pass", text);
@@ -162,7 +165,7 @@ fn tls_blocks(options: &Options) -> impl Iterator<Item = (&'static str, &TlsOpti
     all.filter_map(|(keys, tls)| Some((keys, tls.as_ref()?)))
 }
 
-fn tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut Notes) {
+fn check_tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut Notes) {
     // Without stapling no responder is asked.
     let alone = Options { ocsp: None, ..options.clone() };
     if let Ok(made) = ServerTls::new(tls, &alone, &Ocsp::new(Arc::new(Logger::new()))) {
@@ -170,6 +173,7 @@ fn tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut Notes)
             notes.add(Kind::Differs, keys, warning);
         }
     }
+
     for pair in &tls.certificates {
         let chain = certificates::chain(&pair.chain);
         let leaf = chain.first().and_then(|leaf| Certificate::parse(leaf));
@@ -179,6 +183,7 @@ fn tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut Notes)
         {
             notes.add(Kind::Problem, keys, NO_STAPLE_WHEN_DIALING);
         }
+
         let Some(end) = chain.iter().filter_map(|link| expiry(link)).min() else { continue };
         let when = match end.duration_since(SystemTime::now()) {
             Err(_) => "has expired".to_owned(),
@@ -191,7 +196,7 @@ fn tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut Notes)
     }
 }
 
-fn jetstream(options: &Options, notes: &mut Notes) {
+fn check_jetstream(options: &Options, notes: &mut Notes) {
     const SYNC_KEYS: &str = "jetstream.sync_interval|jetstream.sync|jetstream";
     let o = &options.jetstream;
     if !o.sync_set {
@@ -203,11 +208,13 @@ fn jetstream(options: &Options, notes: &mut Notes) {
                     replica that is killed with unsynced ones votes in full only when it has caught up";
         notes.add(Kind::Differs, SYNC_KEYS, text);
     }
+
     if options.is_clustered() && !o.sync_always {
         let text = "Go servers confirm replicated messages before they sync them; restart them with \
                     `sync_interval: always` if a power loss must lose nothing while the cluster is mixed";
         notes.add(Kind::Unwise, SYNC_KEYS, text);
     }
+
     if options.store_dir.is_empty() {
         let text = "`store_dir` is not set: under systemd this server stores streams in the unit's \
                     state directory, such as /var/lib/nats, where a Go server would not find them";
@@ -220,7 +227,7 @@ fn jetstream(options: &Options, notes: &mut Notes) {
     }
 }
 
-fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
+fn check_store(survey: &Survey, options: &Options, notes: &mut Notes) {
     // The files of a running server change while they are read, and its journal all the time.
     for finding in survey.findings.damages() {
         if survey.used_by.is_some() && finding.asset == cluster::inspect::JOURNAL {
@@ -230,6 +237,7 @@ fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
         let text = format!("{} cannot be read: {}{advice}", finding.asset, finding.text);
         notes.add(Kind::Problem, "", &text);
     }
+
     let dir = survey.dir.display();
     let temporary = std::env::temp_dir();
     let mut temporary = TEMPORARY.iter().map(Path::new).chain([temporary.as_path()]);
@@ -241,6 +249,7 @@ fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
         let text = format!("process {process} uses {dir}; stop it before the other server starts");
         notes.add(Kind::Unwise, STORE_KEYS, &text);
     }
+
     if let Some(free) = survey.free_bytes {
         let limit = options.jetstream.store_limit().and_then(|limit| u64::try_from(limit).ok());
         let allowed = limit.unwrap_or(0).saturating_sub(survey.stored_bytes);
@@ -252,6 +261,7 @@ fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
             notes.add(Kind::Unwise, "jetstream.max_file_store|jetstream.max_file|jetstream", &text);
         }
     }
+
     if survey.has_journal {
         let text = "a Go server does not read the journal; if the machine lost power or crashed while this \
                     server ran, or since it was killed, run `--recover` first";
@@ -259,7 +269,7 @@ fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
     }
 }
 
-fn assets(survey: &Survey, options: &Options, notes: &mut Notes) {
+fn check_assets(survey: &Survey, options: &Options, notes: &mut Notes) {
     for (name, stream) in &survey.streams {
         if stream.config.as_ref().is_ok_and(|it| it.num_replicas > 1) && !options.is_clustered() {
             let text = format!("a single Go server does not open {name} with several replicas");
@@ -274,14 +284,14 @@ fn assets(survey: &Survey, options: &Options, notes: &mut Notes) {
             notes.add(Kind::WayBack, "", &text);
         }
 
-        asset(name, &stream.config, STREAM_KEYS, notes);
+        check_asset(name, &stream.config, STREAM_KEYS, notes);
         for (consumer, config) in &stream.consumers {
-            asset(&format!("{name} > {consumer}"), config, CONSUMER_KEYS, notes);
+            check_asset(&format!("{name} > {consumer}"), config, CONSUMER_KEYS, notes);
         }
     }
 }
 
-fn asset(name: &str, config: &Config, extensions: &[&str], notes: &mut Notes) {
+fn check_asset(name: &str, config: &Config, extensions: &[&str], notes: &mut Notes) {
     match config {
         Err(reason) => {
             notes.add(Kind::Problem, "", &format!("meta.inf of {name} cannot be read: {reason}"));

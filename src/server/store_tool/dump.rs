@@ -100,7 +100,8 @@ fn dump_messages(
     bar: &ProgressBar,
     out: &mut impl Write,
 ) -> Result<(), Error> {
-    let (place, store) = (stream.place(), stream.store());
+    let place = stream.place();
+    let store = stream.store();
     let state = store.fast_state();
     let mut first = state.first_seq.max(wanted.from_seq.unwrap_or(0).into());
     if let Some(time) = wanted.from_time {
@@ -189,7 +190,8 @@ fn dump_log(
 
 /// Decodes an entry. Both servers begin the name of a consumer's group with `C`.
 fn describe(group: &str, entry: &Entry) -> Result<Value, Failure> {
-    let (data, is_consumer) = (&entry.data, group.starts_with('C'));
+    let data = &entry.data;
+    let is_consumer = group.starts_with('C');
     Ok(match entry.kind {
         EntryKind::Normal if group == META_LOG => describe_meta(&Op::decode(data)?)?,
         EntryKind::Normal if is_consumer => describe_consumer(&consumer::decode(data)?),

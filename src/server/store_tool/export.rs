@@ -48,7 +48,8 @@ pub(super) fn export(
         write_backup(stream, consumers, &dir, session)?;
         rows.push(row);
 
-        let (max_age, state) = (stream.config().max_age, stream.store().fast_state());
+        let max_age = stream.config().max_age;
+        let state = stream.store().fast_state();
         let age = now.nanos().saturating_sub(state.first_time.nanos());
         if state.messages > 0 && (1..age).contains(&max_age) {
             let text =
@@ -125,7 +126,8 @@ fn write_backup(
     let failed = |error| refused(dir, error);
     RealDisk.create_dir_all(dir).map_err(failed)?;
     let file = RealDisk.open(&dir.join(ARCHIVE), OpenMode::CreateTruncate).map_err(failed)?;
-    let (mut buffer, mut offset) = (vec![0; WRITE_BYTES], 0);
+    let mut buffer = vec![0; WRITE_BYTES];
+    let mut offset = 0;
     while let len @ 1.. = archive.read(&mut buffer).map_err(|it| Error::Unreadable(it.into()))? {
         file.write_at(&buffer[..len], offset).map_err(failed)?;
         offset += len as u64;

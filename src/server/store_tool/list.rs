@@ -7,9 +7,10 @@ use cluster::inspect::{InspectedStream, META_LOG};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// What every table of streams says of one.
+/// Returns a stream's row, with the fields that all tables of streams share.
 pub(super) fn stream_row(stream: &mut InspectedStream<'_>, consumers: usize) -> Value {
-    let (place, state) = (stream.place(), stream.store().fast_state());
+    let place = stream.place();
+    let state = stream.store().fast_state();
     json!({
         "account": place.account,
         "stream": place.name,
@@ -27,9 +28,11 @@ pub(super) fn stream_row(stream: &mut InspectedStream<'_>, consumers: usize) -> 
 }
 
 pub(super) fn list(session: &Session<'_>, report: &mut Report) -> Result<(), Error> {
-    let (mut streams, mut consumers) = (Vec::new(), Vec::new());
+    let mut streams = Vec::new();
+    let mut consumers = Vec::new();
     session.each_stream(Depth::Recover, report.findings(), |stream, findings| {
-        let (place, own) = (stream.place(), stream.consumers(findings));
+        let place = stream.place();
+        let own = stream.consumers(findings);
         let mut row = stream_row(stream, own.len());
         row["disk_bytes"] = json!(findings.ok(place, stream.disk_bytes()));
         streams.push(row);
@@ -70,7 +73,8 @@ fn account_row(streams: &[Value]) -> Value {
 }
 
 pub(super) fn verify(session: &Session<'_>, report: &mut Report) -> Result<(), Error> {
-    let (inspector, findings) = (session.inspector(), report.findings());
+    let inspector = session.inspector();
+    let findings = report.findings();
     let mut streams = Vec::new();
     let mut replayed = BTreeSet::from([META_LOG.to_owned()]);
     session.each_stream(Depth::Verify, findings, |stream, findings| {

@@ -21,7 +21,7 @@ use std::process::ExitCode;
 pub const COMMAND: &str = "store";
 
 const DAMAGE_STATUS: u8 = 1;
-/// Also that of a mistake in the command line.
+/// The exit status of a failed command, and of a mistake in the command line.
 const FAILURE_STATUS: u8 = 2;
 
 #[derive(Debug, thiserror::Error)]

@@ -56,7 +56,7 @@ struct Pending {
 
 impl Pending {
     fn arrival(&self) -> Arrival {
-        let CalloutTarget { kind, proxy_required, trusted_proxy, .. } = self.ask.subjected;
+        let CalloutTarget { kind, proxy_required, trusted_proxy, .. } = self.ask.callout_target;
         let address = self.ask.client.peer().ip().to_canonical();
         Arrival { kind, address, proxy_required, trusted_proxy }
     }
@@ -147,7 +147,7 @@ impl Thread {
 
     fn send(&mut self, ask: Box<CalloutRequest>) -> Result<(), (Box<CalloutRequest>, String)> {
         let server = self.server();
-        let (account, issuer) = match &ask.subjected.policy {
+        let (account, issuer) = match &ask.callout_target.policy {
             Policy::Configured(callout) => {
                 let Some(account) = server.account(&callout.account) else {
                     let name = quote(&callout.account);
@@ -164,7 +164,7 @@ impl Thread {
         let timeout = Duration::from_millis(server.settings().auth_timeout_ms);
         let now = Timestamp::now().as_second();
         let expires = now.saturating_add(i64::try_from(timeout.as_secs()).unwrap_or(0));
-        let xkey = ask.subjected.policy.xkey().to_owned();
+        let xkey = ask.callout_target.policy.xkey().to_owned();
         let sealed = !xkey.is_empty();
         let request =
             build(&server, &ask.client, &ask.presented, &issuer, &user_key, expires, sealed);
@@ -238,7 +238,7 @@ impl Thread {
 
     fn validate(&self, pending: &Pending, body: &[u8]) -> Result<(UserClaims, String), Refusal> {
         let server = self.context.server();
-        let policy = &pending.ask.subjected.policy;
+        let policy = &pending.ask.callout_target.policy;
         let trust = pending.account.trust().unwrap_or_default();
         let authority = match policy {
             Policy::Configured(callout) => Authority::Issuer(&callout.issuer),
@@ -280,10 +280,9 @@ impl Thread {
     /// Puts the user into the account, which may have to be fetched first.
     fn place(&mut self, reply: &[u8], claims: UserClaims, placement: String) {
         let server = self.server();
-        let with_claims = self
-            .pending
-            .get(reply)
-            .is_some_and(|pending| matches!(pending.ask.subjected.policy, Policy::Account(..)));
+        let with_claims = self.pending.get(reply).is_some_and(|pending| {
+            matches!(pending.ask.callout_target.policy, Policy::Account(..))
+        });
         let account = server.account(&placement);
         let there = account.as_ref().is_some_and(|account| {
             !with_claims || (account.trust().is_some() && !account.is_expired())

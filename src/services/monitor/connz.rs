@@ -344,7 +344,7 @@ impl Connection {
                     .account(&link.shown.account)
                     .map(|account| super::links::told_in(&account, &link))
                     .unwrap_or_default(),
-                None => c.look_at_subscriptions(),
+                None => c.scan_subscriptions(),
             },
             Connection::Closed(_) => Vec::new(),
         };
@@ -550,7 +550,7 @@ fn choose(
 }
 
 fn has_interest(client: &ClientShared, filter: &str) -> bool {
-    let subscriptions = client.look_at_subscriptions();
+    let subscriptions = client.scan_subscriptions();
     subscriptions.iter().any(|s| subjects_collide(filter.as_bytes(), s.subject()))
 }
 

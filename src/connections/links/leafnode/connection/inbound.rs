@@ -168,10 +168,10 @@ impl Leaf {
         }
     }
 
-    pub(super) fn resume(&mut self, io: &mut Io<'_>, step: Step) {
+    pub(super) fn resume(&mut self, io: &mut Io<'_>, step: LoginStep) {
         match step {
-            Step::Waits => io.pause(),
-            Step::Granted(_, user) => {
+            LoginStep::Waits => io.pause(),
+            LoginStep::Granted(_, user) => {
                 // A certificate or a callout may have named another user than the CONNECT.
                 self.shared
                     .update_details(|details| details.user.clone_from(&self.login.options.user));
@@ -187,7 +187,7 @@ impl Leaf {
                 };
                 self.granted(io, account, user.as_deref());
             }
-            Step::Refused(denial, _) | Step::RefusedByService(denial, _) => {
+            LoginStep::Refused(denial, _) | LoginStep::RefusedByService(denial, _) => {
                 self.denied_because(io, &denial);
             }
         }

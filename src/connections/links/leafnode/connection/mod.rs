@@ -38,7 +38,7 @@ use crate::connections::websocket::close_code;
 use crate::connections::websocket::dial::{Dialing, Request};
 use crate::connections::websocket::frames::Framing;
 use crate::core::account::{Account, Mapped, Mappings};
-use crate::core::auth::login::{Login, LoginTrigger, Step};
+use crate::core::auth::login::{Login, LoginStep, LoginTrigger};
 use crate::core::auth::password::{self, Check};
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::{Denial, User, delivery_filter, verify_signature};
