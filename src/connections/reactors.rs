@@ -17,7 +17,7 @@ pub struct Reactors {
 }
 
 impl Reactors {
-    /// One reactor for each processor; none runs yet.
+    /// Creates the state for one reactor per processor; none runs yet.
     pub(super) fn new() -> Reactors {
         let count = std::thread::available_parallelism().map_or(1, usize::from);
         Reactors {

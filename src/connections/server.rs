@@ -54,7 +54,7 @@ impl Listener {
         Listener::InProcess,
     ];
 
-    /// The id by which a reactor knows it.
+    /// Returns the id by which a reactor knows the listener.
     pub fn id(self) -> ListenerId {
         ListenerId(self as u16)
     }
@@ -78,7 +78,7 @@ pub enum HubEvent {
     /// The remote of an account with `jetstream_cluster_migrate` is down. Leaders leave after this
     /// delay.
     Down(String, std::time::Duration),
-    /// It is connected again, or no longer configured.
+    /// The account's remote is connected again, or no longer configured.
     Up(String),
 }
 
@@ -104,7 +104,7 @@ pub struct ServerConnections {
     pub(crate) http_tls: RwLock<Option<Arc<ServerTls>>>,
     /// The port for clients over WebSocket, if there is one.
     websocket: Option<Arc<websocket::Port>>,
-    /// The MQTT hub, if there is an MQTT port.
+    /// The MQTT service, if there is an MQTT port.
     mqtt: Option<Arc<mqtt::MqttService>>,
     /// Routes to other servers, where there is a cluster.
     pub(crate) cluster: OnceLock<Arc<Cluster>>,
@@ -141,6 +141,7 @@ impl ServerConnections {
                 None => Ok(tls),
             }
         };
+
         let tls = make_tls(&options.tls)?;
         let websocket_tls = Some(&options.websocket).filter(|w| w.port.is_set()).map(|w| &w.tls);
         let websocket_tls = websocket_tls.map(make_tls).transpose()?.flatten();
@@ -149,6 +150,7 @@ impl ServerConnections {
         let mqtt_tls = mqtt_tls.map(make_tls).transpose()?.flatten();
         let http_tls = RwLock::new(make_tls(&options.http_gateway.tls)?);
         let rate = options.tls.as_ref().map_or(0, |tls| tls.connection_rate_limit);
+
         let reactors = Arc::new(Reactors::new());
         let _ = core.hooks.notices.set(reactors.clone());
         let server = ServerConnections {
@@ -201,7 +203,7 @@ impl ServerConnections {
         self.websocket.as_ref()
     }
 
-    /// The MQTT hub, if there is an MQTT port.
+    /// The MQTT service, if there is an MQTT port.
     pub fn mqtt(&self) -> Option<&Arc<mqtt::MqttService>> {
         self.mqtt.as_ref()
     }
@@ -273,22 +275,26 @@ impl ServerConnections {
         let mut info = Info::clone(&self.core().info());
         info.client_id = client.cid;
         info.client_ip = client.peer().ip().to_canonical().to_string();
+
         if let Some(port) = self.websocket.as_ref().filter(|_| client.is_websocket()) {
             let tls = port.tls().is_some();
-            (info.tls_required, info.tls_available) = (tls, tls);
+            info.tls_required = tls;
+            info.tls_available = tls;
             info.host.clone_from(&port.host);
             info.port = port.address().map_or(0, |address| address.port().into());
             // The default URLs are those of the plain client port.
             info.connect_urls = self.websocket_urls();
         }
         if client.kind == ConnectionType::InProcess {
-            info.tls_available |= std::mem::take(&mut info.tls_required);
+            info.tls_available |= info.tls_required;
+            info.tls_required = false;
         }
         if self.core().lifetime.is_lame_duck() {
             // List only the other servers, so that clients move there.
             info.connect_urls =
                 self.cluster().map(|c| c.peer_urls(client.is_websocket())).unwrap_or_default();
         }
+
         edit(&mut info);
         // Serialising a plain structure into memory cannot fail.
         let json = json_write::to_vec(&info).unwrap_or_default();

@@ -41,7 +41,7 @@ const SLOW_INPUT: Duration = Duration::from_secs(2);
 pub enum Message {
     /// Take over a socket that was accepted or dialed.
     Adopt(Origin, TcpStream, SocketAddr),
-    /// The cluster has orders for a route.
+    /// The cluster has commands for a route.
     RunCommands(Token),
     /// A link has interest changes to send.
     SendInterest(Token),
@@ -157,7 +157,7 @@ pub enum Origin {
 }
 
 impl Origin {
-    /// The listener tells the kind.
+    /// Returns the origin of a connection that `listener` has accepted.
     pub(super) fn of(listener: Listener) -> Origin {
         match listener {
             Listener::Route => Origin::Route(None),
@@ -186,22 +186,25 @@ fn accept_client(
     if let Some(port) = server.websocket().filter(|_| listener == Listener::WebSocket).cloned() {
         return Connection::Opening(Box::new(PreConnect::accepted(server, port, index, peer, io)));
     }
-    let hub = server.mqtt().filter(|_| listener == Listener::Mqtt).cloned();
-    let kind = if hub.is_some() { ConnectionKind::Mqtt } else { ConnectionKind::Client };
-    let (cid, settings) = (server.core().next_cid(), server.core().settings());
+
+    let service = server.mqtt().filter(|_| listener == Listener::Mqtt).cloned();
+    let kind = if service.is_some() { ConnectionKind::Mqtt } else { ConnectionKind::Client };
+    let cid = server.core().next_cid();
+    let settings = server.core().settings();
     let label = ConnectionLabel::new(kind, peer, None, cid);
     let shared =
         ClientShared::new(server.core().clone(), cid, peer, io.egress().clone(), index, label);
     let shared = Arc::new(match listener {
-        _ if hub.is_some() => shared.connected_by(ConnectionType::Mqtt),
+        _ if service.is_some() => shared.connected_by(ConnectionType::Mqtt),
         Listener::Http => shared.connected_by(ConnectionType::Http),
         Listener::InProcess => shared.connected_by(ConnectionType::InProcess),
         _ => shared,
     });
+
     let room = server.core().client_opened(&shared);
-    if let Some(hub) = hub {
+    if let Some(service) = service {
         Connection::Mqtt(Box::new(mqtt::Connection::accepted(
-            server, hub, shared, &settings, room, io,
+            server, service, shared, &settings, room, io,
         )))
     } else if listener == Listener::Http {
         Connection::Http(Box::new(http::Connection::accepted(server, shared, &settings, room, io)))
@@ -246,7 +249,7 @@ impl Worker {
     }
 
     /// Returns the resources that an MQTT connection borrows.
-    fn tools(&mut self) -> ReactorContext<'_> {
+    fn reactor_context(&mut self) -> ReactorContext<'_> {
         if self.message.capacity() > KEPT_MESSAGE_BYTES {
             self.message = Vec::new();
         }
@@ -274,11 +277,13 @@ impl Worker {
     /// The output limits of a new connection, and what creates its state machine. `None` if the
     /// server takes no such connection any more.
     pub(super) fn prepare(&self, origin: Origin, peer: SocketAddr) -> Option<(Limits, Make)> {
-        let (server, index) = (self.server.clone(), self.index);
+        let server = self.server.clone();
+        let index = self.index;
         let options = server.core().options();
         if server.core().is_shutting_down() {
             return None;
         }
+
         let link_limits = |write_deadline| link_limits(self.server.core(), write_deadline);
         Some(match origin {
             Origin::Route(dialed) => {
@@ -330,6 +335,7 @@ impl Worker {
     fn upgraded(&self, opening: &mut PreConnect, io: &mut Io<'_>, upgrade: Upgrade) -> Connection {
         let server = self.server.clone();
         io.add_layer(Box::new(Frames::new(upgrade.framing, upgrade.response)));
+
         let leafnodes = server.leafnodes().filter(|_| upgrade.protocol == Protocol::Leafnode);
         if let Some(leafnodes) = leafnodes.cloned() {
             io.egress().set_limits(link_limits(
@@ -341,17 +347,20 @@ impl Worker {
                 tls: opening.tls.take(),
                 proxied: opening.proxied,
             };
-            let (index, peer) = (self.index, opening.peer);
-            let leaf = Leaf::new(server, leafnodes, index, peer, None, Some(upgraded), io);
+            let leaf =
+                Leaf::new(server, leafnodes, self.index, opening.peer, None, Some(upgraded), io);
             return Connection::Leaf(Box::new(leaf));
         }
+
         // Not for leafnodes, which may add compression below the frames.
         if let Some(framer) = upgrade.framing.framer() {
             io.set_framer(framer);
         }
-        let (cid, peer) = (server.core().next_cid(), opening.peer);
-        let hub = server.mqtt().filter(|_| upgrade.protocol == Protocol::Mqtt).cloned();
-        let (kind, connected_by) = match hub {
+
+        let cid = server.core().next_cid();
+        let peer = opening.peer;
+        let service = server.mqtt().filter(|_| upgrade.protocol == Protocol::Mqtt).cloned();
+        let (kind, connected_by) = match service {
             Some(_) => (ConnectionKind::MqttWebSocket, ConnectionType::MqttWs),
             None => (ConnectionKind::WebSocket, ConnectionType::Websocket),
         };
@@ -365,10 +374,12 @@ impl Worker {
         if let Some(tls) = opening.tls.take() {
             shared.set_tls(tls);
         }
+
         let room = server.core().client_opened(&shared);
         let settings = server.core().settings();
-        if let Some(hub) = hub {
-            let made = mqtt::Connection::accepted(server.clone(), hub, shared, &settings, room, io);
+        if let Some(service) = service {
+            let made =
+                mqtt::Connection::accepted(server.clone(), service, shared, &settings, room, io);
             return Connection::Mqtt(Box::new(made));
         }
         let client = Client::accepted(server.clone(), shared, &settings, room, upgrade.cookies, io);
@@ -432,7 +443,9 @@ impl Service for Worker {
             Connection::Route(route) => route.input(&mut self.fanout, io, input),
             Connection::Leaf(leaf) => leaf.input(&mut self.fanout, io, input),
             Connection::Gateway(gateway) => gateway.input(&mut self.fanout, io, input),
-            Connection::Mqtt(connection) => connection.input(&mut self.tools(), io, input),
+            Connection::Mqtt(connection) => {
+                connection.input(&mut self.reactor_context(), io, input)
+            }
             Connection::Http(connection) => {
                 connection.input(&mut self.fanout, &mut self.traffic, io, input.bytes())
             }
@@ -452,7 +465,8 @@ impl Service for Worker {
     }
 
     fn handshake(&mut self, token: Token, handshake: Handshake) {
-        let (server, index) = (self.server.clone(), self.index);
+        let server = self.server.clone();
+        let index = self.index;
         let stepped = self.server.ocsp.step_handshake(handshake, move |handshake, refusal| {
             server.reactors.send_to(index, Message::HandshakeStepped(token, handshake, refusal));
         });
@@ -483,7 +497,7 @@ impl Service for Worker {
     fn timer(&mut self, conn: &mut Connection, io: &mut Io<'_>, kind: u8) {
         match conn {
             Connection::Client(c) => c.timer(io, kind),
-            Connection::Mqtt(connection) => connection.timer(&mut self.tools(), io, kind),
+            Connection::Mqtt(connection) => connection.timer(&mut self.reactor_context(), io, kind),
             Connection::Http(connection) => connection.timer(io, kind),
             Connection::Opening(opening) => opening.timer(io, kind),
             Connection::Route(route) => route.timer(io, kind),
@@ -563,7 +577,9 @@ impl Service for Worker {
     fn closed(&mut self, conn: Connection, io: &mut Io<'_>, cause: Cause) {
         match conn {
             Connection::Client(c) => c.closed(io, &cause),
-            Connection::Mqtt(connection) => connection.closed(&mut self.tools(), io, &cause),
+            Connection::Mqtt(connection) => {
+                connection.closed(&mut self.reactor_context(), io, &cause)
+            }
             Connection::Http(connection) => connection.closed(io, &cause),
             Connection::Opening(opening) => opening.closed(io, &cause),
             Connection::Route(route) => route.closed(io, &cause),
@@ -653,7 +669,7 @@ impl Service for Worker {
             }
             Message::Mqtt(token, event) => core.with(self, token, |worker, conn, io| {
                 if let Connection::Mqtt(connection) = conn {
-                    connection.event(&mut worker.tools(), io, *event);
+                    connection.event(&mut worker.reactor_context(), io, *event);
                 }
             }),
             Message::LameDuck => {

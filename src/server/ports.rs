@@ -136,7 +136,7 @@ impl Server {
         let tls = options.cluster.tls.as_ref();
         self.warn_of_insecure_links("routes", tls.is_some_and(|tls| tls.insecure));
         let server = self.clone();
-        self.core().lifetime.spawn("cluster", move || cluster.keep_time(server.connections()))
+        self.core().lifetime.spawn("cluster", move || cluster.run_timers(server.connections()))
     }
 
     /// Opens the port for gateways, if there is one.
@@ -170,7 +170,7 @@ impl Server {
         let insecure = remotes.chain([configured.tls.as_ref()]).flatten().any(|tls| tls.insecure);
         self.warn_of_insecure_links("gateways", insecure);
         let server = self.clone();
-        self.core().lifetime.spawn("gateways", move || gateways.keep_time(server.connections()))
+        self.core().lifetime.spawn("gateways", move || gateways.run_timers(server.connections()))
     }
 
     /// Opens the port for leafnodes, if there is one.
@@ -205,7 +205,7 @@ impl Server {
         let mut remotes = remotes.chain(&options.leafnode.tls);
         self.warn_of_insecure_links("leafnodes", remotes.any(|tls| tls.insecure));
         let server = self.clone();
-        self.core().lifetime.spawn("leafnodes", move || leafnodes.keep_time(server.connections()))
+        self.core().lifetime.spawn("leafnodes", move || leafnodes.run_timers(server.connections()))
     }
 
     /// Starts leafnode support when a reload configures the first remotes.

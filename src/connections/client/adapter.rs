@@ -18,11 +18,19 @@ use std::sync::atomic::Ordering;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoginState {
     /// Authentication is in progress.
-    Waits,
+    Pending,
     /// The client is logged in.
-    In,
+    LoggedIn,
     /// The connection is closing.
-    Ends(ClosedState),
+    Closing(ClosedState),
+}
+
+/// Why a subscription was refused. Each variant holds a message for the log.
+pub(crate) enum SubscribeError {
+    /// The user's permissions or the limit on a subject's tokens forbid it.
+    Forbidden(String),
+    /// The subscription limit is reached, or the subject is invalid.
+    Failed(String),
 }
 
 impl Client {
@@ -31,19 +39,19 @@ impl Client {
         &self.account
     }
 
-    /// The largest message that it may publish, headers included; negative for any.
+    /// The largest message that the client may publish, headers included; negative for no limit.
     pub(crate) fn max_payload(&self) -> i64 {
         self.limits.max_payload
     }
 
     /// Consumes the PROXY header and TLS handshake from the front of `bytes`. Returns `false` until
     /// both are complete.
-    pub(crate) fn is_opened(&mut self, io: &mut Io<'_>, bytes: &[u8], pos: &mut usize) -> bool {
+    pub(crate) fn read_preamble(&mut self, io: &mut Io<'_>, bytes: &[u8], pos: &mut usize) -> bool {
         self.opening.is_none() || self.opening_input(io, bytes, pos)
     }
 
-    /// Logs in with these credentials; [`Client::standing`] reports the result.
-    pub(crate) fn present(&mut self, io: &mut Io<'_>, mut credentials: ConnectOptions) {
+    /// Logs in with these credentials; [`Client::login_state`] reports the result.
+    pub(crate) fn log_in(&mut self, io: &mut Io<'_>, mut credentials: ConnectOptions) {
         if self.shared.server.authenticator().operators().is_none() {
             credentials.jwt.clear();
         }
@@ -55,11 +63,11 @@ impl Client {
     }
 
     /// Returns the state of the login.
-    pub(crate) fn standing(&self) -> LoginState {
+    pub(crate) fn login_state(&self) -> LoginState {
         match self.reason {
-            Some(reason) => LoginState::Ends(reason),
-            None if self.login.waits() => LoginState::Waits,
-            None => LoginState::In,
+            Some(reason) => LoginState::Closing(reason),
+            None if self.login.waits() => LoginState::Pending,
+            None => LoginState::LoggedIn,
         }
     }
 
@@ -73,7 +81,7 @@ impl Client {
         }
     }
 
-    /// Whether its user may publish to that subject. Logs a violation if not.
+    /// Whether the client's user may publish to `subject`. Logs a violation if not.
     #[inline]
     pub(crate) fn may_publish(&mut self, subject: &[u8]) -> bool {
         let allowed = !self.is_reserved_subject(subject)
@@ -92,7 +100,7 @@ impl Client {
     /// are refused only by a deny rule.
     ///
     /// # Errors
-    /// Returns whether permissions caused the refusal, and a message for the log.
+    /// A permission or a limit forbids the subscription, or its subject is invalid.
     pub(crate) fn add_subscription(
         &mut self,
         subject: &[u8],
@@ -100,28 +108,35 @@ impl Client {
         sid: &[u8],
         to: Destination,
         is_own: bool,
-    ) -> Result<Arc<Subscription>, (bool, String)> {
+    ) -> Result<Arc<Subscription>, SubscribeError> {
         let allowed = match is_own {
             true => self.may_subscribe(subject, queue),
             false => !self.is_denied(subject),
         };
-        let (quoted, shown) = (quote_bytes(subject), String::from_utf8_lossy(sid).into_owned());
+        let quoted = quote_bytes(subject);
+        let shown = String::from_utf8_lossy(sid).into_owned();
         if !allowed {
             let text = format!("Subscription Violation - Subject {quoted}, SID {shown}");
-            return Err((true, text));
+            return Err(SubscribeError::Forbidden(text));
         }
         if is_own && self.has_too_many_tokens(subject) {
             let violation = "Subscription Violation Too Many Tokens";
-            return Err((true, format!("{violation} - Subject {quoted}, SID {shown}")));
+            let text = format!("{violation} - Subject {quoted}, SID {shown}");
+            return Err(SubscribeError::Forbidden(text));
         }
+
         if self.is_at_subscription_limit() {
-            return Err((false, "maximum subscriptions exceeded".to_owned()));
+            return Err(SubscribeError::Failed("maximum subscriptions exceeded".to_owned()));
         }
+
         let sub = Arc::new(Subscription::new(subject, queue, sid, to));
-        if self.insert(&sub) { Ok(sub) } else { Err((false, format!("Invalid Subject {quoted}"))) }
+        if !self.insert(&sub) {
+            return Err(SubscribeError::Failed(format!("Invalid Subject {quoted}")));
+        }
+        Ok(sub)
     }
 
-    /// Whether a deny rule forbids its user to subscribe to that subject.
+    /// Whether a deny rule forbids the client's user to subscribe to `subject`.
     pub(crate) fn is_denied(&self, subject: &[u8]) -> bool {
         self.permissions.as_ref().is_some_and(|check| check.permissions.denies(subject, b""))
     }
@@ -146,6 +161,7 @@ impl Client {
             self.shared.in_bytes.fetch_add(own.in_bytes, Ordering::Relaxed);
             self.shared.touch(at);
         }
+
         let (out, elsewhere) = fanout.take_traffic();
         let mut all = *own;
         all.add(&out);

@@ -20,7 +20,7 @@ pub(crate) enum Verdict {
     /// Close with an authorization violation.
     Violation,
     /// Close after sending this error.
-    Told(ClosedState, &'static str),
+    ClosedWithError(ClosedState, &'static str),
     /// Close without sending an error.
     Closed(ClosedState),
 }
@@ -44,6 +44,7 @@ impl Client {
                 t.expires = valid_for.and_then(|time| SystemTime::now().checked_add(time));
             });
         });
+
         self.expires_at = valid_for.map(millis).map(|after_ms| {
             io.arm(TIMER_EXPIRY, after_ms);
             io.now.saturating_add(after_ms)
@@ -62,7 +63,7 @@ impl Client {
         }
     }
 
-    /// Like [`Client::expel`] for a login that has run out, which is logged at debug level only.
+    /// Sends an error and closes the connection. Unlike [`Client::expel`], it logs at debug level.
     pub(super) fn dismiss(&mut self, io: &mut Io<'_>, reason: ClosedState, text: &str) {
         self.send_error(io, text);
         self.shared.debug(format_args!("{text}"));
@@ -78,6 +79,7 @@ impl Client {
             let reason = ClosedState::AuthenticationExpired;
             return self.dismiss(io, reason, "Account Authentication Expired");
         }
+
         self.apply_limits();
         let by_token = self.login.user().is_some_and(|user| user.account.id == self.account.id);
         let operators = self.shared.server.authenticator().operators().is_some();
@@ -88,10 +90,11 @@ impl Client {
             match validate(&user, &trust) {
                 Verdict::Stays => self.renew_default_permissions(io, &user, &trust),
                 Verdict::Violation => return self.auth_violation(io, &Denial::plain()),
-                Verdict::Told(reason, text) => return self.dismiss(io, reason, text),
+                Verdict::ClosedWithError(reason, text) => return self.dismiss(io, reason, text),
                 Verdict::Closed(reason) => return self.close(io, reason),
             }
         }
+
         if self.account.has_stream_imports() || self.shared.traits().has_shadows() {
             self.renew_shadows();
         }
@@ -122,6 +125,7 @@ impl Client {
             Arc::new(Permissions::compile(&configured).0)
         });
         let permissions = own.as_ref().or(permissions);
+
         let checks_reads = permissions
             .is_some_and(|p| p.restrict_subscribe() && server.settings().read_permissions);
         self.permissions =
@@ -146,13 +150,14 @@ impl Client {
     }
 }
 
+/// Checks a logged-in user against the current claims of its account.
 pub(crate) fn validate(user: &User, trust: &Trust) -> Verdict {
     let Some(token) = &user.token else { return Verdict::Stays };
     if token.bearer && trust.disallow_bearer {
         return Verdict::Violation;
     }
     if trust.is_revoked(&user.name, token.issued_at) {
-        return Verdict::Told(ClosedState::Revocation, "User Authentication Revoked");
+        return Verdict::ClosedWithError(ClosedState::Revocation, "User Authentication Revoked");
     }
     // The signing key may have been removed, or its scope changed.
     match trust.signer(&token.issuer) {

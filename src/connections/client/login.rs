@@ -26,6 +26,7 @@ impl Client {
         // Between 100 and 120 percent, so that connections made at once are not pinged at once.
         let base = settings.ping_interval_of(self.shared.kind).min(FIRST_PING_MS);
         self.arm_ping(io, base + server.random_below(base / 5 + 1));
+
         if let Err(e) = self.login.options.update(json) {
             self.shared.error(format_args!("{e}"));
             return self.close(io, ClosedState::ProtocolViolation);
@@ -38,6 +39,7 @@ impl Client {
         if server.authenticator().operators().is_none() {
             self.login.options.jwt.clear();
         }
+
         if !first {
             self.drop_subscriptions();
             // Drop the response permissions that it gained as the previous user.
@@ -45,6 +47,7 @@ impl Client {
             // As at accept, a full account is no error here.
             let _ = self.enter_account(server.global_account().clone());
         }
+
         self.update_details();
         let trigger = if first { LoginTrigger::FirstConnect } else { LoginTrigger::LaterConnect };
         let step = self.login.begin(&self.shared, trigger);
@@ -110,6 +113,7 @@ impl Client {
         if expects_nothing && gone {
             return self.close(io, ClosedState::ClientClosed);
         }
+
         if self.login.is_hashing() {
             self.shared.server.hash_pool.defer(&self.shared);
         }
@@ -124,8 +128,9 @@ impl Client {
         self.arm_expiry(io);
         let user = user.map(|user| &**user);
         if trigger == LoginTrigger::Reload {
-            return self.stays(io, user);
+            return self.reauthenticated(io, user);
         }
+
         if let Some(user) = user
             && self.enter_account(user.account.clone()).is_err()
         {
@@ -136,16 +141,19 @@ impl Client {
             let reason = ClosedState::MaxAccountConnectionsExceeded;
             return self.expel(io, reason, TOO_MANY_CONNECTIONS);
         }
+
         self.set_permissions(user.and_then(|user| user.permissions.as_ref()));
         self.set_rate_limit(user);
         self.limits.auth_pending = false;
         self.update_details();
         self.notify_connected();
+
         if !self.shared.speaks_nats() {
             self.describe(false);
         } else if trigger != LoginTrigger::OtherCommand {
             self.finish_connect(io, trigger == LoginTrigger::FirstConnect);
         }
+
         // Checked last, so that the log line has the connection's full label.
         if user.is_some() && self.max_subscriptions == 0 {
             self.too_many_subscriptions(io);
@@ -178,6 +186,7 @@ impl Client {
         self.limits.max_payload = effective_limit(settings.max_payload, limits.max_payload);
         self.max_subscriptions =
             effective_limit(settings.max_subscriptions, limits.max_subscriptions);
+
         for (what, effective, own) in [
             ("Payload", self.limits.max_payload, limits.max_payload),
             ("Subscriptions", self.max_subscriptions, limits.max_subscriptions),
@@ -201,12 +210,14 @@ impl Client {
         if !self.login.options.account.is_empty() || self.login.options.new_account {
             return self.auth_violation(io, &Denial::plain());
         }
+
         let trace = self.shared.server.log.trace_enabled();
         self.limits.announce = self.login.options.pedantic || trace;
         let headers = self.shared.server.settings().headers && self.login.options.headers;
         self.limits.headers = headers;
         self.shared.set_takes_headers(headers);
         self.describe(first);
+
         if !(0..=1).contains(&self.login.options.protocol) {
             self.send_error(io, "invalid client protocol");
             self.close(io, ClosedState::BadClientProtocolVersion);
@@ -217,6 +228,7 @@ impl Client {
             self.close(io, ClosedState::NoRespondersRequiresHeaders);
             return self.shared.error(format_args!("no responders requires headers support"));
         }
+
         if self.login.options.verbose {
             self.send_ok(io);
         }
@@ -265,6 +277,7 @@ impl Client {
         // The server may have filled in default credentials.
         self.update_details();
         self.shared.update_details(|details| details.account.clone_from(&account.name));
+
         if let Some(text) = &denial.debug {
             self.shared.debug(format_args!("{text}"));
         }
@@ -274,6 +287,7 @@ impl Client {
         if denial.unpinned {
             self.shared.server.stats.pinned_account_fails.fetch_add(1, Ordering::Relaxed);
         }
+
         let who = self.login.who();
         self.shared.error(format_args!("authentication error{who}"));
         self.send_error(io, "Authorization Violation");

@@ -11,7 +11,7 @@ mod reload;
 mod throttle;
 mod traced;
 
-pub(crate) use adapter::LoginState;
+pub(crate) use adapter::{LoginState, SubscribeError};
 pub(crate) use pre_connect::{PROXY_TIMEOUT_MS, ticks};
 
 use crate::base::closed::ClosedState;
@@ -70,9 +70,9 @@ const STALL_REPORTED: Duration = Duration::from_millis(5);
 /// Why a publish was refused; the client has been sent the error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Refused {
-    /// Its subject is not allowed.
+    /// The message's subject is not allowed.
     Subject,
-    /// Its reply subject is not allowed.
+    /// The message's reply subject is not allowed.
     Reply,
 }
 
@@ -156,6 +156,7 @@ impl Client {
         shared.update_details(|d| d.account.clone_from(&account.name));
         // At this point a full account is not an error: authentication decides.
         let _ = account.add_client(shared.cid);
+
         let authenticator = server.core().authenticator();
         let nonce = if authenticator.needs_nonce() { server.core().nonce() } else { String::new() };
         let mut client = Client {
@@ -230,8 +231,8 @@ impl Client {
         &self.shared
     }
 
-    /// Whether it gets asynchronous INFO: its CONNECT asked for that, and it has been sent its
-    /// first PONG.
+    /// Whether the client gets asynchronous INFO: its CONNECT asked for that, and it has been sent
+    /// its first PONG.
     pub fn takes_async_info(&self) -> bool {
         self.login.options.protocol >= 1 && self.shared.had_first_pong()
     }
@@ -281,6 +282,7 @@ impl Client {
             // The connection is closing; drop its input.
             return Taken { used: bytes.len(), wanted: 1, more: false, secure: false };
         }
+
         let trace = self.shared.server.log.trace_enabled();
         fanout.trace = trace;
         self.limits.announce = self.login.options.pedantic || trace;
@@ -288,11 +290,13 @@ impl Client {
         let mut own = TrafficBatch::default();
         let mut pos = 0;
         let mut more = false;
+
         if self.opening.is_some() && !self.opening_input(io, bytes, &mut pos) {
             let wanted = bytes.len().saturating_sub(pos) + 1;
             let secure = io.is_starting_tls();
             return Taken { used: pos, wanted, more: false, secure };
         }
+
         self.prepare_throttle();
         loop {
             let before = self.throttle.is_some().then(|| (self.parser.clone(), pos));
@@ -339,6 +343,7 @@ impl Client {
                 break;
             }
         }
+
         self.count_traffic(fanout, &own, batch, io.stager.wall_nanos);
         // PING and PONG are no activity: they come from idle clients too.
         if std::mem::take(&mut self.active) {
@@ -360,7 +365,7 @@ impl Client {
                 if self.login.options.pedantic && !is_valid_literal_subject(line.subject) {
                     self.send_error(io, "Invalid Publish Subject");
                     if line.repeated {
-                        // The reference checks a publish twice if it is split across reads.
+                        // The Go server checks a publish twice if it is split across reads.
                         self.send_error(io, "Invalid Publish Subject");
                     }
                 }
@@ -427,10 +432,11 @@ impl Client {
         if matches!(error, ParseError::AuthRequired) {
             return self.login_without_connect(io);
         }
+
         let shared = self.shared.clone();
         let log = || shared.error(format_args!("{error}"));
         let text = error.wire_error().unwrap_or_default();
-        // Send, log and close in the same order as the reference.
+        // Send, log and close in the same order as the Go server.
         match error {
             ParseError::MaxPayload { .. } => {
                 log();
@@ -461,6 +467,7 @@ impl Client {
         // The PONG promises that everything published earlier has been handed over.
         io.hand_over_others();
         io.reply().extend_from_slice(encode::PONG);
+
         if self.login.has_begun() && !self.shared.had_first_pong() {
             self.shared.set_had_first_pong();
             if self.login.options.protocol >= 1 {
@@ -505,11 +512,13 @@ impl Client {
             // CONNECT postponed the PING after this timer was armed.
             return io.arm(TIMER_PING, self.ping_due - io.now);
         }
+
         self.shared.debug(format_args!("Client Ping Timer"));
         let interval_ms = settings.ping_interval_of(self.shared.kind);
         if self.take_was_throttled() {
             return self.arm_ping(io, interval_ms);
         }
+
         let idle = io.now - self.last_inbound;
         let measured = self.shared.since_ping().is_some_and(|ago| ago <= RTT_REFRESH);
         if idle < interval_ms && self.shared.traits().knows_rtt() && measured {
@@ -535,7 +544,8 @@ impl Client {
             return self.subscribe_violation(io, subject, queue, sid);
         }
         if self.has_too_many_tokens(subject) {
-            let (s, sid) = (quote_bytes(subject), String::from_utf8_lossy(sid));
+            let s = quote_bytes(subject);
+            let sid = String::from_utf8_lossy(sid);
             let text = format!("Permissions Violation for Subscription to {s}, too many tokens");
             self.send_error(io, &text);
             let violation = "Subscription Violation Too Many Tokens";
@@ -544,6 +554,7 @@ impl Client {
         if self.is_at_subscription_limit() {
             return self.too_many_subscriptions(io);
         }
+
         if self.shared.subscription(sid).is_none() {
             let to = Destination::Client(self.shared.clone());
             if !self.insert(&Arc::new(Subscription::new(subject, queue, sid, to))) {
@@ -627,7 +638,8 @@ impl Client {
 
     #[cold]
     fn subscribe_violation(&self, io: &mut Io<'_>, raw: &[u8], queue: Option<&[u8]>, sid: &[u8]) {
-        let (subject, sid) = (quote_bytes(raw), String::from_utf8_lossy(sid));
+        let subject = quote_bytes(raw);
+        let sid = String::from_utf8_lossy(sid);
         let (using, of_queue) = match queue.map(quote_bytes) {
             Some(queue) => (format!(" using queue {queue}"), format!(", Queue: {queue}")),
             None => Default::default(),
@@ -701,6 +713,7 @@ impl Client {
         if !p.announced {
             self.publish_line(io, p, trace);
         }
+
         let mut subject = Vec::new();
         let mapped = match mappings.map_into(p.subject, || fanout.random_bits(), &mut subject) {
             Mapped::Unchanged => Pub { announced: true, ..*p },
@@ -711,6 +724,7 @@ impl Client {
             let change = [p.subject, b" -> ", mapped.subject].concat();
             self.shared.trace_op(Direction::Inbound, "MAPPING", Some(&change));
         }
+
         if may_request(p.header()) {
             return self.publish_traced(p.subject, fanout, own, io, input, &mapped, trace);
         }
@@ -751,6 +765,7 @@ impl Client {
         if trace {
             self.shared.trace_payload(Direction::Inbound, p.payload, p.header_len as usize);
         }
+
         if self.is_reserved_subject(p.subject) {
             self.publish_violation(io, p.subject);
             return Err(Refused::Subject);
@@ -776,6 +791,7 @@ impl Client {
             self.reply_violation(io, p.reply);
             return Err(Refused::Reply);
         }
+
         if self.login.options.verbose {
             self.send_ok(io);
         }
@@ -800,6 +816,7 @@ impl Client {
         if self.admit(own, io, p, trace).is_err() {
             return;
         }
+
         let memo = self.memo.take().filter(|memo| memo.is_for(&self.account, p.subject));
         // With no match, only a reply subject or a reply that is routed back over a link needs more
         // work.
@@ -810,6 +827,7 @@ impl Client {
             self.memo = memo;
             return;
         }
+
         let message = Message {
             routed: RoutedSubject(p.subject),
             shown: None,
@@ -826,6 +844,7 @@ impl Client {
         };
         let (start, len) = (p.payload_start, p.payload_crlf.len());
         let mut share = || -> Bytes { input.slice(start, len) };
+
         let memo = match memo {
             Some(memo) => Ok(memo),
             None => fanout.matches(&self.account, p.subject),
@@ -845,6 +864,7 @@ impl Client {
             }
         };
         self.memo = memo.ok();
+
         if p.payload.len() >= MIN_CREDITED_BYTES && delivered.any {
             self.use_credit(io, p.subject, p.body().len());
         }
@@ -926,6 +946,7 @@ impl Client {
         if self.limits.auth_pending {
             return DeadlineAction::Close;
         }
+
         let state = if self.slow_consumer { "State" } else { "Detected" };
         self.shared.notice(format_args!(
             "Slow Consumer {state}: WriteDeadline of {} exceeded with {chunks} chunks of {bytes} total bytes.",
@@ -933,6 +954,7 @@ impl Client {
         ));
         server.stats.slow_consumers.count(Kind::Client);
         self.account.slow_consumers.fetch_add(1, Ordering::Relaxed);
+
         if settings.retry_writes && progress {
             self.slow_consumer = true;
             DeadlineAction::Retry
@@ -989,7 +1011,7 @@ impl Client {
     /// Cleans up after the connection has closed.
     pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
         let server = self.shared.server.clone();
-        let told = self.reason.is_some();
+        let is_logged = self.reason.is_some();
         self.opening_closed(io, cause);
         let reason = self.reason.or(self.shared.wanted_end()).unwrap_or_else(|| match cause {
             Cause::Eof | Cause::Requested => ClosedState::ClientClosed,
@@ -1015,9 +1037,10 @@ impl Client {
             Cause::SlowConsumerDeadline { .. } => ClosedState::SlowConsumerWriteDeadline,
         });
         io.set_farewell(CloseReason { code: close_code(reason), reason: reason.text() });
-        if !told {
+        if !is_logged {
             self.notify_closed(reason);
         }
+
         if self.login.is_hashing() {
             server.hash_pool.forget(self.shared.peer().ip(), self.shared.cid);
         }
@@ -1028,6 +1051,7 @@ impl Client {
             events.disconnected(&self.shared, &self.account, reason);
             events.connections_changed(&self.account);
         }
+
         // Hand over staged output first, so that the final counters include it.
         io.hand_over_now();
         self.server.reactors.release(self.shared.reactor);
@@ -1054,7 +1078,7 @@ fn tail<'a>(input: &'a [u8], p: &Pub<'a>) -> Option<&'a [u8]> {
     parser::line::tail(input, p.reply, header_digits, p.size_digits, payload)
 }
 
-/// Rounded to the nearest millisecond.
+/// Rounds a duration to the nearest millisecond.
 fn to_millis(time: Duration) -> Duration {
     let millis = (time + Duration::from_micros(500)).as_millis();
     Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))

@@ -4,7 +4,7 @@
 //! Each [`Stage`] ends with input from the peer or at its deadline. No commands are handled until
 //! the last stage ends; input beyond one stage is left for the next.
 //!
-//! Difference from the reference: it waits for six bytes to distinguish a plain client from a TLS
+//! Difference from the Go server: it waits for six bytes to distinguish a plain client from a TLS
 //! one, so a plain client that sends fewer is delayed by the whole TLS timeout. Here the first byte
 //! decides at once.
 
@@ -57,6 +57,7 @@ pub(super) struct PreConnect {
     tls_first: bool,
 }
 
+/// Converts a timeout to reactor ticks, which are milliseconds.
 pub(crate) fn ticks(time: Duration) -> u64 {
     // At least one: a stage without time would never see its bytes.
     millis(time).max(1)
@@ -71,18 +72,21 @@ impl Client {
             self.send_first_info(io, false, false);
             return if room { self.opened(settings, io) } else { self.refuse_over_limit(io) };
         }
+
         let tls = self.server.tls_for(self.shared.kind);
         let tls_first = tls.as_ref().is_some_and(|tls| tls.handshake_first);
         let (fallback, proxied) = match self.shared.kind {
             ConnectionType::InProcess => (IN_PROCESS_FALLBACK, false),
             _ => (tls.as_ref().map_or(Duration::ZERO, |tls| tls.fallback), settings.proxy_protocol),
         };
+
         if !tls_first {
             self.send_first_info(io, false, proxied);
         }
         if !room {
             return self.refuse_over_limit(io);
         }
+
         let opening =
             PreConnect { stage: Stage::FirstByte, deadline: io.now, tls, proxied, tls_first };
         self.opening = Some(Box::new(opening));
@@ -106,6 +110,7 @@ impl Client {
             kind @ ConnectionType::Websocket => authenticator.required_for(kind),
             _ => authenticator.announced(),
         };
+
         self.server.write_info(io.reply(), &self.shared, &mut |info| {
             info.auth_required = announced;
             info.nonce.push_str(self.login.nonce());
@@ -132,6 +137,7 @@ impl Client {
             let stage = Stage::Proxy { decoder, begun: false };
             return self.enter(io, stage, PROXY_TIMEOUT_MS);
         }
+
         match &opening.tls {
             None => self.opened(settings, io),
             Some(_)
@@ -156,11 +162,13 @@ impl Client {
             self.report_write_error(io, &error);
             return self.close(io, ClosedState::WriteError);
         }
+
         let server = self.server.clone();
         if server.tls_rate().is_some_and(|limit| !limit.admits(Instant::now())) {
             self.send_error(io, "Connection throttling is active. Please try again later.");
             return self.close(io, ClosedState::MaxConnectionsExceeded);
         }
+
         self.shared.debug(format_args!("Starting TLS client connection handshake"));
         match tls.session() {
             Ok(made) if made.may_wait => io.start_tls_elsewhere(made.session),
@@ -226,6 +234,7 @@ impl Client {
         if io.now < opening.deadline {
             return io.arm(TIMER_OPENING, opening.deadline - io.now);
         }
+
         match &opening.stage {
             Stage::FirstByte => {
                 opening.tls_first = false;
@@ -274,12 +283,14 @@ impl Client {
         let negotiated =
             format!("TLS version {}, cipher suite {}", state.version, state.cipher_suite);
         self.shared.set_tls(state);
+
         if let Err(line) = pinned {
             self.shared.debug(format_args!("{line}"));
             let failure = Failure::not_pinned();
             self.shared.error(format_args!("TLS handshake error: {}", failure.text));
             return self.close(io, ClosedState::TlsHandshakeError);
         }
+
         if first {
             self.send_first_info(io, true, false);
         }

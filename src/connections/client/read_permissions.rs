@@ -57,6 +57,7 @@ impl Client {
             io,
             &format!("Permissions Violation for Publish to {}", quote_bytes(subject)),
         );
+
         let Some(inbox) = self.own_subscription(reply) else { return };
         let (header, json) = refusal.reply(self.limits.headers);
         let out = io.reply();

@@ -1,12 +1,12 @@
 //! Applies a reload to a connection, which may have to be authenticated again and get new
 //! permissions.
 //!
-//! Where this differs from the reference:
+//! Where this differs from the Go server:
 //! * Clients that presented a user name stay connected while it is valid, even if a single user or
-//!   none is configured; the reference closes all of those at every reload, changed or not.
+//!   none is configured; the Go server closes all of those at every reload, changed or not.
 //! * A connection that has not sent CONNECT yet is not refused for it; it logs in by the new rules.
 //! * A password whose hash has not changed is not hashed again.
-//! * Clients admitted by an auth callout stay connected; the reference closes them if the
+//! * Clients admitted by an auth callout stay connected; the Go server closes them if the
 //!   configuration has no user of their name, which is the usual case.
 
 use super::{Client, TIMER_AUTH};
@@ -25,10 +25,12 @@ impl Client {
         if self.reason.is_some() {
             return;
         }
+
         let server = self.shared.server.clone();
         let settings = server.settings();
         self.limits.max_control_line = settings.max_control_line;
         self.apply_limits();
+
         let authenticator = server.authenticator();
         if !self.login.has_begun() {
             self.limits.auth_pending = authenticator.required_for(self.shared.kind);
@@ -41,6 +43,7 @@ impl Client {
             // A login is in progress; its result will be checked against the new rules.
             return;
         }
+
         let proxy = self.shared.proxy_key();
         if proxy.is_some_and(|key| reloaded.untrusted_proxies.iter().any(|gone| gone == key)) {
             let reason = ClosedState::ProxyNotTrusted;
@@ -58,8 +61,9 @@ impl Client {
             if account.is_none_or(|a| a.id != user.account.id) {
                 return self.close(io, ClosedState::ClientClosed);
             }
-            return self.stays(io, Some(&user));
+            return self.reauthenticated(io, Some(&user));
         }
+
         if self.user_has_moved() {
             return self.close(io, ClosedState::ClientClosed);
         }
@@ -85,19 +89,21 @@ impl Client {
 
     /// Applies the user's reloaded permissions and limits to a connection that passed
     /// authentication again.
-    pub(super) fn stays(&mut self, io: &mut Io<'_>, user: Option<&User>) {
+    pub(super) fn reauthenticated(&mut self, io: &mut Io<'_>, user: Option<&User>) {
         let server = self.shared.server.clone();
         let account = user.map_or_else(|| server.global_account().id, |user| user.account.id);
         if account != self.account.id {
             // The client reconnects and lands in the right account.
             return self.close(io, ClosedState::ClientClosed);
         }
+
         self.set_permissions(user.and_then(|user| user.permissions.as_ref()));
         self.set_rate_limit(user);
         self.limits.auth_pending = false;
         self.mappings = self.account.mappings();
         self.memo = None;
         self.notify_connected();
+
         self.drop_denied_subscriptions(io);
         if self.account.has_stream_imports() || self.shared.traits().has_shadows() {
             self.renew_shadows();
@@ -116,6 +122,7 @@ impl Client {
         };
         denied.retain(|sub| is_own(sub) && !self.may_subscribe(sub.subject(), sub.queue()));
         denied.sort_by(|a, b| a.sid().cmp(b.sid()));
+
         for sub in denied {
             self.remove(&sub);
             let (subject, sid) = (quote_bytes(sub.subject()), quote_bytes(sub.sid()));
@@ -129,13 +136,13 @@ impl Client {
             );
             self.shared.server.log.noticef(format_args!(
                 "Removed sub {subject} {queue}(sid {sid}) for {} - not authorized",
-                self.named()
+                self.identity()
             ));
         }
     }
 
     /// The connection's identity, for the log.
-    fn named(&self) -> String {
+    fn identity(&self) -> String {
         let o = &self.login.options;
         if !o.nkey.is_empty() {
             format!("Nkey {}", quote(&o.nkey))

@@ -56,15 +56,19 @@ impl Client {
             if let Some(mistake) = mistaken_extension(keys, RATE_LIMIT_KEYS) {
                 self.shared.warn(format_args!("Tag {mistake}"));
             }
+
             let limit = if tagged.is_unlimited() { user.rate_limit } else { tagged };
+            if limit.is_unlimited() {
+                return None;
+            }
+
             // An auth callout generates a new key for each connection, so identify the user by
             // name.
             let token = user.token.as_ref().filter(|_| self.login.options.jwt.is_empty());
             let name = token.map(|token| &token.name).filter(|name| !name.is_empty());
             // Users of different issuers may have the same name.
             let issuer = token.map_or("", |token| &token.issuer);
-            let key = (!limit.is_unlimited())
-                .then(|| format!("{issuer} {}", name.unwrap_or(&user.name)))?;
+            let key = format!("{issuer} {}", name.unwrap_or(&user.name));
             self.account.rate_limits.of_user(&key, limit)
         });
         self.renew_throttle(own);
@@ -76,6 +80,7 @@ impl Client {
         let account = limits.of_account();
         let stream = limits.limits_streams().then(Default::default);
         let before = self.throttle.take();
+
         if before.is_some() || user.is_some() || account.is_some() {
             let [user, account] = [&user, &account].map(|own| own.as_ref().map(|l| l.limit()));
             self.shared.update_details(|details| {
@@ -84,9 +89,11 @@ impl Client {
                 details.rate_limit = (shown != RateLimitInfo::default()).then(|| Box::new(shown));
             });
         }
+
         if user.is_some() || account.is_some() || stream.is_some() {
             let was_paused = before.as_ref().is_some_and(|before| before.was_paused);
-            let (now, waiting) = (Instant::now(), before.and_then(|before| before.waiting));
+            let now = Instant::now();
+            let waiting = before.and_then(|before| before.waiting);
             self.throttle =
                 Some(Box::new(Throttle { user, account, stream, now, waiting, was_paused }));
         }
@@ -99,7 +106,9 @@ impl Client {
             let user = self.throttle.as_ref().and_then(|throttle| throttle.user.clone());
             self.renew_throttle(user);
         }
-        self.throttle.as_mut().map(|throttle| throttle.now = Instant::now()).is_some()
+        let Some(throttle) = &mut self.throttle else { return false };
+        throttle.now = Instant::now();
+        true
     }
 
     /// Whether a message may be published now. If not, the connection is paused, and the caller
@@ -122,6 +131,7 @@ impl Client {
             *limiter = self.account.rate_limits.of_subject(stored).filter(|_| may_publish);
             subject.clone_into(last);
         }
+
         let stream = throttle.stream.as_ref().and_then(|(_, limiter)| limiter.as_ref());
         let limiters = [throttle.user.as_ref(), throttle.account.as_ref(), stream];
         let now = throttle.now;
@@ -131,11 +141,13 @@ impl Client {
             let holds = limiters.iter().flatten().any(|own| Arc::ptr_eq(own, &waiting.limiter));
             if holds && waiting.until > now {
                 pause(io, waiting.until - now);
-                (throttle.waiting, throttle.was_paused) = (Some(waiting), true);
+                throttle.waiting = Some(waiting);
+                throttle.was_paused = true;
                 return false;
             }
             requested = waiting.requested - usize::from(!holds);
         }
+
         for (at, limiter) in limiters.into_iter().enumerate().skip(requested) {
             let Some(limiter) = limiter else { continue };
             let wait = limiter.reserve(bytes, now);
@@ -168,6 +180,7 @@ impl Client {
         }
     }
 
+    /// Pauses the connection if its publish window is still full, and returns whether it is.
     fn awaits_credit(&mut self, io: &mut Io<'_>) -> bool {
         self.full_window.take_if(|window| !window.is_full(Instant::now()));
         if self.full_window.is_some() {
@@ -179,9 +192,10 @@ impl Client {
     /// Whether a rate limit has paused the connection since the last call. Its PONGs then wait
     /// behind its messages, so their absence does not make it stale.
     pub(crate) fn take_was_throttled(&mut self) -> bool {
-        self.throttle.as_mut().is_some_and(|throttle| {
+        let was_rate_limited = self.throttle.as_mut().is_some_and(|throttle| {
             std::mem::replace(&mut throttle.was_paused, false) || throttle.waiting.is_some()
-        }) || self.full_window.is_some()
+        });
+        was_rate_limited || self.full_window.is_some()
     }
 
     /// Resumes the connection after a rate limit pause.

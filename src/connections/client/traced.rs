@@ -45,9 +45,11 @@ impl Client {
             // Traces are sent only if system events are enabled.
             return self.publish_untraced(fanout, own, io, input, p, trace);
         }
+
         let random = server.random_below(100);
         let begun = {
-            let (shared, account) = (self.shared.clone(), self.account.clone());
+            let shared = self.shared.clone();
+            let account = self.account.clone();
             let may_publish = |to: &str| self.may_publish_trace(to.as_bytes());
             let header = p.header();
             let size = p.payload.len();
@@ -61,6 +63,7 @@ impl Client {
                 random,
             )
         };
+
         let mut tracer = match begun {
             Begun::Untraced => return self.publish_untraced(fanout, own, io, input, p, trace),
             Begun::Disabled => {
@@ -83,6 +86,7 @@ impl Client {
             }
             Begun::Traced(tracer) => tracer,
         };
+
         if original != p.subject {
             tracer.mapped(p.subject);
         }
@@ -102,6 +106,7 @@ impl Client {
                 tracer.refused(&format!("Permissions Violation for Publish with Reply of {reply}"));
             }
         }
+
         if let Some(tracer) = tracer.delivered() {
             self.send_trace(fanout, io, *tracer);
         }
@@ -126,11 +131,14 @@ impl Client {
         if server.events().is_none() || !may_request(header) {
             return;
         }
+
         let subject = arg.split(u8::is_ascii_whitespace).find(|word| !word.is_empty());
         let subject = subject.unwrap_or_default();
-        let (shared, account) = (self.shared.clone(), self.account.clone());
+        let shared = self.shared.clone();
+        let account = self.account.clone();
         let may_publish = |to: &str| self.may_publish_trace(to.as_bytes());
-        let (size, random) = (*size as usize, server.random_below(100));
+        let size = *size as usize;
+        let random = server.random_below(100);
         let error = |text: std::fmt::Arguments<'_>| shared.error(text);
         let from = ingress_of(&shared, &error);
         match Tracer::begin(from, &account, header, subject, size, may_publish, random) {

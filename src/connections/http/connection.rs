@@ -10,7 +10,7 @@ use super::responder::{Awaited, Encoder, Responder};
 use crate::base::closed::ClosedState;
 use crate::base::http::body::Body;
 use crate::base::jwt::decode_user;
-use crate::connections::client::{Client, LoginState, TIMER_AUTH, TIMER_PING};
+use crate::connections::client::{Client, LoginState, SubscribeError, TIMER_AUTH, TIMER_PING};
 use crate::connections::server::ServerConnections;
 use crate::core::account::TrafficBatch;
 use crate::core::delivery::Fanout;
@@ -97,6 +97,7 @@ impl Connection {
         if !room {
             responder.lock().begin(false, None);
         }
+
         io.arm(TIMER_DEADLINE, FIRST_HEAD_MS);
         Connection {
             client: Client::accepted(server, shared, settings, room, None, io),
@@ -114,7 +115,7 @@ impl Connection {
         }
     }
 
-    /// The state that it shares with other kinds of client.
+    /// Returns the state that this connection shares with other kinds of client.
     pub fn client(&mut self) -> &mut Client {
         &mut self.client
     }
@@ -136,22 +137,25 @@ impl Connection {
         bytes: &[u8],
     ) -> Taken {
         let mut pos = usize::from(std::mem::take(&mut self.holds_byte));
-        if !self.client.is_opened(io, bytes, &mut pos) {
+        if !self.client.read_preamble(io, bytes, &mut pos) {
             return Taken { used: pos, wanted: 0, more: false, secure: io.is_starting_tls() };
         }
-        if !std::mem::replace(&mut self.has_layer, true) {
+        if !self.has_layer {
+            self.has_layer = true;
             io.add_layer(Box::new(Encoder(self.responder.clone())));
         }
+
         let mut rest = bytes.get(pos..).unwrap_or_default();
-        while self.client.standing() == LoginState::In {
+        while self.client.login_state() == LoginState::LoggedIn {
             match self.step(fanout, traffic, io, &mut rest) {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(failure) => self.refuse(io, &failure),
             }
         }
+
         let used = bytes.len() - rest.len();
-        let is_logging_in = self.client.standing() == LoginState::Waits;
+        let is_logging_in = self.client.login_state() == LoginState::Pending;
         if is_logging_in {
             io.pause();
         }
@@ -230,6 +234,7 @@ impl Connection {
         let server = self.client.shared().server.clone();
         self.requests += 1;
         server.stats.http_gateway_requests.fetch_add(1, Ordering::Relaxed);
+
         // Without this, any web page could publish through the browser of somebody who reaches the
         // port.
         if let Some(origin) = &head.origin
@@ -243,6 +248,7 @@ impl Connection {
         if is_preflight && head.body != Body::Length(0) {
             return Err(Failure::new(400, "OPTIONS takes no body"));
         }
+
         self.keep_alive = head.keep_alive && !is_preflight;
         self.responder.lock().begin(self.keep_alive, head.origin.clone());
         if !is_preflight && self.credentials.as_ref() != Some(&head.credentials) {
@@ -256,6 +262,7 @@ impl Connection {
             });
             self.client.connect(io, connect.to_string().as_bytes());
         }
+
         self.enter(io, Stage::Body(Box::new(head), Vec::new()), BODY_MS);
         Ok(())
     }
@@ -283,7 +290,8 @@ impl Connection {
                 Awaited::Stored
             }
             Action::ReadKey { bucket, key } => {
-                let (inbox, subject) = (self.inbox(head)?, format!("$KV.{bucket}.{key}"));
+                let inbox = self.inbox(head)?;
+                let subject = format!("$KV.{bucket}.{key}");
                 // Every bucket supports a message get, but many users are only allowed a direct
                 // get.
                 let get = format!("$JS.API.STREAM.MSG.GET.KV_{bucket}");
@@ -304,6 +312,7 @@ impl Connection {
                 Awaited::Events(false)
             }
         };
+
         commands.extend_from_slice(PING);
         self.responder.lock().expect(awaited, self.requests);
         let timeout_ms = u64::try_from(head.timeout.as_millis()).unwrap_or(0);
@@ -320,13 +329,19 @@ impl Connection {
     }
 
     fn subscribe(&mut self, subject: &str, queue: Option<&str>) -> Result<&Subscription, Failure> {
-        let (sid, shared) = (self.requests.to_string(), self.client.shared().clone());
-        let (queue, to) = (queue.map(str::as_bytes), Destination::Client(shared.clone()));
+        let sid = self.requests.to_string();
+        let shared = self.client.shared().clone();
+        let queue = queue.map(str::as_bytes);
+        let to = Destination::Client(shared.clone());
         match self.client.add_subscription(subject.as_bytes(), queue, sid.as_bytes(), to, true) {
             Ok(subscription) => Ok(self.subscription.insert(subscription)),
-            Err((is_forbidden, text)) => {
+            Err(error) => {
+                let (status, text) = match error {
+                    SubscribeError::Forbidden(text) => (403, text),
+                    SubscribeError::Failed(text) => (503, text),
+                };
                 shared.error(format_args!("{text}"));
-                Err(Failure::new(if is_forbidden { 403 } else { 503 }, text))
+                Err(Failure::new(status, text))
             }
         }
     }
@@ -338,7 +353,8 @@ impl Connection {
     }
 
     fn enter(&mut self, io: &mut Io<'_>, stage: Stage, for_ms: u64) {
-        (self.stage, self.deadline) = (stage, io.now + for_ms);
+        self.stage = stage;
+        self.deadline = io.now + for_ms;
         io.arm(TIMER_DEADLINE, for_ms);
     }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 /// The longest head; it has room for a large token.
 pub const MAX_HEAD_BYTES: usize = 48 * 1024;
 const MAX_HEADERS: usize = 100;
-/// Two of them fit into a control line of the default length.
+/// The longest subject. Two subjects fit into a control line of the default length.
 const MAX_SUBJECT_BYTES: usize = 1024;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TIMEOUT: Duration = Duration::from_secs(300);
@@ -97,7 +97,7 @@ pub struct Head {
     pub action: Action,
     /// The requester's credentials.
     pub credentials: Credentials,
-    /// The web page that sent it.
+    /// The origin of the web page that sent the request.
     pub origin: Option<String>,
     /// The header block of the message; empty for none.
     pub header: Vec<u8>,
@@ -141,6 +141,7 @@ impl Head {
                 _ => bad(&format!("invalid or repeated header {name}")),
             }
         };
+
         let target = request.path.unwrap_or_default();
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let query = Query::parse(query);
@@ -150,6 +151,7 @@ impl Head {
             }
             method => action(method, path, &query)?,
         };
+
         let timeout = match query.get("timeout") {
             "" => DEFAULT_TIMEOUT,
             text => parse_duration(text).map(|time| time.clamp_to_zero()).unwrap_or_default(),
@@ -161,6 +163,7 @@ impl Head {
             "" => "_INBOX".to_owned(),
             prefix => subject(prefix, is_valid_publish_subject)?,
         };
+
         let is_http11 = request.version == Some(1);
         let is_close = |option: &str| option.trim().eq_ignore_ascii_case("close");
         let closes = field("Connection")?.is_some_and(|options| options.split(',').any(is_close));
@@ -204,6 +207,7 @@ fn action(method: &str, path: &str, query: &Query) -> Result<Action, Failure> {
     let Some(rest) = percent_decode(rest, false) else {
         return bad("malformed escape in the path");
     };
+
     Ok(match (method, endpoint) {
         ("POST", "pub") => Action::Publish(subject(&rest, is_valid_publish_subject)?),
         ("POST", "req") => Action::Request(subject(&rest, is_valid_publish_subject)?),

@@ -57,13 +57,16 @@ pub struct Responder {
 impl Responder {
     /// Starts a new request.
     pub fn begin(&mut self, keep_alive: bool, origin: Option<String>) {
-        (self.awaited, self.keep_alive, self.origin) =
-            (Some(Awaited::Commands), keep_alive, origin);
+        self.awaited = Some(Awaited::Commands);
+        self.keep_alive = keep_alive;
+        self.origin = origin;
     }
 
     /// Sets what the request waits for, as its commands are handed to the client.
     pub fn expect(&mut self, awaited: Awaited, sid: u64) {
-        (self.awaited, self.awaits_pong, self.sid) = (Some(awaited), true, sid);
+        self.awaited = Some(awaited);
+        self.awaits_pong = true;
+        self.sid = sid;
     }
 
     /// Whether the request is complete: its response was handed over and its PONG has arrived.
@@ -156,6 +159,7 @@ impl Responder {
                 return Some(rest);
             }
         };
+
         let size = number(size).unwrap_or(0);
         let payload = rest.split_off(..size.saturating_add(2))?.get(..size)?;
         let (header, body) = payload.split_at_checked(header_len.unwrap_or(0)).unwrap_or_default();
@@ -204,6 +208,7 @@ impl Responder {
                 Failure::new(if code == 404 { 404 } else { 502 }, format!("{code} {text}"))
             }
         });
+
         match (self.awaited, failure) {
             (Some(Awaited::Events(_)), _) => self.event(subject, reply, header, body),
             (None | Some(Awaited::Commands | Awaited::Published), _) => {}
@@ -271,6 +276,7 @@ impl Responder {
         if self.awaited == Some(Awaited::Events(false)) {
             self.begin_events();
         }
+
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let mut event = json!({"subject": text(subject)});
         if !reply.is_empty() {
@@ -289,6 +295,7 @@ impl Responder {
             Ok(data) => event["data"] = data.into(),
             Err(_) => event["data_base64"] = BASE64.encode(body).into(),
         }
+
         // Writing to memory does not fail.
         let _ = write!(self.output, "data: {event}\n\n");
     }
@@ -322,6 +329,7 @@ impl Responder {
             504 => "Gateway Timeout",
             _ => "Service Unavailable",
         };
+
         let mut head = format!(
             "HTTP/1.1 {status} {reason}\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n"
         );
@@ -380,6 +388,7 @@ fn stored_message(json: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Failure> {
         };
         return Err(Failure::new(status, text));
     }
+
     let text = |name: &str| message[name].as_str().unwrap_or_default();
     let decoded = |name| BASE64.decode(text(name).as_bytes()).unwrap_or_default();
     let mut header = decoded("hdrs");
@@ -404,7 +413,9 @@ impl Layer for Encoder {
             chunk.recycle(recycle);
         }
         let output = responder.take_output();
-        chunks.extend((!output.is_empty()).then(|| Chunk::Shared(output.into())));
+        if !output.is_empty() {
+            chunks.push(Chunk::Shared(output.into()));
+        }
     }
 
     fn close(&mut self, close_reason: &CloseReason, chunks: &mut Staged) {

@@ -30,7 +30,8 @@ pub(crate) fn dial(
 ) -> Result<(TcpStream, SocketAddr), String> {
     let (host, _) = crate::base::config::url::split_host_port(address)?;
     let looked_up = address.to_socket_addrs();
-    let found = looked_up.map_err(|e| format!("lookup for host \"{host}\": {}", plain(&e)))?;
+    let found =
+        looked_up.map_err(|e| format!("lookup for host \"{host}\": {}", lookup_error_text(&e)))?;
     let mut found: Vec<SocketAddr> = found.collect();
     if host.parse::<IpAddr>().is_err() {
         found.retain(|address| !is_own(address));
@@ -56,7 +57,7 @@ fn connect_to_any(
                 stream.set_nonblocking(true).map_err(|e| e.to_string())?;
                 return Ok((stream, address));
             }
-            Err(e) => failure = format!("dial tcp {address}: {}", failed(&e)),
+            Err(e) => failure = format!("dial tcp {address}: {}", connect_error_text(&e)),
         }
     }
     Err(failure)
@@ -113,14 +114,14 @@ pub(crate) fn advertised(
     Ok((reachable.map_or_else(|| host.to_owned(), |ip| ip.to_string()), address.port().into()))
 }
 
-fn failed(error: &io::Error) -> String {
+fn connect_error_text(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
         _ => format!("connect: {}", crate::base::process::errno::error_text(error)),
     }
 }
 
-fn plain(error: &io::Error) -> String {
+fn lookup_error_text(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.rsplit(": ").next().unwrap_or_default();
     if text == "Name or service not known" { "no such host".to_owned() } else { text.to_owned() }

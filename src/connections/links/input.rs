@@ -38,13 +38,16 @@ pub(super) fn read(
     io: &mut Io<'_>,
     input: &mut Input<'_>,
 ) -> (Taken, TrafficBatch) {
-    let (bytes, mut received) = (input.bytes(), TrafficBatch::default());
+    let bytes = input.bytes();
+    let mut received = TrafficBatch::default();
     let (state, ..) = link.parts();
     if state.reason.is_some() {
         return (Taken { used: bytes.len(), wanted: 1, more: false, secure: false }, received);
     }
+
     state.on_message();
-    let (mut pos, mut more) = (0, false);
+    let mut pos = 0;
+    let mut more = false;
     let traces = state.log.traces();
     fanout.trace = traces;
     loop {
@@ -75,6 +78,7 @@ pub(super) fn read(
             break;
         }
     }
+
     let (state, interest, traffic) = link.parts();
     interest.flush();
     state.parsed_bytes += pos as u64;

@@ -103,7 +103,8 @@ pub(crate) struct InterestSender {
 impl InterestSender {
     /// Creates the state of a connection that follows no account yet.
     pub(crate) fn new(link: &LinkState, egress: Arc<Egress>) -> InterestSender {
-        let (server, reactor) = (&link.server, link.reactor);
+        let server = &link.server;
+        let reactor = link.reactor;
         let changed =
             ChangedAccounts { accounts: Mutex::default(), server: server.clone(), reactor, egress };
         InterestSender {
@@ -128,7 +129,9 @@ impl InterestSender {
         if self.followed.contains_key(&account.id) {
             return false;
         }
-        let (changed, id) = (self.changed.clone(), account.id);
+
+        let changed = self.changed.clone();
+        let id = account.id;
         let follower = account.follow(Arc::new(move || changed.add(id)));
         self.followed.insert(id, (account.clone(), follower));
         self.initial.insert(id);
@@ -151,6 +154,7 @@ impl InterestSender {
         {
             account.unfollow(follower);
         }
+
         for account in server.accounts() {
             if wanted(&account) && self.follow(&account) {
                 begins(&account);
@@ -159,18 +163,18 @@ impl InterestSender {
     }
 
     /// Withdraws all sent interest of the accounts that are not `wanted`, and stops following them.
-    /// `say` appends the line for one subscription.
+    /// `encode` appends the line for one subscription.
     pub(crate) fn retract(
         &mut self,
         wanted: impl Fn(&Account) -> bool,
-        mut say: impl FnMut(&Account, &Arc<Subscription>),
+        mut encode: impl FnMut(&Account, &Arc<Subscription>),
     ) {
         for (_, (account, follower)) in self.followed.extract_if(|_, (account, _)| !wanted(account))
         {
             account.read_interest_again(&follower);
             account.read_interest(&follower, usize::MAX, |change| {
                 if change.known {
-                    say(&account, change.like);
+                    encode(&account, change.like);
                 }
                 false
             });
@@ -187,17 +191,19 @@ impl InterestSender {
         }
     }
 
-    /// Sends one batch of interest changes and schedules the rest. `say` appends the line for a
+    /// Sends one batch of interest changes and schedules the rest. `encode` appends the line for a
     /// change and returns whether the peer now knows the subscription. Its last argument is `true`
     /// during a resend, see [`InterestSender::repeat`].
     pub(crate) fn notify(
         &mut self,
         io: &mut Io<'_>,
-        mut say: impl FnMut(&mut Vec<u8>, &Account, Change<'_, Arc<Subscription>>, bool) -> bool,
+        mut encode: impl FnMut(&mut Vec<u8>, &Account, Change<'_, Arc<Subscription>>, bool) -> bool,
     ) {
         let mark = io.egress().fence_mark();
         self.unread.append(&mut self.changed.accounts.lock());
-        let (mut out, mut more) = (Vec::new(), false);
+        let mut out = Vec::new();
+        let mut more = false;
+
         while let Some(id) = self.unread.last().copied() {
             if io.egress().pending_bytes() + out.len() > PENDING_BYTES {
                 io.arm(TIMER_SEND_INTEREST, RESEND_MS);
@@ -206,22 +212,22 @@ impl InterestSender {
             if let Some((account, follower)) = self.followed.get(&id) {
                 let again = self.repeated.contains(&id);
                 let is_update = !self.initial.contains(&id);
-                let say = |change: Change<'_, Arc<Subscription>>| {
+                let encode = |change: Change<'_, Arc<Subscription>>| {
                     let Subscribed { subject, queue, origin } = subscribed(change.like);
                     let line =
                         InterestLine { origin, account: account.name.as_bytes(), subject, queue };
                     if !self.limits.accepts_interest(&account.name, &line) {
                         return false;
                     }
-                    let (start, twice) =
-                        (out.len(), self.sends_weights && is_update && is_new_group(&change));
-                    let is_known = say(&mut out, account, change, again);
+                    let start = out.len();
+                    let twice = self.sends_weights && is_update && is_new_group(&change);
+                    let is_known = encode(&mut out, account, change, again);
                     if twice {
                         out.extend_from_within(start..);
                     }
                     is_known
                 };
-                more = account.read_interest(follower, AT_A_TIME, say);
+                more = account.read_interest(follower, AT_A_TIME, encode);
                 if more {
                     // Other connections have their turn first.
                     break;
@@ -232,6 +238,7 @@ impl InterestSender {
             self.unread.pop();
         }
         self.log.sent(&out);
+
         if !self.unread.is_empty() && self.held_rounds < MAX_HELD_ROUNDS {
             // The connection's own output is not fenced.
             self.held_rounds += 1;
@@ -242,6 +249,7 @@ impl InterestSender {
             }
             return;
         }
+
         self.held_rounds = 0;
         // Output that this connection staged earlier in this turn goes first.
         io.hand_over_now();

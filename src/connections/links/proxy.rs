@@ -20,17 +20,18 @@ pub(crate) fn dial_through(
     proxy: &HttpProxyOptions,
     target: &str,
     random: u64,
-    limiter: Duration,
+    timeout: Duration,
 ) -> Result<(TcpStream, SocketAddr), String> {
     let url = Url::parse(proxy.url.expose())?;
     let own = u64::try_from(proxy.timeout.as_nanos()).unwrap_or(0);
-    let limiter = if own > 0 { Duration::from_nanos(own) } else { limiter };
-    let deadline = Instant::now() + limiter;
-    let dialed = dial(&url.host, random, limiter, |_| false);
+    let timeout = if own > 0 { Duration::from_nanos(own) } else { timeout };
+    let deadline = Instant::now() + timeout;
+    let dialed = dial(&url.host, random, timeout, |_| false);
     let (mut stream, address) =
         dialed.map_err(|error| format!("failed to connect to proxy: {error}"))?;
     let failed = |what: &str, error: std::io::Error| format!("proxy CONNECT {what}: {error}");
     stream.set_nonblocking(false).map_err(|e| failed("failed", e))?;
+
     let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
     if !proxy.username.is_empty() && !proxy.password.is_empty() {
         let login = format!("{}:{}", proxy.username, proxy.password.expose());
@@ -39,8 +40,9 @@ pub(crate) fn dial_through(
         request.push_str("\r\n");
     }
     request.push_str("\r\n");
-    stream.set_write_timeout(Some(limiter)).map_err(|e| failed("failed", e))?;
+    stream.set_write_timeout(Some(timeout)).map_err(|e| failed("failed", e))?;
     stream.write_all(request.as_bytes()).map_err(|e| failed("could not be sent", e))?;
+
     let head = read_head(&mut stream, deadline)?;
     validate(&head)?;
     stream.set_nonblocking(true).map_err(|e| failed("failed", e))?;

@@ -200,6 +200,7 @@ impl RemoteInterest {
             }
             return true;
         }
+
         let to = Destination::Link(Remote::new(link.clone(), what.weight));
         let subscription = Arc::new(Subscription::new(what.subject, what.queue, what.origin, to));
         self.table
@@ -221,6 +222,7 @@ impl RemoteInterest {
         let Ok(found) = self.table.find_entry(hash, |entry| key(entry, ignores) == wanted) else {
             return;
         };
+
         let ((_, subscription, _), _) = found.remove();
         self.flush();
         subscription.close();
@@ -263,25 +265,27 @@ impl RemoteInterest {
         if changed.is_empty() {
             return;
         }
+
         for (at, subscription, _) in &mut self.table {
-            let Some((before, _, ended, its)) = changed.get_mut(at) else { continue };
+            let Some((before, _, ended, current)) = changed.get_mut(at) else { continue };
             if before.is_some() {
                 // A closed subscription cannot be reused.
                 let renewed = renewed(subscription);
                 ended.push(std::mem::replace(subscription, renewed));
             }
-            its.push(subscription.clone());
+            current.push(subscription.clone());
         }
-        for (before, now, ended, its) in changed.into_values() {
+
+        for (before, now, ended, current) in changed.into_values() {
             if let Some(before) = before {
-                ended.iter().for_each(|subscription| {
+                for subscription in &ended {
                     subscription.close();
-                });
+                }
                 before.unsubscribe_many(&ended);
             }
             if let Some(now) = now {
                 // As in `flush`, an invalid subject is ignored.
-                let _refused = now.subscribe_many(&its);
+                let _refused = now.subscribe_many(&current);
             }
         }
     }
@@ -302,6 +306,7 @@ impl RemoteInterest {
         if self.table.len() <= MAX_FORGOTTEN_IN_A_TURN {
             return self.forget(|_| true);
         }
+
         let interest = Arc::new(Mutex::new(std::mem::take(self)));
         let forget = move || {
             let mut interest = interest.lock();
@@ -328,9 +333,9 @@ impl RemoteInterest {
     }
 
     fn end(&self, at: AccountAt, gone: &[Arc<Subscription>]) {
-        gone.iter().for_each(|subscription| {
+        for subscription in gone {
             subscription.close();
-        });
+        }
         if let Some(account) = self.account_at(at) {
             account.unsubscribe_many(gone);
             if gone.first().is_some_and(is_leafnode) {

@@ -113,6 +113,7 @@ impl Compression {
         }
         self.budget.after(len)?;
         let Some(body) = rest.get(4..4 + len) else { return Ok(false) };
+
         let corrupt = || "s2: corrupt input".to_owned();
         self.output.clear();
         self.given = 0;
@@ -142,6 +143,7 @@ impl Compression {
             0x80.. => {}
             _ => return Err("s2: unsupported chunk".to_owned()),
         }
+
         if !self.identified {
             return Err(corrupt());
         }
@@ -165,7 +167,8 @@ fn header(kind: u8, len: usize, plain: &[u8]) -> [u8; HEADER_BYTES] {
 impl Layer for Compression {
     fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String> {
         self.input.extend_from_slice(buffer.get(..received).unwrap_or_default());
-        let (mut filled, mut more) = (0, true);
+        let mut filled = 0;
+        let mut more = true;
         while filled < buffer.len() {
             let ready = self.output.get(self.given..).unwrap_or_default();
             let room = buffer.get_mut(filled..).unwrap_or_default();
@@ -178,11 +181,15 @@ impl Layer for Compression {
                 break;
             }
         }
+
         if !more {
             self.input.drain(..self.at);
             self.at = 0;
             if self.input.is_empty() {
-                (self.input, self.output, self.given) = (Vec::new(), Vec::new(), 0);
+                // An idle connection keeps no buffer.
+                self.input = Vec::new();
+                self.output = Vec::new();
+                self.given = 0;
             }
         }
         Ok(Decoded { filled, more, responses: false, ended: false })
@@ -193,6 +200,7 @@ impl Layer for Compression {
             self.spares_one = false;
             return;
         }
+
         let plain = std::mem::take(chunks);
         if !self.first.is_empty() {
             chunks.push(Chunk::Owned(std::mem::take(&mut self.first)));
@@ -200,7 +208,9 @@ impl Layer for Compression {
         if plain.iter().all(Chunk::is_empty) {
             return plain.into_iter().for_each(|chunk| chunk.recycle(recycle));
         }
-        if !std::mem::replace(&mut self.begun, true) {
+
+        if !self.begun {
+            self.begun = true;
             chunks.push(Chunk::copied(IDENTIFIER));
         }
         let mode = self.level.get();
@@ -210,6 +220,7 @@ impl Layer for Compression {
             }
             return;
         }
+
         let mut content = Vec::with_capacity(plain.iter().map(Chunk::len).sum());
         for chunk in plain {
             content.extend_from_slice(chunk.bytes());
@@ -237,7 +248,7 @@ impl Layer for Compression {
         (self.begun && self.level.get() == Mode::Uncompressed).then_some(frame)
     }
 
-    fn close(&mut self, _farewell: &CloseReason, _chunks: &mut Staged) {}
+    fn close(&mut self, _reason: &CloseReason, _chunks: &mut Staged) {}
 }
 
 /// Compresses a block, if that makes it shorter.
@@ -262,6 +273,7 @@ fn send_plain(chunk: Chunk, out: &mut Staged) {
         }
         return;
     }
+
     let whole = match chunk {
         Chunk::Owned(bytes) => Bytes::from(bytes),
         Chunk::Shared(bytes) => bytes,

@@ -97,7 +97,7 @@ impl AccountTraffic {
     }
 }
 
-/// Returns the login timeout for a configured value. The reference's defaults are replaced: they
+/// Returns the login timeout for a configured value. The Go server's defaults are replaced: they
 /// are too short when all peers reconnect at once.
 pub(crate) fn login_time(configured: Duration) -> Duration {
     const DEFAULTS: [Duration; 3] =
@@ -119,11 +119,11 @@ pub struct LinkState {
     pub(super) parser: Parser,
     /// What the peer may send at present.
     pub rules: Rules,
-    /// Its lines in the log.
+    /// Writes the connection's lines to the log.
     pub log: LinkLog,
     /// The host and port that were dialed, as the configuration or a peer names them.
     pub host: Option<String>,
-    heart: Heartbeat,
+    heartbeat: Heartbeat,
     /// Absent if the operator has chosen how long the peer may be silent.
     watchdog: Option<Watchdog>,
     /// The reactor's tick of the latest input that the watchdog knows of.
@@ -133,7 +133,7 @@ pub struct LinkState {
     /// The heartbeat's clock: that of the reactor is too coarse for round-trip times.
     started: Instant,
     /// The peer is stale after this long without a response.
-    limiter: Duration,
+    stale_after: Duration,
     auto: Option<AutoLevel>,
     is_websocket: bool,
     /// A write deadline has passed, and the peer has not caught up since.
@@ -212,12 +212,12 @@ impl LinkState {
             parser: Parser::new(),
             rules: Rules { connect_pending: is_accepted, ..rules },
             host: None,
-            heart: Heartbeat::new(interval, max, share, Duration::ZERO),
+            heartbeat: Heartbeat::new(interval, max, share, Duration::ZERO),
             watchdog,
             input_at: 0,
             parsed_bytes: 0,
             started: Instant::now(),
-            limiter: interval.saturating_mul(max.saturating_add(1)),
+            stale_after: interval.saturating_mul(max.saturating_add(1)),
             auto: None,
             is_websocket: false,
             is_slow: false,
@@ -232,7 +232,7 @@ impl LinkState {
     }
 
     /// Marks the connection as a leafnode over WebSocket.
-    pub fn is_over_websocket(&mut self) {
+    pub fn set_websocket(&mut self) {
         self.is_websocket = true;
         let label = ConnectionLabel::new(ConnectionKind::LeafWebSocket, self.peer, None, self.id);
         self.log = LinkLog::new(self.server.core().clone(), label);
@@ -303,13 +303,13 @@ impl LinkState {
         }
     }
 
-    fn say_tls_failed(&self, error: &str) {
+    fn log_tls_failure(&self, error: &str) {
         let kind = self.kind_name();
         self.log(Level::Error, format_args!("TLS {kind} handshake error: {error}"));
     }
 
     fn tls_failed(&mut self, io: &mut Io<'_>, error: &str) {
-        self.say_tls_failed(error);
+        self.log_tls_failure(error);
         self.close(io, ClosedState::TlsHandshakeError);
     }
 
@@ -342,7 +342,7 @@ impl LinkState {
     /// Arms the handshake timer of a route or gateway. `login` is the configured timeout for an
     /// accepted peer; a dialed one becomes stale like any peer that does not respond.
     pub fn limit_handshake(&self, io: &mut Io<'_>, login: Option<Duration>) {
-        io.arm(TIMER_HANDSHAKE, millis(login.map_or(self.limiter.min(HANDSHAKE), login_time)));
+        io.arm(TIMER_HANDSHAKE, millis(login.map_or(self.stale_after.min(HANDSHAKE), login_time)));
     }
 
     /// Describes the connection to other threads, without anything that its kind negotiates.
@@ -383,7 +383,7 @@ impl LinkState {
     /// Registers the link with the server and starts pinging.
     pub fn register(&mut self, io: &mut Io<'_>, link: &Arc<Link>) {
         // The handshake took about one round trip, which is all that is known until the first PONG.
-        link.shown.set_round_trip(self.heart.round_trip().unwrap_or(self.started.elapsed()));
+        link.shown.set_round_trip(self.heartbeat.round_trip().unwrap_or(self.started.elapsed()));
         self.server.core().links.add(link.clone());
         self.link = Some(link.clone());
         self.input_budget.set(u64::MAX);
@@ -435,7 +435,7 @@ impl LinkState {
     }
 
     fn choose_level(&mut self, mode: Mode, thresholds: Option<Vec<Duration>>) -> Mode {
-        let round_trip = self.heart.round_trip().unwrap_or_default();
+        let round_trip = self.heartbeat.round_trip().unwrap_or_default();
         self.auto = thresholds.map(|thresholds| AutoLevel::new(thresholds, round_trip));
         self.auto.as_ref().map_or(mode, AutoLevel::level)
     }
@@ -445,12 +445,12 @@ impl LinkState {
     /// Arms the ping timer.
     fn start_pings(&self, io: &mut Io<'_>) {
         let now = self.started.elapsed();
-        io.arm(TIMER_PING, millis(self.heart.next().saturating_sub(now)) + 1);
+        io.arm(TIMER_PING, millis(self.heartbeat.next().saturating_sub(now)) + 1);
     }
 
     /// Sends a PING.
     pub fn ping(&mut self, io: &mut Io<'_>) {
-        self.heart.pinged(self.started.elapsed());
+        self.heartbeat.pinged(self.started.elapsed());
         self.pinged_busy = io.egress().pending_bytes() > 0;
         self.send(io, encode::PING);
     }
@@ -458,7 +458,7 @@ impl LinkState {
     /// Handles the ping timer: sends a PING if one is due, or closes a stale connection.
     pub fn beat(&mut self, io: &mut Io<'_>) {
         let title = self.title();
-        match self.heart.due(self.started.elapsed()) {
+        match self.heartbeat.due(self.started.elapsed()) {
             Beat::Wait => {}
             Beat::Ping => {
                 self.log(Level::Debug, format_args!("{title} Ping Timer"));
@@ -477,14 +477,14 @@ impl LinkState {
             sent_bytes: io.egress().total_bytes(),
             parsed_bytes: self.parsed_bytes,
             has_input: io.input_at > self.input_at,
-            unanswered: self.heart.unanswered(),
+            unanswered: self.heartbeat.unanswered(),
         };
         self.input_at = io.input_at;
 
         match watchdog.check(traffic) {
             Beat::Wait => {}
             Beat::Ping => {
-                self.heart.probed();
+                self.heartbeat.probed();
                 self.send(io, encode::PING);
             }
             Beat::Stale => return self.close_stale(io),
@@ -512,7 +512,7 @@ impl LinkState {
         if let Some(watchdog) = &mut self.watchdog {
             watchdog.pong();
         }
-        let Some(time) = self.heart.pong(self.started.elapsed()) else { return };
+        let Some(time) = self.heartbeat.pong(self.started.elapsed()) else { return };
         if let Some(link) = &self.link {
             link.shown.set_round_trip(time);
         }
@@ -532,9 +532,12 @@ impl LinkState {
             Check::Done(matches) => return Some(matches),
             Check::Slow(hashed) => hashed,
         };
-        let (server, reactor, token) = (self.server.clone(), self.reactor, io.egress().token());
+        let server = self.server.clone();
+        let reactor = self.reactor;
+        let token = io.egress().token();
         let notify = move |notice| server.core().notify(reactor, token, notice);
-        let (address, egress) = (self.peer.ip(), io.egress().clone());
+        let address = self.peer.ip();
+        let egress = io.egress().clone();
         self.server.core().hash_pool.check_peer(address, self.id, egress, hashed, notify);
         io.pause();
         None
@@ -544,7 +547,7 @@ impl LinkState {
 
     /// Records that the peer sent data.
     pub fn on_message(&mut self) {
-        self.heart.on_message();
+        self.heartbeat.on_message();
     }
 
     /// Counts the traffic of one read and records the peer's current number of subscriptions.
@@ -608,6 +611,7 @@ impl LinkState {
             Kind::Leaf => options.leafnode.write_timeout,
             _ => options.cluster.write_timeout,
         };
+
         let state = if std::mem::replace(&mut self.is_slow, true) {
             "State"
         } else {
@@ -621,6 +625,7 @@ impl LinkState {
                  total bytes."
             ),
         );
+
         let goes_on = progress && configured != WriteTimeout::Close;
         if goes_on { DeadlineAction::Retry } else { DeadlineAction::Close }
     }
@@ -643,7 +648,7 @@ impl LinkState {
     pub fn ended(&mut self, cause: &Cause) -> ClosedState {
         let reason = self.reason.unwrap_or_else(|| match cause {
             Cause::Tls { error, greeted } => {
-                self.say_tls_failed(&Failure::session(error, *greeted).text);
+                self.log_tls_failure(&Failure::session(error, *greeted).text);
                 ClosedState::TlsHandshakeError
             }
             Cause::Eof | Cause::Requested => ClosedState::ClientClosed,
@@ -659,6 +664,7 @@ impl LinkState {
             Cause::SlowConsumerPending => ClosedState::SlowConsumerPendingBytes,
             Cause::SlowConsumerDeadline { .. } => ClosedState::SlowConsumerWriteDeadline,
         });
+
         self.server.core().hash_pool.forget(self.peer.ip(), self.id);
         let link = self.link.take();
         let name = link.as_ref().map_or("", |link| &link.shown.server_name);
@@ -667,8 +673,10 @@ impl LinkState {
             (_, None) => format!(" - Remote: {name}"),
             (_, Some(host)) => format!(" - Remote: {name}, Host: {host}"),
         };
-        let (title, text) = (self.title(), reason.text());
+        let title = self.title();
+        let text = reason.text();
         self.log(Level::Notice, format_args!("{title} connection closed: {text}{remote}"));
+
         if let Some(link) = link {
             self.server.core().links.remove(link.id);
         }

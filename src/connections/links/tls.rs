@@ -18,9 +18,9 @@ use std::time::{Duration, SystemTime};
 /// The TLS configuration of one kind of link, for accepting, dialing or both.
 #[derive(Default)]
 pub struct LinkTls {
-    /// For connections that are accepted.
+    /// The configuration for accepted connections.
     server: Option<Arc<ServerTls>>,
-    /// For dialed connections.
+    /// The configuration for dialed connections.
     client: Option<Arc<ClientConfig>>,
     /// Verifies the certificates of dialed servers.
     verifier: Option<ServerVerifier>,
@@ -162,7 +162,8 @@ impl LinkTls {
         for warning in &made.warnings {
             server.core().log.warnf(format_args!("{warning}"));
         }
-        let (server, pinned) = (Some(Arc::new(made)), tls.pinned_certs.clone());
+        let server = Some(Arc::new(made));
+        let pinned = tls.pinned_certs.clone();
         Ok(LinkTls { server, pinned, timeout: tls.timeout, ..LinkTls::default() })
     }
 

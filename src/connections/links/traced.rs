@@ -41,6 +41,7 @@ impl LinkState {
             fanout.deliver(io.stager, account, origin, message, share);
             return;
         };
+
         let ingress = Ingress {
             kind: origin.kind,
             cid: self.id,
@@ -59,6 +60,7 @@ impl LinkState {
                 && (!is_relayed || to.starts_with(b"_R_."))
                 && may_publish(to)
         };
+
         // The first server has already made the sampling decision.
         let begun = Tracer::begin(ingress, account, header, original, message.len(), allowed, 0);
         let mut tracer = match begun {
@@ -87,11 +89,13 @@ impl LinkState {
             }
             Begun::Traced(tracer) => tracer,
         };
+
         if original != message.shown_as() {
             tracer.mapped(message.shown_as());
         }
         fanout.tracer = Some(tracer);
         fanout.deliver(io.stager, account, origin, message, share);
+
         let trace = fanout.tracer.take().and_then(Tracer::delivered);
         let Some(trace) = trace.and_then(|tracer| tracer.finish(server)) else { return };
         let owned = OwnedMessage::new(&trace.header, &trace.body);

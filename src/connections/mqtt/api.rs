@@ -27,7 +27,8 @@ pub(crate) mod code {
     pub(crate) const STREAM_NOT_FOUND: u16 = 10059;
     /// The last message of the subject is not the expected one.
     pub(crate) const WRONG_LAST_SEQUENCE: u16 = 10071;
-    /// The same, while a cluster is still storing another message of the subject.
+    /// The expected last sequence is wrong while a cluster is storing another message of the
+    /// subject.
     pub(crate) const WRONG_LAST_SEQUENCE_PENDING: u16 = 10164;
     /// The stream rejected a message.
     pub(crate) const STORE_FAILED: u16 = 10077;
@@ -206,13 +207,13 @@ impl Failure {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(crate) struct StoredMessage {
-    /// Its subject.
+    /// The message's subject.
     pub subject: String,
-    /// Its sequence.
+    /// The message's stream sequence.
     pub seq: u64,
     hdrs: Option<String>,
     data: Option<String>,
-    /// When it was stored.
+    /// When the message was stored.
     pub time: String,
 }
 

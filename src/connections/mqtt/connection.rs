@@ -43,7 +43,7 @@ pub(super) const TIMER_HELD: u8 = 25;
 
 /// A connection whose session is taken over closes once it has been silent for this long.
 const TAKEOVER_SILENCE_MS: u64 = 5;
-/// If it keeps sending, it closes after this many such intervals.
+/// A taken-over connection that keeps sending closes after this many checks for silence.
 const MAX_TAKEOVER_CHECKS: u8 = 100;
 
 /// Timeout for the CONNECT packet, which also applies when no authentication is required.
@@ -59,13 +59,13 @@ const IDENTIFIER_REJECTED: u8 = 2;
 /// A message to the connection from another thread.
 #[derive(Debug)]
 pub enum Event {
-    /// The result of the connection's order to the session engine.
+    /// The result of the connection's command to the session engine.
     Outcome(Outcome),
     /// A JetStream response that the connection must act on.
     Answer {
         /// The kind of request, such as `receiver::STORED`.
         what: u8,
-        /// Its packet id.
+        /// The packet id that the request belongs to.
         id: u16,
         /// The reply.
         response: Box<[u8]>,
@@ -86,15 +86,15 @@ pub struct ReactorContext<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     /// Waiting for CONNECT.
-    Greets,
+    AwaitsConnect,
     /// Authenticating the client.
-    LogsIn,
+    LoggingIn,
     /// Waiting for the session to be loaded.
-    Connects,
+    AwaitsSession,
     /// Connected and accepting packets.
     Open,
     /// Closing: the client has been sent the reason, or must not be sent one.
-    Ends,
+    Closing,
 }
 
 /// The last reads of a connection whose session another one takes over.
@@ -114,7 +114,7 @@ pub(super) struct Peer {
     start_clean: bool,
     /// The session ends with the connection.
     pub ends: bool,
-    /// Otherwise, the session expiry interval in seconds.
+    /// The session expiry interval in seconds, if the session outlives the connection.
     expiry: Option<u32>,
     keep_alive_ms: u64,
     pub will: Option<Box<Will>>,
@@ -133,9 +133,9 @@ pub(super) struct Will {
     pub payload: Box<[u8]>,
     pub qos: parser::mqtt::QoS,
     pub retain: bool,
-    /// Its properties, as headers.
+    /// The will's properties, as headers.
     pub header: Vec<u8>,
-    /// The subject of its response topic.
+    /// The subject of the will's response topic.
     pub reply: Option<Box<str>>,
     pub delay_ms: u64,
 }
@@ -143,7 +143,7 @@ pub(super) struct Will {
 /// The state machine of one MQTT client connection.
 pub struct Connection {
     pub(super) client: Client,
-    pub(super) hub: Arc<MqttService>,
+    pub(super) service: Arc<MqttService>,
     stage: Stage,
     pub(super) peer: Option<Box<Peer>>,
     pub(super) session: Option<Arc<Session>>,
@@ -176,7 +176,7 @@ impl Connection {
     /// A connection that was just accepted; see [`Client::accepted`].
     pub fn accepted(
         server: Arc<ServerConnections>,
-        hub: Arc<MqttService>,
+        service: Arc<MqttService>,
         shared: Arc<ClientShared>,
         settings: &Settings,
         room: bool,
@@ -186,8 +186,8 @@ impl Connection {
         io.arm(TIMER_KEEP_ALIVE, CONNECT_MS);
         Connection {
             client,
-            hub,
-            stage: Stage::Greets,
+            service,
+            stage: Stage::AwaitsConnect,
             peer: None,
             session: None,
             last_input: io.now,
@@ -206,7 +206,7 @@ impl Connection {
         }
     }
 
-    /// The state that it shares with other kinds of client.
+    /// Returns the state that this connection shares with other kinds of client.
     pub fn client(&mut self) -> &mut Client {
         &mut self.client
     }
@@ -227,22 +227,22 @@ impl Connection {
 
     /// Reacts if the client has just logged in or begun to close.
     fn follow(&mut self, io: &mut Io<'_>) {
-        match (self.client.standing(), self.stage) {
-            (LoginState::Ends(reason), _) => self.say_end(io, reason_of(reason)),
-            (LoginState::In, Stage::LogsIn) => self.look_for_session(io),
+        match (self.client.login_state(), self.stage) {
+            (LoginState::Closing(reason), _) => self.send_close_reason(io, reason_of(reason)),
+            (LoginState::LoggedIn, Stage::LoggingIn) => self.request_session(io),
             _ => {}
         }
     }
 
     /// Sends the client the reason for closing, if its protocol version has a packet for that.
-    fn say_end(&mut self, io: &mut Io<'_>, reason: Reason) {
-        let stage = std::mem::replace(&mut self.stage, Stage::Ends);
+    fn send_close_reason(&mut self, io: &mut Io<'_>, reason: Reason) {
+        let stage = std::mem::replace(&mut self.stage, Stage::Closing);
         let version = self.version();
         match (stage, version) {
-            (Stage::Greets | Stage::Ends, _) => {}
-            (Stage::LogsIn, Version::V311) => self.connack(io, false, NOT_AUTHORIZED),
+            (Stage::AwaitsConnect | Stage::Closing, _) => {}
+            (Stage::LoggingIn, Version::V311) => self.connack(io, false, NOT_AUTHORIZED),
             (_, Version::V311) => {}
-            (Stage::LogsIn | Stage::Connects, Version::V5) => {
+            (Stage::LoggingIn | Stage::AwaitsSession, Version::V5) => {
                 encode::connack(io.reply(), false, reason as u8, &[]);
             }
             (Stage::Open, Version::V5) => encode::disconnect(io.reply(), reason as u8, &[]),
@@ -259,7 +259,7 @@ impl Connection {
     /// Logs an error, sends the reason to the client and closes the connection.
     pub(super) fn fail(&mut self, io: &mut Io<'_>, state: ClosedState, reason: Reason, text: &str) {
         self.shared().error(format_args!("{text}"));
-        self.say_end(io, reason);
+        self.send_close_reason(io, reason);
         self.client.close(io, state);
     }
 
@@ -274,14 +274,14 @@ impl Connection {
     fn max_packet_bytes(&self) -> Option<usize> {
         let payload = usize::try_from(self.client.max_payload()).ok()?;
         match self.stage {
-            Stage::Greets => Some(payload),
+            Stage::AwaitsConnect => Some(payload),
             _ => Some(payload.saturating_add(ROOM_BYTES)),
         }
     }
 
     /// Whether packet handling is suspended.
     pub(super) fn is_waiting(&self) -> bool {
-        !matches!(self.stage, Stage::Greets | Stage::Open)
+        !matches!(self.stage, Stage::AwaitsConnect | Stage::Open)
             || self.staged.is_full()
             || self.held.is_some()
             || self.subscribing.as_ref().is_some_and(|subscribing| subscribing.holds_packets())
@@ -290,29 +290,32 @@ impl Connection {
     /// Parses and handles the packets in the received bytes.
     pub fn input(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
         input: &mut Input<'_>,
     ) -> Taken {
         let bytes = input.bytes();
         let taken = |used, wanted, more| Taken { used, wanted, more, secure: false };
-        if matches!(self.client.standing(), LoginState::Ends(_)) {
+        if matches!(self.client.login_state(), LoginState::Closing(_)) {
             return taken(bytes.len(), 1, false);
         }
+
         let mut pos = 0;
-        if !self.client.is_opened(io, bytes, &mut pos) {
+        if !self.client.read_preamble(io, bytes, &mut pos) {
             let secure = io.is_starting_tls();
             self.follow(io);
             return Taken { secure, ..taken(pos, bytes.len().saturating_sub(pos) + 1, false) };
         }
+
         self.trace = self.shared().server.log.trace_enabled();
-        tools.fanout.trace = self.trace;
+        context.fanout.trace = self.trace;
         self.last_input = io.now;
         if let Some(draining) = &mut self.draining {
             draining.has_input = true;
         }
-        self.target.look_again(&self.client);
+        self.target.refresh_mappings(&self.client);
         let is_limited = self.client.prepare_throttle();
+
         let mut own = TrafficBatch::default();
         let mut wanted = 1;
         let mut more = false;
@@ -321,7 +324,7 @@ impl Connection {
             && !io.is_closing()
             && !self.is_waiting()
         {
-            if self.stage == Stage::Greets
+            if self.stage == Stage::AwaitsConnect
                 && let Err(error) = expect_connect(rest)
             {
                 self.refuse_packet(io, &error);
@@ -339,7 +342,7 @@ impl Connection {
                         break;
                     }
                     pos += packet.len;
-                    self.packet(tools, &mut own, io, packet);
+                    self.packet(context, &mut own, io, packet);
                 }
                 Ok(Framing::Incomplete { wanted: bytes }) => {
                     wanted = bytes;
@@ -355,11 +358,12 @@ impl Connection {
                 break;
             }
         }
+
         if self.staged.is_full() || self.held.is_some() {
             io.pause();
         }
         let at = io.stager.wall_nanos;
-        self.client.count_traffic(tools.fanout, &own, tools.traffic, at);
+        self.client.count_traffic(context.fanout, &own, context.traffic, at);
         taken(pos, wanted, more)
     }
 
@@ -384,27 +388,28 @@ impl Connection {
 
     fn packet(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         own: &mut TrafficBatch,
         io: &mut Io<'_>,
         frame: Frame<'_>,
     ) {
-        if self.stage == Stage::Greets {
+        if self.stage == Stage::AwaitsConnect {
             return self.connect(io, frame);
         }
-        let packet = match decode(frame, self.version(), self.hub.reject_qos2_publish) {
+
+        let packet = match decode(frame, self.version(), self.service.reject_qos2_publish) {
             Ok(packet) => packet,
             Err(error) => return self.refuse_packet(io, &error),
         };
         match packet {
-            Packet::Publish(publish) => self.publish(tools, own, io, &publish),
+            Packet::Publish(publish) => self.publish(context, own, io, &publish),
             Packet::PubAck(ack) => {
-                self.delivery_ended(tools, io, packet_type::PUBACK, ack.packet_id)
+                self.delivery_ended(context, io, packet_type::PUBACK, ack.packet_id)
             }
-            Packet::PubRec(ack) => self.publish_received(tools, io, &ack),
-            Packet::PubRel(ack) => self.publish_released(tools, io, &ack),
+            Packet::PubRec(ack) => self.publish_received(context, io, &ack),
+            Packet::PubRel(ack) => self.publish_released(context, io, &ack),
             Packet::PubComp(ack) => {
-                self.delivery_ended(tools, io, packet_type::PUBCOMP, ack.packet_id)
+                self.delivery_ended(context, io, packet_type::PUBCOMP, ack.packet_id)
             }
             Packet::Subscribe(subscribe) => self.subscribe(io, &subscribe),
             Packet::Unsubscribe(unsubscribe) => self.unsubscribe(io, &unsubscribe),
@@ -428,7 +433,7 @@ impl Connection {
     // ---- CONNECT ----
 
     fn connect(&mut self, io: &mut Io<'_>, frame: Frame<'_>) {
-        let connect = match decode_connect(frame, self.hub.reject_qos2_publish) {
+        let connect = match decode_connect(frame, self.service.reject_qos2_publish) {
             Ok(connect) => connect,
             Err(error) => return self.refuse_connect(io, frame, &error),
         };
@@ -441,6 +446,7 @@ impl Connection {
             let error = PacketError::new(Reason::BadAuthenticationMethod, text);
             return self.refuse_connect(io, frame, &error);
         }
+
         let server = self.shared().server.clone();
         let assigned = connect.client_id.is_empty();
         let client_id: Box<str> = match assigned {
@@ -451,15 +457,18 @@ impl Connection {
             Ok(will) => will,
             Err(error) => return self.refuse_connect(io, frame, &error),
         };
+
         self.shared().update_label(|label| label.append_quoted(&client_id));
         self.shared().update_details(|details| details.mqtt_client = client_id.to_string());
         if self.trace {
             trace::connect(self.shared(), &connect, &client_id);
         }
-        let names = self.hub.names(&server.options(), self.client.account());
+
+        let names = self.service.names(&server.options(), self.client.account());
         self.peer = Some(Box::new(Peer::new(&connect, client_id, assigned, will, names)));
         self.has_no_local = connect.is_bridge;
-        self.stage = Stage::LogsIn;
+        self.stage = Stage::LoggingIn;
+
         let password = String::from_utf8_lossy(connect.password.unwrap_or_default()).into_owned();
         let credentials = ConnectOptions {
             verbose: false,
@@ -472,7 +481,7 @@ impl Connection {
             pass: password,
             ..ConnectOptions::default()
         };
-        self.client.present(io, credentials);
+        self.client.log_in(io, credentials);
         self.follow(io);
     }
 
@@ -488,17 +497,18 @@ impl Connection {
         self.refuse_packet(io, error);
     }
 
-    fn look_for_session(&mut self, io: &mut Io<'_>) {
+    fn request_session(&mut self, io: &mut Io<'_>) {
         if !self.will_within_rate(io) {
             // The timer that ends the pause leads here again.
             return;
         }
-        self.stage = Stage::Connects;
+
+        self.stage = Stage::AwaitsSession;
         let server = self.shared().server.clone();
         let account = self.client.account().clone();
         let Some(peer) = &mut self.peer else { return };
         // The account is known only after the login.
-        peer.names = self.hub.names(&server.options(), &account);
+        peer.names = self.service.names(&server.options(), &account);
         let connect = sessions::Connect {
             client_id: peer.client_id.clone(),
             start_clean: peer.start_clean,
@@ -506,18 +516,19 @@ impl Connection {
             expiry: peer.expiry,
             has_will: peer.version == Version::V5 && peer.will.is_some(),
         };
+
         io.pause();
         if !self.command(Work::Connect(connect)) {
             self.cannot_connect(io, "server is shutting down");
         }
     }
 
-    /// Sends an order to the account's session engine. Returns `false` if its thread has stopped.
+    /// Sends a command to the account's session engine. Returns `false` if its thread has stopped.
     pub(super) fn command(&self, work: Work) -> bool {
         let Some(peer) = &self.peer else { return false };
         let connection = self.shared().cid;
         let command = Command { connection, session: peer.hash, work };
-        self.hub.command(self.client.account(), command)
+        self.service.command(self.client.account(), command)
     }
 
     fn cannot_connect(&mut self, io: &mut Io<'_>, text: &str) {
@@ -527,18 +538,18 @@ impl Connection {
     }
 
     /// Handles an event from another thread.
-    pub fn event(&mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>, event: Event) {
-        if matches!(self.client.standing(), LoginState::Ends(_)) {
+    pub fn event(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>, event: Event) {
+        if matches!(self.client.login_state(), LoginState::Closing(_)) {
             return;
         }
-        self.target.look_again(&self.client);
+        self.target.refresh_mappings(&self.client);
         match event {
             Event::Outcome(outcome) => self.outcome(io, outcome),
             Event::Answer { what, id, response } => {
                 let mut own = TrafficBatch::default();
-                self.replied(tools, &mut own, io, what, id, &response);
+                self.replied(context, &mut own, io, what, id, &response);
                 let at = io.stager.wall_nanos;
-                self.client.count_traffic(tools.fanout, &own, tools.traffic, at);
+                self.client.count_traffic(context.fanout, &own, context.traffic, at);
             }
         }
     }
@@ -561,7 +572,7 @@ impl Connection {
                 let text = format!("unable to connect: {text}");
                 self.fail(io, ClosedState::ProtocolViolation, reason, &text);
             }
-            Outcome::Failed(text) if self.stage == Stage::Connects => {
+            Outcome::Failed(text) if self.stage == Stage::AwaitsSession => {
                 self.cannot_connect(io, &text);
             }
             Outcome::Failed(text) => {
@@ -574,7 +585,7 @@ impl Connection {
                 }
             }
             Outcome::Flapping => {
-                self.say_end(io, Reason::ServerBusy);
+                self.send_close_reason(io, Reason::ServerBusy);
                 self.client.close(io, ClosedState::DuplicateClientId);
             }
             Outcome::Subscribed { granted, more } => self.subscribed(io, granted, more),
@@ -586,10 +597,11 @@ impl Connection {
     fn connected(&mut self, io: &mut Io<'_>, present: bool) {
         let shared = self.shared().clone();
         let Some(peer) = &self.peer else { return };
-        let limit = peer.receive_maximum.min(self.hub.max_ack_pending());
-        let (version, hash) = (peer.version, peer.hash);
-        let (reactors, queues) =
-            (self.hub.reactors.clone(), self.hub.queues(self.client.account()));
+        let limit = peer.receive_maximum.min(self.service.max_ack_pending());
+        let version = peer.version;
+        let hash = peer.hash;
+        let reactors = self.service.reactors.clone();
+        let queues = self.service.queues(self.client.account());
         let session =
             Session::new(shared, reactors, version, hash, peer.max_packet_bytes, limit, queues);
         self.session = Some(session);
@@ -597,6 +609,7 @@ impl Connection {
         if peer.keep_alive_ms > 0 {
             io.arm(TIMER_KEEP_ALIVE, peer.keep_alive_ms);
         }
+
         match peer.version {
             Version::V311 => self.connack(io, present, 0),
             Version::V5 => {
@@ -606,7 +619,7 @@ impl Connection {
                 if peer.assigned {
                     properties.push(Property::AssignedClientIdentifier(&peer.client_id));
                 }
-                if self.hub.reject_qos2_publish {
+                if self.service.reject_qos2_publish {
                     properties.push(Property::MaximumQoS(1));
                 }
                 if self.trace {
@@ -624,6 +637,7 @@ impl Connection {
         if self.trace {
             self.shared().trace_op(Direction::Inbound, "DISCONNECT", None);
         }
+
         let expiry = disconnect.properties.iter().find_map(|property| match property {
             Property::SessionExpiryInterval(seconds) => Some(seconds),
             _ => None,
@@ -641,8 +655,9 @@ impl Connection {
                 peer.will = None;
             }
         }
+
         self.has_disconnected = true;
-        self.stage = Stage::Ends;
+        self.stage = Stage::Closing;
         self.client.close(io, ClosedState::ClientClosed);
     }
 
@@ -669,13 +684,13 @@ impl Connection {
     }
 
     /// Handles an expired timer.
-    pub fn timer(&mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>, kind: u8) {
+    pub fn timer(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>, kind: u8) {
         match kind {
             TIMER_KEEP_ALIVE => self.keep_alive_timer(io),
             TIMER_CONFIRMATIONS => self.confirmations_timer(io),
             TIMER_RETAINED => self.more_retained(io),
             TIMER_WRITES => self.request_subscription(io),
-            TIMER_HELD => self.retry_held(tools, io),
+            TIMER_HELD => self.retry_held(context, io),
             TIMER_TAKEOVER => self.takeover_timer(io),
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
         }
@@ -683,7 +698,7 @@ impl Connection {
 
     fn keep_alive_timer(&mut self, io: &mut Io<'_>) {
         let limit = match (&self.peer, self.stage) {
-            (_, Stage::Greets) => CONNECT_MS,
+            (_, Stage::AwaitsConnect) => CONNECT_MS,
             (Some(peer), Stage::Open) => peer.keep_alive_ms,
             _ => return,
         };
@@ -691,6 +706,7 @@ impl Connection {
             // The client is not idle: a rate limit or JetStream is delaying its packets.
             self.last_input = io.now;
         }
+
         let idle = io.now.saturating_sub(self.last_input);
         if limit == 0 {
             return;
@@ -698,9 +714,10 @@ impl Connection {
         if idle < limit {
             return io.arm(TIMER_KEEP_ALIVE, limit - idle);
         }
+
         self.shared().debug(format_args!("Keep alive: nothing received for {idle} ms"));
-        self.say_end(io, Reason::KeepAliveTimeout);
-        // The reference records a read timeout. That state skips the flush, but an MQTT 5 client
+        self.send_close_reason(io, Reason::KeepAliveTimeout);
+        // The Go server records a read timeout. That state skips the flush, but an MQTT 5 client
         // must get its DISCONNECT.
         let state = match self.version() {
             Version::V311 => ClosedState::ReadError,
@@ -716,7 +733,7 @@ impl Connection {
             && let Some(oldest) = session.oldest_unconfirmed()
         {
             self.awaited = Some(oldest);
-            io.arm(TIMER_CONFIRMATIONS, self.hub.api_timeout_ms);
+            io.arm(TIMER_CONFIRMATIONS, self.service.api_timeout_ms);
         }
     }
 
@@ -725,7 +742,7 @@ impl Connection {
     fn confirmations_timer(&mut self, io: &mut Io<'_>) {
         let (Some(session), Some(awaited)) = (&self.session, self.awaited.take()) else { return };
         if session.oldest_unconfirmed() == Some(awaited) {
-            let seconds = self.hub.api_timeout_ms as f64 / 1e3;
+            let seconds = self.service.api_timeout_ms as f64 / 1e3;
             let text = format!("timeout after {seconds}s: request type \"MS\"");
             let reason = Reason::ServerUnavailable;
             self.fail(io, ClosedState::ProtocolViolation, reason, &text);
@@ -738,7 +755,7 @@ impl Connection {
     pub fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8]) {
         // If packets that the client sent before it hung up remain, handle them first.
         if left.is_empty() {
-            self.stage = Stage::Ends;
+            self.stage = Stage::Closing;
             self.client.close(io, ClosedState::ClientClosed);
         }
     }
@@ -746,22 +763,23 @@ impl Connection {
     /// Applies reloaded options.
     pub fn reloaded(&mut self, io: &mut Io<'_>, reloaded: &Reloaded) {
         if let (Some(session), Some(peer)) = (&self.session, &self.peer) {
-            let limit = peer.receive_maximum.min(self.hub.max_ack_pending());
+            let limit = peer.receive_maximum.min(self.service.max_ack_pending());
             session.set_limit(limit);
         }
         self.with_client(io, |client, io| client.reloaded(io, reloaded));
     }
 
     /// Cleans up after the connection has closed: publishes the will and releases the session.
-    pub fn closed(mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>, cause: &Cause) {
+    pub fn closed(mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>, cause: &Cause) {
         let account = self.client.account().clone();
         let shared = self.shared().clone();
         let replaced = shared.wanted_end() == Some(ClosedState::DuplicateClientId);
         // Held requests were never acknowledged, and the will must not queue behind them.
         self.held = None;
+
         let mut leave = Leave::default();
         if let Some(session) = &self.session {
-            self.hub.publishers.remove(shared.cid);
+            self.service.publishers.remove(shared.cid);
             if let Some(peer) = &self.peer {
                 leave.ends = peer.ends;
                 leave.expiry = peer.expiry;
@@ -769,33 +787,36 @@ impl Connection {
             leave.has_consumers = self.has_consumers;
             leave.has_disconnected = self.has_disconnected;
             leave.has_staged = self.staged.is_used;
-            // As in the reference, a 3.1.1 client's will is not sent when a new connection replaces
+            // As in the Go server, a 3.1.1 client's will is not sent when a new connection replaces
             // it.
             if !(replaced && session.version == Version::V311) {
-                leave.will = self.send_will(tools, io);
+                leave.will = self.send_will(context, io);
                 // The session engine takes the will for published once this connection has left.
                 io.hand_over_others();
             }
         }
+
         let peer = self.peer.take();
         let session = self.session.take();
-        let hub = self.hub.clone();
+        let service = self.service.clone();
         self.client.closed(io, cause);
+
         if let Some(session) = session.filter(|session| session.has_deliveries()) {
             // NAK the unacknowledged messages. The subscriptions are gone, so JetStream keeps them
             // until the client is back, or gives them to another member of the group. A session
             // that ends takes its own consumers along.
             let acks = session.deliveries().give_back();
             for ack in acks.into_iter().filter(|ack| !leave.ends || is_shared_ack(ack)) {
-                super::publish::send(tools, io, &account, &ack, b"", b"", b"-NAK");
+                super::publish::send(context, io, &account, &ack, b"", b"", b"-NAK");
             }
             io.hand_over_now();
         }
+
         if let Some(peer) = peer {
             let work = Work::Leave(leave);
             let command = Command { connection: shared.cid, session: peer.hash, work };
             // This fails only at shutdown, when the thread has stopped.
-            let _ = hub.command(&account, command);
+            let _ = service.command(&account, command);
         }
     }
 }
@@ -826,6 +847,7 @@ impl Peer {
             names,
             aliases: BTreeMap::new(),
         };
+
         for property in connect.properties.iter() {
             match property {
                 Property::SessionExpiryInterval(seconds) => peer.set_expiry(seconds),

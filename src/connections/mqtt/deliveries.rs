@@ -21,8 +21,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Size limit of the queued packets. A message beyond it is dropped, and JetStream redelivers it
 /// after `ack_wait`.
 const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
-/// The same while the queues of the account's connections hold [`MAX_ACCOUNT_BYTES`]. Each has a
-/// copy of its own, and keeps it for as long as the client acknowledges nothing.
+/// Size limit of the queued packets while the queues of the account's connections hold
+/// [`MAX_ACCOUNT_BYTES`]. Each connection has a copy of its own, and keeps it for as long as the
+/// client acknowledges nothing.
 const ASSURED_WAITING_BYTES: usize = 256 * 1024;
 const MAX_ACCOUNT_BYTES: usize = 64 * 1024 * 1024;
 /// About what a queued packet takes besides its bytes: its entries and its ack subject.
@@ -52,7 +53,7 @@ struct Sent {
     source: Option<Source>,
     /// The JetStream ack subject; empty if no ack is needed.
     ack: Box<[u8]>,
-    /// Its subscription has ended.
+    /// The subscription that the packet was sent for has ended.
     abandoned: bool,
 }
 
@@ -110,7 +111,8 @@ struct QueuedBytes {
 impl QueuedBytes {
     fn has_room_for(&self, bytes: usize) -> bool {
         let is_spent = self.account.0.load(Ordering::Relaxed) + bytes > MAX_ACCOUNT_BYTES;
-        self.own + bytes <= if is_spent { ASSURED_WAITING_BYTES } else { MAX_WAITING_BYTES }
+        let limit = if is_spent { ASSURED_WAITING_BYTES } else { MAX_WAITING_BYTES };
+        self.own + bytes <= limit
     }
 
     fn set(&mut self, bytes: usize) {
@@ -216,6 +218,7 @@ impl Deliveries {
                 return Offer::Known;
             }
         }
+
         if self.is_full() || !self.waiting.is_empty() || self.catching_up {
             return Offer::Wait;
         }
@@ -288,12 +291,14 @@ impl Deliveries {
                 self.expired.extend(ack);
                 continue;
             }
+
             if source.is_none() {
                 self.last_own = id.get();
             }
             waiting.put(id, now, out);
             self.send(id, source, ack.unwrap_or_default());
         }
+
         if self.waiting.is_empty() {
             self.waiting = VecDeque::new();
         }
@@ -341,6 +346,7 @@ impl Deliveries {
             sent.ack = Box::default();
             self.abandoned += 1;
         }
+
         let its = Source { consumer, sequence: 0 }..=Source { consumer, sequence: u64::MAX };
         if self.waiting_acks.range(its).next().is_some() {
             self.waiting.retain(|(source, _)| !is_its(source));
@@ -361,10 +367,12 @@ impl Deliveries {
             .map(|(source, ack)| (source.sequence, ack));
         let mut open: Vec<_> = sent.chain(waiting).filter(|(_, ack)| !ack.is_empty()).collect();
         open.sort_by_key(|(sequence, _)| *sequence);
+
         let released =
             std::mem::take(&mut self.releasing).into_values().map(|releasing| releasing.ack);
         let released = released.filter(|ack| !ack.is_empty());
         let all = released.chain(open.into_iter().map(|(_, ack)| ack)).collect();
+
         let empty = Deliveries { limit: self.limit, strict: self.strict, ..Deliveries::default() };
         *self = empty.within(self.waiting_bytes.account.clone());
         all

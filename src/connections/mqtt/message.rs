@@ -43,7 +43,7 @@ const PLAIN_HEADER_BYTES: usize = START.len() + 5;
 /// The header contents other than QoS and flags.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessageProperties<'a> {
-    /// The properties of its PUBLISH.
+    /// The properties of the message's PUBLISH.
     pub properties: Properties<'a>,
     /// Whether to write the response topic as a header. Live messages carry it as the reply subject
     /// instead.
@@ -130,6 +130,7 @@ pub(crate) fn put_extra(out: &mut Vec<u8>, extra: &MessageProperties<'_>) {
         put(out, PUBLISHER, extra.publisher);
     }
     out.extend_from_slice(extra.lines);
+
     for property in extra.properties.iter() {
         match property {
             Property::PayloadFormatIndicator(is_text) => {

@@ -5,7 +5,7 @@
 //! * [`service`]: the thread that drives the [`sessions`] engine, which tracks the owner of each
 //!   session and issues its JetStream requests;
 //! * [`session`] and the [`deliveries`] engine: packets that a client has not acknowledged yet;
-//! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the reference;
+//! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the Go server;
 //! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;
 //! * [`sparkplug`]: births and deaths of Sparkplug B.
 

@@ -1,5 +1,5 @@
-//! What sessions, streams and subjects of MQTT are called in NATS. All names
-//! are the reference's: its servers use the same streams and consumers.
+//! What sessions, streams and subjects of MQTT are called in NATS. All names are the Go server's,
+//! so that both implementations use the same streams and consumers.
 
 pub use crate::core::peers::mqtt::MESSAGES_PREFIX;
 
@@ -41,7 +41,7 @@ impl IdHash {
         IdHash::parse(name_hash(client_id, 8).as_bytes()).unwrap_or(IdHash([b'0'; 8]))
     }
 
-    /// Its characters.
+    /// Returns the characters of the hash.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -83,7 +83,7 @@ impl fmt::Debug for IdHash {
 
 /// The subject under which a message with QoS 2 waits for its PUBREL, without the packet id.
 ///
-/// The reference uses the client id verbatim and rejects ids that are not valid tokens. We accept
+/// The Go server uses the client id verbatim and rejects ids that are not valid tokens. We accept
 /// them and use their hash plus an extra token, so that no other id maps to the same subject.
 pub fn staging_prefix(client_id: &str) -> String {
     let is_token = client_id.len() <= MAX_PLAIN_ID_BYTES
@@ -108,7 +108,7 @@ pub fn begins_with_wildcard(filter: &str) -> bool {
     matches!(filter, ">" | "*") || filter.starts_with("*.")
 }
 
-/// Builds the `Nats-Request-Info` header that names the requesting account, as the reference does.
+/// Builds the `Nats-Request-Info` header that names the requesting account, as the Go server does.
 pub fn request_info(account: &str) -> Vec<u8> {
     // Serialising a plain structure into memory cannot fail.
     let json = json_write::to_vec(&json!({"acc": account})).unwrap_or_default();

@@ -115,23 +115,23 @@ impl<T: Untouched> DerefMut for Lazy<T> {
 
 impl Lazy<Target> {
     /// Refreshes the account's mappings, if the client has ever published.
-    pub(super) fn look_again(&mut self, client: &Client) {
+    pub(super) fn refresh_mappings(&mut self, client: &Client) {
         if let Some(target) = &mut self.0 {
-            target.look_at(client);
+            target.load_mappings(client);
         }
     }
 
     /// Allocates the target and loads the mappings on the first publish.
     fn begin(&mut self, client: &Client) {
         if self.0.is_none() {
-            self.look_at(client);
+            self.load_mappings(client);
         }
     }
 }
 
 impl Target {
     /// Looks up the account's mappings, which may have changed.
-    fn look_at(&mut self, client: &Client) {
+    fn load_mappings(&mut self, client: &Client) {
         let mappings = client.account().mappings();
         if mappings.is_some() || self.mappings.is_some() {
             // Weighted mappings choose at random, so the cached subject cannot be reused.
@@ -144,6 +144,7 @@ impl Target {
         if !self.topic.is_empty() && self.topic == topic {
             return Ok(());
         }
+
         self.topic.clear();
         self.original.clear();
         let subject = to_subject(topic)?;
@@ -224,7 +225,7 @@ struct Publication<'a> {
 
 /// Publishes a message or a JetStream ack. Returns whether any subscriber received it.
 pub(super) fn send(
-    tools: &mut ReactorContext<'_>,
+    context: &mut ReactorContext<'_>,
     io: &mut Io<'_>,
     account: &Account,
     subject: &[u8],
@@ -232,12 +233,12 @@ pub(super) fn send(
     header: &[u8],
     body: &[u8],
 ) -> bool {
-    let message = &mut *tools.message;
+    let message = &mut *context.message;
     message.clear();
     for part in [header, body, b"\r\n"] {
         message.extend_from_slice(part);
     }
-    emit(tools, io, account, &Origin::client(0, true), subject, reply, header.len())
+    emit(context, io, account, &Origin::client(0, true), subject, reply, header.len())
 }
 
 /// The name of an acknowledgement packet, for traces.
@@ -250,9 +251,9 @@ pub(super) fn ack_name(packet: u8) -> &'static str {
     }
 }
 
-/// Publishes what is in `tools.message`.
+/// Publishes what is in `context.message`.
 fn emit(
-    tools: &mut ReactorContext<'_>,
+    context: &mut ReactorContext<'_>,
     io: &mut Io<'_>,
     account: &Account,
     origin: &Origin<'_>,
@@ -260,11 +261,11 @@ fn emit(
     reply: &[u8],
     header_len: usize,
 ) -> bool {
-    let payload_crlf = &tools.message[..];
+    let payload_crlf = &context.message[..];
     let message = Message { reply, header_len, ..Message::plain(subject, payload_crlf) };
     let mut shared: Option<Bytes> = None;
     let mut share = || shared.get_or_insert_with(|| Bytes::copy_from_slice(payload_crlf)).clone();
-    tools.fanout.deliver(io.stager, account, origin, &message, &mut share).any
+    context.fanout.deliver(io.stager, account, origin, &message, &mut share).any
 }
 
 impl Connection {
@@ -274,10 +275,11 @@ impl Connection {
         if !std::mem::replace(&mut self.staged.is_registered, true)
             && let Some(session) = &self.session
         {
-            self.hub.publishers.add(session);
+            self.service.publishers.add(session);
         }
         let number = self.session.as_ref().map_or(0, |session| session.begin_request());
         self.await_confirmation(io);
+
         let replies = self.peer.as_ref().map_or("", |peer| &peer.names.replies);
         let mut reply = Reply::new();
         reply.extend_from_slice(replies.as_bytes());
@@ -305,6 +307,7 @@ impl Connection {
         let (Some(alias), Some(peer)) = (alias, &mut self.peer) else {
             return Ok(Cow::Borrowed(packet.topic));
         };
+
         let invalid = |text| PacketError::new(Reason::TopicAliasInvalid, text);
         if alias > super::connection::TOPIC_ALIASES {
             return Err(invalid("topic alias is larger than the maximum"));
@@ -333,7 +336,7 @@ impl Connection {
     /// Handles a PUBLISH.
     pub(super) fn publish(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         own: &mut TrafficBatch,
         io: &mut Io<'_>,
         packet: &Publish<'_>,
@@ -345,10 +348,12 @@ impl Connection {
         if self.trace {
             trace::publish(self.shared(), packet, &topic);
         }
+
         self.target.begin(&self.client);
-        if let Err(error) = self.target.set(&topic, || tools.fanout.random_bits()) {
+        if let Err(error) = self.target.set(&topic, || context.fanout.random_bits()) {
             return self.refuse_packet(io, &error);
         }
+
         let hash = self.session.as_ref().map(|session| session.hash).filter(|_| self.has_no_local);
         let publisher = hash.as_ref().map_or(&b""[..], IdHash::as_bytes);
         let extra = MessageProperties {
@@ -359,8 +364,9 @@ impl Connection {
         let published = Published { qos: packet.qos, retain: packet.retain };
         own.in_messages += 1;
         if packet.qos == QoS::ExactlyOnce {
-            return self.stage(tools, own, io, packet, published, extra);
+            return self.stage(context, own, io, packet, published, extra);
         }
+
         let response = packet.properties.iter().find_map(|property| match property {
             Property::ResponseTopic(topic) => Some(topic),
             _ => None,
@@ -378,9 +384,11 @@ impl Connection {
             message_id: None,
             is_delivered: false,
         };
+
         let id = packet.packet_id;
-        let allowed = self.deliver(tools, own, io, &publication, STORED, id);
-        if let (false, Some(id)) = (allowed, id)
+        let allowed = self.deliver(context, own, io, &publication, STORED, id);
+        if !allowed
+            && let Some(id) = id
             && !io.is_closing()
         {
             self.acknowledge(io, packet_type::PUBACK, id, Reason::NotAuthorized as u8);
@@ -391,7 +399,7 @@ impl Connection {
     /// the client may not publish there.
     fn deliver(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         own: &mut TrafficBatch,
         io: &mut Io<'_>,
         publication: &Publication<'_>,
@@ -400,7 +408,7 @@ impl Connection {
     ) -> bool {
         let Publication { published, payload, extra, reply, message_id, is_delivered } =
             publication;
-        let message = &mut *tools.message;
+        let message = &mut *context.message;
         message.clear();
         message::put_header(message, *published, extra);
         let header_len = message.len();
@@ -408,6 +416,7 @@ impl Connection {
         let size = message.len();
         message.extend_from_slice(b"\r\n");
         own.in_bytes += size as i64;
+
         let max = self.client.max_payload();
         if max >= 0 && size as i64 > max {
             self.too_large(io, size);
@@ -422,32 +431,36 @@ impl Connection {
         {
             return false;
         }
-        let (account, shared) = (self.client.account(), self.client.shared());
+
+        let account = self.client.account();
+        let shared = self.client.shared();
         let origin = Origin { client: Some(shared), ..Origin::client(shared.cid, true) };
         if !is_delivered {
-            emit(tools, io, account, &origin, &self.target.subject, reply, header_len);
+            emit(context, io, account, &origin, &self.target.subject, reply, header_len);
         }
+
         let certificate = sparkplug::certificate(&self.target.subject);
         let mut what = what;
         if published.retain || certificate == Some(Certificate::Birth) {
             let target = std::mem::take(&mut self.target);
             let account = self.client.account().clone();
-            let twice = self.retain(tools, io, &account, &target, publication, id);
+            let twice = self.retain(context, io, &account, &target, publication, id);
             self.target = target;
             if twice && what == STORED {
                 what = STORED_TWICE;
             }
             // `retain` has overwritten the buffer, so rebuild the message.
-            let message = &mut *tools.message;
+            let message = &mut *context.message;
             message.clear();
             message::put_header(message, *published, extra);
             message.extend_from_slice(payload);
             message.extend_from_slice(b"\r\n");
         }
+
         if published.qos > QoS::AtMostOnce {
             let mut header_len = header_len;
             if !reply.is_empty() || message_id.is_some() {
-                let message = &mut *tools.message;
+                let message = &mut *context.message;
                 message.clear();
                 let extra = MessageProperties { response_topic: true, ..*extra };
                 message::put_header(message, *published, &extra);
@@ -459,18 +472,21 @@ impl Connection {
                 message.extend_from_slice(payload);
                 message.extend_from_slice(b"\r\n");
             }
+
             let response = match id {
                 Some(id) => self.reply(io, what, id.get()),
                 None => Reply::new(),
             };
-            let (account, origin) = (self.client.account(), Origin::client(0, true));
+            let account = self.client.account();
+            let origin = Origin::client(0, true);
             let stored = &self.target.stored;
             let may_send = self.held.is_none() || id.is_none();
             let taken =
-                may_send && emit(tools, io, account, &origin, stored, &response, header_len);
+                may_send && emit(context, io, account, &origin, stored, &response, header_len);
             if !taken && id.is_some() {
-                let (subject, reply) = (stored[..].into(), response[..].into());
-                let message = tools.message[..].into();
+                let subject = stored[..].into();
+                let reply = response[..].into();
+                let message = context.message[..].into();
                 self.hold(io, HeldRequest { subject, reply, message, header_len });
             }
         }
@@ -480,7 +496,7 @@ impl Connection {
     /// Sends a request to JetStream, or holds it until somebody receives it.
     fn request(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
         subject: &[u8],
         reply: &[u8],
@@ -488,7 +504,7 @@ impl Connection {
         body: &[u8],
     ) {
         let account = self.client.account();
-        if self.held.is_some() || !send(tools, io, account, subject, reply, header, body) {
+        if self.held.is_some() || !send(context, io, account, subject, reply, header, body) {
             let (subject, reply) = (subject.into(), reply.into());
             let message = [header, body, b"\r\n"].concat().into();
             self.hold(io, HeldRequest { subject, reply, message, header_len: header.len() });
@@ -501,18 +517,19 @@ impl Connection {
         if self.held.is_none() {
             io.arm(TIMER_HELD, RETRY_MS);
         }
-        let deadline = io.now.saturating_add(self.hub.api_timeout_ms);
+        let deadline = io.now.saturating_add(self.service.api_timeout_ms);
         self.held.get_or_insert_with(|| Box::new(HeldRequests::until(deadline))).push(request);
     }
 
     /// Sends the held requests again. The connection fails if nobody receives them in time.
-    pub(super) fn retry_held(&mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>) {
+    pub(super) fn retry_held(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
         let Some(held) = self.held.as_mut().filter(|_| !io.is_closing()) else { return };
-        let (account, origin) = (self.client.account(), Origin::client(0, true));
+        let account = self.client.account();
+        let origin = Origin::client(0, true);
         let retried = held.retry(io.now, |HeldRequest { subject, reply, message, header_len }| {
-            tools.message.clear();
-            tools.message.extend_from_slice(message);
-            emit(tools, io, account, &origin, subject, reply, *header_len)
+            context.message.clear();
+            context.message.extend_from_slice(message);
+            emit(context, io, account, &origin, subject, reply, *header_len)
         });
 
         match retried {
@@ -535,7 +552,7 @@ impl Connection {
     /// Stores a retained message. Returns whether the PUBACK must also wait for this copy.
     fn retain(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
         account: &Account,
         target: &Target,
@@ -548,6 +565,7 @@ impl Connection {
             // Sparkplug forbids the retain flag on a birth message.
             return false;
         }
+
         let subject = String::from_utf8_lossy(&target.subject);
         let (subject, topic) = if is_birth {
             (format!("{KEPT_SUBJECT}{subject}"), format!("{KEPT_TOPIC}{}", target.topic))
@@ -555,45 +573,47 @@ impl Connection {
             (subject.into_owned(), target.topic.clone())
         };
         if is_birth && !payload.is_empty() {
-            send(tools, io, account, subject.as_bytes(), b"", b"", payload);
+            send(context, io, account, subject.as_bytes(), b"", b"", payload);
         }
+
         let mut header = Vec::new();
         let new = NewRetained {
             topic: &topic,
             qos: published.qos,
-            origin: &self.hub.server_hash,
+            origin: &self.service.server_hash,
             source: self.client.user_name(),
             extra: MessageProperties { response_topic: true, ..*extra },
         };
         new.put_header(&mut header, payload.is_empty());
         let stored = format!("{RETAINED_PREFIX}{subject}");
+
         if payload.is_empty() {
             let names = self.peer.as_ref().map(|peer| peer.names.clone());
-            let reply = names.map_or(String::new(), |names| self.hub.removal_reply(&names));
+            let reply = names.map_or(String::new(), |names| self.service.removal_reply(&names));
             self.begin_retained_write(account, reply.as_bytes());
-            self.request(tools, io, stored.as_bytes(), reply.as_bytes(), &header, b"");
+            self.request(context, io, stored.as_bytes(), reply.as_bytes(), &header, b"");
             return false;
         }
+
         let waits = published.qos == QoS::AtLeastOnce && id.is_some();
         let packet = id.filter(|_| waits).map_or(0, PacketId::get);
         if waits && let Some(session) = &self.session {
             session.await_both(packet);
         }
         // A will requests no response, since its connection is gone.
-        let reply =
-            match self.session.is_some() && (id.is_some() || published.qos == QoS::AtMostOnce) {
-                true => self.reply(io, RETAINED, packet),
-                false => Reply::new(),
-            };
+        let wants_reply =
+            self.session.is_some() && (id.is_some() || published.qos == QoS::AtMostOnce);
+        let reply = if wants_reply { self.reply(io, RETAINED, packet) } else { Reply::new() };
+
         self.begin_retained_write(account, &reply);
-        self.request(tools, io, stored.as_bytes(), &reply, &header, payload);
+        self.request(context, io, stored.as_bytes(), &reply, &header, payload);
         waits
     }
 
     /// Makes new subscriptions wait for the confirmation on `reply`, unless that is empty.
     fn begin_retained_write(&self, account: &Account, reply: &[u8]) {
         if !reply.is_empty() {
-            self.hub.retained_writes(account).begin(reply, Instant::now());
+            self.service.retained_writes(account).begin(reply, Instant::now());
         }
     }
 
@@ -612,7 +632,7 @@ impl Connection {
     /// Stores a message until it is released.
     fn stage(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         own: &mut TrafficBatch,
         io: &mut Io<'_>,
         packet: &Publish<'_>,
@@ -627,20 +647,22 @@ impl Connection {
         message::put_staged_header(&mut header, published, subject, original, domain, &extra);
         let size = header.len() + packet.payload.len();
         own.in_bytes += size as i64;
+
         let max = self.client.max_payload();
         if max >= 0 && size as i64 > max {
             return self.too_large(io, size);
         }
+
         self.staged.is_used = true;
         let subject = self.staging_subject(id);
         let reply = self.reply(io, STAGED, id.get());
-        self.request(tools, io, subject.as_bytes(), &reply, &header, packet.payload);
+        self.request(context, io, subject.as_bytes(), &reply, &header, packet.payload);
     }
 
     /// Sends a JetStream API request; the response arrives at [`Connection::replied`].
     fn ask(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
         what: u8,
         id: PacketId,
@@ -650,7 +672,7 @@ impl Connection {
         let api = self.peer.as_ref().map_or("", |peer| &peer.names.api);
         let subject = format!("{api}{}", request.subject);
         let mut mapped = Vec::new();
-        let bits = tools.fanout.random_bits();
+        let bits = context.fanout.random_bits();
         let subject = match self.client.account().mappings() {
             Some(mappings)
                 if mappings.map_into(subject.as_bytes(), || bits, &mut mapped)
@@ -660,13 +682,13 @@ impl Connection {
             }
             _ => subject.as_bytes(),
         };
-        self.request(tools, io, subject, &reply, b"", &request.body);
+        self.request(context, io, subject, &reply, b"", &request.body);
     }
 
     /// Handles a PUBREL: loads the staged message in order to deliver it.
     pub(super) fn publish_released(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
         ack: &Ack<'_>,
     ) {
@@ -678,13 +700,14 @@ impl Connection {
         if !is_repeated {
             let subject = self.staging_subject(ack.packet_id);
             let request = api::load_last(STAGED_STREAM, &subject);
-            self.ask(tools, io, RELEASED, ack.packet_id, &request);
+            self.ask(context, io, RELEASED, ack.packet_id, &request);
         }
     }
 
     /// Sends a PUBCOMP for each PUBREL with this id.
     fn complete(&mut self, io: &mut Io<'_>, id: PacketId, reason: u8) {
-        let (was_full, before) = (self.staged.is_full(), self.staged.pubrels.len());
+        let was_full = self.staged.is_full();
+        let before = self.staged.pubrels.len();
         self.staged.pubrels.retain(|other| *other != id);
         for _ in self.staged.pubrels.len()..before {
             self.acknowledge(io, packet_type::PUBCOMP, id, reason);
@@ -697,7 +720,7 @@ impl Connection {
     /// Handles a JetStream response that needs a next step.
     pub(super) fn replied(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         own: &mut TrafficBatch,
         io: &mut Io<'_>,
         what: u8,
@@ -717,16 +740,17 @@ impl Connection {
             }
             return;
         }
+
         let Some(id) = PacketId::new(id) else { return };
         match (what, response) {
             (RELEASED, Ok(response)) => match response.message {
-                Some(message) => self.release(tools, own, io, id, &message),
+                Some(message) => self.release(context, own, io, id, &message),
                 None => self.complete(io, id, 0),
             },
             (RELEASED, Err(failure)) if failure.is(code::NO_MESSAGE) => {
                 self.complete(io, id, Reason::PacketIdentifierNotFound as u8);
             }
-            (RELEASED_STORED, Ok(_)) => self.unstage(tools, io, id),
+            (RELEASED_STORED, Ok(_)) => self.unstage(context, io, id),
             (UNSTAGED, _) => self.complete(io, id, 0),
             // A retransmitted packet is already staged.
             (STAGED, Err(failure)) if failure.is(code::STORE_FAILED) => {
@@ -737,7 +761,7 @@ impl Connection {
                 let at = received.iter().position(|(packet, _)| *packet == id.get());
                 if let Some(at) = at {
                     let (_, ack) = received.swap_remove(at);
-                    self.acked(tools, io, &ack);
+                    self.acked(context, io, &ack);
                 }
             }
             (_, Err(failure)) => self.cannot_store(io, &failure.to_string()),
@@ -748,7 +772,7 @@ impl Connection {
     /// Delivers a message that was staged.
     fn release(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         own: &mut TrafficBatch,
         io: &mut Io<'_>,
         id: PacketId,
@@ -761,6 +785,7 @@ impl Connection {
             let text = "invalid message in QoS2 PUBREL stream";
             return self.refuse_packet(io, &PacketError::new(Reason::UnspecifiedError, text));
         };
+
         let lines = message::property_lines(&header);
         let response = message::response_topic(&header);
         let response = response.as_deref().and_then(|topic| to_subject(topic).ok());
@@ -774,34 +799,35 @@ impl Connection {
             extra: MessageProperties { lines: &lines, ..MessageProperties::default() },
             reply: response.as_deref().unwrap_or_default().as_bytes(),
             message_id: Some(format!("{}.{}.{time}", hash.unwrap_or_default(), staged.seq)),
-            is_delivered: !self.hub.releases.is_first(self.client.account().id, staged),
+            is_delivered: !self.service.releases.is_first(self.client.account().id, staged),
         };
+
         self.staged.released.push((id.get(), staged.seq));
         let released = Lazy(Some(Box::new(Target::of_subject(subject))));
         let before = std::mem::replace(&mut self.target, released);
-        let allowed = self.deliver(tools, own, io, &publication, RELEASED_STORED, Some(id));
+        let allowed = self.deliver(context, own, io, &publication, RELEASED_STORED, Some(id));
         self.target = before;
         if !allowed {
-            self.unstage(tools, io, id);
+            self.unstage(context, io, id);
         }
     }
 
     /// Deletes the staged copy of a released message, once the message is stored or denied.
-    fn unstage(&mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>, id: PacketId) {
+    fn unstage(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>, id: PacketId) {
         let released = &mut self.staged.released;
         let at = released.iter().position(|(packet, _)| *packet == id.get());
         let Some(at) = at else { return };
         let (_, sequence) = released.swap_remove(at);
         let request = api::delete_message(STAGED_STREAM, sequence);
-        self.ask(tools, io, UNSTAGED, id, &request);
+        self.ask(context, io, UNSTAGED, id, &request);
     }
 
     // ---- acknowledgements of the client ----
 
     /// Acknowledges a delivery to JetStream.
-    fn acked(&mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>, ack: &[u8]) {
+    fn acked(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>, ack: &[u8]) {
         if !ack.is_empty() {
-            send(tools, io, self.client.account(), ack, b"", b"", b"");
+            send(context, io, self.client.account(), ack, b"", b"", b"");
         }
     }
 
@@ -818,7 +844,7 @@ impl Connection {
     /// Handles a PUBACK or a PUBCOMP, which frees the packet id and makes room in the window.
     pub(super) fn delivery_ended(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
         packet: u8,
         id: PacketId,
@@ -834,24 +860,25 @@ impl Connection {
         self.catch_up(io);
         let expired = self.session.as_ref().map(|session| session.deliveries().take_expired());
         for ack in ack.into_iter().chain(expired.unwrap_or_default()) {
-            self.acked(tools, io, &ack);
+            self.acked(context, io, &ack);
         }
     }
 
     /// Handles a PUBREC: the client has received or refused a QoS 2 message.
     pub(super) fn publish_received(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
         ack: &Ack<'_>,
     ) {
         let id = ack.packet_id;
         if ack.is_refusal() {
-            return self.delivery_ended(tools, io, packet_type::PUBACK, id);
+            return self.delivery_ended(context, io, packet_type::PUBACK, id);
         }
         if self.trace {
             trace::received(self.shared(), "PUBREC", id);
         }
+
         let Some(session) = self.session.clone() else { return };
         let known = session.deliveries().received(id);
         let is_known = known.is_some();
@@ -859,15 +886,16 @@ impl Connection {
         if !self.has_releases {
             // Without a PUBREL consumer, a stored PUBREL would never be delivered, so send it
             // directly.
-            self.acked(tools, io, &to);
+            self.acked(context, io, &to);
             let reason = if is_known { 0 } else { Reason::PacketIdentifierNotFound as u8 };
             return self.acknowledge(io, packet_type::PUBREL, id, reason);
         }
+
         self.staged.received.push((id.get(), to));
         let reply = self.reply(io, RELEASING, id.get());
         let subject = session.hash.release_subject();
         let header = message::release_header(id.get(), self.domain());
-        self.request(tools, io, subject.as_bytes(), &reply, &header, b"");
+        self.request(context, io, subject.as_bytes(), &reply, &header, b"");
     }
 
     // ---- the will ----
@@ -883,7 +911,9 @@ impl Connection {
             ..MessageProperties::default()
         };
         message::put_extra(&mut header, &extra);
-        let (mut response, mut delay_ms) = (None, 0);
+
+        let mut response = None;
+        let mut delay_ms = 0;
         for property in will.properties.iter() {
             match property {
                 Property::ResponseTopic(topic) => response = Some(to_subject(topic)?.into()),
@@ -891,6 +921,7 @@ impl Connection {
                 _ => {}
             }
         }
+
         Ok(Some(Box::new(Will {
             topic: will.topic.into(),
             payload: will.message.into(),
@@ -916,19 +947,20 @@ impl Connection {
     /// Publishes the will of a closed connection, or returns it if it has a delay.
     pub(super) fn send_will(
         &mut self,
-        tools: &mut ReactorContext<'_>,
+        context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
     ) -> Option<DelayedWill> {
         let peer = self.peer.as_mut()?;
         let will = peer.will.take()?;
         let waits = will.delay_ms > 0 && !peer.ends;
         self.target.begin(&self.client);
-        self.target.set(&will.topic, || tools.fanout.random_bits()).ok()?;
+        self.target.set(&will.topic, || context.fanout.random_bits()).ok()?;
         let published = Published { qos: will.qos, retain: will.retain };
         let extra = MessageProperties { lines: &will.header, ..MessageProperties::default() };
         if waits {
             return self.prepare_will(&will, published, extra);
         }
+
         let publication = Publication {
             published,
             payload: &will.payload,
@@ -939,7 +971,7 @@ impl Connection {
         };
         let mut own = TrafficBatch::default();
         // Do not request a response: the connection is gone.
-        self.deliver(tools, &mut own, io, &publication, STORED, None);
+        self.deliver(context, &mut own, io, &publication, STORED, None);
         None
     }
 
@@ -952,12 +984,15 @@ impl Connection {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let mut header = Vec::new();
         message::put_header(&mut header, published, &extra);
-        let (size, max) = (header.len() + will.payload.len(), self.client.max_payload());
+
+        let size = header.len() + will.payload.len();
+        let max = self.client.max_payload();
         if usize::try_from(max).is_ok_and(|max| size > max) {
             self.shared().error(format_args!("maximum payload exceeded: {size} vs {max}"));
             return None;
         }
-        let (subject, body) = (&self.target.subject, &will.payload);
+        let subject = &self.target.subject;
+        let body = &will.payload;
         let reply = will.reply.as_deref().unwrap_or_default().as_bytes();
         let checked = read_permissions::Published { subject, reply, header: &header, body };
         if !self.client.may_publish(subject)
@@ -966,6 +1001,7 @@ impl Connection {
         {
             return None;
         }
+
         let payload = will.payload.to_vec();
         let subject = text(&self.target.subject);
         let message = |subject| Prepared {
@@ -980,7 +1016,7 @@ impl Connection {
             let new = NewRetained {
                 topic: &will.topic,
                 qos: published.qos,
-                origin: &self.hub.server_hash,
+                origin: &self.service.server_hash,
                 source: self.client.user_name(),
                 extra,
             };

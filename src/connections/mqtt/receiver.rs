@@ -67,12 +67,13 @@ pub(crate) struct Filter {
     identifier: AtomicU32,
     /// The filter does not match subjects that begin with `$`.
     reserved: bool,
-    /// Its retained messages are not sent yet, so live messages are held back.
+    /// The filter's retained messages are not sent yet, so live messages are held back.
     is_new: AtomicBool,
 }
 
 impl Filter {
-    /// For a new subscription. `reserved` says that the filter begins with a wildcard.
+    /// Creates the options of a new subscription. `reserved` says that its filter begins with a
+    /// wildcard.
     pub(crate) fn new(reserved: bool) -> Filter {
         Filter { reserved, ..Filter::default() }
     }
@@ -85,7 +86,7 @@ impl Filter {
         self.identifier.store(identifier, Ordering::Relaxed);
     }
 
-    /// Sets whether its retained messages are still to be sent.
+    /// Sets whether the filter's retained messages are still to be sent.
     pub(crate) fn set_new(&self, is_new: bool) {
         self.is_new.store(is_new, Ordering::Release);
     }
@@ -151,7 +152,7 @@ struct Outgoing<'a> {
     /// The reply subject, or empty.
     reply: &'a [u8],
     identifier: u32,
-    /// What is left of its expiry interval, in seconds.
+    /// What is left of the message's expiry interval, in seconds.
     expiry: Option<u32>,
 }
 
@@ -170,6 +171,7 @@ impl Outgoing<'_> {
                 Some(&buffer[..])
             }
         };
+
         let head = PublishHead {
             topic: &topic,
             qos: self.qos,
@@ -183,6 +185,7 @@ impl Outgoing<'_> {
             out.truncate(start);
             return None;
         }
+
         let behind = properties.map_or(0, <[u8]>::len);
         Some((out.len() - start).saturating_sub(behind + 2))
     }
@@ -215,6 +218,7 @@ impl Outgoing<'_> {
         if message::is_plain(self.header) {
             return put_properties(out, &own);
         }
+
         let mut body = Vec::new();
         put_properties(&mut body, &own);
         // Header properties do not outlive the callback, so encode them one by one and write the
@@ -278,6 +282,7 @@ impl MqttReceiver for Receiver {
         if sub.is_closed() {
             return false;
         }
+
         sub.count();
         match self {
             Receiver::Live(session, filter) => {
@@ -346,6 +351,7 @@ fn live(
     if client.traits().holds_denied() && !client.passes_screen(message.shown_as(), queue) {
         return false;
     }
+
     let (header, payload) = parts(message);
     let published = message::published(header);
     let (qos, retained) = published.map_or((QoS::AtMostOnce, false), |p| (p.qos, p.retain));
@@ -359,6 +365,7 @@ fn live(
     if origin.id == client.cid && filter.has(NO_LOCAL) {
         return false;
     }
+
     let certificate = sparkplug::certificate(message.shown_as());
     let renewed = (certificate == Some(Certificate::Death))
         .then(|| Bytes::from(sparkplug::with_time(payload, now_millis())));
@@ -375,6 +382,7 @@ fn live(
         identifier: filter.identifier(),
         expiry: message::expires_at(header, 0).map(|at| message::seconds_left(at, 0)),
     };
+
     if filter.is_new.load(Ordering::Acquire)
         && session.held(retained.then_some(message.shown_as()), |out| {
             if packet.put(session, out, payload.len()).is_some() {
@@ -384,6 +392,7 @@ fn live(
     {
         return true;
     }
+
     let mut share = || match &renewed {
         Some(payload) => payload.clone(),
         None => share().slice(message.header_len..message.len()),
@@ -401,10 +410,12 @@ pub(super) fn put_retained(
     retained: &Retained,
     out: &mut Vec<u8>,
 ) {
-    let (subject, Retained { header, payload, expires_at, .. }) = (subject.as_bytes(), retained);
+    let subject = subject.as_bytes();
+    let Retained { header, payload, expires_at, .. } = retained;
     if session.holds_retained(subject) || filter.excludes(session, subject, header) {
         return;
     }
+
     let packet = Outgoing {
         subject,
         qos: retained.qos.min(filter.qos()),
@@ -417,12 +428,14 @@ pub(super) fn put_retained(
         identifier: filter.identifier(),
         expiry: expires_at.map(|at| message::seconds_left(at, now_millis())),
     };
+
     if packet.qos > QoS::AtMostOnce {
         let waiting = packet.to_waiting(session, payload, *expires_at);
         if waiting.is_none_or(|waiting| session.deliveries().wait_retained(waiting)) {
             return;
         }
     }
+
     // If the queue is full, QoS 0 is better than nothing: no consumer would deliver the message
     // again.
     let packet = Outgoing { qos: QoS::AtMostOnce, id: None, ..packet };
@@ -453,6 +466,7 @@ fn write(
     } else {
         out.extend_from_slice(payload);
     }
+
     stage.count(payload.len());
     stager.account(packet.subject.len() + payload.len() + 8);
     fanout.count_delivered(payload.len());
@@ -504,6 +518,7 @@ impl Consumed<'_> {
         };
         let qos = qos.min(filter.qos());
         let Some(info) = AckInfo::parse(message.reply) else { return true };
+
         let client = &session.client;
         let expires_at = message::expires_at(header, info.timestamp / 1_000_000);
         let expiry = expires_at.map(|at| message::seconds_left(at, now_millis()));
@@ -523,6 +538,7 @@ impl Consumed<'_> {
             acknowledge(fanout, stager, account, message.reply);
             return true;
         }
+
         let source = Source { consumer, sequence: info.stream };
         let mut packet = Outgoing {
             subject,
@@ -536,6 +552,7 @@ impl Consumed<'_> {
             identifier: filter.identifier(),
             expiry,
         };
+
         let mut deliveries = session.deliveries();
         match deliveries.offer(source, info.deliveries, message.reply) {
             Offer::Known => true,
@@ -593,12 +610,14 @@ fn respond(
         // Also if the publisher has disconnected.
         retained_writes.confirm(message.routed_by());
     }
+
     let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<u64>().ok();
     let session = number(connection).and_then(|connection| publishers.get(connection));
     let (Some(session), Some(both)) = (session, number(digits)) else { return };
     if !u32::try_from(both >> 16).is_ok_and(|request| session.confirm(request)) {
         return;
     }
+
     let id = (both & 0xffff) as u16;
     let (_, payload) = parts(message);
     let failed = memchr::memmem::find(payload, b"\"error\"").is_some();
@@ -606,7 +625,7 @@ fn respond(
         (STORED, false) => Some(packet_type::PUBACK),
         (RETAINED, true) if is_overloaded(payload) => None,
         (STORED_TWICE, false) | (RETAINED, _) if id > 0 => {
-            session.one_of_both(id).then_some(packet_type::PUBACK)
+            session.confirm_one_of_two(id).then_some(packet_type::PUBACK)
         }
         (STAGED, false) => Some(packet_type::PUBREC),
         _ => None,
@@ -619,6 +638,7 @@ fn respond(
             super::trace::sent(&session.client, super::publish::ack_name(packet), id.get());
         }
     }
+
     let is_done = matches!(*what, STORED | STORED_TWICE | RETAINED | STAGED);
     if is_done && !failed {
         return;

@@ -1,6 +1,6 @@
-//! The record of a session, in the reference's JSON.
+//! The record of a session, in the Go server's JSON.
 //!
-//! A reference server can read and rewrite the record. MQTT 5 state has a field of its own, which
+//! A Go server can read and rewrite the record. MQTT 5 state has a field of its own, which
 //! such a server drops; it does not serve MQTT 5 clients.
 
 use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, level_above};
@@ -35,13 +35,13 @@ fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// The server that has written it.
+    /// The server that wrote the record.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub origin: String,
     /// The client id.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub id: String,
-    /// Whether it ends with its connection.
+    /// Whether the session ends with its connection.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub clean: bool,
     /// Subscriptions: filter (as a subject) and QoS.
@@ -71,7 +71,7 @@ pub struct Mqtt5 {
     /// The server in [`Record::origin`] may hold a will, which is to be settled before a takeover.
     #[serde(skip_serializing_if = "is_default")]
     pub has_will: bool,
-    /// Options of its subscriptions, by filter.
+    /// The options of the session's subscriptions, by filter.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub options: BTreeMap<String, StoredOptions>,
     /// The QoS of its shared subscriptions, by [`subscription_key`]. A Go server would take them
@@ -119,7 +119,7 @@ pub struct StoredOptions {
     pub identifier: Option<u32>,
 }
 
-/// Null consumers are dropped.
+/// Deserializes a record's consumers, and drops those that are `null`.
 fn consumers<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<String, ConsumerConfig>, D::Error> {
@@ -135,7 +135,7 @@ pub struct ConsumerSettings {
     pub ack_wait: i64,
     /// The limit of unacknowledged messages.
     pub max_ack_pending: u16,
-    /// Whether their state is held in memory.
+    /// Whether the consumers' state is held in memory.
     pub memory: bool,
     /// Nanoseconds that a consumer survives without a client; 0 for no limit.
     pub inactive_threshold: i64,
@@ -203,6 +203,7 @@ impl Record {
             serde_json::from_slice(json).map_err(|error| error.to_string())?;
         let mut record = record.unwrap_or_default();
         record.subs.values_mut().for_each(|qos| *qos = (*qos).min(2));
+
         // Any client that may publish to `$MQTT.sess.>` can write a record. A filter that is only
         // too long may be a Go server's, and works without leaving this server.
         let shared =

@@ -30,13 +30,13 @@ pub fn is_retained(header: &[u8]) -> bool {
 
 /// What is to be stored besides the payload.
 pub struct NewRetained<'a> {
-    /// The topic it was published on.
+    /// The topic that the message was published on.
     pub topic: &'a str,
-    /// The QoS that it was published with.
+    /// The QoS that the message was published with.
     pub qos: QoS,
     /// The server's hash.
     pub origin: &'a str,
-    /// The user that published it, or empty.
+    /// The user that published the message, or empty.
     pub source: &'a str,
     /// Properties of MQTT 5.
     pub extra: MessageProperties<'a>,
@@ -70,17 +70,17 @@ impl NewRetained<'_> {
 /// A retained message that was loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retained {
-    /// The QoS that it was published with.
+    /// The QoS that the message was published with.
     pub qos: QoS,
-    /// The server that has stored it.
+    /// The server that stored the message.
     pub origin: String,
-    /// The user that has published it.
+    /// The user that published the message.
     pub source: String,
-    /// Its header.
+    /// The stored header.
     pub header: Vec<u8>,
     /// The payload; empty if it was removed.
     pub payload: Vec<u8>,
-    /// When it expires, in milliseconds since the epoch.
+    /// When the message expires, in milliseconds since the epoch.
     pub expires_at: Option<u64>,
 }
 
@@ -111,6 +111,7 @@ impl Retained {
         let text = |name| String::from_utf8_lossy(headers::get(&header, name).unwrap_or_default());
         let (origin, source) = (text(ORIGIN).into_owned(), text(SOURCE).into_owned());
         let flags = text(FLAGS).into_owned();
+
         if flags.is_empty() {
             let legacy: Option<Legacy> =
                 serde_json::from_slice(&payload).map_err(|error| error.to_string())?;
@@ -125,6 +126,7 @@ impl Retained {
                 expires_at: None,
             });
         }
+
         let digits = flags.strip_prefix('-').filter(|rest| !rest.is_empty()).unwrap_or(&flags);
         let number = u8::from_str_radix(digits, 16).map_err(|_| invalid())?;
         let qos = qos(number).ok_or_else(invalid)?;

@@ -1,9 +1,8 @@
 //! The state that all MQTT connections share: the port, and the `mqtt` thread, which runs one
 //! [`Sessions`] engine for each account with MQTT clients.
 //!
-//! A connection queues an [`Command`] without blocking, and is not read until a
-//! [`Message::Mqtt`] brings the outcome. That bounds the queue to one
-//! order per connection.
+//! A connection queues a [`Command`] without blocking, and is not read until a [`Message::Mqtt`]
+//! brings the outcome. That bounds the queue to one command per connection.
 
 use super::api::delete_message;
 use super::connection::Event;
@@ -40,19 +39,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Defaults of the reference.
+/// Defaults of the Go server.
 const ACK_WAIT: Duration = Duration::from_secs(30);
 const MAX_ACK_PENDING: u16 = 1024;
 const API_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The low bit of a hub subscription's tag; the other bits hold the account id.
+/// The low bit of a service subscription's tag; the other bits hold the account id.
 const ANSWERS: u64 = 0;
 const NOTICES: u64 = 1;
 
 /// A task for the `mqtt` thread.
 enum Task {
-    /// An order from a connection of that account.
-    Order(Arc<Account>, Command),
+    /// A command from a connection of that account.
+    Command(Arc<Account>, Command),
     /// The configuration has changed.
     Consumers(ConsumerSettings),
     /// User permissions have changed.
@@ -73,7 +72,7 @@ pub(crate) struct Names {
 
 /// The MQTT port's settings and the handle to the `mqtt` thread.
 pub struct MqttService {
-    /// For messages to connections.
+    /// The reactors, which pass messages to connections.
     pub reactors: Arc<Reactors>,
     /// The hash of the server's name.
     pub server_hash: String,
@@ -93,7 +92,7 @@ pub struct MqttService {
     consumers: Mutex<ConsumerSettings>,
     names: Mutex<HashMap<u32, Arc<Names>>>,
     queues: Mutex<HashMap<u32, AccountQueues>>,
-    /// By the id of the account.
+    /// The unconfirmed writes of retained messages, by account id.
     retained_writes: Mutex<HashMap<u32, Arc<RetainedWrites>>>,
     requests: AtomicU64,
 }
@@ -114,7 +113,7 @@ fn consumers(o: &Options) -> ConsumerSettings {
 }
 
 impl MqttService {
-    /// Creates the hub, or returns `None` if no MQTT port is configured. `name` is the server's
+    /// Creates the service, or returns `None` if no MQTT port is configured. `name` is the server's
     /// name.
     pub fn new(
         o: &Options,
@@ -147,9 +146,9 @@ impl MqttService {
 
     /// Starts the thread.
     pub(crate) fn start(self: &Arc<MqttService>, server: &Arc<ServerCore>) -> std::io::Result<()> {
-        let hub = self.clone();
+        let service = self.clone();
         let inbox = self.mail.inbox().clone();
-        internal::spawn(server, "mqtt", inbox, move |context| Driver::new(hub, context).run())?;
+        internal::spawn(server, "mqtt", inbox, move |context| Driver::new(service, context).run())?;
         Ok(())
     }
 
@@ -187,9 +186,9 @@ impl MqttService {
         self.consumers.lock().max_ack_pending
     }
 
-    /// Queues a connection's order for the thread. Returns `false` if the thread has stopped.
+    /// Queues a connection's command for the thread. Returns `false` if the thread has stopped.
     pub(crate) fn command(&self, account: &Arc<Account>, command: Command) -> bool {
-        self.mail.send(Task::Order(account.clone(), command)).is_ok()
+        self.mail.send(Task::Command(account.clone(), command)).is_ok()
     }
 
     /// Returns the subject prefixes for an account's JetStream requests.
@@ -271,7 +270,7 @@ struct Entry {
 
 /// The state of the `mqtt` thread.
 struct Driver {
-    hub: Arc<MqttService>,
+    service: Arc<MqttService>,
     context: Context,
     accounts: HashMap<u32, Entry>,
     started: Instant,
@@ -283,11 +282,11 @@ struct Driver {
 }
 
 impl Driver {
-    fn new(hub: Arc<MqttService>, context: Context) -> Driver {
+    fn new(service: Arc<MqttService>, context: Context) -> Driver {
         let from = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let from = u64::try_from(from.as_millis()).unwrap_or(0);
         Driver {
-            hub,
+            service,
             context,
             accounts: HashMap::new(),
             started: Instant::now(),
@@ -309,6 +308,7 @@ impl Driver {
             if self.context.wait(deadline) == Wake::Closed {
                 return;
             }
+
             let now = self.now();
             while let Some(batch) = self.context.next_batch() {
                 for message in batch.iter() {
@@ -316,9 +316,10 @@ impl Driver {
                 }
                 self.context.settle(batch);
             }
-            for task in self.hub.mail.take() {
+
+            for task in self.service.mail.take() {
                 match task {
-                    Task::Order(account, command) => {
+                    Task::Command(account, command) => {
                         if let Some(entry) = self.entry(&account) {
                             entry.sessions.command(command, now);
                             self.carry_out(account.id);
@@ -343,6 +344,7 @@ impl Driver {
                     }
                 }
             }
+
             let is_due = |entry: &Entry| entry.sessions.next_deadline().is_some_and(|at| at <= now);
             let due: Vec<u32> =
                 self.accounts.iter().filter(|(_, e)| is_due(e)).map(|(id, _)| *id).collect();
@@ -352,6 +354,7 @@ impl Driver {
                 }
                 self.carry_out(id);
             }
+
             if let Some(idle) = &self.stopping
                 && self.accounts.values().all(|entry| entry.sessions.is_idle())
             {
@@ -399,10 +402,10 @@ impl Driver {
     fn open(&mut self, account: &Arc<Account>) -> Option<Entry> {
         let server = self.context.server().clone();
         let options = server.options();
-        let hub = &self.hub;
+        let service = &self.service;
         let client = Client::new(&server, Kind::Account, account, self.context.inbox());
         let tag = u64::from(account.id) << 1;
-        let own = format!("$MQTT.JSA.{}", hub.server_hash);
+        let own = format!("$MQTT.JSA.{}", service.server_hash);
         let subjects =
             [(format!("{own}.*.*"), ANSWERS), ("$MQTT.JSA.*.SP.*.*".to_owned(), NOTICES)];
         let mut interests = Vec::new();
@@ -410,11 +413,14 @@ impl Driver {
             // The subjects are valid, and only a full index refuses one.
             interests.push(client.subscribe(subject.as_bytes(), None, tag | what).ok()?);
         }
-        let responses = Receiver::Answers(hub.publishers.clone(), hub.retained_writes(account));
+
+        let responses =
+            Receiver::Answers(service.publishers.clone(), service.retained_writes(account));
         let subject = format!("{own}.MS.*.*");
         let to = Destination::Mqtt(Box::new(responses));
         let subscription = Subscription::new(subject.as_bytes(), None, b"mqtt", to);
         account.subscribe(&Arc::new(subscription)).ok()?;
+
         let domain = domain(&options, &account.name);
         let mut session_domain = session_domain(&options, &account.name);
         if !session_domain.is_empty() {
@@ -423,19 +429,19 @@ impl Driver {
         let replicas = options.mqtt.stream_replicas;
         let settings = Settings {
             account: account.name.clone(),
-            server: hub.server_hash.clone(),
+            server: service.server_hash.clone(),
             domain,
             session_domain,
             replicas: stream_replicas(&options, &server),
             replicas_configured: replicas > 0,
-            consumers: *hub.consumers.lock(),
-            timeout_ms: hub.api_timeout_ms,
+            consumers: *service.consumers.lock(),
+            timeout_ms: service.api_timeout_ms,
         };
         Some(Entry {
             account: account.clone(),
             sessions: Sessions::new(settings, server.random_below(u64::MAX)),
             client,
-            names: hub.names(&options, account),
+            names: service.names(&options, account),
             info: request_info(&account.name),
             _interests: interests,
         })
@@ -445,12 +451,14 @@ impl Driver {
         let id = u32::try_from(message.tag() >> 1).unwrap_or(0);
         let Some(entry) = self.accounts.get_mut(&id) else { return };
         let mut tokens = message.subject.split(|byte| *byte == b'.');
-        let (server, kind) = (tokens.nth(2).unwrap_or_default(), tokens.next().unwrap_or_default());
+        let server = tokens.nth(2).unwrap_or_default();
+        let kind = tokens.next().unwrap_or_default();
         let last = tokens.next_back().unwrap_or_default();
         let number = std::str::from_utf8(last).ok().and_then(|digits| digits.parse().ok());
-        let is_own = server == self.hub.server_hash.as_bytes();
+        let is_own = server == self.service.server_hash.as_bytes();
+
         if kind == b"RM" {
-            self.hub.retained_writes(&entry.account).confirm(message.subject);
+            self.service.retained_writes(&entry.account).confirm(message.subject);
             entry.sessions.marker_stored(message.body, now);
         } else if kind == Takeover::KIND.as_bytes() {
             if let (Some(hash), Ok(message)) =
@@ -498,7 +506,9 @@ impl Driver {
                 Effect::Tell(connection, outcome) => {
                     let Some(client) = server.client(connection) else { continue };
                     let event = Box::new(Event::Outcome(outcome));
-                    self.hub.reactors.send_to(client.reactor, Message::Mqtt(client.token(), event));
+                    self.service
+                        .reactors
+                        .send_to(client.reactor, Message::Mqtt(client.token(), event));
                 }
                 Effect::Expel(connection, text) => {
                     let Some(client) = server.client(connection) else { continue };
@@ -518,11 +528,12 @@ impl Driver {
                 Effect::Forget(subject) => {
                     let mut header = Vec::new();
                     let topic = from_subject(&subject);
-                    let (qos, extra) = (QoS::AtMostOnce, MessageProperties::default());
-                    let origin = &self.hub.server_hash;
+                    let qos = QoS::AtMostOnce;
+                    let extra = MessageProperties::default();
+                    let origin = &self.service.server_hash;
                     let new = NewRetained { topic: &topic, qos, origin, source: "", extra };
                     new.put_header(&mut header, true);
-                    let reply = self.hub.removal_reply(&entry.names);
+                    let reply = self.service.removal_reply(&entry.names);
                     let subject = format!("{RETAINED_PREFIX}{subject}");
                     publish(&mut self.context, entry, &subject, &reply, &header, b"");
                 }

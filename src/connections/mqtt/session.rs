@@ -35,7 +35,7 @@ struct Requests {
 pub struct Session {
     /// The connection.
     pub client: Arc<ClientShared>,
-    /// For messages to the connection on its reactor.
+    /// The reactors, which pass messages to the connection.
     pub reactors: Arc<Reactors>,
     /// The client's protocol version.
     pub version: Version,
@@ -179,7 +179,7 @@ impl Session {
     }
 
     /// Counts one of the two confirmations of a packet. Returns `true` for the second.
-    pub fn one_of_both(&self, id: u16) -> bool {
+    pub fn confirm_one_of_two(&self, id: u16) -> bool {
         let mut doubly = self.doubly.lock();
         match doubly.iter().position(|other| *other == id) {
             Some(at) => {

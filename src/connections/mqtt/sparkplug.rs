@@ -14,7 +14,7 @@ pub(crate) enum Certificate {
 
 /// The topic prefix under which birth certificates are retained.
 pub(crate) const KEPT_TOPIC: &str = "$sparkplug/certificates/";
-/// The same as a subject.
+/// The subject prefix under which birth certificates are retained.
 pub(crate) const KEPT_SUBJECT: &str = "$sparkplug.certificates.";
 /// The namespace, `spBv1.0/` as a topic.
 const NAMESPACE: &[u8] = b"spBv1//0.";
@@ -54,6 +54,7 @@ pub(crate) fn with_time(payload: &[u8], now: u64) -> Vec<u8> {
         put_varint(out, TIMESTAMP);
         put_varint(out, now);
     };
+
     let mut rest = payload;
     while !rest.is_empty() {
         let Some((key, len)) = field(rest) else { return payload.to_vec() };

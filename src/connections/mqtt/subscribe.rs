@@ -12,8 +12,11 @@ use super::record::StoredOptions;
 use super::record::subscription_key;
 use super::retained::Retained;
 use super::retained_writes::WriteId;
-use super::sessions::{Consumer, Granted, RequestedFilter, Restored, Subscribe as Wish, Work};
+use super::sessions::{
+    Consumer, Granted, RequestedFilter, Restored, Subscribe as SubscribeRequest, Work,
+};
 use super::trace;
+use crate::connections::client::SubscribeError;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::subject::MAX_SUBJECT_BYTES;
 use ahash::RandomState;
@@ -30,7 +33,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// The polling interval for a client that reads retained messages slowly.
-const LOOK_MS: u64 = 10;
+const RETAINED_POLL_MS: u64 = 10;
 /// The polling interval for retained messages that are being stored.
 const WRITES_CHECK_MS: u64 = 2;
 /// The filter prefix of an MQTT 5 shared subscription.
@@ -45,7 +48,7 @@ const MAX_FILTERS: usize = 4_096;
 
 /// A filter of the SUBSCRIBE that was sent to the session engine.
 struct PendingRequest {
-    /// Its place in the packet.
+    /// The filter's position in the packet.
     at: usize,
     filter: Arc<Filter>,
     subject: String,
@@ -67,7 +70,7 @@ pub(super) struct Subscribing {
     /// Batches of retained messages that are not yet confirmed to the session engine.
     batches: usize,
     /// The request to the session engine, while it waits for this write of a retained message.
-    unsent: Option<(Wish, WriteId)>,
+    unsent: Option<(SubscribeRequest, WriteId)>,
 }
 
 impl Subscribing {
@@ -110,12 +113,12 @@ impl Parsed {
         Ok(Parsed { subject, group })
     }
 
-    /// Its name in the session record.
+    /// Returns the filter's key in the session record.
     fn key(&self) -> String {
         subscription_key(self.group.as_deref(), &self.subject)
     }
 
-    /// Sids and subjects of its subscriptions.
+    /// Returns the sid and subject of each of the filter's subscriptions.
     fn parts(&self) -> Vec<(String, String)> {
         let sid = |sid: &str| match &self.group {
             Some(group) => format!("{SHARED}{group}/{sid}"),
@@ -135,6 +138,7 @@ impl Connection {
         if self.trace {
             trace::filters(self.shared(), "SUBSCRIBE", packet.filters, packet.packet_id);
         }
+
         let Some(session) = self.session.clone() else { return };
         let version = session.version;
         let mut codes = Vec::new();
@@ -145,6 +149,7 @@ impl Connection {
             Version::V5 => reason as u8,
         };
         let is_bridge = self.peer.as_ref().is_some_and(|peer| peer.is_bridge);
+
         for mut filter in packet.filters.iter() {
             filter.no_local |= is_bridge;
             filter.retain_as_published |= is_bridge;
@@ -157,8 +162,9 @@ impl Connection {
                 codes.push(refusal(Reason::QuotaExceeded));
                 continue;
             }
+
             let mut qos = filter.qos;
-            if qos == QoS::ExactlyOnce && self.hub.downgrade_qos2_subscribe {
+            if qos == QoS::ExactlyOnce && self.service.downgrade_qos2_subscribe {
                 self.shared().warn(format_args!(
                     "Downgrading subscription QoS2 to QoS1 for {:?}, as configured",
                     filter.topic
@@ -179,6 +185,7 @@ impl Connection {
                 // it, which QoS 2 forbids [MQTT-4.8.2-5].
                 qos = qos.min(QoS::AtLeastOnce);
             }
+
             // An operator may keep consumers from delivering to a user.
             let undeliverable = qos > QoS::AtMostOnce && self.client.is_denied(ANY_DELIVERY);
             if parsed.subject.starts_with(super::names::PREFIX) || undeliverable {
@@ -189,14 +196,15 @@ impl Connection {
                 let text = "No Local is not allowed in a shared subscription";
                 return self.refuse_packet(io, &PacketError::new(Reason::ProtocolError, text));
             }
+
             let (own, is_new) = match self.subscribe_live(&parsed) {
                 Ok(found) => found,
-                Err((denied, text)) => {
-                    self.shared().error(format_args!("{text}"));
-                    let reason = match denied {
-                        true => Reason::NotAuthorized,
-                        false => Reason::UnspecifiedError,
+                Err(error) => {
+                    let (reason, text) = match error {
+                        SubscribeError::Forbidden(text) => (Reason::NotAuthorized, text),
+                        SubscribeError::Failed(text) => (Reason::UnspecifiedError, text),
                     };
+                    self.shared().error(format_args!("{text}"));
                     codes.push(refusal(reason));
                     continue;
                 }
@@ -204,6 +212,7 @@ impl Connection {
             let identifier = packet.identifier.unwrap_or(0);
             own.set(qos, filter.no_local, filter.retain_as_published, identifier);
             self.has_no_local |= filter.no_local;
+
             let retained = parsed.group.is_none()
                 && match filter.retain_handling {
                     RetainHandling::Always => true,
@@ -214,6 +223,7 @@ impl Connection {
                 session.hold();
                 own.set_new(true);
             }
+
             wanted.push(RequestedFilter {
                 filter: parsed.subject.clone(),
                 qos: qos as u8,
@@ -236,14 +246,15 @@ impl Connection {
             });
             codes.push(qos as u8);
         }
+
         let needs_consumer = wanted.iter().any(|wanted| wanted.qos > 0);
         let ends = self.peer.as_ref().is_some_and(|peer| peer.ends);
         let recorded = !ends || needs_consumer || self.has_consumers;
         self.has_consumers |= needs_consumer;
         let nothing = wanted.is_empty();
         let receive_maximum = self.peer.as_ref().map_or(u16::MAX, |peer| peer.receive_maximum);
-        let wish = Wish { filters: wanted, recorded, receive_maximum };
-        let last_write = self.hub.retained_writes(self.client.account()).last();
+        let request = SubscribeRequest { filters: wanted, recorded, receive_maximum };
+        let last_write = self.service.retained_writes(self.client.account()).last();
         let packet_id = packet.packet_id;
         self.subscribing = Some(Box::new(Subscribing {
             packet_id,
@@ -252,8 +263,9 @@ impl Connection {
             has_reply: false,
             is_awaited: false,
             batches: 0,
-            unsent: Some((wish, last_write)),
+            unsent: Some((request, last_write)),
         }));
+
         if nothing {
             self.reply_to_subscribe(io);
             return self.finish_subscribing(io);
@@ -266,23 +278,26 @@ impl Connection {
     /// before it are stored.
     pub(super) fn request_subscription(&mut self, io: &mut Io<'_>) {
         let Some(subscribing) = &mut self.subscribing else { return };
-        let writes = self.hub.retained_writes(self.client.account());
+        let writes = self.service.retained_writes(self.client.account());
         let due = subscribing.unsent.take_if(|(_, last)| writes.have_ended(*last, Instant::now()));
-        let Some((wish, _)) = due else { return io.arm(TIMER_WRITES, WRITES_CHECK_MS) };
+        let Some((request, _)) = due else { return io.arm(TIMER_WRITES, WRITES_CHECK_MS) };
 
-        if !self.command(Work::Subscribe(wish)) {
+        if !self.command(Work::Subscribe(request)) {
             io.close(true);
         }
     }
 
     /// Subscribes to live messages. Returns the filter and whether it is new.
-    fn subscribe_live(&mut self, parsed: &Parsed) -> Result<(Arc<Filter>, bool), (bool, String)> {
-        let Some(session) = self.session.clone() else { return Err((false, String::new())) };
+    fn subscribe_live(&mut self, parsed: &Parsed) -> Result<(Arc<Filter>, bool), SubscribeError> {
+        let Some(session) = self.session.clone() else {
+            return Err(SubscribeError::Failed(String::new()));
+        };
         let parts = parsed.parts();
         let existing = parts.first().and_then(|(sid, _)| self.live(sid));
         if let Some((_, filter)) = existing {
             return Ok((filter, false));
         }
+
         let filter = Arc::new(Filter::new(begins_with_wildcard(&parsed.subject)));
         let mut made = Vec::new();
         let queue = parsed.group.as_deref().map(str::as_bytes);
@@ -330,6 +345,7 @@ impl Connection {
             }
             requested.consumers = granted.consumers;
         }
+
         self.subscribing = Some(subscribing);
         self.reply_to_subscribe(io);
         if more {
@@ -343,7 +359,8 @@ impl Connection {
         let version = self.session.as_ref().map_or(Version::V311, |session| session.version);
         if let Some(subscribing) = &mut self.subscribing {
             subscribing.has_reply = true;
-            let (id, codes) = (subscribing.packet_id, &subscribing.codes);
+            let id = subscribing.packet_id;
+            let codes = &subscribing.codes;
             subscription_ack(io.reply(), packet_type::SUBACK, id, version, codes);
             if self.trace {
                 trace::sent(self.client.shared(), "SUBACK", id.get());
@@ -362,6 +379,7 @@ impl Connection {
         else {
             return;
         };
+
         subscribing.batches += 1;
         let screens = session.client.traits().holds_denied();
         for (at, subject, retained) in &messages {
@@ -369,7 +387,7 @@ impl Connection {
             if screens && !session.client.passes_screen(subject.as_bytes(), b"") {
                 continue;
             }
-            if self.hub.reject_qos2_publish
+            if self.service.reject_qos2_publish
                 && retained.qos == QoS::ExactlyOnce
                 && requested.filter.qos() == QoS::ExactlyOnce
             {
@@ -381,6 +399,7 @@ impl Connection {
             }
             put_retained(&session, &requested.filter, subject, retained, io.reply());
         }
+
         self.catch_up(io);
         if done {
             self.finish_subscribing(io);
@@ -398,7 +417,7 @@ impl Connection {
         // While the connection is paused, no acknowledgement is read that could open the window.
         let waits_for_window = !subscribing.is_awaited && session.has_waiting_retained();
         if waits_for_window || io.egress().pending_bytes() > HOLD_ABOVE_BYTES {
-            return io.arm(TIMER_RETAINED, LOOK_MS);
+            return io.arm(TIMER_RETAINED, RETAINED_POLL_MS);
         }
         for _ in 0..std::mem::take(&mut subscribing.batches) {
             self.command(Work::TookRetained);
@@ -424,6 +443,7 @@ impl Connection {
         while !self.holds_live && session.take_held(io.reply()) {
             io.hand_over_now();
         }
+
         // These filters may have had consumers before their QoS was lowered.
         let lowered = subscribing.requested.iter().filter(|a| !a.is_new && a.consumers.is_empty());
         self.end_consumers(lowered.map(|requested| &requested.filter));
@@ -434,6 +454,7 @@ impl Connection {
             let group = requested.group.as_deref();
             self.subscribe_consumers(&requested.filter, requested.consumers, group);
         }
+
         // Ended subscriptions may have freed room in the window.
         self.catch_up(io);
         io.resume();
@@ -468,6 +489,7 @@ impl Connection {
         if consumers.is_empty() {
             return;
         }
+
         if filter.qos() == QoS::ExactlyOnce && !self.has_releases {
             let subject = session.hash.release_delivery();
             let to = Destination::Mqtt(Box::new(Receiver::Releases(
@@ -485,10 +507,11 @@ impl Connection {
     }
 
     fn add_own(&mut self, subject: &str, group: Option<&str>, to: Destination) -> bool {
-        let (bytes, group) = (subject.as_bytes(), group.map(str::as_bytes));
+        let bytes = subject.as_bytes();
+        let group = group.map(str::as_bytes);
         match self.client.add_subscription(bytes, group, bytes, to, false) {
             Ok(_) => true,
-            Err((_, text)) => {
+            Err(SubscribeError::Forbidden(text) | SubscribeError::Failed(text)) => {
                 self.shared().error(format_args!(
                     "Unable to create subscription for JetStream consumer on {subject:?}: {text}"
                 ));
@@ -540,7 +563,7 @@ impl Connection {
                     self.has_no_local |= no_local;
                     self.subscribe_consumers(&filter, consumers, parsed.group.as_deref());
                 }
-                Err((_, text)) => {
+                Err(SubscribeError::Forbidden(text) | SubscribeError::Failed(text)) => {
                     self.shared().error(format_args!("{text}"));
                     gone.push(parsed.key());
                 }
@@ -557,6 +580,7 @@ impl Connection {
         if self.trace {
             trace::filters(self.shared(), "UNSUBSCRIBE", packet.filters, packet.packet_id);
         }
+
         let Some(version) = self.session.as_ref().map(|session| session.version) else { return };
         let mut codes = Vec::new();
         let mut filters = Vec::new();
@@ -575,6 +599,7 @@ impl Connection {
             filters.push(parsed.key());
         }
         self.end_consumers(ended.iter());
+
         let packet_id = packet.packet_id;
         let requested = Vec::new();
         self.subscribing = Some(Box::new(Subscribing {
@@ -586,6 +611,7 @@ impl Connection {
             batches: 0,
             unsent: None,
         }));
+
         let ends = self.peer.as_ref().is_some_and(|peer| peer.ends);
         if (ends && !self.has_consumers) || filters.is_empty() {
             return self.unsubscribed(io);

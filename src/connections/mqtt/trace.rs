@@ -1,4 +1,4 @@
-//! Protocol traces of MQTT, worded as the reference does.
+//! Protocol traces of MQTT, worded as the Go server does.
 
 use crate::base::logging::trace::Direction;
 use crate::core::peers::ClientShared;

@@ -25,7 +25,8 @@ pub(crate) fn compress<'a>(pieces: impl Iterator<Item = &'a [u8]>, out: &mut Vec
         let mut run = |mut input: &[u8], flush: FlushCompress| {
             loop {
                 out.reserve(input.len() / 4 + 64);
-                let (before, room) = (compressor.total_in(), out.capacity() - out.len());
+                let before = compressor.total_in();
+                let room = out.capacity() - out.len();
                 let written = compressor.total_out();
                 // This cannot fail: there is room for output, and the flushes come in a valid
                 // order.
@@ -50,9 +51,9 @@ pub(crate) fn compress<'a>(pieces: impl Iterator<Item = &'a [u8]>, out: &mut Vec
 /// Why a compressed message cannot be inflated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum InflateError {
-    /// It exceeds the size limit.
+    /// The message exceeds the size limit.
     TooLong,
-    /// It is corrupt; the error was detected at this input offset.
+    /// The message is corrupt; the error was detected at this input offset.
     Corrupt(u64),
 }
 
@@ -62,7 +63,7 @@ pub(crate) struct Inflating {
     used: usize,
     /// Always `Some` until the drop returns it to the thread's cache.
     inflater: Option<Decompress>,
-    /// The number of bytes that it may still produce.
+    /// The number of bytes that the message may still inflate to.
     room: u64,
     ended: bool,
     /// An error to report after the bytes that preceded it were returned.
@@ -112,6 +113,7 @@ impl Inflating {
             let used = usize::try_from(inflater.total_in() - before_in).unwrap_or(0);
             let written = inflater.total_out() - before_out;
             let good = written.min(self.room);
+
             self.used += used;
             *budget = budget.saturating_sub(used);
             self.room -= good;
@@ -123,6 +125,7 @@ impl Inflating {
                 _ => self.error = Some(InflateError::Corrupt(inflater.total_in())),
             }
         }
+
         match &self.error {
             Some(error) if filled == 0 => Err(error.clone()),
             _ => Ok(filled),

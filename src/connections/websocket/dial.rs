@@ -62,6 +62,7 @@ impl Dialing {
             let _ = write!(request, "{}: true\r\n", super::upgrade::NO_MASKING);
         }
         request.push_str("\r\n");
+
         Dialing {
             accept: accept_key(&key),
             request: request.into_bytes(),
@@ -80,6 +81,7 @@ impl Dialing {
         if !matches!(parsed, Ok(httparse::Status::Complete(_))) || response.code != Some(101) {
             return Err(invalid().to_owned());
         }
+
         let all = |name| Headers(response.headers).all(name);
         let lists = |name: &'static str, word: &str| {
             let mut words = all(name).flat_map(|value| value.split([',', ';']));
@@ -89,6 +91,7 @@ impl Dialing {
         if !lists("Upgrade", "websocket") || !lists("Connection", "upgrade") || !accepted {
             return Err(invalid().to_owned());
         }
+
         let extensions = "Sec-WebSocket-Extensions";
         let deflate = lists(extensions, "permessage-deflate");
         if deflate
@@ -100,6 +103,7 @@ impl Dialing {
                 "Error soliciting websocket connection: compression negotiation error".to_owned()
             );
         }
+
         let unmasked =
             self.wanted.no_masking && all(super::upgrade::NO_MASKING).any(|v| v == "true");
         Ok(Framing {
@@ -117,6 +121,7 @@ impl Layer for Dialing {
         if let Some(frames) = &mut self.frames {
             return frames.decode(buffer, received);
         }
+
         let before = self.head.len();
         self.head.extend_from_slice(buffer.get(..received).unwrap_or_default());
         if self.head.iter().zip(b"HTTP/").any(|(got, wanted)| got != wanted) {
@@ -128,6 +133,7 @@ impl Layer for Dialing {
             }
             return Ok(Decoded::default());
         };
+
         let rest = self.head.split_off(end);
         let framing = self.validate(&self.head)?;
         self.head = Vec::new();

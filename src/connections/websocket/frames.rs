@@ -27,7 +27,7 @@ const PONG_BYTES: usize = 4096;
 /// Compressed bytes that are inflated in one turn. Empty deflate blocks cost 3 µs a byte and
 /// produce no output, so the size of the read buffer does not bound the work.
 const INFLATE_BYTES: usize = 2048;
-/// The reference bounds a compressed message by this multiple of the largest payload.
+/// The Go server bounds a compressed message by this multiple of the largest payload.
 const MESSAGE_PAYLOADS: u64 = 8;
 const MAX_MESSAGE_BYTES: u64 = 64 * 1024 * 1024;
 const DEFAULT_PAYLOAD_BYTES: u64 = 1024 * 1024;
@@ -86,16 +86,16 @@ pub struct Frames {
     message: Vec<u8>,
     backlog: Option<Box<Backlog>>,
     /// The peer's protocol error, reported once the bytes before it have been passed on.
-    mistake: Option<Box<str>>,
+    deferred_error: Option<Box<str>>,
     /// The payload of the close frame, if this layer rather than the state machine determines it.
-    goodbye: Option<Box<[u8]>>,
+    own_close_payload: Option<Box<[u8]>>,
     closed: bool,
     /// The state of the mask generator.
     random: u64,
 }
 
 /// The result of handling one decoder event.
-enum Step {
+enum EventOutcome {
     /// Payload of a message that is not compressed.
     Payload(usize),
     /// A compressed message is complete.
@@ -114,8 +114,8 @@ impl Frames {
             urgent: response,
             message: Vec::new(),
             backlog: None,
-            mistake: None,
-            goodbye: None,
+            deferred_error: None,
+            own_close_payload: None,
             closed: false,
             random: if framing.masks { random_seed() } else { 0 },
         }
@@ -151,9 +151,9 @@ impl Frames {
     }
 
     /// Deals with an event whose payload, if it has any, is at `bytes[at..]`.
-    fn step(&mut self, event: Event, bytes: &[u8], at: usize) -> Result<Step, Fault> {
+    fn step(&mut self, event: Event, bytes: &[u8], at: usize) -> Result<EventOutcome, Fault> {
         match event {
-            Event::Data { len, compressed: false, .. } => Ok(Step::Payload(len)),
+            Event::Data { len, compressed: false, .. } => Ok(EventOutcome::Payload(len)),
             Event::Data { len, last, .. } => {
                 let size = (self.message.len() + len) as u64;
                 if size > self.framing.max_message_bytes {
@@ -161,10 +161,10 @@ impl Frames {
                 }
                 self.message.extend_from_slice(bytes.get(at..at + len).unwrap_or_default());
                 if !last {
-                    return Ok(Step::Nothing);
+                    return Ok(EventOutcome::Nothing);
                 }
                 let message = std::mem::take(&mut self.message);
-                Ok(Step::Inflate(Inflating::new(message, self.framing.max_message_bytes)))
+                Ok(EventOutcome::Inflate(Inflating::new(message, self.framing.max_message_bytes)))
             }
             Event::Ping(payload) => {
                 if self.urgent.len() + payload.len() > PONG_BYTES {
@@ -172,11 +172,11 @@ impl Frames {
                 }
                 let key = self.key();
                 write_frame(&mut self.urgent, FINAL | PONG, &payload, key);
-                Ok(Step::Nothing)
+                Ok(EventOutcome::Nothing)
             }
             Event::Close(response) => {
-                self.goodbye = Some(response.into());
-                Ok(Step::End)
+                self.own_close_payload = Some(response.into());
+                Ok(EventOutcome::End)
             }
         }
     }
@@ -195,17 +195,18 @@ impl Frames {
             }
         };
         self.backlog = None;
-        self.goodbye = Some(close_payload(code, &text).into());
+        self.own_close_payload = Some(close_payload(code, &text).into());
         if filled == 0 {
             return Err(text);
         }
-        self.mistake = Some(text.into());
+        self.deferred_error = Some(text.into());
         Ok(Decoded { filled, more: true, responses: !self.urgent.is_empty(), ended: false })
     }
 
     /// Continues decoding the backlog; the first `filled` bytes of `buffer` are already used.
-    fn work_off(&mut self, buffer: &mut [u8], mut filled: usize) -> Result<Decoded, String> {
-        let (mut ended, mut budget) = (false, INFLATE_BYTES);
+    fn decode_backlog(&mut self, buffer: &mut [u8], mut filled: usize) -> Result<Decoded, String> {
+        let mut ended = false;
+        let mut budget = INFLATE_BYTES;
         while let Some(mut backlog) = self.backlog.take() {
             let room = buffer.get_mut(filled..).unwrap_or_default();
             if room.is_empty() || budget == 0 {
@@ -235,10 +236,10 @@ impl Frames {
                     Err(violation) => Err(Fault::Frame(violation)),
                 };
                 match step {
-                    Ok(Step::Payload(len)) => backlog.payload = at..at + len,
-                    Ok(Step::Inflate(inflating)) => backlog.inflating = Some(inflating),
-                    Ok(Step::Nothing) => {}
-                    Ok(Step::End) => {
+                    Ok(EventOutcome::Payload(len)) => backlog.payload = at..at + len,
+                    Ok(EventOutcome::Inflate(inflating)) => backlog.inflating = Some(inflating),
+                    Ok(EventOutcome::Nothing) => {}
+                    Ok(EventOutcome::End) => {
                         ended = true;
                         break;
                     }
@@ -247,6 +248,7 @@ impl Frames {
             }
             self.backlog = Some(backlog);
         }
+
         let responses = !self.urgent.is_empty();
         Ok(Decoded { filled, more: self.backlog.is_some(), responses, ended })
     }
@@ -278,13 +280,15 @@ enum Fault {
 
 impl Layer for Frames {
     fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String> {
-        if let Some(text) = self.mistake.take() {
+        if let Some(text) = self.deferred_error.take() {
             return Err(text.into());
         }
         if self.backlog.is_some() {
-            return self.work_off(buffer, 0);
+            return self.decode_backlog(buffer, 0);
         }
-        let (mut pos, mut filled) = (0, 0);
+
+        let mut pos = 0;
+        let mut filled = 0;
         let mut ended = false;
         while !ended {
             let received = buffer.get_mut(..received).unwrap_or_default();
@@ -298,16 +302,16 @@ impl Layer for Frames {
                 Err(violation) => return self.fail(Fault::Frame(violation), filled),
             };
             match self.step(event, received, filled) {
-                Ok(Step::Payload(len)) => filled += len,
-                Ok(Step::Nothing) => {}
-                Ok(Step::End) => ended = true,
-                Ok(Step::Inflate(inflating)) => {
+                Ok(EventOutcome::Payload(len)) => filled += len,
+                Ok(EventOutcome::Nothing) => {}
+                Ok(EventOutcome::End) => ended = true,
+                Ok(EventOutcome::Inflate(inflating)) => {
                     // The inflated message may not fit in the rest of the buffer.
                     let input = received.get(pos..).unwrap_or_default().to_vec();
                     let inflating = Some(inflating);
                     self.backlog =
                         Some(Box::new(Backlog { inflating, input, at: 0, payload: 0..0 }));
-                    return self.work_off(buffer, filled);
+                    return self.decode_backlog(buffer, filled);
                 }
                 Err(fault) => return self.fail(fault, filled),
             }
@@ -319,6 +323,7 @@ impl Layer for Frames {
         if self.closed {
             return chunks.drain(..).for_each(|chunk| chunk.recycle(recycle));
         }
+
         let total: usize = chunks.iter().map(Chunk::len).sum();
         if total > 0 {
             if self.framing.masks {
@@ -339,8 +344,8 @@ impl Layer for Frames {
     }
 
     fn close(&mut self, close_reason: &CloseReason, chunks: &mut Staged) {
-        let goodbye = self.goodbye.take();
-        let payload = goodbye
+        let own_close_payload = self.own_close_payload.take();
+        let payload = own_close_payload
             .map_or_else(|| close_payload(close_reason.code, close_reason.reason), Into::into);
         let mut frame = Vec::new();
         let key = self.key();
@@ -411,6 +416,7 @@ fn in_small_frames(
         }
         chunk.recycle(recycle);
     }
+
     if !copied.is_empty() {
         out.push(Chunk::Owned(copied));
     }

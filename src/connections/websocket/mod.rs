@@ -32,7 +32,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use upgrade::Rules;
 
-/// The default timeout for handshake and upgrade. The reference has none, so a silent peer holds a
+/// The default timeout for handshake and upgrade. The Go server has none, so a silent peer holds a
 /// socket there forever.
 const DEFAULT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -93,7 +93,7 @@ impl Port {
         Ok(())
     }
 
-    /// Where it listens, once it does.
+    /// Returns the port's address, once it listens.
     pub fn address(&self) -> Option<SocketAddr> {
         self.listening.get().map(|listening| listening.address)
     }

@@ -9,27 +9,27 @@ const LOCAL_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
 
 /// The scheme, host and port of a page or a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Place {
+struct WebOrigin {
     scheme: String,
     host: String,
     port: String,
 }
 
-impl Place {
+impl WebOrigin {
     /// `host` may have a port; without one it is that of the scheme.
-    fn new(scheme: &str, host: &str) -> Result<Place, String> {
+    fn new(scheme: &str, host: &str) -> Result<WebOrigin, String> {
         let default = if scheme == "https" { "443" } else { "80" };
         let (host, port) = match split_host_port(host) {
             Err(error) if error.contains("missing port") => (host, default),
             split => split?,
         };
         let host = host.to_lowercase();
-        Ok(Place { scheme: scheme.to_owned(), host, port: port.to_owned() })
+        Ok(WebOrigin { scheme: scheme.to_owned(), host, port: port.to_owned() })
     }
 
-    fn of_url(text: &str) -> Result<Place, String> {
+    fn of_url(text: &str) -> Result<WebOrigin, String> {
         let url = Url::parse_request(text)?;
-        Place::new(&url.scheme, &url.host)
+        WebOrigin::new(&url.scheme, &url.host)
     }
 }
 
@@ -40,14 +40,15 @@ pub(crate) struct Origins {
     /// The page must also come from one of [`LOCAL_HOSTS`].
     local: bool,
     /// `None` allows all.
-    allowed: Option<Vec<Place>>,
+    allowed: Option<Vec<WebOrigin>>,
 }
 
 impl Origins {
     /// Builds the rules from validated options.
     pub(crate) fn new(o: &WebsocketOptions) -> Origins {
-        let places = || o.allowed_origins.iter().filter_map(|origin| Place::of_url(origin).ok());
-        let allowed = (!o.allowed_origins.is_empty()).then(|| places().collect());
+        let origins =
+            || o.allowed_origins.iter().filter_map(|origin| WebOrigin::of_url(origin).ok());
+        let allowed = (!o.allowed_origins.is_empty()).then(|| origins().collect());
         Origins { same: o.same_origin || o.is_local, local: o.is_local, allowed }
     }
 
@@ -67,8 +68,8 @@ impl Origins {
         if !self.same && self.allowed.is_none() {
             return Ok(());
         }
-        let origin = Place::of_url(origin)?;
-        if self.same && origin != Place::new(if secure { "https" } else { "http" }, host)? {
+        let origin = WebOrigin::of_url(origin)?;
+        if self.same && origin != WebOrigin::new(if secure { "https" } else { "http" }, host)? {
             return Err("not same origin".to_owned());
         }
         if self.local && !LOCAL_HOSTS.contains(&origin.host.as_str()) {

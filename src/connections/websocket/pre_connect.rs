@@ -36,7 +36,7 @@ enum Stage {
 pub struct PreConnect {
     server: Arc<ServerConnections>,
     port: Arc<Port>,
-    /// The reactor that was chosen for it.
+    /// The reactor that was chosen for the connection.
     reactor: usize,
     /// The socket's peer.
     pub peer: SocketAddr,
@@ -94,7 +94,7 @@ impl PreConnect {
         self.enter(io, stage, ticks(self.port.handshake_timeout));
     }
 
-    /// Logs an error with the prefix that the reference's HTTP server uses.
+    /// Logs an error with the prefix that the Go server's HTTP server uses.
     fn report(&self, text: fmt::Arguments<'_>) {
         self.server.core().log.errorf(format_args!("websocket: {text}"));
     }
@@ -104,13 +104,13 @@ impl PreConnect {
     }
 
     fn refuse(&mut self, io: &mut Io<'_>, refusal: &Refusal) {
-        self.say_refused(&refusal.reason);
+        self.log_refusal(&refusal.reason);
         io.reply().extend_from_slice(&refusal.response());
         self.stage = Stage::Closing;
         io.close(true);
     }
 
-    fn say_refused(&self, reason: &str) {
+    fn log_refusal(&self, reason: &str) {
         let peer = self.peer;
         self.server.core().log.errorf(format_args!("{peer} - websocket handshake error: {reason}"));
     }
@@ -134,6 +134,7 @@ impl PreConnect {
                 }
             }
         }
+
         let rest = bytes.get(pos..).unwrap_or_default();
         match self.stage {
             Stage::Sniff => (Taken { used: pos, ..self.sniff(io, rest) }, None),
@@ -173,6 +174,7 @@ impl PreConnect {
             }
             Some(false) => {}
         }
+
         match self.port.tls().map(|tls| tls.session()) {
             Some(Ok(made)) => {
                 if made.may_wait {
@@ -219,14 +221,15 @@ impl PreConnect {
             }
         };
         if !behind.is_empty() {
-            self.say_refused("client sent data before handshake is complete");
+            self.log_refusal("client sent data before handshake is complete");
             self.stage = Stage::Closing;
             io.close(false);
             return None;
         }
+
         let acceptor = self.server.leafnodes().and_then(|leafnodes| leafnodes.acceptor.as_ref());
         if upgrade.protocol == Protocol::Leafnode && acceptor.is_none() {
-            // As the reference does, accept the upgrade and only then close for lack of a leafnode
+            // As the Go server does, accept the upgrade and only then close for lack of a leafnode
             // port.
             io.reply().extend_from_slice(&upgrade.response);
             self.server
@@ -237,6 +240,7 @@ impl PreConnect {
             io.close(true);
             return None;
         }
+
         upgrade.framing.max_message_bytes = self.port.max_message_bytes.load(Ordering::Relaxed);
         Some(upgrade)
     }

@@ -175,6 +175,7 @@ impl Rules {
             Ok(httparse::Status::Partial) => return Err(bad("malformed HTTP request")),
             Err(error) => return Err(bad(format!("malformed HTTP request: {error}"))),
         }
+
         let target = request.path.unwrap_or_default();
         let path = target.split(['?', '#']).next().unwrap_or_default();
         let protocol = if path.ends_with("/leafnode") {
@@ -190,6 +191,7 @@ impl Rules {
         if protocol == Protocol::Mqtt && !self.mqtt {
             return Err(Refusal::new("404 Not Found", "mqtt websocket endpoint not enabled"));
         }
+
         if request.method != Some("GET") {
             let status = "405 Method Not Allowed";
             return Err(Refusal::new(status, "request method must be GET"));
@@ -211,6 +213,7 @@ impl Rules {
         if !headers.lists("Sec-WebSocket-Version", "13") {
             return Err(bad("invalid version"));
         }
+
         let named = |name| headers.get(name).filter(|origin| !origin.is_empty());
         let origin = named("Origin").or_else(|| named("Sec-WebSocket-Origin"));
         self.origins.check(origin, host, self.secure).map_err(|error| {
@@ -225,6 +228,7 @@ impl Rules {
         let deflate = self.compression
             && offers.map(str::trim).any(|offer| offer.eq_ignore_ascii_case(DEFLATE));
         let masked = headers.get(NO_MASKING) != Some("true");
+
         let mut response = format!(
             "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
              Sec-WebSocket-Accept: {}\r\n",
@@ -242,6 +246,7 @@ impl Rules {
         }
         response.push_str(&self.headers);
         response.push_str("\r\n");
+
         let agent = headers.get("User-Agent").unwrap_or_default();
         let browser = protocol != Protocol::Leafnode && agent.starts_with("Mozilla/");
         // Other browsers also name Safari in their user agent, but without `Version/`.
@@ -277,6 +282,7 @@ impl Rules {
             };
             value.clone_into(field);
         }
+
         if self.authorization_header
             && let Some((scheme, token)) =
                 headers.get("Authorization").and_then(|it| it.split_once(' '))

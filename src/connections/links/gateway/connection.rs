@@ -68,7 +68,7 @@ pub struct Gateway {
     interest: RemoteInterest,
     traffic: AccountTraffic,
     /// Sends this cluster's interest; inbound connections only.
-    told: Option<(GatewayInterestEncoder, InterestSender)>,
+    local_interest: Option<(GatewayInterestEncoder, InterestSender)>,
     /// The gateway URLs of this cluster that were last sent to the peer.
     advertised_urls: Vec<String>,
     /// Accounts for which the peer was sent `A-` (no interest).
@@ -90,6 +90,7 @@ impl Gateway {
         let is_accepted = dialed.is_none();
         let link_state = LinkState::new(server, reactor, peer, Kind::Gateway, pings, is_accepted);
         link_state.limit_handshake(io, is_accepted.then_some(options.gateway.auth_timeout));
+
         let mut gateway = Gateway {
             link_state,
             gateways,
@@ -99,10 +100,11 @@ impl Gateway {
             name: String::new(),
             interest: RemoteInterest::default(),
             traffic: AccountTraffic::default(),
-            told: None,
+            local_interest: None,
             advertised_urls: Vec::new(),
             refused: HashSet::new(),
         };
+
         let (tls, name) = match &gateway.dialed {
             Some(dialed) => (dialed.tls.clone(), Some(dialed.dial.endpoint.address.clone())),
             None => (gateway.gateways.tls().own.clone(), None),
@@ -133,12 +135,12 @@ impl Gateway {
             None => {
                 self.link_state
                     .log(Level::Notice, format_args!("Processing inbound gateway connection"));
-                self.say_info(io);
+                self.send_info(io);
             }
         }
     }
 
-    fn say_info(&mut self, io: &mut Io<'_>) {
+    fn send_info(&mut self, io: &mut Io<'_>) {
         let info = self.gateways.own_info(&self.link_state.server);
         link::encode::info_line(io.reply(), &info.encode());
         self.advertised_urls = info.gateway_urls;
@@ -146,10 +148,10 @@ impl Gateway {
 
     /// Sends a new INFO to an inbound peer if this cluster's gateway URLs have changed.
     pub fn peers_changed(&mut self, io: &mut Io<'_>) {
-        if self.told.is_some()
+        if self.local_interest.is_some()
             && self.advertised_urls != self.gateways.own_info(&self.link_state.server).gateway_urls
         {
-            self.say_info(io);
+            self.send_info(io);
         }
     }
 
@@ -162,7 +164,8 @@ impl Gateway {
 
     /// Closes the connection if the peer has the name of a server of this cluster.
     fn has_duplicate_name(&mut self, io: &mut Io<'_>, info: &Info) -> bool {
-        let (server, name) = (&self.link_state.server, &info.server_name);
+        let server = &self.link_state.server;
+        let name = &info.server_name;
         let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let is_taken = !name.is_empty()
             && (server.core().info().server_name == *name
@@ -206,6 +209,7 @@ impl Gateway {
         if info.gateway_cmd != 0 {
             return self.switch_account(io, info);
         }
+
         let Some(dialed) = &self.dialed else { return };
         let server = self.link_state.server.clone();
         if self.link_state.link.is_some() {
@@ -214,7 +218,9 @@ impl Gateway {
             }
             return;
         }
-        let (name, own) = (dialed.dial.name.clone(), &self.gateways.name);
+
+        let name = dialed.dial.name.clone();
+        let own = &self.gateways.name;
         if let Err(refusal) = validate_info(info, own, &name) {
             if refusal.reason == Reason::WrongGateway {
                 let text = format_args!(
@@ -225,6 +231,7 @@ impl Gateway {
             }
             return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
+
         let options = server.core().options();
         let configured = &options.gateway;
         let own_user = (configured.username.clone(), configured.password.expose().to_owned());
@@ -241,7 +248,8 @@ impl Gateway {
             return;
         }
         link::encode::connect_line(io.reply(), &connect.encode());
-        self.say_info(io);
+        self.send_info(io);
+
         let link = self.new_link(io, info);
         if !self.gateways.connected(&name, &link) {
             return self.link_state.close(io, ClosedState::WrongGateway);
@@ -254,6 +262,7 @@ impl Gateway {
         let id = &info.server_id;
         let text = format_args!("Outbound gateway connection to \"{name}\" ({id}) registered");
         self.link_state.log(Level::Notice, text);
+
         self.gateways.told_of(info, true);
         self.notify_cluster();
     }
@@ -261,7 +270,8 @@ impl Gateway {
     /// Assumes interest in all accounts that a cluster in optimistic mode has not switched to
     /// interest-only mode.
     fn assume_interest(&mut self) {
-        let (server, Some(link)) = (&self.link_state.server, &self.link_state.link) else { return };
+        let server = &self.link_state.server;
+        let Some(link) = &self.link_state.link else { return };
         if link.filter.with_refusals(|_| ()).is_none() {
             return;
         }
@@ -276,7 +286,8 @@ impl Gateway {
 
     /// Handles the start or the end of an account's switch to interest-only mode.
     fn switch_account(&mut self, io: &mut Io<'_>, info: &Info) {
-        let (command, name) = (info.gateway_cmd, &info.gateway);
+        let command = info.gateway_cmd;
+        let name = &info.gateway;
         let phase = match command {
             ALL_INTEREST_BEGINS => "start",
             ALL_INTEREST_ENDS => "complete",
@@ -290,12 +301,14 @@ impl Gateway {
             let text = format!("Account absent from receive-all-subscriptions-{phase} command");
             return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
         }
+
         let ending = if command == ALL_INTEREST_ENDS { " complete" } else { "" };
         let text = format_args!(
             "Gateway {name:?}: switching account {:?} to Interest-Only mode{ending}",
             String::from_utf8_lossy(&account)
         );
         self.link_state.log(Level::Debug, text);
+
         if let Some(link) = &self.link_state.link {
             link.filter.with_refusals(|all| all.switch(&account));
         }
@@ -342,7 +355,8 @@ impl Gateway {
         let configured = &options.gateway;
         let (user, password) = (&configured.username, &configured.password);
         let known: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
-        let (tls, secured) = (configured.tls.as_ref(), self.link_state.secured.as_ref());
+        let tls = configured.tls.as_ref();
+        let secured = self.link_state.secured.as_ref();
         let by_certificate = certificate_decides(tls, secured, user, &known);
         let presented = (&*connect.user, &*connect.pass);
         let check = self.login.begin_simple(presented, (user, password), by_certificate);
@@ -362,6 +376,7 @@ impl Gateway {
             let reason = ClosedState::AuthenticationViolation;
             return self.link_state.refuse(io, "Authorization Violation", reason);
         }
+
         let own = self.gateways.name.clone();
         let admits = |name: &str| self.gateways.with(|engine, _| engine.admits(name));
         if let Err(refusal) = validate_connect(&connect, &own, admits) {
@@ -373,25 +388,34 @@ impl Gateway {
             }
             return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
+
         self.link_state.rules.connect_pending = false;
         self.name = connect.gateway;
     }
 
     fn accepted_info(&mut self, io: &mut Io<'_>, info: &Info) {
-        if self.told.is_some() || self.name.is_empty() || self.has_duplicate_name(io, info) {
+        if self.local_interest.is_some()
+            || self.name.is_empty()
+            || self.has_duplicate_name(io, info)
+        {
             return;
         }
-        let (server, name) = (self.link_state.server.clone(), self.name.clone());
+
+        let server = self.link_state.server.clone();
+        let name = self.name.clone();
         let there = Info { gateway: name.clone(), ..info.clone() };
         let link = self.new_link(io, &there);
         self.link_state.register(io, &link);
         let id = &info.server_id;
         let text = format_args!("Inbound gateway connection from \"{name}\" ({id}) registered");
         self.link_state.log(Level::Notice, text);
+
         let interest_sender = InterestSender::new(&self.link_state, io.egress().clone());
-        self.told = Some((GatewayInterestEncoder::new(&self.gateways.name), interest_sender));
+        self.local_interest =
+            Some((GatewayInterestEncoder::new(&self.gateways.name), interest_sender));
         self.follow_accounts(io);
         self.peers_changed(io);
+
         // Connect back to that cluster, and send it the other known gateways.
         if self.gateways.told_of(&there, false) {
             self.notify_cluster();
@@ -405,7 +429,7 @@ impl Gateway {
     }
 
     fn follow_accounts(&mut self, io: &mut Io<'_>) {
-        let Some((encoder, interest_sender)) = &mut self.told else { return };
+        let Some((encoder, interest_sender)) = &mut self.local_interest else { return };
         interest_sender.follow_all(
             self.link_state.server.core(),
             |_| true,
@@ -433,7 +457,7 @@ impl Gateway {
 
     /// Sends pending interest changes to the peer.
     pub fn notify(&mut self, io: &mut Io<'_>) {
-        let Some((encoder, interest_sender)) = &mut self.told else { return };
+        let Some((encoder, interest_sender)) = &mut self.local_interest else { return };
         interest_sender.notify(io, |out, account, change, _| {
             let what = subscribed(change.like);
             encoder.notify(out, &account.name, &what, change.counts, change.known)
@@ -456,7 +480,7 @@ impl Gateway {
     /// Cleans up after the connection has closed.
     pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
         self.interest.forget_all();
-        if let Some((_, interest_sender)) = self.told.take() {
+        if let Some((_, interest_sender)) = self.local_interest.take() {
             interest_sender.end();
             self.gateways.with(|engine, _| engine.inbound(&self.name, false));
         }
@@ -518,9 +542,10 @@ impl LinkInput for Gateway {
         input: &mut Input<'_>,
         message: &link::Message<'_>,
     ) {
-        let (state, server) = (&self.link_state, &self.link_state.server);
+        let state = &self.link_state;
+        let server = &state.server;
         let Some(account) = self.interest.account(server.core(), message.account) else {
-            if self.told.is_some()
+            if self.local_interest.is_some()
                 && self.refused.len() < MAX_REFUSED
                 && self.refused.insert(message.account.into())
             {
@@ -529,6 +554,7 @@ impl LinkInput for Gateway {
             return;
         };
         self.traffic.add(fanout, state, account, message.payload.len());
+
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let (start, len) = (message.payload_start, message.payload_crlf.len());
         let mut origin = Origin::link(Kind::Gateway, state.id, &queues);
@@ -537,8 +563,9 @@ impl LinkInput for Gateway {
                 account.take_gateway_reply(|hash| server.gateway_to(hash), reply, None)
             });
         let share = &mut || input.slice(start, len);
+
         if message.routed_by().starts_with(b"_GR_.") {
-            match self.gateways.leads(server.core(), message.routed_by()) {
+            match self.gateways.route_reply(server.core(), message.routed_by()) {
                 ReplyRoute::Here(subject) => {
                     message = message.routed_to(subject);
                     origin.redirected = true;
@@ -550,6 +577,7 @@ impl LinkInput for Gateway {
                 ReplyRoute::Nowhere => return,
             }
         }
+
         if may_be_traced(&message) {
             let subject = message.shown_as();
             state.deliver_traced(fanout, io, account, &origin, &message, subject, |_| true, share);

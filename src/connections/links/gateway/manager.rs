@@ -61,9 +61,9 @@ pub struct Gateways {
 
 /// The TLS configurations of the gateway port and of its remotes.
 pub struct GatewayTls {
-    /// For inbound connections, and for remotes without a TLS block of their own.
+    /// The configuration for inbound connections, and for remotes without a TLS block of their own.
     pub own: Option<Arc<LinkTls>>,
-    of: HashMap<String, Arc<LinkTls>>,
+    remotes: HashMap<String, Arc<LinkTls>>,
 }
 
 impl GatewayTls {
@@ -77,20 +77,20 @@ impl GatewayTls {
         let own = configured.tls.as_ref();
         let own =
             own.map(|tls| LinkTls::new(server, "Gateway", tls, options, &urls)).transpose()?;
-        let mut of = HashMap::new();
+        let mut remotes = HashMap::new();
         for remote in &configured.remotes {
             if let Some(tls) = &remote.tls {
                 let needs_staple = own.as_ref().is_some_and(LinkTls::staples).then_some("Gateway");
                 let tls = LinkTls::connecting(server, Some(tls), &remote.urls, needs_staple)?;
-                of.insert(remote.name.clone(), Arc::new(tls));
+                remotes.insert(remote.name.clone(), Arc::new(tls));
             }
         }
-        Ok(GatewayTls { own: own.map(Arc::new), of })
+        Ok(GatewayTls { own: own.map(Arc::new), remotes })
     }
 
     /// Returns the TLS configuration for dialing the cluster `name`.
     pub fn to(&self, name: &str) -> Option<Arc<LinkTls>> {
-        self.of.get(name).or(self.own.as_ref()).cloned()
+        self.remotes.get(name).or(self.own.as_ref()).cloned()
     }
 }
 
@@ -126,6 +126,7 @@ impl Gateways {
             connect_backoff: configured.connect_backoff,
             reject_unknown: configured.reject_unknown,
         };
+
         let cluster_hash = name_hash(&configured.name, HASH_LENGTH);
         let server_hash = name_hash(&server.core().info().server_id, HASH_LENGTH);
         let state = State {
@@ -164,13 +165,15 @@ impl Gateways {
 
     /// Builds the INFO that this server sends to other clusters.
     pub fn own_info(&self, server: &ServerConnections) -> Info {
-        let (own, options) = (server.core().info(), server.core().options());
+        let own = server.core().info();
+        let options = server.core().options();
         let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let mut urls: Vec<String> = peers.into_iter().map(|peer| peer.gateway_url).collect();
         urls.push(self.url());
         urls.retain(|url| !url.is_empty());
         urls.sort();
         urls.dedup();
+
         let tls = self.tls().own.is_some();
         Info {
             server_id: own.server_id.clone(),
@@ -237,7 +240,7 @@ impl Gateways {
     }
 
     /// Resolves the destination of a routed reply subject.
-    pub fn leads<'a>(&self, server: &ServerCore, subject: &'a [u8]) -> ReplyRoute<'a> {
+    pub fn route_reply<'a>(&self, server: &ServerCore, subject: &'a [u8]) -> ReplyRoute<'a> {
         let Some(way) = replies::routed_reply(subject) else { return ReplyRoute::Nowhere };
         if way.cluster != self.cluster_hash.as_bytes() {
             return ReplyRoute::Nowhere;
@@ -283,7 +286,7 @@ impl Gateways {
     }
 
     /// Dials clusters as they become due, until [`Gateways::stop`].
-    pub fn keep_time(&self, server: &Arc<ServerConnections>) {
+    pub fn run_timers(&self, server: &Arc<ServerConnections>) {
         let mut state = self.state.lock();
         while !state.stopped {
             let due = state.engine.due(self.started.elapsed());
@@ -313,7 +316,8 @@ impl Gateways {
     }
 
     fn dial_in_thread(&self, server: &Arc<ServerConnections>, due: Dial) {
-        let (own, name) = (server.clone(), due.name.clone());
+        let own = server.clone();
+        let name = due.name.clone();
         let thread = std::thread::Builder::new().name("dial".to_owned());
         let started = thread.spawn(move || {
             if let Some(gateways) = own.gateways() {
@@ -327,7 +331,8 @@ impl Gateways {
     }
 
     fn dial(&self, server: &Arc<ServerConnections>, due: Dial) {
-        let (at, name) = (&due.endpoint.address, &due.name);
+        let at = &due.endpoint.address;
+        let name = &due.name;
         let kind = if due.explicit { "explicit" } else { "implicit" };
         let attempt = due.attempt;
         let what = format!("{kind} gateway \"{name}\" ({at}) at {at} (attempt {attempt})");
@@ -335,6 +340,7 @@ impl Gateways {
         let log = |level, text: std::fmt::Arguments<'_>| {
             server.core().log.at_level(if reported { level } else { Level::Debug }, text);
         };
+
         log(Level::Notice, format_args!("Connecting to {what}"));
         match dial(at, server.core().random_below(u64::MAX), DIAL_TIMEOUT, |_| false) {
             Ok(socket) => {

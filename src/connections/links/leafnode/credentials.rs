@@ -30,6 +30,7 @@ pub(super) fn log_restrictions(server: &ServerCore, remote: &RemoteLeafOptions) 
             ));
         }
     }
+
     let path = &remote.credentials;
     let content = std::fs::read_to_string(path).unwrap_or_default();
     let claims = credentials(&content).and_then(|(token, _)| decode_user(token).ok());

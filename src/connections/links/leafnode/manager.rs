@@ -42,9 +42,9 @@ pub struct Acceptor {
 
 /// The TLS configurations of the leafnode port and of the remotes.
 pub struct LeafTls {
-    /// For connections that are accepted.
+    /// The configuration for accepted connections.
     pub accepted: Option<Arc<LinkTls>>,
-    /// For each remote, in configuration order.
+    /// The configuration of each remote, in the order of the options.
     remotes: Vec<Option<Arc<LinkTls>>>,
 }
 
@@ -60,6 +60,7 @@ impl LeafTls {
         let accepting =
             |tls| LinkTls::accepting(server, tls, &Options { ocsp: None, ..options.clone() });
         let accepted = accepted.map(accepting).transpose()?;
+
         let mut remotes = Vec::new();
         for remote in &configured.remotes {
             let tls = remote.tls.as_ref();
@@ -178,6 +179,7 @@ impl Leafnodes {
         if address.is_none() && configured.remotes.is_empty() {
             return Ok(None);
         }
+
         let acceptor = match address {
             None => None,
             Some(address) => {
@@ -186,14 +188,16 @@ impl Leafnodes {
                 Some(Acceptor { address, host, port })
             }
         };
+
         let tls = LeafTls::new(server, options)?;
-        let (mut remotes, mut places) = (Vec::new(), Vec::new());
+        let mut remotes = Vec::new();
+        let mut places = Vec::new();
         for (at, (remote, tls)) in configured.remotes.iter().zip(&tls.remotes).enumerate() {
             log_restrictions(server.core(), remote);
             places.push(place(remote));
-            let (options, tls) = (remote.clone(), tls.clone());
-            remotes.push(Arc::new(Remote { place: at, options, tls }));
+            remotes.push(Arc::new(Remote { place: at, options: remote.clone(), tls: tls.clone() }));
         }
+
         let reconnect = reconnect_interval(options);
         let seed = server.core().random_below(u64::MAX);
         let engine = Engine { remotes: Remotes::new(places, reconnect, seed), stopped: false };
@@ -235,11 +239,15 @@ impl Leafnodes {
                     log_restrictions(server.core(), options);
                     engine.remotes.set(number, place(options), now);
                     // A new remote may be connected before the others are closed.
-                    closed.extend((!is_new).then_some(number));
+                    if !is_new {
+                        closed.push(number);
+                    }
                 }
-                let (options, tls) = (options.clone(), tls.clone());
+                let options = options.clone();
+                let tls = tls.clone();
                 remotes.push(Arc::new(Remote { place: number, options, tls }));
             }
+
             for gone in left {
                 engine.remotes.remove(gone.place);
                 if gone.options.jetstream_cluster_migrate {
@@ -248,6 +256,7 @@ impl Leafnodes {
                 closed.push(gone.place);
             }
         }
+
         *self.tls.write() = Arc::new(tls);
         self.changed.notify_all();
         self.close(server, ClosedState::ClientClosed, |place| closed.contains(&place));
@@ -284,13 +293,13 @@ impl Leafnodes {
 
     /// Records the reactor and token of a remote's connection. Returns `false` if a reload has
     /// removed or changed the remote.
-    pub fn place(&self, remote: &Remote, reactor: usize, token: Token) -> bool {
+    pub fn record_connection(&self, remote: &Remote, reactor: usize, token: Token) -> bool {
         self.connections.lock().insert(remote.place, (reactor, token));
         self.remote(remote.place).is_some_and(|now| keeps_connection(&now.options, &remote.options))
     }
 
     /// Forgets the reactor and token of a closed connection.
-    pub fn displace(&self, place: usize, token: Token) {
+    pub fn forget_connection(&self, place: usize, token: Token) {
         let mut connections = self.connections.lock();
         if connections.get(&place).is_some_and(|(_, known)| *known == token) {
             connections.remove(&place);
@@ -324,7 +333,7 @@ impl Leafnodes {
     }
 
     /// Dials remotes as they become due, until [`Leafnodes::stop`].
-    pub fn keep_time(&self, server: &Arc<ServerConnections>) {
+    pub fn run_timers(&self, server: &Arc<ServerConnections>) {
         let mut engine = self.engine.lock();
         while !engine.stopped {
             let due = engine.remotes.due(self.started.elapsed());
@@ -354,7 +363,8 @@ impl Leafnodes {
     }
 
     fn dial_in_thread(&self, server: &Arc<ServerConnections>, due: Dial) {
-        let (own, place) = (server.clone(), due.place);
+        let own = server.clone();
+        let place = due.place;
         let thread = std::thread::Builder::new().name("dial".to_owned());
         let started = thread.spawn(move || {
             if let Some(leafnodes) = own.leafnodes() {
@@ -373,16 +383,20 @@ impl Leafnodes {
             let delay = remote.options.jetstream_cluster_migrate_delay;
             server.hub_event(HubEvent::Down(remote.options.local_account.clone(), delay));
         }
-        let (name, options) = (&due.endpoint.address, server.core().options());
+
+        let name = &due.endpoint.address;
+        let options = server.core().options();
         let timeout = dial_timeout(&options, &remote.options);
         let log = &server.core().log;
         log.debugf(format_args!("Trying to connect as leafnode to remote server on \"{name}\""));
-        let (proxy, random) = (&remote.options.proxy, server.core().random_below(u64::MAX));
+        let proxy = &remote.options.proxy;
+        let random = server.core().random_below(u64::MAX);
         let dialed = if proxy.url.is_empty() {
             dial(name, random, timeout, |_| false)
         } else {
             dial_through(proxy, name, random, timeout)
         };
+
         match dialed {
             Ok(socket) => {
                 let dialed = DialedLeaf { remote, endpoint: due.endpoint };

@@ -1,9 +1,9 @@
 //! One route connection on its reactor, from the handshake to message delivery.
 //!
-//! The engine behind [`Cluster::with`] runs the handshake; this connection carries out its orders.
-//! Once the route is registered, the peer's subscriptions are added to the accounts' sublists
-//! ([`RemoteInterest`]), local interest is sent to the peer ([`InterestSender`]), and messages are
-//! delivered straight from the read buffer, with no lock per message.
+//! The engine behind [`Cluster::with`] runs the handshake; this connection carries out its
+//! commands. Once the route is registered, the peer's subscriptions are added to the accounts'
+//! sublists ([`RemoteInterest`]), local interest is sent to the peer ([`InterestSender`]), and
+//! messages are delivered straight from the read buffer, with no lock per message.
 //!
 //! A route is never held back for a slow client: it carries everybody's traffic.
 
@@ -58,7 +58,7 @@ pub struct Route {
     dialed: Option<Box<Dialed>>,
     interest: RemoteInterest,
     traffic: AccountTraffic,
-    in_use: Option<Established>,
+    established: Option<Established>,
     /// The peer's CONNECT, while its password is being checked.
     connecting: Option<Box<PeerConnect>>,
     login: Login,
@@ -81,16 +81,18 @@ impl Route {
             LinkState::new(server, reactor, peer, Kind::Router, pings, is_accepted);
         link_state.limit_handshake(io, is_accepted.then_some(options.cluster.auth_timeout));
         link_state.host = dialed.as_ref().map(|dialed| dialed.name.clone());
+
         let mut route = Route {
             link_state,
             cluster,
             dialed,
             interest: RemoteInterest::default(),
             traffic: AccountTraffic::default(),
-            in_use: None,
+            established: None,
             connecting: None,
             login: Login::new(String::new()),
         };
+
         match route.cluster.tls() {
             None => route.open(io),
             Some(tls) => {
@@ -114,10 +116,12 @@ impl Route {
 
     /// Hands the connection to the engine, which starts the route handshake.
     fn open(&mut self, io: &mut Io<'_>) {
-        let (id, link_state) = (self.id(), &self.link_state);
-        self.cluster.place(id, link_state.reactor, io.egress().token());
+        let id = self.id();
+        let link_state = &self.link_state;
+        self.cluster.record_connection(id, link_state.reactor, io.egress().token());
         let peer = link_state.peer.to_string();
-        let (cluster, server) = (&self.cluster, &link_state.server);
+        let cluster = &self.cluster;
+        let server = &link_state.server;
         match self.dialed.take() {
             Some(dialed) => {
                 cluster.with(server, |routes, now| routes.dialed(id, dialed.dial, &peer, now));
@@ -129,7 +133,7 @@ impl Route {
         self.run_commands(io);
     }
 
-    /// Carries out the engine's pending orders.
+    /// Carries out the engine's pending commands.
     pub fn run_commands(&mut self, io: &mut Io<'_>) {
         for command in self.cluster.take_commands(self.id()) {
             match command {
@@ -144,14 +148,14 @@ impl Route {
                 }
                 Command::Register(registration) => self.register(io, *registration),
                 Command::Resend => {
-                    if let Some(in_use) = &mut self.in_use {
-                        in_use.interest_sender.repeat();
+                    if let Some(established) = &mut self.established {
+                        established.interest_sender.repeat();
                         self.notify(io);
                     }
                 }
                 Command::Follow(dedicated) => {
-                    if let Some(in_use) = &mut self.in_use {
-                        in_use.registration.dedicated = dedicated;
+                    if let Some(established) = &mut self.established {
+                        established.registration.dedicated = dedicated;
                         self.follow_accounts(io);
                     }
                 }
@@ -185,6 +189,7 @@ impl Route {
         if !registration.takes_origins_at_the_end {
             self.interest.ignore_origins();
         }
+
         let link_state = &mut self.link_state;
         let shown = Shown {
             account: match &registration.place {
@@ -210,22 +215,23 @@ impl Route {
         });
         link.filter.set(filter::Rules::Route(permissions.clone()));
         link_state.register(io, &link);
+
         let encoder = RouteInterestEncoder::new(&registration, permissions.clone());
         let interest_sender = InterestSender::new(link_state, io.egress().clone());
-        self.in_use =
+        self.established =
             Some(Established { link, registration, permissions, encoder, interest_sender });
         self.follow_accounts(io);
     }
 
     /// Applies the current cluster permissions to the interest of both sides.
     fn apply_permissions(&mut self, io: &mut Io<'_>) {
-        let Some(in_use) = &mut self.in_use else { return };
+        let Some(established) = &mut self.established else { return };
         let permissions = self.cluster.settings().permissions();
         self.interest.forget(|subject| !permissions.exports(subject));
-        in_use.link.filter.set(filter::Rules::Route(permissions.clone()));
-        in_use.encoder.set_permissions(permissions.clone());
-        in_use.permissions = permissions;
-        in_use.interest_sender.repeat();
+        established.link.filter.set(filter::Rules::Route(permissions.clone()));
+        established.encoder.set_permissions(permissions.clone());
+        established.permissions = permissions;
+        established.interest_sender.repeat();
         self.notify(io);
     }
 
@@ -241,7 +247,8 @@ impl Route {
 
     /// Follows the interest of exactly those accounts that this route carries.
     fn follow_accounts(&mut self, io: &mut Io<'_>) {
-        let Some(Established { registration, encoder, interest_sender, .. }) = &mut self.in_use
+        let Some(Established { registration, encoder, interest_sender, .. }) =
+            &mut self.established
         else {
             return;
         };
@@ -251,6 +258,7 @@ impl Route {
             let has_moved = matches!(place, Place::Pool(_)) && dedicated.contains(&account.name);
             !has_moved && settings.tells(&account.name, place)
         };
+
         let mut lines = Vec::new();
         interest_sender.retract(wanted, |account, subscription| {
             encoder.notify(&mut lines, &account.name, &subscribed(subscription), 0, true);
@@ -269,11 +277,12 @@ impl Route {
 
     /// Sends pending interest changes to the peer.
     pub fn notify(&mut self, io: &mut Io<'_>) {
-        let Some(Established { encoder, interest_sender, .. }) = &mut self.in_use else {
+        let Some(Established { encoder, interest_sender, .. }) = &mut self.established else {
             return;
         };
         interest_sender.notify(io, |out, account, change, again| {
-            let (what, count) = (subscribed(change.like), change.counts.here());
+            let what = subscribed(change.like);
+            let count = change.counts.here();
             let encode =
                 if again { RouteInterestEncoder::repeat } else { RouteInterestEncoder::notify };
             encode(encoder, out, &account.name, &what, count, change.known)
@@ -293,7 +302,7 @@ impl Route {
         input::read(self, fanout, io, input).0
     }
 
-    /// Reports an event of this connection to the engine, and carries out the resulting orders.
+    /// Reports an event of this connection to the engine, and carries out the resulting commands.
     fn call_engine(
         &mut self,
         io: &mut Io<'_>,
@@ -307,7 +316,8 @@ impl Route {
         let options = self.link_state.server.core().options();
         let cluster = &options.cluster;
         let (user, password) = (&cluster.username, &cluster.password);
-        let (tls, secured) = (cluster.tls.as_ref(), self.link_state.secured.as_ref());
+        let tls = cluster.tls.as_ref();
+        let secured = self.link_state.secured.as_ref();
         let by_certificate = certificate_decides(tls, secured, user, &options.routes);
         let presented = (&*connect.user, &*connect.pass);
         let check = self.login.begin_simple(presented, (user, password), by_certificate);
@@ -330,8 +340,8 @@ impl Route {
     /// Cleans up after the connection has closed.
     pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
         self.interest.forget_all();
-        if let Some(in_use) = self.in_use.take() {
-            in_use.interest_sender.end();
+        if let Some(established) = self.established.take() {
+            established.interest_sender.end();
         }
         io.hand_over_now();
         self.link_state.ended(cause);
@@ -356,28 +366,28 @@ impl LinkInput for Route {
     fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
         match op {
             Op::Subscribe(what) | Op::Unsubscribe(what) => {
-                let Some(in_use) = &self.in_use else {
+                let Some(established) = &self.established else {
                     return self.link_state.close(io, ClosedState::ProtocolViolation);
                 };
-                let account = match &in_use.registration.place {
+                let account = match &established.registration.place {
                     Place::Account(account) => account.as_bytes(),
                     _ => what.account,
                 };
                 if matches!(op, Op::Unsubscribe(_)) {
                     return self.interest.unsubscribe(account, &what);
                 }
-                if !in_use.permissions.exports(what.subject) {
+                if !established.permissions.exports(what.subject) {
                     return;
                 }
                 let server = &self.link_state.server;
-                if !self.interest.subscribe(server.core(), &in_use.link, account, &what) {
+                if !self.interest.subscribe(server.core(), &established.link, account, &what) {
                     if server.gateways().is_some() {
                         // A remote cluster learns this whole cluster's interest from the one server
                         // it dials, so that server needs the account.
                         self.interest.fetch_account(server.core(), account);
                     }
-                    let (account, subject) =
-                        (String::from_utf8_lossy(account), String::from_utf8_lossy(what.subject));
+                    let account = String::from_utf8_lossy(account);
+                    let subject = String::from_utf8_lossy(what.subject);
                     self.link_state.log(
                         Level::Debug,
                         format_args!(
@@ -420,15 +430,17 @@ impl LinkInput for Route {
         input: &mut Input<'_>,
         message: &link::Message<'_>,
     ) {
-        let Some(in_use) = &self.in_use else { return };
+        let Some(established) = &self.established else { return };
         self.interest.flush();
-        let account = match &in_use.registration.place {
+        let account = match &established.registration.place {
             Place::Account(account) => account.as_bytes(),
             _ => message.account,
         };
-        let (state, server) = (&self.link_state, &self.link_state.server);
+        let state = &self.link_state;
+        let server = &state.server;
         let Some(account) = self.interest.account(server.core(), account) else { return };
         self.traffic.add(fanout, state, account, message.payload.len());
+
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let mut origin =
             Origin { cluster: message.origin, ..Origin::link(Kind::Router, state.id, &queues) };
@@ -438,17 +450,20 @@ impl LinkInput for Route {
                 account.take_gateway_reply(|hash| server.gateway_to(hash), reply, None)
             });
         let share = &mut || input.slice(start, len);
+
         if message.routed_by().starts_with(b"_GR_.") {
             // The reply to a request that a client of this server has sent to another cluster.
-            let leads = server.gateways().map(|own| own.leads(server.core(), message.routed_by()));
-            let Some(ReplyRoute::Here(subject)) = leads else { return };
+            let reply_route =
+                server.gateways().map(|own| own.route_reply(server.core(), message.routed_by()));
+            let Some(ReplyRoute::Here(subject)) = reply_route else { return };
             message = message.routed_to(subject);
             origin.redirected = true;
         }
+
         if may_be_traced(&message) {
             let subject = message.shown_as();
             // The route's import permissions apply to the trace destination.
-            let allows = |to: &[u8]| in_use.permissions.imports(to);
+            let allows = |to: &[u8]| established.permissions.imports(to);
             state.deliver_traced(fanout, io, account, &origin, &message, subject, allows, share);
         } else {
             fanout.deliver(io.stager, account, &origin, &message, share);

@@ -1,7 +1,7 @@
 //! All routes of this server: the route engine behind a lock, and the thread that runs its timers.
 //!
 //! Connections call [`Cluster::with`] during the handshake and when they close, never for a
-//! message. The engine's orders for other connections are carried out by their reactors
+//! message. The engine's commands for other connections are carried out by their reactors
 //! ([`Message::RunCommands`]).
 
 use crate::base::advertise::connect_urls;
@@ -128,8 +128,9 @@ pub(crate) fn settings(
 ) -> Settings {
     let own = server.core().info();
     let cluster = &options.cluster;
-    let (mut host, mut port, mut ip) =
-        (cluster.host.clone(), i64::from(address.port()), String::new());
+    let mut host = cluster.host.clone();
+    let mut port = i64::from(address.port());
+    let mut ip = String::new();
     if !cluster.advertise.is_empty()
         && let Ok(advertised) =
             crate::base::advertise::parse_host_port(&cluster.advertise, address.port())
@@ -137,6 +138,7 @@ pub(crate) fn settings(
         (host, port) = advertised;
         ip = format!("nats-route://{}/", crate::base::advertise::join_host_port(&host, port));
     }
+
     let permissions = cluster.permissions.as_ref();
     let tls = cluster.tls.is_some();
     // Peers pass these URLs on to their clients, so `no_advertise` withholds them.
@@ -181,6 +183,7 @@ pub(crate) fn settings(
         route_pool_size: cluster.pool_size.max(0),
         ..Info::default()
     };
+
     let mut pinned_accounts = cluster.pinned_accounts.clone();
     let system = server.core().system_account_name();
     if cluster.pool_size > 0 && !system.is_empty() && !pinned_accounts.contains(&system) {
@@ -254,6 +257,7 @@ impl Cluster {
             let woken: Vec<(usize, Token)> = effects.iter().filter_map(place).collect();
             (result, effects, woken)
         };
+
         for (reactor, token) in woken {
             server.reactors.send_to(reactor, Message::RunCommands(token));
         }
@@ -313,6 +317,7 @@ impl Cluster {
         if server.gateways().is_some() || server.leafnodes().is_some() {
             server.reactors.notify_all(|| Message::PeersChanged);
         }
+
         let options = server.core().options();
         // Held to the end, so that the INFO of clients is made from the latest list.
         let mut known = self.peer_urls.lock();
@@ -321,6 +326,7 @@ impl Cluster {
             urls[0].extend(peer.connect_urls);
             urls[1].extend(peer.ws_connect_urls);
         }
+
         if urls != *known {
             self.had_websocket_peers.fetch_or(!urls[1].is_empty(), Ordering::Relaxed);
             let own = own_connect_urls(server.core(), &options);
@@ -335,7 +341,8 @@ impl Cluster {
     /// Returns the client URLs of the other servers, for WebSocket or for the client port.
     pub fn peer_urls(&self, websocket: bool) -> Vec<String> {
         let [plain, over_websocket] = &*self.peer_urls.lock();
-        if websocket { over_websocket } else { plain }.iter().cloned().collect()
+        let urls = if websocket { over_websocket } else { plain };
+        urls.iter().cloned().collect()
     }
 
     /// Whether another server has ever announced a WebSocket URL.
@@ -344,7 +351,7 @@ impl Cluster {
     }
 
     /// Records the reactor and token of a connection.
-    pub fn place(&self, id: ConnectionId, reactor: usize, token: Token) {
+    pub fn record_connection(&self, id: ConnectionId, reactor: usize, token: Token) {
         self.engine.lock().places.insert(id, (reactor, token));
     }
 
@@ -378,7 +385,7 @@ impl Cluster {
         self.peers_changed(server);
     }
 
-    /// Takes the engine's pending orders for a connection.
+    /// Takes the engine's pending commands for a connection.
     pub fn take_commands(&self, id: ConnectionId) -> Vec<Command> {
         self.engine.lock().routes.take_commands(id)
     }
@@ -405,7 +412,7 @@ impl Cluster {
     }
 
     /// Runs the engine's timers until [`Cluster::stop`].
-    pub fn keep_time(&self, server: &Arc<ServerConnections>) {
+    pub fn run_timers(&self, server: &Arc<ServerConnections>) {
         loop {
             self.with(server, |routes, now| routes.tick(now));
             let mut engine = self.engine.lock();
@@ -436,7 +443,8 @@ impl Cluster {
 
 /// Dials another server on a new thread.
 fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpoint) {
-    let (own, again) = (server.clone(), dialed.clone());
+    let own = server.clone();
+    let again = dialed.clone();
     let thread = std::thread::Builder::new().name("dial".to_owned());
     let started = thread.spawn(move || dial_route(&own, dialed, &endpoint));
     if let Err(e) = started
@@ -455,6 +463,7 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
     let own = interface_addresses();
     let is_own =
         |address: &SocketAddr| address.port() == port && own.contains(&address.ip().to_canonical());
+
     match dial(name, server.core().random_below(u64::MAX), DIAL_TIMEOUT, is_own) {
         Ok(socket) => {
             let dialed = Dialed { dial: wanted, name: name.clone() };

@@ -7,7 +7,7 @@ use jetstream::config::ConsumerConfig;
 
 /// The consumers of one session. A filter that ends in `/#` has two.
 pub(super) const MAX_CONSUMERS: usize = 1_024;
-/// The sum of `max_ack_pending` up to which consumers get what is configured. The reference refuses
+/// The sum of `max_ack_pending` up to which consumers get what is configured. The Go server refuses
 /// more.
 const FULL_ACK_PENDING: u16 = u16::MAX;
 /// The `max_ack_pending` of the consumers beyond that sum.

@@ -22,7 +22,7 @@ pub(super) enum Purpose {
     /// A stream lookup or creation: the stream's index, and `true` for a creation.
     Stream(usize, bool),
     /// A step of the migration from older servers.
-    TakeOver,
+    Migration,
     /// Loading the session record.
     Load,
     /// Storing the session record.
@@ -67,7 +67,7 @@ pub(super) struct SessionContext {
     backlog: VecDeque<(u64, Request)>,
     /// When each removal marker is to be deleted, and its sequence; oldest first.
     markers: VecDeque<(u64, u64)>,
-    /// Their sequences. Every new subscription that matches a marker finds it again.
+    /// The sequences in `markers`. Every new subscription that matches a marker finds it again.
     marked: HashSet<u64, RandomState>,
     sent: usize,
     last_id: u64,
@@ -109,7 +109,8 @@ impl SessionContext {
     pub(super) fn ask(&mut self, session: Option<IdHash>, purpose: Purpose, request: Request) {
         self.last_id += 1;
         let id = self.last_id;
-        let (kind, subject) = (request.kind, request.subject.clone());
+        let kind = request.kind;
+        let subject = request.subject.clone();
         self.requested.insert(id, PendingRequest { session, purpose, kind, subject });
         self.backlog.push_back((id, request));
         self.send_some();

@@ -8,8 +8,8 @@ use super::budget::ConsumerBudget;
 use super::context::{Purpose, SessionContext};
 use super::retained::RetainedMessages;
 use super::{
-    ApiResponse, Connect, Consumer, ConsumerConfig, Effect, Failure, Granted, IdHash, Job, Outcome,
-    RequestedFilter, Restored, Session, Step, Subscribe, Takeover, Task,
+    ApiResponse, Connect, Consumer, ConsumerConfig, Effect, Failure, FlowStep, Granted, IdHash,
+    Job, Outcome, RequestedFilter, Restored, Session, Subscribe, Takeover, Task,
 };
 use crate::connections::mqtt::api::{self, code};
 use crate::connections::mqtt::names::{
@@ -45,8 +45,8 @@ enum Stage {
 struct Needed {
     /// The filter's number; `None` for the consumer of PUBREL packets.
     filter: Option<usize>,
-    /// Its key in the record; empty for shared subscriptions, whose consumers follow from group and
-    /// filter.
+    /// The consumer's key in the record; empty for shared subscriptions, whose consumers follow
+    /// from group and filter.
     sid: String,
     config: ConsumerConfig,
     is_new: bool,
@@ -114,7 +114,7 @@ impl Flow {
         }
     }
 
-    /// Whether it waits for a reply.
+    /// Whether the flow waits for a reply.
     pub(super) fn waits(&self) -> bool {
         !self.is_ready
     }
@@ -133,7 +133,10 @@ impl Flow {
     }
 
     fn load_again(&mut self) {
-        (self.stage, self.record, self.sequence, self.present) = (Stage::Load, None, 0, false);
+        self.stage = Stage::Load;
+        self.record = None;
+        self.sequence = 0;
+        self.present = false;
     }
 
     /// Whether the loaded record shows that a client on another server has taken the session.
@@ -170,7 +173,7 @@ impl Flow {
         match purpose {
             Purpose::Nothing
             | Purpose::Stream(..)
-            | Purpose::TakeOver
+            | Purpose::Migration
             | Purpose::Swept
             | Purpose::SweptList(_) => return,
             Purpose::Load => match response {
@@ -218,6 +221,7 @@ impl Flow {
                 }
             }
         }
+
         self.open -= 1;
         self.is_ready = self.open == 0 || self.stage == Stage::Retaining;
     }
@@ -241,21 +245,22 @@ impl Flow {
     }
 
     /// Resumes the job, all of whose requests are answered.
-    pub(super) fn step(&mut self, session: &mut Session, context: &mut SessionContext) -> Step {
+    pub(super) fn step(&mut self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
         let connection = self.job.connection;
         if let Task::Left(leave) = &mut self.job.work {
-            return Step::Left(connection, std::mem::take(leave));
+            return FlowStep::Left(connection, std::mem::take(leave));
         }
         if self.stage == Stage::Begin
             && let Some(step) = self.begin(session, context)
         {
             return step;
         }
+
         let step = if self.stage == Stage::Load {
             let domain = context.settings.session_domain.clone();
             self.stage = Stage::Loaded;
             self.ask(context, Purpose::Load, api::load_session(self.hash, &domain));
-            Step::Goes
+            FlowStep::Continue
         } else {
             match &self.job.work {
                 Task::Connect(connect) => self.connect(&connect.clone(), session, context),
@@ -270,17 +275,18 @@ impl Flow {
                 Task::Yield { server, resumes } => {
                     self.yield_to(server.clone(), *resumes, session, context)
                 }
-                Task::Left(_) => Step::Done,
+                Task::Left(_) => FlowStep::Done,
             }
         };
+
         self.is_ready =
-            self.open == 0 && self.stage != Stage::Retaining && matches!(step, Step::Goes);
+            self.open == 0 && self.stage != Stage::Retaining && matches!(step, FlowStep::Continue);
         step
     }
 
     /// Takes the first step. Returns `None` if the job continues at once, with or without loading
     /// the record.
-    fn begin(&mut self, session: &mut Session, context: &mut SessionContext) -> Option<Step> {
+    fn begin(&mut self, session: &mut Session, context: &mut SessionContext) -> Option<FlowStep> {
         let connection = self.job.connection;
         self.stage = Stage::Load;
         match &self.job.work {
@@ -288,23 +294,23 @@ impl Flow {
                 let old = session.connection?;
                 session.evicting = Some(old);
                 self.is_ready = false;
-                return Some(Step::Evict(old, Some(connection)));
+                return Some(FlowStep::Evict(old, Some(connection)));
             }
-            // Ignore orders from a connection that has lost its session.
+            // Ignore commands from a connection that has lost its session.
             Task::Subscribe(_) | Task::Unsubscribe(_) if session.connection != Some(connection) => {
-                return Some(Step::Done);
+                return Some(FlowStep::Done);
             }
             Task::Subscribe(subscribe) if !subscribe.recorded => {
                 self.granted = vec![Granted::default(); subscribe.filters.len()];
                 self.stage = Stage::Saved;
             }
             Task::End { .. } | Task::Expire | Task::Rest { .. } if session.connection.is_some() => {
-                return Some(Step::Done);
+                return Some(FlowStep::Done);
             }
             Task::End { has_consumers: false, has_staged: false } if session.sequence > 0 => {
                 let request = api::delete_message(SESSIONS, session.sequence);
                 self.ask(context, Purpose::Nothing, request);
-                return Some(Step::Done);
+                return Some(FlowStep::Done);
             }
             _ => {}
         }
@@ -318,10 +324,11 @@ impl Flow {
         connect: &Connect,
         session: &mut Session,
         context: &mut SessionContext,
-    ) -> Step {
+    ) -> FlowStep {
         let connection = self.job.connection;
         if let Some(failure) = self.failure.take() {
-            let (id, account) = (&connect.client_id, &context.settings.account);
+            let id = &connect.client_id;
+            let account = &context.settings.account;
             let text = match self.stage {
                 Stage::Saved => {
                     format!("unable to persist session {id:?} (seq={}): {failure}", self.sequence)
@@ -329,38 +336,43 @@ impl Flow {
                 _ => format!("{failure} for account {account:?}, session {id:?}"),
             };
             context.notify(connection, Outcome::Failed(text));
-            return Step::Done;
+            return FlowStep::Done;
         }
+
         match self.stage {
             Stage::Loaded => {
                 let known = self.record.as_ref().filter(|record| !record.id.is_empty());
                 if known.is_some_and(|record| *record.id != *connect.client_id) {
-                    let (id, account) = (&connect.client_id, &context.settings.account);
+                    let id = &connect.client_id;
+                    let account = &context.settings.account;
                     let text = format!(
                         "stored session does not match client ID for account {account:?}, session \
                          {id:?}"
                     );
                     context.notify(connection, Outcome::Collision(text));
-                    return Step::Done;
+                    return FlowStep::Done;
                 }
+
                 if self.has_moved(context)
                     && let Some(record) = self.record.as_ref().filter(|it| it.mqtt5.has_will)
-                    && !std::mem::replace(&mut self.has_requested_takeover, true)
+                    && !self.has_requested_takeover
                 {
+                    self.has_requested_takeover = true;
                     let server = context.settings.server.clone();
                     let resumes = resumes(connect, record, context.now);
                     let request = Takeover::Request { server, resumes };
                     context.effect(Effect::Takeover(record.origin.clone(), self.hash, request));
                     self.stage = Stage::TakingOver;
-                    return Step::TakesOver;
+                    return FlowStep::TakesOver;
                 }
+
                 self.prepare(connect, context);
                 self.stage = Stage::Prepared;
-                Step::Goes
+                FlowStep::Continue
             }
             Stage::Prepared => {
                 self.save(context);
-                Step::Goes
+                FlowStep::Continue
             }
             _ => {
                 session.connection = Some(connection);
@@ -368,7 +380,7 @@ impl Flow {
                 session.settle_will(self.present, context);
                 let restored = self.restored(context.settings.consumers);
                 context.notify(connection, Outcome::Connected { present: self.present, restored });
-                Step::Done
+                FlowStep::Done
             }
         }
     }
@@ -393,6 +405,7 @@ impl Flow {
             }
             None => Record::default(),
         };
+
         record.origin.clone_from(&context.settings.server);
         record.id = connect.client_id.to_string();
         record.clean = connect.ends;
@@ -438,6 +451,7 @@ impl Flow {
                 consumers: consumers.collect(),
             }
         };
+
         let shared = record.mqtt5.shared_subscriptions().map(|(group, filter, qos)| {
             let consumers = if qos > 0 { settings.shared(group, filter) } else { Vec::new() };
             let options = record.mqtt5.options.get(&subscription_key(Some(group), filter));
@@ -449,6 +463,7 @@ impl Flow {
                 consumers: consumers.iter().map(Consumer::of).collect(),
             }
         });
+
         record.subs.iter().map(restore).chain(shared).collect()
     }
 
@@ -474,7 +489,7 @@ impl Flow {
         subscribe: &Subscribe,
         session: &mut Session,
         context: &mut SessionContext,
-    ) -> Step {
+    ) -> FlowStep {
         let connection = self.job.connection;
         if self.stage == Stage::Loaded && self.record.is_none() {
             self.fail("the session record is gone".to_owned());
@@ -482,13 +497,14 @@ impl Flow {
         if let Some(failure) = self.failure.take() {
             let text = format!("unable to persist session (seq={}): {failure}", self.sequence);
             context.notify(connection, Outcome::Failed(text));
-            return Step::Done;
+            return FlowStep::Done;
         }
+
         match self.stage {
             Stage::Loaded => {
                 self.create_consumers(subscribe, context);
                 self.stage = Stage::Prepared;
-                Step::Goes
+                FlowStep::Continue
             }
             Stage::Prepared => {
                 if self.record_subscriptions(&subscribe.filters, context) {
@@ -496,7 +512,7 @@ impl Flow {
                 } else {
                     self.stage = Stage::Saved;
                 }
-                Step::Goes
+                FlowStep::Continue
             }
             Stage::Saved => {
                 if subscribe.recorded {
@@ -509,10 +525,11 @@ impl Flow {
                     wanted.retained && !refused
                 });
                 self.retaining.begin(wants.map(|(at, wanted)| (at, wanted.filter.as_str())));
+
                 let more = !self.retaining.is_done();
                 context.notify(connection, Outcome::Subscribed { granted, more });
                 if !more {
-                    return Step::Done;
+                    return FlowStep::Done;
                 }
                 self.stage = Stage::Retaining;
                 self.retain(session, context)
@@ -532,6 +549,7 @@ impl Flow {
             ConsumerBudget::beside(record.cons.values().chain(&record.pubrel).chain(&shared));
         let size = |key: &String| key.len() + FILTER_OVERHEAD_BYTES;
         let mut bytes: usize = record.subs.keys().chain(record.mqtt5.shared.keys()).map(size).sum();
+
         for (at, wanted) in filters.iter().enumerate() {
             let refuse = |flow: &mut Flow, text: String| {
                 if let Some(granted) = flow.granted.get_mut(at) {
@@ -546,6 +564,7 @@ impl Flow {
                 }
                 bytes += size(&key);
             }
+
             if let Some(group) = &wanted.group {
                 if wanted.qos > 0 {
                     let is_counted = record.mqtt5.shared.get(&key).is_some_and(|qos| *qos > 0);
@@ -562,6 +581,7 @@ impl Flow {
                 }
                 continue;
             }
+
             if wanted.qos == 0 {
                 for (sid, _) in parts(&wanted.filter) {
                     if let Some(old) = record.cons.remove(&sid) {
@@ -571,6 +591,7 @@ impl Flow {
                 }
                 continue;
             }
+
             let awaits_release = self.needed.iter().any(|needed| needed.filter.is_none());
             if wanted.qos == 2 && record.pubrel.is_none() && !awaits_release {
                 match budget.admit(settings.max_ack_pending) {
@@ -584,6 +605,7 @@ impl Flow {
                     }
                 }
             }
+
             for (sid, subject) in parts(&wanted.filter) {
                 let twice = self.needed.iter().any(|needed| needed.sid == sid);
                 if let Some(config) = record.cons.get(&sid) {
@@ -605,6 +627,7 @@ impl Flow {
                 }
             }
         }
+
         self.record = Some(record);
     }
 
@@ -617,6 +640,8 @@ impl Flow {
         let Some(mut record) = self.record.take() else { return false };
         let before = record.clone();
         let needed = std::mem::take(&mut self.needed);
+
+        // A filter is refused if any of its consumers is. QoS 2 also needs the PUBREL consumer.
         let release_refused = needed.iter().find(|needed| needed.filter.is_none());
         let release_refused = release_refused.and_then(|needed| needed.refused.clone());
         for needed in &needed {
@@ -630,6 +655,7 @@ impl Flow {
                 granted.refused.get_or_insert_with(|| text.clone());
             }
         }
+
         for needed in needed {
             let Needed { filter, sid, config, is_new, refused } = needed;
             let Some(at) = filter else {
@@ -650,6 +676,7 @@ impl Flow {
                 self.ask(context, Purpose::Nothing, request);
             }
         }
+
         for (wanted, granted) in filters.iter().zip(&self.granted) {
             if granted.refused.is_none() {
                 let key = subscription_key(wanted.group.as_deref(), &wanted.filter);
@@ -666,12 +693,13 @@ impl Flow {
                 all.insert(key, wanted.qos);
             }
         }
+
         let changed = record != before;
         self.record = Some(record);
         changed
     }
 
-    fn retain(&mut self, session: &mut Session, context: &mut SessionContext) -> Step {
+    fn retain(&mut self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
         let connection = self.job.connection;
         let is_taken_over = session
             .jobs
@@ -681,17 +709,18 @@ impl Flow {
             // The connection has lost the session or is about to, so stop loading retained
             // messages.
             self.retaining = RetainedMessages::default();
-            return if self.open == 0 { Step::Done } else { Step::Goes };
+            return if self.open == 0 { FlowStep::Done } else { FlowStep::Continue };
         }
+
         while let Some((purpose, request)) = self.retaining.next_request(self.open) {
             self.ask(context, purpose, request);
         }
         match self.retaining.take_batch(self.open) {
             Some((messages, done)) => {
                 context.notify(connection, Outcome::Retained { messages, done });
-                if done { Step::Done } else { Step::Goes }
+                if done { FlowStep::Done } else { FlowStep::Continue }
             }
-            None => Step::Goes,
+            None => FlowStep::Continue,
         }
     }
 
@@ -702,13 +731,14 @@ impl Flow {
         filters: &[String],
         session: &mut Session,
         context: &mut SessionContext,
-    ) -> Step {
+    ) -> FlowStep {
         let connection = self.job.connection;
         if let Some(failure) = self.failure.take() {
             let text = format!("unable to persist session (seq={}): {failure}", self.sequence);
             context.notify(connection, Outcome::Failed(text));
-            return Step::Done;
+            return FlowStep::Done;
         }
+
         if self.stage == Stage::Loaded
             && let Some(mut record) = self.record.take()
         {
@@ -726,13 +756,14 @@ impl Flow {
             self.record = Some(record);
             if self.found.contains(&true) {
                 self.save(context);
-                return Step::Goes;
+                return FlowStep::Continue;
             }
         }
+
         session.sequence = self.sequence;
         self.found.resize(filters.len(), false);
         context.notify(connection, Outcome::Unsubscribed(std::mem::take(&mut self.found)));
-        Step::Done
+        FlowStep::Done
     }
 
     // ---- the end of a session ----
@@ -744,13 +775,15 @@ impl Flow {
         resumes: bool,
         session: &mut Session,
         context: &mut SessionContext,
-    ) -> Step {
+    ) -> FlowStep {
         match self.stage {
             Stage::Loaded if self.has_moved(context) => session.supersede(context),
             Stage::Loaded => {
                 self.stage = Stage::Prepared;
                 session.evicting = session.connection;
-                return session.connection.map_or(Step::Goes, |old| Step::Evict(old, None));
+                return session
+                    .connection
+                    .map_or(FlowStep::Continue, |old| FlowStep::Evict(old, None));
             }
             Stage::Prepared => {
                 session.settle_will(resumes, context);
@@ -758,32 +791,39 @@ impl Flow {
                     self.ask(context, Purpose::Barrier, api::stream_info(stream));
                 }
                 self.stage = Stage::Saved;
-                return Step::Goes;
+                return FlowStep::Continue;
             }
             _ => {}
         }
+
         context.effect(Effect::Takeover(server, self.hash, Takeover::Done));
-        Step::Done
+        FlowStep::Done
     }
 
-    fn end(&mut self, session: &mut Session, context: &mut SessionContext) -> Step {
+    fn end(&mut self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
         session.sequence = 0;
         let has_ended = matches!(self.job.work, Task::End { .. }) && !self.has_moved(context);
-        let Some(record) = self.record.take() else { return Step::Done };
+        let Some(record) = self.record.take() else { return FlowStep::Done };
         if !has_ended && !record.mqtt5.is_expired(context.now) {
-            return Step::Done;
+            return FlowStep::Done;
         }
         self.clear(&record, context);
         let request = api::delete_message(SESSIONS, self.sequence);
         self.ask(context, Purpose::Remove, request);
-        Step::Goes
+        FlowStep::Continue
     }
 
-    fn rest(&mut self, expiry: u32, session: &mut Session, context: &mut SessionContext) -> Step {
+    fn rest(
+        &mut self,
+        expiry: u32,
+        session: &mut Session,
+        context: &mut SessionContext,
+    ) -> FlowStep {
         if self.has_moved(context) {
             session.supersede(context);
-            return Step::Done;
+            return FlowStep::Done;
         }
+
         let ms = u64::from(expiry) * 1000;
         match (self.stage, &mut self.record) {
             (Stage::Loaded, Some(record)) => {
@@ -793,13 +833,13 @@ impl Flow {
                 *lasts = Some(expiry);
                 *expires_at = Some(i64::try_from(at).unwrap_or(i64::MAX));
                 self.save(context);
-                Step::Goes
+                FlowStep::Continue
             }
-            (Stage::Loaded, None) => Step::Done,
+            (Stage::Loaded, None) => FlowStep::Done,
             _ => {
                 session.sequence = self.sequence;
                 // Add a second, because the record stores whole seconds.
-                Step::Rests(ms + 1000)
+                FlowStep::ExpiresIn(ms + 1000)
             }
         }
     }

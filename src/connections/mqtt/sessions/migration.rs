@@ -19,9 +19,9 @@ const RETAINED_SUBJECT: &str = "$MQTT.rmsgs";
 /// The number of attempts for a step that gets no response.
 const ATTEMPTS: u8 = 3;
 
-/// One request; its reply may lead to more.
+/// A request of the migration; its reply may lead to more steps.
 #[derive(Clone, Debug)]
-pub(super) enum Step {
+pub(super) enum MigrationStep {
     /// List the streams, from that offset.
     List(u64),
     /// Load the session record from this stream.
@@ -39,15 +39,17 @@ pub(super) enum Step {
 }
 
 /// Returns the migration steps for a retained messages stream with this configuration.
-pub(super) fn steps_for_retained(config: &Value) -> Vec<Step> {
+pub(super) fn steps_for_retained(config: &Value) -> Vec<MigrationStep> {
     let subjects = json!([format!("{RETAINED_PREFIX}>")]);
     let one_each = json!(1);
-    let (had, kept) = (config.get("subjects"), config.get("max_msgs_per_subject"));
+    let had = config.get("subjects");
+    let kept = config.get("max_msgs_per_subject");
     if config.get("mirror").is_some_and(|mirror| !mirror.is_null())
         || (had == Some(&subjects) && kept == Some(&one_each))
     {
         return Vec::new();
     }
+
     let (mut first, mut last) = (config.clone(), config.clone());
     for config in [&mut first, &mut last] {
         if let Some(config) = config.as_object_mut() {
@@ -59,81 +61,87 @@ pub(super) fn steps_for_retained(config: &Value) -> Vec<Step> {
     }
     // Set the per-subject limit last: while all messages share one subject, it would keep only one
     // of them.
-    vec![Step::Configure(first), Step::Next(0), Step::Configure(last)]
+    vec![MigrationStep::Configure(first), MigrationStep::Next(0), MigrationStep::Configure(last)]
 }
 
-impl Step {
+impl MigrationStep {
     fn request(&self, domain: &str) -> Request {
         match self {
-            Step::List(offset) => api::stream_names(*offset),
-            Step::Load(stream) => api::load_last(stream, stream),
-            Step::Store(_, hash, record) => api::save_session(*hash, domain, 0, record.clone()),
-            Step::Remove(stream) => api::delete_stream(stream),
-            Step::Configure(config) => api::update_stream(RETAINED, config),
-            Step::Next(sequence) => api::load_next(RETAINED, RETAINED_SUBJECT, *sequence),
-            Step::Retain(_, subject, body) => api::store(subject.clone(), body.clone()),
-            Step::Forget(sequence) => api::delete_message(RETAINED, *sequence),
+            MigrationStep::List(offset) => api::stream_names(*offset),
+            MigrationStep::Load(stream) => api::load_last(stream, stream),
+            MigrationStep::Store(_, hash, record) => {
+                api::save_session(*hash, domain, 0, record.clone())
+            }
+            MigrationStep::Remove(stream) => api::delete_stream(stream),
+            MigrationStep::Configure(config) => api::update_stream(RETAINED, config),
+            MigrationStep::Next(sequence) => api::load_next(RETAINED, RETAINED_SUBJECT, *sequence),
+            MigrationStep::Retain(_, subject, body) => api::store(subject.clone(), body.clone()),
+            MigrationStep::Forget(sequence) => api::delete_message(RETAINED, *sequence),
         }
     }
 
     /// Returns the steps that follow from the response.
-    fn next(self, response: Result<ApiResponse, Failure>) -> Result<Vec<Step>, String> {
+    fn next(self, response: Result<ApiResponse, Failure>) -> Result<Vec<MigrationStep>, String> {
         let response = match response {
             Ok(response) => response,
             Err(failure) if failure.is(code::NO_MESSAGE) => return Ok(Vec::new()),
             Err(failure) => return Err(failure.to_string()),
         };
         Ok(match self {
-            Step::List(offset) => {
+            MigrationStep::List(offset) => {
                 let names = response.streams.unwrap_or_default();
                 let next = offset + names.len() as u64;
-                let more = (next < response.total && !names.is_empty()).then_some(Step::List(next));
+                let more = (next < response.total && !names.is_empty())
+                    .then_some(MigrationStep::List(next));
                 let old = names.into_iter().filter(|name| name.starts_with(SESSION_PREFIX));
                 // Finish listing before deleting streams, which would shift the offsets.
-                more.into_iter().chain(old.map(Step::Load)).collect()
+                more.into_iter().chain(old.map(MigrationStep::Load)).collect()
             }
-            Step::Load(stream) => {
+            MigrationStep::Load(stream) => {
                 let message = response.message.unwrap_or_default();
                 let record = Record::decode(&message.payload()).map_err(|error| {
                     format!("unmarshal of session record in stream {stream:?}: {error}")
                 })?;
                 let hash = IdHash::of(&record.id);
-                vec![Step::Store(stream, hash, message.payload())]
+                vec![MigrationStep::Store(stream, hash, message.payload())]
             }
-            Step::Store(stream, ..) => vec![Step::Remove(stream)],
-            Step::Next(_) => {
+            MigrationStep::Store(stream, ..) => vec![MigrationStep::Remove(stream)],
+            MigrationStep::Next(_) => {
                 let Some(message) = response.message else { return Ok(Vec::new()) };
-                let (sequence, body) = (message.seq, message.payload());
+                let sequence = message.seq;
+                let body = message.payload();
                 let subject = subject_of_older(&body)
                     .map(|subject| format!("{RETAINED_PREFIX}{subject}"))
                     .filter(|subject| !subject.contains([' ', '\t', '\r', '\n']))
                     .filter(|subject| is_valid_literal_subject(subject.as_bytes()));
-                let taken = subject.map(|subject| Step::Retain(sequence, subject, body));
-                taken.into_iter().chain([Step::Next(sequence + 1)]).collect()
+                let taken = subject.map(|subject| MigrationStep::Retain(sequence, subject, body));
+                taken.into_iter().chain([MigrationStep::Next(sequence + 1)]).collect()
             }
-            Step::Retain(sequence, ..) => vec![Step::Forget(sequence)],
-            Step::Remove(_) | Step::Configure(_) | Step::Forget(_) => Vec::new(),
+            MigrationStep::Retain(sequence, ..) => vec![MigrationStep::Forget(sequence)],
+            MigrationStep::Remove(_) | MigrationStep::Configure(_) | MigrationStep::Forget(_) => {
+                Vec::new()
+            }
         })
     }
 }
 
 impl Sessions {
     /// Runs the next migration step, or starts serving clients if none is left.
-    pub(super) fn take_over(&mut self) {
+    pub(super) fn migrate(&mut self) {
         let Some((step, _)) = self.older.front() else { return self.streams_are_ready() };
-        self.streams = Streams::TakesOver;
+        self.streams = Streams::Migrating;
         let request = step.request(&self.context.settings.session_domain);
-        self.context.ask(None, Purpose::TakeOver, request);
+        self.context.ask(None, Purpose::Migration, request);
     }
 
     /// Handles the response to the current migration step.
-    pub(super) fn took_over(&mut self, response: Result<ApiResponse, Failure>) {
+    pub(super) fn migration_replied(&mut self, response: Result<ApiResponse, Failure>) {
         let Some((step, attempts)) = self.older.pop_front() else { return };
         if let Err(Failure::Other(_)) = response
             && attempts + 1 < ATTEMPTS
         {
             self.older.push_front((step, attempts + 1));
-            return self.take_over();
+            return self.migrate();
         }
         match step.next(response) {
             Ok(steps) => steps.into_iter().rev().for_each(|s| self.older.push_front((s, 0))),
@@ -142,13 +150,13 @@ impl Sessions {
                 self.context.effect(Effect::Log(Level::Warn, text));
             }
         }
-        self.take_over();
+        self.migrate();
     }
 
     /// Queues a search for old per-session streams if the sessions stream was just created.
     pub(super) fn look_for_older(&mut self, created: &str) {
         if created == SESSIONS {
-            self.older.push_back((Step::List(0), 0));
+            self.older.push_back((MigrationStep::List(0), 0));
         }
     }
 }

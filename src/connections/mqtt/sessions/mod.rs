@@ -69,7 +69,7 @@ pub struct Settings {
     pub session_domain: String,
     /// The number of replicas of each stream.
     pub replicas: usize,
-    /// Whether that number is configured.
+    /// Whether the number of replicas is configured.
     pub replicas_configured: bool,
     /// The settings for new consumers.
     pub consumers: ConsumerSettings,
@@ -82,22 +82,22 @@ pub struct Settings {
 pub struct Command {
     /// The id of the requesting connection.
     pub connection: u64,
-    /// Its session.
+    /// The session of the requesting connection.
     pub session: IdHash,
     /// The requested work.
     pub work: Work,
 }
 
-/// See [`Command`].
+/// The work that a [`Command`] requests.
 #[derive(Clone, Debug)]
 pub enum Work {
     /// An authenticated client requests its session. Answered by [`Outcome::Connected`] or a
     /// refusal.
     Connect(Connect),
-    /// It subscribes. Answered by [`Outcome::Subscribed`], then [`Outcome::Retained`] if that was
-    /// wanted.
+    /// The client subscribes. Answered by [`Outcome::Subscribed`], then [`Outcome::Retained`] if
+    /// that was wanted.
     Subscribe(Subscribe),
-    /// It unsubscribes from these filters. Answered by [`Outcome::Unsubscribed`].
+    /// The client unsubscribes from these filters. Answered by [`Outcome::Unsubscribed`].
     Unsubscribe(Vec<String>),
     /// The connection has sent a batch of retained messages and is ready for more.
     TookRetained,
@@ -114,9 +114,9 @@ pub struct Connect {
     pub start_clean: bool,
     /// The session ends with the connection.
     pub ends: bool,
-    /// Otherwise, the session expiry interval in seconds; `None` if it never expires.
+    /// The expiry interval in seconds of a session that outlives its connection; `None` for never.
     pub expiry: Option<u32>,
-    /// It has a will that a takeover does not simply discard, which is so in MQTT 5.
+    /// The client has a will that a takeover does not simply discard, which is so in MQTT 5.
     pub has_will: bool,
 }
 
@@ -137,7 +137,7 @@ pub struct Subscribe {
 pub struct RequestedFilter {
     /// The filter.
     pub filter: String,
-    /// 0, 1 or 2.
+    /// The QoS: 0, 1 or 2.
     pub qos: u8,
     /// Options of MQTT 5.
     pub options: StoredOptions,
@@ -150,9 +150,9 @@ pub struct RequestedFilter {
 /// The end of a connection.
 #[derive(Clone, Debug, Default)]
 pub struct Leave {
-    /// The session ends with it.
+    /// The session ends with the connection.
     pub ends: bool,
-    /// Otherwise, the session expiry interval in seconds; `None` if it never expires.
+    /// The expiry interval in seconds of a session that outlives its connection; `None` for never.
     pub expiry: Option<u32>,
     /// The session has consumers, or may have.
     pub has_consumers: bool,
@@ -160,7 +160,7 @@ pub struct Leave {
     pub has_staged: bool,
     /// The client has sent DISCONNECT.
     pub has_disconnected: bool,
-    /// To be published unless the client comes back in time.
+    /// The will to publish unless the client comes back in time.
     pub will: Option<DelayedWill>,
 }
 
@@ -169,24 +169,24 @@ pub struct Leave {
 pub struct DelayedWill {
     /// The delay.
     pub after_ms: u64,
-    /// What is to be published then, in this order.
+    /// The messages to publish after the delay, in this order.
     pub messages: Vec<Prepared>,
 }
 
 /// A message that can be published as it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prepared {
-    /// Its subject.
+    /// The message's subject.
     pub subject: String,
-    /// Its reply subject, or empty.
+    /// The reply subject, or empty.
     pub reply: String,
-    /// Its header.
+    /// The message's header.
     pub header: Vec<u8>,
-    /// Its payload.
+    /// The message's payload.
     pub payload: Vec<u8>,
 }
 
-/// The result of an order, sent to the connection.
+/// The result of a command, sent to the connection.
 #[derive(Clone, Debug)]
 pub enum Outcome {
     /// The client now owns the session.
@@ -198,11 +198,12 @@ pub enum Outcome {
     },
     /// The session of another client id has the same hash.
     Collision(String),
-    /// It cannot be connected, or a subscription cannot be stored: the connection ends.
+    /// The client cannot be connected, or a subscription cannot be stored: the connection ends.
     Failed(String),
     /// The client id is flapping between connections: the connection ends.
     Flapping,
-    /// Its successor on another server may have published already, so it is too late for its will.
+    /// The connection's successor on another server may have published already, so it is too late
+    /// for the will.
     Superseded,
     /// The result of a SUBSCRIBE.
     Subscribed {
@@ -229,29 +230,29 @@ pub struct Restored {
     pub filter: String,
     /// The group of a shared subscription.
     pub group: Option<String>,
-    /// 0, 1 or 2.
+    /// The QoS: 0, 1 or 2.
     pub qos: u8,
     /// Options of MQTT 5.
     pub options: StoredOptions,
-    /// Its consumers.
+    /// The subscription's consumers.
     pub consumers: Vec<Consumer>,
 }
 
 /// The result of subscribing to one filter.
 #[derive(Clone, Debug, Default)]
 pub struct Granted {
-    /// Why it was refused.
+    /// Why the filter was refused, if it was.
     pub refused: Option<String>,
-    /// Its consumers, including those that already existed.
+    /// The filter's consumers, including those that already existed.
     pub consumers: Vec<Consumer>,
 }
 
 /// A consumer for a subscription with QoS 1 or 2.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Consumer {
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
-    /// Its deliver subject.
+    /// The consumer's deliver subject.
     pub delivery: String,
 }
 
@@ -284,7 +285,7 @@ pub enum Effect {
     NotifyReplaced {
         /// The new connection.
         by: u64,
-        /// The old one.
+        /// The connection that is replaced.
         old: u64,
     },
     /// Remove the retained message of a subject.
@@ -303,7 +304,7 @@ pub enum Effect {
 /// The in-memory state of a session.
 #[derive(Default)]
 struct Session {
-    /// The id of the connection that owns it.
+    /// The id of the connection that owns the session.
     connection: Option<u64>,
     /// The stream sequence of the record, while a client is connected.
     sequence: u64,
@@ -370,7 +371,7 @@ pub struct Sessions {
     context: SessionContext,
     streams: Streams,
     /// The remaining steps of the migration from older servers, each with its number of attempts.
-    older: VecDeque<(migration::Step, u8)>,
+    older: VecDeque<(migration::MigrationStep, u8)>,
     sessions: HashMap<IdHash, Box<Session>, RandomState>,
     /// Client ids whose connection was recently taken over, with the time of the takeover.
     flappers: HashMap<IdHash, u64, RandomState>,
@@ -463,7 +464,7 @@ impl Sessions {
         self.advance(hash);
     }
 
-    /// Handles an order from a connection.
+    /// Handles a command from a connection.
     pub fn command(&mut self, command: Command, now: u64) {
         self.context.now = now;
         let Command { connection, session: hash, work } = command;
@@ -491,6 +492,7 @@ impl Sessions {
             }
             Work::Leave(leave) => return self.leave(hash, connection, Box::new(leave)),
         };
+
         let session = self.sessions.entry(hash).or_default();
         if matches!(task, Task::Connect(_)) {
             session.interrupt_retained();
@@ -514,6 +516,7 @@ impl Sessions {
             self.due.cancel(Due::Jailed(connection));
             return;
         }
+
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         if session.evicting == Some(connection) {
             // The new connection decides what becomes of the session.
@@ -560,6 +563,7 @@ impl Sessions {
         if self.is_stopping {
             return self.context.effect(Effect::Publish(messages));
         }
+
         let sizes = messages
             .iter()
             .map(|m| m.subject.len() + m.reply.len() + m.header.len() + m.payload.len());
@@ -571,6 +575,7 @@ impl Sessions {
             self.context.effect(Effect::Log(Level::Warn, text));
             return self.context.effect(Effect::Publish(messages));
         }
+
         session.will = Some(Box::new(PendingWill { messages, _charge: charge }));
         let lifetime = leave.expiry.map_or(u64::MAX, |seconds| u64::from(seconds) * 1000);
         self.due.set(Due::Will(hash), self.context.now.saturating_add(will.after_ms.min(lifetime)));
@@ -619,7 +624,7 @@ impl Sessions {
             None if matches!(purpose, Purpose::Stream(..)) => {
                 self.streams_replied(purpose, response);
             }
-            None if purpose == Purpose::TakeOver => self.took_over(response),
+            None if purpose == Purpose::Migration => self.migration_replied(response),
             None => self.swept(purpose, response),
             Some(hash) => {
                 if response.as_ref().is_err_and(|failure| failure.is(code::STREAM_NOT_FOUND)) {
@@ -724,33 +729,36 @@ impl Sessions {
                 session.flow = Some(flow);
                 return;
             }
+
             match flow.step(session, &mut self.context) {
-                Step::Goes => session.flow = Some(flow),
-                Step::Done if session.connection.is_some() => {
+                FlowStep::Continue => session.flow = Some(flow),
+                FlowStep::Done if session.connection.is_some() => {
                     self.due.cancel(Due::Will(hash));
                     self.due.cancel(Due::Expiry(hash));
                 }
-                Step::Done => {}
-                Step::Evict(old, by) => {
+                FlowStep::Done => {}
+                FlowStep::Evict(old, by) => {
                     self.flappers.insert(hash, self.context.now);
-                    self.context.effects.extend(by.map(|by| Effect::NotifyReplaced { by, old }));
+                    if let Some(by) = by {
+                        self.context.effect(Effect::NotifyReplaced { by, old });
+                    }
                     let text = by.is_none().then(|| REMOTE_TAKEOVER.to_owned());
                     self.context.effect(Effect::Expel(old, text));
                     session.flow = Some(flow);
                     self.due.set(Due::Eviction(hash, old), self.context.now + EVICTION_MS);
                 }
-                Step::TakesOver => {
+                FlowStep::TakesOver => {
                     session.flow = Some(flow);
                     let patience = self.context.settings.timeout_ms / 2;
                     self.due.set(Due::Takeover(hash), self.context.now + patience);
                 }
-                Step::Left(connection, leave) => {
+                FlowStep::Left(connection, leave) => {
                     // A connection that was refused never owned the session.
                     if self.sessions.get(&hash).is_some_and(|s| s.connection == Some(connection)) {
                         self.left(hash, connection, &leave);
                     }
                 }
-                Step::Rests(ms) => {
+                FlowStep::ExpiresIn(ms) => {
                     let at = self.context.now.saturating_add(ms);
                     self.due.set(Due::Expiry(hash), at);
                 }
@@ -776,19 +784,19 @@ impl Sessions {
 }
 
 /// The result of one step of a flow.
-enum Step {
-    /// It waits, or is to be called again.
-    Goes,
-    /// It has done its work.
+enum FlowStep {
+    /// The flow waits, or is to be called again.
+    Continue,
+    /// The flow has done its work.
     Done,
     /// The first connection has to leave for the second one, or for one on another server.
     Evict(u64, Option<u64>),
-    /// It waits for [`Takeover::Done`].
+    /// The flow waits for [`Takeover::Done`].
     TakesOver,
     /// The connection has left meanwhile.
     Left(u64, Box<Leave>),
-    /// It is done, and the session expires after this many milliseconds.
-    Rests(u64),
+    /// The flow is done, and the session expires after this many milliseconds.
+    ExpiresIn(u64),
 }
 
 impl Session {

@@ -34,7 +34,7 @@ pub(super) type Found = (usize, String, Retained);
 pub(super) struct RetainedMessages {
     /// Filters whose subjects are still to be listed, each with its offset.
     lists: VecDeque<(usize, String, u64)>,
-    /// Those that are being listed.
+    /// Filters whose subjects are being listed, each with its offset.
     listing: Vec<(usize, String, u64)>,
     /// Subjects whose messages are to be loaded.
     subjects: VecDeque<(usize, String)>,
@@ -107,6 +107,7 @@ impl RetainedMessages {
             Err(failure) if failure.is(code::NO_MESSAGE) => return None,
             Err(failure) => return Some(format!("error loading retained messages: {failure}")),
         };
+
         let subject = stored.subject.strip_prefix(RETAINED_PREFIX)?.to_owned();
         match Retained::decode(stored.header(), stored.payload()) {
             Ok(retained) if retained.payload.is_empty() => {

@@ -15,7 +15,7 @@ pub(super) enum Streams {
     /// This many replies are awaited; the first failure, if there was one.
     Requested(usize, Option<String>),
     /// The streams exist, and the data of older servers is being migrated to them.
-    TakesOver,
+    Migrating,
     /// The streams exist.
     Ready,
 }
@@ -75,7 +75,7 @@ impl Sessions {
     pub(super) fn streams_ready(&mut self) -> bool {
         match self.streams {
             Streams::Ready => true,
-            Streams::Requested(..) | Streams::TakesOver => false,
+            Streams::Requested(..) | Streams::Migrating => false,
             Streams::Unknown => {
                 let settings = &self.context.settings;
                 let domain = settings.domain.as_ref();
@@ -130,6 +130,7 @@ impl Sessions {
                 Some(format!("lookup {text} stream for account {account:?}: {failure}"))
             }
         };
+
         let Streams::Requested(open, failure) = &mut self.streams else { return };
         *open -= 1;
         if failure.is_none() {
@@ -138,8 +139,9 @@ impl Sessions {
         if *open > 0 {
             return;
         }
+
         match failure.take() {
-            None => self.take_over(),
+            None => self.migrate(),
             Some(text) => {
                 // The next client tries again.
                 self.streams = Streams::Unknown;

@@ -26,7 +26,7 @@ enum SweepTarget {
 
 /// One pass over a stream.
 pub(super) struct Sweep {
-    aim: SweepTarget,
+    target: SweepTarget,
     /// The offset of the next page of subjects; `None` after the last page.
     offset: Option<u64>,
     subjects: VecDeque<String>,
@@ -34,12 +34,12 @@ pub(super) struct Sweep {
 }
 
 impl Sweep {
-    fn new(aim: SweepTarget) -> Sweep {
-        Sweep { aim, offset: Some(0), subjects: VecDeque::new(), open: 0 }
+    fn new(target: SweepTarget) -> Sweep {
+        Sweep { target, offset: Some(0), subjects: VecDeque::new(), open: 0 }
     }
 
     fn stream(&self) -> &'static str {
-        match self.aim {
+        match self.target {
             SweepTarget::Ended => SESSIONS,
             SweepTarget::Forbidden(_) => RETAINED,
         }
@@ -73,11 +73,12 @@ impl Sessions {
                 let request = api::load_last(sweep.stream(), &subject);
                 self.context.ask(None, Purpose::Swept, request);
             }
+
             if sweep.open == 0
                 && let Some(offset) = sweep.offset.take()
             {
                 sweep.open += 1;
-                let filter = match sweep.aim {
+                let filter = match sweep.target {
                     SweepTarget::Ended => {
                         format!("$MQTT.sess.{}*", self.context.settings.session_domain)
                     }
@@ -86,6 +87,7 @@ impl Sessions {
                 let request = api::stream_subjects(sweep.stream(), &filter, offset);
                 self.context.ask(None, Purpose::SweptList(offset), request);
             }
+
             if sweep.open > 0 {
                 return;
             }
@@ -99,13 +101,14 @@ impl Sessions {
         sweep.open -= 1;
         // What cannot be read is left for the next time.
         let Ok(response) = response else { return self.sweep() };
+
         if let Purpose::SweptList(offset) = purpose {
             let subjects = response.state.and_then(|state| state.subjects).unwrap_or_default();
             let next = offset + subjects.len() as u64;
             sweep.offset = (next < response.total && !subjects.is_empty()).then_some(next);
             sweep.subjects.extend(subjects.into_keys());
         } else if let Some(message) = response.message {
-            match &sweep.aim {
+            match &sweep.target {
                 SweepTarget::Ended => self.end_if_left(&message),
                 SweepTarget::Forbidden(validate) => {
                     let subject = message.subject.strip_prefix(RETAINED_PREFIX).unwrap_or_default();
@@ -133,6 +136,7 @@ impl Sessions {
         if self.sessions.contains_key(&hash) {
             return;
         }
+
         let work = match (record.mqtt5.deadline(), record.mqtt5.expiry) {
             (Some(at), _) if at <= self.context.now => Task::Expire,
             _ if record.origin != self.context.settings.server => return,

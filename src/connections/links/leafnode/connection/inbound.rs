@@ -21,7 +21,8 @@ impl Leaf {
         if let Err(refusal) = check_cluster_name(&info.cluster) {
             return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
-        // Only the first one counts.
+
+        // Only the first INFO counts.
         if self.stage != Stage::AwaitsConnect || self.info.is_some() {
             if self.stage == Stage::AwaitsConnect
                 && (info.connect_info || !info.remote_account.is_empty())
@@ -31,6 +32,7 @@ impl Leaf {
             }
             return;
         }
+
         self.info = Some(Box::default());
         match self.configured_compression().negotiate(&info.compression) {
             Ok(committed) if committed.compresses() => {
@@ -50,6 +52,7 @@ impl Leaf {
         if self.stage != Stage::AwaitsConnect || self.connect.is_some() {
             return self.link_state.close(io, ClosedState::ProtocolViolation);
         }
+
         self.shared.update_details(|details| {
             details.name = connect.name.as_str().into();
             details.version = connect.version.as_str().into();
@@ -69,6 +72,7 @@ impl Leaf {
             o.jwt.clone_from(&connect.jwt);
         }
         self.connect = Some(Box::new(connect));
+
         let options = server.core().options();
         let own = &options.leafnode;
         let account =
@@ -80,6 +84,8 @@ impl Leaf {
         if let Some(key) = &vouched {
             self.shared.set_proxy_key(key);
         }
+
+        // Credentials in the leafnode block take precedence over the server's users.
         let o = &self.login.options;
         let is_own = !own.username.is_empty() || !own.nkey.is_empty();
         if is_own && own.proxy_required && vouched.is_none() {
@@ -127,6 +133,7 @@ impl Leaf {
                 found => self.check(io, found),
             };
         }
+
         let step = self.login.begin(&self.shared, LoginTrigger::FirstConnect);
         self.resume(io, step);
     }
@@ -222,16 +229,21 @@ impl Leaf {
             let rights =
                 |of: &Option<Arc<Permissions>>| of.as_ref().map(|p| p.configured().clone());
             let same = rights(&permissions) == rights(&self.permissions)
-                && self.in_use.as_ref().is_some_and(|in_use| in_use.account.id == account.id);
+                && self
+                    .established
+                    .as_ref()
+                    .is_some_and(|established| established.account.id == account.id);
             if !same {
                 self.link_state.close(io, ClosedState::ClientClosed);
             }
             return;
         };
+
         self.permissions.clone_from(&permissions);
         if let Some(time) = user.and_then(|user| user.token.as_ref()?.valid_for) {
             io.arm(TIMER_EXPIRY, millis(time));
         }
+
         let server = self.link_state.server.clone();
         let options = server.core().options();
         if !connect.account.is_empty() || connect.new_account {
@@ -246,12 +258,14 @@ impl Leaf {
             let text = "maximum account active connections exceeded";
             return self.link_state.refuse(io, text, ClosedState::MaxAccountConnectionsExceeded);
         }
-        if self.compression.1.is_none() {
+
+        if self.negotiated_compression.is_none() {
             let unknown = Mode::NotSupported;
             let knows = self.configured_compression() != unknown
                 && !["", unknown.name()].contains(&&*connect.compress_mode);
-            self.compression.1 = Some(if knows { Mode::Off } else { unknown });
+            self.negotiated_compression = Some(if knows { Mode::Off } else { unknown });
         }
+
         let configured = permissions.as_ref().map(|permissions| permissions.configured());
         let publish = lists(configured.and_then(|c| c.publish.as_ref()), true);
         let subscribe = lists(configured.and_then(|c| c.subscribe.as_ref()), false);
@@ -265,6 +279,7 @@ impl Leaf {
             ..self.own_info()
         };
         self.send_info(io, &welcome);
+
         let mut rules =
             rules::Rules::of_acceptor(publish.as_ref(), subscribe.as_ref(), &connect.deny_pub);
         if options.read_permissions {

@@ -9,39 +9,43 @@ use parser::compat::quote::quote_bytes;
 
 impl Leaf {
     pub(super) fn subscribe(&mut self, io: &mut Io<'_>, what: &Interest<'_>) {
-        let Some(in_use) = &self.in_use else {
+        let Some(established) = &self.established else {
             let text = "Authorization Violation";
             return self.link_state.refuse(io, text, ClosedState::ProtocolViolation);
         };
-        if *what.subject == *in_use.mark {
+        if *what.subject == *established.mark {
             // Our own loop detection subject came back: messages would circulate forever.
-            let text = loop_text(&in_use.account.name);
+            let text = loop_text(&established.account.name);
             self.delay = Some(Delay::LOOP);
             return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
         }
         let allowed = subject_has_wildcard(what.subject)
-            || in_use.rules.out.allow_interest(what.subject, what.queue);
+            || established.rules.out.allow_interest(what.subject, what.queue);
         if !allowed {
             return self.violation(io, "Subscription", what.subject);
         }
-        let max = in_use.max_subscriptions;
-        let cluster = &in_use.origin;
+
+        let max = established.max_subscriptions;
+        let cluster = &established.origin;
         let is_new = self.interest.weight(what.subject, what.queue, cluster) == 0;
         if is_new && usize::try_from(max).is_ok_and(|max| self.interest.count() >= max) {
             let text = "maximum subscriptions exceeded";
             self.link_state.log(Level::Error, format_args!("{text}"));
             return self.link_state.send_error(io, text);
         }
-        let what = Interest { origin: &in_use.origin, ..*what };
-        let account = in_use.account.name.as_bytes();
-        self.interest.subscribe(self.link_state.server.core(), &in_use.link, account, &what);
+
+        let what = Interest { origin: &established.origin, ..*what };
+        let account = established.account.name.as_bytes();
+        self.interest.subscribe(self.link_state.server.core(), &established.link, account, &what);
     }
 
     /// Handles a subscription or message that the peer has no permission for: a hub closes the
     /// connection, a spoke ignores it.
     #[cold]
     fn violation(&mut self, io: &mut Io<'_>, what: &str, subject: &[u8]) {
-        if self.in_use.as_ref().is_some_and(|in_use| in_use.link.hub) && !rules::is_mqtt(subject) {
+        if self.established.as_ref().is_some_and(|established| established.link.hub)
+            && !rules::is_mqtt(subject)
+        {
             let subject = String::from_utf8_lossy(subject);
             let line =
                 format_args!("{what} Violation on \"{subject}\" - Check other side configuration");
@@ -66,11 +70,11 @@ impl LinkInput for Leaf {
         match op {
             Op::Subscribe(what) => self.subscribe(io, &what),
             Op::Unsubscribe(what) => {
-                let Some(in_use) = &self.in_use else {
+                let Some(established) = &self.established else {
                     return self.link_state.close(io, ClosedState::ProtocolViolation);
                 };
-                let what = Interest { origin: &in_use.origin, ..what };
-                self.interest.unsubscribe(in_use.account.name.as_bytes(), &what);
+                let what = Interest { origin: &established.origin, ..what };
+                self.interest.unsubscribe(established.account.name.as_bytes(), &what);
             }
             Op::Pong => {
                 self.link_state.pong();
@@ -112,27 +116,31 @@ impl LinkInput for Leaf {
         input: &mut Input<'_>,
         message: &link::Message<'_>,
     ) {
-        let Some(in_use) = &self.in_use else { return };
+        let Some(established) = &self.established else { return };
         self.interest.flush();
+
         // The hub has already checked a routed reply under its original subject.
-        let is_trusted = in_use.link.is_dialed_hub();
+        let is_trusted = established.link.is_dialed_hub();
         let is_routed_reply = is_trusted && routed_reply(message.subject).is_some();
-        if !is_routed_reply && !in_use.rules.taken.allow_message(message.subject) {
-            let responses = in_use.link.responses.as_ref();
+        if !is_routed_reply && !established.rules.taken.allow_message(message.subject) {
+            let responses = established.link.responses.as_ref();
             if !responses.is_some_and(|a| a.lock().takes_reply(message.subject, Instant::now())) {
                 return self.violation(io, "Publish", message.subject);
             }
         }
-        let (state, server) = (&self.link_state, &self.link_state.server);
-        let (account, from) = (&in_use.account, Some(&in_use.link));
+
+        let state = &self.link_state;
+        let server = &state.server;
+        let account = &established.account;
+        let from = Some(&established.link);
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let (start, len) = (message.payload_start, message.payload_crlf.len());
         // A remembered route diverts whatever is published on the reply subject, so a spoke needs
         // all rights to it.
         let is_foreign = |subject: &[u8]| {
             !Sender::Leafnode.may_use_reply(subject)
-                || !in_use.rules.taken.allow_message(subject)
-                || !in_use.rules.out.allow_message(subject)
+                || !established.rules.taken.allow_message(subject)
+                || !established.rules.out.allow_message(subject)
         };
         let received = input::for_delivery(input.bytes(), message, !queues.is_empty(), |reply| {
             match routed_reply(reply) {
@@ -142,8 +150,9 @@ impl LinkInput for Leaf {
         });
         let Message { shown, reply, far_reply, .. } = received;
         let subject = received.shown_as();
+
         let mut mapped = Vec::new();
-        let change = match &in_use.mappings {
+        let change = match &established.mappings {
             Some(mappings) if shown.is_none() => {
                 mappings.map_into(subject, || fanout.random_bits(), &mut mapped)
             }
@@ -151,34 +160,37 @@ impl LinkInput for Leaf {
         };
         let is_mapped = !matches!(change, Mapped::Unchanged);
         self.traffic.add(fanout, state, account, message.payload.len());
+
         let mut origin = Origin {
-            spoke: !in_use.link.hub,
-            cluster: &in_use.link.cluster,
+            spoke: !established.link.hub,
+            cluster: &established.link.cluster,
             mapped: is_mapped,
             client: Some(&self.shared),
             ..Origin::link(Kind::Leaf, state.id, &queues)
         };
         let mut message = if is_mapped { received.routed_to(&mapped) } else { received };
-        if !in_use.trust.allows(server.core(), &in_use.link, &message) {
+        if !established.trust.allows(server.core(), &established.link, &message) {
             // The link stays: a wildcard subscription here draws the peer's own RAFT messages.
             let text = "Message dropped: its subject or reply subject is reserved for servers";
             return self.shared.limited_warn(text, format_args!("{text}"));
         }
 
-        let check = |of: &Permissions| requests::check_request(of, in_use.checks_reads, &message);
+        let check =
+            |of: &Permissions| requests::check_request(of, established.checks_reads, &message);
         let confined = match self.permissions.as_deref().map_or(Ok(None), check) {
             Ok(confined) => confined,
             Err(refusal) => {
                 // The link stays: its server cannot know this rule, and has other clients too.
                 server.core().stats.read_violations.fetch_add(1, Ordering::Relaxed);
-                let (quoted, text) = (quote_bytes(subject), &refusal.text);
+                let quoted = quote_bytes(subject);
+                let text = &refusal.text;
                 let line = format_args!("Publish Violation - Subject {quoted}: {text}");
                 self.shared.error_about(subject, line);
-                let (header, body) = refusal.reply(in_use.link.headers);
+                let (header, body) = refusal.reply(established.link.headers);
                 let owned = OwnedMessage::new(header.as_bytes(), body.as_bytes());
                 let error = owned.message(far_reply.unwrap_or(reply), b"");
                 let mut share = || owned.payload();
-                in_use.link.send(io.stager, account, &origin, &error, &[], &mut share);
+                established.link.send(io.stager, account, &origin, &error, &[], &mut share);
                 return;
             }
         };
@@ -188,11 +200,12 @@ impl LinkInput for Leaf {
         let share = &mut || {
             confined.as_ref().map_or_else(|| input.slice(start, len), OwnedMessage::payload)
         };
+
         if let Some(gateways) = server.gateways()
             && let Some(way) = routed_reply(message.routed_by())
         {
             // A reply to a request from another cluster, or from another server of this one.
-            match gateways.leads(server.core(), message.routed_by()) {
+            match gateways.route_reply(server.core(), message.routed_by()) {
                 ReplyRoute::Here(subject) => {
                     message = message.routed_to(subject);
                     origin.redirected = true;
@@ -208,11 +221,12 @@ impl LinkInput for Leaf {
                 }
             }
         }
-        if shown.is_some() && !in_use.rules.taken.allow_message(subject) {
+
+        if shown.is_some() && !established.rules.taken.allow_message(subject) {
             fanout.deliver_with_forbidden_subject(io.stager, account, &origin, &message, share);
         } else if may_be_traced(&message) {
             // The peer's publish permissions apply to the trace destination.
-            let allows = |to: &[u8]| in_use.rules.taken.allow_message(to);
+            let allows = |to: &[u8]| established.rules.taken.allow_message(to);
             state.deliver_traced(fanout, io, account, &origin, &message, subject, allows, share);
         } else {
             fanout.deliver(io.stager, account, &origin, &message, share);

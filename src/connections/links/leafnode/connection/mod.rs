@@ -91,7 +91,7 @@ enum Stage {
     AwaitsConnect,
     /// Waiting for the dialed server's first INFO.
     AwaitsInfo,
-    /// Waiting for its second INFO, which is compressed.
+    /// Waiting for the dialed server's second INFO, which is compressed.
     AwaitsCompressed,
     /// Waiting for the INFO that confirms the login.
     AwaitsWelcome,
@@ -158,13 +158,15 @@ pub struct Leaf {
     info: Option<Box<Info>>,
     interest: RemoteInterest,
     traffic: AccountTraffic,
-    in_use: Option<Box<Established>>,
+    established: Option<Box<Established>>,
     /// The reconnect delay, if an error calls for a special one.
     delay: Option<Delay>,
     /// Set if the connection runs over WebSocket.
     websocket: Option<OverWebsocket>,
-    /// This side's compression options as last seen, and the negotiated mode.
-    compression: (CompressionOptions, Option<Mode>),
+    /// This side's compression options as last seen.
+    compression_options: CompressionOptions,
+    /// The compression mode, once both sides have negotiated it.
+    negotiated_compression: Option<Mode>,
     /// A hash of the hub URLs and the payload limit that were last sent to the peer.
     advertised_urls: u64,
 }
@@ -240,13 +242,15 @@ impl Leaf {
         let own = own.filter(|interval| !interval.is_zero());
         let interval = own.unwrap_or(options.leafnode.ping_interval);
         let pings = options.link_pings(interval, options.leafnode.ping_max);
-        let websocket = is_websocket.then_some(match &upgraded {
-            Some(Upgraded { deflates: true, .. }) => OverWebsocket::Deflated,
-            _ => OverWebsocket::Plain,
-        });
+        let websocket = match &upgraded {
+            Some(Upgraded { deflates: true, .. }) => Some(OverWebsocket::Deflated),
+            _ if is_websocket => Some(OverWebsocket::Plain),
+            _ => None,
+        };
         let compresses = mode(&options.leafnode.compression, Mode::Auto).compresses()
             && dialed.is_none()
             && websocket != Some(OverWebsocket::Deflated);
+
         let mut link_state =
             LinkState::new(server.clone(), reactor, peer, Kind::Leaf, pings, dialed.is_none());
         link_state.rules.info_before_connect = compresses;
@@ -256,8 +260,9 @@ impl Leaf {
             // Room for the longest CONNECT, and for what the peer sends along with it.
             link_state.input_budget.set(link_state.rules.max_control_line.saturating_mul(2));
         }
+
         let (kind, connected_by) = if is_websocket {
-            link_state.is_over_websocket();
+            link_state.set_websocket();
             (ConnectionKind::LeafWebSocket, ConnectionType::LeafnodeWs)
         } else {
             (ConnectionKind::Leaf, ConnectionType::Leafnode)
@@ -275,12 +280,13 @@ impl Leaf {
                 shared.set_proxied(address);
             }
         }
+
         let nonce = if dialed.is_none() { server.core().nonce() } else { String::new() };
         let compression = dialed
             .as_ref()
             .map_or(&options.leafnode.compression, |d| &d.remote.options.compression);
-        let compression = (compression.clone(), None);
-        let limiter = match &dialed {
+        let compression_options = compression.clone();
+        let timeout = match &dialed {
             Some(dialed) => HANDSHAKE + dialed.remote.options.first_info_timeout,
             None => login_time(options.leafnode.auth_timeout),
         };
@@ -298,15 +304,17 @@ impl Leaf {
             info: None,
             interest: RemoteInterest::default(),
             traffic: AccountTraffic::default(),
-            in_use: None,
+            established: None,
             delay: None,
             websocket,
-            compression,
+            compression_options,
+            negotiated_compression: None,
             advertised_urls: 0,
         };
-        io.arm(TIMER_HANDSHAKE, millis(limiter));
+
+        io.arm(TIMER_HANDSHAKE, millis(timeout));
         if let Some(dialed) = &leaf.dialed
-            && !leaf.leafnodes.place(&dialed.remote, reactor, io.egress().token())
+            && !leaf.leafnodes.record_connection(&dialed.remote, reactor, io.egress().token())
         {
             // A reload removed or changed the remote during the dial.
             leaf.link_state.close(io, ClosedState::ClientClosed);
@@ -360,6 +368,7 @@ impl Leaf {
             info.compression = self.configured_compression().name().to_owned();
         }
         self.send_info(io, &info);
+
         if self.link_state.secured.is_none()
             && self.websocket.is_none()
             && let Some((tls, ..)) = self.acceptor_tls()
@@ -378,13 +387,14 @@ impl Leaf {
         if self.websocket == Some(OverWebsocket::Deflated) {
             return Mode::Off;
         }
-        mode(&self.compression.0, Mode::Auto)
+        mode(&self.compression_options, Mode::Auto)
     }
 
     /// Builds the INFO that this server sends to leafnodes.
     fn own_info(&self) -> Info {
         let server = &self.link_state.server;
-        let (own, options) = (server.core().info(), server.core().options());
+        let own = server.core().info();
+        let options = server.core().options();
         let Some(acceptor) = &self.leafnodes.acceptor else { return Info::default() };
         let named = server.cluster().is_none() || !options.cluster.name.is_empty();
         Info {
@@ -400,8 +410,8 @@ impl Leaf {
             auth_required: true,
             tls_required: self.websocket.is_none() && self.leafnodes.tls().accepted.is_some(),
             tls_verify: options.leafnode.tls.as_ref().is_some_and(|tls| tls.verify),
-            max_payload: self.in_use.as_ref().map_or(options.max_payload, |in_use| {
-                max_payload(server.core(), &in_use.account, &self.login)
+            max_payload: self.established.as_ref().map_or(options.max_payload, |established| {
+                max_payload(server.core(), &established.account, &self.login)
             }),
             jetstream: own.jetstream,
             ip: acceptor.url(),
@@ -426,7 +436,7 @@ impl Leaf {
         }
         match (self.dialed.is_some(), self.info.take()) {
             (true, None) => self.await_info(io),
-            (true, Some(info)) => self.agree(io, *info),
+            (true, Some(info)) => self.negotiate_compression(io, *info),
             (false, _) if self.stage == Stage::Securing => self.greet(io),
             (false, _) => {}
         }
@@ -443,9 +453,10 @@ impl Leaf {
         domain: &str,
     ) {
         let server = &self.link_state.server;
-        let (options, is_system) =
-            (server.core().options(), server.core().is_system_account(account));
-        let (own, defaults) = (&options.jetstream.domain, &options.default_js_domain);
+        let options = server.core().options();
+        let is_system = server.core().is_system_account(account);
+        let own = &options.jetstream.domain;
+        let defaults = &options.default_js_domain;
         let migrates = self
             .dialed
             .as_ref()
@@ -456,6 +467,7 @@ impl Leaf {
         if defaults.get(&account.name).is_some_and(String::is_empty) {
             return;
         }
+
         // A single server that dials has its own JetStream unless it was told to extend; a meta
         // group would not know it, and it would answer every request a second time.
         let can_share = if options.jetstream.enabled {
@@ -468,19 +480,22 @@ impl Leaf {
         if is_system && self.dialed.is_some() && options.shares_system_account_with_hub() {
             server.hub_event(HubEvent::SharesDomain(extends));
         }
+
         let notice = |text: std::fmt::Arguments<'_>| self.link_state.log(Level::Notice, text);
         if extends {
             return notice(format_args!(
                 "Extending JetStream domain \"{domain}\" as System Account connected"
             ));
         }
+
         let told = rules.told.clone();
         rules.separate_jetstream(is_system, own, domain);
         if self.dialed.is_none() && !is_system {
-            // As in the reference, the side that dials decides whether it uses this server's API:
+            // As in the Go server, the side that dials decides whether it uses this server's API:
             // it does with an empty `default_js_domain`, which this side need not have.
             rules.told = told;
         }
+
         if is_system && own != domain {
             notice(format_args!("JetStream not extended, domains differ"));
         }
@@ -529,6 +544,7 @@ impl Leaf {
                 self.dialed.is_some(),
             );
         }
+
         let hub_accounts = self.dialed.is_some().then(|| server.core().links.hub_accounts.clone());
         if let Some(names) = &hub_accounts {
             names.lock().insert(account.name.clone(), bound.remote_account.clone());
@@ -541,7 +557,7 @@ impl Leaf {
             isolated: bound.isolated,
             tls: self.link_state.secured.clone(),
             level: self.link_state.level.clone(),
-            uncompressed: self.compression.1.unwrap_or(Mode::Off).name(),
+            uncompressed: self.negotiated_compression.unwrap_or(Mode::Off).name(),
             ..Shown::new(self.link_state.peer, bound.server_id, bound.server_name)
         };
         let link = Arc::new(Link {
@@ -556,6 +572,7 @@ impl Leaf {
                 .map(|permissions| Mutex::new(delivery_filter::DeliveryFilter::new(permissions))),
             ..self.link_state.new_link(io, shown)
         });
+
         self.shared.update_details(|details| details.account.clone_from(&account.name));
         self.shared.set_takes_headers(bound.headers);
         account.leafnodes.fetch_add(1, Ordering::Relaxed);
@@ -570,6 +587,7 @@ impl Leaf {
                 events.leafnode_connected(&account);
             }
         }
+
         link.filter.set(filter::Rules::Leaf(rules.out.clone()));
         self.link_state.register(io, &link);
         let encoder =
@@ -585,7 +603,8 @@ impl Leaf {
         } else {
             link.cluster.clone()
         };
-        let in_use = Established {
+
+        let established = Established {
             link,
             account,
             mappings,
@@ -598,7 +617,7 @@ impl Leaf {
             trust: trust::PeerTrust::default(),
             max_subscriptions: -1,
         };
-        self.in_use = Some(Box::new(in_use));
+        self.established = Some(Box::new(established));
         self.stage = Stage::Established;
         self.apply_account(io);
     }
@@ -606,45 +625,50 @@ impl Leaf {
     /// Applies the account's mappings and payload limit, and sends the peer the interest that is
     /// not a subscription: service imports, mapping sources and the loop detection subject.
     fn apply_account(&mut self, io: &mut Io<'_>) {
-        let Some(in_use) = &mut self.in_use else { return };
-        let account = &in_use.account;
-        in_use.mappings = account.mappings();
-        in_use.max_subscriptions = limits_of(&self.login, account).max_subscriptions;
+        let Some(established) = &mut self.established else { return };
+        let account = &established.account;
+        established.mappings = account.mappings();
+        established.max_subscriptions = limits_of(&self.login, account).max_subscriptions;
         let is_on = self.link_state.server.core().settings().read_permissions;
         let restricted = self.permissions.as_ref().filter(|p| is_on && p.restrict_subscribe());
-        in_use.checks_reads = restricted.is_some();
-        self.shared.set_permissions(restricted, in_use.checks_reads);
+        established.checks_reads = restricted.is_some();
+        self.shared.set_permissions(restricted, established.checks_reads);
         let own = max_payload(self.link_state.server.core(), account, &self.login);
-        self.link_state.rules.max_payload =
-            if in_use.link.is_dialed_hub() { own.max(MAX_PAYLOAD_OF_HUB) } else { own }.into();
+        let limit =
+            if established.link.is_dialed_hub() { own.max(MAX_PAYLOAD_OF_HUB) } else { own };
+        self.link_state.rules.max_payload = limit.into();
+
         let services = account.service_imports();
         let services = services.iter().map(|service| service.subject().to_vec());
-        let mapped = in_use.mappings.iter().flat_map(|mappings| mappings.iter());
+        let mapped = established.mappings.iter().flat_map(|mappings| mappings.iter());
         let mut also: BTreeSet<Vec<u8>> =
             services.chain(mapped.map(|mapping| mapping.source().to_vec())).collect();
-        also.insert(in_use.mark.to_vec());
+        also.insert(established.mark.to_vec());
         if self.link_state.server.gateways().is_some() {
             // Replies to other clusters, which this server forwards.
             also.extend([b"_GR_.>".to_vec(), b"$GR.*.>".to_vec()]);
         }
+
         let mut lines = Vec::new();
-        in_use.encoder.also(&mut lines, also);
+        established.encoder.also(&mut lines, also);
         self.link_state.send(io, &lines);
         self.peers_changed(io);
     }
 
     /// Rechecks the login and reapplies the account after the account changed.
     pub fn account_changed(&mut self, io: &mut Io<'_>) {
-        let Some(in_use) = &self.in_use else { return };
-        if in_use.account.is_expired() {
+        let Some(established) = &self.established else { return };
+        if established.account.is_expired() {
             let reason = ClosedState::AuthenticationExpired;
             return self.link_state.refuse(io, "Account Authentication Expired", reason);
         }
-        if let (Some(user), Some(trust)) = (self.login.user(), in_use.account.trust()) {
+        if let (Some(user), Some(trust)) = (self.login.user(), established.account.trust()) {
             match validate(user, &trust) {
                 Verdict::Stays => {}
                 Verdict::Violation => return self.denied(io),
-                Verdict::Told(reason, text) => return self.link_state.refuse(io, text, reason),
+                Verdict::ClosedWithError(reason, text) => {
+                    return self.link_state.refuse(io, text, reason);
+                }
                 Verdict::Closed(reason) => return self.link_state.close(io, reason),
             }
         }
@@ -653,17 +677,17 @@ impl Leaf {
 
     /// Closes the connection if its account was removed or replaced.
     pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
-        let Some(in_use) = &self.in_use else { return };
-        let now = self.link_state.server.core().account(&in_use.account.name);
-        if now.is_none_or(|now| !Arc::ptr_eq(&now, &in_use.account)) {
+        let Some(established) = &self.established else { return };
+        let now = self.link_state.server.core().account(&established.account.name);
+        if now.is_none_or(|now| !Arc::ptr_eq(&now, &established.account)) {
             self.link_state.close(io, ClosedState::MissingAccount);
         }
     }
 
     /// Sends pending interest changes to the peer.
     pub fn notify(&mut self, io: &mut Io<'_>) {
-        let Some(in_use) = &mut self.in_use else { return };
-        let Established { encoder, interest_sender, origin, .. } = &mut **in_use;
+        let Some(established) = &mut self.established else { return };
+        let Established { encoder, interest_sender, origin, .. } = &mut **established;
         let interest = &self.interest;
         interest_sender.notify(io, |out, _, change, _| {
             let what = subscribed(change.like);
@@ -703,6 +727,7 @@ impl Leaf {
             }
             return Taken { used: 0, wanted: 1, more: false, secure: true };
         }
+
         let (taken, received) = input::read(self, fanout, io, input);
         if received.in_messages > 0 {
             self.shared.in_messages.fetch_add(received.in_messages, Ordering::Relaxed);
@@ -716,11 +741,12 @@ impl Leaf {
         let subscriptions = self.interest.count();
         self.interest.forget_all();
         let server = self.link_state.server.clone();
-        let account = self.in_use.take().map(|in_use| {
-            in_use.account.leafnodes.fetch_sub(1, Ordering::Relaxed);
-            in_use.interest_sender.end();
-            in_use.account
+        let account = self.established.take().map(|established| {
+            established.account.leafnodes.fetch_sub(1, Ordering::Relaxed);
+            established.interest_sender.end();
+            established.account
         });
+
         io.hand_over_now();
         let reason = self.link_state.ended(cause);
         if self.websocket.is_some() {
@@ -735,6 +761,7 @@ impl Leaf {
             }
             io.set_farewell(CloseReason { code: close_code(reason), reason: reason.text() });
         }
+
         server.core().leafnode_closed(&self.shared, reason, subscriptions);
         if let Some(events) = server.core().events() {
             let global = server.core().global_account();
@@ -743,8 +770,10 @@ impl Leaf {
                 events.connections_changed(account);
             }
         }
+
         if let Some(dialed) = &self.dialed {
-            let (place, delay) = (dialed.remote.place, self.delay.map(|delay| delay.time));
+            let place = dialed.remote.place;
+            let delay = self.delay.map(|delay| delay.time);
             if let Some(Delay { time, cause }) = self.delay {
                 let seconds = time.as_secs();
                 let text = format_args!(
@@ -752,7 +781,7 @@ impl Leaf {
                 );
                 self.link_state.log(Level::Error, text);
             }
-            self.leafnodes.displace(place, io.egress().token());
+            self.leafnodes.forget_connection(place, io.egress().token());
             self.leafnodes.with(|remotes, now| match self.stage {
                 Stage::Established => remotes.ended(place, delay, now),
                 _ if delay.is_some() => remotes.ended(place, delay, now),

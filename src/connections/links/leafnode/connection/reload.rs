@@ -20,7 +20,7 @@ pub(super) fn urls_hash(info: &Info) -> u64 {
 impl Leaf {
     /// Applies reloaded options and authenticates the peer again.
     pub fn reloaded(&mut self, io: &mut Io<'_>) {
-        if self.in_use.is_none() {
+        if self.established.is_none() {
             return;
         }
         let (tls, compression) = match &self.dialed {
@@ -35,9 +35,10 @@ impl Leaf {
                 (remote.tls.clone(), remote.options.compression.clone())
             }
         };
+
         self.link_state.check_pins(io, tls);
-        if compression != self.compression.0 {
-            self.compression.0 = compression;
+        if compression != self.compression_options {
+            self.compression_options = compression;
             self.change_compression(io);
         }
         self.apply_account(io);
@@ -49,10 +50,11 @@ impl Leaf {
 
     fn change_compression(&mut self, io: &mut Io<'_>) {
         let mode = self.configured_compression();
-        match after_reload(self.compression.1.unwrap_or(Mode::Off), mode) {
+        match after_reload(self.negotiated_compression.unwrap_or(Mode::Off), mode) {
             AfterReload::Keep => {}
             AfterReload::ChangeLevel => {
-                let thresholds = (mode == Mode::Auto).then(|| thresholds(&self.compression.0));
+                let thresholds =
+                    (mode == Mode::Auto).then(|| thresholds(&self.compression_options));
                 self.link_state.change_level(mode, thresholds);
             }
             AfterReload::Reconnect => self.link_state.close(io, ClosedState::ClientClosed),
@@ -62,7 +64,7 @@ impl Leaf {
     /// Sends a new INFO to an accepted leafnode if this cluster's URLs or its payload limit have
     /// changed.
     pub fn peers_changed(&mut self, io: &mut Io<'_>) {
-        if self.in_use.is_some() && self.dialed.is_none() {
+        if self.established.is_some() && self.dialed.is_none() {
             let info = self.own_info();
             if urls_hash(&info) != self.advertised_urls {
                 self.send_info(io, &info);
@@ -72,14 +74,14 @@ impl Leaf {
 
     /// Applies new permissions announced by the dialed server.
     pub(super) fn change_permissions(&mut self, io: &mut Io<'_>, info: &Info) {
-        let Some(in_use) = &mut self.in_use else { return };
-        let rules = &mut in_use.rules;
+        let Some(established) = &mut self.established else { return };
+        let rules = &mut established.rules;
         rules.out.set_lists(info.export.as_ref());
         rules.told.set_lists(info.import.as_ref());
         rules.taken.set_lists(info.import.as_ref());
-        in_use.link.filter.set(filter::Rules::Leaf(rules.out.clone()));
-        in_use.encoder.set_rules(rules.told.clone());
-        in_use.interest_sender.repeat();
+        established.link.filter.set(filter::Rules::Leaf(rules.out.clone()));
+        established.encoder.set_rules(rules.told.clone());
+        established.interest_sender.repeat();
         self.notify(io);
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn check_request(
     let payload = message.payload_crlf.get(..message.len()).unwrap_or_default();
     let (header, body) = payload.split_at_checked(message.header_len).unwrap_or((payload, b""));
     let (subject, reply) = (destination(message.routed_by()), destination(message.reply));
-    let confined = checks_reads.then(|| confine_to_bucket(permissions, subject, body)).flatten();
+    let confined = if checks_reads { confine_to_bucket(permissions, subject, body) } else { None };
     let body = confined.as_ref().map_or(body, String::as_bytes);
     let published = Published { subject, reply, header, body };
     check(permissions, checks_reads, published)?;

@@ -11,8 +11,9 @@ impl Leaf {
         let Some(dialed) = &self.dialed else { return };
         let options = &dialed.remote.options;
         self.stage = Stage::AwaitsInfo;
-        let limiter = Some(options.first_info_timeout).filter(|time| !time.is_zero());
-        io.arm(TIMER_INFO, millis(limiter.unwrap_or(FIRST_INFO)));
+        let timeout = Some(options.first_info_timeout).filter(|time| !time.is_zero());
+        io.arm(TIMER_INFO, millis(timeout.unwrap_or(FIRST_INFO)));
+
         let Some(url) = dialed.remote.websocket() else { return };
         let mut key = [0; 16];
         // The key only ties the response to this request, so a failure to randomize it is harmless.
@@ -38,6 +39,7 @@ impl Leaf {
             self.leafnodes.with(|remotes, _| remotes.discovered(place, urls));
         }
         self.limit_payloads(&info);
+
         match self.stage {
             Stage::AwaitsInfo => {
                 if let Err(refusal) = validate_info(&info) {
@@ -60,10 +62,10 @@ impl Leaf {
                         self.info = Some(Box::new(info));
                         self.link_state.start_tls(io, tls, Some(&name));
                     }
-                    None => self.agree(io, info),
+                    None => self.negotiate_compression(io, info),
                 }
             }
-            Stage::AwaitsCompressed => self.present(io, info),
+            Stage::AwaitsCompressed => self.send_connect(io, info),
             Stage::AwaitsWelcome if info.connect_info => self.welcome(io, &info),
             Stage::Established if info.import.is_some() || info.export.is_some() => {
                 self.change_permissions(io, &info)
@@ -73,7 +75,7 @@ impl Leaf {
     }
 
     /// Negotiates compression, then sends CONNECT.
-    pub(super) fn agree(&mut self, io: &mut Io<'_>, info: Info) {
+    pub(super) fn negotiate_compression(&mut self, io: &mut Io<'_>, info: Info) {
         let configured = self.configured_compression();
         // A hub that deflates WebSocket messages offers no S2 compression.
         let deflates = self.dialed.as_ref().is_some_and(|d| d.remote.options.websocket_compression)
@@ -84,10 +86,11 @@ impl Leaf {
             Ok(committed) => committed,
             Err(text) => return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation),
         };
-        self.compression.1 = Some(committed);
+        self.negotiated_compression = Some(committed);
         if !committed.compresses() {
-            return self.present(io, info);
+            return self.send_connect(io, info);
         }
+
         let own = Info { compression: committed.name().to_owned(), ..Info::default() };
         self.send_info(io, &own);
         self.compress(io, committed);
@@ -95,15 +98,16 @@ impl Leaf {
     }
 
     pub(super) fn compress(&mut self, io: &mut Io<'_>, committed: Mode) {
-        self.compression.1 = Some(committed);
-        let thresholds = (committed == Mode::Auto).then(|| thresholds(&self.compression.0));
+        self.negotiated_compression = Some(committed);
+        let thresholds = (committed == Mode::Auto).then(|| thresholds(&self.compression_options));
         self.link_state.compress(io, committed, thresholds);
     }
 
     /// Sends CONNECT.
-    pub(super) fn present(&mut self, io: &mut Io<'_>, info: Info) {
+    pub(super) fn send_connect(&mut self, io: &mut Io<'_>, info: Info) {
         let Some(dialed) = &self.dialed else { return };
-        let (server, options) = (&self.link_state.server, &dialed.remote.options);
+        let server = &self.link_state.server;
+        let options = &dialed.remote.options;
         let own = server.core().info();
         let local = server.core().account(&options.local_account);
         let has_jetstream = |account: &Arc<Account>| {
@@ -121,7 +125,11 @@ impl Leaf {
             jetstream: local.as_ref().is_some_and(has_jetstream),
             deny_pub: options.deny_imports.clone(),
             isolate: options.request_isolation,
-            compress_mode: level.or(self.compression.1).unwrap_or(Mode::Off).name().to_owned(),
+            compress_mode: level
+                .or(self.negotiated_compression)
+                .unwrap_or(Mode::Off)
+                .name()
+                .to_owned(),
             remote_account: options.local_account.clone(),
             protocol: crate::connections::links::route::manager::LINK_PROTOCOL,
             ..LeafConnect::default()
@@ -130,11 +138,13 @@ impl Leaf {
             self.link_state.log(Level::Error, format_args!("{error}"));
             return self.link_state.close(io, ClosedState::ProtocolViolation);
         }
+
         link::encode::connect_line(io.reply(), &connect.encode());
         self.link_state.log_created(format_args!(
             "Leafnode connection created for account: {}",
             options.local_account
         ));
+
         let welcomes = info.info_on_connect;
         self.stage = Stage::AwaitsWelcome;
         self.info = Some(Box::new(info));
@@ -144,7 +154,7 @@ impl Leaf {
         }
     }
 
-    /// Adds the credentials.
+    /// Adds the remote's credentials to a CONNECT, and signs the nonce if the remote has a seed.
     pub(super) fn sign(&self, connect: &mut LeafConnect, nonce: &str) -> Result<(), String> {
         let Some(DialedLeaf { remote, endpoint }) = self.dialed.as_deref() else {
             return Ok(());
@@ -155,8 +165,10 @@ impl Leaf {
             if password.is_empty() {
                 connect.auth_token.clone_from(&name);
             }
-            (connect.user, connect.pass) = (name, password);
+            connect.user = name;
+            connect.pass = password;
         }
+
         let content;
         let seed = if options.credentials.is_empty() {
             options.nkey.expose()
@@ -172,6 +184,7 @@ impl Leaf {
         if seed.is_empty() {
             return Ok(());
         }
+
         let key = nkeys::KeyPair::from_seed(seed).map_err(|e| format!("Remote nkey: {e}"))?;
         let signature = key.sign(nonce.as_bytes()).map_err(|e| format!("Remote nkey: {e}"))?;
         connect.sig = BASE64URL_NOPAD.encode(&signature);
@@ -184,7 +197,8 @@ impl Leaf {
     /// Binds the connection to the local account once the dialed server has accepted the login.
     pub(super) fn welcome(&mut self, io: &mut Io<'_>, welcome: &Info) {
         let (Some(dialed), Some(first)) = (&self.dialed, &self.info) else { return };
-        let (server, options) = (&self.link_state.server, &dialed.remote.options);
+        let server = &self.link_state.server;
+        let options = &dialed.remote.options;
         let Some(account) = server.core().account(&options.local_account) else {
             let name = &options.local_account;
             let text =
@@ -194,6 +208,7 @@ impl Leaf {
             server.core().fetch_account(name.clone(), self.shared.clone());
             return self.link_state.close(io, ClosedState::MissingAccount);
         };
+
         let (export, import) = (welcome.export.as_ref(), welcome.import.as_ref());
         let (deny_exports, deny_imports) = (&options.deny_exports, &options.deny_imports);
         let mut rules = rules::Rules::of_dialer(export, import, deny_exports, deny_imports);
@@ -213,11 +228,13 @@ impl Leaf {
             remote_account: welcome.remote_account.clone(),
             account,
         };
-        let (place, domain) = (dialed.remote.place, first.domain.clone());
+        let place = dialed.remote.place;
+        let domain = first.domain.clone();
         if !bound.account.takes_leafnode() {
             let text = "maximum account active connections exceeded";
             return self.link_state.refuse(io, text, ClosedState::MaxAccountConnectionsExceeded);
         }
+
         self.shared.update_details(|details| {
             details.name = first.server_name.as_str().into();
             details.version = first.version.as_str().into();
@@ -229,10 +246,10 @@ impl Leaf {
 
     /// Keeps messages off the link for whose size the dialed server would close it.
     fn limit_payloads(&self, info: &Info) {
-        if let Some(in_use) = &self.in_use
+        if let Some(established) = &self.established
             && let Some(limit) = cluster::links::leafnodes::handshake::payload_limit(info)
         {
-            in_use.link.limits.set_max_payload(limit, info.go.starts_with("go"));
+            established.link.limits.set_max_payload(limit, info.go.starts_with("go"));
         }
     }
 }
