@@ -27,14 +27,14 @@ pub struct ServerServices {
     pub(crate) profiling: OnceLock<profile::service::Port>,
     /// Events and services of the system account, once they have started.
     pub(crate) system: OnceLock<Arc<System>>,
-    /// Orders for the account loader, in operator mode.
+    /// Commands for the account loader, in operator mode.
     pub(crate) account_loader: OnceLock<Arc<CommandQueue<Command>>>,
     /// Set by the server layer, for reload requests in the system account.
     pub(crate) reload: OnceLock<Reload>,
 }
 
 impl ServerServices {
-    /// No service runs yet.
+    /// Creates the layer and sets its hooks. No service runs yet.
     pub fn new(connections: Arc<ServerConnections>) -> Arc<ServerServices> {
         let server = Arc::new(ServerServices {
             connections,
@@ -45,6 +45,7 @@ impl ServerServices {
             account_loader: OnceLock::new(),
             reload: OnceLock::new(),
         });
+
         let _ = server.core().hooks.callouts.set(Box::new(CalloutThread::default()));
         let services = Arc::downgrade(&server);
         let _ = server.connections().has_jetstream.set(Box::new(move |account| {
@@ -75,7 +76,7 @@ impl ServerServices {
         self.system.get()
     }
 
-    /// Orders for the account loader, in operator mode.
+    /// The command queue of the account loader, in operator mode.
     pub fn account_loader(&self) -> Option<&Arc<CommandQueue<Command>>> {
         self.account_loader.get()
     }
@@ -103,7 +104,10 @@ impl ServerServices {
         let Some(handle) = jetstream::start(self)? else { return Ok(()) };
         let domain = handle.settings().domain.clone().unwrap_or_default();
         *self.jetstream.write() = Some(handle);
-        self.core().change_info(|info| (info.jetstream, info.domain) = (true, domain));
+        self.core().change_info(|info| {
+            info.jetstream = true;
+            info.domain = domain;
+        });
         Ok(())
     }
 

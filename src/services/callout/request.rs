@@ -29,7 +29,8 @@ pub(crate) fn build(
 ) -> AuthorizationRequest {
     let info = server.info();
     let o = &presented.options;
-    let some = |is: bool, text: &str| if is { text.to_owned() } else { String::new() };
+    let text_if = |is_sent: bool, text: &str| if is_sent { text.to_owned() } else { String::new() };
+
     AuthorizationRequest {
         base: Base {
             subject: subject.to_owned(),
@@ -44,7 +45,7 @@ pub(crate) fn build(
             version: info.version.to_owned(),
             cluster: info.cluster.clone(),
             tags: server.options().server_tags.clone(),
-            xkey: some(sealed, server.identity.xkey_public()),
+            xkey: text_if(sealed, server.identity.xkey_public()),
         },
         user_nkey: user_key.to_owned(),
         client_info: ClientInformation {
@@ -57,7 +58,7 @@ pub(crate) fn build(
             kind: client.kind_name().to_owned(),
             client_type: client.client_type().to_owned(),
             mqtt_id: client.with_details(|details| details.mqtt_client.clone()),
-            nonce: some(!o.sig.is_empty(), &presented.nonce),
+            nonce: text_if(!o.sig.is_empty(), &presented.nonce),
         },
         connect_opts: ConnectInformation {
             jwt: token_of(client, o),
@@ -97,6 +98,7 @@ fn tls(server: &ServerCore, client: &ClientShared) -> Option<TlsInformation> {
         _ => &options.tls,
     };
     let verified = block.as_ref().is_some_and(|tls| tls.requests_certificates());
+
     let mut information = TlsInformation {
         version: state.version.to_owned(),
         cipher: state.cipher_suite.clone(),
@@ -122,6 +124,7 @@ fn verified_chain<'a>(
     let mut chain: Vec<&[u8]> = presented.first().map(|own| &**own).into_iter().collect();
     let others = presented.iter().skip(1).map(|der| &**der);
     let known: Vec<&[u8]> = others.chain(authorities.iter().map(|der| &**der)).collect();
+
     while let Some(last) = chain.last()
         && let Ok((_, certificate)) = X509Certificate::from_der(last)
     {

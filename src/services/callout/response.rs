@@ -58,9 +58,9 @@ pub(crate) enum Authority<'a> {
 /// Why a connection is refused: the state in which it is closed, and the reason for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
-    /// The state.
+    /// The state in which the connection is closed.
     pub state: ClosedState,
-    /// The reason.
+    /// The reason for the log.
     pub text: String,
 }
 
@@ -85,7 +85,7 @@ pub(crate) struct ValidatedResponse {
     pub placement: String,
 }
 
-/// Opens a sealed answer.
+/// Decrypts a sealed response.
 pub(crate) type Open<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
 
 /// Checks a reply. `open` is there if the request was sealed.
@@ -104,6 +104,7 @@ pub(crate) fn validate(
             "auth callout violation: \"no reason supplied\" on account {account}"
         ));
     }
+
     let mut sealed = false;
     let mut token = body.to_vec();
     if let Some(open) = open
@@ -116,6 +117,7 @@ pub(crate) fn validate(
         })?;
         sealed = true;
     }
+
     let response = decode_authorization_response(&String::from_utf8_lossy(&token))
         .map_err(|e| Refusal::because(e.to_string()))?;
     let now = expected.now.as_second();
@@ -136,6 +138,7 @@ pub(crate) fn validate(
     if !response.error.is_empty() {
         return refuse(format!("auth callout service returned an error: {}", response.error));
     }
+
     if let Authority::Account(trust, _) = &expected.authority
         && !sealed
     {
@@ -147,6 +150,7 @@ pub(crate) fn validate(
             return refuse("auth callout signing key is unknown".to_owned());
         }
     }
+
     let claims = decode_user(&response.jwt).map_err(|e| Refusal::because(e.to_string()))?;
     check_user(&claims, expected)?;
     let placement = placement(&claims, expected)?;
@@ -178,7 +182,7 @@ fn check_proxy(user: &UserPermissions, arrival: &Arrival) -> Result<(), Refusal>
     Ok(())
 }
 
-/// Checks the user's time, connection type and source restrictions. The reference checks only the
+/// Checks the user's time, connection type and source restrictions. The Go server checks only the
 /// times.
 fn check_arrival(
     claims: &UserClaims,
@@ -283,17 +287,20 @@ pub(crate) fn place(
             check_proxy(&claims.user, arrival)?;
             check_arrival(&claims, arrival, requested, now)?;
         }
+
         if trust.is_revoked(&claims.base.subject, claims.base.issued_at) {
             let requested = quote(requested);
             let text = format!("authorized user on account {requested} has been revoked");
             return Err(Refusal::because(text));
         }
     }
+
     let range = times::allows_time(&claims.user, now).unwrap_or(None);
     // The JWT's subscription and payload limits do not apply.
     claims.user.max_subscriptions = crate::base::jwt::user::UNLIMITED;
     claims.user.max_payload = crate::base::jwt::user::UNLIMITED;
     claims.user.bearer_token = false;
+
     let none = Trust::default();
     let trust = trust.as_deref().unwrap_or(&none);
     Ok(user_of(claims, account, trust, scope, now.as_second(), range))

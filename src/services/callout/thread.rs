@@ -26,11 +26,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// What sealed answers begin with; then a nonce follows.
+/// The prefix of a sealed response. A nonce follows it.
 const SEAL_VERSION: &[u8] = b"xkv1";
 const SEAL_HEAD_BYTES: usize = SEAL_VERSION.len() + 24;
 
-/// An order for the callout thread.
+/// A command for the callout thread.
 pub(crate) enum Command {
     /// Send a request about a connection.
     Ask(Box<CalloutRequest>),
@@ -65,7 +65,8 @@ impl Pending {
 struct Thread {
     context: Context,
     commands: Arc<CommandQueue<Command>>,
-    seats: HashMap<u32, CalloutClient>,
+    /// The internal clients, by account id.
+    clients: HashMap<u32, CalloutClient>,
     /// The pending requests, by reply subject.
     pending: HashMap<Vec<u8>, Pending>,
 }
@@ -79,7 +80,7 @@ fn start(server: &Arc<ServerCore>) -> io::Result<Arc<CommandQueue<Command>>> {
     let commands = Arc::new(CommandQueue::new(inbox.clone()));
     let own = commands.clone();
     internal::spawn(server, "callout", inbox, move |context| {
-        Thread { context, commands: own, seats: HashMap::new(), pending: HashMap::new() }.run();
+        Thread { context, commands: own, clients: HashMap::new(), pending: HashMap::new() }.run();
     })?;
     Ok(commands)
 }
@@ -112,16 +113,18 @@ impl Thread {
             let wake = self.context.wait(deadline);
             while let Some(batch) = self.context.next_batch() {
                 for message in batch.iter() {
-                    self.replied(&message);
+                    self.handle_response(&message);
                 }
                 self.context.settle(batch);
             }
+
             for command in self.commands.take() {
                 match command {
                     Command::Ask(ask) => self.ask(ask),
-                    Command::Fetched(reply, fetched) => self.fetched(&reply, fetched),
+                    Command::Fetched(reply, fetched) => self.finish_fetch(&reply, fetched),
                 }
             }
+
             self.expire();
             if wake == Wake::Closed {
                 return;
@@ -160,6 +163,7 @@ impl Thread {
             }
             Policy::Account(account, _) => (account.clone(), account.name.clone()),
         };
+
         let user_key = KeyPair::new_user().public_key();
         let timeout = Duration::from_millis(server.settings().auth_timeout_ms);
         let now = Timestamp::now().as_second();
@@ -175,6 +179,7 @@ impl Thread {
             Ok(token) => token.into_bytes(),
             Err(e) => return Err((ask, failed("encoding", e))),
         };
+
         let mut header = Vec::new();
         if sealed {
             let sealed = XKey::from_public_key(&xkey)
@@ -186,7 +191,8 @@ impl Thread {
             let own = server.identity.xkey_public();
             header = format!("NATS/1.0\r\n{XKEY_HEADER}: {own}\r\n\r\n").into_bytes();
         }
-        let Some(seat) = self.seat(&account) else {
+
+        let Some(client) = self.client_in(&account) else {
             return Err((ask, "Error setting up reply subscription for auth request".to_owned()));
         };
         let reply = reply_subject(&server);
@@ -197,37 +203,40 @@ impl Thread {
             body: &body,
         };
         // If no service is listening, the request times out.
-        self.context.publisher.publish(&seat, &message);
+        self.context.publisher.publish(&client, &message);
+
         let deadline = Instant::now() + timeout;
         let pending = Pending { ask, account, user_key, deadline, placing: None };
         self.pending.insert(reply.into_bytes(), pending);
         Ok(())
     }
 
-    fn seat(&mut self, account: &Arc<Account>) -> Option<Arc<Client>> {
-        if let Some(seat) = self.seats.get(&account.id) {
-            return Some(seat.client.clone());
+    /// Returns the internal client in `account`. The first call subscribes it to the responses.
+    fn client_in(&mut self, account: &Arc<Account>) -> Option<Arc<Client>> {
+        if let Some(known) = self.clients.get(&account.id) {
+            return Some(known.client.clone());
         }
         let server = self.server();
         let client = Client::new(&server, Kind::Account, account, self.context.inbox());
         let hash = crate::base::identity::node_hash(&server.info().server_name);
         let subject = format!("$SYS._INBOX.{hash}.*");
         let interest = client.subscribe(subject.as_bytes(), None, 0).ok()?;
-        let seat = CalloutClient { client: client.clone(), _interest: interest };
-        self.seats.insert(account.id, seat);
+        let subscribed = CalloutClient { client: client.clone(), _interest: interest };
+        self.clients.insert(account.id, subscribed);
         Some(client)
     }
 
     // ---- responses ----
 
-    fn replied(&mut self, message: &Received<'_>) {
+    fn handle_response(&mut self, message: &Received<'_>) {
         let Some(pending) = self.pending.get(message.subject) else { return };
         if pending.placing.is_some() {
             // Ignore a second response to the same request.
             return;
         }
-        let same = message.account().is_some_and(|account| account.id == pending.account.id);
-        if !same {
+        let is_same_account =
+            message.account().is_some_and(|account| account.id == pending.account.id);
+        if !is_same_account {
             return;
         }
         match self.validate(pending, message.body) {
@@ -249,6 +258,7 @@ impl Thread {
                 Authority::Account(&trust, allowed)
             }
         };
+
         let info = server.info();
         let expected = Expectation {
             account: &pending.account.name,
@@ -258,6 +268,7 @@ impl Thread {
             arrival: pending.arrival(),
             now: Timestamp::now(),
         };
+
         let open = |sealed: &[u8]| {
             let sender = XKey::from_public_key(policy.xkey()).map_err(|e| e.to_string())?;
             let opened = server.identity.xkey().open(sealed, &sender);
@@ -285,11 +296,12 @@ impl Thread {
             .get(reply)
             .is_some_and(|pending| matches!(pending.ask.subjected.policy, Policy::Account(..)));
         let account = server.account(&placement);
-        let there = account.as_ref().is_some_and(|account| {
+        let is_loaded = account.as_ref().is_some_and(|account| {
             !with_claims || (account.trust().is_some() && !account.is_expired())
         });
-        if !there && with_claims {
-            let (commands, key) = (self.commands.clone(), reply.to_vec());
+        if !is_loaded && with_claims {
+            let commands = self.commands.clone();
+            let key = reply.to_vec();
             let done = move |fetched| {
                 // This fails only if the thread has stopped, and then no connection is waiting.
                 let _ = commands.send(Command::Fetched(key, fetched));
@@ -301,8 +313,9 @@ impl Thread {
                 return;
             }
         }
+
         let Some(pending) = self.pending.remove(reply) else { return };
-        let placed = match account.filter(|_| there) {
+        let placed = match account.filter(|_| is_loaded) {
             Some(account) => {
                 let requested = &pending.account.name;
                 place(claims, account, &pending.arrival(), requested, Timestamp::now())
@@ -321,11 +334,11 @@ impl Thread {
                 }
                 notify(&pending.ask.client, Outcome::Granted(Arc::new(user), name));
             }
-            Err(refusal) => self.say_refused(&pending, &refusal),
+            Err(refusal) => self.report_refusal(&pending, &refusal),
         }
     }
 
-    fn fetched(&mut self, reply: &[u8], fetched: Result<(), String>) {
+    fn finish_fetch(&mut self, reply: &[u8], fetched: Result<(), String>) {
         let placing = self.pending.get_mut(reply).and_then(|pending| pending.placing.take());
         let Some((claims, placement)) = placing else { return };
         match fetched {
@@ -333,18 +346,18 @@ impl Thread {
             Err(error) => {
                 let Some(pending) = self.pending.remove(reply) else { return };
                 let refusal = no_account(&placement, &pending.account.name, &error);
-                self.say_refused(&pending, &refusal);
+                self.report_refusal(&pending, &refusal);
             }
         }
     }
 
     fn refuse(&mut self, reply: &[u8], refusal: &Refusal) {
         if let Some(pending) = self.pending.remove(reply) {
-            self.say_refused(&pending, refusal);
+            self.report_refusal(&pending, refusal);
         }
     }
 
-    fn say_refused(&mut self, pending: &Pending, refusal: &Refusal) {
+    fn report_refusal(&mut self, pending: &Pending, refusal: &Refusal) {
         let server = self.server();
         server.log.warnf(format_args!("{}", refusal.text));
         if let Some(system) = server.events() {

@@ -30,27 +30,28 @@ type OpenedAccounts = BTreeMap<(usize, usize), OpenedAccount>;
 
 /// New limits of accounts, on their way to all shards.
 struct AccountChanges {
-    /// Each with whether it is admitted, which the first shard to get there decides for all.
+    /// The accounts, and whether each is admitted. The first shard to get there decides for all.
     accounts: Vec<(AccountSpec, OnceLock<bool>)>,
     opened: Mutex<OpenedAccounts>,
 }
 
 impl AccountChanges {
     fn apply(&self, engine: &mut ServerShard, now: Timestamp, out: &mut dyn Host) {
-        for (position, (facts, verdict)) in self.accounts.iter().enumerate() {
+        for (position, (spec, verdict)) in self.accounts.iter().enumerate() {
             let is_admitted = *verdict.get_or_init(|| {
-                let Err(error) = engine.engine_mut().admit_account(facts, now, out) else {
+                let Err(error) = engine.engine_mut().admit_account(spec, now, out) else {
                     return true;
                 };
-                let name = &facts.name;
+                let name = &spec.name;
                 let text = format!("Error configuring jetstream for account [{name}]: {error}");
                 out.log(Level::Error, &text);
                 false
             });
+
             // The stores of an account that is refused are freed by the thread that opened them.
             let key = (engine.engine().shard().index, position);
-            let opened = is_admitted.then(|| self.opened.lock().remove(&key)).flatten();
-            engine.engine_mut().apply_opened_account(facts.clone(), is_admitted, opened, now, out);
+            let opened = if is_admitted { self.opened.lock().remove(&key) } else { None };
+            engine.engine_mut().apply_opened_account(spec.clone(), is_admitted, opened, now, out);
         }
         engine.accounts_changed(now, out);
     }
@@ -64,7 +65,7 @@ impl Handle {
         accounts: Vec<AccountSpec>,
         done: impl FnOnce() + Send + 'static,
     ) -> bool {
-        self.order(move |handle| {
+        self.enqueue_change(move |handle| {
             handle.apply_accounts(accounts);
             done();
         })
@@ -73,12 +74,12 @@ impl Handle {
     /// Tells all shards that an account is deleted.
     pub fn remove_account(&self, name: String) {
         // A worker that has ended has nothing to remove.
-        self.order(move |handle| _ = handle.unload_account(&name));
+        self.enqueue_change(move |handle| _ = handle.unload_account(&name));
     }
 
     /// Tells all shards that only these accounts are left.
     pub(super) fn keep_accounts(&self, names: Vec<String>) {
-        self.order(move |handle| {
+        self.enqueue_change(move |handle| {
             let known =
                 handle.on_shard(0, |engine, _, _| engine.engine().accounts().account_names());
             let kept: BTreeSet<String> = names.into_iter().collect();
@@ -88,8 +89,8 @@ impl Handle {
         });
     }
 
-    /// Makes a change after those before it. `false` if JetStream has stopped.
-    fn order(&self, change: impl FnOnce(&Handle) + Send + 'static) -> bool {
+    /// Queues a change for the thread `jetstream-open`. Returns `false` if JetStream has stopped.
+    fn enqueue_change(&self, change: impl FnOnce(&Handle) + Send + 'static) -> bool {
         self.account_commands.send(Box::new(change)).is_ok()
     }
 
@@ -108,13 +109,15 @@ impl Handle {
     fn apply_accounts(&self, accounts: Vec<AccountSpec>) -> Option<()> {
         let opened = self.open_stored(&accounts)?;
         let names = opened.keys().filter_map(|(_, position)| accounts.get(*position));
-        let recovering: BTreeSet<String> = names.map(|facts| facts.name.clone()).collect();
+        let recovering: BTreeSet<String> = names.map(|spec| spec.name.clone()).collect();
         let changes = Arc::new(AccountChanges {
             opened: Mutex::new(opened),
-            accounts: accounts.into_iter().map(|facts| (facts, OnceLock::new())).collect(),
+            accounts: accounts.into_iter().map(|spec| (spec, OnceLock::new())).collect(),
         });
+
         let shared = changes.clone();
         self.on_all_shards(move |engine, now, out| shared.apply(engine, now, out))?;
+
         for name in recovering {
             loop {
                 let name = name.clone();
@@ -136,16 +139,20 @@ impl Handle {
         if self.settings.clustered.is_some() {
             return Some(opened);
         }
+
         let accounts: Arc<[AccountSpec]> = accounts.into();
         let openers = self.on_all_shards(move |engine, _, _| {
-            accounts.iter().map(|facts| engine.engine().account_opener(facts)).collect::<Vec<_>>()
+            accounts.iter().map(|spec| engine.engine().account_opener(spec)).collect::<Vec<_>>()
         })?;
         for (shard, openers) in openers.into_iter().enumerate() {
             for (position, opener) in openers.into_iter().enumerate() {
-                let found = opener.map(|opener| in_background(|| paced(|| opener.open(now()))));
-                opened.extend(found.map(|found| ((shard, position), found)));
+                if let Some(opener) = opener {
+                    let found = in_background(|| paced(|| opener.open(now())));
+                    opened.insert((shard, position), found);
+                }
             }
         }
+
         // Most accounts have nothing stored, and are served at once.
         let stored = opened.iter().filter(|(_, found)| !found.is_empty());
         let stored: BTreeSet<usize> = stored.map(|((_, position), _)| *position).collect();
@@ -156,7 +163,7 @@ impl Handle {
     /// Stops the streams of an account, closes their files, and removes it. `None` if JetStream
     /// stops.
     fn unload_account(&self, name: &str) -> Option<()> {
-        let spread =
+        let parallel_for =
             self.on_shard(0, |engine, _, _| engine.engine().files().parallel_for().clone())?;
         // The first shard holds the account's subscription to the API. It goes first, so that
         // requests stop early.
@@ -169,7 +176,7 @@ impl Handle {
                     engine.remove_account_step(&name, now, out)
                 });
                 let Some(closing) = part? else { break };
-                warnings = in_background(|| closing.run(&spread, now()));
+                warnings = in_background(|| closing.run(&parallel_for, now()));
             }
         }
         Some(())
@@ -184,7 +191,7 @@ impl Handle {
         self.wait_for(&self.shards.get(shard)?.post(question)?)
     }
 
-    /// The same for all shards at once.
+    /// Asks all shards at once, and waits for their replies as long as JetStream runs.
     fn on_all_shards<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Clone + Send + 'static,

@@ -64,7 +64,7 @@ pub(super) struct Backlog {
     next_batch: u64,
     /// Runs that must not be served yet, in the order of arrival.
     arrived: VecDeque<Run>,
-    /// None is empty.
+    /// The runs that may be served, by lane. No lane is empty.
     lanes: HashMap<LaneKey, VecDeque<Run>, RandomState>,
     /// The lanes in the order of their turns.
     turns: VecDeque<LaneKey>,
@@ -131,7 +131,8 @@ impl Backlog {
         }
 
         // A flood repeats one client's details, which are then parsed once.
-        let (mut last_info, mut last_owner) = (None, None);
+        let mut last_info = None;
+        let mut last_owner = None;
         for (at, message) in batch.iter().enumerate() {
             let mut lane = message.account().map(|account| account.id);
             if lane == system {

@@ -2,7 +2,7 @@
 
 use crate::core::account::DOMAIN_SUBJECTS;
 
-/// The mappings of a domain in the system account: whose users ask any server behind leaf nodes.
+/// The mappings of a domain in the system account, whose users ask servers behind leafnodes.
 pub(super) fn of_system(domain: &str) -> Vec<(String, String)> {
     vec![(format!("$JS.{domain}.API.>"), "$JS.API.>".to_owned())]
 }

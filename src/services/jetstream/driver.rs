@@ -1,4 +1,4 @@
-//! A shard's outside: the server's accounts, reached through the worker's publisher.
+//! The [`Host`] of a shard: the server's accounts, reached through the worker's publisher.
 
 use super::interests::{Interests, ShardInterests};
 use super::routing::ApiRouter;
@@ -42,7 +42,7 @@ const KIND_BITS: u32 = 4;
 /// Subscriptions that are ended at a time.
 const MAX_ENDED_PER_TURN: usize = 500;
 
-/// What the engine has asked for so far.
+/// The subscriptions, watches and internal clients that a shard's engine has asked for.
 pub(super) struct Subscriptions {
     inbox: Arc<Inbox>,
     router: Arc<ApiRouter>,
@@ -104,7 +104,7 @@ fn tag_of(target: Target) -> Option<u64> {
     Some(id << KIND_BITS | kind)
 }
 
-/// What a tag is for that [`tag_of`] gave.
+/// The inverse of [`tag_of`].
 pub(super) fn target_of(tag: u64) -> Option<Target> {
     let id = tag >> KIND_BITS;
     Some(match tag & ((1 << KIND_BITS) - 1) {
@@ -162,8 +162,8 @@ pub(super) fn watcher_of(tag: u64) -> Watcher {
 }
 
 impl Subscriptions {
-    /// None yet, for the shard with that inbox. `system` is JetStream's client in the system
-    /// account.
+    /// Creates an empty set for the shard with that inbox. `system` is JetStream's client in the
+    /// system account.
     pub fn new(
         server: &ServerCore,
         router: &Arc<ApiRouter>,
@@ -232,7 +232,7 @@ impl Subscriptions {
             None => {
                 let found = match self.accounts.get(account) {
                     Some(found) => found.clone(),
-                    // It has come since.
+                    // The account was added after the shard started.
                     None => {
                         let found = server.account(account)?;
                         self.accounts.insert(account.to_owned(), found.clone());
@@ -251,8 +251,7 @@ impl Subscriptions {
         Some(client)
     }
 
-    /// Ends subscriptions that are not wanted any more, a bounded part of them. Whether there are
-    /// more.
+    /// Ends a bounded number of unwanted subscriptions. Returns whether more are left.
     pub fn end_some(&mut self) -> bool {
         let rest = self.ending.len().saturating_sub(MAX_ENDED_PER_TURN);
         self.ending.drain(rest..).for_each(Interest::end);
@@ -267,14 +266,14 @@ impl Subscriptions {
             self.targets.remove(&tag);
         }
         if let Target::Publish(stream) = target {
-            // The stream is gone, and with it who it was.
+            // The stream is gone, and so is its internal client.
             self.clients.retain(|(_, id), _| *id != stream.client());
             self.last_sender = None;
         }
     }
 }
 
-/// The outside during one call of the engine.
+/// The [`Host`] for one call of the engine.
 pub(super) struct Driver<'a> {
     pub subscriptions: &'a mut Subscriptions,
     pub publisher: &'a mut Publisher,
@@ -283,7 +282,7 @@ pub(super) struct Driver<'a> {
 }
 
 impl<'a> Driver<'a> {
-    /// An outside without a time limit.
+    /// Creates a driver without a time limit.
     pub fn new(subscriptions: &'a mut Subscriptions, publisher: &'a mut Publisher) -> Driver<'a> {
         Driver { subscriptions, publisher, turn_ends: None }
     }
@@ -313,7 +312,7 @@ impl Host for Driver<'_> {
 
         let bytes = message.header.len() + message.payload.len();
         let is_large_reply = bytes > LARGE_REPLY_BYTES && message.reply.is_empty();
-        // Nothing paces such replies. To lose one is better than to lose the link with all its queue.
+        // Nothing paces such replies. Losing one is better than losing the link and its queue.
         if is_large_reply && self.publisher.would_overrun_link(client.account(), message.to, bytes)
         {
             return false;
@@ -403,6 +402,7 @@ impl Host for Driver<'_> {
         if target == Target::Api && !subscriptions.holds_api {
             return;
         }
+
         let tag = subscriptions.tag(target);
         // Requests that only a stream or consumer answers find no responder without it.
         let is_service = target == Target::Api;
@@ -416,6 +416,7 @@ impl Host for Driver<'_> {
             is_routed: is_service,
             has_priority: matches!(target, Target::Group(_) | Target::Cluster),
         };
+
         let queue = queue.map(str::as_bytes);
         match client.subscribe_as(subject.as_bytes(), queue, tag, options) {
             Ok(interest) => {
@@ -430,19 +431,20 @@ impl Host for Driver<'_> {
     fn unsubscribe(&mut self, account: &str, subject: &str, target: Target) {
         let tag = self.subscriptions.known_tag(target);
         let Some(tag) = tag else { return };
-        let is_it = |interest: &Interest| {
+        let is_match = |interest: &Interest| {
             interest.tag() == tag
                 && interest.subscription().subject() == subject.as_bytes()
                 && interest.account().name == account
         };
         // Of very many, those that came last go first.
         if let Some(held) = self.subscriptions.held.lock().get_mut(&(tag >> KIND_BITS))
-            && let Some(at) = held.iter().rposition(is_it)
+            && let Some(at) = held.iter().rposition(is_match)
         {
             held.swap_remove(at).end();
         }
+
         if target == Target::Api {
-            // The account is gone. One that comes under its name is another.
+            // The account is gone. A later account of that name must not get its clients.
             self.subscriptions.accounts.remove(account);
             self.subscriptions.fallbacks.remove(account);
             self.subscriptions.clients.retain(|(name, _), _| name != account);
@@ -469,11 +471,13 @@ impl Host for Driver<'_> {
             let (gone, rest): (Interests, Interests) =
                 std::mem::take(held).into_iter().partition(|interest| interest.tag() == tag);
             *held = rest;
+
             if let (Target::Group(id), Some(interest)) = (target, gone.first()) {
                 // The group is gone, or has left that account.
                 self.subscriptions.clients.remove(&(interest.account().name.clone(), id.client()));
                 self.subscriptions.last_sender = None;
             }
+
             if gone.len() > MAX_ENDED_PER_TURN {
                 self.subscriptions.ending.extend(gone);
             } else {
@@ -483,6 +487,7 @@ impl Host for Driver<'_> {
                 entry.remove();
             }
         }
+
         if target == Target::Api {
             self.subscriptions.fallbacks.clear();
         }
@@ -495,6 +500,7 @@ impl Host for Driver<'_> {
         if let Some((account, watch)) = subscriptions.watches.remove(&tag) {
             subscriptions.inbox.unwatch(&account, &watch);
         }
+
         let Some(Delivery { subject, queue }) = delivery else { return false };
         let Some(account) = subscriptions.accounts.get(account) else { return false };
         let (subject, queue) = (subject.as_bytes(), queue.map(str::as_bytes));

@@ -17,7 +17,7 @@ pub(super) type Interests = SmallVec<[Interest; 2]>;
 /// The subscriptions of each stream and consumer, by what their tags have in common.
 type ByNumber = HashMap<u64, Interests, RandomState>;
 
-/// See the module. Nobody holds its lock during a call to the disk.
+/// The subscriptions of a shard. Nobody holds their lock during a call to the disk.
 #[derive(Default)]
 pub(super) struct ShardInterests(Mutex<State>);
 

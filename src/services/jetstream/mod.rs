@@ -24,7 +24,7 @@ mod timed_disk;
 mod warnings;
 mod worker;
 
-pub(crate) use settings::facts;
+pub(crate) use settings::account_spec;
 pub use settings::{StartError, check as check_options};
 pub use steps::LongestStep;
 
@@ -53,7 +53,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HAND_OVER: Duration = Duration::from_secs(2);
 const HAND_OVER_CHECK: Duration = Duration::from_millis(5);
 
-/// Why an account does not get it.
+/// The error text for a system account that is configured with JetStream.
 pub const NOT_FOR_SYSTEM: &str = "Not allowed to enable JetStream on the system account";
 
 /// What the worker is asked to do with the engine.
@@ -65,7 +65,7 @@ pub struct Handle {
     usage: Arc<ServerUsage>,
     /// By shard; at least one.
     shards: Box<[ShardHandle]>,
-    /// Held while an order goes to all shards, so that all get such orders in the same sequence.
+    /// Held while a call goes to all shards, so that all get such calls in the same order.
     broadcasting: Mutex<()>,
     /// Changes of accounts, for the thread `jetstream-open`.
     account_commands: CommandQueue<accounts::AccountCommand>,
@@ -84,14 +84,14 @@ pub struct Handle {
     end: Condvar,
 }
 
-/// One shard as other threads see it. Its worker writes here in every pass, so no cache line is
+/// A shard as other threads see it. Its worker writes here in every pass, so no cache line is
 /// shared.
 #[repr(align(128))]
 struct ShardHandle {
     questions: CommandQueue<ShardCall>,
-    /// From the other shards of a clustered server.
+    /// Commands from the other shards of a clustered server.
     commands: CommandQueue<ShardCommand>,
-    /// As of its last pass.
+    /// The API counters as of the shard's last pass.
     counts: Counts,
     needs_restart: AtomicBool,
     steps: StepTimer,
@@ -108,7 +108,7 @@ struct Accounts {
 pub struct Counts {
     /// Replies of the API.
     pub api_total: AtomicU64,
-    /// Those that were errors.
+    /// Replies of the API that were errors.
     pub api_errors: AtomicU64,
 }
 
@@ -146,12 +146,12 @@ impl Handle {
         }
     }
 
-    /// How it is configured.
+    /// The settings that JetStream was started with.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// What the server holds and promised.
+    /// The memory and storage that the server uses and has reserved.
     pub fn usage(&self) -> &ServerUsage {
         &self.usage
     }
@@ -188,12 +188,12 @@ impl Handle {
         })
     }
 
-    /// Which accounts use it, or may.
+    /// The accounts that use JetStream, or may use it.
     pub fn accounts(&self) -> Arc<AccountsInUse> {
         self.accounts.lock().merged.clone()
     }
 
-    /// A shard tells which accounts use it now.
+    /// Records which accounts use JetStream on a shard, and merges that with the other shards.
     fn publish_accounts(&self, shard: usize, in_use: AccountsInUse) {
         let Accounts { by_shard, merged } = &mut *self.accounts.lock();
         by_shard[shard] = in_use;
@@ -214,7 +214,7 @@ impl Handle {
         self.shards.iter().any(|shard| shard.needs_restart.load(Ordering::Relaxed))
     }
 
-    /// Whether it works.
+    /// Whether JetStream is neither stopped nor disabled.
     pub fn is_enabled(&self) -> bool {
         !self.disabled.load(Ordering::Relaxed)
     }
@@ -296,7 +296,7 @@ impl Handle {
         self.broadcast(move |member, now, out| member.observe_account(&account, delay, now, out));
     }
 
-    /// Ends it: everything is stored, and nothing subscribed to, when this returns.
+    /// Stops JetStream. When this returns, everything is stored and all subscriptions have ended.
     pub fn stop(&self) {
         self.disabled.store(true, Ordering::Relaxed);
         self.shards.iter().for_each(|shard| shard.questions.inbox().close());
@@ -307,7 +307,7 @@ impl Handle {
         }
     }
 
-    /// The workers of a shard have ended, or the thread `jetstream-open`.
+    /// Records that the workers of a shard, or the thread `jetstream-open`, have ended.
     fn record_end(&self) {
         let mut running = self.running.lock();
         *running -= 1;
@@ -317,7 +317,7 @@ impl Handle {
         }
     }
 
-    /// It takes nothing any more, for this reason. False if that was known.
+    /// Marks JetStream as disabled because of `error`. Returns `false` if it already was.
     pub fn disable(&self, error: &str) -> bool {
         self.failed.lock().get_or_insert_with(|| error.to_owned());
         !self.disabled.swap(true, Ordering::Relaxed)
@@ -346,7 +346,7 @@ pub fn is_enabled_for(server: &ServerServices, account: &str) -> bool {
     enabled
         && settings::accounts(server.core(), &server.core().options())
             .iter()
-            .any(|facts| facts.name == account && facts.limits.is_some())
+            .any(|spec| spec.name == account && spec.limits.is_some())
 }
 
 /// The accounts that something is stored for, whether they are known or not.
@@ -358,24 +358,26 @@ pub fn stored_accounts(handle: &Handle) -> Vec<String> {
     names.filter(|name| !name.starts_with('.')).collect()
 }
 
-/// Lets accounts do what the configuration says of them now. Returns when that is so. With
-/// operators, claims say it.
+/// Applies the configured JetStream limits of accounts, and waits for the shards. Does nothing in
+/// operator mode, where claims set the limits.
 pub fn follow_accounts(server: &ServerServices) {
     let Some(handle) = server.jetstream() else { return };
     if server.core().authenticator().operators().is_some() {
         return;
     }
     let mut accounts = settings::accounts(server.core(), &server.core().options());
-    // What some give up may be promised to others.
-    accounts.sort_by_key(|facts| facts.limits.is_some());
-    let names: Vec<String> = accounts.iter().map(|facts| facts.name.clone()).collect();
+    // Accounts that lose JetStream go first: others may need what they had reserved.
+    accounts.sort_by_key(|spec| spec.limits.is_some());
+    let names: Vec<String> = accounts.iter().map(|spec| spec.name.clone()).collect();
     handle.keep_accounts(names);
+
     let (done, is_done) = sync_channel(1);
-    // Whoever reloads does not wait for a worker that hangs.
-    if handle.set_accounts(accounts, move || {
-        // Whoever waited may have given up.
+    let is_queued = handle.set_accounts(accounts, move || {
+        // The caller may have given up.
         let _ = done.send(());
-    }) {
+    });
+    if is_queued {
+        // A reload does not wait for a worker that hangs.
         let _ = is_done.recv_timeout(REPLY_TIMEOUT);
     }
 }
@@ -387,14 +389,14 @@ pub fn follow_meta_compaction(server: &ServerServices, options: &JetStreamOption
     handle.ask(move |member, _, _| member.set_meta_compaction(thresholds));
 }
 
-/// Has the claims of accounts fetched that something is stored for, so that their streams are there
-/// before anybody of theirs is.
+/// Fetches the claims of accounts that have stored data, so that their streams start before any of
+/// their clients connect.
 pub fn fetch_stored_accounts(server: &ServerServices) {
     let Some(handle) = server.jetstream() else { return };
     for name in stored_accounts(&handle) {
         let loaded = server.core().account(&name).is_some_and(|account| account.trust().is_some());
         if !loaded && nkey::is_public(KeyType::Account, &name) {
-            // Whether there are any is the log's business.
+            // The account loader logs a failure.
             server.core().fetch_account_then(name, Box::new(|_| {}));
         }
     }
@@ -403,7 +405,7 @@ pub fn fetch_stored_accounts(server: &ServerServices) {
 /// Starts JetStream where it is configured. Returns when everything stored is back.
 ///
 /// # Errors
-/// What keeps it from starting, as the reference words it.
+/// What keeps it from starting, as the Go server words it.
 pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartError> {
     let options = server.core().options();
     let domain = &options.jetstream.domain;
@@ -412,9 +414,11 @@ pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartE
     if has_api && !domain.is_empty() {
         server.core().map_domain(domain::of_system(domain), domain::mappings(domain));
     }
+
     if !options.jetstream.enabled {
         return Ok(None);
     }
+
     settings::check_cluster(server.core(), &options)?;
     let settings = settings::of(server.core(), &options)?;
     let lock = store_lock::take(&settings.store_dir, |text| {

@@ -24,6 +24,7 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
     let failed = |error: &dyn Display| StartError(format!("could not recover {dir:?}: {error}"));
     RealDisk.list(&dir).map_err(|error| failed(&error))?;
     let _lock = store_lock::take(&dir, |warning| report.push(warning))?;
+
     let logs = StoredLogs {
         disk: Arc::new(JournaledDisk::new(Arc::new(RealDisk), dir.clone())),
         store_dir: dir.clone(),
@@ -35,6 +36,7 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
     if logs.disk.journal().is_some_and(|journal| !journal.is_restored()) {
         return Err(failed(&"some files lack changes that only the journal has"));
     }
+
     let damaged = logs.verify(now(), report).map_err(|error| failed(&error))?;
     if !damaged.is_empty() {
         return Err(failed(&format!(
@@ -52,6 +54,7 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
               its peers have repaired them, or save what is left with `nats-server store export`",
         ));
     }
+
     report.push(format!("{dir:?} is ready for a Go server"));
     Ok(())
 }

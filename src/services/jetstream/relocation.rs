@@ -13,12 +13,15 @@ pub(super) fn relocate_accounts(server: &ServerCore, dir: &Path) -> Result<(), S
     let is_empty = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
     let Some(parent) = dir.parent().filter(|_| is_empty) else { return Ok(()) };
     let Ok(entries) = std::fs::read_dir(parent) else { return Ok(()) };
+
     for entry in entries.flatten() {
-        let (old, name) = (entry.path(), entry.file_name());
+        let old = entry.path();
+        let name = entry.file_name();
         let Some(account) = name.to_str().filter(|_| old != dir) else { continue };
         if !is_account(server, account) {
             continue;
         }
+
         let new = dir.join(account);
         let (from, to) = (old.display().to_string(), new.display().to_string());
         server.log.noticef(format_args!("JetStream relocated account {from:?} to {to:?}"));

@@ -24,7 +24,7 @@ use platform::DiskSpace;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Memory that is assumed where the machine does not tell, and disk.
+/// The memory and storage limits that apply if the machine's sizes are unknown.
 const FALLBACK_MEMORY: i64 = 256 << 20;
 const FALLBACK_STORE: i64 = 1 << 40;
 
@@ -48,6 +48,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
     };
     prepare_store_dir(&store_dir)?;
     super::relocation::relocate_accounts(server, &store_dir)?;
+
     let info = server.info();
     let of_machine = || match i64::try_from(limits::usable_memory_bytes()) {
         Ok(bytes @ 1..) => three_quarters(bytes),
@@ -60,6 +61,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         free_disk(&store_dir).map_or(FALLBACK_STORE, |free| three_quarters(room(free)))
     };
     let max_store = o.store_limit().unwrap_or_else(of_disk);
+
     let positive = |n: i64| u64::try_from(n).unwrap_or(0);
     let has_flag = |name: &str| options.feature_flags.get(name).copied().unwrap_or(false);
     Ok(Settings {
@@ -96,7 +98,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
     })
 }
 
-/// Whether streams are those of several servers.
+/// Whether JetStream runs in clustered mode.
 pub(crate) fn is_clustered(options: &Options) -> bool {
     options.is_clustered() || options.may_extend_domain()
 }
@@ -218,7 +220,7 @@ pub(super) fn encryption_name(settings: &Settings) -> Option<&'static str> {
     })
 }
 
-/// Going on would store in the clear what is to be encrypted.
+/// Refuses TPM options: ignoring them would store in the clear what must be encrypted.
 fn refuse_tpm(o: &JetStreamOptions) -> Result<(), StartError> {
     if o.tpm.keys_file.is_empty() {
         return Ok(());
@@ -242,11 +244,13 @@ pub(super) fn store_dir(options: &Options) -> StoreDir {
     if !options.store_dir.is_empty() {
         return StoreDir::Lasting(Path::new(&options.store_dir).join(NAME));
     }
+
     // What systemd keeps for a service. It may name several directories.
     let state = std::env::var("STATE_DIRECTORY").unwrap_or_default();
     if let Some(state) = state.split(':').next().filter(|state| state.starts_with('/')) {
         return StoreDir::Lasting(Path::new(state).join(NAME));
     }
+
     let o = &options.jetstream;
     let temporary = std::env::temp_dir();
     StoreDir::Temporary(if o.max_memory_set && o.max_store_set {
@@ -261,12 +265,12 @@ pub(super) fn store_dir(options: &Options) -> StoreDir {
 pub fn check(options: &Options) -> Result<(), StartError> {
     refuse_tpm(&options.jetstream)?;
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = store_dir(options);
-    // The closest one that is there is where the others are made.
-    let there = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
-    if !there.is_dir() {
+    // The missing directories would be created in the closest existing one.
+    let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+    if !existing.is_dir() {
         return Err(StartError("storage directory is not a directory".to_owned()));
     }
-    access(there, AccessFlags::W_OK | AccessFlags::X_OK)
+    access(existing, AccessFlags::W_OK | AccessFlags::X_OK)
         .map_err(|_| StartError("storage directory is not writable".to_owned()))
 }
 
@@ -285,6 +289,7 @@ fn prepare_store_dir(dir: &Path) -> Result<(), StartError> {
             StartError(format!("could not create storage directory - {}", text(&error)))
         })?,
     }
+
     let probe = dir.join(format!("_test_{}", std::process::id()));
     // On a full disk the server must start, so that its streams can be purged.
     if std::fs::File::create(&probe).is_err_and(|error| !jetstream::disk::is_full(&error)) {
@@ -328,6 +333,7 @@ pub(super) fn stored_bytes(dir: &Path) -> i64 {
             _ => false,
         }
     };
+
     let mut bytes = 0_u64;
     let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
@@ -344,7 +350,7 @@ pub(super) fn stored_bytes(dir: &Path) -> i64 {
 }
 
 /// What JetStream has to know of an account.
-pub(crate) fn facts(
+pub(crate) fn account_spec(
     account: &Account,
     options: &Options,
     limits: Option<Tiers>,
@@ -370,6 +376,7 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpe
     let is_configured = |name: &str| name != system && name != GLOBAL_ACCOUNT;
     let configured: Vec<_> = options.accounts.iter().filter(|a| is_configured(&a.name)).collect();
     let everybody = |limits| Tiers::from([(usage::UNTIERED.to_owned(), limits)]);
+
     let mut all: Vec<AccountSpec> = Vec::new();
     let with_operators = server.authenticator().operators().is_some();
     for account in server.accounts() {
@@ -395,16 +402,18 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpe
                 })
             })
         };
-        let mut facts = facts(&account, options, limits, is_system);
-        facts.owns_cluster_traffic |= found.is_some_and(|a| a.owns_cluster_traffic);
-        all.push(facts);
+
+        let mut spec = account_spec(&account, options, limits, is_system);
+        spec.owns_cluster_traffic |= found.is_some_and(|a| a.owns_cluster_traffic);
+        all.push(spec);
     }
+
     all.sort_by(|a, b| a.name.cmp(&b.name));
     all
 }
 
-/// Whoever asks for an interval gets the reference's way of waiting for no sync. An interval of
-/// zero allows no loss.
+/// The commit mode of the server. With a configured sync interval, nothing waits for a sync, as in
+/// the Go server. An interval of zero allows no loss.
 pub(crate) fn commit(o: &JetStreamOptions) -> Commit {
     let is_lazy = o.sync_set && !o.sync_always && !o.sync_interval.is_zero();
     if is_lazy { Commit::Lazy(o.sync_interval) } else { Commit::Durable }

@@ -31,7 +31,7 @@ pub(super) struct StepStart {
     processor: Option<Duration>,
 }
 
-/// One shard's longest steps, in nanoseconds.
+/// The longest steps of a shard, in nanoseconds.
 #[derive(Default)]
 pub(super) struct StepTimer {
     wall: AtomicU64,
@@ -46,7 +46,8 @@ fn processor_time() -> Option<Duration> {
 
 impl StepTimer {
     pub fn start(&self) -> StepStart {
-        let processor = self.is_watched.load(Ordering::Relaxed).then(processor_time).flatten();
+        let is_watched = self.is_watched.load(Ordering::Relaxed);
+        let processor = if is_watched { processor_time() } else { None };
         StepStart { wall: Instant::now(), processor }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Two servers on one directory overwrite each other's messages. The directory itself is locked:
 //! the kernel ends the lock with the process, however that ends, and no file is left for the
-//! reference to wonder about. The reference locks nothing: its processes are found by the files
+//! Go server to wonder about. The Go server locks nothing: its processes are found by the files
 //! that they have open for writing, as far as `/proc` shows them.
 
 use super::StartError;
@@ -43,6 +43,7 @@ pub(super) fn take(dir: &Path, warn: impl FnOnce(String)) -> Result<Option<Store
             None
         }
     };
+
     match writer(dir) {
         Some(process) => Err(in_use(dir, Some(process))),
         None => Ok(lock),
@@ -110,8 +111,8 @@ fn writer(dir: &Path) -> Option<u32> {
 
 /// Whether both are the same file: a process in a container may call another one the same.
 fn is_same(one: Option<Metadata>, other: Option<Metadata>) -> bool {
-    let place = |found: Metadata| (found.dev(), found.ino());
-    one.map(place).is_some_and(|one| other.map(place) == Some(one))
+    let file_id = |found: Metadata| (found.dev(), found.ino());
+    one.map(file_id).is_some_and(|one| other.map(file_id) == Some(one))
 }
 
 /// Whether a process has a file open for writing, by the access mode in its `flags`: a backup only

@@ -14,9 +14,9 @@ use std::path::PathBuf;
 
 /// A store directory.
 pub struct Survey {
-    /// Where it is.
+    /// The path of the directory.
     pub dir: PathBuf,
-    /// The process that uses it now.
+    /// The process that uses the directory now.
     pub used_by: Option<u32>,
     /// Bytes that its files take on the disk.
     pub stored_bytes: u64,

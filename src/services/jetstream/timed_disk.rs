@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 /// A mean time of syncs that leaves a client which waits for each reply fewer than 200 a second.
 const SLOW_SYNC: Duration = Duration::from_millis(5);
-/// How many syncs it takes to say so.
+/// How many syncs are needed before the disk is reported as slow.
 const MIN_SYNCS: u64 = 1_000;
 /// A call has stalled when its clients have given up, plus a multiple of the mean time of a sync.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ impl TimedDisk {
 #[derive(Debug)]
 pub(super) struct DiskTimes {
     syncs: Histogram,
-    /// One entry for each thread that is in a call.
+    /// When each call that is under way began.
     calls: Mutex<Slab<Instant>>,
 }
 
@@ -178,13 +178,18 @@ impl SlowSyncs {
     /// Call this after each job. Returns the mean time of all syncs when that is first seen to be
     /// slow.
     pub fn check(&self, syncs: &Histogram) -> Option<Duration> {
-        if !(self.calls.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(MIN_SYNCS) {
+        let calls = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
+        if !calls.is_multiple_of(MIN_SYNCS) {
             return None;
         }
         let Snapshot { count, sum, .. } = syncs.snapshot();
         let mean = Duration::from_nanos(sum.checked_div(count)?);
-        (count >= MIN_SYNCS && mean > SLOW_SYNC && !self.is_reported.swap(true, Ordering::Relaxed))
-            .then_some(mean)
+        if count < MIN_SYNCS || mean <= SLOW_SYNC {
+            return None;
+        }
+
+        let was_reported = self.is_reported.swap(true, Ordering::Relaxed);
+        (!was_reported).then_some(mean)
     }
 }
 

@@ -50,7 +50,8 @@ impl Warnings {
     /// Ends the period, and returns a line for each kind of which warnings were left out.
     pub fn take_summaries(&mut self) -> impl Iterator<Item = String> + use<> {
         std::mem::take(self).kinds.into_values().filter_map(|(count, example)| {
-            let (more, example) = (count.saturating_sub(MAX_LOGGED), example?);
+            let more = count.saturating_sub(MAX_LOGGED);
+            let example = example?;
             Some(format!("{more} more warnings, shown at the debug level, were like: {example}"))
         })
     }

@@ -106,7 +106,7 @@ impl Clock {
         Clock { started: Instant::now(), wall: WallClock::new(now(), Duration::ZERO) }
     }
 
-    /// The time for the engine, which hears of it first if the clock was set.
+    /// Returns the current time. If the wall clock was set, tells the engine first.
     fn notify(&mut self, engine: &mut ServerShard) -> Timestamp {
         let now = now();
         if let Some(step) = self.wall.look(now, self.started.elapsed()) {
@@ -116,9 +116,9 @@ impl Clock {
     }
 }
 
-/// Does independent work at the start with several threads, which wait for the disk more than they
-/// compute. Work that is part of such work has those that are idle.
-fn spread(idle: &AtomicUsize, count: usize, call: &(dyn Fn(usize) + Sync)) {
+/// Runs `call` for each number below `count`, on the calling thread and up to `idle` more. Nested
+/// calls share that budget. The threads wait for the disk more than they compute.
+fn parallel_for(idle: &AtomicUsize, count: usize, call: &(dyn Fn(usize) + Sync)) {
     let next = AtomicUsize::new(0);
     std::thread::scope(|scope| take_part(scope, idle, &next, count, call));
 }
@@ -156,7 +156,7 @@ struct WorkerPool {
     inbox: Arc<Inbox>,
 }
 
-/// The engine with what it is driven by.
+/// A shard's engine, and the state of the threads that drive it.
 struct Worker {
     engine: ServerShard,
     clock: Clock,
@@ -179,7 +179,7 @@ struct Worker {
     threads: usize,
     /// Threads that were started to take turns.
     turn_takers: usize,
-    /// Those of them that run a job.
+    /// Threads that are running a job.
     in_jobs: usize,
     /// When the thread that looks after the time is woken.
     armed: Option<Timestamp>,
@@ -196,7 +196,7 @@ type MetaFingerprint = (Option<PeerId>, bool, usize);
 /// the same.
 const META_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts the threads when everything stored is back.
+/// Recovers everything that is stored, then starts the threads.
 pub(super) fn start(
     server: &Arc<ServerServices>,
     settings: Settings,
@@ -204,8 +204,9 @@ pub(super) fn start(
 ) -> Result<Arc<Handle>, StartError> {
     let began = Instant::now();
     server.core().log.noticef(format_args!("Starting JetStream"));
-    announce(server, &settings);
+    log_banner(server, &settings);
     crate::base::process::allocator::give_way();
+
     let secrets: Secrets = Arc::new(|| Box::new(SystemRandom));
     let seed = server.core().random_below(u64::MAX);
     let times = Arc::new(DiskTimes::new());
@@ -226,6 +227,7 @@ pub(super) fn start(
         journal.set_secret(u64::from_le_bytes(secret));
         journal.open();
     }
+
     let clustered = settings.clustered.is_some();
     let engines =
         Shard::shards(settings::shards(&server.core().options()), &settings, &disk, &secrets, seed);
@@ -235,13 +237,14 @@ pub(super) fn start(
         return Err(StartError("JetStream needs a shard".to_owned()));
     };
     let handle = Arc::new(Handle::new(settings, first.usage().clone(), inboxes, times, lock));
+
     let system = server.core().system_account();
     let system =
         system.map(|account| Client::new(server.core(), Kind::System, account, first_inbox));
     let idle = Arc::new(AtomicUsize::new(THREADS - 1));
     let worker = |(mut engine, inbox): (Shard, &Arc<Inbox>)| {
         let idle = idle.clone();
-        engine.set_parallel_for(Arc::new(move |count, call| spread(&idle, count, call)));
+        engine.set_parallel_for(Arc::new(move |count, call| parallel_for(&idle, count, call)));
         Worker {
             shard: engine.shard().index,
             engine: ServerShard::alone(engine),
@@ -272,6 +275,7 @@ pub(super) fn start(
         }
     };
     let mut workers: Vec<Worker> = engines.into_iter().zip(inboxes).map(worker).collect();
+
     if let Some(first) = workers.first_mut() {
         first.drive(|_, _, out| recovered.iter().for_each(|(level, text)| out.log(*level, text)));
     }
@@ -284,17 +288,22 @@ pub(super) fn start(
         pool.start().map_err(|error| StartError(error.to_string()))?;
         shards.push((Arc::downgrade(&pool), interests));
     }
+
     if clustered {
-        let (core, times, timer) = (server.core().clone(), handle.disk_times.clone(), Inbox::new());
+        let core = server.core().clone();
+        let times = handle.disk_times.clone();
+        let timer = Inbox::new();
         spawn_owner(server.core(), "jetstream-watch", timer.clone(), move || {
             watch(&shards, &times, &timer, &core)
         })
         .map_err(|error| StartError(error.to_string()))?;
     }
 
-    let (opener, commands) = (handle.clone(), handle.account_commands.inbox().clone());
+    let opener = handle.clone();
+    let commands = handle.account_commands.inbox().clone();
     spawn_owner(server.core(), "jetstream-open", commands, move || opener.change_accounts())
         .map_err(|error| StartError(error.to_string()))?;
+
     server.core().log.noticef(format_args!(
         "Took {} to start JetStream",
         parser::compat::duration::GoDuration(began.elapsed())
@@ -329,6 +338,7 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
     if let Some(first) = workers.first_mut() {
         first.drive(|engine, _, out| engine.engine().files().remove_hidden(out));
     }
+
     for account in accounts(server.core(), &server.core().options()) {
         if let Some(first) = workers.first_mut() {
             let admitted = first
@@ -341,15 +351,18 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
             });
         }
     }
+
     if let Some(settings) = settings::of_cluster(server.core(), &server.core().options()) {
         let shared = Shared::new(workers.len());
         for worker in &mut *workers {
-            let (settings, shared, seed) =
-                (settings.clone(), shared.clone(), server.core().random_below(u64::MAX));
+            let settings = settings.clone();
+            let shared = shared.clone();
+            let seed = server.core().random_below(u64::MAX);
             worker
                 .drive(|engine, time, out| engine.join_cluster(settings, shared, seed, time, out));
         }
     }
+
     for worker in workers {
         worker.drive(|engine, time, out| engine.commit(time, out));
         worker.publisher.hand_over();
@@ -358,7 +371,7 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
     Ok(())
 }
 
-fn announce(server: &ServerServices, settings: &Settings) {
+fn log_banner(server: &ServerServices, settings: &Settings) {
     let dir = settings.store_dir.display().to_string();
     let facts = banner::JetStreamFacts {
         no_art: false,
@@ -416,6 +429,7 @@ impl WorkerPool {
                 }
                 MutexGuard::bump(&mut worker);
             };
+
             more |= worker.can_run_job();
             drop(worker);
             self.inbox.end_turn(more);
@@ -438,11 +452,13 @@ impl WorkerPool {
                 let more = more || worker.can_run_job();
                 drop(worker);
                 self.inbox.end_turn(more);
+
                 if job.computes() {
                     in_background(|| paced(|| job.run()));
                 } else {
                     job.run();
                 }
+
                 worker = self.worker.lock();
                 locked = worker.steps().start();
                 worker.in_jobs -= 1;
@@ -528,8 +544,8 @@ impl Worker {
         self.engine.next_job(time)
     }
 
-    /// Whether the calling thread may put the engine down for a job that waits: another one must be
-    /// left to take it up.
+    /// Whether a job is waiting and the calling thread may run it: another thread must be left to
+    /// serve the shard.
     fn can_run_job(&self) -> bool {
         self.engine.has_jobs() && self.in_jobs + 1 < THREADS
     }
@@ -542,12 +558,14 @@ impl Worker {
             self.round_began = locked.wall;
         }
         let time = self.dispatch(inbox);
+
         inbox.take_changed(&mut self.changed);
         let Worker { engine, subscriptions, publisher, changed, .. } = self;
         let mut out = Driver::new(subscriptions, publisher);
         for (tag, active) in changed.drain(..) {
             engine.engine_mut().interest_changed(watcher_of(tag), active, time, &mut out);
         }
+
         // A shard that is stopping hears no peer. Its timers would call elections, and keep it busy
         // for ever.
         let is_due = |engine: &ServerShard| {
@@ -557,10 +575,12 @@ impl Worker {
             out.turn_ends = Some(Instant::now() + SLICE / 2);
             engine.tick(time, &mut out);
         }
+
         out.turn_ends = Some(Instant::now() + SLICE / 4);
         engine.start_commit(time, &mut out);
-        // Before the hand-over, which may forward requests that count on these orders.
+        // Before the hand-over, which may forward requests that count on these commands.
         self.send_commands();
+
         if self.may_deliver() {
             let Worker { engine, subscriptions, publisher, .. } = self;
             let turn_ends = Some(Instant::now() + SLICE);
@@ -570,6 +590,7 @@ impl Worker {
             let heavy = self.publisher.take_heavy();
             self.slow.extend(heavy.into_iter().map(|egress| (egress, since)));
         }
+
         let is_long_round = locked.wall >= self.round_began + MAX_QUESTION_WAIT;
         if is_long_round {
             self.questions.extend(self.handle.shards[self.shard].questions.take());
@@ -580,6 +601,7 @@ impl Worker {
                 question(&mut *engine, time, &mut Driver::new(subscriptions, publisher));
             }
         }
+
         for tracer in self.traces.1.try_iter() {
             message_trace::publish(&mut self.publisher, *tracer);
         }
@@ -589,9 +611,10 @@ impl Worker {
         self.publisher.hand_over();
         self.send_shard_messages();
         self.send_commands();
+
         // Taking the inbox has consumed the wake-up for a question that came just before.
         let is_requested = !self.handle.shards[self.shard].questions.is_empty();
-        let ends = self.subscriptions.end_some();
+        let has_subscriptions_to_end = self.subscriptions.end_some();
         let delivers = self.engine.has_work() && self.slow.is_empty();
         let has_messages = !self.backlog.is_round_over()
             || (!self.backlog.is_empty() && !self.is_deferring)
@@ -599,8 +622,9 @@ impl Worker {
             || inbox.priority().pending_bytes() > 0
             || (self.is_deferring && !self.engine.engine().is_congested());
         self.steps().stop(locked);
+
         if is_requested
-            || ends
+            || has_subscriptions_to_end
             || delivers
             || is_due(&self.engine)
             || has_messages
@@ -608,6 +632,7 @@ impl Worker {
         {
             return true;
         }
+
         self.set_clock(inbox);
         false
     }
@@ -615,12 +640,13 @@ impl Worker {
     /// Hands messages to the engine: a slice of the traffic between servers, then a slice of the
     /// rest. Returns the engine's time.
     fn dispatch(&mut self, inbox: &Arc<Inbox>) -> Timestamp {
-        let is_new = self.backlog.is_round_over();
-        if is_new {
+        let is_new_round = self.backlog.is_round_over();
+        if is_new_round {
             // Before the inbox: a reply then counts every message that was handed over before the
             // question was asked.
             self.questions = self.handle.shards[self.shard].questions.take();
         }
+
         self.is_deferring = self.engine.engine().is_congested();
         if self.is_deferring {
             inbox.defer();
@@ -631,6 +657,7 @@ impl Worker {
         if self.priority.is_empty() && inbox.priority().pending_bytes() > 0 {
             self.priority.refill();
         }
+
         let time = self.clock.notify(&mut self.engine);
         let Worker {
             engine,
@@ -643,15 +670,17 @@ impl Worker {
             shard,
             ..
         } = self;
-        if is_new {
+        if is_new_round {
             engine.engine_mut().set_backlog(Some(time));
         }
+
         let mut out = Driver::new(subscriptions, publisher);
         // Taken after the messages and carried out before them: an interest stream must know of a
         // new consumer before it gets that consumer's first message.
-        for order in handle.shards[*shard].commands.take() {
-            engine.carry_out(order, time, &mut out);
+        for command in handle.shards[*shard].commands.take() {
+            engine.carry_out(command, time, &mut out);
         }
+
         for messages in
             [priority, &mut *backlog].into_iter().filter(|messages| !messages.is_round_over())
         {
@@ -660,6 +689,7 @@ impl Worker {
             let dispatch = |message: Received<'_>| receive(engine, message, traces, time, &mut out);
             messages.serve(|| Instant::now() >= end, dispatch);
         }
+
         if backlog.is_round_over() {
             engine.engine_mut().set_backlog(None);
         }
@@ -678,9 +708,9 @@ impl Worker {
     }
 
     fn send_commands(&mut self) {
-        for (to, order) in self.engine.take_commands() {
-            // A shard that has ended needs no order: the server is stopping.
-            let _ = self.handle.shards[to].commands.send(order);
+        for (to, command) in self.engine.take_commands() {
+            // A shard that has ended needs no command: the server is stopping.
+            let _ = self.handle.shards[to].commands.send(command);
         }
     }
 
@@ -702,7 +732,7 @@ impl Worker {
         }
     }
 
-    /// Whether no client is waited for.
+    /// Whether the engine has deliveries to make, and no slow client holds them up.
     fn may_deliver(&mut self) -> bool {
         self.slow.retain(|(egress, since)| {
             egress.pending_bytes() > HOLD_UNTIL_BYTES
@@ -731,12 +761,14 @@ impl Worker {
         if let Some(accounts) = self.engine.engine_mut().changed_accounts() {
             self.handle.publish_accounts(self.shard, accounts);
         }
+
         let Counts { api_total, api_errors } = &self.handle.shards[self.shard].counts;
         let (total, errors) = self.engine.engine().accounts().api_counts();
         api_total.store(total, Ordering::Relaxed);
         api_errors.store(errors, Ordering::Relaxed);
         let needs_restart = &self.handle.shards[self.shard].needs_restart;
         needs_restart.store(self.engine.needs_restart(), Ordering::Relaxed);
+
         if self.handle.is_enabled()
             && let Some(error) = self.engine.disabled_reason()
             && self.handle.disable(error)
@@ -761,6 +793,7 @@ fn receive(
     else {
         return COST_OF_MESSAGE;
     };
+
     let incoming = Incoming {
         subject: message.subject_bytes(),
         reply: message.reply_bytes(),
@@ -771,12 +804,15 @@ fn receive(
         let (storage, traces) = (storage.clone(), traces.clone());
         let trace = Trace::new(storage.only(), move |stream, traced| {
             // A shard that has ended sends no traces: the server is stopping.
-            let _ = storage.notify(stream, traced).map(|tracer| traces.send(tracer));
+            if let Some(tracer) = storage.notify(stream, traced) {
+                let _ = traces.send(tracer);
+            }
         });
         engine.engine_mut().received_traced(target, incoming, trace, time, out);
     } else {
         engine.received(target, &account.name, incoming, &Sender(message), time, out);
     }
+
     match target {
         // One of these can create files or apply many entries.
         Target::Api | Target::Forwarded | Target::Group(_) | Target::Cluster => COST_BETWEEN_CHECKS,

@@ -79,7 +79,7 @@ fn revocations(revoked: &BTreeMap<String, i64>) -> BTreeMap<String, Time> {
     revoked.iter().map(|(key, seconds)| (key.clone(), at(*seconds))).collect()
 }
 
-/// One destination of a mapping. The weights of a mapping add up: each is the upper end of a share.
+/// A destination of a mapping. The weights of a mapping add up: each is the upper end of a share.
 #[derive(Clone, Debug, Serialize)]
 struct Destination {
     subject: String,
@@ -160,7 +160,7 @@ impl Latency {
     }
 }
 
-/// The type of an import. For pending responses, the reference shows a number instead of the name.
+/// The type of an import. For pending responses, the Go server shows a number instead of the name.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(untagged)]
 enum Kind {
@@ -242,6 +242,7 @@ fn imports(account: &Account) -> Vec<Import> {
             ..Import::of_service(text(&import.from), &import.exporter.name, text(&import.to))
         })
         .collect();
+
     let services = account.service_imports();
     let linked: Vec<&ServiceImport> = services
         .iter()
@@ -265,7 +266,8 @@ fn responses(account: &Account) -> BTreeMap<String, Import> {
     let of = |(subject, response): (Box<[u8]>, Response)| {
         let subject = text(&subject);
         let tracked = response.tracked.as_deref();
-        let (reply, requestor) = (text(&response.reply), &response.requestor.name);
+        let reply = text(&response.reply);
+        let requestor = &response.requestor.name;
         let import = Import {
             kind: Kind::Numbered(2),
             share: response.share,
@@ -315,7 +317,7 @@ pub(crate) fn accountz(server: &ServerServices, name: &str) -> Result<Accountz, 
     Ok(document)
 }
 
-/// All about an account.
+/// Returns the details of an account.
 pub(crate) fn account_info(server: &ServerServices, account: &Account) -> AccountInfo {
     let stats = account.subscription_stats();
     let definition = account.definition();
@@ -324,9 +326,11 @@ pub(crate) fn account_info(server: &ServerServices, account: &Account) -> Accoun
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     let issues = claims.as_ref().map(|claims| claims.validate(now)).unwrap_or_default();
-    let (mut exports, mut imports) = (exports(&definition), imports(account));
+
+    let mut exports = exports(&definition);
+    let mut imports = imports(account);
     if let Some(system) = server.core().system_account().filter(|_| running(server).is_some()) {
-        // Show the reference's JetStream API import and export, although here each account
+        // Show the Go server's JetStream API import and export, although here each account
         // subscribes to the API itself.
         if server.core().is_system_account(account) {
             exports.push(Export {
@@ -338,6 +342,7 @@ pub(crate) fn account_info(server: &ServerServices, account: &Account) -> Accoun
             imports.push(Import { share: true, ..api });
         }
     }
+
     AccountInfo {
         account_name: account.name.clone(),
         update_time: Time::utc(account.updated()),

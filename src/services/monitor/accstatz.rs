@@ -53,12 +53,16 @@ impl AccountStat {
         let data = |msgs: &AtomicI64, bytes: &AtomicI64, [gateways, routes, leafs]: [_; 3]| {
             DataStats { msgs: load(msgs), bytes: load(bytes), gateways, routes, leafs }
         };
-        let (connections, traffic) = (account.client_count(), &account.traffic);
+        let connections = account.client_count();
+        let traffic = &account.traffic;
+
         // The account's own counters have what came from links, but not what went to them.
         let (msgs, bytes) =
             sent.iter().fold((0, 0), |(msgs, bytes), link| (msgs + link.msgs, bytes + link.bytes));
         let mut sent = data(&traffic.out_messages, &traffic.out_bytes, sent);
-        (sent.msgs, sent.bytes) = (sent.msgs + msgs, sent.bytes + bytes);
+        sent.msgs += msgs;
+        sent.bytes += bytes;
+
         let leafnodes = account.leafnodes.load(Ordering::Relaxed);
         AccountStat {
             acc: account.name.clone(),
@@ -93,7 +97,7 @@ impl Accstatz {
         }
     }
 
-    /// Whether no account is in it.
+    /// Whether the document lists no account.
     pub(crate) fn is_empty(&self) -> bool {
         self.account_statz.is_empty()
     }

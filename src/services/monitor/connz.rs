@@ -30,14 +30,14 @@ pub const DEFAULT_LIMIT: usize = 1024;
 /// Which connections are asked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum State {
-    /// Those that are open.
+    /// The open connections.
     #[default]
     Open,
-    /// The last ones that were closed.
+    /// The most recently closed connections.
     Closed,
-    /// Both.
+    /// Both open and closed connections.
     All,
-    /// None, which a request by message can ask for.
+    /// No connections, which a request through the system account can ask for.
     None,
 }
 
@@ -101,9 +101,9 @@ pub struct ConnzOptions {
     pub sort: String,
     /// Show whom the connections were authenticated as.
     pub auth: bool,
-    /// Show their subscriptions.
+    /// Show the subjects of each connection's subscriptions.
     pub subscriptions: bool,
-    /// Show their subscriptions with all fields; wins over the plain list.
+    /// Show each connection's subscriptions with all fields; wins over the plain list.
     pub subscriptions_detail: bool,
     /// Connections to skip; negative for none.
     pub offset: i64,
@@ -332,7 +332,7 @@ impl Connection {
         }
     }
 
-    /// Calls `show` with its subscriptions by id, shorter ids first: they are numbers as a rule.
+    /// Calls `show` with the subscriptions ordered by id, shorter ids first: most ids are numbers.
     fn with_subscriptions<R>(
         &self,
         server: &ServerCore,
@@ -342,7 +342,7 @@ impl Connection {
             Connection::Open(c) => match server.links.get(c.cid) {
                 Some(link) => server
                     .account(&link.shown.account)
-                    .map(|account| super::links::told_in(&account, &link))
+                    .map(|account| super::links::peer_subscriptions_in(&account, &link))
                     .unwrap_or_default(),
                 None => c.look_at_subscriptions(),
             },
@@ -353,7 +353,7 @@ impl Connection {
             Connection::Closed(c) => c.subscriptions().collect(),
         };
         // Sorting by cached prefixes avoids most reads of the ids themselves.
-        all.sort_by_cached_key(|s| (s.sid.len(), beginning(s.sid)));
+        all.sort_by_cached_key(|s| (s.sid.len(), sid_prefix(s.sid)));
         show(&all)
     }
 
@@ -392,42 +392,42 @@ impl Connection {
 
 /// What connections are compared by, smallest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Key(i128, &'static str);
+struct SortKey(i128, &'static str);
 
-impl Key {
-    fn of(sort: Sort, c: &Connection, now: SystemTime) -> Key {
+impl SortKey {
+    fn of(sort: Sort, c: &Connection, now: SystemTime) -> SortKey {
         let count = |n: usize| i128::try_from(n).unwrap_or(i128::MAX);
         let nanos = |d: Duration| i128::try_from(d.as_nanos()).unwrap_or(i128::MAX);
         let figures = c.figures();
         let ascending = match sort {
             Sort::Cid => i128::from(c.cid()),
             Sort::Uptime => nanos(since(figures.start, figures.stop.unwrap_or(now))),
-            Sort::Reason => return Key(0, figures.reason),
+            Sort::Reason => return SortKey(0, figures.reason),
             Sort::Subscriptions => -count(c.subscription_count()),
             Sort::Pending => -count(figures.pending_bytes),
             Sort::MessagesTo => -i128::from(figures.delivered.0),
             Sort::BytesTo => -i128::from(figures.delivered.1),
             Sort::MessagesFrom => -i128::from(figures.received.0),
             Sort::BytesFrom => -i128::from(figures.received.1),
-            Sort::Last => -instant(figures.last_activity),
+            Sort::Last => -epoch_nanos(figures.last_activity),
             // Longest idle first is least recently active first, also if that is in the future.
-            Sort::Idle => instant(figures.last_activity),
-            Sort::Stop => -figures.stop.map_or(0, instant),
+            Sort::Idle => epoch_nanos(figures.last_activity),
+            Sort::Stop => -figures.stop.map_or(0, epoch_nanos),
             Sort::Rtt => -nanos(figures.rtt),
         };
-        Key(ascending, "")
+        SortKey(ascending, "")
     }
 }
 
 /// The first bytes as a number that compares like them.
-fn beginning(sid: &[u8]) -> u128 {
+fn sid_prefix(sid: &[u8]) -> u128 {
     let mut bytes = [0; 16];
     bytes.iter_mut().zip(sid).for_each(|(to, from)| *to = *from);
     u128::from_be_bytes(bytes)
 }
 
-/// A point in time as a number.
-fn instant(at: SystemTime) -> i128 {
+/// A point in time as nanoseconds since the epoch.
+fn epoch_nanos(at: SystemTime) -> i128 {
     let nanos = |d: Duration| i128::try_from(d.as_nanos()).unwrap_or(i128::MAX);
     match at.duration_since(SystemTime::UNIX_EPOCH) {
         Ok(after) => nanos(after),
@@ -448,6 +448,7 @@ pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, S
     if filter.is_some() && options.account.is_empty() {
         return Err("filter by subject only valid with account filtering".to_owned());
     }
+
     let offset = usize::try_from(options.offset).unwrap_or(0);
     let limit = match usize::try_from(options.limit) {
         _ if options.cid > 0 => 1,
@@ -467,14 +468,16 @@ pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, S
     if !options.account.is_empty() && server.core().account(&options.account).is_none() {
         return Ok(document);
     }
+
     document.server_id.clone_from(&server.core().info().server_id);
     let (total, mut chosen) = choose(server.core(), options, filter);
     document.total = total;
     if sort == Sort::Cid {
         chosen.sort_unstable_by_key(Connection::cid);
     } else {
-        chosen.sort_by_cached_key(|c| (Key::of(sort, c, now), c.cid()));
+        chosen.sort_by_cached_key(|c| (SortKey::of(sort, c, now), c.cid()));
     }
+
     let page: Vec<ConnInfo> =
         chosen.iter().skip(offset).take(limit).map(|c| describe(server, options, c, now)).collect();
     document.num_connections = page.len();
@@ -496,6 +499,7 @@ fn choose(
             && (options.user.is_empty() || d.user == options.user)
             && (options.mqtt_client.is_empty() || d.mqtt_client == options.mqtt_client)
     };
+
     if matches!(options.state, State::Open | State::All) {
         if options.cid > 0 {
             // A lookup by id ignores all filters except the account, because users may ask only
@@ -530,6 +534,7 @@ fn choose(
             }
         }
     }
+
     if matches!(options.state, State::Closed | State::All) {
         // Connections of the global account are kept without the name of an account.
         let account_name = |c: &ClosedClient| match c.details.account.as_str() {
@@ -569,9 +574,10 @@ fn describe(
     let (out_msgs, out_bytes) = figures.delivered;
     let is_open = figures.stop.is_none();
     // A leafnode's subscriptions are counted by its link.
-    let told = if figures.kind == "Client" { None } else { server.core().links.get(c.cid()) };
+    let link = if figures.kind == "Client" { None } else { server.core().links.get(c.cid()) };
     let tag =
         |account: &str| server.core().account(account).map_or(String::new(), |a| a.name_tag());
+
     let mut info = ConnInfo {
         cid: c.cid(),
         kind: figures.kind,
@@ -591,8 +597,8 @@ fn describe(
         in_bytes,
         out_bytes,
         stalls: figures.stalls,
-        subscriptions: match told {
-            Some(told) => told.shown.subscriptions.load(Ordering::Relaxed),
+        subscriptions: match link {
+            Some(link) => link.shown.subscriptions.load(Ordering::Relaxed),
             None => c.subscription_count(),
         },
         name: details.name.into(),
@@ -611,6 +617,7 @@ fn describe(
         rate_limit: details.rate_limit,
         proxy: c.proxy_key().map(|key| ProxyInfo { key: key.to_owned() }),
     };
+
     // Closed connections always show their token fields.
     if let Some(token) = details.token.filter(|_| options.auth || !is_open) {
         info.token = token.shown;
@@ -618,6 +625,7 @@ fn describe(
             info.token.name_tag.clear();
         }
     }
+
     if options.auth {
         info.tls_peer_certs = c.certificates().iter().map(Into::into).collect();
         info.authorized_user = details.user;
@@ -633,6 +641,7 @@ fn describe(
             info.token.name_tag = tag(&details.account);
         }
     }
+
     if options.subscriptions_detail {
         let detail = |s: &ShownSubscription<'_>| {
             let detail = SubDetail::new(s, c.cid());
@@ -652,7 +661,7 @@ fn describe(
     info
 }
 
-/// Between a microsecond and a millisecond the reference drops what is below a microsecond.
+/// Between a microsecond and a millisecond the Go server drops what is below a microsecond.
 fn rtt_text(rtt: Duration) -> String {
     let nanos = u64::try_from(rtt.as_nanos()).unwrap_or(u64::MAX);
     let shown = if (1_001..1_000_000).contains(&nanos) { nanos - nanos % 1_000 } else { nanos };
@@ -723,8 +732,8 @@ mod tests {
             now + Duration::from_secs(2),
             now + minutes(10),
         ];
-        assert!(ordered.map(instant).is_sorted_by(|a, b| a < b));
-        assert_eq!(instant(now), instant(now));
+        assert!(ordered.map(epoch_nanos).is_sorted_by(|a, b| a < b));
+        assert_eq!(epoch_nanos(now), epoch_nanos(now));
     }
 
     #[test]

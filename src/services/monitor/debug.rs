@@ -8,7 +8,7 @@ use serde::Serialize;
 use std::fmt::Write;
 use std::fs;
 
-/// The threads of the process, one paragraph each, in the place of the reference's goroutines:
+/// The threads of the process, one paragraph each, in the place of the Go server's goroutines:
 /// number, state, name, and what it waits for in the kernel where the system tells.
 pub(crate) fn stacks() -> Vec<u8> {
     let mut out = String::new();
@@ -25,13 +25,13 @@ pub(crate) fn stacks() -> Vec<u8> {
 
 /// A thread of the process.
 pub(crate) struct Thread {
-    /// Its number.
+    /// The thread id.
     pub id: u64,
-    /// Its name.
+    /// The name of the thread.
     pub name: String,
-    /// What it does.
+    /// The scheduling state, such as `running` or `sleeping`.
     pub state: &'static str,
-    /// Where in the kernel it waits; empty if it does not, or the system does not tell.
+    /// The kernel function in which the thread waits; empty if it does not, or that is unknown.
     pub wait: String,
 }
 
@@ -43,6 +43,7 @@ pub(crate) fn threads() -> Vec<Thread> {
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
         .collect();
     ids.sort_unstable();
+
     let look_at = |id: u64| {
         // A thread may end while it is looked at.
         let read = |file: &str| {
@@ -69,12 +70,12 @@ fn state_name(letter: char) -> &'static str {
     }
 }
 
-/// Classes of sizes that the reference's runtime counts allocations in.
+/// Classes of sizes that the Go server's runtime counts allocations in.
 const SIZE_CLASSES: usize = 61;
-/// Pauses of its garbage collector that it remembers.
+/// How many pauses of the garbage collector the Go runtime remembers.
 const PAUSES: usize = 256;
 
-/// Memory statistics under the names that scrapers of the reference's runtime know. The allocator
+/// Memory statistics under the names that scrapers of the Go server's runtime know. The allocator
 /// tells what it holds, or else the system does; what only a garbage collector has is zero.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -175,7 +176,8 @@ pub(crate) fn expvarz() -> Expvarz {
 
 /// The document at `/debug/vars`, in its own layout: one line per variable.
 pub(crate) fn vars() -> Vec<u8> {
-    let (arguments, memory) = (arguments(), memory());
+    let arguments = arguments();
+    let memory = memory();
     // Plain structures in memory always serialise.
     let value = |json: serde_json::Result<Vec<u8>>| json.unwrap_or_default();
     let mut out = b"{\n\"cmdline\": ".to_vec();

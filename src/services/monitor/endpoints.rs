@@ -157,6 +157,7 @@ fn health(server: &ServerServices, query: &Query) -> Result<Response, String> {
         stream: query.get("stream").to_owned(),
         consumer: query.get("consumer").to_owned(),
     };
+
     let (status, document) = healthz(server, &options);
     if !document.error.is_empty() {
         log.warnf(format_args!("Healthcheck failed: {}", quoted(&document.error)));

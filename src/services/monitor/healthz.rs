@@ -52,10 +52,10 @@ pub enum ErrorType {
     Consumer,
 }
 
-/// One of the errors found.
+/// An error that the health check has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct HealthError {
-    /// What it is about.
+    /// What the error is about.
     #[serde(rename = "type")]
     pub kind: ErrorType,
     /// The affected account, if any.
@@ -79,13 +79,13 @@ impl HealthError {
 }
 
 impl From<Unhealthy> for HealthError {
-    fn from(wrong: Unhealthy) -> HealthError {
-        let kind = match (wrong.stream.is_empty(), wrong.consumer.is_empty()) {
+    fn from(unhealthy: Unhealthy) -> HealthError {
+        let kind = match (unhealthy.stream.is_empty(), unhealthy.consumer.is_empty()) {
             (true, _) => ErrorType::Account,
             (false, true) => ErrorType::Stream,
             (false, false) => ErrorType::Consumer,
         };
-        let Unhealthy { account, stream, consumer, error, .. } = wrong;
+        let Unhealthy { account, stream, consumer, error, .. } = unhealthy;
         HealthError { kind, account, stream, consumer, error }
     }
 }
@@ -130,7 +130,7 @@ pub fn healthz(server: &ServerServices, options: &HealthzOptions) -> (Status, He
 struct Failure {
     code: Status,
     status: &'static str,
-    /// At least one.
+    /// The errors that were found; never empty.
     errors: Vec<HealthError>,
 }
 
@@ -162,6 +162,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     if options.stream.is_empty() && !options.consumer.is_empty() {
         return Err(bad_request("\"stream\" must not be empty when checking consumer health"));
     }
+
     if !server.core().is_ready() {
         return Err(Failure {
             code: Status::InternalServerError,
@@ -175,38 +176,47 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     if options.js_server_only || !server.core().options().jetstream.enabled {
         return Ok(());
     }
+
     let unavailable =
         |errors| Failure { code: Status::ServiceUnavailable, status: "unavailable", errors };
-    let whole = |error: &str| vec![HealthError::new(ErrorType::JetStream, error.to_owned())];
+    let jetstream_error =
+        |error: &str| vec![HealthError::new(ErrorType::JetStream, error.to_owned())];
     let Some(handle) = running(server) else {
-        return Err(unavailable(whole("JetStream not enabled (10076)")));
+        return Err(unavailable(jetstream_error("JetStream not enabled (10076)")));
     };
     if options.js_enabled_only {
         // The other checks name the asset.
         if handle.needs_restart() {
-            return Err(unavailable(whole("JetStream needs a restart after a disk error")));
+            return Err(unavailable(jetstream_error(
+                "JetStream needs a restart after a disk error",
+            )));
         }
         return Ok(());
     }
+
     // Before the shards are asked: they may hang on the disk too.
     if handle.has_stalled_disk() {
-        return Err(unavailable(whole("JetStream cannot write: its disk has stalled")));
+        return Err(unavailable(jetstream_error("JetStream cannot write: its disk has stalled")));
     }
+
     let is_clustered = handle.settings().clustered.is_some();
     if is_clustered {
         let problem = handle.ask(|member, now, _| member.meta_problem(now));
         if let Some(problem) = problem.unwrap_or_else(|| Some(NO_RESPONSE.to_owned())) {
-            return Err(unavailable(whole(&problem)));
+            return Err(unavailable(jetstream_error(&problem)));
         }
     }
     if options.js_meta_only {
         return Ok(());
     }
+
     // The meta group needs only the system account's route to its leader.
     if let Some(cluster) = server.connections().cluster()
         && cluster.with(server.connections(), |routes, now| routes.is_joining(now))
     {
-        return Err(unavailable(whole("JetStream waits for the routes to other servers")));
+        return Err(unavailable(jetstream_error(
+            "JetStream waits for the routes to other servers",
+        )));
     }
     if server.core().account(&options.account).is_some_and(|account| account.is_expired()) {
         let account = options.account.clone();
@@ -214,8 +224,10 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
         let error = HealthError { account, ..HealthError::new(ErrorType::Account, error) };
         return Err(unavailable(vec![error]));
     }
-    let (account, stream, consumer) =
-        (options.account.clone(), options.stream.clone(), options.consumer.clone());
+
+    let account = options.account.clone();
+    let stream = options.stream.clone();
+    let consumer = options.consumer.clone();
     // In a cluster the assignments say what should be there, not the directories.
     let mut errors = if account.is_empty() && !is_clustered {
         unknown_accounts(server.core(), &handle)
@@ -227,14 +239,16 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     } else {
         StoredStreams::default()
     });
+
+    // A call checks only a part of a shard's assets, so each shard is called until it is done.
     let part = move |member: &ServerShard, mut check: HealthCheck, now| {
         member.check_assets([&account, &stream, &consumer], &stored, &mut check, now);
         check
     };
     let first = part.clone();
     let checks = handle.call_all(move |member, now, _| first(member, HealthCheck::default(), now));
-    let no_response = || unavailable(whole(NO_RESPONSE));
-    let mut wrong = Vec::new();
+    let no_response = || unavailable(jetstream_error(NO_RESPONSE));
+    let mut unhealthy = Vec::new();
     for (shard, mut check) in checks.ok_or_else(no_response)?.into_iter().enumerate() {
         while !check.is_done {
             let next = part.clone();
@@ -242,19 +256,21 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
                 .call_shard(shard, move |member, now, _| next(member, check, now))
                 .ok_or_else(no_response)?;
         }
-        wrong.append(&mut check.problems);
+        unhealthy.append(&mut check.problems);
     }
+
     if handle.shard_count() > 1 {
-        wrong.sort_by(|a, b| (&a.account, &a.stream).cmp(&(&b.account, &b.stream)));
+        unhealthy.sort_by(|a, b| (&a.account, &a.stream).cmp(&(&b.account, &b.stream)));
         // Every shard reports an account that is missing.
-        wrong.dedup();
+        unhealthy.dedup();
     }
     // An account that has expired must not keep the whole server from being ready.
-    wrong.retain(|wrong| {
-        !server.core().account(&wrong.account).is_some_and(|account| account.is_expired())
+    unhealthy.retain(|unhealthy| {
+        !server.core().account(&unhealthy.account).is_some_and(|account| account.is_expired())
     });
-    let missing = errors.is_empty() && wrong.first().is_some_and(|first| first.missing);
-    errors.extend(wrong.into_iter().map(HealthError::from));
+
+    let missing = errors.is_empty() && unhealthy.first().is_some_and(|first| first.missing);
+    errors.extend(unhealthy.into_iter().map(HealthError::from));
     if errors.is_empty() {
         return Ok(());
     }

@@ -20,7 +20,7 @@ use crate::base::http::body::Body;
 use crate::base::http::head::{Headers, head_len};
 use crate::base::http::query::Query;
 
-/// Largest head: the reference's 1 MiB and the slack its reader allows.
+/// Largest head: the Go server's 1 MiB and the slack its reader allows.
 pub(crate) const MAX_HEAD_BYTES: usize = (1 << 20) + 4096;
 
 /// Most headers of one request.
@@ -51,7 +51,7 @@ enum Phase {
 }
 
 /// The result of one parsing step.
-enum Step {
+enum ParseStep {
     /// Another step can be taken at once.
     Resume(Phase),
     /// Nothing more without input.
@@ -113,13 +113,13 @@ impl HttpConnection {
                 Phase::Body { request, body, room } => self.step_body(request, body, room),
             };
             match step {
-                Step::Resume(phase) => self.phase = phase,
-                Step::Wait(phase) => {
+                ParseStep::Resume(phase) => self.phase = phase,
+                ParseStep::Wait(phase) => {
                     self.phase = phase;
                     return None;
                 }
-                Step::Reject(response) => return Some(Event::Reject(response)),
-                Step::Deliver(request) => {
+                ParseStep::Reject(response) => return Some(Event::Reject(response)),
+                ParseStep::Deliver(request) => {
                     if request.keep_alive {
                         self.phase = Phase::Head;
                         self.head_started = (!self.inbox.is_empty()).then_some(now);
@@ -133,55 +133,60 @@ impl HttpConnection {
     }
 
     /// Parses a head once it is complete; the phase it leads to has the body.
-    fn step_head(&mut self) -> Step {
+    fn step_head(&mut self) -> ParseStep {
         if !self.first_line_checked {
             let Some(end) = memchr::memchr(b'\n', &self.inbox) else {
                 return self.wait_for_head();
             };
             if let Err(response) = check_first_line(self.inbox.get(..end).unwrap_or_default()) {
-                return Step::Reject(response);
+                return ParseStep::Reject(response);
             }
             self.first_line_checked = true;
         }
+
         let Some(length) = head_len(&self.inbox, self.searched) else {
             self.searched = self.inbox.len();
             return self.wait_for_head();
         };
         if length > MAX_HEAD_BYTES {
-            return Step::Reject(too_large());
+            return ParseStep::Reject(too_large());
         }
+
         let parsed = parse_head(self.inbox.get(..length).unwrap_or_default());
         self.inbox.drain(..length);
         self.searched = 0;
         self.first_line_checked = false;
         match parsed {
-            Err(response) => Step::Reject(response),
+            Err(response) => ParseStep::Reject(response),
             Ok((request, body)) => {
-                Step::Resume(Phase::Body { request, body, room: MAX_SKIPPED_BODY_BYTES })
+                ParseStep::Resume(Phase::Body { request, body, room: MAX_SKIPPED_BODY_BYTES })
             }
         }
     }
 
-    fn wait_for_head(&self) -> Step {
+    fn wait_for_head(&self) -> ParseStep {
         if self.inbox.len() > MAX_HEAD_BYTES {
-            Step::Reject(too_large())
+            ParseStep::Reject(too_large())
         } else {
-            Step::Wait(Phase::Head)
+            ParseStep::Wait(Phase::Head)
         }
     }
 
-    fn step_body(&mut self, request: Request, mut body: Body, room: u64) -> Step {
-        let (mut rest, mut skipped) = (self.inbox.as_slice(), Vec::new());
+    fn step_body(&mut self, request: Request, mut body: Body, room: u64) -> ParseStep {
+        let mut rest = self.inbox.as_slice();
+        let mut skipped = Vec::new();
         let read = body.read(&mut rest, &mut skipped, room);
         let used = self.inbox.len() - rest.len();
         self.inbox.drain(..used);
         match read {
-            Ok(true) => Step::Deliver(request),
+            Ok(true) => ParseStep::Deliver(request),
             // The framing of chunks counts too.
-            Ok(false) => {
-                Step::Wait(Phase::Body { request, body, room: room.saturating_sub(used as u64) })
-            }
-            Err(_) => Step::Deliver(Request { keep_alive: false, ..request }),
+            Ok(false) => ParseStep::Wait(Phase::Body {
+                request,
+                body,
+                room: room.saturating_sub(used as u64),
+            }),
+            Err(_) => ParseStep::Deliver(Request { keep_alive: false, ..request }),
         }
     }
 }
@@ -221,12 +226,14 @@ fn parse_head(head: &[u8]) -> Result<(Request, Body), Vec<u8>> {
     if lines > MAX_HEADERS {
         return Err(too_large());
     }
+
     let mut headers = vec![httparse::EMPTY_HEADER; lines];
     let mut parsed = httparse::Request::new(&mut headers);
     match parsed.parse(head) {
         Ok(httparse::Status::Complete(_)) => {}
         Ok(httparse::Status::Partial) | Err(_) => return Err(bad_request()),
     }
+
     let method = Method::from_text(parsed.method.unwrap_or_default());
     let target = parsed.path.unwrap_or_default();
     let (raw_path, path, raw_query) =
@@ -234,6 +241,7 @@ fn parse_head(head: &[u8]) -> Result<(Request, Body), Vec<u8>> {
     let is_http11 = parsed.version == Some(1);
     let headers = Headers(parsed.headers);
     let values = |name| headers.raw(name);
+
     let mut hosts = values("host");
     match (hosts.next(), hosts.next()) {
         (None, _) if is_http11 => {
@@ -245,6 +253,7 @@ fn parse_head(head: &[u8]) -> Result<(Request, Body), Vec<u8>> {
         (_, None) => {}
         (_, Some(_)) => return Err(bad_request()),
     }
+
     let body = body_of(values("transfer-encoding"), values("content-length"), is_http11)?;
     let says = |word| headers.lists("connection", word);
     let keep_alive = !says("close") && (is_http11 || says("keep-alive"));
@@ -253,6 +262,7 @@ fn parse_head(head: &[u8]) -> Result<(Request, Body), Vec<u8>> {
         values("expect").any(|value| value.eq_ignore_ascii_case(b"100-continue"));
     let (body, keep_alive) =
         if awaits_permission { (Body::Length(0), false) } else { (body, keep_alive) };
+
     let query = Query::parse(&raw_query);
     let accept: Vec<_> = values("accept").map(String::from_utf8_lossy).collect();
     let accept = accept.join(",");
@@ -274,6 +284,7 @@ fn body_of<'a>(
         let refused = || rejection("501 Not Implemented", "Unsupported transfer encoding");
         return if is_chunked { Ok(Body::ChunkSize) } else { Err(refused()) };
     }
+
     let mut length: Option<&[u8]> = None;
     for value in lengths {
         if length.is_some_and(|first| first != value) {
@@ -281,6 +292,7 @@ fn body_of<'a>(
         }
         length = Some(value);
     }
+
     let Some(length) = length else { return Ok(Body::Length(0)) };
     let is_number = !length.is_empty() && length.iter().all(u8::is_ascii_digit);
     let number = std::str::from_utf8(length).ok().filter(|_| is_number);

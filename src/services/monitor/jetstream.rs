@@ -75,17 +75,18 @@ pub(crate) struct Limits {
 
 /// How JetStream is configured.
 pub(crate) fn config(server: &ServerCore, handle: &Handle) -> Config {
-    let (settings, options) = (handle.settings(), server.options());
+    let settings = handle.settings();
+    let options = server.options();
     let o = &options.jetstream;
     Config {
         max_memory: handle.usage().max(StorageType::Memory),
         max_storage: handle.usage().max(StorageType::File),
         store_dir: settings.store_dir.display().to_string(),
-        // `always` has the default beside it, as in the reference.
+        // `always` has the default beside it, as in the Go server.
         sync_interval: if o.sync_set { nanos(o.sync_interval) } else { 0 },
         sync_always: settings.guarantees.commit.interval().is_none(),
         domain: o.domain.clone(),
-        // The reference forgets it where a limit is left to the machine; tools show it.
+        // The Go server forgets it where a limit is left to the machine; tools show it.
         compress_ok: o.max_memory > 0 && o.max_store > 0,
         unique_tag: o.unique_tag.clone(),
         strict: settings.strict,

@@ -28,17 +28,17 @@ const DEFAULT_ACCOUNTS: usize = 1024;
 /// The requested account details, as given in the request.
 #[derive(Clone, Debug, Default)]
 pub struct RequestedDetails {
-    /// One account alone, or empty.
+    /// Show only this account, unless empty.
     pub account: String,
-    /// All accounts.
+    /// Show all accounts.
     pub accounts: bool,
-    /// Their streams.
+    /// Show the streams of each account.
     pub streams: bool,
-    /// The consumers of those.
+    /// Show the consumers of each stream.
     pub consumers: bool,
-    /// The consumers of mirrors and sources, too.
+    /// Also show the direct consumers of mirrors and sources.
     pub direct_consumers: bool,
-    /// Configurations.
+    /// Show the configurations of streams and consumers.
     pub config: bool,
     /// The names of RAFT groups, and how many streams and consumers this server leads.
     pub raft: bool,
@@ -128,6 +128,7 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
         }
         return Ok(document);
     };
+
     let handle = &*handle;
     let raft = options.wanted.raft;
     let responses = handle.call_all(move |member, now, _| {
@@ -143,6 +144,7 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
     if options.leader_only && meta.as_ref().is_some_and(|meta| !meta.is_leader) {
         return Err(NOT_LEADER.to_owned());
     }
+
     document.disabled = false;
     document.stats = stats(handle, totals.accounts, meta.as_ref());
     document.meta_cluster = meta;
@@ -158,8 +160,8 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
     Ok(document)
 }
 
-/// What is wanted of accounts, with at most that many streams in all. Each shard is asked again and
-/// again: what it does is not held up by the whole of it.
+/// Returns the requested details of accounts, with at most `max_streams` streams in all. Each shard
+/// is asked for a part at a time, so that its other work is not held up.
 pub fn account_details(
     server: &ServerServices,
     handle: &Handle,
@@ -170,6 +172,7 @@ pub fn account_details(
         let wanted = wanted.clone();
         handle.ask(move |engine, _, _| engine.engine().wanted_accounts(&wanted)).unwrap_or_default()
     };
+
     let mut streams_left = max_streams;
     let mut details = Vec::new();
     for name in accounts {
@@ -177,17 +180,18 @@ pub fn account_details(
         // Every shard knows the account's own numbers.
         let shards = if wanted.streams { handle.shard_count() } else { 1 };
         for shard in 0..shards {
-            // JetStream has ended, or does not come to it: what is there is shown.
+            // If JetStream has stopped or does not answer, show what was collected so far.
             let Some(part) = detail_of_shard(handle, shard, &name, wanted, streams_left) else {
                 return details;
             };
             add_part(&mut whole, part);
         }
+
         if let Some(mut detail) = whole {
             detail.stream_detail.sort_by(|a, b| a.name.cmp(&b.name));
             detail.stream_detail.truncate(streams_left);
             streams_left -= detail.stream_detail.len();
-            tag(server.core(), &mut detail);
+            set_name_tag(server.core(), &mut detail);
             if wanted.led_streams_only && handle.settings().clustered.is_some() {
                 let own = &server.core().info().server_name;
                 let is_led = |stream: &StreamDetail| {
@@ -213,7 +217,8 @@ fn detail_of_shard(
     let mut whole: Option<AccountDetail> = None;
     let mut next = Some(DetailCursor::default());
     while let Some(from) = next {
-        let (account, wanted) = (account.to_owned(), wanted.clone());
+        let account = account.to_owned();
+        let wanted = wanted.clone();
         let part = handle.call_shard(shard, move |engine, now, out| {
             let mut part =
                 engine.engine_mut().account_detail(&account, &wanted, &from, now, out)?;
@@ -238,7 +243,7 @@ fn add_part(whole: &mut Option<AccountDetail>, part: Option<AccountDetail>) {
 }
 
 /// Sets the account's human-readable name, if it has one.
-fn tag(server: &ServerCore, detail: &mut AccountDetail) {
+fn set_name_tag(server: &ServerCore, detail: &mut AccountDetail) {
     if let Some(account) = server.account(&detail.id) {
         detail.name = account.name_tag();
     }
@@ -257,7 +262,8 @@ pub fn jsz_of_account(
     if server.core().account(name).is_none() {
         return Err(format!("account {} not found", quoted(name)));
     }
-    // Consumers are shown with their streams alone, as the reference has it.
+
+    // As in the Go server, consumers are shown only if streams are requested too.
     let streams = requested.streams;
     let account = name.to_owned();
     let wanted = RequestedDetails { account, ..requested }.into();

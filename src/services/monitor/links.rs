@@ -65,14 +65,14 @@ struct Listed {
 }
 
 impl Listed {
-    fn of(link: &Link, told: &[Arc<Subscription>], form: Subscriptions) -> Listed {
+    fn of(link: &Link, subscriptions: &[Arc<Subscription>], form: Subscriptions) -> Listed {
         let detail = |s: &Arc<Subscription>| SubDetail::new(&ShownSubscription::of(s), link.id);
         let mut listed = Listed::default();
         match form {
             Subscriptions::No => {}
-            Subscriptions::List => listed.subscriptions_list = subjects(told),
+            Subscriptions::List => listed.subscriptions_list = subjects(subscriptions),
             Subscriptions::Detail => {
-                listed.subscriptions_list_detail = told.iter().map(detail).collect()
+                listed.subscriptions_list_detail = subscriptions.iter().map(detail).collect()
             }
         }
         listed
@@ -104,7 +104,7 @@ impl Traffic {
 }
 
 /// The subscriptions of all peers, by link id.
-fn told(server: &ServerCore) -> HashMap<u64, Vec<Arc<Subscription>>> {
+fn peer_subscriptions_by_link(server: &ServerCore) -> HashMap<u64, Vec<Arc<Subscription>>> {
     let mut all: HashMap<u64, Vec<Arc<Subscription>>> = HashMap::new();
     for account in server.accounts() {
         let found = account.sublist().scan(Vec::new, |found, s: &Arc<Subscription>| {
@@ -175,15 +175,19 @@ pub fn routez(server: &ServerServices, subscriptions: Subscriptions) -> Routez {
     let options = server.core().options();
     let permissions = options.cluster.permissions.as_ref();
     let now = SystemTime::now();
-    let told =
-        if subscriptions == Subscriptions::No { HashMap::new() } else { told(server.core()) };
+    let by_link = if subscriptions == Subscriptions::No {
+        HashMap::new()
+    } else {
+        peer_subscriptions_by_link(server.core())
+    };
+
     let route = |link: &Arc<Link>| {
         let shown = &link.shown;
         let (did_solicit, is_configured) = server
             .connections()
             .cluster()
             .map_or((false, false), |cluster| cluster.is_solicited(link.id));
-        let its = told.get(&link.id).map_or(&[][..], |its| its);
+        let of_peer = by_link.get(&link.id).map_or(&[][..], |of_peer| of_peer);
         let peer =
             server.connections().cluster().and_then(|cluster| cluster.peer(&shown.server_id));
         let (import, export) = peer.map(|peer| (peer.import, peer.export)).unwrap_or_default();
@@ -198,11 +202,12 @@ pub fn routez(server: &ServerServices, subscriptions: Subscriptions) -> Routez {
             socket: Socket::of(link, now),
             pending_size: link.egress.pending_bytes(),
             traffic: Traffic::of(link),
-            listed: Listed::of(link, its, subscriptions),
+            listed: Listed::of(link, of_peer, subscriptions),
             account: shown.account.clone(),
             compression: shown.compression(),
         }
     };
+
     let routes: Vec<RouteInfo> =
         server.core().links.of_kind(Kind::Router).iter().map(route).collect();
     Routez {
@@ -254,7 +259,7 @@ pub struct GatewayzOptions {
     pub accounts: bool,
     /// The name of one account; empty for all.
     pub account: String,
-    /// What of their subscriptions is shown.
+    /// How the subscriptions of the accounts are shown.
     pub subscriptions: Subscriptions,
 }
 
@@ -264,23 +269,28 @@ impl GatewayzOptions {
         if !self.accounts && self.account.is_empty() {
             return Vec::new();
         }
-        let told = if link.shown.accepted { HashMap::new() } else { told_on(server, link) };
+        let by_account = if link.shown.accepted {
+            HashMap::new()
+        } else {
+            peer_subscriptions_by_account(server, link)
+        };
         let wanted = |name: &String| self.account.is_empty() || *name == self.account;
         let mut names: Vec<String> =
             server.accounts().iter().map(|account| account.name.clone()).filter(wanted).collect();
         names.sort();
+
         let show = |name: String| {
-            let its = told.get(&name).map_or(&[][..], |its| its);
-            let grouped = its.iter().filter(|s| s.queue().is_some()).count();
+            let of_peer = by_account.get(&name).map_or(&[][..], |of_peer| of_peer);
+            let grouped = of_peer.iter().filter(|s| s.queue().is_some()).count();
             let refused =
                 link.filter.with_refusals(|all| all.refused_subjects(name.as_bytes())).flatten();
             GatewayAccount {
                 name,
                 interest_mode: if refused.is_some() { "Optimistic" } else { "Interest-Only" },
                 no_interest_count: refused.unwrap_or(0),
-                num_subs: its.len(),
+                num_subs: of_peer.len(),
                 num_queue_subs: grouped,
-                listed: Listed::of(link, its, self.subscriptions),
+                listed: Listed::of(link, of_peer, self.subscriptions),
             }
         };
         names.into_iter().map(show).collect()
@@ -288,12 +298,19 @@ impl GatewayzOptions {
 }
 
 /// The subscriptions of one link's peer, by account.
-fn told_on(server: &ServerCore, link: &Link) -> HashMap<String, Vec<Arc<Subscription>>> {
-    server.accounts().iter().map(|account| (account.name.clone(), told_in(account, link))).collect()
+fn peer_subscriptions_by_account(
+    server: &ServerCore,
+    link: &Link,
+) -> HashMap<String, Vec<Arc<Subscription>>> {
+    server
+        .accounts()
+        .iter()
+        .map(|account| (account.name.clone(), peer_subscriptions_in(account, link)))
+        .collect()
 }
 
 /// The subscriptions of one link's peer in one account.
-pub(super) fn told_in(account: &Account, link: &Link) -> Vec<Arc<Subscription>> {
+pub(super) fn peer_subscriptions_in(account: &Account, link: &Link) -> Vec<Arc<Subscription>> {
     account.sublist().scan(Vec::new, |found, s: &Arc<Subscription>| {
         if matches!(&s.to, Destination::Link(remote) if remote.link.id == link.id) {
             found.push(s.clone());
@@ -340,6 +357,7 @@ pub fn gatewayz(server: &ServerServices, options: &GatewayzOptions) -> Gatewayz 
         outbound_gateways: (name.is_empty() || gateways.is_none()).then(BTreeMap::new),
         inbound_gateways: BTreeMap::new(),
     };
+
     for link in server.core().links.of_kind(Kind::Gateway) {
         let shown = &link.shown;
         if !name.is_empty() && name != shown.cluster {
@@ -359,6 +377,7 @@ pub fn gatewayz(server: &ServerServices, options: &GatewayzOptions) -> Gatewayz 
             },
             accounts: options.accounts(server.core(), &link),
         };
+
         let cluster = shown.cluster.clone();
         if shown.accepted {
             document.inbound_gateways.entry(cluster).or_default().push(remote);
@@ -403,7 +422,8 @@ pub struct Leafz {
 
 /// Takes the snapshot for `/leafz`: of one account only, if it is named.
 pub fn leafz(server: &ServerServices, subscriptions: bool, account: &str) -> Leafz {
-    let told = if subscriptions { told(server.core()) } else { HashMap::new() };
+    let by_link =
+        if subscriptions { peer_subscriptions_by_link(server.core()) } else { HashMap::new() };
     let leaf = |link: Arc<Link>| {
         let shown = &link.shown;
         LeafInfo {
@@ -421,10 +441,14 @@ pub fn leafz(server: &ServerServices, subscriptions: bool, account: &str) -> Lea
             port: shown.peer.port(),
             rtt: round_trip(&link),
             traffic: Traffic::of(&link),
-            subscriptions_list: told.get(&link.id).map(|its| subjects(its)).unwrap_or_default(),
+            subscriptions_list: by_link
+                .get(&link.id)
+                .map(|of_peer| subjects(of_peer))
+                .unwrap_or_default(),
             compression: shown.compression(),
         }
     };
+
     let all = server.core().links.of_kind(Kind::Leaf).into_iter();
     let wanted = all.filter(|link| account.is_empty() || link.shown.account == account);
     let leafs: Vec<LeafInfo> = wanted.map(leaf).collect();

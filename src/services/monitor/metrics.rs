@@ -1,5 +1,5 @@
 //! `/metrics`: the server's figures as text, in the format that is asked for ([`Format`]). The
-//! reference has no such endpoint; names and labels are those of `prometheus-nats-exporter`, so
+//! Go server has no such endpoint; names and labels are those of `prometheus-nats-exporter`, so
 //! that dashboards and alerts for it work.
 //!
 //! `prefix` replaces the first part of all names, as the exporter's option of that name does;
@@ -123,12 +123,14 @@ pub(crate) fn metrics(
     let connections = parameters::bool(query, "connections")?;
     let details = parameters::bool(query, "accounts")?;
     let consumers = parameters::bool(query, "consumers")?;
+
     let name = server.core().info().server_name.clone();
     let labels = labelled(&[("server_id", &name)]);
     let mut figures = Figures { families: Families::new(query.get("prefix")), name, labels };
     general(&mut figures, server);
     certificate(&mut figures, server);
     process(&mut figures.families, server.core().start);
+
     let subsz = fields(&subsz(server.core(), &SubszOptions::default())?);
     figures.numbers("subsz", &subsz);
     figures.texts("subsz", &subsz, &["server_id"]);
@@ -138,9 +140,11 @@ pub(crate) fn metrics(
     figures.numbers("gatewayz", &fields(&gatewayz(server, &GatewayzOptions::default())));
     let leafnodes = server.core().links.count(Kind::Leaf);
     figures.gauge("leafz_conn_nodes_total", leafnodes);
+
     let report = server.monitor.problems.latest();
     health(&mut figures, server, report.has_silent_shard);
     problems::all(&mut figures, &report);
+
     accounts(&mut figures, server);
     if details {
         each_account(&mut figures, server);
@@ -149,10 +153,12 @@ pub(crate) fn metrics(
     if connections {
         each_connection(&mut figures, server)?;
     }
+
     // Waiting for a silent shard would time the scrape out, and hide the problem from the alerts.
     if !report.has_silent_shard {
         jetstream::all(&mut figures, server, consumers)?;
     }
+
     figures.histogram(
         "reactor_pass_seconds",
         &server.connections().reactors.pass_durations(),
@@ -214,6 +220,7 @@ fn health(figures: &mut Figures, server: &ServerServices, has_silent_shard: bool
             HealthzOptions { js_server_only: true, ..HealthzOptions::default() },
         ),
     ];
+
     for (probe, options) in probes {
         let asks_shards = options == HealthzOptions::default();
         let (status, text) = if asks_shards && has_silent_shard {
@@ -232,9 +239,9 @@ type Figure<T> = (&'static str, fn(&T) -> i64);
 
 /// The metrics of an account, from `/accstatz`.
 const ACCOUNT_FIGURES: [Figure<AccountStat>; 9] = [
-    ("current_connections", |a| wide(a.conns)),
-    ("total_connections", |a| wide(a.total_conns)),
-    ("leaf_nodes", |a| wide(a.leafnodes)),
+    ("current_connections", |a| to_i64(a.conns)),
+    ("total_connections", |a| to_i64(a.total_conns)),
+    ("leaf_nodes", |a| to_i64(a.leafnodes)),
     ("subscriptions", |a| a.num_subscriptions.into()),
     ("sent_messages", |a| a.sent.msgs),
     ("sent_bytes", |a| a.sent.bytes),
@@ -244,7 +251,7 @@ const ACCOUNT_FIGURES: [Figure<AccountStat>; 9] = [
 ];
 
 /// Converts a count to `i64`, saturating.
-fn wide(count: usize) -> i64 {
+fn to_i64(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
@@ -287,7 +294,7 @@ fn each_account(figures: &mut Figures, server: &ServerServices) {
     let mut accounts = server.core().accounts();
     accounts.sort_by(|a, b| a.name.cmp(&b.name));
     for account in accounts.iter().take(MAX_ACCOUNTS) {
-        // One that is gone by now is not shown.
+        // An account that was removed meanwhile is not shown.
         let Ok(document) = accountz(server, &account.name) else { continue };
         let document = Value::Object(fields(&document));
         let detail = &document["account_detail"];
@@ -308,8 +315,8 @@ fn each_account(figures: &mut Figures, server: &ServerServices) {
 
 /// Figures of a connection that can be added up.
 const SUMS: [Figure<ConnInfo>; 6] = [
-    ("pending_bytes", |c| wide(c.pending_bytes)),
-    ("subscriptions", |c| wide(c.subscriptions)),
+    ("pending_bytes", |c| to_i64(c.pending_bytes)),
+    ("subscriptions", |c| to_i64(c.subscriptions)),
     ("in_msgs", |c| c.in_msgs),
     ("out_msgs", |c| c.out_msgs),
     ("in_bytes", |c| c.in_bytes),
@@ -318,14 +325,15 @@ const SUMS: [Figure<ConnInfo>; 6] = [
 
 fn all_connections(figures: &mut Figures, server: &ServerConnections) {
     let mut sums = [0_i64; SUMS.len()];
-    let (pending, rtt) = (Histogram::new(FIRST_BYTES), Histogram::new(FIRST_NANOS));
+    let pending = Histogram::new(FIRST_BYTES);
+    let rtt = Histogram::new(FIRST_NANOS);
     let clients = server.core().clients();
     for client in &clients {
         let pending_bytes = client.egress.pending_bytes();
         let (out_msgs, out_bytes) = client.egress.delivered();
         let own = [
-            wide(pending_bytes),
-            wide(client.subscription_count()),
+            to_i64(pending_bytes),
+            to_i64(client.subscription_count()),
             client.in_messages.load(Ordering::Relaxed),
             out_msgs,
             client.in_bytes.load(Ordering::Relaxed),
@@ -334,16 +342,19 @@ fn all_connections(figures: &mut Figures, server: &ServerConnections) {
         for (sum, own) in sums.iter_mut().zip(own) {
             *sum = sum.saturating_add(own);
         }
+
         pending.record(u64::try_from(pending_bytes).unwrap_or(u64::MAX));
         if !client.rtt().is_zero() {
             rtt.record(u64::try_from(client.rtt().as_nanos()).unwrap_or(u64::MAX));
         }
     }
+
     if server.mqtt().is_some() {
         let devices = clients.iter().filter(|client| !client.speaks_nats());
         let sessions = devices.filter(|client| !client.details().mqtt_client.is_empty());
         figures.gauge("mqtt_sessions_connected", sessions.count());
     }
+
     let count = clients.len();
     let counts =
         [("num_connections", count), ("total", count), ("offset", 0), ("limit", DEFAULT_LIMIT)];
@@ -363,7 +374,8 @@ fn each_connection(figures: &mut Figures, server: &ServerServices) -> Result<(),
     let name = figures.name.as_str();
     let connections = connz(server, &options)?.connections.unwrap_or_default().into_iter();
     let connections = connections.map(|c| {
-        let (cid, port) = (c.cid.to_string(), c.port.to_string());
+        let cid = c.cid.to_string();
+        let port = c.port.to_string();
         let labels = [
             ("account", &*c.account),
             ("account_id", &c.account),
@@ -383,6 +395,7 @@ fn each_connection(figures: &mut Figures, server: &ServerServices) -> Result<(),
         (labelled(&labels), c)
     });
     let connections: Vec<_> = connections.collect();
+
     let mut each = |figure: &str, value: &dyn Fn(&ConnInfo) -> i64| {
         let figure = format!("connz_{figure}");
         figures.families.gauges(SERVER_PREFIX, &figure, &connections, value);

@@ -10,11 +10,11 @@
 //! * [`parameters`]: the typed query parameters and their error texts;
 //! * [`endpoints`]: which request gets which document.
 //!
-//! Documents, each a plain structure with the fields of the reference in its order, built from a
+//! Documents, each a plain structure with the fields of the Go server in its order, built from a
 //! snapshot of the server: [`varz`], [`connz`], [`subsz`], [`accountz`], [`accstatz`], [`healthz`],
 //! [`jsz`], [`raftz`], [`links`] (routes, gateways, leafnodes), [`queues`], [`debug`] and the page
-//! in [`root`]. The reference does not have [`statusz`], which feeds that page, [`metrics`] or
-//! [`problems`]. For a disabled subsystem, the documents show what the reference shows.
+//! in [`root`]. The Go server does not have [`statusz`], which feeds that page, [`metrics`] or
+//! [`problems`]. For a disabled subsystem, the documents show what the Go server shows.
 //!
 //! Invariant: nothing here holds a lock of the server for longer than a few microseconds at a time,
 //! whatever the number of connections, nor one that a message on its way needs.
@@ -87,7 +87,7 @@ pub struct Monitor {
     pub status: statusz::Status,
     /// What is wrong on this server.
     pub(crate) problems: problems::Problems,
-    /// When its certificates expire.
+    /// When the server's certificates expire.
     pub(crate) certificates: problems::certificates::Certificates,
     /// The port, once it is served.
     pub port: OnceLock<service::Port>,

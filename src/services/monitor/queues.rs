@@ -16,7 +16,7 @@ pub(crate) struct Queue {
     in_progress: Option<usize>,
 }
 
-/// Queues of the reference that are always empty here, because one thread does their work directly.
+/// Queues of the Go server that are always empty here, because one thread does their work directly.
 const EMPTY: [&str; 3] = ["SendQ", "System recvQ Pings", "delayed API responses"];
 
 /// The queues whose name contains `filter`, and of those the ones that are not empty, unless all
@@ -36,6 +36,7 @@ pub(crate) fn queues(
         queues.insert("System recvQ".to_owned(), requests);
         queues.extend(EMPTY.map(|name| (name.to_owned(), Queue::default())));
     }
+
     if let Some(handle) = running(server) {
         // One inbox has the requests and the messages for all streams.
         let waiting = Queue { pending: handle.waiting(), in_progress: None };
@@ -45,13 +46,14 @@ pub(crate) fn queues(
             queues.extend(of_streams(server, &handle).map(|name| (name, Queue::default())));
         }
     }
+
     queues.retain(|name, queue| {
         name.contains(filter) && (all || queue.pending > 0 || queue.in_progress.is_some())
     });
     queues
 }
 
-/// The queues that the reference has for each stream and consumer. What waits for those waits in
+/// The queues that the Go server has for each stream and consumer. What waits for those waits in
 /// the one inbox, so these are always empty.
 fn of_streams(server: &ServerServices, handle: &Handle) -> impl Iterator<Item = String> {
     let requested = RequestedDetails {
@@ -63,6 +65,7 @@ fn of_streams(server: &ServerServices, handle: &Handle) -> impl Iterator<Item = 
         limit: -1,
         ..RequestedDetails::default()
     };
+
     let mut names = Vec::new();
     for account in account_details(server, handle, &requested.into(), usize::MAX) {
         // Plain structures in memory always serialise.
@@ -82,6 +85,7 @@ fn of_streams(server: &ServerServices, handle: &Handle) -> impl Iterator<Item = 
             if stream["sources"].is_array() {
                 names.push(format!("{of} stream sources '{name}' msgs"));
             }
+
             let direct = list(&stream, "direct_consumer_detail");
             for consumer in list(&stream, "consumer_detail").into_iter().chain(direct) {
                 let consumer_name = consumer["name"].as_str().unwrap_or_default();

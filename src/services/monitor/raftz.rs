@@ -49,7 +49,7 @@ pub(crate) struct Group {
     /// Committed entries that are not applied yet.
     ipq_apply_len: u64,
     wal: StreamState,
-    /// The reference prints an empty object for any error, and tools decode that. `/healthz` has
+    /// The Go server prints an empty object for any error, and tools decode that. `/healthz` has
     /// the text.
     #[serde(skip_serializing_if = "Option::is_none")]
     wal_error: Option<serde_json::Map<String, serde_json::Value>>,
@@ -88,6 +88,7 @@ impl From<GroupReport> for Group {
             };
             (peer.id.to_string(), shown)
         };
+
         Group {
             id: report.id.to_string(),
             state: state_name(report.state),

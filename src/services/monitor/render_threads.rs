@@ -17,9 +17,9 @@ const PROBES: [&str; 2] = ["/healthz", "/varz"];
 
 /// A reply, ready to be sent.
 pub(crate) struct RenderedResponse {
-    /// The bytes.
+    /// The encoded head and body.
     pub bytes: Vec<u8>,
-    /// The connection is closed after it.
+    /// The connection is closed after this response.
     pub closes: bool,
     /// The peer may still be sending: it is given time to read this before the connection ends.
     pub lingers: bool,
@@ -65,7 +65,8 @@ fn spawn_threads(
     let (sender, receiver) = channel();
     let receiver = Arc::new(Mutex::new(receiver));
     for _ in 0..count {
-        let (server, receiver) = (server.clone(), receiver.clone());
+        let server = server.clone();
+        let receiver = receiver.clone();
         let thread = std::thread::Builder::new().name(name.to_owned());
         thread.spawn(move || work(&server, &receiver))?;
     }

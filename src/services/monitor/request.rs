@@ -61,6 +61,7 @@ impl Request {
         if target == "*" {
             return Some(("*".into(), "*".into(), String::new()));
         }
+
         let rest = if target.starts_with('/') {
             target
         } else {
@@ -73,6 +74,7 @@ impl Request {
             }
             after.get(after.find(['/', '?']).unwrap_or(after.len())..)?
         };
+
         let (raw_path, raw_query) = rest.split_once('?').unwrap_or((rest, ""));
         let path = percent_decode(raw_path, false)?;
         Some((raw_path.to_owned(), path, raw_query.to_owned()))
@@ -91,6 +93,7 @@ impl Request {
                 return Resolution::Answer(Response::redirect(&location, self.method));
             }
         }
+
         let below = match base_path {
             "/" => Some(self.path.as_str()),
             base if self.path == base => Some("/"),

@@ -1,9 +1,9 @@
 //! Answers of the monitoring server.
 //!
-//! Header order, framing and bodies follow the reference's HTTP stack: headers a handler set come
+//! Header order, framing and bodies follow the Go server's HTTP stack: headers a handler set come
 //! sorted, then date, length, a sniffed type, connection and transfer encoding. Bodies of up to
 //! [`BUFFERED_BODY_BYTES`] have a length; larger ones are sent as one chunk, or up to the end of
-//! the connection to a peer that speaks HTTP/1.0. Nothing is compressed: the reference ignores
+//! the connection to a peer that speaks HTTP/1.0. Nothing is compressed: the Go server ignores
 //! `Accept-Encoding` here.
 
 use std::time::SystemTime;
@@ -166,6 +166,7 @@ impl Response {
             line(out, &["Transfer-Encoding: chunked"]);
         }
         line(out, &[]);
+
         if !is_head {
             if is_chunked {
                 line(out, &[&format!("{:x}", self.body.len())]);

@@ -1,5 +1,5 @@
 //! The page at the root of the monitoring port: live figures, which a script takes from
-//! [`statusz`](super::statusz), and the reference's links.
+//! [`statusz`](super::statusz), and the Go server's links.
 
 use crate::base::info::{VERSION, own_version};
 
@@ -35,7 +35,8 @@ pub(crate) fn page(base_path: &str) -> Vec<u8> {
     };
     let link = |(title, path)| format!("<li><a href=\"{base}{path}\">{title}</a></li>\n");
     let links: String = LINKS.into_iter().map(link).collect();
-    let (help, own) = (HELP.to_owned(), own_version());
+    let help = HELP.to_owned();
+    let own = own_version();
     let parts = [
         ("{{style}}", STYLE),
         ("{{script}}", SCRIPT),

@@ -3,7 +3,7 @@
 //!
 //! Bounds: [`MAX_CONNECTIONS`] connections, beyond which the longest idle one is closed to make
 //! room; per connection, one response and [`WAITING_BYTES`] of pipelined requests. Unlike the
-//! reference, the server closes a connection whose peer reads nothing for [`WRITE_DEADLINE_MS`].
+//! Go server, the server closes a connection whose peer reads nothing for [`WRITE_DEADLINE_MS`].
 
 use super::http::{Event, HttpConnection};
 use super::render_threads::{RenderThreads, RenderedResponse};
@@ -49,7 +49,7 @@ const TIMER_HEAD: u8 = 1;
 const TIMER_RESUME: u8 = 2;
 const TIMER_LINGER: u8 = 3;
 
-/// Why monitoring could not be started; the text is what the reference prints.
+/// Why monitoring could not be started; the text is what the Go server prints.
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
     /// Both ports are configured.
@@ -109,21 +109,24 @@ pub(crate) fn start(
         (false, false) => return Ok(None),
         _ => {}
     }
+
     let secure = https.is_set();
     let port = if secure { https } else { http };
     let (listener, address) = listen(&options.http_host, port).map_err(MonitorError::Listen)?;
     let at = host_port(&options.http_host, address.port());
     let (level, line) = banner::listening(banner::Listener::Monitor { tls: secure }, &at);
     server.core().log.at_level(level, format_args!("{line}"));
+
     let mut reactor = Reactor::<MonitorService>::new(Arc::new(Slots::default()))?;
     reactor.core().keep_descriptors(limits::kept_descriptors().1);
     reactor.core().listen(LISTENER, TcpListener::from_std(listener))?;
     let port = Port { address, sender: reactor.sender() };
     let sender = reactor.sender();
     let render_threads = RenderThreads::start(server)?;
-    let turns = Turns::default();
+    let eviction_order = EvictionOrder::default();
     let mut service =
-        MonitorService { server: server.clone(), secure, sender, render_threads, turns };
+        MonitorService { server: server.clone(), secure, sender, render_threads, eviction_order };
+
     let thread = std::thread::Builder::new().name("monitor".into()).spawn(move || {
         if let Err(e) = reactor.run(&mut service) {
             service.server.core().log.errorf(format_args!("monitoring: {}", error_text(&e)));
@@ -148,34 +151,33 @@ enum Phase {
     /// Like `LastAnswer`, but the connection lingers afterwards so that the peer can read the
     /// response.
     Refusal,
-    /// It has been sent; the peer is given time to read it.
+    /// The last response has been sent; the peer is given time to read it.
     Lingering,
 }
 
 /// The connections in the order in which they may be closed to make room.
 #[derive(Default)]
-struct Turns {
+struct EvictionOrder {
     last: u64,
     /// Idle connections, longest idle first.
     idle: BTreeMap<u64, Token>,
-    /// Those whose requests are being answered, by when they asked.
+    /// Connections whose requests are being answered, oldest request first.
     answering: BTreeMap<u64, Token>,
 }
 
-impl Turns {
-    /// Moves a connection to the end of the idle or the answering list, and updates its key in
-    /// `place`.
-    fn record(&mut self, place: &mut u64, token: Token, answering: bool) {
-        self.remove(*place);
+impl EvictionOrder {
+    /// Moves a connection to the end of the idle or the answering list, and updates its key.
+    fn record(&mut self, eviction_key: &mut u64, token: Token, answering: bool) {
+        self.remove(*eviction_key);
         self.last += 1;
-        *place = self.last;
+        *eviction_key = self.last;
         let of_kind = if answering { &mut self.answering } else { &mut self.idle };
-        of_kind.insert(*place, token);
+        of_kind.insert(*eviction_key, token);
     }
 
-    fn remove(&mut self, place: u64) {
-        self.idle.remove(&place);
-        self.answering.remove(&place);
+    fn remove(&mut self, eviction_key: u64) {
+        self.idle.remove(&eviction_key);
+        self.answering.remove(&eviction_key);
     }
 
     /// The connection to close first.
@@ -191,8 +193,8 @@ pub(crate) struct Peer {
     phase: Phase,
     /// Bytes received since the engine last had no complete request.
     waiting_bytes: usize,
-    /// Its place in [`Turns`].
-    place: u64,
+    /// The connection's key in [`EvictionOrder`].
+    eviction_key: u64,
 }
 
 impl Peer {
@@ -208,6 +210,7 @@ impl Peer {
             taken.used = bytes.len();
             return taken;
         }
+
         match server.connections().tls().map(|tls| tls.session_for_monitoring()) {
             Some(Ok(made)) => {
                 if made.may_wait {
@@ -247,8 +250,9 @@ impl Peer {
                 Some(Event::Request(request)) => {
                     self.phase = Phase::Answering;
                     io.pause();
-                    let (sender, token) = (service.sender.clone(), io.egress().token());
-                    service.turns.record(&mut self.place, token, true);
+                    let sender = service.sender.clone();
+                    let token = io.egress().token();
+                    service.eviction_order.record(&mut self.eviction_key, token, true);
                     let done = move |response| sender.send(Message::Answered(token, response));
                     return service.render_threads.respond(request, Box::new(done));
                 }
@@ -262,14 +266,14 @@ impl Peer {
         self.end(io);
     }
 
-    fn replied(
+    fn send_response(
         &mut self,
         service: &mut MonitorService,
         io: &mut Io<'_>,
         response: &RenderedResponse,
     ) {
         io.resume();
-        service.turns.record(&mut self.place, io.egress().token(), false);
+        service.eviction_order.record(&mut self.eviction_key, io.egress().token(), false);
         io.reply().extend_from_slice(&response.bytes);
         io.hand_over_now();
         self.phase = match (response.closes, response.lingers) {
@@ -312,7 +316,7 @@ pub(crate) struct MonitorService {
     /// Carries finished handshake steps and responses back to this reactor.
     sender: Sender<Message>,
     render_threads: RenderThreads,
-    turns: Turns,
+    eviction_order: EvictionOrder,
 }
 
 impl Service for MonitorService {
@@ -327,9 +331,10 @@ impl Service for MonitorService {
         address: SocketAddr,
     ) {
         if core.connections() >= MAX_CONNECTIONS {
-            let Some(token) = self.turns.first() else { return };
+            let Some(token) = self.eviction_order.first() else { return };
             core.with(self, token, |_, _, io| io.close(false));
         }
+
         // Failing to switch off the delay of small packets is no reason to refuse.
         let _ = stream.set_nodelay(true);
         let limits = Limits { max_pending_bytes: usize::MAX, write_deadline_ms: WRITE_DEADLINE_MS };
@@ -337,8 +342,8 @@ impl Service for MonitorService {
             let http = HttpConnection::new(Instant::now());
             let phase = if self.secure { Phase::Sniffing } else { Phase::Open };
             let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-            let mut peer = Peer { address, http, phase, waiting_bytes: 0, place: 0 };
-            self.turns.record(&mut peer.place, io.egress().token(), false);
+            let mut peer = Peer { address, http, phase, waiting_bytes: 0, eviction_key: 0 };
+            self.eviction_order.record(&mut peer.eviction_key, io.egress().token(), false);
             peer.arm_deadline(io);
             peer
         });
@@ -427,7 +432,7 @@ impl Service for MonitorService {
     }
 
     fn closed(&mut self, peer: Peer, io: &mut Io<'_>, cause: Cause) {
-        self.turns.remove(peer.place);
+        self.eviction_order.remove(peer.eviction_key);
         if peer.phase == Phase::Handshake {
             let failure = match &cause {
                 Cause::Tls { error, greeted } => Failure::session(error, *greeted),
@@ -447,7 +452,9 @@ impl Service for MonitorService {
                 core.resume_handshake(self, token, handshake);
             }
             Message::Answered(token, response) => {
-                core.with(self, token, |service, peer, io| peer.replied(service, io, &response));
+                core.with(self, token, |service, peer, io| {
+                    peer.send_response(service, io, &response)
+                });
             }
             Message::Shutdown => {
                 core.unlisten(LISTENER);

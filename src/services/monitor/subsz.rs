@@ -77,7 +77,7 @@ impl SubDetail {
         }
     }
 
-    /// Adds its account.
+    /// Adds the name and the name tag of the subscription's account.
     pub(crate) fn of_account(mut self, account: &str, tag: &str) -> SubDetail {
         self.account = account.to_owned();
         self.account_tag = tag.to_owned();
@@ -111,11 +111,13 @@ pub(crate) fn subsz(server: &ServerCore, options: &SubszOptions) -> Result<Subsz
             options.test
         ));
     }
+
     let offset = usize::try_from(options.offset).unwrap_or(0);
     let limit = match usize::try_from(options.limit) {
         Ok(limit) if limit > 0 => limit,
         _ => DEFAULT_LIMIT,
     };
+
     let mut stats = SublistStats::default();
     let mut total: usize = 0;
     let mut page = Vec::new();
@@ -128,6 +130,7 @@ pub(crate) fn subsz(server: &ServerCore, options: &SubszOptions) -> Result<Subsz
         if !options.subscriptions {
             continue;
         }
+
         let tag = account.name_tag();
         // Only what is on the page is kept: there may be millions.
         let before = total;
@@ -143,12 +146,14 @@ pub(crate) fn subsz(server: &ServerCore, options: &SubszOptions) -> Result<Subsz
             },
         );
         total = seen;
+
         let own_cid = || account.own_cid(|| server.next_cid());
         page.extend(shown.iter().map(|s| {
             let cid = cid_of(s).unwrap_or_else(own_cid);
             SubDetail::new(&ShownSubscription::of(s), cid).of_account(&account.name, &tag)
         }));
     }
+
     Ok(Subsz {
         server_id: server.info().server_id.clone(),
         now: Time::utc(SystemTime::now()),

@@ -18,7 +18,7 @@ pub struct Used {
 
 /// The meter behind `cpu` and `mem`.
 ///
-/// The reference samples every second in the background. Here a sample is taken when somebody
+/// The Go server samples every second in the background. Here a sample is taken when somebody
 /// looks, at most once a second, so that an idle server stays asleep.
 #[derive(Default)]
 pub struct Usage(Mutex<Meter>);

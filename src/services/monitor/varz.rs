@@ -1,6 +1,6 @@
 //! `/varz`: the server as a whole.
 //!
-//! Every request builds the document from the options in force and the counters. The reference
+//! Every request builds the document from the options in force and the counters. The Go server
 //! keeps its first document and renews parts of it, which cannot be told from this except that its
 //! fields that no reload changes are those of the start.
 
@@ -56,7 +56,8 @@ macro_rules! document {
 document! {
     /// The document at `/varz`.
     pub struct Varz(server: &ServerServices) with {
-        let (info, o) = (server.core().info(), server.core().options());
+        let info = server.core().info();
+        let o = server.core().options();
         let used = server.monitor.usage.look(Instant::now());
         let stats = &server.core().stats;
         let slow = ByKind::of(&stats.slow_consumers);
@@ -176,7 +177,7 @@ document! {
 }
 
 document! {
-    /// What the reference does not have (docs/extensions.md). Each is shown only where it is in
+    /// What the Go server does not have (docs/extensions.md). Each is shown only where it is in
     /// use.
     struct Extensions(server: &ServerServices, o: &Options) with {
         let stats = &server.core().stats;
@@ -331,7 +332,7 @@ document! {
         #[serde(skip_serializing_if = "is_default")]
         reject_unknown: bool = g.reject_unknown,
         #[serde(skip_serializing_if = "is_default")]
-        // The reference shows those of the cluster here.
+        // The Go server shows those of the cluster here.
         write_deadline: i64 = nanos(o.cluster.write_deadline),
         #[serde(skip_serializing_if = "str::is_empty")]
         write_timeout: &'static str = write_timeout(o.cluster.write_timeout),
@@ -373,7 +374,7 @@ document! {
         #[serde(skip_serializing_if = "is_default")]
         tls_ocsp_peer_verify: bool = verifies_ocsp(l.tls.as_ref()),
         #[serde(skip_serializing_if = "is_default")]
-        // The reference shows those of the cluster here.
+        // The Go server shows those of the cluster here.
         write_deadline: i64 = nanos(o.cluster.write_deadline),
         #[serde(skip_serializing_if = "str::is_empty")]
         write_timeout: &'static str = write_timeout(o.cluster.write_timeout),

@@ -164,6 +164,7 @@ pub(crate) fn definition(claims: &AccountClaims, has_system_account: bool) -> De
         // Validated claims have only valid subjects.
         let _ = services.insert(export.subject.as_bytes(), ());
     }
+
     for export in &claims.account.exports {
         let terms = ExportAuth {
             accounts: Vec::new(),
@@ -184,6 +185,7 @@ pub(crate) fn definition(claims: &AccountClaims, has_system_account: bool) -> De
             Share::Unknown => {}
         }
     }
+
     for import in &claims.account.imports {
         match import.share {
             Share::Stream => definition.stream_imports.push(stream_import(import)),
@@ -216,6 +218,7 @@ fn service_export(
             // Otherwise each measurement would itself be a request to a service.
             && !services.has_interest(latency.results.as_bytes())
     });
+
     ServiceExport {
         subject: export.subject.clone(),
         response_type,
@@ -274,6 +277,7 @@ impl Activations for ActivationCheck<'_> {
             return false;
         }
         let Ok(activation) = decode_activation(token) else { return false };
+
         // Validate against a synthetic import, since the importer's claims do not describe the
         // export.
         let import = Import {
@@ -288,6 +292,7 @@ impl Activations for ActivationCheck<'_> {
         };
         let mut issues = crate::base::jwt::Issues::default();
         import.validate(importer, &mut issues);
+
         let over = activation.base.expires != 0 && activation.base.expires <= self.now;
         !issues.blocking(true)
             && self.is_trusted(exporter, &activation)

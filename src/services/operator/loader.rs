@@ -2,7 +2,7 @@
 //! expiry, and answers requests about them.
 //!
 //! It may block on the disk, but never on another server ([`loading`]). A connection that needs an
-//! account sends an [`Command`] and gets `Notice::AccountFetched`.
+//! account sends a [`Command`] and gets `Notice::AccountFetched`.
 
 use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
 use super::resolver::fetches::Fetches;
@@ -36,7 +36,8 @@ const REFETCH_AFTER: Duration = Duration::from_secs(1);
 const SLOW_FETCH: Duration = Duration::from_secs(1);
 /// Time between two attempts to fetch the system account.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(1);
-/// An order for the account loader.
+
+/// A command for the account loader.
 pub enum Command {
     /// Fetch an account.
     Fetch {
@@ -85,6 +86,7 @@ impl Applier<'_> {
         let check = ActivationCheck { now: self.now, log: self.log };
         self.log
             .debugf(format_args!("Updating account claims: {}/{}", account.name, claims.base.name));
+
         let has_system_account = self.accounts.system().is_some();
         let changes = self.accounts.change(account, &check, |account| {
             account.set_trust(claims::trust(self.operators, claims, token));
@@ -95,6 +97,7 @@ impl Applier<'_> {
             account.set_trace_destination(claims::trace_destination(claims));
             definition(claims, has_system_account)
         });
+
         for unlinked in &changes.unlinked {
             self.report(unlinked);
         }
@@ -162,7 +165,7 @@ struct AccountLoader {
     loading: Loading,
     context: Context,
     commands: Arc<CommandQueue<Command>>,
-    /// Its internal client in the system account, if there is one.
+    /// The loader's internal client in the system account, if there is one.
     system: Option<Arc<internal::Client>>,
     subscriptions: Vec<internal::Interest>,
     /// The next expiry of each account or of one of its activations, in seconds since the epoch.
@@ -196,6 +199,7 @@ pub(crate) fn start(
     let loader_server = server.clone();
     let loader_inbox = inbox.clone();
     let (subscribed, is_subscribed) = mpsc::sync_channel(1);
+
     internal::spawn(server.core(), "accounts", inbox, move |context| {
         let system = loader_server.core().system_account().map(|account| {
             internal::Client::new(loader_server.core(), Kind::System, account, &loader_inbox)
@@ -223,6 +227,7 @@ pub(crate) fn start(
         };
         loader.run(&subscribed);
     })?;
+
     // If the thread has already ended, it has reported why.
     let _ = is_subscribed.recv();
     Ok(commands)
@@ -231,7 +236,8 @@ pub(crate) fn start(
 /// Creates the fetch threads if the resolver is a URL resolver.
 fn fetches(resolver: &Resolver, commands: &Arc<CommandQueue<Command>>) -> Option<Fetches> {
     let Resolver::Url(fetcher) = resolver else { return None };
-    let (fetcher, commands) = (fetcher.clone(), commands.clone());
+    let fetcher = fetcher.clone();
+    let commands = commands.clone();
     Some(Fetches::new(
         move |account| fetcher.fetch(account),
         // Sending fails only at shutdown.
@@ -246,23 +252,26 @@ fn unix_now() -> i64 {
 impl AccountLoader {
     fn run(mut self, subscribed: &SyncSender<()>) {
         for account in self.server.core().accounts() {
-            self.watch(&account);
+            self.schedule_expiry(&account);
         }
         self.subscribe();
         // `start` waits until the subscriptions exist.
         let _ = subscribed.send(());
         self.watch_directory();
+
         loop {
             let wake = self.context.wait(self.deadline());
             while let Some(batch) = self.context.next_batch() {
                 for message in batch.iter() {
-                    self.request(&message);
+                    self.handle_request(&message);
                 }
                 self.context.settle(batch);
             }
+
             for command in self.commands.take() {
-                self.obey(command);
+                self.handle_command(command);
             }
+
             self.tick();
             self.pack();
             if wake == Wake::Closed {
@@ -286,12 +295,14 @@ impl AccountLoader {
     }
 
     fn tick(&mut self) {
-        let (now, instant) = (unix_now(), Instant::now());
+        let now = unix_now();
+        let instant = Instant::now();
         let due: Vec<String> =
             self.due.iter().filter(|(_, at)| **at <= now).map(|(name, _)| name.clone()).collect();
         for name in due {
-            self.look_at(&name, now);
+            self.handle_expiry(&name, now);
         }
+
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= instant);
         if is_due(self.next_bootstrap) {
             self.bootstrap(instant);
@@ -310,7 +321,7 @@ impl AccountLoader {
     // ---- expiry ----
 
     /// Schedules the next expiry of the account or of one of its activations.
-    fn watch(&mut self, account: &Account) {
+    fn schedule_expiry(&mut self, account: &Account) {
         let now = unix_now();
         let expires = account.trust().map_or(0, |trust| trust.expires);
         let own = (expires > now).then_some(expires);
@@ -322,7 +333,7 @@ impl AccountLoader {
     }
 
     /// Handles the expiry of an account or of one of its activations.
-    fn look_at(&mut self, name: &str, now: i64) {
+    fn handle_expiry(&mut self, name: &str, now: i64) {
         self.due.remove(name);
         let Some(account) = self.server.core().account(name) else { return };
         let expires = account.trust().map_or(0, |trust| trust.expires);
@@ -336,7 +347,7 @@ impl AccountLoader {
         if self.server.core().account_registry().relink(&account, &check) {
             self.server.core().notify_account_changed(&account);
         }
-        self.watch(&account);
+        self.schedule_expiry(&account);
     }
 
     /// Tries to get the claims of the system account.
@@ -359,9 +370,9 @@ impl AccountLoader {
         self.next_check = Some(instant + Duration::from_secs(check));
     }
 
-    // ---- orders ----
+    // ---- commands ----
 
-    fn obey(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         match command {
             Command::Fetch { account, done } => match self.loading.opening.get_mut(&account) {
                 Some(opening) => opening.waiters.push(done),
@@ -382,14 +393,15 @@ impl AccountLoader {
     /// Schedules expiry checks and synchronisation for the resolver's directory, if it has one.
     fn watch_directory(&mut self) {
         let now = Instant::now();
-        (self.next_check, self.next_sync) = match self.resolver.directory() {
-            None => (None, None),
-            Some(directory) => {
-                let check = u64::try_from(directory.check_interval()).unwrap_or(1);
-                let sync = directory.interval.map(|interval| now + interval);
-                (Some(now + Duration::from_secs(check)), sync)
-            }
+        let Some(directory) = self.resolver.directory() else {
+            self.next_check = None;
+            self.next_sync = None;
+            return;
         };
+
+        let check = u64::try_from(directory.check_interval()).unwrap_or(1);
+        self.next_sync = directory.interval.map(|interval| now + interval);
+        self.next_check = Some(now + Duration::from_secs(check));
     }
 
     /// Switches to another resolver.
@@ -409,6 +421,7 @@ impl AccountLoader {
         if let Err(error) = self.resolver.preload(preloaded, now) {
             self.server.core().log.errorf(format_args!("{error}"));
         }
+
         let mut changed = Vec::new();
         if let Resolver::Memory(tokens) = &mut self.resolver {
             tokens.retain(|account, _| preloaded.contains_key(account));
@@ -425,6 +438,7 @@ impl AccountLoader {
                 Err(error) => self.server.core().log.errorf(format_args!("{error}")),
             }
         }
+
         for name in changed {
             if !self.is_loaded(&name) || self.update_from_resolver(&name, None).is_ok() {
                 continue;
@@ -460,7 +474,7 @@ impl AccountLoader {
     /// Loads an account, if necessary, for a connection of one of its users.
     fn fetch(&mut self, name: &str, done: Done) {
         let Some(account) = self.server.core().account(name).filter(|a| a.trust().is_some()) else {
-            return self.load(name, OnLoaded::Tell(done));
+            return self.load(name, OnLoaded::Notify(done));
         };
         if !account.is_expired() {
             return done(Ok(()));
@@ -488,7 +502,7 @@ impl AccountLoader {
         }
         self.deleted.remove(&account.name);
         server.core().expel_over_limit(&account);
-        self.watch(&account);
+        self.schedule_expiry(&account);
     }
 
     /// Applies claims to a loaded account, and runs `then` once they are in force.
@@ -526,6 +540,7 @@ impl AccountLoader {
         if let Some(trust) = account.trust() {
             self.deleted.insert(name.to_owned(), trust.token.clone());
         }
+
         let log = self.server.core().log.clone();
         let check = ActivationCheck { now: unix_now(), log: &log };
         let changes = self.server.core().account_registry().change(&account, &check, |account| {
@@ -543,6 +558,7 @@ impl AccountLoader {
                 ..Definition::clone(&account.definition())
             }
         });
+
         for affected in changes.affected {
             self.server.core().notify_account_changed(&affected);
         }
@@ -573,7 +589,7 @@ impl ServerServices {
             // Closed only when the server ends.
             let _ = commands.send(Command::Reload { preloaded: preloaded.clone(), resolver, done });
             // The loader drops the sender when it is done. If it is stopping, it may never take the
-            // order.
+            // command.
             let look_again = Duration::from_secs(1);
             while wait.recv_timeout(look_again) == Err(RecvTimeoutError::Timeout)
                 && !commands.inbox().is_closed()

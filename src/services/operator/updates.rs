@@ -43,7 +43,7 @@ pub(crate) type Outcome<Text = &'static str> = (String, Text, Result<(), String>
 pub(crate) const SUBJECTS: [&str; 2] =
     ["$SYS.ACCOUNT.*.CLAIMS.UPDATE", "$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE"];
 
-/// The account that such a subject names.
+/// Returns the account in the subject of a claims update.
 pub(crate) fn named(subject: &[u8]) -> Option<String> {
     let subject = String::from_utf8_lossy(subject);
     let legacy = subject.starts_with("$SYS.ACCOUNT.");
@@ -52,7 +52,7 @@ pub(crate) fn named(subject: &[u8]) -> Option<String> {
 
 pub(super) const FAILED: &str = "jwt update resulted in error";
 
-/// The token in the body of such a request, which is about that account.
+/// Returns the JWT in the body of a claims update, if its claims are those of `account`.
 ///
 /// # Errors
 /// Returns the outcome to respond with.

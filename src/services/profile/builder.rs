@@ -48,11 +48,11 @@ pub(super) struct ProfileBuilder {
     texts: HashMap<String, u64>,
     functions: HashMap<(u64, u64), u64>,
     /// The location ids of named pseudo-functions and of this program's instructions.
-    locations: HashMap<Place, u64>,
+    locations: HashMap<LocationKey, u64>,
 }
 
 #[derive(PartialEq, Eq, Hash)]
-enum Place {
+enum LocationKey {
     Function(u64),
     Instruction(usize),
 }
@@ -119,7 +119,8 @@ impl ProfileBuilder {
     }
 
     fn function(&mut self, name: &str, file: &str) -> u64 {
-        let (name, file) = (self.index(name), self.index(file));
+        let name = self.index(name);
+        let file = self.index(file);
         let id = self.functions.len() as u64 + 1;
         *self.functions.entry((name, file)).or_insert_with(|| {
             self.profile.bytes(FUNCTION, &Message::new(&[id, name, name, file]).0);
@@ -128,9 +129,9 @@ impl ProfileBuilder {
     }
 
     /// `lines` are function ids with line numbers.
-    fn location(&mut self, place: Place, address: u64, lines: &[[u64; 2]]) -> u64 {
+    fn location(&mut self, key: LocationKey, address: u64, lines: &[[u64; 2]]) -> u64 {
         let id = self.locations.len() as u64 + 1;
-        *self.locations.entry(place).or_insert_with(|| {
+        *self.locations.entry(key).or_insert_with(|| {
             let mut location = Message::new(&[id, 0, address]);
             lines.iter().for_each(|line| location.bytes(4, &Message::new(line).0));
             self.profile.bytes(LOCATION, &location.0);
@@ -140,12 +141,12 @@ impl ProfileBuilder {
 
     fn named(&mut self, name: &str) -> u64 {
         let function = self.function(name, "");
-        self.location(Place::Function(function), 0, &[[function, 0]])
+        self.location(LocationKey::Function(function), 0, &[[function, 0]])
     }
 
     fn instruction(&mut self, at: usize) -> u64 {
-        let place = Place::Instruction(at);
-        if let Some(known) = self.locations.get(&place) {
+        let key = LocationKey::Instruction(at);
+        if let Some(known) = self.locations.get(&key) {
             return *known;
         }
         let mut lines = Vec::new();
@@ -159,7 +160,7 @@ impl ProfileBuilder {
         if lines.is_empty() {
             lines.push([self.function(&format!("{at:#x}"), ""), 0]);
         }
-        self.location(place, at as u64, &lines)
+        self.location(key, at as u64, &lines)
     }
 
     /// Returns the encoded profile, with its start time and duration.

@@ -1,10 +1,10 @@
-//! The snapshot profiles, under the names that the reference's runtime uses.
+//! The snapshot profiles, under the names that the Go server's runtime uses.
 //!
 //! They contain only what is known without recording every allocation and every lock:
 //! * `heap`: what the allocator has in use, not by whom;
 //! * `allocs`: the same. What was allocated over time is not counted;
 //! * `goroutine` and `threadcreate`: the threads, by name;
-//! * `block` and `mutex`: nothing, as in the reference unless it is told to record.
+//! * `block` and `mutex`: nothing, as in the Go server unless it is told to record.
 //!
 //! Each is a profile that `go tool pprof` opens, with a comment that says so; with `debug` it is
 //! text.
@@ -16,7 +16,7 @@ use crate::services::monitor::debug::{self, Thread};
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
-/// A profile.
+/// A snapshot profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Named {
     /// What was allocated.
@@ -34,7 +34,7 @@ pub(crate) enum Named {
 }
 
 impl Named {
-    /// All of them, in the order of their names.
+    /// All snapshot profiles, in the order of their names.
     pub(crate) const ALL: [Named; 6] = [
         Named::Allocs,
         Named::Block,
@@ -49,7 +49,7 @@ impl Named {
         Named::ALL.into_iter().find(|profile| profile.name() == name)
     }
 
-    /// Its name.
+    /// The name under which the profile is requested.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Named::Allocs => "allocs",
@@ -61,7 +61,7 @@ impl Named {
         }
     }
 
-    /// Its description.
+    /// What the profile contains on this server.
     pub(crate) fn description(self) -> &'static str {
         match self {
             Named::Allocs => {
@@ -77,7 +77,7 @@ impl Named {
         }
     }
 
-    /// Makes it: text if `debug` is more than 0, otherwise a compressed protocol buffer.
+    /// Makes the profile: text if `debug` is more than 0, otherwise a compressed protocol buffer.
     ///
     /// # Errors
     /// When it cannot be encoded.

@@ -46,7 +46,7 @@ pub(super) type Samples = BTreeMap<Stack, u64>;
 /// A thread and its frames, innermost first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Stack {
-    /// Its id.
+    /// The thread id.
     pub thread: i32,
     /// Addresses of the instructions that come next.
     pub frames: Vec<usize>,
@@ -56,7 +56,7 @@ pub(super) struct Stack {
 pub(super) struct Sampler(());
 
 impl Sampler {
-    /// Begins. The thread that calls this is left out.
+    /// Starts sampling all threads but the calling one.
     ///
     /// # Errors
     /// When there is one already, or the system refuses.
@@ -69,12 +69,14 @@ impl Sampler {
         let left_out = code_left_out();
         let record = Record { words, next: AtomicUsize::new(0), own_thread, left_out };
         let record = Box::into_raw(Box::new(record));
+
         let order = Ordering::SeqCst;
         if RECORD.compare_exchange(null_mut(), record, order, order).is_err() {
             // SAFETY: nobody else has seen it.
             drop(unsafe { Box::from_raw(record) });
             return Err("cpu profiling already in use".to_owned());
         }
+
         let sampler = Sampler(());
         let flags = SaFlags::SA_SIGINFO | SaFlags::SA_RESTART;
         handle(SigHandler::SigAction(take_sample), flags)
@@ -160,7 +162,9 @@ impl Record {
         if thread == self.own_thread || self.left_out.iter().any(|code| code.contains(&at)) {
             return;
         }
-        let (mut frames, mut count) = ([0; MAX_FRAMES], 0);
+
+        let mut frames = [0; MAX_FRAMES];
+        let mut count = 0;
         // SAFETY: others may unwind at the same time, for which this takes no lock of its own. The
         // code that was interrupted is none that unwinding waits for.
         unsafe {
@@ -180,9 +184,11 @@ impl Record {
                 count < MAX_FRAMES
             });
         }
+
         // The other frames are return addresses; add 1 to make this one look the same.
         frames[0] = at.wrapping_add(1);
         let count = count.max(1);
+
         let start = self.next.fetch_add(count + 2, Ordering::Relaxed);
         let words = self.words.get(start..).and_then(|words| words.get(..count + 2));
         let Some([length, of, rest @ ..]) = words else { return };

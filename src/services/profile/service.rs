@@ -34,7 +34,8 @@ const TICK: Duration = Duration::from_millis(100);
 fn index() -> Response {
     let mut page = "<html>\n<head><title>/debug/pprof/</title></head>\n<body>\n<ul>\n".to_owned();
     for named in Named::ALL {
-        let (name, description) = (named.name(), named.description());
+        let name = named.name();
+        let description = named.description();
         // A String takes every write.
         let _ = writeln!(page, "<li><a href=\"{name}?debug=1\">{name}</a>: {description}</li>");
     }
@@ -97,8 +98,10 @@ fn accept(listener: &TcpListener, closing: &Arc<AtomicBool>) {
         if open.load(Ordering::Relaxed) >= MAX_CONNECTIONS {
             continue;
         }
+
         open.fetch_add(1, Ordering::Relaxed);
-        let (closing, held) = (closing.clone(), Held(open.clone()));
+        let closing = closing.clone();
+        let held = ConnectionGuard(open.clone());
         let thread = std::thread::Builder::new().name("profile".into());
         // Without a thread the connection is closed with what the closure holds.
         let _ = thread.spawn(move || {
@@ -110,9 +113,9 @@ fn accept(listener: &TcpListener, closing: &Arc<AtomicBool>) {
 }
 
 /// Decrements the count of open connections when dropped.
-struct Held(Arc<AtomicUsize>);
+struct ConnectionGuard(Arc<AtomicUsize>);
 
-impl Drop for Held {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -123,12 +126,14 @@ fn serve(mut stream: TcpStream, closing: &AtomicBool) -> io::Result<()> {
     stream.set_write_timeout(Some(PEER_TIMEOUT))?;
     let mut http = HttpConnection::new(Instant::now());
     let mut block = [0; 4096];
+
     loop {
         let read = stream.read(&mut block)?;
         let Some(bytes) = block.get(..read).filter(|bytes| !bytes.is_empty()) else {
             return Ok(());
         };
         http.receive(bytes, Instant::now());
+
         while let Some(event) = http.next_event(Instant::now()) {
             let mut out = Vec::new();
             let ends = match event {

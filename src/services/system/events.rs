@@ -117,7 +117,7 @@ pub(crate) struct ConnectEvent {
 }
 
 impl ConnectEvent {
-    /// The event.
+    /// Creates a connect event with the current time.
     pub(crate) fn new(id: String, server: ServerInfo, client: ClientInfo) -> ConnectEvent {
         let timestamp = Time::utc(SystemTime::now());
         ConnectEvent { typed: Typed { kind: CONNECT, id, timestamp, server }, client }
@@ -163,7 +163,7 @@ pub(crate) struct ConnectionsEvent {
 }
 
 impl ConnectionsEvent {
-    /// The event.
+    /// Creates a connection count event with the current time.
     pub(crate) fn new(id: String, server: ServerInfo, stat: AccountStat) -> ConnectionsEvent {
         let timestamp = Time::utc(SystemTime::now());
         ConnectionsEvent { typed: Typed { kind: CONNECTIONS, id, timestamp, server }, stat }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 /// The interval of the heartbeat.
 const INTERVAL: Duration = Duration::from_secs(30);
 
-/// One beat for all accounts of a server.
+/// The timer of the connection count events, shared by all accounts of a server.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Heartbeat {
     next: Instant,

@@ -14,7 +14,7 @@
 //! Other threads use [`System`] to queue events without waiting. No event is built if its subject
 //! has no subscribers.
 //!
-//! Difference from the reference, which sends nothing after the lame duck event: this server still
+//! Difference from the Go server, which sends nothing after the lame duck event: this server still
 //! publishes disconnect events, answers requests and announces its shutdown. It omits only what
 //! would make other servers think that it is back.
 
@@ -77,7 +77,7 @@ pub(crate) enum Command {
     Connections(Box<AccountStat>),
     /// A service was measured.
     Latency(Box<Report>),
-    /// One half of a cross-server latency measurement.
+    /// Half of a cross-server latency measurement.
     HalfLatency(Box<PartialLatency>),
     /// A leafnode of an account is connected.
     LeafnodeConnected(String),
@@ -143,11 +143,13 @@ impl System {
             waiting: Mutex::default(),
             others: AtomicUsize::new(0),
             dropped: AtomicU64::new(0),
-            // The first message has number 2, as in the reference.
+            // The first message has number 2, as in the Go server.
             seq: AtomicU64::new(1),
             ended: AtomicBool::new(false),
         });
-        let (own, services) = (system.clone(), server.clone());
+
+        let own = system.clone();
+        let services = server.clone();
         // Subscribe here, so that the subscriptions exist when the server is ready.
         let interests = services::subscribe(server, &system.client);
         crate::core::internal::spawn(server.core(), "system", inbox, move |context| {
@@ -175,7 +177,8 @@ impl System {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn leave(&self, command: Command) {
+    /// Queues a command for the system thread, unless it has ended or too many are waiting.
+    pub(crate) fn enqueue(&self, command: Command) {
         if self.ended.load(Ordering::Relaxed) {
             return;
         }
@@ -217,7 +220,7 @@ impl System {
 
     /// Broadcasts the server's statistics, after tags, metadata or JetStream have changed.
     pub fn send_stats(&self) {
-        self.leave(Command::Statsz);
+        self.enqueue(Command::Statsz);
     }
 
     /// Sends a request to a service (`VARZ`, `JSZ`, …) of the server with that id, which has until
@@ -225,20 +228,20 @@ impl System {
     pub fn request(&self, id: &str, service: &str, body: &str, deadline: Instant) -> PendingReply {
         let subject = format!("$SYS.REQ.SERVER.{id}.{service}");
         let (request, reply) = OutgoingRequest::new(subject, body.to_owned(), deadline);
-        self.leave(Command::Request(Box::new(request)));
+        self.enqueue(Command::Request(Box::new(request)));
         reply
     }
 
     /// Announces lame duck mode.
     pub fn lame_duck(&self) {
-        self.leave(Command::LameDuck);
+        self.enqueue(Command::LameDuck);
     }
 
     /// Announces the shutdown, and returns when the event has been handed over or the wait times
     /// out. No later events are published.
     pub fn shut_down(&self) {
         let (done, all_done) = mpsc::channel();
-        self.leave(Command::Shutdown(done));
+        self.enqueue(Command::Shutdown(done));
         self.ended.store(true, Ordering::Relaxed);
         // The thread drops the sender when it is done; the result does not matter.
         let _ = all_done.recv_timeout(SHUTDOWN_WAIT);
@@ -248,21 +251,21 @@ impl System {
 impl Events for System {
     fn connected(&self, client: &ClientShared, account: &Account) {
         if self.is_seen(&events::connect_subject(&account.name)) {
-            self.leave(Command::Connected(Box::new(ClientInfo::of_member(client, account))));
+            self.enqueue(Command::Connected(Box::new(ClientInfo::of_member(client, account))));
         }
     }
 
     fn disconnected(&self, client: &ClientShared, account: &Account, reason: ClosedState) {
         if self.is_seen(&events::disconnect_subject(&account.name)) {
             let ended = Ended::now(client, account, reason, SystemTime::now());
-            self.leave(Command::Disconnected(Box::new(ended)));
+            self.enqueue(Command::Disconnected(Box::new(ended)));
         }
     }
 
     fn refused(&self, client: &ClientShared, account: &Account, reason: ClosedState) {
         if self.is_seen(&events::auth_error_subject(&client.server.info().server_id)) {
             let ended = Ended::now(client, account, reason, SystemTime::now());
-            self.leave(Command::AuthError(Box::new(ended)));
+            self.enqueue(Command::AuthError(Box::new(ended)));
         }
     }
 
@@ -270,7 +273,7 @@ impl Events for System {
         if account.sublist().has_interest(events::ACCOUNT_AUTH_ERROR_SUBJECT.as_bytes()) {
             let state = ClosedState::AuthenticationViolation;
             let ended = Ended::now(client, account, state, SystemTime::now()).because(reason);
-            self.leave(Command::AccountAuthError(Box::new(ended), account.clone()));
+            self.enqueue(Command::AccountAuthError(Box::new(ended), account.clone()));
         }
     }
 
@@ -279,17 +282,17 @@ impl Events for System {
             return;
         }
         if account.client_count() + account.leafnodes.load(Ordering::Relaxed) == 1 {
-            self.leave(Command::AccountUsed(account.name.clone()));
+            self.enqueue(Command::AccountUsed(account.name.clone()));
         }
         let subjects = events::connections_subjects(&account.name);
         if subjects.iter().any(|subject| self.is_seen(subject)) {
-            self.leave(Command::Connections(Box::new(AccountStat::of(account))));
+            self.enqueue(Command::Connections(Box::new(AccountStat::of(account))));
         }
     }
 
     fn leafnode_connected(&self, account: &Account) {
         if self.is_seen(&events::leafnode_subject(&account.name)) {
-            self.leave(Command::LeafnodeConnected(account.name.clone()));
+            self.enqueue(Command::LeafnodeConnected(account.name.clone()));
         }
     }
 
@@ -298,20 +301,20 @@ impl Events for System {
     }
 
     fn measured(&self, report: Report) {
-        self.leave(Command::Latency(Box::new(report)));
+        self.enqueue(Command::Latency(Box::new(report)));
     }
 
     fn half_measured(&self, half: PartialLatency) {
-        self.leave(Command::HalfLatency(Box::new(half)));
+        self.enqueue(Command::HalfLatency(Box::new(half)));
     }
 }
 
 impl OcspEvents for System {
     fn ocsp_peer_rejected(&self, kind: &'static str, peer: &Certificate, reason: &str) {
-        self.leave(Command::Ocsp(Box::new(OcspEvent::rejected(kind, peer, reason))));
+        self.enqueue(Command::Ocsp(Box::new(OcspEvent::rejected(kind, peer, reason))));
     }
 
     fn ocsp_link_invalid(&self, peer: &Certificate, link: &Certificate, reason: &str) {
-        self.leave(Command::Ocsp(Box::new(OcspEvent::invalid(peer, link, reason))));
+        self.enqueue(Command::Ocsp(Box::new(OcspEvent::invalid(peer, link, reason))));
     }
 }

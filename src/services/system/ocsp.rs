@@ -73,7 +73,7 @@ impl OcspEvent {
         }
     }
 
-    /// What its subject ends with.
+    /// The last tokens of the event's subject.
     pub(crate) fn subject(&self) -> &'static str {
         if self.link.is_some() { "OCSP.PEER.LINK.INVALID" } else { "OCSP.PEER.CONN.REJECT" }
     }

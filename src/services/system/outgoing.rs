@@ -70,7 +70,7 @@ impl OutgoingRequests {
     }
 
     /// Passes a message on if it is the reply to one of the requests.
-    pub(super) fn replied(&mut self, message: &Received<'_>) {
+    pub(super) fn handle_reply(&mut self, message: &Received<'_>) {
         let Some(request) = self.0.remove(message.subject) else { return };
         let encoding = headers::get(message.header, b"Content-Encoding");
         let is_compressed = encoding.is_some_and(|name| name == b"snappy");

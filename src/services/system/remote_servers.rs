@@ -108,7 +108,7 @@ impl RemoteServers {
 
 impl SystemThread<'_> {
     /// Records that a server is alive. A new server is sent this server's state at once.
-    fn heard_of(&mut self, id: &str) {
+    fn record_alive(&mut self, id: &str) {
         if id.is_empty() || id == self.server().core().info().server_id {
             return;
         }
@@ -129,16 +129,16 @@ impl SystemThread<'_> {
     }
 
     /// Handles another server's `STATSZ`.
-    pub(super) fn reported_stats(&mut self, message: &Received<'_>) {
-        if let Ok(told) = serde_json::from_slice::<Stamped>(message.body) {
-            self.heard_of(&told.server.id);
+    pub(super) fn handle_remote_stats(&mut self, message: &Received<'_>) {
+        if let Ok(reported) = serde_json::from_slice::<Stamped>(message.body) {
+            self.record_alive(&reported.server.id);
         }
     }
 
     /// Handles another server's shutdown or lame duck event.
-    pub(super) fn told_goodbye(&mut self, message: &Received<'_>) {
-        if let Ok(told) = serde_json::from_slice::<Named>(message.body) {
-            self.forget_server(&told.id);
+    pub(super) fn handle_remote_shutdown(&mut self, message: &Received<'_>) {
+        if let Ok(reported) = serde_json::from_slice::<Named>(message.body) {
+            self.forget_server(&reported.id);
         }
     }
 
@@ -151,24 +151,25 @@ impl SystemThread<'_> {
     }
 
     /// Handles another server's connection counts for an account.
-    pub(super) fn reported_connections(&mut self, message: &Received<'_>) {
-        let Ok(told) = serde_json::from_slice::<ReportedConnections>(message.body) else {
+    pub(super) fn handle_remote_connections(&mut self, message: &Received<'_>) {
+        let Ok(reported) = serde_json::from_slice::<ReportedConnections>(message.body) else {
             let log = &self.server().core().log;
             return log.errorf(format_args!(
                 "SYSTEM - Error unmarshalling account connection event message"
             ));
         };
-        let id = told.server.id;
+        let id = reported.server.id;
         if id.is_empty() || id == self.server().core().info().server_id {
             return;
         }
         // Accounts that nobody here uses are not loaded for this.
-        if let Some(account) = self.server().core().account(&told.acc) {
-            let connections = Connections { clients: told.conns, leafnodes: told.leafnodes };
+        if let Some(account) = self.server().core().account(&reported.acc) {
+            let connections =
+                Connections { clients: reported.conns, leafnodes: reported.leafnodes };
             account.remote_connections.set(&id, connections);
             self.server().core().expel_over_limit(&account);
         }
-        self.heard_of(&id);
+        self.record_alive(&id);
     }
 
     /// The account has its first connection here: asks the others how many they have.
@@ -206,13 +207,13 @@ impl SystemThread<'_> {
     }
 
     /// Handles another server's response to a subscriber count request.
-    pub(super) fn replied(&mut self, message: &Received<'_>) {
+    pub(super) fn handle_subscriber_count(&mut self, message: &Received<'_>) {
         let counts = &mut self.others.counts;
         let is_it = |count: &Count| count.inbox.as_bytes() == message.subject;
         let Some(at) = counts.iter().position(is_it) else { return };
         let Some(count) = counts.get_mut(at) else { return };
-        let told = std::str::from_utf8(message.body).ok().and_then(|n| n.parse::<usize>().ok());
-        count.found = count.found.saturating_add(told.unwrap_or(0));
+        let reported = std::str::from_utf8(message.body).ok().and_then(|n| n.parse::<usize>().ok());
+        count.found = count.found.saturating_add(reported.unwrap_or(0));
         count.left = count.left.saturating_sub(1);
         if count.left == 0 {
             let count = counts.swap_remove(at);
@@ -221,7 +222,7 @@ impl SystemThread<'_> {
     }
 
     /// Handles the responder's half of a latency measurement whose requestor is local.
-    pub(super) fn reported_latency(&mut self, message: &Received<'_>) {
+    pub(super) fn handle_remote_latency(&mut self, message: &Received<'_>) {
         match self.others.halves.theirs(message.body, Instant::now()) {
             Ok(Some(report)) => self.publish_latency(report),
             Ok(None) => {}
@@ -232,7 +233,7 @@ impl SystemThread<'_> {
     }
 
     /// Completes timed-out subscriber counts, and forgets silent servers.
-    pub(super) fn look_after_others(&mut self, now: Instant) {
+    pub(super) fn expire_remote_state(&mut self, now: Instant) {
         let late = self.others.counts.extract_if(.., |count| count.deadline <= now);
         for count in late.collect::<Vec<_>>() {
             self.send(&count.reply, count.found.to_string().as_bytes());

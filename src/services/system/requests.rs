@@ -8,7 +8,7 @@ use parser::compat::json_read::{INT, Kind, Value};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Options(Vec<(&'static str, Value)>);
 
-/// An option: its place in the reference's structures, and its type.
+/// An option: its place in the Go server's structures, and its type.
 pub(crate) type Field = (&'static str, Kind);
 
 /// A number without a sign.
@@ -39,7 +39,7 @@ fn json_name(field: &'static str) -> &'static str {
 
 impl Options {
     /// Decodes a request's body, which may have the options `own` and the server filter. `name` is
-    /// that of the reference's structure. An empty body has no options.
+    /// that of the Go server's structure. An empty body has no options.
     ///
     /// # Errors
     /// The text of the reply.
@@ -115,7 +115,8 @@ impl Options {
 
     /// Whether the request is for that server.
     pub(crate) fn concerns(&self, server: &ServerCore) -> bool {
-        let (info, options) = (server.info(), server.options());
+        let info = server.info();
+        let options = server.options();
         let exact = self.switch("exact_match");
         let passes = |name: &str, own: &str| {
             let wanted = self.text(name);
@@ -126,6 +127,7 @@ impl Options {
             let tag = tag.trim().to_lowercase();
             options.server_tags.contains(&tag)
         };
+
         passes("server_name", &info.server_name)
             && passes("host", &info.host)
             && passes("cluster", &info.cluster)
@@ -134,7 +136,7 @@ impl Options {
     }
 }
 
-/// Options of `VARZ`. The reference has none, and ignores this one.
+/// Options of `VARZ`. The Go server has none, and ignores this one.
 pub(crate) const VARZ: [Field; 1] = [("status_page", Kind::Bool)];
 
 /// Options of `CONNZ`.

@@ -74,16 +74,16 @@ enum Service {
     /// A response to a request of this server.
     Answer,
     /// An account's connection counts on another server.
-    ConnectionsElsewhere,
+    RemoteConnections,
     /// Statistics of another server.
-    StatsElsewhere,
+    RemoteStats,
     /// Another server shuts down or enters lame duck mode.
-    Goodbye,
+    RemoteShutdown,
     /// A latency measurement from the responder's server.
     Latency,
-    /// A leafnode has connected to another server. The reference then sends all interest of its
+    /// A leafnode has connected to another server. The Go server then sends all interest of its
     /// account; this server always does.
-    LeafnodeElsewhere,
+    RemoteLeafnode,
 }
 
 /// The services of each server.
@@ -121,20 +121,23 @@ const ACCOUNT_TOKEN: usize = 3;
 
 fn subscriptions(server: &ServerCore) -> Vec<(String, Service)> {
     let info = server.info();
-    let (id, hash) = (&info.server_id, node_hash(&info.server_name));
+    let id = &info.server_id;
+    let hash = node_hash(&info.server_name);
     let mut all = vec![
         (format!("$SYS._INBOX.{hash}.*"), Service::Answer),
-        ("$SYS.SERVER.ACCOUNT.*.CONNS".to_owned(), Service::ConnectionsElsewhere),
-        (format!("$SYS._INBOX_.{id}"), Service::ConnectionsElsewhere),
+        ("$SYS.SERVER.ACCOUNT.*.CONNS".to_owned(), Service::RemoteConnections),
+        (format!("$SYS._INBOX_.{id}"), Service::RemoteConnections),
         ("$SYS.REQ.ACCOUNT.NSUBS".to_owned(), Service::Nsubs),
-        (server_subject("*", "STATSZ"), Service::StatsElsewhere),
-        (server_subject("*", "SHUTDOWN"), Service::Goodbye),
-        (server_subject("*", "LAMEDUCK"), Service::Goodbye),
+        (server_subject("*", "STATSZ"), Service::RemoteStats),
+        (server_subject("*", "SHUTDOWN"), Service::RemoteShutdown),
+        (server_subject("*", "LAMEDUCK"), Service::RemoteShutdown),
     ];
+
     // In operator mode, the account loader subscribes to these.
     if server.options().trusted_keys.is_empty() {
         all.extend(updates::SUBJECTS.map(|s| (s.to_owned(), Service::ClaimsUpdate)));
     }
+
     all.push(("$SYS.REQ.SERVER.PING".to_owned(), Service::Statsz));
     for (name, service) in SERVER_SERVICES {
         all.push((format!("$SYS.REQ.SERVER.{id}.{name}"), service));
@@ -143,9 +146,10 @@ fn subscriptions(server: &ServerCore) -> Vec<(String, Service)> {
     for (name, service) in ACCOUNT_SERVICES {
         all.push((format!("$SYS.REQ.ACCOUNT.*.{name}"), service));
     }
+
     all.extend([
         ("$SYS.REQ.ACCOUNT.PING.STATZ".to_owned(), Service::PingStatz),
-        ("$SYS.ACCOUNT.*.LEAFNODE.CONNECT".to_owned(), Service::LeafnodeElsewhere),
+        ("$SYS.ACCOUNT.*.LEAFNODE.CONNECT".to_owned(), Service::RemoteLeafnode),
         (format!("$SYS.LATENCY.M2.{hash}"), Service::Latency),
         ("$SYS.REQ.USER.*.INFO".to_owned(), Service::UserInfo),
         ("$SYS.DEBUG.SUBSCRIBERS".to_owned(), Service::DebugSubscribers),
@@ -194,18 +198,18 @@ const SERVICES: [Service; 38] = [
     Service::Nsubs,
     Service::ClaimsUpdate,
     Service::Answer,
-    Service::ConnectionsElsewhere,
-    Service::StatsElsewhere,
-    Service::Goodbye,
+    Service::RemoteConnections,
+    Service::RemoteStats,
+    Service::RemoteShutdown,
     Service::Latency,
-    Service::LeafnodeElsewhere,
+    Service::RemoteLeafnode,
 ];
 
 /// Subscribes to everything that is served.
 pub(super) fn subscribe(server: &ServerServices, client: &Arc<Client>) -> Vec<Interest> {
     let mut interests = Vec::new();
     for (at, (subject, service)) in subscriptions(server.core()).into_iter().enumerate() {
-        // The reference's first one has number 2.
+        // The Go server's first one has number 2.
         tracing::subscribed(server.core(), &subject, at + 2);
         match client.subscribe(subject.as_bytes(), None, service as u64) {
             Ok(interest) => interests.push(interest),
@@ -543,11 +547,11 @@ impl Request<'_> {
             | Service::Nsubs
             | Service::ClaimsUpdate
             | Service::Answer
-            | Service::ConnectionsElsewhere
-            | Service::StatsElsewhere
-            | Service::Goodbye
+            | Service::RemoteConnections
+            | Service::RemoteStats
+            | Service::RemoteShutdown
             | Service::Latency
-            | Service::LeafnodeElsewhere => Outcome::Silent,
+            | Service::RemoteLeafnode => Outcome::Silent,
         }
     }
 }
@@ -576,40 +580,43 @@ struct Idz {
 }
 
 /// Dispatches a message to its service.
-pub(super) fn serve(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
+pub(super) fn serve(thread: &mut SystemThread<'_>, message: &Received<'_>) {
     let index = usize::try_from(message.tag()).unwrap_or(usize::MAX);
     let Some(service) = SERVICES.get(index).copied() else { return };
-    let request = Request { message, server: speaker.server().clone() };
+    let request = Request { message, server: thread.server().clone() };
     match service {
-        Service::LeafnodeElsewhere => {}
+        Service::RemoteLeafnode => {}
         Service::Answer => {
-            speaker.requests.replied(message);
-            speaker.replied(message);
+            thread.requests.handle_reply(message);
+            thread.handle_subscriber_count(message);
         }
-        Service::ConnectionsElsewhere => speaker.reported_connections(message),
-        Service::StatsElsewhere => speaker.reported_stats(message),
-        Service::Goodbye => speaker.told_goodbye(message),
-        Service::Latency => speaker.reported_latency(message),
-        Service::Statsz => serve_statsz(speaker, &request),
-        Service::AccountConns => serve_conns(speaker, &request),
-        Service::Nsubs => subscribers::serve_nsubs(speaker, message),
-        Service::ClaimsUpdate => serve_claims(speaker, message),
+        Service::RemoteConnections => thread.handle_remote_connections(message),
+        Service::RemoteStats => thread.handle_remote_stats(message),
+        Service::RemoteShutdown => thread.handle_remote_shutdown(message),
+        Service::Latency => thread.handle_remote_latency(message),
+        Service::Statsz => serve_statsz(thread, &request),
+        Service::AccountConns => serve_conns(thread, &request),
+        Service::Nsubs => subscribers::serve_nsubs(thread, message),
+        Service::ClaimsUpdate => serve_claims(thread, message),
         _ if message.reply.is_empty() => {}
         Service::Idz => {
             let info = request.server.core().info();
-            let (name, host) = (info.server_name.clone(), info.host.clone());
-            let id = Idz { name, host, id: info.server_id.clone() };
-            speaker.event(message.reply, &id);
+            let id = Idz {
+                name: info.server_name.clone(),
+                host: info.host.clone(),
+                id: info.server_id.clone(),
+            };
+            thread.event(message.reply, &id);
         }
-        Service::DebugSubscribers => subscribers::serve_debug(speaker, message),
-        Service::Statusz => serve_status(speaker, &request),
-        Service::Profilez => serve_profile(speaker, &request),
-        _ => respond(speaker, message.reply, message.header, request.outcome(service)),
+        Service::DebugSubscribers => subscribers::serve_debug(thread, message),
+        Service::Statusz => serve_status(thread, &request),
+        Service::Profilez => serve_profile(thread, &request),
+        _ => respond(thread, message.reply, message.header, request.outcome(service)),
     }
 }
 
 /// Sends the reply to a request with that reply subject and header.
-fn respond(speaker: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outcome: Outcome) {
+fn respond(thread: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outcome: Outcome) {
     let encoding = Encoding::of(header);
     let (data, error) = match &outcome {
         Outcome::Silent => return,
@@ -620,36 +627,36 @@ fn respond(speaker: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outcome:
         }
         Outcome::BadRequest(text) => (None, Some((400, text.as_str()))),
     };
-    let body = envelope(&speaker.stamp(), data, error);
+    let body = envelope(&thread.stamp(), data, error);
     if error.is_some() {
-        return speaker.send(reply, &body);
+        return thread.send(reply, &body);
     }
     let (header, body) = encoding.encode(body);
-    speaker.publish(reply, b"", &header, &body);
+    thread.publish(reply, b"", &header, &body);
 }
 
-fn serve_statsz(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
+fn serve_statsz(thread: &mut SystemThread<'_>, request: &Request<'_>) {
     let message = request.message;
     let broadcast = server_subject(&request.server.core().info().server_id, "STATSZ");
     let reply = if message.reply.is_empty() {
-        speaker.schedule.forget_last();
+        thread.schedule.forget_last();
         broadcast.as_bytes()
     } else {
         message.reply
     };
     match Options::decode(message.body, "StatszEventOptions", &[]) {
         Err(text) => {
-            let body = envelope(&speaker.stamp(), None, Some((400, &text)));
-            speaker.send(reply, &body);
+            let body = envelope(&thread.stamp(), None, Some((400, &text)));
+            thread.send(reply, &body);
         }
         Ok(options) if !options.concerns(request.server.core()) => {}
-        Ok(_) if message.reply.is_empty() => speaker.broadcast_stats(),
-        Ok(_) => speaker.send_stats(reply),
+        Ok(_) if message.reply.is_empty() => thread.broadcast_stats(),
+        Ok(_) => thread.send_stats(reply),
     }
 }
 
 /// The number of an account's connections, without envelope.
-fn serve_conns(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
+fn serve_conns(thread: &mut SystemThread<'_>, request: &Request<'_>) {
     let message = request.message;
     let name = request.account();
     let log = &request.server.core().log;
@@ -669,48 +676,49 @@ fn serve_conns(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
             Ok(_) => {}
         }
     }
+
     let account = request.server.core().account(&name).filter(|a| a.is_used());
     if let Some(account) = account
         && !message.reply.is_empty()
     {
         let event =
-            ConnectionsEvent::new(speaker.next_id(), speaker.stamp(), AccountStat::of(&account));
-        speaker.event(message.reply, &event);
+            ConnectionsEvent::new(thread.next_id(), thread.stamp(), AccountStat::of(&account));
+        thread.event(message.reply, &event);
     }
 }
 
 /// Refuses a claims update on a server without operators.
-fn serve_claims(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
+fn serve_claims(thread: &mut SystemThread<'_>, message: &Received<'_>) {
     let Some(account) = updates::named(message.subject) else { return };
-    let outcome = updates::refused(speaker.server().core(), &account, message.body);
-    updates::log(&speaker.server().core().log, &outcome);
+    let outcome = updates::refused(thread.server().core(), &account, message.body);
+    updates::log(&thread.server().core().log, &outcome);
     if !message.reply.is_empty() {
-        let body = updates::encode(speaker.stamp(), &outcome);
-        speaker.send(message.reply, &body);
+        let body = updates::encode(thread.stamp(), &outcome);
+        thread.send(message.reply, &body);
     }
 }
 
-fn serve_status(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
+fn serve_status(thread: &mut SystemThread<'_>, request: &Request<'_>) {
     let (reply, header) = (request.message.reply, request.message.header);
     let outcome = request.with("StatuszEventOptions", &requests::STATUSZ, |o| {
         let query = o.text("query");
         let queued = StatusRequest { reply: reply.to_vec(), header: header.to_vec(), query };
-        match speaker.status.submit(queued) {
+        match thread.status.submit(queued) {
             Ok(()) => Outcome::Silent,
             Err(text) => Outcome::Failed { text, null: false },
         }
     });
-    respond(speaker, reply, header, outcome);
+    respond(thread, reply, header, outcome);
 }
 
 /// Answers a request for the document of the status page.
-pub(super) fn reply_with_status(speaker: &mut SystemThread<'_>, done: StatusReply) {
+pub(super) fn reply_with_status(thread: &mut SystemThread<'_>, done: StatusReply) {
     let outcome = match done.document {
         Ok(Some(json)) => Outcome::Data(json),
         Ok(None) => Outcome::Failed { text: statusz::NOT_READY.to_owned(), null: false },
         Err(text) => Outcome::BadRequest(text),
     };
-    respond(speaker, &done.request.reply, &done.request.header, outcome);
+    respond(thread, &done.request.reply, &done.request.header, outcome);
 }
 
 /// A profile, or why there is none.
@@ -729,7 +737,7 @@ impl Profile {
     }
 }
 
-fn serve_profile(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
+fn serve_profile(thread: &mut SystemThread<'_>, request: &Request<'_>) {
     let outcome = request.with("ProfilezEventOptions", &requests::PROFILEZ, |o| {
         let failed = |error: String| data(&Profile { profile: None, error });
         let name = o.text("name");
@@ -742,7 +750,7 @@ fn serve_profile(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
             }
             "cpu" => {
                 let duration = Duration::from_nanos(duration.unsigned_abs());
-                match speaker.profile(request.message, duration) {
+                match thread.profile(request.message, duration) {
                     // The response is sent when the profile is finished.
                     Ok(()) => Outcome::Silent,
                     Err(e) => failed(format!("Failed to start CPU profile: {}", error_text(&e))),
@@ -756,12 +764,12 @@ fn serve_profile(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
             },
         }
     });
-    respond(speaker, request.message.reply, request.message.header, outcome);
+    respond(thread, request.message.reply, request.message.header, outcome);
 }
 
 /// Answers a request for a profile that was made meanwhile.
-pub(super) fn reply_with_profile(speaker: &mut SystemThread<'_>, done: &Profiled) {
-    respond(speaker, &done.reply, &done.header, data(&Profile::of(&done.outcome)));
+pub(super) fn reply_with_profile(thread: &mut SystemThread<'_>, done: &Profiled) {
+    respond(thread, &done.reply, &done.header, data(&Profile::of(&done.outcome)));
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// Broadcasts are at least that far apart.
 const LIMIT: Duration = Duration::from_secs(1);
 
-/// The message.
+/// The body of a `STATSZ` event or reply.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct StatszMessage {
     server: ServerInfo,
@@ -127,11 +127,12 @@ impl StatszMessage {
     pub(crate) fn of(server: &ServerServices, stamp: ServerInfo) -> StatszMessage {
         let stats = &server.core().stats;
         let used = server.monitor.usage.look(Instant::now());
-        let (slow, stale) =
-            (ByKind::of(&stats.slow_consumers), ByKind::of(&stats.stale_connections));
+        let slow = ByKind::of(&stats.slow_consumers);
+        let stale = ByKind::of(&stats.stale_connections);
         let (all, clients) = totals(server);
         let received = |t: [i64; 4]| MessagesBytes { msgs: t[0], bytes: t[1] };
         let sent = |t: [i64; 4]| MessagesBytes { msgs: t[2], bytes: t[3] };
+
         let accounts = server.core().accounts();
         let jetstream = running(server);
         // An account with streams has internal clients, like the system account, so it counts as
@@ -142,6 +143,7 @@ impl StatszMessage {
                 || server.core().is_system_account(account)
                 || in_use.with_streams.contains(&account.name)
         };
+
         let subscriptions =
             accounts.iter().fold(0_u64, |n, a| n.saturating_add(a.subscription_count()));
         let options = server.core().options();

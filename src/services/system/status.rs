@@ -11,7 +11,7 @@ use crate::services::monitor::statusz;
 use crate::services::server::ServerServices;
 use std::sync::Arc;
 
-/// Each open console has one.
+/// The most `STATUSZ` requests that may be unanswered. Each open console has one.
 const MAX_UNANSWERED: usize = 64;
 
 pub(super) struct StatusRequest {
@@ -36,7 +36,7 @@ impl StatusRequests {
     pub(super) fn new(server: Arc<ServerServices>, system: Arc<System>) -> StatusRequests {
         let work = move |request: StatusRequest| {
             let document = statusz::document(&server, &Query::parse(&request.query));
-            system.leave(Command::Status(Box::new(StatusReply { request, document })));
+            system.enqueue(Command::Status(Box::new(StatusReply { request, document })));
         };
         let thread = ThreadPool::new("system-status", 1, Order::OldestFirst, work);
         StatusRequests { thread, unanswered: 0 }

@@ -22,26 +22,28 @@ fn count_subscribers(account: &Account, subject: &str, queue: Option<&[u8]>) -> 
         };
         subscribes && queue.is_none_or(|q| s.queue() == Some(q))
     };
+
     if subject_has_wildcard(subject.as_bytes()) {
         let within =
             |s: &Arc<Subscription>| is_subset_match(s.subject(), subject.as_bytes()) && counts(s);
         let count = |found: &mut usize, s: &Arc<Subscription>| *found += usize::from(within(s));
         return account.sublist().scan(|| 0, count);
     }
+
     let mut matches = Matches::<Arc<Subscription>>::new();
     account.sublist().match_into(subject.as_bytes(), &mut matches);
     let grouped = matches.queues().iter().flat_map(|group| group.members());
     matches.plain().iter().chain(grouped).filter(|s| counts(s)).count()
 }
 
-pub(super) fn serve_debug(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
+pub(super) fn serve_debug(thread: &mut SystemThread<'_>, message: &Received<'_>) {
     if message.kind != Kind::Client {
         return;
     }
     let requested_by_client = message.request_info().and_then(requestor);
     let account = match requested_by_client {
-        Some(name) => speaker.server().core().account(&name),
-        None => speaker.server().core().system_account().cloned(),
+        Some(name) => thread.server().core().account(&name),
+        None => thread.server().core().system_account().cloned(),
     };
     let Some(account) = account else { return };
     let body = String::from_utf8_lossy(message.body);
@@ -49,7 +51,7 @@ pub(super) fn serve_debug(speaker: &mut SystemThread<'_>, message: &Received<'_>
     let subject = words.next().unwrap_or_default();
     let queue = words.next();
     let count = count_subscribers(&account, subject, queue.map(str::as_bytes));
-    speaker.count_everywhere(&account, (subject, queue.unwrap_or_default()), count, message.reply);
+    thread.count_everywhere(&account, (subject, queue.unwrap_or_default()), count, message.reply);
 }
 
 /// The account that a request came from or through, as its header tells.
@@ -60,18 +62,18 @@ fn requestor(info: &[u8]) -> Option<String> {
 }
 
 /// Answers another server's request for the local subscriber count.
-pub(super) fn serve_nsubs(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
+pub(super) fn serve_nsubs(thread: &mut SystemThread<'_>, message: &Received<'_>) {
     if message.reply.is_empty() {
         return;
     }
     let options = Options::decode_bare(message.body, "accNumSubsReq", &requests::NSUBS);
     let Ok(options) = options else { return };
-    let account = speaker.server().core().account(&options.text("acc")).filter(|a| a.is_used());
+    let account = thread.server().core().account(&options.text("acc")).filter(|a| a.is_used());
     let Some(account) = account else { return };
     let queue = BASE64.decode(options.text("queue").as_bytes()).unwrap_or_default();
     let queue = Some(queue.as_slice()).filter(|q| !q.is_empty());
     let count = count_subscribers(&account, &options.text("subject"), queue);
-    speaker.send(message.reply, count.to_string().as_bytes());
+    thread.send(message.reply, count.to_string().as_bytes());
 }
 
 #[cfg(test)]

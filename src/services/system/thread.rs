@@ -119,8 +119,7 @@ impl SystemThread<'_> {
 
     fn notify_connections(&mut self, stat: AccountStat) {
         let name = stat.acc.clone();
-        let (id, stamp) = (self.next_id(), self.stamp());
-        let mut event = ConnectionsEvent::new(id, stamp, stat);
+        let mut event = ConnectionsEvent::new(self.next_id(), self.stamp(), stat);
         for (at, subject) in connections_subjects(&name).iter().enumerate() {
             if at > 0 {
                 event = event.stamped(self.stamp());
@@ -134,7 +133,8 @@ impl SystemThread<'_> {
     /// # Errors
     /// The system cannot create a thread.
     pub(super) fn profile(&mut self, message: &Received<'_>, duration: Duration) -> io::Result<()> {
-        let (reply, header) = (message.reply.to_vec(), message.header.to_vec());
+        let reply = message.reply.to_vec();
+        let header = message.header.to_vec();
         let system = self.system.clone();
         let make = move || match CpuProfile::start() {
             Err(text) => Err(format!("Failed to start CPU profile: {text}")),
@@ -146,20 +146,21 @@ impl SystemThread<'_> {
         let thread = std::thread::Builder::new().name("profile".to_owned());
         thread.spawn(move || {
             let done = Profiled { reply, header, outcome: make() };
-            system.leave(Command::Profiled(Box::new(done)));
+            system.enqueue(Command::Profiled(Box::new(done)));
         })?;
         Ok(())
     }
 
     /// Publishes a measurement in the account of the service.
     pub(super) fn publish_latency(&mut self, report: Report) {
-        let (account, subject) = (report.account.clone(), report.subject.clone());
+        let account = report.account.clone();
+        let subject = report.subject.clone();
         let body = report.into_json(self.next_id());
         let origin = Origin { kind: Kind::Account, ..Origin::client(0, false) };
         self.send_in(&account, &origin, subject.as_bytes(), &body);
     }
 
-    fn obey(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         match command {
             Command::Connected(client) => {
                 let subject = connect_subject(client.account());
@@ -191,9 +192,9 @@ impl SystemThread<'_> {
                         self.publish_latency(report);
                     }
                 }
-                PartialLatency::Theirs(told) => {
+                PartialLatency::Theirs(theirs) => {
                     let id = self.next_id();
-                    self.send(&told.subject(), &told.into_json(id));
+                    self.send(&theirs.subject(), &theirs.into_json(id));
                 }
             },
             Command::LeafnodeConnected(account) => {
@@ -210,7 +211,8 @@ impl SystemThread<'_> {
                 let subject =
                     server_subject(&self.server().core().info().server_id, event.subject());
                 if self.system.is_seen(&subject) {
-                    let (id, stamp) = (self.next_id(), self.stamp());
+                    let id = self.next_id();
+                    let stamp = self.stamp();
                     self.event(&subject, &event.stamped(id, stamp));
                 }
             }
@@ -246,7 +248,7 @@ impl SystemThread<'_> {
         self.event(&subject, &stamp);
     }
 
-    fn look_at_messages(&mut self) {
+    fn serve_requests(&mut self) {
         while let Some(batch) = self.context.next_batch() {
             for message in batch.iter() {
                 services::serve(self, &message);
@@ -268,7 +270,7 @@ pub(super) fn run(
         let _ = getrandom::fill(bytes);
     };
     let now = Instant::now();
-    let mut speaker = SystemThread {
+    let mut thread = SystemThread {
         server,
         context: &mut context,
         system,
@@ -280,28 +282,32 @@ pub(super) fn run(
         leaving: false,
     };
     let mut heartbeat = Heartbeat::new(now);
+
     loop {
-        let deadline = speaker.schedule.next().min(heartbeat.next()).min(speaker.others.deadline());
-        let wake = speaker.context.wait(Some(deadline));
+        let deadline = thread.schedule.next().min(heartbeat.next()).min(thread.others.deadline());
+        let wake = thread.context.wait(Some(deadline));
+
         // Publish events before answering requests, so that responses do not overtake them.
         for command in system.take() {
-            speaker.obey(command);
+            thread.handle_command(command);
         }
-        speaker.look_at_messages();
+        thread.serve_requests();
         if wake == Wake::Closed {
             break;
         }
+
         let now = Instant::now();
-        if now >= speaker.schedule.next() {
-            speaker.schedule.beat(now);
-            speaker.broadcast_stats();
+        if now >= thread.schedule.next() {
+            thread.schedule.beat(now);
+            thread.broadcast_stats();
         }
-        speaker.look_after_others(now);
-        for account in heartbeat.due(now, speaker.server().core()) {
+        thread.expire_remote_state(now);
+        for account in heartbeat.due(now, thread.server().core()) {
             system.connections_changed(&account);
         }
     }
-    speaker.context.publisher.hand_over();
+
+    thread.context.publisher.hand_over();
     for interest in interests {
         interest.end();
     }

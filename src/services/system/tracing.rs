@@ -24,7 +24,8 @@ pub(super) fn sent(server: &ServerCore, subject: &[u8], header: &[u8], body: &[u
     if !is_traced(&server.log) {
         return;
     }
-    let (subject, size) = (String::from_utf8_lossy(subject), header.len() + body.len());
+    let subject = String::from_utf8_lossy(subject);
+    let size = header.len() + body.len();
     operation(server, "PUB", &format!("{subject}  {size}"));
     let settings = server.settings();
     let (max, headers_only) = (settings.max_traced_bytes, settings.trace_headers);

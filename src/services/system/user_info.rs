@@ -38,7 +38,7 @@ impl Shown {
     }
 }
 
-/// The reply.
+/// The reply to `$SYS.REQ.USER.INFO`.
 #[derive(Serialize)]
 pub(super) struct UserInfo {
     user: String,

@@ -27,7 +27,9 @@ impl Format {
                 Some("text/plain") => Format::Prometheus,
                 _ => continue,
             };
-            let (mut quality, mut known) = (1.0, true);
+
+            let mut quality = 1.0;
+            let mut known = true;
             for (key, value) in parts.filter_map(|part| part.split_once('=')) {
                 match key.trim() {
                     "q" => quality = value.trim().parse().unwrap_or(0.0),
@@ -35,6 +37,7 @@ impl Format {
                     _ => {}
                 }
             }
+
             if known && quality > best.0 {
                 best = (quality, format);
             }
@@ -42,7 +45,7 @@ impl Format {
         best.1
     }
 
-    /// Its media type.
+    /// The media type of the format.
     pub(crate) fn content_type(self) -> &'static str {
         match self {
             Format::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
@@ -114,7 +117,7 @@ impl Families {
         Families { prefix, ..Families::default() }
     }
 
-    /// The name of a family and the place of its samples.
+    /// Returns the full name of a family and the buffer of its samples, creating it if needed.
     fn family(&mut self, prefix: &str, rest: &str, kind: &'static str) -> (String, &mut String) {
         let name = format!("{}_{rest}", self.prefix.as_deref().unwrap_or(prefix));
         let family = self.by_name.entry(name.clone());
@@ -194,7 +197,7 @@ impl Families {
         }
     }
 
-    /// All of them as text.
+    /// Encodes all families as text.
     pub(super) fn encode(self, format: Format) -> Vec<u8> {
         let length =
             self.by_name.iter().map(|(name, f)| 2 * name.len() + f.samples.len() + 160).sum();

@@ -100,6 +100,7 @@ pub(super) fn all(
     if let Some(handle) = running(server) {
         figures.histogram("jetstream_sync_seconds", &handle.sync_durations(), NANOS_PER_SECOND);
     }
+
     let families = &mut figures.families;
     let meta = running(server).and_then(|handle| handle.meta());
     let labels = [
@@ -124,6 +125,7 @@ pub(super) fn all(
     for (figure, value) in of_server {
         families.gauge(PREFIX, &format!("server_{figure}"), &shown, value);
     }
+
     let Some(handle) = running(server) else { return Ok(()) };
     if let Some(bytes) = free_disk(&handle) {
         // Without the labels of the meta leader, which would end the series at each election.
@@ -133,6 +135,7 @@ pub(super) fn all(
     if let Some(meta) = &meta {
         super::raft::all(families, &handle, meta, name, consumers);
     }
+
     let requested = RequestedDetails {
         accounts: true,
         streams: true,
@@ -142,7 +145,7 @@ pub(super) fn all(
         limit: i64::try_from(MAX_ACCOUNTS).unwrap_or(i64::MAX),
         ..RequestedDetails::default()
     };
-    let mut left = MAX_CONSUMERS;
+    let mut consumers_left = MAX_CONSUMERS;
     for account in account_details(server, &handle, &requested.into(), MAX_STREAMS) {
         let account = Value::Object(fields(&account));
         let (id, tag) = (text(&account, "/id"), text(&account, "/name"));
@@ -154,7 +157,7 @@ pub(super) fn all(
             families.gauge(PREFIX, &format!("account_{figure}"), &shown, value);
         }
         for detail in list(&account, "stream_detail") {
-            stream(families, detail, &labels, name, &mut left);
+            stream(families, detail, &labels, name, &mut consumers_left);
         }
     }
     Ok(())
@@ -165,7 +168,7 @@ fn stream(
     detail: &Value,
     account: &Labels<'_>,
     server: &str,
-    left: &mut usize,
+    consumers_left: &mut usize,
 ) {
     // A single server has no leader in its infos, and leads everything.
     let leads = |info: &Value| info["cluster"].is_null() || text(info, "/cluster/leader") == server;
@@ -183,6 +186,7 @@ fn stream(
     if text(detail, "/name") == SESSIONS {
         families.gauge(PREFIX, "mqtt_sessions_stored", &shown, number(detail, "/state/messages"));
     }
+
     let mut origin = |kind: &str, from: &Value| {
         let keys = ["api", "deliver", "name"].map(|key| format!("{kind}_{key}"));
         let values = ["/external/api", "/external/deliver", "/name"].map(|at| text(from, at));
@@ -197,8 +201,9 @@ fn stream(
         origin("mirror", &detail["mirror"]);
     }
     list(detail, "sources").iter().for_each(|source| origin("source", source));
+
     let shown = list(detail, "consumer_detail");
-    for consumer in shown.iter().take(*left) {
+    for consumer in shown.iter().take(*consumers_left) {
         let own = [
             ("consumer_desc", text(consumer, "/config/description")),
             ("consumer_leader", text(consumer, "/cluster/leader")),
@@ -222,7 +227,7 @@ fn stream(
             }
         }
     }
-    *left = left.saturating_sub(shown.len());
+    *consumers_left = consumers_left.saturating_sub(shown.len());
 }
 
 /// How long ago a point in time was, in seconds.

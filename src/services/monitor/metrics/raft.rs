@@ -39,7 +39,9 @@ pub(super) fn all(
     let budgets = Arc::new(
         [MAX_STREAMS + 1, if consumers { MAX_CONSUMERS } else { 0 }].map(AtomicUsize::new),
     );
-    let (mut groups, mut degraded, mut repairs) = (Vec::new(), Vec::new(), RepairCounts::default());
+    let mut groups = Vec::new();
+    let mut degraded = Vec::new();
+    let mut repairs = RepairCounts::default();
     // One shard after the other, so that every scrape shows the same groups.
     for shard in 0..handle.shard_count() {
         let budgets = budgets.clone();
@@ -60,6 +62,7 @@ pub(super) fn all(
         degraded.extend(own_degraded);
         repairs = repairs.with_shard(own_repairs);
     }
+
     let labels = labelled(&[("server_name", server)]);
     let of_cluster = [
         ("servers_offline", meta.replicas.iter().filter(|replica| replica.offline).count()),
@@ -69,6 +72,7 @@ pub(super) fn all(
     for (figure, value) in of_cluster {
         families.gauge(PREFIX, &format!("cluster_{figure}"), &labels, value);
     }
+
     let of_repairs = [
         ("repair_damaged_replicas", repairs.damaged),
         ("repair_restored_messages", repairs.restored),
@@ -80,6 +84,7 @@ pub(super) fn all(
     for (name, value) in of_repairs {
         families.counter(PREFIX, name, &labels, value);
     }
+
     groups.iter().for_each(|report| group(families, report, server));
 }
 
@@ -98,6 +103,7 @@ fn group(families: &mut Families, report: &GroupReport, server: &str) {
         labels.sort_unstable();
         labelled(&labels)
     };
+
     let labels = labelled(&own);
     for (name, figure) in GROUP {
         families.gauge(PREFIX, &format!("raft_{name}"), &labels, figure(report));
@@ -106,6 +112,7 @@ fn group(families: &mut Families, report: &GroupReport, server: &str) {
         let labels = with(("state", state_name(state)));
         families.gauge(PREFIX, "raft_state", &labels, u8::from(report.state == state));
     }
+
     for peer in &report.peers {
         // Only the leader reports on replicas, so that each has one series in the whole cluster.
         let (Some(lag), Some(silence)) = (peer.lag, peer.silence) else { continue };

@@ -46,8 +46,8 @@ impl Certificates {
     }
 }
 
-/// A chain ends with the first of its certificates, and a set of authorities with the last: it often
-/// keeps an old one beside its successor.
+/// A chain expires with the first of its certificates, and a set of authorities with the last: such
+/// a set often keeps an old certificate beside its successor.
 fn of_block(block: &'static str, tls: &TlsOptions) -> Vec<Expiry> {
     let ends = |pem: &[u8]| chain(pem).into_iter().filter_map(|der| expiry(&der));
     let chains = tls.certificates.iter().map(|pair| (&pair.cert_file, ends(&pair.chain).min()));

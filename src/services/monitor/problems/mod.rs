@@ -89,9 +89,9 @@ impl Problem {
 /// The reply to a request for problems.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct ProblemList {
-    /// Also counts those that are not listed.
+    /// The number of problems, including those that are not listed.
     pub total: usize,
-    /// The worst first.
+    /// The listed problems, the worst first.
     pub problems: Vec<Problem>,
 }
 

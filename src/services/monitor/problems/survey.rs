@@ -1,4 +1,4 @@
-//! One look at all parts of the server.
+//! A survey: a check of all parts of the server for problems.
 
 use crate::services::jetstream::Handle;
 use crate::services::monitor::healthz::{HealthzOptions, healthz};

@@ -106,7 +106,8 @@ impl ChangeLog {
 
     fn finish(mut self) -> Vec<(Level, String)> {
         for (kind, count) in self.counts.into_iter().filter(|(_, count)| *count > MAX_LOGGED) {
-            let (name, more) = (kind.description().name, count - MAX_LOGGED);
+            let name = kind.description().name;
+            let more = count - MAX_LOGGED;
             let text = format!("Problem {name} has begun or ended in {more} more places");
             self.lines.push((Level::Warn, text));
         }

@@ -18,14 +18,18 @@ use std::time::Duration;
 
 /// A consumer keeps up if it would deliver its pending messages within this many seconds.
 const KEEPS_UP_SECONDS: f64 = 3.0;
-/// A replica that is not current counts as behind when it lacks this many entries, or has been
-/// silent for this many nanoseconds. A busy follower always lacks a few.
-const BEHIND: (u64, u64) = (100, 3_000_000_000);
+/// A replica that is not current counts as behind when it lacks this many entries. A busy
+/// follower always lacks a few.
+const BEHIND_ENTRIES: u64 = 100;
+/// A replica that is not current also counts as behind after this much silence.
+const BEHIND_SILENCE_NANOS: u64 = 3_000_000_000;
 /// An asset that was created within this time need not have a leader yet. Clients create consumers
 /// all the time, and each would raise an alert.
 const NEW: Duration = Duration::from_secs(5);
-/// The most subjects of one row, and the most characters of each.
-const MAX_SUBJECTS: (usize, usize) = (10, 200);
+/// The most subjects of one row.
+const MAX_SUBJECTS: usize = 10;
+/// The most characters that are shown of a subject.
+const MAX_SUBJECT_CHARS: usize = 200;
 /// The most origins of one row.
 const MAX_ORIGINS: usize = 10;
 
@@ -108,7 +112,7 @@ pub(super) struct StreamFigures {
     first_sequence: u64,
     last_sequence: u64,
     pub consumers: usize,
-    /// Its mirror, or its first sources.
+    /// The origin of a mirror, or the first sources of a stream.
     origins: Vec<Origin>,
     /// Messages stored per second.
     pub rate: Option<f64>,
@@ -175,8 +179,8 @@ impl Settings {
     }
 
     fn new(subjects: &[String], of_kind: KindSettings) -> Settings {
-        let cut = |subject: &String| subject.chars().take(MAX_SUBJECTS.1).collect();
-        let shown = subjects.iter().take(MAX_SUBJECTS.0).map(cut).collect();
+        let cut = |subject: &String| subject.chars().take(MAX_SUBJECT_CHARS).collect();
+        let shown = subjects.iter().take(MAX_SUBJECTS).map(cut).collect();
         Settings { subjects: shown, subject_count: subjects.len(), of_kind }
     }
 }
@@ -186,7 +190,7 @@ type Key<'a> = (&'a str, &'a str, &'a str);
 
 /// All that is known of one asset. `T` is a server's report of it.
 struct Evidence<'a, T> {
-    /// Its peers by its assignment, and how many it should have.
+    /// The peers in the asset's assignment, and how many it should have.
     assigned: Option<(Vec<String>, usize)>,
     /// See [`NEW`].
     is_new: bool,
@@ -194,7 +198,7 @@ struct Evidence<'a, T> {
     reports: Vec<Report<'a, T>>,
 }
 
-/// One server's report of an asset.
+/// A server's report of an asset.
 struct Report<'a, T> {
     server: &'a str,
     at: Clock,
@@ -218,7 +222,7 @@ impl<T> Default for Evidence<'_, T> {
 }
 
 impl<T> Evidence<'_, T> {
-    /// Its peers: the assigned ones, or else all that the reports name.
+    /// The asset's peers: the assigned ones, or else all that the reports name.
     fn peers(&self) -> Vec<&str> {
         let mut peers: Vec<&str> = match &self.assigned {
             Some((peers, _)) => peers.iter().map(String::as_str).collect(),
@@ -233,7 +237,8 @@ impl<T> Evidence<'_, T> {
         peers
     }
 
-    /// `is_offline` tells the servers that cannot be reached.
+    /// Decides the asset's state and its replicas' roles. `is_offline` says whether a server cannot
+    /// be reached.
     fn verdict(&self, is_offline: &dyn Fn(&str) -> bool) -> Verdict<'_, T> {
         let peers = self.peers();
         // A server that has lost the asset, or has not joined its group yet, reports itself as the
@@ -246,6 +251,7 @@ impl<T> Evidence<'_, T> {
         };
         let leader =
             members().find(|report| report.group.is_none_or(|it| it.leader == report.server));
+
         let replica = |name: &&str| {
             let seen = leader.and_then(|it| it.group?.replicas.iter().find(|it| it.name == *name));
             let role = match seen {
@@ -257,16 +263,20 @@ impl<T> Evidence<'_, T> {
             ReplicaRow { name: (*name).to_owned(), role, lag: seen.map(|seen| seen.lag) }
         };
         let replicas: Vec<ReplicaRow> = peers.iter().map(replica).collect();
+
         let with_role = |role| replicas.iter().filter(move |replica| replica.role == role);
         let mut problems = Vec::new();
         for (role, word) in [(Role::Offline, "offline"), (Role::Behind, "behind")] {
             let names: Vec<&str> = with_role(role).map(|replica| replica.name.as_str()).collect();
-            problems.extend((!names.is_empty()).then(|| format!("{} {word}", names.join(", "))));
+            if !names.is_empty() {
+                problems.push(format!("{} {word}", names.join(", ")));
+            }
         }
         let wanted = self.assigned.as_ref().map_or(0, |(_, wanted)| *wanted);
         if peers.len() < wanted {
             problems.push(format!("{} of {wanted} replicas placed", peers.len()));
         }
+
         let mut named =
             members().filter_map(|report| Some(report.group?.leader.as_str())).peekable();
         let is_leaderless =
@@ -293,7 +303,7 @@ impl<T> Evidence<'_, T> {
 }
 
 fn role_of(seen: &Replica) -> Role {
-    let is_far = seen.lag >= BEHIND.0 || seen.active > BEHIND.1 || seen.pending;
+    let is_far = seen.lag >= BEHIND_ENTRIES || seen.active > BEHIND_SILENCE_NANOS || seen.pending;
     match seen {
         Replica { offline: true, .. } => Role::Offline,
         Replica { current: false, .. } if is_far => Role::Behind,
@@ -335,6 +345,7 @@ impl<'a> Assets<'a> {
                 }
             }
         }
+
         for (server, report) in &gathered.servers {
             if let Some(details) = &report.details {
                 assets.add_reports(server, details);
@@ -357,6 +368,7 @@ impl<'a> Assets<'a> {
                     group: report.cluster.as_ref(),
                     info: report,
                 });
+
                 for report in &report.consumer_detail {
                     let evidence = self.consumers.entry((id, stream, &report.name)).or_default();
                     evidence.settings =
@@ -375,7 +387,8 @@ impl<'a> Assets<'a> {
         previous: &[StreamRow],
     ) -> Vec<StreamRow> {
         let mut rows = self.rows(&self.streams, servers, previous, |row, leader, before| {
-            let (state, at) = (&leader.info.state, leader.at);
+            let state = &leader.info.state;
+            let at = leader.at;
             let stream = (row.account.as_str(), row.stream.as_str());
             let later = self.consumers.range((stream.0, stream.1, "")..);
             let origins = leader.info.mirror.iter().chain(&leader.info.sources);
@@ -438,6 +451,7 @@ impl<'a> Assets<'a> {
                 .find(|it| it.name == name)
                 .is_none_or(|it| it.state == State::Unavailable)
         };
+
         let row = |(key, evidence): (&Key<'_>, &Evidence<'_, T>)| {
             let Verdict { state, reason, replicas, leader } = evidence.verdict(&is_offline);
             let account_name = self.account_names.get(key.0).copied().unwrap_or(key.0);
@@ -453,6 +467,7 @@ impl<'a> Assets<'a> {
                 settings: evidence.settings.clone(),
                 figures: None,
             };
+
             let before = previous.get(key).filter(|before| before.leader == row.leader);
             let before = before.and_then(|before| before.figures.as_ref());
             row.figures = leader.map(|leader| figures(&mut row, leader, before));
@@ -471,10 +486,12 @@ impl<F> AssetRow<F> {
 
 impl ConsumerFigures {
     fn new(info: &reports::Consumer, at: Clock, before: Option<&Self>) -> ConsumerFigures {
-        let (pending, deliveries) = (info.num_pending, info.delivered.consumer_seq);
+        let pending = info.num_pending;
+        let deliveries = info.delivered.consumer_seq;
         let growth = before.and_then(|it| {
-            let (grown, shrunk) = ((it.pending, pending), (pending, it.pending));
-            let [grown, shrunk] = [grown, shrunk].map(|(a, b)| rate((it.at, a), (at, b)));
+            // A rate is never negative, so each direction is measured separately.
+            let grown = rate((it.at, it.pending), (at, pending));
+            let shrunk = rate((it.at, pending), (at, it.pending));
             Some(grown? - shrunk?)
         });
         ConsumerFigures {

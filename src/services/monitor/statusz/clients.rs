@@ -41,7 +41,9 @@ impl Clients {
     pub(super) fn sample(server: &ServerCore, previous: Option<&Clients>) -> Clients {
         let at = Instant::now();
         let passed = previous.map_or(Duration::MAX, |it| at.saturating_duration_since(it.at));
-        let (mut all, mut counters, mut total) = (Vec::new(), HashMap::new(), [0.0; 4]);
+        let mut all = Vec::new();
+        let mut counters = HashMap::new();
+        let mut total = [0.0; 4];
         for client in server.clients() {
             let after = counters_of(&client);
             let rates = match previous.and_then(|it| it.counters.get(&client.cid)) {
@@ -52,11 +54,13 @@ impl Clients {
             counters.insert(client.cid, after);
             all.push((client, rates));
         }
+
         all.sort_by(|(a, of_a), (b, of_b)| {
             // On a tie, publishers come first, since they cause the traffic.
             let by_share = share(of_b, &total).total_cmp(&share(of_a, &total));
             by_share.then(of_b[0].total_cmp(&of_a[0])).then(a.cid.cmp(&b.cid))
         });
+
         let busiest = all.into_iter().take(SHOWN).map(|(client, rates)| {
             let details = client.details();
             Client {

@@ -28,7 +28,7 @@ const MAX_SERVERS: usize = 64;
 /// The most accounts, streams, consumers and leafnodes that one server is asked for. Each takes up
 /// to about 1 kB.
 const MAX_ITEMS_OF_SERVER: usize = 25_000;
-/// The same for all servers together.
+/// The most accounts, streams, consumers and leafnodes that all servers together are asked for.
 const MAX_ITEMS: usize = 100_000;
 /// How long a server has for the replies of one round, plus [`TIMEOUT_PER_ITEM`].
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,9 +37,9 @@ const TIMEOUT_PER_ITEM: Duration = Duration::from_millis(1);
 /// What one gathering has found.
 pub(super) struct Gathered {
     pub started: Instant,
-    /// The same moment by this server's clock.
+    /// When the gathering started, by this server's wall clock.
     pub clock: Timestamp,
-    /// By name.
+    /// The reports, by server name.
     pub servers: BTreeMap<String, Report>,
     /// The meta group's state, if this server is a member.
     pub meta: Option<(Assignments, Nodes)>,
@@ -59,7 +59,7 @@ pub(super) struct Report {
     pub details: Option<Jsz>,
     pub gateways: Option<Gatewayz>,
     pub leafnodes: Option<Leafz>,
-    /// It has more streams, consumers or leafnodes than it was asked for.
+    /// The server has more streams, consumers or leafnodes than it was asked for.
     pub is_cut: bool,
 }
 
@@ -76,7 +76,9 @@ struct Plan {
 impl Plan {
     /// Chooses what fits, streams first, and takes it from the `budget` of all servers.
     fn new(totals: &Jsz, leafnodes: usize, budget: &mut usize) -> Plan {
-        let (room, mut items, mut is_cut) = (MAX_ITEMS_OF_SERVER.min(*budget), 0, false);
+        let room = MAX_ITEMS_OF_SERVER.min(*budget);
+        let mut items = 0;
+        let mut is_cut = false;
         let mut take = |count: usize| {
             let fits = count <= room - items;
             items += if fits { count } else { 0 };
@@ -172,14 +174,16 @@ fn gather_totals(server: &ServerServices, reports: &mut [&mut Report]) {
     };
     let pending: Vec<_> = reports.iter().map(request).collect();
     for (report, (varz, totals)) in reports.iter_mut().zip(pending) {
-        (report.varz, report.totals) =
-            (varz.and_then(Pending::read), totals.and_then(Pending::read));
+        report.varz = varz.and_then(Pending::read);
+        report.totals = totals.and_then(Pending::read);
     }
 }
 
 /// Returns the number of items that were asked for.
 fn gather_details(server: &ServerServices, reports: &mut [&mut Report]) -> usize {
-    let (mut budget, none) = (MAX_ITEMS, Jsz::default());
+    let mut budget = MAX_ITEMS;
+    let none = Jsz::default();
+
     let request = |report: &&mut Report| {
         let (leafnodes, has_gateway) = report
             .varz
@@ -188,6 +192,7 @@ fn gather_details(server: &ServerServices, reports: &mut [&mut Report]) -> usize
         let plan = Plan::new(report.totals.as_ref().unwrap_or(&none), leafnodes, &mut budget);
         let items = u32::try_from(plan.items).unwrap_or(u32::MAX);
         let deadline = Instant::now() + TIMEOUT + TIMEOUT_PER_ITEM * items;
+
         // Configurations are left out: their size is up to the clients, and the assignments have
         // them.
         let details =
@@ -198,16 +203,22 @@ fn gather_details(server: &ServerServices, reports: &mut [&mut Report]) -> usize
         let leafs = || leafz(server, false, "");
         let pending = [
             ask(server, report, ("HEALTHZ", ""), deadline, health),
-            has_gateway
-                .then(|| ask(server, report, ("GATEWAYZ", ""), deadline, gateways))
-                .flatten(),
-            plan.leafnodes.then(|| ask(server, report, ("LEAFZ", ""), deadline, leafs)).flatten(),
-            (plan.streams && !report.is_own)
-                .then(|| ask(server, report, details, deadline, || ()))
-                .flatten(),
+            if has_gateway {
+                ask(server, report, ("GATEWAYZ", ""), deadline, gateways)
+            } else {
+                None
+            },
+            if plan.leafnodes { ask(server, report, ("LEAFZ", ""), deadline, leafs) } else { None },
+            if plan.streams && !report.is_own {
+                ask(server, report, details, deadline, || ())
+            } else {
+                None
+            },
         ];
         (plan, pending)
     };
+
+    // All requests are sent before any reply is read, so that the servers work in parallel.
     let pending: Vec<_> = reports.iter().map(request).collect();
     for (report, (plan, [health, gateways, leafnodes, details])) in reports.iter_mut().zip(pending)
     {
@@ -232,6 +243,7 @@ fn own_details(server: &ServerServices, consumers: bool) -> Option<Jsz> {
         RequestedDetails { streams: true, consumers, config, limit: -1, ..Default::default() };
     let mut document =
         jsz(server, &JszOptions { leader_only: false, wanted: requested.into() }).ok()?;
+
     // In the order of the document: each stream, then its consumers.
     let mut settings = Vec::new();
     for stream in document.account_details.iter_mut().flat_map(|it| &mut it.stream_detail) {
@@ -239,6 +251,7 @@ fn own_details(server: &ServerServices, consumers: bool) -> Option<Jsz> {
         let configs = stream.consumer_detail.iter_mut().map(|consumer| consumer.config.take());
         settings.extend(configs.map(|config| config.map(|it| Settings::of_consumer(&it))));
     }
+
     let mut details: Jsz = serde_json::from_slice(&serde_json::to_vec(&document).ok()?).ok()?;
     let mut settings = settings.into_iter();
     for stream in details.account_details.iter_mut().flat_map(|it| &mut it.stream_detail) {

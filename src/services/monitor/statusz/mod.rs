@@ -79,7 +79,7 @@ enum State {
     Unknown,
     /// A replica is missing or behind, a server fails its health check, or a problem is a warning.
     Degraded,
-    /// It runs, and has a critical problem.
+    /// A server, stream or consumer runs, but has a critical problem.
     Failing,
     /// A stream or consumer has no leader or no quorum, or a server or link cannot be reached.
     Unavailable,
@@ -96,7 +96,8 @@ impl Cache {
     /// Ends a gathering of that many items.
     fn end(&mut self, items: usize, now: Instant) {
         let pause = PAUSE_PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX));
-        (self.is_gathering, self.due) = (false, Some(now + pause.max(MIN_PAUSE)));
+        self.is_gathering = false;
+        self.due = Some(now + pause.max(MIN_PAUSE));
     }
 }
 
@@ -115,7 +116,8 @@ impl Status {
         let mut cache = self.cache.lock();
         let begins = cache.begin(Instant::now());
         if begins {
-            let (server, previous) = (server.clone(), cache.snapshot.clone());
+            let server = server.clone();
+            let previous = cache.snapshot.clone();
             let thread = std::thread::Builder::new().name("monitor-status".to_owned());
             if thread.spawn(move || renew(&server, previous.as_deref())).is_err() {
                 cache.end(0, Instant::now());

@@ -30,7 +30,7 @@ pub(crate) fn extended_varz(server: &ServerServices) -> impl Serialize + use<> {
     Extended { varz: varz::varz(server), status_page }
 }
 
-/// Figures that the documents of the reference lack.
+/// Figures that the documents of the Go server lack.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct Extension {
@@ -273,7 +273,7 @@ pub(super) struct Replica {
     pub name: String,
     pub current: bool,
     pub offline: bool,
-    /// It has not joined the group yet.
+    /// The replica has not joined the group yet.
     pub pending: bool,
     /// Nanoseconds since the leader heard from it.
     pub active: u64,

@@ -176,6 +176,7 @@ impl<'a> Selection<'a> {
             is_on_server(&row.server) && self.finds(names.into_iter())
         });
         let problems = snapshot.problems.iter().filter(|problem| self.selects_problem(problem));
+
         Ok(Document {
             summary: &snapshot.summary,
             age: snapshot.at.elapsed().as_secs_f64(),
@@ -238,6 +239,7 @@ impl<'a> Selection<'a> {
                 (a, b) => a.is_none().cmp(&b.is_none()),
             });
         }
+
         let (offset, limit) = if is_named { (self.offset, PAGE_ROWS) } else { (0, FIRST_ROWS) };
         let total = rows.len();
         Ok(Page { total, offset, limit, rows: rows.into_iter().skip(offset).take(limit).collect() })

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 #[derive(Serialize)]
 pub(super) struct ServerRow {
     pub name: String,
-    /// It serves this page.
+    /// This is the server that serves the page.
     pub own: bool,
     pub state: State,
     /// Why the state is not `ok`.
@@ -18,7 +18,7 @@ pub(super) struct ServerRow {
     pub figures: Option<Figures>,
     /// `None` without JetStream.
     pub storage: Option<Storage>,
-    /// Its client traffic of the last minutes, oldest first; empty for a Go server.
+    /// The server's client traffic of the last minutes, oldest first; empty for a Go server.
     #[serde(skip)]
     pub traffic: Vec<[f64; 4]>,
 }
@@ -49,7 +49,7 @@ pub(super) struct Figures {
 
 #[derive(Serialize)]
 pub(super) struct Storage {
-    /// Its replicas of streams and of consumers.
+    /// How many replicas of streams and of consumers the server has.
     streams: usize,
     consumers: usize,
     /// The bytes of its streams in files, and their limit.
@@ -77,7 +77,8 @@ pub(super) fn rows(reports: &BTreeMap<String, Report>, previous: &[ServerRow]) -
             if !rows.iter().any(|row| row.name == replica.name) {
                 let mut row = ServerRow::new(&replica.name, &Report::default(), &[]);
                 if !replica.offline {
-                    (row.state, row.reason) = (State::Unknown, "was not asked".to_owned());
+                    row.state = State::Unknown;
+                    row.reason = "was not asked".to_owned();
                 }
                 rows.push(row);
             }
@@ -95,6 +96,7 @@ impl ServerRow {
             (_, Some(health)) if health.status == "ok" => (State::Ok, String::new()),
             (_, Some(health)) => (State::Degraded, format!("is not healthy: {}", health.error)),
         };
+
         // Counters start again with each process, which has a new id.
         let is_same = |row: &&ServerRow| row.figures.as_ref().is_some_and(|it| it.id == report.id);
         let previous = previous.iter().find(is_same);
@@ -114,6 +116,7 @@ impl ServerRow {
                 syncs,
             }
         });
+
         let counters = previous.and_then(|row| row.figures.as_ref()?.counters);
         ServerRow {
             name: name.to_owned(),
@@ -136,6 +139,7 @@ impl Figures {
             .zip(previous)
             .and_then(|(after, (at, before))| Some(rates(&before, &after, varz.now.since(at)?)))
             .or(varz.status_page.traffic.last().copied());
+
         Figures {
             id: varz.server_id.clone(),
             version: varz.version.clone(),

@@ -15,10 +15,10 @@ use std::time::Instant;
 pub(super) struct Snapshot {
     /// When the gathering started.
     pub at: Instant,
-    /// A measure of the work that it took.
+    /// A measure of the work that the gathering took.
     pub items: usize,
     pub summary: Summary,
-    /// The worst first.
+    /// The problems of the cluster, the worst first.
     pub problems: Vec<Problem>,
     pub servers: Vec<ServerRow>,
     pub streams: Vec<StreamRow>,
@@ -48,7 +48,7 @@ struct Totals {
     /// The servers that have figures.
     servers_reporting: usize,
     connections: u64,
-    /// `None` unless all of those have rates.
+    /// The summed traffic rates; `None` unless all reporting servers have rates.
     rates: Option<[f64; 4]>,
     streams: usize,
     /// The streams that have figures.

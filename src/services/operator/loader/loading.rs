@@ -12,7 +12,7 @@ use crate::base::nkey::{self, KeyType};
 use crate::core::account::Account;
 use crate::core::auth::jwt_user::SAME_CLAIMS;
 use crate::core::internal::{Interest, Outgoing, Received};
-use crate::services::jetstream::facts;
+use crate::services::jetstream::account_spec;
 use crate::services::operator::claims::{exporters, has_expired, verify};
 use crate::services::operator::resolver::FetchError;
 use crate::services::operator::updates::Outcome;
@@ -26,7 +26,7 @@ use std::time::Instant;
 /// What to do when a load has finished.
 pub(super) enum OnLoaded {
     /// Report whether the account was loaded.
-    Tell(Done),
+    Notify(Done),
     /// Report whether an expired account was renewed.
     NotifyRenewed(Done),
     /// Answer a request on this reply subject.
@@ -43,7 +43,7 @@ struct Load {
     update: Option<u64>,
     /// The verified claims collected so far.
     fetched: Vec<(AccountClaims, String)>,
-    /// Accounts that are being looked up for it.
+    /// The accounts that are still being looked up for this load.
     wanted: BTreeSet<String>,
     /// Accounts whose lookup failed.
     failed: BTreeSet<String>,
@@ -53,7 +53,7 @@ struct Load {
 /// An account that is being looked up.
 struct LookUp {
     begun: Instant,
-    /// The loads that want it.
+    /// The numbers of the loads that need the account.
     loads: Vec<u64>,
     /// The pending request to other servers, if any.
     requested: Option<PendingLookup>,
@@ -79,7 +79,7 @@ pub(super) struct Loading {
     updates: BTreeMap<String, u64>,
     /// Finished loads that wait for JetStream to apply their accounts.
     settling: BTreeMap<u64, (Vec<OnLoaded>, Result<(), String>)>,
-    /// New accounts of those loads, by name.
+    /// The new accounts of the loads in `settling`, by name.
     pub(super) opening: BTreeMap<String, Opening>,
     last: u64,
     pub(super) bootstrapping: bool,
@@ -118,7 +118,7 @@ impl AccountLoader {
         let number = self.loading.next_number();
         let load = Load { name: name.to_owned(), then: vec![then], ..Load::default() };
         self.loading.loads.insert(number, load);
-        self.want(number, name);
+        self.require_account(number, name);
         self.report_loads();
     }
 
@@ -135,36 +135,38 @@ impl AccountLoader {
         let then = then.into_iter().collect();
         let load = Load { name, update: Some(number), then, ..Load::default() };
         self.loading.loads.insert(number, load);
-        self.give(number, claims, token);
+        self.add_claims(number, claims, token);
         self.finish_if_complete(number);
         self.report_loads();
     }
 
     /// Adds an account to a load, and starts its lookup unless one is running.
-    fn want(&mut self, number: u64, name: &str) {
+    fn require_account(&mut self, number: u64, name: &str) {
         let Some(load) = self.loading.loads.get_mut(&number) else { return };
         load.wanted.insert(name.to_owned());
         if let Some(look_up) = self.loading.look_ups.get_mut(name) {
             return look_up.loads.push(number);
         }
+
         let look_up = LookUp { begun: Instant::now(), loads: vec![number], requested: None };
         self.loading.look_ups.insert(name.to_owned(), look_up);
         if !nkey::is_public(KeyType::Account, name) {
             let refused = Err("will only fetch valid account keys".to_owned());
             return self.loading.found.push_back((name.to_owned(), refused));
         }
+
         match &self.fetches {
             Some(fetches) => {
                 if let Err(error) = fetches.fetch(name) {
-                    self.looked_up(name, Err(error.to_string()));
+                    self.finish_lookup(name, Err(error.to_string()));
                 }
             }
             None => match self.resolver.fetch(name, unix_now()) {
-                Ok(token) => self.looked_up(name, Ok(token)),
-                Err(FetchError::Other(error)) => self.looked_up(name, Err(error)),
+                Ok(token) => self.finish_lookup(name, Ok(token)),
+                Err(FetchError::Other(error)) => self.finish_lookup(name, Err(error)),
                 Err(FetchError::NotHere) => {
                     if let Err(error) = self.query_others(name) {
-                        self.looked_up(name, Err(error));
+                        self.finish_lookup(name, Err(error));
                     }
                 }
             },
@@ -186,6 +188,7 @@ impl AccountLoader {
             interest.end();
             return Err("account jwt not found".to_owned());
         }
+
         if let Some(look_up) = self.loading.look_ups.get_mut(name) {
             let deadline = Instant::now() + self.resolver.timeout();
             look_up.requested = Some(PendingLookup { reply, interest, deadline });
@@ -204,19 +207,20 @@ impl AccountLoader {
         };
         let found = self.loading.look_ups.iter().find(|(_, look_up)| requested(look_up));
         let Some(name) = found.map(|(name, _)| name.clone()) else { return };
+
         let token = String::from_utf8(message.body.to_vec());
         let token = token.map_err(|_| "account jwt not found".to_owned());
         let stored = token.and_then(|token| {
             self.resolver.store(&name, &token, unix_now())?;
             Ok(token)
         });
-        self.looked_up(&name, stored);
+        self.finish_lookup(&name, stored);
         self.report_loads();
     }
 
     /// Handles the URL resolver's result or timeout.
     pub(super) fn fetched(&mut self, name: &str, fetched: Result<String, String>) {
-        self.looked_up(name, fetched);
+        self.finish_lookup(name, fetched);
         self.report_loads();
     }
 
@@ -227,7 +231,7 @@ impl AccountLoader {
         let late = self.loading.look_ups.iter().filter(|(_, look_up)| is_late(look_up));
         let late: Vec<String> = late.map(|(name, _)| name.clone()).collect();
         for name in late {
-            self.looked_up(&name, Err("fetching jwt timed out".to_owned()));
+            self.finish_lookup(&name, Err("fetching jwt timed out".to_owned()));
         }
         self.report_loads();
     }
@@ -236,7 +240,7 @@ impl AccountLoader {
     pub(super) fn give_up(&mut self) {
         let all: Vec<String> = self.loading.look_ups.keys().cloned().collect();
         for name in all {
-            self.looked_up(&name, Err("fetching jwt failed due to shutdown".to_owned()));
+            self.finish_lookup(&name, Err("fetching jwt failed due to shutdown".to_owned()));
         }
         self.report_loads();
         while let Some(number) = self.loading.settling.keys().next().copied() {
@@ -245,12 +249,13 @@ impl AccountLoader {
     }
 
     /// Logs and verifies the result of a lookup, and queues it for the loads.
-    fn looked_up(&mut self, name: &str, fetched: Result<String, String>) {
+    fn finish_lookup(&mut self, name: &str, fetched: Result<String, String>) {
         let Some(look_up) = self.loading.look_ups.get_mut(name) else { return };
         let took = look_up.begun.elapsed();
         if let Some(requested) = look_up.requested.take() {
             requested.interest.end();
         }
+
         let log = &self.server.core().log;
         let line =
             format!("Account [{name}] fetch took {}", parser::compat::duration::GoDuration(took));
@@ -259,6 +264,7 @@ impl AccountLoader {
         } else {
             log.debugf(format_args!("{line}"));
         }
+
         // The health check must tell the streams of an expired account from streams that are lost.
         let is_expired = |token: &String| has_expired(&self.operators, name, token, unix_now());
         if self.server.jetstream().is_some()
@@ -267,9 +273,11 @@ impl AccountLoader {
         {
             self.server.core().account_registry().get_or_make(name).set_expired(true);
         }
+
         if let Err(error) = &fetched {
             log.warnf(format_args!("Account fetch failed: {error}"));
         }
+
         let expired = self.server.core().account(name).filter(|account| account.is_expired());
         let before = expired.and_then(|account| account.trust());
         let verified = fetched.and_then(|token| {
@@ -291,7 +299,7 @@ impl AccountLoader {
                 let Some(load) = self.loading.loads.get_mut(&number) else { continue };
                 load.wanted.remove(&name);
                 match &found {
-                    Ok((claims, token)) => self.give(number, claims.clone(), token.clone()),
+                    Ok((claims, token)) => self.add_claims(number, claims.clone(), token.clone()),
                     Err(error) if load.name == name && load.fetched.is_empty() => {
                         let error = error.clone();
                         self.finish(number, Err(error));
@@ -305,7 +313,7 @@ impl AccountLoader {
     }
 
     /// Adds claims to a load, and looks up the accounts that they import from.
-    fn give(&mut self, number: u64, claims: AccountClaims, token: String) {
+    fn add_claims(&mut self, number: u64, claims: AccountClaims, token: String) {
         let mut wanted: Vec<String> = exporters(&claims).map(str::to_owned).collect();
         wanted.retain(|name| !self.is_loaded(name));
         let Some(load) = self.loading.loads.get_mut(&number) else { return };
@@ -319,7 +327,7 @@ impl AccountLoader {
         wanted.sort_unstable();
         wanted.dedup();
         for name in wanted {
-            self.want(number, &name);
+            self.require_account(number, &name);
         }
     }
 
@@ -332,10 +340,11 @@ impl AccountLoader {
     fn finish(&mut self, number: u64, result: Result<(), String>) {
         let Some(load) = self.loading.loads.remove(&number) else { return };
         let Load { name: wanted, update, fetched, then, .. } = load;
+
         let mut stored = Vec::new();
         for (claims, token) in exporters_first(fetched) {
             let name = &claims.base.subject;
-            let counts = if update.is_some() && *name == wanted {
+            let should_apply = if update.is_some() && *name == wanted {
                 // A later update may have finished first.
                 self.loading.updates.get(name).copied() == update
             } else {
@@ -348,15 +357,16 @@ impl AccountLoader {
                     before.is_empty() || (account.is_expired() && before != token)
                 })
             };
-            if counts {
+            if should_apply {
                 // First, or a login could see the claims before it is held.
                 if !self.is_loaded(name) {
                     self.hold_logins(name, number);
                 }
                 self.apply(&claims, &token);
-                stored.extend(self.jetstream_facts(name));
+                stored.extend(self.jetstream_spec(name));
             }
         }
+
         if self.loading.updates.get(&wanted).copied() == update {
             self.loading.updates.remove(&wanted);
         }
@@ -366,6 +376,7 @@ impl AccountLoader {
             }
             _ => Ok(()),
         });
+
         // Wait for JetStream, so that a client that logs in next finds the new limits.
         let handle = self.server.jetstream().filter(|_| !stored.is_empty());
         self.loading.settling.insert(number, (then, result));
@@ -393,13 +404,13 @@ impl AccountLoader {
     }
 
     /// What JetStream has to know of an account whose claims are in force.
-    fn jetstream_facts(&self, name: &str) -> Option<AccountSpec> {
+    fn jetstream_spec(&self, name: &str) -> Option<AccountSpec> {
         let account = self.server.core().account(name)?;
         if self.server.core().is_system_account(&account) {
             return None;
         }
         let limits = account.trust()?.jetstream.clone();
-        Some(facts(&account, &self.server.core().options(), limits, false))
+        Some(account_spec(&account, &self.server.core().options(), limits, false))
     }
 
     /// Completes a load by reporting its result to everything that waits for it.
@@ -412,19 +423,20 @@ impl AccountLoader {
             }
             opening.load != number
         });
+
         for then in then {
             match then {
-                OnLoaded::Tell(done) => done(result.clone()),
+                OnLoaded::Notify(done) => done(result.clone()),
                 OnLoaded::NotifyRenewed(done) => done(result.clone().map_err(|error| {
                     if error == SAME_CLAIMS { error } else { "account expired".to_owned() }
                 })),
                 OnLoaded::Answer(reply, outcome) => self.respond(&reply, outcome),
-                OnLoaded::Bootstrapped => self.bootstrapped(result.is_ok()),
+                OnLoaded::Bootstrapped => self.finish_bootstrap(result.is_ok()),
             }
         }
     }
 
-    fn bootstrapped(&mut self, done: bool) {
+    fn finish_bootstrap(&mut self, done: bool) {
         self.loading.bootstrapping = false;
         if done {
             self.next_bootstrap = None;
@@ -443,6 +455,7 @@ fn exporters_first(all: Vec<(AccountClaims, String)>) -> Vec<(AccountClaims, Str
         .iter()
         .map(|(claims, _)| exporters(claims).filter_map(|name| at.get(name).copied()).collect())
         .collect();
+
     let mut all: Vec<Option<(AccountClaims, String)>> = all.into_iter().map(Some).collect();
     let mut begun = vec![false; all.len()];
     let mut ordered = Vec::with_capacity(all.len());

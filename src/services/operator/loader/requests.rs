@@ -40,6 +40,7 @@ impl AccountLoader {
         let log = &self.server.core().log;
         let mut wanted: Vec<(String, Option<&str>, u64)> =
             SUBJECTS.map(|subject| (subject.to_owned(), None, UPDATE_OF_ACCOUNT)).into();
+
         let directory = match &self.resolver {
             Resolver::Memory(_) | Resolver::Url(_) => None,
             Resolver::Full(directory) => Some(("all", directory)),
@@ -58,6 +59,7 @@ impl AccountLoader {
             self.pack_inbox = reply_subject(self.server.core());
             wanted.push((self.pack_inbox.clone(), None, PACK_REPLY));
         }
+
         for (subject, queue, tag) in wanted {
             match system.subscribe(subject.as_bytes(), queue.map(str::as_bytes), tag) {
                 Ok(interest) => self.subscriptions.push(interest),
@@ -66,7 +68,7 @@ impl AccountLoader {
         }
     }
 
-    pub(super) fn request(&mut self, message: &Received<'_>) {
+    pub(super) fn handle_request(&mut self, message: &Received<'_>) {
         match message.tag() {
             UPDATE_OF_ACCOUNT => self.update_of_account(message),
             UPDATE => self.update_request(message),
@@ -150,6 +152,7 @@ impl AccountLoader {
         } else {
             ("jwt update resulted in error", "jwt validation failed", "jwt updated")
         };
+
         let token = String::from_utf8_lossy(body).into_owned();
         let claims = match decode_account(&token) {
             Ok(claims) => claims,
@@ -159,6 +162,7 @@ impl AccountLoader {
             }
         };
         let of = account.unwrap_or(&claims.base.subject).to_owned();
+
         if self.operators.strict_identity.as_ref() == Some(&claims.base.issuer) {
             let error = "operator requires issuer to be a signing key";
             return Err((of, failed, Err(error.to_owned())));
@@ -167,7 +171,8 @@ impl AccountLoader {
         if !self.operators.trusted.contains(&claims.base.issuer) {
             return Err((of, failed, Err("account validation failed".to_owned())));
         }
-        let issues = validation(&claims);
+
+        let issues = validate_claims(&claims);
         if !cache && let Err(error) = &issues {
             return Err((claims.base.subject, invalid, Err(error.clone())));
         }
@@ -180,6 +185,7 @@ impl AccountLoader {
         if let Err(error) = issues {
             return Err((of, invalid, Err(error)));
         }
+
         match self.resolver.update(&of, &token, unix_now()) {
             Err(error) => Err((of, failed, Err(error))),
             Ok(true) => Ok((of, updated)),
@@ -293,7 +299,8 @@ impl AccountLoader {
     pub(super) fn synchronise(&mut self, now: Instant) {
         let Some(directory) = self.resolver.directory() else { return };
         self.next_sync = directory.interval.map(|interval| now + interval);
-        let (hash, reply) = (directory.hash(), self.pack_inbox.clone());
+        let hash = directory.hash();
+        let reply = self.pack_inbox.clone();
         self.send(b"$SYS.REQ.CLAIMS.PACK", reply.as_bytes(), &hash);
     }
 
@@ -320,7 +327,7 @@ impl AccountLoader {
 
     fn delete_request(&mut self, message: &Received<'_>) {
         let token = String::from_utf8_lossy(message.body).into_owned();
-        let (by, accounts) = self.deletion(&token);
+        let (by, accounts) = self.validate_deletion(&token);
         let accounts = match accounts {
             Ok(accounts) => accounts,
             Err(error) => {
@@ -328,11 +335,13 @@ impl AccountLoader {
                 return self.respond(message.reply, (String::new(), &text, Err(error)));
             }
         };
+
         let Some(directory) = self.resolver.directory() else { return };
         let (deleted, errors) = directory.delete(&accounts);
         for account in &deleted {
             self.disable(account);
         }
+
         let deleted = deleted.len();
         if errors.is_empty() {
             let text = format!("deleted {deleted} accounts");
@@ -343,13 +352,14 @@ impl AccountLoader {
     }
 
     /// Validates a delete request. Returns its subject and the accounts to delete.
-    fn deletion(&mut self, token: &str) -> (String, Result<Vec<String>, String>) {
+    fn validate_deletion(&mut self, token: &str) -> (String, Result<Vec<String>, String>) {
         let claims = match decode_generic(token) {
             Ok(claims) => claims,
             Err(e) => return (String::new(), Err(e.to_string())),
         };
         let by = claims.base.subject.clone();
         let refuse = |text: &str| Err(text.to_owned());
+
         if !self.resolver.directory().is_some_and(|d| d.allows_delete()) {
             return (by, refuse("delete must be enabled in server config"));
         }
@@ -359,6 +369,7 @@ impl AccountLoader {
         if !self.operators.deleters.contains(&claims.base.issuer) {
             return (by, refuse("not trusted"));
         }
+
         let Some(list) = claims.data.get("accounts").and_then(serde_json::Value::as_array) else {
             return (by, refuse("malformed request"));
         };
@@ -376,7 +387,7 @@ impl AccountLoader {
     }
 }
 
-fn validation(claims: &AccountClaims) -> Result<(), String> {
+fn validate_claims(claims: &AccountClaims) -> Result<(), String> {
     let issues = claims.validate(unix_now());
     if issues.blocking(false) {
         return Err(format!("validation errors: [{}]", issues.errors().join(" ")));

@@ -41,7 +41,7 @@ struct Entry {
     used: u64,
 }
 
-/// The directory.
+/// A resolver's directory of account claims, with its index.
 pub struct Directory {
     disk: SharedDisk,
     path: PathBuf,
@@ -86,6 +86,7 @@ impl Directory {
         let path = std::path::absolute(&o.directory).map_err(|e| error_text(&e))?;
         disk.create_dir_all(&path)
             .map_err(|e| format!("mkdir {}: {}", path.display(), error_text(&e)))?;
+
         let ttl = o.ttl.map(|ttl| i64::try_from(ttl.as_secs()).unwrap_or(NEVER).max(1));
         let mut directory = Directory {
             disk,
@@ -104,7 +105,7 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Where it is.
+    /// The absolute path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -141,7 +142,8 @@ impl Directory {
     /// Returns a message for the operator.
     pub fn reread(&mut self, now: i64) -> Result<Vec<String>, String> {
         let describe = |e: io::Error| format!("open {}: {}", self.path.display(), error_text(&e));
-        let (mut found, mut changed) = (BTreeSet::new(), Vec::new());
+        let mut found = BTreeSet::new();
+        let mut changed = Vec::new();
         for file in self.disk.list(&self.path).map_err(describe)? {
             // Files of other names are not ours.
             let Some(account) = file.name.strip_suffix(".jwt") else { continue };
@@ -229,20 +231,23 @@ impl Directory {
         if !self.trusted.contains(&base.issuer) {
             return Err(NOT_TRUSTED.to_owned());
         }
+
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
         self.touch(account, now);
         if self.entries.get(account).is_some_and(|entry| entry.hash == hash) {
             return Ok(false);
         }
+
         if !self.entries.contains_key(account) && self.entries.len() >= self.limit {
             if !self.evicts {
                 return Err("jwt store is full".to_owned());
             }
-            let longest = self.entries.iter().min_by_key(|(_, entry)| entry.used);
-            if let Some(account) = longest.map(|(account, _)| account.clone()) {
+            let least_recent = self.entries.iter().min_by_key(|(_, entry)| entry.used);
+            if let Some(account) = least_recent.map(|(account, _)| account.clone()) {
                 self.remove(&account, DeleteMode::Hard).map_err(|e| error_text(&e))?;
             }
         }
+
         self.disk
             .write_atomic(&file, token.as_bytes(), Durability::Synced)
             .map_err(|e| error_text(&e))?;
@@ -257,14 +262,17 @@ impl Directory {
             let refused = accounts.iter().map(|_| "store is not set up to for delete".to_owned());
             return (Vec::new(), refused.collect());
         }
-        let (mut deleted, mut errors) = (Vec::new(), Vec::new());
+
+        let mut deleted = Vec::new();
+        let mut errors = Vec::new();
         for account in accounts {
             match self.remove(account, self.delete) {
                 Ok(()) => deleted.push(account.clone()),
                 Err(e) => errors.push(error_text(&e)),
             }
         }
-        // They must not be back after a power loss.
+
+        // Deleted accounts must not be back after a power loss.
         if !deleted.is_empty()
             && let Err(e) = self.disk.sync_dir(&self.path)
         {
@@ -358,7 +366,8 @@ impl Directory {
         if !nkey::is_public(KeyType::Account, account) {
             return Err("key to merge is not a valid public account key".to_owned());
         }
-        Ok(self.save_if_newer(account, token, now)?.then(|| account.to_owned()))
+        let is_stored = self.save_if_newer(account, token, now)?;
+        Ok(is_stored.then(|| account.to_owned()))
     }
 }
 

@@ -16,7 +16,7 @@ const MAX_WAITING: usize = 4096;
 /// Receives an account's name and the result of its fetch.
 type Deliver = dyn Fn(String, Result<String, String>) + Send + Sync;
 
-/// The threads. They end when this is dropped.
+/// The fetch threads of a URL resolver. They end when this is dropped.
 pub(crate) struct Fetches {
     pool: ThreadPool<String>,
     deliver: Arc<Deliver>,

@@ -16,13 +16,13 @@ const MAX_RESPONSE_BYTES: usize = crate::base::jwt::MAX_TOKEN_BYTES + 64 * 1024;
 
 /// Fetches from one server.
 pub struct Fetcher {
-    /// Ends with a slash.
+    /// The resolver's URL, which ends with a slash.
     base: String,
     tls: Option<Arc<ClientConfig>>,
 }
 
 impl Fetcher {
-    /// For a URL that ends with a slash.
+    /// Creates a fetcher for a URL that ends with a slash.
     ///
     /// # Errors
     /// The URL is invalid, or TLS cannot be used as configured.
@@ -50,6 +50,7 @@ impl Fetcher {
         };
         let quoted = quote(&shown);
         let failed = |why: &dyn std::fmt::Display| format!("could not fetch <{quoted}>: {why}");
+
         let request = Request {
             method: "GET",
             url: &url,

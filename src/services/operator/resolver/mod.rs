@@ -29,10 +29,10 @@ pub enum Resolver {
 /// Why there are no claims.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
-    /// They are not here; other servers may have them.
+    /// The claims are not stored here; other servers may have them.
     #[error("account missing")]
     NotHere,
-    /// The reason.
+    /// The fetch failed for this reason.
     #[error("{0}")]
     Other(String),
 }
