@@ -40,7 +40,8 @@ pub(crate) struct Positions {
     table: HashTable<(u64, usize)>,
 }
 
-/// Vectors up to this length are searched linearly, longer ones through an index.
+/// A vector gets an index when it grows beyond this length, and keeps it until it has shrunk to
+/// half of it. While the index exists, it holds every entry.
 const LENGTH_WITHOUT_INDEX: usize = 32;
 
 /// What adding a subscription did.
@@ -184,7 +185,7 @@ impl<S: Subscriber> Many<S> {
             return group.add(subscriber);
         }
         let at = self.queues.len();
-        if at >= LENGTH_WITHOUT_INDEX {
+        if at >= LENGTH_WITHOUT_INDEX || self.queues_by_name.is_some() {
             let queues = &self.queues;
             let index = self
                 .queues_by_name
@@ -260,7 +261,7 @@ impl<S: Subscriber> Roster<S> {
             return Added::Duplicate;
         }
         let at = self.subscribers.len();
-        if at >= LENGTH_WITHOUT_INDEX {
+        if at >= LENGTH_WITHOUT_INDEX || self.by_identity.is_some() {
             let present = &self.subscribers;
             let index = self.by_identity.get_or_insert_with(|| {
                 Positions::over(present.iter().map(|s| s.identity().to_ne_bytes()))

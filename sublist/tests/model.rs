@@ -169,6 +169,27 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Waves of subscriptions to one subject, large enough that its indexes come and go. They are all
+/// plain, all in one queue group, or spread over many groups.
+fn waves() -> impl Strategy<Value = Vec<Step>> {
+    let subject = prop::sample::select(&["a.b", "a.*"][..]);
+    let groups = prop::sample::select(&[0_usize, 1, 48][..]);
+    let removals = prop::collection::vec(any::<prop::sample::Index>(), 0..48);
+    let waves = prop::collection::vec((0_usize..48, removals), 2..6);
+    (subject, groups, waves).prop_map(|(subject, groups, waves)| {
+        let mut steps = Vec::new();
+        for (insertions, removals) in waves {
+            for n in 0..insertions {
+                let queue = usize::checked_rem(n, groups).map(|group| format!("q{group}"));
+                steps.push(Step::Insert { subject: subject.to_owned(), queue, weight: 1 });
+            }
+            steps.push(Step::Match("a.b".to_owned()));
+            steps.extend(removals.into_iter().map(Step::Remove));
+        }
+        steps
+    })
+}
+
 fn check_match(list: &Sublist<Arc<Sub>>, model: &Model, subject: &str) {
     let tokens: Vec<_> = subject.split('.').collect();
     let selected = |filter: &str| fits(&tokens, &filter.split('.').collect::<Vec<_>>());
@@ -309,6 +330,15 @@ proptest! {
 
     #[test]
     fn uncached_list_agrees_with_the_model(steps in prop::collection::vec(step(), 1..80)) {
+        run(&Sublist::without_cache(), steps);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, ..fixed_seed() })]
+
+    #[test]
+    fn a_crowded_subject_agrees_with_the_model(steps in waves()) {
         run(&Sublist::without_cache(), steps);
     }
 }
