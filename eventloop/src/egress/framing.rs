@@ -114,6 +114,7 @@ impl Egress {
         }
 
         let written = rest.written_bytes;
+        q.written = q.written.wrapping_add(written);
         let pending = self.pending.fetch_sub(written, Ordering::Relaxed) - written;
         if !rest.chunks.is_empty() {
             **q.direct_writes.get_or_insert_default() =

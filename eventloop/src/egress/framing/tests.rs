@@ -93,6 +93,7 @@ fn an_idle_connection_is_written_without_its_owner() {
     assert_eq!(connection.send(b"hello"), HandOver::Written);
     assert_eq!(read_frame(&connection.peer), b"hello");
     assert_eq!(connection.egress.pending_bytes(), 0);
+    assert_eq!(connection.egress.written_bytes(), 4 + 5);
     assert!(!connection.is_owner_called());
 }
 
