@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 const MAX_REQUESTS: usize = 1 << 14;
 /// Replies that take longer are not measured.
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// The shortest time between two scans of a full table for entries that have timed out.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What one of the two servers has measured.
 pub enum PartialLatency {
@@ -69,7 +71,7 @@ struct ReceivedMeasurement {
 #[derive(Default)]
 pub struct Requests {
     any: AtomicBool,
-    waiting: Mutex<HashMap<Box<[u8]>, Tracked>>,
+    waiting: Mutex<Waiting<Tracked>>,
 }
 
 impl Requests {
@@ -80,14 +82,10 @@ impl Requests {
 
     /// Starts timing a request that was delivered to a local client.
     pub fn delivered(&self, reply: &[u8]) {
-        let mut waiting = self.waiting.lock();
-        if waiting.len() >= MAX_REQUESTS {
-            waiting.retain(|_, tracked| tracked.since.elapsed() < TIMEOUT);
-        }
-        if waiting.len() < MAX_REQUESTS {
-            waiting.insert(reply.into(), Tracked::new(None, false, HeaderMap::new()));
-            self.any.store(true, Ordering::Release);
-        }
+        let tracked = Tracked::new(None, false, HeaderMap::new());
+        let now = tracked.since;
+        self.waiting.lock().add(reply.to_vec(), tracked, now);
+        self.any.store(true, Ordering::Release);
     }
 
     /// Ends the timing when a local client responds.
@@ -116,15 +114,15 @@ enum Known {
 
 /// Halves that wait for the other one, by reply subject.
 #[derive(Default)]
-pub(crate) struct PartialLatencies(HashMap<Vec<u8>, (Instant, Known)>);
+pub(crate) struct PartialLatencies(Waiting<Known>);
 
 impl PartialLatencies {
     /// Adds this server's half. Returns the complete report if the other half has arrived.
     pub(crate) fn ours(&mut self, report: Report, reply: Vec<u8>, now: Instant) -> Option<Report> {
         match self.0.remove(&reply) {
-            Some((_, Known::Theirs(theirs))) => Some(merged(report, theirs)),
+            Some(Known::Theirs(theirs)) => Some(merged(report, theirs)),
             _ => {
-                self.add(reply, Known::Ours(Box::new(report)), now);
+                self.0.add(reply, Known::Ours(Box::new(report)), now);
                 None
             }
         }
@@ -142,26 +140,52 @@ impl PartialLatencies {
         let named = received.req_id.as_bytes();
         let reply = routed_reply(named).map_or(named, |way| way.subject).to_vec();
         Ok(match self.0.remove(&reply) {
-            Some((_, Known::Ours(report))) => Some(merged(*report, received.m2)),
+            Some(Known::Ours(report)) => Some(merged(*report, received.m2)),
             _ => {
-                self.add(reply, Known::Theirs(received.m2), now);
+                self.0.add(reply, Known::Theirs(received.m2), now);
                 None
             }
         })
     }
 
-    fn add(&mut self, reply: Vec<u8>, known: Known, now: Instant) {
-        if self.0.len() >= MAX_REQUESTS {
+    /// Drops the partial measurements whose other half has timed out.
+    pub(crate) fn expire(&mut self, now: Instant) {
+        self.0.expire(now);
+    }
+}
+
+/// Unfinished measurements by reply subject.
+///
+/// Invariant: there are at most [`MAX_REQUESTS`].
+struct Waiting<T> {
+    entries: HashMap<Vec<u8>, (Instant, T)>,
+    next_scan: Option<Instant>,
+}
+
+impl<T> Default for Waiting<T> {
+    fn default() -> Self {
+        Waiting { entries: HashMap::new(), next_scan: None }
+    }
+}
+
+impl<T> Waiting<T> {
+    /// Adds an entry if there is room.
+    fn add(&mut self, reply: Vec<u8>, entry: T, now: Instant) {
+        if self.entries.len() >= MAX_REQUESTS && self.next_scan.is_none_or(|at| at <= now) {
             self.expire(now);
         }
-        if self.0.len() < MAX_REQUESTS {
-            self.0.insert(reply, (now, known));
+        if self.entries.len() < MAX_REQUESTS {
+            self.entries.insert(reply, (now, entry));
         }
     }
 
-    /// Drops the partial measurements whose other half has timed out.
-    pub(crate) fn expire(&mut self, now: Instant) {
-        self.0.retain(|_, (since, _)| now.saturating_duration_since(*since) < TIMEOUT);
+    fn remove(&mut self, reply: &[u8]) -> Option<T> {
+        self.entries.remove(reply).map(|(_, entry)| entry)
+    }
+
+    fn expire(&mut self, now: Instant) {
+        self.entries.retain(|_, (since, _)| now.saturating_duration_since(*since) < TIMEOUT);
+        self.next_scan = Some(now + SCAN_INTERVAL);
     }
 }
 
@@ -174,4 +198,27 @@ fn merged(mut report: Report, theirs: ReceivedMeasurement) -> Report {
     measured.service = theirs.service.max(0);
     measured.responder = Some(Responder::Elsewhere(theirs.responder));
     report
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_table_is_scanned_once_per_interval() {
+        let start = Instant::now();
+        let mut waiting = Waiting::<()>::default();
+        for n in 0..MAX_REQUESTS {
+            waiting.add(n.to_le_bytes().to_vec(), (), start);
+        }
+
+        let scanned = start + (TIMEOUT - SCAN_INTERVAL / 2);
+        waiting.add(b"a".to_vec(), (), scanned);
+        waiting.add(b"b".to_vec(), (), start + TIMEOUT);
+        assert_eq!(waiting.entries.len(), MAX_REQUESTS);
+
+        waiting.add(b"c".to_vec(), (), scanned + SCAN_INTERVAL);
+        assert_eq!(waiting.remove(b"c"), Some(()));
+        assert!(waiting.entries.is_empty());
+    }
 }
