@@ -89,6 +89,9 @@ fn conclude(options: &Options, report: &Report) -> Exit {
 fn check_addresses(options: &Options) -> Vec<Finding> {
     const WEBSOCKET: &str = "websocket.port|websocket.listen|websocket|ws";
     const MONITOR: &str = "http_port|monitor_port|http|https_port|https";
+    const CLUSTER: &str = "cluster.port|cluster.listen|cluster";
+    const GATEWAY: &str = "gateway.port|gateway.listen|gateway";
+    const LEAFNODES: &str = "leafnodes.port|leafnodes.listen|leafnodes|leaf";
     let monitor = if options.https_port.is_set() { options.https_port } else { options.http_port };
     let listeners = [
         ("port|listen|host|net", "clients", &options.host, options.port),
@@ -102,6 +105,9 @@ fn check_addresses(options: &Options) -> Vec<Finding> {
             options.http_gateway.host_or(&options.host),
             options.http_gateway.port,
         ),
+        (CLUSTER, "routes", &options.cluster.host, options.cluster.port),
+        (GATEWAY, "gateways", &options.gateway.host, options.gateway.port),
+        (LEAFNODES, "leafnodes", &options.leafnode.host, options.leafnode.port),
     ];
 
     let mut found = Vec::new();

@@ -46,6 +46,20 @@ fn a_check_finds_everything_that_a_start_refuses_with_its_place() {
 }
 
 #[test]
+fn a_check_covers_the_ports_of_links() {
+    for block in [
+        "cluster { name: c, port: 4000 }",
+        "gateway { name: c, port: 4000 }",
+        "leafnodes { port: 4000 }",
+    ] {
+        let (code, lines) = checked(&format!("port: 4000\n{block}"));
+        assert_eq!(code, Some(1), "{block}: {lines:?}");
+        let expected = "port 4000 is that for clients already";
+        assert!(lines.iter().any(|line| line.contains(expected)), "{block}: {lines:?}");
+    }
+}
+
+#[test]
 fn a_check_of_a_good_file_leaves_nothing_behind() {
     let (code, lines) =
         checked("jetstream { store_dir: './js' }\npid_file: './nats.pid'\nport: 4222");
