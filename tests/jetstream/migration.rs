@@ -175,3 +175,13 @@ fn recover_refuses_a_store_in_use_and_names_damaged_logs() {
         recover(1, "logs S-R3F-group may lack confirmed entries");
     }
 }
+
+#[test]
+fn the_certificate_of_the_http_gateway_is_checked() {
+    let authority = Authority::new();
+    let expired = authority.issue(|params| params.not_after = rcgen::date_time_ymd(2020, 1, 1));
+    let (cert, key) = authority.write("old", &expired);
+    let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?} }}");
+    let (_, lines) = checked(&format!("http_gateway {{ port: 8080, {tls} }}"));
+    expect(&lines, &[("unwise", "has expired")]);
+}

@@ -158,6 +158,7 @@ fn tls_blocks(options: &Options) -> impl Iterator<Item = (&'static str, &TlsOpti
         ("leafnodes.tls|leaf.tls", &options.leafnode.tls),
         ("websocket.tls|ws.tls", &options.websocket.tls),
         ("mqtt.tls", &options.mqtt.tls),
+        ("http_gateway.tls", &options.http_gateway.tls),
     ];
     let gateways = options.gateway.remotes.iter().map(|remote| ("gateway.gateways", &remote.tls));
     let hubs = options.leafnode.remotes.iter().map(|remote| ("leafnodes.remotes", &remote.tls));
