@@ -107,7 +107,7 @@ fn accept(listener: &TcpListener, closing: &Arc<AtomicBool>) {
         let _ = thread.spawn(move || {
             let _held = held;
             // An I/O error only ends this connection.
-            let _ = serve(stream, &closing);
+            let _ = serve(stream, Instant::now() + PEER_TIMEOUT, &closing);
         });
     }
 }
@@ -121,13 +121,20 @@ impl Drop for ConnectionGuard {
     }
 }
 
-fn serve(mut stream: TcpStream, closing: &AtomicBool) -> io::Result<()> {
-    stream.set_read_timeout(Some(PEER_TIMEOUT))?;
+/// Answers the requests of a connection. The first must be complete by `deadline`, and each later
+/// one [`PEER_TIMEOUT`] after the previous reply. Unlike [`HttpConnection::deadline`], this covers
+/// bodies and idle time too, because a connection holds one of few threads.
+fn serve(mut stream: TcpStream, mut deadline: Instant, closing: &AtomicBool) -> io::Result<()> {
     stream.set_write_timeout(Some(PEER_TIMEOUT))?;
     let mut http = HttpConnection::new(Instant::now());
     let mut block = [0; 4096];
 
     loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        stream.set_read_timeout(Some(left))?;
         let read = stream.read(&mut block)?;
         let Some(bytes) = block.get(..read).filter(|bytes| !bytes.is_empty()) else {
             return Ok(());
@@ -150,6 +157,7 @@ fn serve(mut stream: TcpStream, closing: &AtomicBool) -> io::Result<()> {
             if ends || closing.load(Ordering::Relaxed) {
                 return Ok(());
             }
+            deadline = Instant::now() + PEER_TIMEOUT;
         }
     }
 }
@@ -205,5 +213,22 @@ fn profile(seconds: &str, closing: &AtomicBool) -> Response {
     match profile.finish() {
         Ok(bytes) => Response::download("profile", bytes),
         Err(text) => failed(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_bytes_gain_an_overdue_request_no_time() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (stream, _) = listener.accept().unwrap();
+        peer.write_all(b"GET /debug").unwrap();
+        drop(peer);
+
+        let ended = serve(stream, Instant::now(), &AtomicBool::new(false));
+        assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }
