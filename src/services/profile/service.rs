@@ -171,7 +171,7 @@ fn respond(request: &Request, closing: &AtomicBool) -> Response {
         "/debug/pprof/symbol" => Response::error(Status::Ok, "num_symbols: 0\n"),
         "/debug/pprof/trace" => Response::error(
             Status::NotFound,
-            "Traces of the execution are those of the reference's runtime; this server has none\n",
+            "Execution traces are a feature of the Go runtime; this server has none\n",
         ),
         "/debug/vars" => Response::variables(debug::vars()),
         path => match path.strip_prefix("/debug/pprof/") {
