@@ -2,7 +2,7 @@
 
 use super::connz::{ConnzOptions, connz};
 use super::healthz::{HealthzOptions, healthz};
-use super::jsz::{JszOptions, RequestedDetails, jsz};
+use super::jsz::{JszError, JszOptions, RequestedDetails, jsz};
 use super::request::{Request, Resolution, normalize_base_path};
 use super::response::{Response, Status};
 use super::subsz::{SubszOptions, subsz};
@@ -86,7 +86,14 @@ fn document(
         }
         "/jsz" => {
             count(Counted::Jsz);
-            Ok(indented(&jsz(server, &jsz_options(query)?)?))
+            match jsz(server, &jsz_options(query)?) {
+                Ok(document) => Ok(indented(&document)),
+                Err(error @ JszError::NotLeader) => Err(error.to_string()),
+                Err(error @ JszError::SilentShard) => {
+                    let body = serde_json::json!({ "error": error.to_string() });
+                    Ok(Response::json(Status::ServiceUnavailable, body.to_string().into_bytes()))
+                }
+            }
         }
         "/healthz" => {
             count(Counted::Healthz);

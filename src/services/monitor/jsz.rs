@@ -6,7 +6,7 @@ use crate::core::server::ServerCore;
 use crate::services::jetstream::Handle;
 use crate::services::server::ServerServices;
 use cluster::shard::MetaReport;
-use jetstream::shard::{AccountDetail, DetailCursor, DetailOptions, StreamDetail, Totals};
+use jetstream::shard::{AccountDetail, DetailCursor, DetailOptions, StreamDetail};
 use parser::compat::quote::quoted;
 use serde::Serialize;
 use std::time::SystemTime;
@@ -20,8 +20,17 @@ pub struct JszOptions {
     pub wanted: DetailOptions,
 }
 
-/// The reply to `leader-only` on a server that is not the meta leader.
-const NOT_LEADER: &str = "filtered response: not leader";
+/// Why there is no document.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JszError {
+    /// Only the meta leader was asked, and this server is not the leader.
+    #[error("filtered response: not leader")]
+    NotLeader,
+    /// A shard has not answered in time, so its streams would be missing.
+    #[error("JetStream does not answer")]
+    SilentShard,
+}
+
 /// Accounts on a page.
 const DEFAULT_ACCOUNTS: usize = 1024;
 
@@ -103,8 +112,8 @@ pub struct Jsz {
 /// Takes the snapshot.
 ///
 /// # Errors
-/// The text of the 400 answer.
-pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String> {
+/// This server is not the leader that was asked for, or a shard does not answer.
+pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, JszError> {
     let mut document = Jsz {
         stats: Stats::default(),
         server_id: server.core().info().server_id.clone(),
@@ -124,7 +133,7 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
     };
     let Some(handle) = running(server) else {
         if options.leader_only {
-            return Err(NOT_LEADER.to_owned());
+            return Err(JszError::NotLeader);
         }
         return Ok(document);
     };
@@ -139,11 +148,11 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
         responses.into_iter().flatten().reduce(|(totals, led, meta), (more, also_led, _)| {
             (totals.with_shard(more), (led.0 + also_led.0, led.1 + also_led.1), meta)
         });
-    let (totals, led, meta) =
-        response.unwrap_or_else(|| (Totals::default(), (0, 0), handle.meta()));
+    let meta = response.as_ref().map_or_else(|| handle.meta(), |(_, _, meta)| meta.clone());
     if options.leader_only && meta.as_ref().is_some_and(|meta| !meta.is_leader) {
-        return Err(NOT_LEADER.to_owned());
+        return Err(JszError::NotLeader);
     }
+    let (totals, led, _) = response.ok_or(JszError::SilentShard)?;
 
     document.disabled = false;
     document.stats = stats(handle, totals.accounts, meta.as_ref());
@@ -156,21 +165,26 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
     document.messages = totals.messages;
     document.bytes = totals.bytes;
     document.total = totals.accounts;
-    document.account_details = account_details(server, handle, &options.wanted, usize::MAX);
+    document.account_details = account_details(server, handle, &options.wanted, usize::MAX)?;
     Ok(document)
 }
 
 /// Returns the requested details of accounts, with at most `max_streams` streams in all. Each shard
 /// is asked for a part at a time, so that its other work is not held up.
+///
+/// # Errors
+/// A shard does not answer.
 pub fn account_details(
     server: &ServerServices,
     handle: &Handle,
     wanted: &DetailOptions,
     max_streams: usize,
-) -> Vec<AccountDetail> {
+) -> Result<Vec<AccountDetail>, JszError> {
     let accounts = {
         let wanted = wanted.clone();
-        handle.ask(move |engine, _, _| engine.engine().wanted_accounts(&wanted)).unwrap_or_default()
+        handle
+            .ask(move |engine, _, _| engine.engine().wanted_accounts(&wanted))
+            .ok_or(JszError::SilentShard)?
     };
 
     let mut streams_left = max_streams;
@@ -180,10 +194,8 @@ pub fn account_details(
         // Every shard knows the account's own numbers.
         let shards = if wanted.streams { handle.shard_count() } else { 1 };
         for shard in 0..shards {
-            // If JetStream has stopped or does not answer, show what was collected so far.
-            let Some(part) = detail_of_shard(handle, shard, &name, wanted, streams_left) else {
-                return details;
-            };
+            let part = detail_of_shard(handle, shard, &name, wanted, streams_left)
+                .ok_or(JszError::SilentShard)?;
             add_part(&mut whole, part);
         }
 
@@ -202,7 +214,7 @@ pub fn account_details(
             details.push(detail);
         }
     }
-    details
+    Ok(details)
 }
 
 /// An account with at least the first `max_streams` of its streams on one shard. `None` if the
@@ -252,7 +264,7 @@ fn set_name_tag(server: &ServerCore, detail: &mut AccountDetail) {
 /// What `/jsz` shows of one account.
 ///
 /// # Errors
-/// The text of the reply: JetStream is off, or not for that account.
+/// The text of the reply: JetStream is off, does not answer, or is not for that account.
 pub fn jsz_of_account(
     server: &ServerServices,
     name: &str,
@@ -268,7 +280,8 @@ pub fn jsz_of_account(
     let account = name.to_owned();
     let wanted = RequestedDetails { account, ..requested }.into();
     let wanted = DetailOptions { streams, accounts: false, ..wanted };
-    let details = account_details(server, &handle, &wanted, usize::MAX);
+    let details =
+        account_details(server, &handle, &wanted, usize::MAX).map_err(|e| e.to_string())?;
     let detail = details.into_iter().find(|detail| detail.id == name);
     detail.ok_or_else(|| format!("account {} not jetstream enabled", quoted(name)))
 }

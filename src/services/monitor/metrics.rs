@@ -156,7 +156,7 @@ pub(crate) fn metrics(
 
     // Waiting for a silent shard would time the scrape out, and hide the problem from the alerts.
     if !report.has_silent_shard {
-        jetstream::all(&mut figures, server, consumers)?;
+        jetstream::all(&mut figures, server, consumers);
     }
 
     figures.histogram(

@@ -67,7 +67,9 @@ fn of_streams(server: &ServerServices, handle: &Handle) -> impl Iterator<Item = 
     };
 
     let mut names = Vec::new();
-    for account in account_details(server, handle, &requested.into(), usize::MAX) {
+    // With a silent shard, the length of the inbox matters more than the names of empty queues.
+    let accounts = account_details(server, handle, &requested.into(), usize::MAX);
+    for account in accounts.unwrap_or_default() {
         // Plain structures in memory always serialise.
         let detail = serde_json::to_value(&account).unwrap_or_default();
         let list = |value: &Value, key: &str| value[key].as_array().cloned().unwrap_or_default();

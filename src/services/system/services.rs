@@ -22,7 +22,7 @@ use crate::services::monitor::accountz::{account_info, accountz};
 use crate::services::monitor::accstatz::{AccountStat, Accstatz};
 use crate::services::monitor::connz::{ConnzOptions, State, connz};
 use crate::services::monitor::healthz::{HealthzOptions, healthz};
-use crate::services::monitor::jsz::{JszOptions, RequestedDetails, jsz, jsz_of_account};
+use crate::services::monitor::jsz::{JszError, JszOptions, RequestedDetails, jsz, jsz_of_account};
 use crate::services::monitor::parameters::Subscriptions;
 use crate::services::monitor::subsz::{SubszOptions, subsz};
 use crate::services::monitor::{debug, links, queues, raftz, statusz, varz};
@@ -492,7 +492,8 @@ impl Request<'_> {
                 let leader_only = o.switch("leader_only");
                 match jsz(server, &JszOptions { leader_only, wanted: requested(o).into() }) {
                     // Only the leader answers.
-                    Err(_) => Outcome::Silent,
+                    Err(JszError::NotLeader) => Outcome::Silent,
+                    Err(error) => Outcome::Failed { text: error.to_string(), null: true },
                     Ok(document) => data(&document),
                 }
             }),

@@ -331,3 +331,30 @@ fn imports_of_one_subject_from_two_accounts_are_both_shown() {
     of.sort();
     assert_eq!(of, ["CLOUD", "CLOUD2"]);
 }
+
+/// It answered 200 with zero streams.
+#[test]
+fn jsz_is_unavailable_while_a_shard_is_silent() {
+    let store = tempfile::tempdir().expect("a directory");
+    let m = start_with(|o| {
+        o.jetstream.enabled = true;
+        o.store_dir = store.path().display().to_string();
+    });
+    let handle = m.server.services().jetstream().expect("JetStream runs");
+    let (enter, entered) = std::sync::mpsc::channel::<()>();
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let holder = std::thread::spawn(move || {
+        handle.ask(move |_, _, _| {
+            enter.send(()).expect("the test waits");
+            // Returns when the sender is dropped.
+            let _ = released.recv();
+        });
+    });
+    entered.recv_timeout(support::DEADLINE).expect("the shard is held");
+
+    let response = m.get("/jsz");
+    drop(release);
+    holder.join().expect("the thread ends");
+    assert_eq!(response.status, 503, "{}", response.body);
+    wait_until("the shard answers", || (m.get("/jsz").status == 200).then_some(()));
+}

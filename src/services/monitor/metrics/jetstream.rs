@@ -87,13 +87,11 @@ fn sorted<'a>(labels: &Labels<'a>, more: &Labels<'a>) -> Vec<(&'a str, &'a str)>
     all
 }
 
-/// Adds all JetStream metrics.
-pub(super) fn all(
-    figures: &mut Figures,
-    server: &ServerServices,
-    consumers: bool,
-) -> Result<(), String> {
-    let document = Value::Object(fields(&jsz(server, &JszOptions::default())?));
+/// Adds all JetStream metrics. Those that a silent shard would falsify are left out, so that the
+/// scrape still brings the others.
+pub(super) fn all(figures: &mut Figures, server: &ServerServices, consumers: bool) {
+    let Ok(document) = jsz(server, &JszOptions::default()) else { return };
+    let document = Value::Object(fields(&document));
     let info = server.core().info();
     let options = server.core().options();
     let name = info.server_name.as_str();
@@ -126,7 +124,7 @@ pub(super) fn all(
         families.gauge(PREFIX, &format!("server_{figure}"), &shown, value);
     }
 
-    let Some(handle) = running(server) else { return Ok(()) };
+    let Some(handle) = running(server) else { return };
     if let Some(bytes) = free_disk(&handle) {
         // Without the labels of the meta leader, which would end the series at each election.
         let labels = labelled(&[("server_id", name), ("server_name", name)]);
@@ -146,7 +144,10 @@ pub(super) fn all(
         ..RequestedDetails::default()
     };
     let mut consumers_left = MAX_CONSUMERS;
-    for account in account_details(server, &handle, &requested.into(), MAX_STREAMS) {
+    let Ok(accounts) = account_details(server, &handle, &requested.into(), MAX_STREAMS) else {
+        return;
+    };
+    for account in accounts {
         let account = Value::Object(fields(&account));
         let (id, tag) = (text(&account, "/id"), text(&account, "/name"));
         let own = [("account", tag), ("account_id", id), ("account_name", tag)];
@@ -160,7 +161,6 @@ pub(super) fn all(
             stream(families, detail, &labels, name, &mut consumers_left);
         }
     }
-    Ok(())
 }
 
 fn stream(
