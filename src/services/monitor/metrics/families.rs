@@ -113,7 +113,12 @@ fn write_sample(out: &mut String, name: &str, labels: &str, value: impl Display)
 impl Families {
     /// No families yet. `prefix` replaces the first part of their names unless it is empty.
     pub(super) fn new(prefix: &str) -> Families {
-        let prefix = Some(name_part(prefix)).filter(|prefix| !prefix.is_empty());
+        let mut prefix = name_part(prefix);
+        // A metric name cannot begin with a digit.
+        if prefix.starts_with(|first: char| first.is_ascii_digit()) {
+            prefix.insert(0, '_');
+        }
+        let prefix = Some(prefix).filter(|prefix| !prefix.is_empty());
         Families { prefix, ..Families::default() }
     }
 
@@ -253,6 +258,14 @@ mod tests {
             text(Format::Prometheus),
             format!("# TYPE nats_a_total counter\nnats_a_total{{}} 7\n{gauge}")
         );
+    }
+
+    #[test]
+    fn no_name_begins_with_a_digit() {
+        let mut families = Families::new("1x");
+        families.gauge("gnatsd", "a", "", 1);
+        let text = String::from_utf8(families.encode(Format::Prometheus)).unwrap();
+        assert_eq!(text, "# TYPE _1x_a gauge\n_1x_a{} 1\n");
     }
 
     #[test]
