@@ -1,15 +1,16 @@
 //! Connecting to servers over TLS.
 
 use super::certificates;
+use super::server::algorithms;
 use super::server_verifier::ServerVerifier;
 use super::unverified::AnyServer;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::url::split_host_port;
-use eventloop::rustls::ClientConfig;
 use eventloop::rustls::client::UnbufferedClientConnection;
 use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::pki_types::ServerName;
 use eventloop::rustls::sign::SingleCertAndKey;
+use eventloop::rustls::{ClientConfig, DEFAULT_VERSIONS};
 use std::sync::Arc;
 
 /// What a block asks for on the side that connects; without one, servers that the system's
@@ -18,9 +19,13 @@ use std::sync::Arc;
 /// # Errors
 /// Certificates cannot be used.
 pub(crate) fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, String> {
-    let provider = Arc::new(aws_lc_rs::default_provider());
+    let (provider, versions) = match options {
+        // Listeners and `--migrate` warn of suites that are not offered.
+        Some(options) => algorithms(options, &mut Vec::new()),
+        None => (Arc::new(aws_lc_rs::default_provider()), DEFAULT_VERSIONS.to_vec()),
+    };
     let builder = ClientConfig::builder_with_provider(provider.clone());
-    let builder = builder.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;
+    let builder = builder.with_protocol_versions(&versions).map_err(|e| e.to_string())?;
     let builder = if options.is_some_and(|o| o.insecure) {
         // The operator asks for it.
         let anybody = Arc::new(AnyServer(provider));
@@ -62,4 +67,47 @@ pub(crate) fn session(
         Arc::make_mut(&mut config).dangerous().set_certificate_verifier(verifier);
     }
     UnbufferedClientConnection::new(config, name).map_err(|e| e.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::config::options::tls::{CipherSuite, Curve, TlsVersion};
+    use eventloop::rustls::version::TLS12;
+    use eventloop::rustls::{ClientConnection, ServerConfig, ServerConnection};
+
+    /// Whether a server with only TLS 1.2, X25519 and an ECDSA key accepts the block's ClientHello.
+    fn has_common_algorithms(options: TlsOptions) -> bool {
+        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let key = made.signing_key.serialize_pem();
+        let certified = certificates::load(made.cert.pem().as_bytes(), key.as_bytes()).unwrap();
+        let mut provider = aws_lc_rs::default_provider();
+        provider.kx_groups = vec![aws_lc_rs::kx_group::X25519];
+        let accepting = ServerConfig::builder_with_provider(Arc::new(provider))
+            .with_protocol_versions(&[&TLS12])
+            .unwrap()
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
+        let mut server = ServerConnection::new(Arc::new(accepting)).unwrap();
+
+        let dialing = config(Some(&TlsOptions { insecure: true, ..options })).unwrap();
+        let name = ServerName::try_from("localhost").unwrap();
+        let mut hello = Vec::<u8>::new();
+        ClientConnection::new(dialing, name).unwrap().write_tls(&mut hello).unwrap();
+        assert_eq!(server.read_tls(&mut hello.as_slice()).unwrap(), hello.len());
+        server.process_new_packets().is_ok()
+    }
+
+    #[test]
+    fn the_dialing_side_offers_only_what_its_block_allows() {
+        let all = TlsOptions::default;
+        assert!(has_common_algorithms(all()));
+
+        let mut cipher_suites = CipherSuite::defaults();
+        cipher_suites.retain(|suite| suite.name.starts_with("TLS_ECDHE_RSA_"));
+        let curve_preferences = vec![Curve::P384];
+        assert!(!has_common_algorithms(TlsOptions { cipher_suites, ..all() }));
+        assert!(!has_common_algorithms(TlsOptions { curve_preferences, ..all() }));
+        assert!(!has_common_algorithms(TlsOptions { min_version: TlsVersion::Tls13, ..all() }));
+    }
 }

@@ -105,12 +105,7 @@ impl ServerTls {
         }
 
         let mut warnings = Vec::new();
-        let suites = suites(options, &mut warnings);
-        let provider = Arc::new(CryptoProvider {
-            kx_groups: groups(options),
-            cipher_suites: suites.iter().chain(&SUITES_13).copied().collect(),
-            ..aws_lc_rs::default_provider()
-        });
+        let (provider, versions) = algorithms(options, &mut warnings);
 
         let mut certificates = load(options)?;
         let mut staple = None;
@@ -134,13 +129,10 @@ impl ServerTls {
         certificates.set_staple(staple.clone());
         let certificates = Arc::new(certificates);
 
-        let only_13 = options.min_version == TlsVersion::Tls13 || suites.is_empty();
-        let versions: &[&SupportedProtocolVersion] =
-            if only_13 { &[&TLS13] } else { &[&TLS13, &TLS12] };
         let build = |verify: bool| -> Result<Arc<ServerConfig>, String> {
             let failed = |e: rustls::Error| format!("tls: {e}");
             let builder = ServerConfig::builder_with_provider(provider.clone())
-                .with_protocol_versions(versions)
+                .with_protocol_versions(&versions)
                 .map_err(failed)?;
             let mut tickets: Arc<dyn ProducesTickets> =
                 aws_lc_rs::Ticketer::new().map_err(failed)?;
@@ -253,6 +245,23 @@ fn load(options: &TlsOptions) -> Result<Certificates, String> {
         })?));
     }
     Ok(Certificates::new(loaded))
+}
+
+/// The suites, key exchange groups and protocol versions that a block allows, whether this server
+/// accepts or dials.
+pub(super) fn algorithms(
+    options: &TlsOptions,
+    warnings: &mut Vec<String>,
+) -> (Arc<CryptoProvider>, Vec<&'static SupportedProtocolVersion>) {
+    let suites = suites(options, warnings);
+    let provider = Arc::new(CryptoProvider {
+        kx_groups: groups(options),
+        cipher_suites: suites.iter().chain(&SUITES_13).copied().collect(),
+        ..aws_lc_rs::default_provider()
+    });
+    let only_13 = options.min_version == TlsVersion::Tls13 || suites.is_empty();
+    let versions = if only_13 { vec![&TLS13] } else { vec![&TLS13, &TLS12] };
+    (provider, versions)
 }
 
 /// The suites of TLS 1.2 that the configuration names.
