@@ -225,9 +225,19 @@ impl Staple {
     /// The status in the file, if it holds.
     fn stored(&self) -> Option<Response> {
         let raw = std::fs::read(self.file()?).ok()?;
-        let response = Response::parse(&raw, &self.leaf, &self.issuer).ok()?;
-        check_time(&response, Timestamp::now()).ok()?;
-        Some(response)
+        self.verified(&raw).ok()
+    }
+
+    /// Parses a response, and checks that its signer is authorized and that it holds now.
+    fn verified(&self, raw: &[u8]) -> Result<Response, String> {
+        let now = Timestamp::now();
+        let response = Response::parse(raw, &self.leaf, &self.issuer)
+            .map_err(|e| format!("failed to get remote status: {e}"))?;
+        if !response.has_authorized_signer(&self.issuer, now.as_second()) {
+            return Err("the signer of the OCSP response is not authorized by the CA".to_owned());
+        }
+        check_time(&response, now)?;
+        Ok(response)
     }
 
     fn fetch(&self) -> Result<Stapled, String> {
@@ -242,9 +252,7 @@ impl Staple {
         let raw =
             self.fetcher.post_or_get_from_any(&self.responders, &requested, TIMEOUT, &replied)?;
 
-        let response = Response::parse(&raw, &self.leaf, &self.issuer)
-            .map_err(|e| format!("failed to get remote status: {e}"))?;
-        check_time(&response, Timestamp::now())?;
+        let response = self.verified(&raw)?;
 
         if let (Some(directory), Some(file)) = (&self.directory, self.file()) {
             write_and_rename(directory, TEMPORARY, &file, &raw)

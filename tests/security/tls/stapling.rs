@@ -435,3 +435,24 @@ fn the_status_of_a_route_or_gateway_port_is_renewed_too() {
         server.wait_for_log("Bad OCSP status update for certificate");
     }
 }
+
+#[test]
+fn a_status_is_stapled_only_if_its_signer_is_authorized() {
+    let stapled = Stapled::new(true);
+    let sign_with = |usage: ExtendedKeyUsagePurpose| {
+        let pair = stapled.realm.authority.issue(|params| {
+            params.distinguished_name.push(DnType::CommonName, "responder");
+            params.extended_key_usages = vec![usage];
+        });
+        let key = rcgen::KeyPair::from_pem(&pair.key).unwrap();
+        stapled.realm.responder.signs_as(Signer { key, certificate: Some(pair.der().to_vec()) });
+    };
+
+    sign_with(ExtendedKeyUsagePurpose::ClientAuth);
+    let output = stapled.failure("");
+    assert!(output.contains("is not authorized by the CA"), "{output}");
+
+    sign_with(ExtendedKeyUsagePurpose::OcspSigning);
+    let server = Server::start(&stapled.config(""));
+    assert_eq!(stapled.status(&server), Some(Status::Good));
+}
