@@ -290,7 +290,7 @@ fn apply_groups(
                 options.trace = flags.debug_and_trace;
             }
             "cluster" | "cluster_listen" => override_cluster(options)?,
-            "routes" => options.routes = routes(&options.routes_text),
+            "routes" => options.routes = routes(&options.routes_text)?,
             "tls" if !flags.tls => {
                 options.tls = None;
                 tls_disabled = true;
@@ -307,13 +307,16 @@ fn apply_groups(
     Ok(())
 }
 
-/// The URLs of a comma-separated list; what is no URL is left out.
-#[must_use]
-pub fn routes(list: &str) -> Vec<Url> {
+/// The URLs of a comma-separated list.
+fn routes(list: &str) -> Result<Vec<Url>, String> {
     if list.is_empty() {
-        return Vec::new();
+        return Ok(Vec::new());
     }
-    list.split(',').filter_map(|text| Url::parse(text.trim()).ok()).collect()
+    // The parser's error would show the password.
+    let parse = |(index, text): (usize, &str)| {
+        Url::parse(text.trim()).map_err(|_| format!("--routes: entry {} is not a URL", index + 1))
+    };
+    list.split(',').enumerate().map(parse).collect()
 }
 
 /// TLS for clients from flags alone. What the file says about mapping users, pinned certificates
@@ -640,6 +643,12 @@ mod tests {
         ] {
             assert_eq!(failure(&["-cluster", url]), error);
         }
+    }
+
+    #[test]
+    fn an_invalid_route_is_refused_without_its_password() {
+        let error = failure(&["-cluster", "nats://h:3", "-routes", "nats://h:1,nats://u:%zz@h:2"]);
+        assert_eq!(error, "--routes: entry 2 is not a URL");
     }
 
     #[test]

@@ -1,11 +1,7 @@
 //! Taking secrets out of the command line before it is shown anywhere.
 
-use crate::base::config::url::{Url, UserInfo};
-
 /// What stands in for a secret.
 const REDACTED: &str = "[REDACTED]";
-/// A stand-in that needs no escaping in a URL.
-const PLACEHOLDER: &str = "_REDACTED_";
 
 /// Replaces passwords, tokens and the credentials in URLs by `[REDACTED]`.
 pub fn redact_arguments(arguments: &mut [String]) {
@@ -38,29 +34,14 @@ pub fn redact_arguments(arguments: &mut [String]) {
     }
 }
 
+/// Hides everything between the scheme and the last `@`. The URL is not parsed: an unescaped
+/// character in a password makes it invalid, or moves the password into another part.
 fn redact_url(text: &str) -> String {
-    if !text.contains('@') {
-        return text.to_owned();
+    let Some((before, host)) = text.trim().rsplit_once('@') else { return text.to_owned() };
+    match before.split_once("://") {
+        Some((scheme, _)) => format!("{scheme}://{REDACTED}@{host}"),
+        None => format!("{REDACTED}@{host}"),
     }
-
-    // The URL parser refuses -1, which asks for a random port.
-    let trimmed = text.trim();
-    let (parsed, random) = match trimmed.strip_suffix(":-1") {
-        Some(host) => (format!("{host}:0"), true),
-        None => (trimmed.to_owned(), false),
-    };
-    let Ok(mut url) = Url::parse(&parsed) else {
-        return text.to_owned();
-    };
-    if url.user.is_none() {
-        return text.to_owned();
-    }
-
-    url.user = Some(UserInfo { name: PLACEHOLDER.to_owned(), password: None });
-    if random {
-        url.host = format!("{}:-1", url.host.strip_suffix(":0").unwrap_or(&url.host));
-    }
-    url.to_string().replacen(&format!("{PLACEHOLDER}@"), &format!("{REDACTED}@"), 1)
 }
 
 #[cfg(test)]
@@ -79,7 +60,9 @@ mod tests {
             ("--cluster_listen=nats://a:b@h:-1", "--cluster_listen=nats://[REDACTED]@h:-1"),
             ("-routes nats://h:1", "-routes nats://h:1"),
             ("-cluster_listen nats://h:1", "-cluster_listen nats://h:1"),
-            ("-routes a@b:c", "-routes a@b:c"),
+            ("-routes a:b@h:1", "-routes [REDACTED]@h:1"),
+            ("-routes nats://a:b%zz@h:1", "-routes nats://[REDACTED]@h:1"),
+            ("-routes nats://a:1/b@c@h:1", "-routes nats://[REDACTED]@h:1"),
             ("---pass x", "---pass x"),
             ("-pass", "-pass"),
             ("--username x", "--username x"),
