@@ -4,7 +4,9 @@ use crate::leafnodes::{check_both_ways, hub, spoke, wait_for_leafs};
 use crate::script::{Actor, listening, play};
 use crate::servers::cluster;
 use rcgen::{DnType, ExtendedKeyUsagePurpose, SanType};
+use std::io::Read;
 use support::certificates::Authority;
+use support::tls_wire::{Setup, open, plain_line};
 use support::{Server, Wire};
 
 #[test]
@@ -32,6 +34,32 @@ fn tls_comes_first_where_both_sides_say_so() {
     let waits =
         spoke(at, &format!("{}, first_info_timeout: \"100ms\"", remote(at.port(), "false")), "");
     waits.wait_for_log("Leafnode connection closed: Read Error");
+}
+
+/// The fallback sent INFO into the handshake, and began another one.
+#[test]
+fn a_tls_handshake_may_outlast_the_fallback() {
+    let authority = Authority::new();
+    let files = authority.server_config();
+    let tls = format!("tls {{ {files}, timeout: 60, handshake_first: \"200ms\" }}");
+    let (_hub, at) = hub(&format!("{tls}\nauthorization {{ timeout: 60 }}"), "");
+    let (session, socket) =
+        support::wait_until("a ClientHello arrives before the fallback", || {
+            let mut session = Setup::new(&authority).session();
+            let mut socket = open(at);
+            session.write_tls(&mut socket).expect("sends");
+            let mut first = [0];
+            socket.peek(&mut first).ok()?;
+            (first != *b"I").then_some((session, socket))
+        });
+
+    // When a later connection gets its INFO, the delay of the first one is over too.
+    assert!(plain_line(&mut open(at)).starts_with("INFO "));
+
+    let mut secure = eventloop::rustls::StreamOwned::new(session, socket);
+    let mut verb = [0; 5];
+    secure.read_exact(&mut verb).expect("the handshake ends well");
+    assert_eq!(&verb, b"INFO ");
 }
 
 #[test]

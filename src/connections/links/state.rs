@@ -303,6 +303,11 @@ impl LinkState {
         }
     }
 
+    /// Whether a TLS handshake has begun and is not complete.
+    pub fn is_in_tls_handshake(&self) -> bool {
+        self.tls.is_some() && self.secured.is_none()
+    }
+
     fn log_tls_failure(&self, error: &str) {
         let kind = self.kind_name();
         self.log(Level::Error, format_args!("TLS {kind} handshake error: {error}"));
@@ -394,7 +399,7 @@ impl LinkState {
 
     /// Closes a connection whose handshake timed out.
     fn handshake_overdue(&mut self, io: &mut Io<'_>) {
-        if self.tls.is_some() && self.secured.is_none() {
+        if self.is_in_tls_handshake() {
             return self.tls_failed(io, &Failure::timeout().text);
         }
         let (text, reason) = if self.rules.connect_pending {

@@ -708,6 +708,8 @@ impl Leaf {
                 self.link_state.log(Level::Error, format_args!("{text}"));
                 self.link_state.close(io, ClosedState::ReadError);
             }
+            // The peer has begun with TLS in time; `secured` greets it.
+            TIMER_GREET if self.link_state.is_in_tls_handshake() => {}
             TIMER_GREET if self.stage == Stage::Securing => self.greet(io),
             TIMER_EXPIRY => {
                 let reason = ClosedState::AuthenticationExpired;
