@@ -134,14 +134,16 @@ impl Target {
     fn load_mappings(&mut self, client: &Client) {
         let mappings = client.account().mappings();
         if mappings.is_some() || self.mappings.is_some() {
-            // Weighted mappings choose at random, so the cached subject cannot be reused.
+            // The cached subject may be mapped differently now.
             self.topic.clear();
         }
         self.mappings = mappings;
     }
 
     fn set(&mut self, topic: &str, random: impl FnMut() -> u32) -> Result<(), PacketError> {
-        if !self.topic.is_empty() && self.topic == topic {
+        // A mapping may choose at random, so it is applied to each message.
+        let is_mapped = !self.original.is_empty();
+        if !is_mapped && !self.topic.is_empty() && self.topic == topic {
             return Ok(());
         }
 
@@ -1029,5 +1031,23 @@ impl Connection {
         }
         messages.push(Prepared { reply: text(reply), ..message(subject) });
         Some(DelayedWill { after_ms: will.delay_ms, messages })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::config::options::account::{MapDestination, Mapping};
+
+    #[test]
+    fn a_weighted_mapping_chooses_for_each_message() {
+        let rare = MapDestination { subject: "rare".to_owned(), weight: 10, ..Default::default() };
+        let mapping = Mapping { source: "usual".to_owned(), destinations: vec![rare] };
+        let mappings = Mappings::new(&[mapping], "").unwrap().map(Arc::new);
+        let mut target = Target { mappings, ..Target::default() };
+        for (random, subject) in [(0, "rare"), (u32::MAX, "usual"), (0, "rare")] {
+            assert!(target.set("usual", || random).is_ok());
+            assert_eq!(target.subject, subject.as_bytes());
+        }
     }
 }
