@@ -1,7 +1,7 @@
 //! The subject tree at a million subjects, and the memory it takes for them.
 //!
-//! The subjects are those of the Go server's own measurements, so that the figures can be put side
-//! by side: `subj.<1 to 100>.<n>` for matching and `account.<0 to 999>.stream.<n>` for memory.
+//! The subjects have three shapes: readings spread at random over 128 meters, keys dealt in turn to
+//! 640 buckets, and orders with long random identifiers.
 
 // The functions that criterion's macros make public carry no documentation.
 #![allow(missing_docs)]
@@ -20,11 +20,11 @@ fn scrambled(n: u64) -> u64 {
 }
 
 fn spread_subjects() -> Vec<Vec<u8>> {
-    (0..SUBJECTS).map(|n| format!("subj.{}.{n}", scrambled(n) % 100 + 1).into_bytes()).collect()
+    (0..SUBJECTS).map(|n| format!("meters.m{}.r{n}", scrambled(n) % 128).into_bytes()).collect()
 }
 
-fn account_subjects(count: u64) -> Vec<Vec<u8>> {
-    (0..count).map(|n| format!("account.{}.stream.{n}", n % 1000).into_bytes()).collect()
+fn bucket_subjects(count: u64) -> Vec<Vec<u8>> {
+    (0..count).map(|n| format!("$KV.shop{}.cart.{n}", n % 640).into_bytes()).collect()
 }
 
 fn identifier_subjects() -> Vec<Vec<u8>> {
@@ -48,15 +48,14 @@ fn report_memory(name: &str, subjects: &[Vec<u8>]) {
 }
 
 fn benches(c: &mut Criterion) {
-    report_memory("account_250k", &account_subjects(250_000));
-    report_memory("account_1m", &account_subjects(SUBJECTS));
+    report_memory("bucket_100k", &bucket_subjects(100_000));
+    report_memory("bucket_1m", &bucket_subjects(SUBJECTS));
     report_memory("spread_1m", &spread_subjects());
     report_memory("identifiers_1m", &identifier_subjects());
 
     let mut group = c.benchmark_group("stree");
     group.sample_size(10);
-    for (name, subjects) in [("spread", spread_subjects()), ("account", account_subjects(SUBJECTS))]
-    {
+    for (name, subjects) in [("spread", spread_subjects()), ("bucket", bucket_subjects(SUBJECTS))] {
         group.bench_function(format!("build/{name}/subjects=1m"), |b| {
             b.iter_with_large_drop(|| build(&subjects));
         });
@@ -85,7 +84,8 @@ fn benches(c: &mut Criterion) {
 
     let subjects = spread_subjects();
     let tree = build(&subjects);
-    for filter in [">", "subj.*.*", "*.*.*", "subj.1.*", "subj.1.>", "subj.*.1", "*.*.1"] {
+    // Everything, one branch, one leaf that may be in any branch, and nothing.
+    for filter in ["meters.>", "meters.m42.*", "meters.*.r4711", "*.*.absent"] {
         group.bench_function(format!("match/filter={filter}/subjects=1m"), |b| {
             b.iter(|| {
                 let mut found = 0;
