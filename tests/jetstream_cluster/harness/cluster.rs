@@ -407,11 +407,17 @@ impl Cluster {
         }
     }
 
+    /// `meta_cluster` of a server's `/jsz`; an error while its JetStream does not answer.
+    fn meta_report(&self, n: usize) -> Result<Value, String> {
+        let jsz = self[n].monitor("/jsz");
+        if jsz["error"].is_null() { Ok(jsz["meta_cluster"].clone()) } else { Err(jsz.to_string()) }
+    }
+
     /// A request that is sent earlier gets no reply, and its client waits for seconds.
     #[track_caller]
     fn wait_for_meta_leader(&self, n: usize) {
         eventually("a meta leader", || {
-            let meta = &self[n].monitor("/jsz")["meta_cluster"];
+            let meta = self.meta_report(n)?;
             let has_leader = meta["leader"].as_str().is_some_and(|name| !name.is_empty());
             if meta.is_null() || has_leader { Ok(()) } else { Err(meta.to_string()) }
         });
@@ -449,7 +455,7 @@ impl Cluster {
     fn wait_for_members(&self, n: usize) {
         for peer in self.peers_of(n).filter(|peer| peer.has_jetstream) {
             eventually("all members of the meta group", || {
-                let meta = &self[n].monitor("/jsz")["meta_cluster"];
+                let meta = self.meta_report(n)?;
                 let is_online =
                     |member: &Value| member["name"] == peer.name && member["offline"] != true;
                 // A Go server lists the members only while it leads.
