@@ -646,3 +646,16 @@ impl Connection {
 fn hash(name: &str) -> u64 {
     RandomState::with_seeds(1, 2, 3, 4).hash_one(name)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::hash;
+
+    /// aHash does not promise equal results across its versions or processor features. A build that
+    /// fails here resends QoS 2 messages under other packet ids than its peers do.
+    #[test]
+    fn hashes_are_those_of_the_first_release() {
+        assert_eq!(hash("k1i3jIye_q2yhEKKkbFKBCgOE6b3cbl"), 0x3227_dd9d_88fb_29dc);
+        assert_eq!(hash("share_y8593tTihBBATaQi"), 0x5c9d_d660_40d9_d4a3);
+    }
+}
