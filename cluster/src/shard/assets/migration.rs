@@ -80,13 +80,15 @@ pub(crate) struct Migrations {
     inbox: String,
 }
 
-/// A request to check whether a replica is complete. Its first two fields also form a `HEALTHZ`
+/// A request to check whether a replica is complete. Its first three fields also form a `HEALTHZ`
 /// request.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Check {
     account: String,
     stream: String,
+    /// Makes the Go server list all its errors, with their types.
+    details: bool,
     applied: u64,
 }
 
@@ -462,7 +464,8 @@ impl Migrations {
         self.inquiries.entry(id).or_default().asked_at = cx.time;
 
         let (account, stream) = (asset.account.clone(), asset.stream.clone());
-        let check = json!(Check { account, stream, applied: raft.log_start().index.0 }).to_string();
+        let applied = raft.log_start().index.0;
+        let check = json!(Check { account, stream, details: true, applied }).to_string();
         // A Go server calls every stream healthy whose configuration has one replica, also while it
         // catches up.
         let single = cx.meta.assigned_group(asset, cx.nodes).filter(|(_, replicas)| *replicas == 1);
@@ -493,6 +496,11 @@ fn says_complete(response: &Value, snapshot: Index, last: Index) -> bool {
         object.as_object()?.values().next()
     }
     let Some(data) = response.get("data") else { return false };
+    // The Go server checks the consumers of a healthy stream too, even those of other servers, which
+    // it then does not find.
+    if let Some(errors) = data.get("errors").and_then(Value::as_array).filter(|it| !it.is_empty()) {
+        return errors.iter().all(|error| error.get("type").is_some_and(|it| it == "CONSUMER"));
+    }
     if let Some(status) = data.get("status") {
         return status == "ok";
     }
@@ -585,6 +593,21 @@ mod tests {
         ] {
             let parsed = serde_json::from_str(&response).expect("JSON");
             assert_eq!(says_complete(&parsed, Index(1), Index(24)), is_complete, "{response}");
+        }
+    }
+
+    /// A move to Go servers stood still for as long as the stream had a consumer with one replica.
+    #[test]
+    fn a_go_server_that_only_misses_consumers_is_complete() {
+        for (types, is_complete) in [
+            (&["CONSUMER", "CONSUMER"][..], true),
+            (&["STREAM"], false),
+            (&["JETSTREAM", "CONSUMER"], false),
+            (&[], false),
+        ] {
+            let errors: Vec<_> = types.iter().map(|kind| json!({ "type": kind })).collect();
+            let response = json!({ "data": { "status": "error", "errors": errors } });
+            assert_eq!(says_complete(&response, Index(1), Index(24)), is_complete, "{types:?}");
         }
     }
 
