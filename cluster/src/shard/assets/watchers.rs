@@ -3,7 +3,8 @@
 //! A *watcher* is an unreplicated, ephemeral consumer without acknowledgements, such as an ordered
 //! consumer or the watch of a bucket. Its client would notice its loss only by missed heartbeats.
 //! Its whole state is its last delivery. So its server stops it, and has the meta leader assign it
-//! with that state to another peer of its stream.
+//! with that state to another peer of its stream. A Go meta leader knows no such request, and is
+//! forwarded the assignment itself.
 //!
 //! Invariant: a watcher that was stopped here moves, or goes on here after [`MAX_WAIT`].
 
@@ -52,7 +53,8 @@ struct Watcher {
     id: ConsumerId,
     /// When its turn began.
     since: Option<Time>,
-    request_due: Time,
+    /// When its request is repeated; `None` before the first.
+    repeat_at: Option<Time>,
 }
 
 /// The watchers that a shard has yet to move; see the module.
@@ -77,7 +79,7 @@ impl LeavingWatchers {
         for found in all.filter(|it| is_watcher_on(cx.own, it)) {
             let asset = asset(found.account(), &found.stream, Some(&found.name));
             if let Some(AssetId::Consumer(id)) = super::local_id(&asset, cx.engine) {
-                self.queue.push_back(Watcher { asset, id, since: None, request_due: cx.time });
+                self.queue.push_back(Watcher { asset, id, since: None, repeat_at: None });
             }
         }
     }
@@ -116,17 +118,21 @@ impl Watcher {
         }
 
         let leader = cx.shards.view().leader.filter(|leader| cx.nodes.is_online(*leader));
+        let peers = destinations(&parent.assignment.group, cx.own, cx);
         if *self.since.get_or_insert(cx.time) + MAX_WAIT <= cx.time
             || !is_watcher_on(cx.own, assigned)
-            || leader.and_then(|it| cx.nodes.get(it)).is_some_and(|it| it.is_reference)
-            || destinations(&parent.assignment.group, cx.own, cx).is_empty()
+            || peers.is_empty()
         {
             return false;
         }
-        let is_due = leader.is_some() && self.request_due <= cx.time;
+
+        // Nothing checks a forwarded assignment, so a second one would set a moved watcher back.
+        let is_go = leader.and_then(|it| cx.nodes.get(it)).is_some_and(|it| it.is_reference);
+        let is_due = leader.is_some() && self.repeat_at.is_none_or(|at| !is_go && at <= cx.time);
         let position = cx.engine.consumer(self.id).and_then(ConsumerEntry::position);
         let Some(delivered) = position.filter(|_| is_due) else { return true };
 
+        let assigned = ConsumerAssignment::clone(assigned);
         let request = Move {
             account: account.clone(),
             stream: stream.clone(),
@@ -139,8 +145,12 @@ impl Watcher {
         if pull_requests::can_move(cx) {
             cx.with_stream(self.id, |it, cx| it.pass_requests_on(self.id, cx));
         }
-        cx.out.send_system(SUBJECT, json!(request).to_string().as_bytes());
-        self.request_due = cx.time + REPEAT;
+        if is_go {
+            propose_move(assigned, peers, delivered, cx);
+        } else {
+            cx.out.send_system(SUBJECT, json!(request).to_string().as_bytes());
+        }
+        self.repeat_at = Some(cx.time + REPEAT);
         true
     }
 }
@@ -191,14 +201,15 @@ pub(crate) fn propose_move(
     let state = json!({ "delivered": delivered, "ack_floor": delivered });
     watcher.state = Some(state.to_string().as_bytes().into());
     watcher.reply.clear();
-    cx.propose(Op::AssignConsumer(watcher));
+    cx.forward_proposal(Op::AssignConsumer(watcher));
 }
 
 #[cfg(test)]
 mod tests {
+    use crate::shard::Settings;
     use crate::shard::meta::membership::IMPAIRED_SUBJECT;
     use crate::shard::tests::script::{SECOND, numbers, text};
-    use crate::shard::tests::test_cluster::TestCluster;
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
     use serde_json::json;
 
     #[test]
@@ -215,6 +226,33 @@ mod tests {
             assert_ne!(cluster.leader(&format!("S.w{n}")), host);
         }
         assert_ne!(cluster.leader("S.w"), host);
+    }
+
+    #[test]
+    fn watchers_move_under_a_go_meta_leader() {
+        let mut profiles = vec![Profile::default(); 3];
+        profiles[2].is_like_go = true;
+        let mut cluster = TestCluster::of(profiles, Settings::default(), 0);
+        cluster.add_stream(json!({}));
+        cluster.hand_over("", 2);
+        cluster.mute(&[super::SUBJECT]);
+        let on_first = (0..50).find_map(|n| {
+            let name = format!("w{n}");
+            let inbox = cluster.subscribe(1, &name);
+            cluster.add_consumer(json!({
+                "name": name, "ack_policy": "none", "num_replicas": 1, "deliver_subject": name,
+            }));
+            let asset = format!("S.{name}");
+            (cluster.leader(&asset) == 0).then_some((asset, inbox))
+        });
+        let (watcher, inbox) = on_first.expect("a watcher on the first server");
+
+        cluster.fill(0..2);
+        cluster.drain(0);
+        cluster.fill(2..4);
+        assert_eq!(cluster.leader(&watcher), 1);
+        let got: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.payload)).collect();
+        assert_eq!(got, numbers(0..4));
     }
 
     #[test]
