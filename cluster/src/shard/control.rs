@@ -3,13 +3,14 @@
 //!
 //! Invariant: however often the shard ticks, that work runs at most once in [`TICK`].
 
-use super::api::{consumer, interest_barrier};
+use super::api::{consumer, interest_barrier, passed_requests};
 use super::assets::{consumer_barrier, migration, restore, watchers};
 use super::meta::broken_routes;
 use super::meta::membership::IMPAIRED_SUBJECT;
 use super::meta::results::Report;
 use super::meta::{legacy_leaders, move_queue};
 use super::monitor::usage;
+use super::replica::stream_drains;
 use super::{ClusterContext, ClusterState};
 use crate::meta::Malformed;
 use crate::meta::consumer_request::ConsumerRequest;
@@ -76,6 +77,11 @@ impl ClusterState {
             cx.nodes.mark_impaired(PeerId(peer), cx.time);
         } else if subject.starts_with(interest_barrier::PREFIX) {
             interest_barrier::answer(message, cx);
+        } else if let Some(copy) = passed_requests::unpack(subject, message) {
+            let (router, mut handlers) = self.api();
+            router.passed(&copy, &mut handlers, cx);
+        } else if subject.starts_with(stream_drains::PREFIX) {
+            stream_drains::peer_replied(subject, cx);
         } else if subject == broken_routes::SUBJECT {
             self.servers.broken_routes_mut().received(payload, cx);
         } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {
@@ -134,8 +140,8 @@ impl ClusterState {
     pub(super) fn control_subjects(&self, cx: &ClusterContext<'_>) -> Vec<String> {
         let migrations = self.assets.migrations();
         if !cx.shards.is_meta_shard() {
-            return [&migrations.subjects(cx.own)[..], &[consumer_barrier::subjects(cx.own)]]
-                .concat();
+            let others = [consumer_barrier::subjects(cx.own), stream_drains::subjects(cx)];
+            return [&migrations.subjects(cx.own)[..], &others].concat();
         }
         let events =
             ["STATSZ", "SHUTDOWN", "LAMEDUCK"].map(|event| format!("$SYS.SERVER.*.{event}"));
@@ -145,6 +151,7 @@ impl ClusterState {
             IMPAIRED_SUBJECT.to_owned(),
             broken_routes::SUBJECT.to_owned(),
             interest_barrier::subject(cx.own),
+            passed_requests::subjects(cx.own),
         ];
         [&events[..], &others].concat()
     }

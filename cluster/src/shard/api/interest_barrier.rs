@@ -21,6 +21,9 @@ const MAX_PEER_WAIT: Time = Time::from_millis(250);
 /// How often a server is asked that has not confirmed.
 const REPEAT: Time = Time::from_millis(5);
 
+/// A question that every server confirms at once.
+pub(crate) const EMPTY_QUESTION: &[u8] = br#"["",[]]"#;
+
 /// The subject on which a server is asked.
 pub(crate) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")

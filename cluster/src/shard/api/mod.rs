@@ -8,6 +8,7 @@ mod inbox;
 pub(crate) mod interest_barrier;
 pub(crate) mod large_requests;
 pub(crate) mod lists;
+pub(crate) mod passed_requests;
 pub(crate) mod relay;
 pub(crate) mod remote_consumers;
 pub(crate) mod request;

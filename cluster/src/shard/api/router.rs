@@ -15,6 +15,7 @@ use super::consumer::ConsumerApi;
 use super::delayed_replies::{DelayedReplies, Until};
 use super::large_requests::LargeRequests;
 use super::lists::{self, Lists};
+use super::passed_requests::{self, is_copy};
 use super::relay::{self, Relay};
 use super::remote_consumers::RemoteConsumers;
 use super::request::{PendingRequest, Request, request_info};
@@ -58,6 +59,10 @@ enum Awaited {
     Lead(Asset),
     /// The stream or consumer has a leader.
     Election(Asset),
+    /// The stream or consumer that this server has just led has a leader to pass the request to.
+    Successor(Asset),
+    /// This server, which the meta group has elected, has applied its log.
+    MetaLead,
     /// The stream that scales down has chosen the peers that stay.
     Peers(Asset),
     /// Other servers have sent the consumers for a backup of the stream.
@@ -130,6 +135,24 @@ fn is_info(call: &Call<'_>) -> bool {
         Call::Stream { call: StreamCall::Info, .. }
             | Call::Consumer { call: ConsumerCall::Info, .. }
     )
+}
+
+/// Whether no harm is done if two leaders of an asset both serve a call.
+fn is_repeatable(call: &Call<'_>) -> bool {
+    is_info(call) || matches!(call, Call::Stream { call: StreamCall::MessageGet, .. })
+}
+
+/// Whether the leader of an asset may serve a request that is not repeatable.
+fn admit_once(
+    asset: &Asset,
+    request: &Request<'_>,
+    assets: &mut Assets,
+    cx: &ClusterContext<'_>,
+) -> bool {
+    match assets.led_term_mut(asset, cx.engine) {
+        Some(led) => led.admit(request.message),
+        None => !is_copy(request.message),
+    }
 }
 
 /// The consumer that a request asks to reset, if it is such a request.
@@ -327,6 +350,18 @@ impl Router {
         }
     }
 
+    /// Handles the copy of a request that a former leader has passed on.
+    pub(crate) fn passed(
+        &mut self,
+        copy: &Incoming,
+        to: &mut Handlers<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if let Some(info) = request_info(copy) {
+            self.serve(copy, info, true, to, cx);
+        }
+    }
+
     fn serve(
         &mut self,
         message: &Incoming,
@@ -407,7 +442,11 @@ impl Router {
             }
             return cx.forward(cx.shard.holder_of(account, &asset.stream), request);
         }
-        let Some(call) = call else { return };
+        let Some(call) = call.filter(|_| !is_copy(request.message)) else { return };
+        if may_wait && !cx.meta.leads() && cx.meta.leader() == Some(cx.own) {
+            // The other servers leave the reply to this one already.
+            return self.wait(request, Awaited::MetaLead, cx);
+        }
         if let Call::ConsumerCreate { stream } | Call::ConsumerDurableCreate { stream } = call
             && may_wait
             && cx.meta.leads()
@@ -464,8 +503,12 @@ impl Router {
         cx: &mut ClusterContext<'_>,
     ) {
         let Some(call) = Call::parse(request.subject) else {
-            if consumer_to_reset(request)
-                .is_some_and(|consumer| assets.leads_asset(&consumer, cx.engine))
+            let Some(consumer) = consumer_to_reset(request) else { return };
+            if may_wait && self.hold_between_leaders(&consumer, request, assets, cx) {
+                return;
+            }
+            if assets.leads_asset(&consumer, cx.engine)
+                && admit_once(&consumer, request, assets, cx)
             {
                 request.serve_locally(cx);
             }
@@ -478,11 +521,16 @@ impl Router {
         if let Some(id) = assets.replicas().group_of(&asset, cx.engine) {
             cx.groups.wake(id, Suspicion::Orphaned, cx.time, cx.out);
         }
-        let is_get = matches!(call, Call::Stream { call: StreamCall::MessageGet, .. });
-        if (is_info(&call) || is_get) && may_wait && assets.awaits_leader(&asset, cx) {
-            // Nobody would answer. A purge or a deletion must not wait, since two leaders might both
-            // carry it out.
+
+        if may_wait && is_repeatable(&call) && assets.awaits_leader(&asset, cx) {
+            // Nobody would answer.
             return self.wait(request, Awaited::Election(asset), cx);
+        }
+        if may_wait
+            && !is_repeatable(&call)
+            && self.hold_between_leaders(&asset, request, assets, cx)
+        {
+            return;
         }
         if may_wait
             && is_read(&call)
@@ -493,6 +541,31 @@ impl Router {
             return self.wait(request, Awaited::Lead(asset), cx);
         }
         self.serve_asset_request(&asset, &call, request, assets, cx);
+    }
+
+    /// Holds a request that is not repeatable, if this server is the former leader of its asset or
+    /// has got it from that one; see [`passed_requests`]. Returns whether the request waits.
+    fn hold_between_leaders(
+        &mut self,
+        asset: &Asset,
+        request: &Request<'_>,
+        assets: &mut Assets,
+        cx: &ClusterContext<'_>,
+    ) -> bool {
+        if is_copy(request.message) && assets.awaits_leader(asset, cx) {
+            self.wait(request, Awaited::Lead(asset.clone()), cx);
+            return true;
+        }
+
+        if !assets.is_leaderless_member(asset, cx)
+            && let Some(led) = assets.led_term_mut(asset, cx.engine)
+            && let Some(message) = led.copy_for_successor(request.message, cx.time)
+            && let Some(copy) = Request::new(&message, request.info.clone())
+        {
+            self.wait(&copy, Awaited::Successor(asset.clone()), cx);
+            return true;
+        }
+        false
     }
 
     /// Serves the waiting requests that are ready or have timed out.
@@ -508,13 +581,22 @@ impl Router {
                 Awaited::Applied(index) => {
                     cx.groups.raft(cx.meta.id()).is_none_or(|raft| raft.progress().1 >= *index)
                 }
-                Awaited::Election(asset) if to.assets.has_successor(asset, cx) => {
+                Awaited::Election(asset) if to.assets.successor(asset, cx).is_some() => {
                     // When the request came, the successor may still have left it to this server.
                     request.resume(|it| {
                         relay::publish(&cx.settings.system_account, it.message, cx.out)
                     });
                     continue;
                 }
+                Awaited::Successor(asset) => {
+                    if let Some(successor) = to.assets.successor(asset, cx) {
+                        passed_requests::send(request.message(), successor, cx);
+                        continue;
+                    }
+                    to.assets.leads_asset(asset, cx.engine)
+                        || to.assets.is_leaderless_member(asset, cx)
+                }
+                Awaited::MetaLead => cx.meta.leads() || cx.meta.leader() != Some(cx.own),
                 Awaited::Lead(asset) | Awaited::Election(asset) => {
                     to.assets.serves_reads(asset, cx)
                 }
@@ -650,7 +732,10 @@ impl Router {
             assets.leads_asset(asset, cx.engine)
         };
         if serves {
-            return self.serve_as_leader(asset, call, request, assets, cx);
+            if is_repeatable(call) || admit_once(asset, request, assets, cx) {
+                self.serve_as_leader(asset, call, request, assets, cx);
+            }
+            return;
         }
         if assets.is_leaderless_member(asset, cx) {
             if matches!(call, Call::Stream { call: StreamCall::Info, .. }) {

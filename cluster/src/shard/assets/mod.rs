@@ -20,6 +20,7 @@ pub(crate) mod scale_down_marker;
 pub(crate) mod watchers;
 
 use super::ClusterContext;
+use super::api::passed_requests::LedTerm;
 use super::control::asset;
 use super::groups::GroupEvent;
 use super::monitor::advisories;
@@ -135,11 +136,16 @@ impl Assets {
             && !self.is_leaderless_member(asset, cx)
     }
 
-    /// Whether this server has led an asset that another one leads now.
-    pub(crate) fn has_successor(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
-        let Some(id) = self.replicas.group_of(asset, cx.engine) else { return false };
-        self.registry.get(id).is_some_and(|group| group.has_led)
-            && cx.groups.raft(id).and_then(Raft::leader).is_some_and(|leader| leader != cx.own)
+    /// The other server that now leads an asset which this one has led.
+    pub(crate) fn successor(&self, asset: &Asset, cx: &ClusterContext<'_>) -> Option<PeerId> {
+        let id = self.replicas.group_of(asset, cx.engine)?;
+        let has_led = self.registry.get(id)?.led.has_ended();
+        cx.groups.raft(id)?.leader().filter(|leader| has_led && *leader != cx.own)
+    }
+
+    /// The latest term in which this server has led an asset; `None` if it is not in its group.
+    pub(crate) fn led_term_mut(&mut self, asset: &Asset, engine: &Shard) -> Option<&mut LedTerm> {
+        self.registry.led_term_mut(self.replicas.group_of(asset, engine)?)
     }
 
     /// Whether this server has a replica of an asset whose group has no leader with a quorum.
@@ -209,7 +215,7 @@ impl Assets {
             is_preferred: preferred == Some(cx.own),
             prefers_other: preferred.is_some_and(|peer| peer != cx.own && cx.nodes.is_online(peer)),
             has_had_leader: false,
-            has_led: false,
+            led: LedTerm::default(),
         };
         self.registry.insert(id, replicated, cx.time);
     }
@@ -255,11 +261,11 @@ impl Assets {
                 if let AssetId::Consumer(local) = group.local {
                     seed_consumer_log(id, local, term, cx);
                 }
-                self.registry.set_leads(id, Some((term, cx.now)));
+                self.registry.set_leads(id, Some((term, cx.now)), time);
                 self.replies.elected(id, time);
                 advisories::leader_elected(id, self, cx);
             }
-            GroupEvent::Follows => self.registry.set_leads(id, None),
+            GroupEvent::Follows => self.registry.set_leads(id, None, time),
             GroupEvent::Leader(leader) => {
                 self.registry.leader_changed(id, leader.is_some(), time);
                 if let Some(leader) = leader {

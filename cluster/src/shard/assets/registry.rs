@@ -6,6 +6,7 @@
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::raft::types::Term;
+use crate::shard::api::passed_requests::LedTerm;
 use crate::shard::control::asset;
 use jetstream::shard::{AssetId, GroupId};
 use jetstream::util::time::Timestamp;
@@ -35,7 +36,7 @@ pub(crate) struct Replicated {
     /// is down.
     pub prefers_other: bool,
     pub has_had_leader: bool,
-    pub has_led: bool,
+    pub led: LedTerm,
 }
 
 /// A group without a known leader.
@@ -96,11 +97,18 @@ impl Registry {
     }
 
     /// Records in which term and since when this server leads a group, if it does.
-    pub(crate) fn set_leads(&mut self, id: GroupId, leads: Option<(Term, Timestamp)>) {
-        if let Some(group) = self.groups.get_mut(&id) {
-            group.has_led |= group.leads.is_some() && leads.is_none();
-            group.leads = leads;
+    pub(crate) fn set_leads(&mut self, id: GroupId, leads: Option<(Term, Timestamp)>, now: Time) {
+        let Some(group) = self.groups.get_mut(&id) else { return };
+        if let Some((term, _)) = leads {
+            group.led.begin(term);
+        } else if group.leads.is_some() {
+            group.led.end(now);
         }
+        group.leads = leads;
+    }
+
+    pub(super) fn led_term_mut(&mut self, id: GroupId) -> Option<&mut LedTerm> {
+        Some(&mut self.groups.get_mut(&id)?.led)
     }
 
     /// Records whether a group has a known leader.
@@ -156,7 +164,7 @@ mod tests {
                 is_preferred: false,
                 prefers_other: false,
                 has_had_leader: false,
-                has_led: false,
+                led: LedTerm::default(),
             };
             registry.insert(GroupId::new(id), replicated, Time::ZERO);
         }

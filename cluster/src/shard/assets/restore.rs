@@ -112,7 +112,7 @@ fn is_served(asset: &Asset, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
     let leads = assets.leads_asset(asset, cx.engine)
         && (asset.consumer.is_some()
             || cx.engine.hosted(&asset.account, &asset.stream).is_some_and(is_ready));
-    !group.is_replicated() || (has_joined && (leads || assets.has_successor(asset, cx)))
+    !group.is_replicated() || (has_joined && (leads || assets.successor(asset, cx).is_some()))
 }
 
 /// On the meta leader, adds the restore point in a message on [`RESTORED`] to its assignment.

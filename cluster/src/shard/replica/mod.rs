@@ -17,7 +17,7 @@ pub(crate) mod publish_credit;
 pub(crate) mod pull_requests;
 pub(crate) mod reads;
 pub(crate) mod scrub;
-mod stream_drains;
+pub(crate) mod stream_drains;
 pub(crate) mod streams;
 mod wakeups;
 mod write_back;

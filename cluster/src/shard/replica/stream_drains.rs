@@ -5,17 +5,30 @@
 //! unsubscribes, proposes what it has queued, and steps down. Its successor answers the proposals.
 //! A later publish finds no responder, which its client learns at once.
 //!
+//! How long a publish is in transit depends on the distance and the load of its client's server. So
+//! a probe follows the retraction to each server, and the leader waits for the replies:
+//!
+//! ```text
+//! $JSC.DRAIN.<own peer id>.<shard>.<peer id of the server>.<number of the probe>
+//! ```
+//!
 //! Invariant: a stream that has retracted its subjects stops leading, or subscribes anew.
 
 use super::streams::{StreamReplica, StreamReplicas};
+use crate::meta::group::peer_of;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
+use crate::shard::api::interest_barrier;
 use jetstream::shard::{GroupId, Target};
 use jetstream::stream::Stream;
 use std::collections::BTreeMap;
 
-/// How long a publish may be in transit after the retraction has left.
+/// The subject prefix of the replies to probes.
+pub(crate) const PREFIX: &str = "$JSC.DRAIN.";
+/// How long a leader waits for those replies.
+const MAX_PROBE_WAIT: Time = Time::from_millis(250);
+/// How long after them a publish may still arrive: it takes another connection.
 const TRANSIT: Time = Time::from_millis(25);
 /// How long a leader waits for its queue to empty. What is left then is refused.
 const MAX_DRAIN: Time = Time::from_millis(500);
@@ -25,7 +38,17 @@ const INTERVAL: Time = Time::from_millis(5);
 struct Drain {
     successor: Option<PeerId>,
     since: Time,
-    is_subscribed: bool,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The leader waits for the replies to the probe with this number, or to a later one.
+    Probing(u64),
+    /// The leader takes the last publishes until this time.
+    Listening(Time),
+    /// The leader proposes what it has queued.
+    Unsubscribed,
 }
 
 /// The streams of a shard that are about to step down; see the module.
@@ -33,6 +56,10 @@ struct Drain {
 pub(super) struct StreamDrains {
     by_group: BTreeMap<GroupId, Drain>,
     due: Time,
+    /// The number of the next probe. The streams that begin within one step share it.
+    next_probe: u64,
+    /// For each server that was sent the last probe, the number after that of its latest reply.
+    unanswered_from: BTreeMap<PeerId, u64>,
 }
 
 impl StreamDrains {
@@ -47,22 +74,22 @@ impl StreamDrains {
     }
 }
 
-/// Begins a stream's hand-over. One that is idle steps down at once.
+/// Begins a stream's hand-over.
 pub(super) fn begin(
     replica: &StreamReplica,
     successor: Option<PeerId>,
     cx: &mut ClusterContext<'_>,
 ) {
     let id = replica.id();
-    let is_busy = replica.leads()
-        && cx.engine.stream(replica.stream()).is_some_and(Stream::is_replicated)
-        && cx.groups.raft(id).is_some_and(|raft| !raft.is_quiescent());
-    if !is_busy {
+    let takes_publishes =
+        replica.leads() && cx.engine.stream(replica.stream()).is_some_and(Stream::is_replicated);
+    if !takes_publishes {
         return cx.step_down(id, successor);
     }
 
     cx.out.retract(Target::Publish(replica.stream()));
-    let drain = Drain { successor, since: cx.time, is_subscribed: true };
+    let phase = Phase::Probing(cx.work.stream_drains.next_probe);
+    let drain = Drain { successor, since: cx.time, phase };
     cx.work.stream_drains.by_group.entry(id).or_insert(drain);
 }
 
@@ -73,19 +100,76 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         return;
     }
     drains.due = cx.time + INTERVAL;
+    if drains.by_group.values().any(|drain| drain.phase == Phase::Probing(drains.next_probe)) {
+        probe(cx);
+    }
 
-    let ids = drains.by_group.iter().filter(|(_, drain)| drain.since + TRANSIT <= cx.time);
-    let replicas: Vec<_> = ids.filter_map(|(id, _)| streams.get(id)).collect();
+    let drains = &cx.work.stream_drains;
+    let unanswered = drains.unanswered_from.values().copied().min().unwrap_or(drains.next_probe);
+    let replicas: Vec<_> = drains.by_group.keys().filter_map(|id| streams.get(id)).collect();
     for replica in replicas {
         let Some(drain) = cx.work.stream_drains.by_group.get_mut(&replica.id()) else { continue };
-        let stream = replica.stream();
+        let (stream, age) = (replica.stream(), cx.time.saturating_sub(drain.since));
         let is_empty = cx.engine.can_apply(stream)
             && cx.engine.stream(stream).is_none_or(|it| it.queued_bytes() == 0);
-        if std::mem::take(&mut drain.is_subscribed) {
-            cx.with_stream(stream, |it, cx| it.take_publishes(false, cx));
-        } else if is_empty || drain.since + MAX_DRAIN <= cx.time {
-            end(replica, cx);
+        match drain.phase {
+            Phase::Probing(number) if number < unanswered || MAX_PROBE_WAIT <= age => {
+                drain.phase = Phase::Listening(cx.time + TRANSIT);
+            }
+            Phase::Listening(until) if until <= cx.time => {
+                drain.phase = Phase::Unsubscribed;
+                cx.with_stream(stream, |it, cx| it.take_publishes(false, cx));
+            }
+            Phase::Unsubscribed if is_empty || MAX_DRAIN <= age => end(replica, cx),
+            Phase::Probing(_) | Phase::Listening(_) | Phase::Unsubscribed => {}
         }
+    }
+}
+
+fn inbox(cx: &ClusterContext<'_>) -> String {
+    format!("{PREFIX}{}.{}", cx.own, cx.shard.index)
+}
+
+/// The subjects on which this shard gets the replies to its probes.
+pub(crate) fn subjects(cx: &ClusterContext<'_>) -> String {
+    format!("{}.*.*", inbox(cx))
+}
+
+/// Sends the next probe to the other servers, except those that are known to be in trouble.
+fn probe(cx: &mut ClusterContext<'_>) {
+    let drains = &mut cx.work.stream_drains;
+    let before = std::mem::take(&mut drains.unanswered_from);
+    let number = drains.next_probe;
+    drains.next_probe += 1;
+
+    let others = cx.nodes.iter().filter(|(peer, _)| *peer != cx.own && cx.nodes.takes_work(*peer));
+    let others: Vec<_> = others.map(|(peer, node)| (peer, node.server_id.clone())).collect();
+    for (peer, server_id) in others {
+        let reply = format!("{}.{peer}.{number}", inbox(cx));
+        // The Go server, and one without JetStream, takes only the second request.
+        let is_sent =
+            cx.send_request(
+                &interest_barrier::subject(peer),
+                &reply,
+                interest_barrier::EMPTY_QUESTION,
+            ) || cx.send_request(&format!("$SYS.REQ.SERVER.{server_id}.IDZ"), &reply, b"");
+        if is_sent {
+            let from = before.get(&peer).copied().unwrap_or(number);
+            cx.work.stream_drains.unanswered_from.insert(peer, from);
+        }
+    }
+}
+
+/// Takes a server's reply to a probe.
+pub(crate) fn peer_replied(subject: &str, cx: &mut ClusterContext<'_>) {
+    let drains = &mut cx.work.stream_drains;
+    let mut tokens = subject.rsplit('.');
+    if let Some(Ok(number)) = tokens.next().map(str::parse::<u64>)
+        && let Some(peer) = tokens.next().and_then(peer_of)
+        && let Some(from) = drains.unanswered_from.get_mut(&peer)
+        && (*from..drains.next_probe).contains(&number)
+    {
+        *from = number + 1;
     }
 }
 
@@ -106,10 +190,43 @@ pub(super) fn end(replica: &StreamReplica, cx: &mut ClusterContext<'_>) {
 
 #[cfg(test)]
 mod tests {
-    use crate::shard::tests::script::{header, text};
+    use crate::shard::tests::script::{error_code, header, text};
     use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::shard::{Incoming, NoRequester, Target};
     use serde_json::json;
     use std::time::Duration;
+
+    #[test]
+    fn a_leader_takes_publishes_until_all_servers_have_replied_but_not_for_ever() {
+        for (muted, waits) in [(&[][..], false), (&[super::PREFIX][..], true)] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            let leader = cluster.leader_of("S");
+            // The group becomes quiescent.
+            cluster.seconds(10);
+            cluster.mute(muted);
+            cluster.publish(0, "$JS.API.STREAM.LEADER.STEPDOWN.S", "nobody", "", "");
+            for still_leads in [waits, false] {
+                cluster.run_for(Duration::from_millis(200));
+                assert_eq!(cluster.leader_of("S") == leader, still_leads, "{muted:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_publish_that_has_waited_in_the_backlog_through_a_hand_over_is_refused() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let leader = cluster.leader_of("S");
+        let acks = cluster.subscribe(leader, "acks");
+        cluster.step_down("S");
+        cluster.drive_all(leader, |shard, now, out| {
+            let Some(stream) = shard.engine().hosted("A", "S") else { return };
+            let message =
+                Incoming { subject: "s.a".into(), reply: "acks".into(), ..Incoming::default() };
+            shard.received(Target::Publish(stream), "A", message, &NoRequester, now, out);
+        });
+        cluster.seconds(1);
+        assert_eq!(cluster.take_json(acks).iter().map(error_code).collect::<Vec<_>>(), [10008]);
+    }
 
     #[test]
     fn the_publishes_that_a_leader_has_taken_are_stored_before_it_steps_down() {

@@ -64,6 +64,55 @@ fn updates_during_a_transfer_of_leadership_get_one_reply_each() {
     }
 }
 
+/// Each reply of a server has an audit advisory, also one that the client's server drops.
+#[test]
+fn purges_deletions_and_resets_during_a_transfer_of_leadership_are_served_once_each() {
+    for (step_down, call) in [
+        ("STREAM.LEADER.STEPDOWN.S", "STREAM.MSG.DELETE.S"),
+        ("STREAM.LEADER.STEPDOWN.S", "STREAM.PURGE.S"),
+        ("CONSUMER.LEADER.STEPDOWN.S.c", "CONSUMER.RESET.S.c"),
+    ] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..100);
+        cluster.transit().delay = Duration::from_millis(8);
+        let replies = cluster.subscribe(0, "reply");
+        let audits = cluster.subscribe(0, "$JS.EVENT.ADVISORY.API");
+
+        cluster.publish(0, &format!("$JS.API.{step_down}"), "nobody", "", "");
+        for sequence in 1..=80 {
+            let body = json!({ "seq": sequence }).to_string();
+            cluster.publish(0, &format!("$JS.API.{call}"), "reply", "", &body);
+            cluster.run_for(Duration::from_millis(2));
+        }
+        cluster.seconds(3);
+
+        let codes: Vec<_> = cluster.take_json(replies).iter().map(error_code).collect();
+        assert_eq!(codes, [0; 80], "{call}");
+        if call.starts_with("STREAM") {
+            assert_eq!(cluster.take(audits).len(), 1 + 80, "{call}");
+        }
+    }
+}
+
+/// Nobody replied between the successor's election and its first commit.
+#[test]
+fn every_request_during_a_transfer_of_the_meta_leadership_gets_a_reply() {
+    let mut cluster = TestCluster::new(3);
+    cluster.seconds(10);
+    cluster.transit().job_time.extend((0..3).map(|server| (server, Duration::from_millis(20))));
+    let replies = cluster.subscribe(0, "reply");
+    cluster.publish_as_system(0, "$JS.API.META.LEADER.STEPDOWN", "nobody", b"");
+    let former = cluster.meta_leader();
+    for _ in 0..100 {
+        cluster.publish(0, "$JS.API.STREAM.NAMES", "reply", "", "");
+        cluster.run_for(Duration::from_millis(2));
+    }
+    cluster.seconds(1);
+    assert_ne!(cluster.meta_leader(), former);
+    assert_eq!(cluster.take(replies).len(), 100);
+}
+
 /// The leader that inherits the reply has not proposed the limits yet.
 #[test]
 fn the_reply_to_an_update_during_a_transfer_of_leadership_waits_for_the_new_limits() {

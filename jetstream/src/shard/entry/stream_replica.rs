@@ -104,6 +104,7 @@ impl StreamEntry {
         if takes {
             return self.update_subscriptions(cx);
         }
+        self.stream.record_hand_over();
         self.subscriptions.clear_subjects();
         if !self.change_subjects(cx) {
             self.queue.hold_input(cx.backlog, cx.ready);

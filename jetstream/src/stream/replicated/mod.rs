@@ -183,6 +183,9 @@ pub(super) struct Replica {
     /// The last message came from a reference server, which proposes no removals for lack of
     /// interest.
     follows_reference: bool,
+    /// This server unsubscribed before it stepped down, so no successor has got the publishes that
+    /// still wait for it.
+    has_handed_over: bool,
     /// A limit of the configuration has changed, and this server has not proposed that.
     pub(super) has_new_limits: bool,
 }
@@ -234,6 +237,7 @@ impl Stream {
         if leads {
             replica.position = self.last_sequence;
             replica.follows_reference = false;
+            replica.has_handed_over = false;
             let (latest, limits) =
                 (self.store.fast_state().last_time, Limits::of(self.store.config()));
             let charge = self.context.overhead.proposed(&self.config).charge(0);
@@ -252,6 +256,13 @@ impl Stream {
             former.into_iter().for_each(|leader| self.turn_away(*leader));
         }
         self.settle(now);
+    }
+
+    /// Records that this leader has given up its subjects, and is about to step down.
+    pub(crate) fn record_hand_over(&mut self) {
+        if let Some(replica) = &mut self.replica {
+            replica.has_handed_over = true;
+        }
     }
 
     /// The state of the replica as last set. An unreplicated stream is always in good standing.

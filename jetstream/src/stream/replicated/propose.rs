@@ -266,11 +266,12 @@ impl Stream {
     }
 
     /// Handles a message at the leader, or queues it. A follower drops it; one that has not read
-    /// its log yet refuses it.
+    /// its log yet, or has handed over, refuses it.
     pub(in crate::stream) fn admit(&mut self, queued: Queued, now: Timestamp) -> Published {
         let Some(leader) = self.leader() else {
-            // It has waited while the stream was synced for its first log.
-            if queued.link.is_none() && !self.replica_status().is_consistent {
+            // It has waited in the shard's backlog, or while the stream was synced for its first log.
+            let has_handed_over = self.replica.as_ref().is_some_and(|it| it.has_handed_over);
+            if queued.link.is_none() && (has_handed_over || !self.replica_status().is_consistent) {
                 return self.refuse(&queued.message.reply, ErrorKind::ClusterNotAvail.into());
             }
             return Published::OutOfSequence;

@@ -1,0 +1,165 @@
+//! Requests that arrive between two leaders, and must not be carried out twice, such as a purge.
+//!
+//! Every server gets every request, but not at the same time. So a former leader cannot tell
+//! whether its successor has served one. It passes on all that it gets in the first seconds, and
+//! the successor serves whichever comes first, the original or the copy.
+//!
+//! ```text
+//! $JSC.PASSED.<peer id of the successor>.<subject of the request>    with the header `Leader-Term`
+//! ```
+//!
+//! A server that would not recognize the pair, such as the Go server, is not subscribed there.
+//!
+//! Invariant: a copy is served only in the term right after the former leader's, and only by a
+//! leader that remembers all requests of that term.
+
+use super::relay;
+use crate::raft::Time;
+use crate::raft::types::{PeerId, Term};
+use crate::shard::ClusterContext;
+use jetstream::headers;
+use jetstream::shard::Incoming;
+use xxhash_rust::xxh64::xxh64;
+
+const PREFIX: &str = "$JSC.PASSED.";
+/// The header of a copy, with the only term in which it may be served.
+const TERM: &str = "Leader-Term";
+/// How long a former leader passes requests on.
+const PASSES_FOR: Time = Time::from_secs(2);
+/// A leader remembers so many of the first requests of its term. After those it serves no copies.
+const MAX_REMEMBERED: usize = 256;
+
+/// A request that a leader has served.
+#[derive(PartialEq, Eq)]
+struct Served {
+    id: u64,
+    is_copy: bool,
+}
+
+/// The latest term in which this server has led a group; see the module.
+#[derive(Default)]
+pub(crate) struct LedTerm {
+    term: Term,
+    ended_at: Option<Time>,
+    served: Vec<Served>,
+}
+
+impl LedTerm {
+    /// Records that this server leads in `term`.
+    pub(crate) fn begin(&mut self, term: Term) {
+        if term != self.term {
+            *self = LedTerm { term, ..LedTerm::default() };
+        }
+        self.ended_at = None;
+    }
+
+    /// Records that this server has stopped leading.
+    pub(crate) fn end(&mut self, now: Time) {
+        self.ended_at = Some(now);
+    }
+
+    /// Whether this server has led the group, and does so no more.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.ended_at.is_some()
+    }
+
+    /// Returns the copy of a request for the successor, if this server has just stopped leading.
+    pub(super) fn copy_for_successor(&self, request: &Incoming, now: Time) -> Option<Incoming> {
+        let is_recent = self.ended_at.is_some_and(|at| now < at + PASSES_FOR);
+        if !is_recent || is_copy(request) || id_of(request).is_none() {
+            return None;
+        }
+        let mut header = request.header.to_vec();
+        headers::append(&mut header, TERM, &self.term.0.saturating_add(1).to_string());
+        Some(Incoming { header: header.into(), ..request.clone() })
+    }
+
+    /// Decides whether this leader serves a request, and remembers it if so.
+    pub(super) fn admit(&mut self, request: &Incoming) -> bool {
+        let is_copy = is_copy(request);
+        let Some(id) = id_of(request) else { return !is_copy };
+        if self.served.contains(&Served { id, is_copy: !is_copy }) {
+            return false;
+        }
+        if self.served.len() == MAX_REMEMBERED {
+            return !is_copy;
+        }
+
+        let wanted_term = headers::value(&request.header, TERM);
+        if wanted_term.is_some_and(|term| term != self.term.0.to_string().as_bytes()) {
+            return false;
+        }
+        self.served.push(Served { id, is_copy });
+        true
+    }
+}
+
+/// Whether a request comes from a former leader.
+pub(super) fn is_copy(request: &Incoming) -> bool {
+    headers::value(&request.header, TERM).is_some()
+}
+
+/// Identifies a request by the reply subject that its client's server has made up for it. A gateway
+/// puts a prefix before that.
+fn id_of(request: &Incoming) -> Option<u64> {
+    let start = memchr::memmem::rfind(&request.reply, b"_R_.")?;
+    Some(xxh64(request.reply.get(start..)?, 0))
+}
+
+/// The subjects on which a server gets copies.
+pub(crate) fn subjects(own: PeerId) -> String {
+    format!("{PREFIX}{own}.>")
+}
+
+/// Sends a copy to the successor.
+pub(super) fn send(copy: &Incoming, successor: PeerId, cx: &mut ClusterContext<'_>) {
+    let subject = [format!("{PREFIX}{successor}.").as_bytes(), &copy.subject[..]].concat();
+    let message = Incoming { subject: subject.into(), ..copy.clone() };
+    relay::publish(&cx.settings.system_account, &message, cx.out);
+}
+
+/// Returns the copy that a message carries, if it is on one of the [`subjects`].
+pub(crate) fn unpack(subject: &str, message: &Incoming) -> Option<Incoming> {
+    let (_, original) = subject.strip_prefix(PREFIX)?.split_once('.')?;
+    is_copy(message).then(|| Incoming { subject: original.to_owned().into(), ..message.clone() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn leading(term: u64) -> LedTerm {
+        LedTerm { term: Term(term), ..LedTerm::default() }
+    }
+
+    /// A request, and the copy that the leader of term 1 makes of it.
+    fn pair(number: usize) -> [Incoming; 2] {
+        let request = Incoming { reply: format!("_R_.a.{number}").into(), ..Incoming::default() };
+        let mut former = leading(1);
+        former.end(Time::ZERO);
+        let copy = former.copy_for_successor(&request, Time::ZERO).expect("a copy");
+        [request, copy]
+    }
+
+    #[test]
+    fn only_the_first_of_a_request_and_its_copy_is_served() {
+        let mut leader = leading(2);
+        assert_eq!(pair(0).map(|it| leader.admit(&it)), [true, false]);
+
+        let [mut request, copy] = pair(1);
+        request.reply = "_GR_.cluster.server._R_.a.1".into();
+        assert_eq!([copy, request].map(|it| leader.admit(&it)), [true, false]);
+    }
+
+    #[test]
+    fn a_leader_that_cannot_know_whether_a_request_was_served_ignores_its_copy() {
+        let [_, copy] = pair(0);
+        assert!(!leading(3).admit(&copy));
+
+        let mut busy = leading(2);
+        for number in 1..=2 * MAX_REMEMBERED {
+            assert_eq!(pair(number).map(|it| busy.admit(&it)), [true, false]);
+        }
+        assert_eq!(busy.served.len(), MAX_REMEMBERED);
+    }
+}
