@@ -471,6 +471,15 @@ pub trait Store: Send {
         Some(self.load_next(&SubjectFilter::All, start).ok()?.found()?.sequence())
     }
 
+    /// The first and last sequence of the next span, from `start` on, whose messages may have a
+    /// `Nats-Msg-Id`. Those between `start` and the span have none. `None` if no later one has.
+    fn next_span_with_ids(
+        &self,
+        start: StreamSequence,
+    ) -> Option<(StreamSequence, StreamSequence)> {
+        Some((start, StreamSequence::new(u64::MAX)))
+    }
+
     /// The last matching message at or before `start`.
     fn load_previous(
         &mut self,

@@ -95,7 +95,12 @@ impl Dedupe {
             return Ok(dedupe);
         }
         let mut next = store.sequence_from_time(now.saturating_sub(dedupe.window))?;
+        let mut span_end = StreamSequence::ZERO;
         while next <= last {
+            if next > span_end {
+                let Some(span) = store.next_span_with_ids(next) else { break };
+                (next, span_end) = span;
+            }
             let message = match store.load_next(&SubjectFilter::All, next) {
                 Ok(Lookup::Found(message)) => message,
                 // The id of a lost message is added when the message is restored.

@@ -291,3 +291,44 @@ fn a_catch_up_is_sent_and_stored_in_parts() {
         assert_eq!(cluster.content("S").len(), MESSAGES);
     }
 }
+
+/// A start once read all blocks after a kill, and in any case those of the duplicate window.
+#[test]
+fn a_start_reads_less_than_a_twentieth_of_a_stream() {
+    const BYTES: u64 = 6_000_000;
+    let body = "x".repeat(10_000);
+    for (replicas, max_bytes) in [(1, -1), (1, BYTES as i64), (3, -1), (3, BYTES as i64)] {
+        let mut cluster =
+            if replicas == 1 { TestCluster::standalone() } else { TestCluster::new(3) };
+        // The first limit chooses blocks of 32,000 bytes.
+        cluster.add_stream(json!({ "num_replicas": replicas, "max_bytes": 100_000 }));
+        cluster.update("S", json!({ "max_bytes": max_bytes }));
+        cluster.send_all(&[("s.a", "", body.as_str()); 320]);
+        cluster.send("s.a", "Nats-Msg-Id: one", "");
+        cluster.send_all(&[("s.a", "", body.as_str()); 320]);
+        if replicas > 1 {
+            cluster.compact_logs();
+        }
+        cluster.seconds(1);
+        cluster.send("s.a", "", "last");
+
+        for is_killed in [true, false] {
+            for server in 0..replicas {
+                if is_killed {
+                    cluster.kill(server, false);
+                    // The journal's size does not follow that of the stream.
+                    cluster.replay_journal(server);
+                } else {
+                    cluster.stop(server);
+                }
+            }
+            let before = cluster.disk(0).bytes_read();
+            (0..replicas).for_each(|server| cluster.start(server));
+            cluster.seconds(15);
+            assert_eq!(cluster.send("s.a", "Nats-Msg-Id: one", "")["seq"], 321);
+
+            let read = cluster.disk(0).bytes_read() - before;
+            assert!(read < BYTES / 20, "R{replicas}, {max_bytes}, {is_killed}: {read} bytes");
+        }
+    }
+}

@@ -293,6 +293,7 @@ impl FileStore {
         let block = self.create_block(index)?;
         if let Some(old) = self.blocks.back_mut() {
             self.syncs.close_block(old);
+            self.maintenance.summaries.close_block(old.index);
             if self.compression == StoreCompression::S2 && old.raw_len >= 8 {
                 self.maintenance.compress.insert(old.index);
             }

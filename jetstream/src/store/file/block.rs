@@ -97,6 +97,8 @@ pub(super) struct Block {
     /// Messages with a time to live, and schedules; lets a rescan skip the block.
     pub ttls: u64,
     pub schedules: u64,
+    /// A scan has found no message with an id, and no message was added since.
+    pub is_without_ids: bool,
     pub last_checksum: Checksum,
     /// The first sequence that the block's file has or ever had. Tombstones in other blocks may be
     /// needed from here on.
@@ -155,6 +157,7 @@ impl Block {
             displaced: SequenceSet::new(),
             ttls: 0,
             schedules: 0,
+            is_without_ids: false,
             last_checksum: [0; 8],
             file_first: last.seq + 1,
             told: 0,
@@ -315,6 +318,7 @@ impl Block {
         self.raw_len += len;
         self.told = self.told.max(record.seq);
         if record.kind == RecordKind::Message {
+            self.is_without_ids = false;
             loaded.put_slot(record.seq, offset.0);
             self.marks.record(offset.0, record.seq);
             let slot = loaded.slot_from(record.seq);

@@ -2,7 +2,7 @@
 
 use super::block::{Block, MAX_SPAN, Mark};
 use super::record::{EMPTY_RECORD_LEN, NamedHash, RawRecord, Record, RecordError, RecordKind};
-use super::scan::ScanItem;
+use super::scan::{ScanItem, scan_verified};
 use crate::headers;
 use crate::types::MessageTtl;
 
@@ -85,7 +85,7 @@ impl<'a> BlockScan<'a> {
     pub(super) fn new(data: &'a [u8], index: u32, hash: NamedHash, before: Mark) -> BlockScan<'a> {
         BlockScan {
             data,
-            block: Block::new(index, hash, None, before),
+            block: Block { is_without_ids: true, ..Block::new(index, hash, None, before) },
             subjects: Vec::new(),
             records: 0,
             end: 0,
@@ -96,6 +96,18 @@ impl<'a> BlockScan<'a> {
             first_in_file: None,
             depends: false,
         }
+    }
+
+    /// Takes the next piece of the block, which cuts no record. Offsets then refer to this piece.
+    pub(super) fn take_all(&mut self, piece: &'a [u8], findings: &mut Findings) {
+        self.data = piece;
+        let hash = self.block.hash.clone();
+        scan_verified(piece, &hash, &mut |item| self.take(item, findings));
+    }
+
+    /// Whether the block is sound, and means the same whatever the blocks before it hold.
+    pub(super) fn is_ordinary(&self) -> bool {
+        self.damaged_bytes == 0 && !self.depends && self.first_in_file.is_some()
     }
 
     pub(super) fn take(&mut self, item: ScanItem<'_>, findings: &mut Findings) {
@@ -187,6 +199,9 @@ impl<'a> BlockScan<'a> {
             }
             if headers::has_value(header, headers::SCHEDULE) {
                 self.block.schedules += 1;
+            }
+            if self.block.is_without_ids && headers::has_value(header, headers::MESSAGE_ID) {
+                self.block.is_without_ids = false;
             }
         }
         if let Some(subject) = bytes.get(record.subject.clone()).filter(|s| !s.is_empty()) {

@@ -17,6 +17,9 @@ use crate::store::error::{StoreError, StoreResult};
 /// The longest block content that is read. Blocks hold 8 MiB, or one record of 32 MiB.
 pub(super) const MAX_BLOCK_CONTENT: u64 = 256 << 20;
 
+/// What follows a block's number in the name of its summary.
+pub(super) const SUMMARY_SUFFIX: &str = ".summary.fss";
+
 /// The paths of one store.
 #[derive(Debug, Clone)]
 pub(super) struct Paths {
@@ -35,6 +38,15 @@ impl Paths {
 
     pub(super) fn block_key(&self, index: u32) -> PathBuf {
         self.msgs.join(format!("{index}.key"))
+    }
+
+    pub(super) fn summary(&self, index: u32) -> PathBuf {
+        self.msgs.join(format!("{index}{SUMMARY_SUFFIX}"))
+    }
+
+    /// All files that a block may have, in the order in which they must be unlinked.
+    pub(super) fn files_of(&self, index: u32) -> [PathBuf; 3] {
+        [self.summary(index), self.block(index), self.block_key(index)]
     }
 
     pub(super) fn index_db(&self) -> PathBuf {
@@ -111,6 +123,14 @@ pub(super) fn numbered(name: &str, suffix: &str) -> Option<u32> {
     let number = name.strip_suffix(suffix)?;
     let parsed: u32 = number.parse().ok()?;
     (number.bytes().all(|b| b.is_ascii_digit())).then_some(parsed)
+}
+
+/// The numbers of the entries that are [`numbered`] with this suffix, ascending.
+pub(super) fn numbers_of(entries: &[DirEntry], suffix: &str) -> Vec<u32> {
+    let mut numbers = Vec::from_iter(entries.iter().filter_map(|it| numbered(&it.name, suffix)));
+    numbers.sort_unstable();
+    numbers.dedup();
+    numbers
 }
 
 /// The content of a block file, in the clear.

@@ -333,6 +333,8 @@ impl FileStore {
         if places.is_empty() {
             return Ok(true);
         }
+        self.discard_summaries(&[block.index])?;
+        let block = &self.blocks[position];
         let mut content = content.to_vec();
         let erased = (|| {
             let file = self.disk.open(&path, OpenMode::ReadWrite)?;
@@ -357,6 +359,8 @@ impl FileStore {
             return Err(self.fail(disk_error("write", &path, &error)));
         }
         let block = &mut self.blocks[position];
+        // A rewrite or a summary of the loaded bytes would bring the messages back.
+        block.unload();
         if block.pending() == 0 {
             // The last record may have changed.
             block.last_checksum = trailing_checksum(&content).unwrap_or_default();
@@ -384,8 +388,7 @@ impl FileStore {
         // Also those of blocks that were dropped before and not unlinked yet.
         let first = self.blocks[0].index;
         let gone = self.block_numbers()?.into_iter().filter(|index| *index < first);
-        let files: Vec<PathBuf> =
-            gone.flat_map(|index| [self.paths.block(index), self.paths.block_key(index)]).collect();
+        let files: Vec<PathBuf> = gone.flat_map(|index| self.paths.files_of(index)).collect();
         self.syncs.forget_dropped();
         self.unlink(files)?;
         self.sync_names()?;
@@ -404,6 +407,7 @@ impl FileStore {
     /// possible in place.
     fn cut_first_block(&mut self) -> StoreResult<()> {
         let last = Mark { seq: self.syncs.durable(), timestamp: self.totals.last.timestamp };
+        self.discard_summaries(&[self.blocks[0].index])?;
         let block = &mut self.blocks[0];
         if block.key.is_some() {
             // Reusing the keystream for different bytes would reveal both.

@@ -9,6 +9,7 @@ use super::block::{Block, Loaded};
 use super::compression;
 use super::encryption::AssetKey;
 use super::files::{disk_error, replace_block};
+use super::summaries::Summaries;
 use crate::disk::{OpenMode, read_full_at, remove_dir_if_exists, remove_file_if_exists};
 use crate::store::StoreEffect;
 use crate::store::error::StoreResult;
@@ -52,19 +53,21 @@ pub(super) struct Maintenance {
     /// The number the first block gets when there is none.
     pub next_block_index: u32,
     pub next_key: Option<NextKey>,
+    pub summaries: Summaries,
     index_deadline: Option<i64>,
 }
 
 impl Maintenance {
     /// No pending work. `next_block_index` is the number of the first block.
-    pub(super) fn new(next_block_index: u32) -> Maintenance {
-        Maintenance { next_block_index, ..Maintenance::default() }
+    pub(super) fn new(next_block_index: u32, summaries: Summaries) -> Maintenance {
+        Maintenance { next_block_index, summaries, ..Maintenance::default() }
     }
 
     pub(super) fn forget_block(&mut self, index: u32) {
         self.erase.remove(&index);
         self.compress.remove(&index);
         self.displaced.remove(&index);
+        self.summaries.forget_block(index);
     }
 
     /// Forgets all blocks; `last` is the one that stays.
@@ -72,6 +75,7 @@ impl Maintenance {
         self.erase.clear();
         self.compress.clear();
         self.displaced.clear();
+        self.summaries.forget_all_blocks();
         self.next_key = None;
         self.emptied = false;
         self.next_block_index = last.saturating_add(1);
@@ -80,6 +84,7 @@ impl Maintenance {
     /// Shifts the deadline after a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift_nanos(&mut self.index_deadline);
+        self.summaries.clock_stepped(step);
     }
 
     fn has_work(&self) -> bool {
@@ -105,7 +110,8 @@ impl FileStore {
             None
         };
         let pass = self.reclaimer.next_pass(self.now).map(|(due, _)| due);
-        [self.cache.deadline(), index, pass].into_iter().flatten().min()
+        let summary = self.next_summary().map(|(due, _)| due);
+        [self.cache.deadline(), index, pass, summary].into_iter().flatten().min()
     }
 
     /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones it:
@@ -151,6 +157,7 @@ impl FileStore {
         if let Some(index) = self.maintenance.compress.pop_first() {
             self.compress_block(index)?;
         }
+        self.write_summaries();
         if self.index.is_stale() {
             match self.maintenance.index_deadline {
                 None => {
@@ -269,7 +276,9 @@ impl FileStore {
         if packed.len() as u64 >= block.raw_len {
             return Ok(());
         }
+        self.discard_summaries(&[index])?;
         let path = self.paths.block(index);
+        let block = &mut self.blocks[position];
         block.file = None;
         let replaced = replace_block(self.disk.as_ref(), &path, block.key.as_ref(), packed);
         if let Err(error) = replaced {

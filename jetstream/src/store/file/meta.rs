@@ -167,8 +167,9 @@ impl FileStore {
         for entry in entries {
             let is_unfinished_rewrite = super::files::numbered(&entry.name, ".blk.tmp")
                 .is_some_and(|index| self.position_of_block(index).is_some());
-            if is_unfinished_rewrite || entry.name.ends_with(".idx") || entry.name.ends_with(".fss")
-            {
+            let is_old = [".idx", ".fss"].iter().any(|suffix| entry.name.ends_with(suffix))
+                && !entry.name.ends_with(super::files::SUMMARY_SUFFIX);
+            if is_unfinished_rewrite || is_old {
                 let _ =
                     remove_file_if_exists(self.disk.as_ref(), &self.paths.msgs.join(entry.name));
             }

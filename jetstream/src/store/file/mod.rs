@@ -23,7 +23,8 @@
 //! (removal), `repair` (lost messages), `lookup`, `counts`, `prefetch` (queries), `index_db`,
 //! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`
 //! (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space),
-//! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory).
+//! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
+//! `summary`, `summaries` (what recovery reads instead of a block).
 
 mod append;
 pub mod archive;
@@ -67,6 +68,8 @@ mod sources;
 mod store;
 mod subject_index;
 mod subject_totals;
+mod summaries;
+mod summary;
 mod surcharge;
 mod sync;
 mod sync_order;
@@ -106,6 +109,8 @@ pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
 pub const DEFAULT_CACHE_BYTES: usize = 64 << 20;
 /// How long a loaded block stays without being read.
 pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
+/// The default for `summaries_from`. A smaller stream is quickly read, and its blocks mostly go soon.
+const DEFAULT_SUMMARIES_FROM: usize = 8;
 /// Buffered bytes at which the store writes to the file without waiting for a flush.
 const FLUSH_THRESHOLD: u64 = 256 << 10;
 /// What a quick read pays for a lookup in a block's index.
@@ -134,6 +139,8 @@ pub struct FileStoreOptions {
     pub random: Box<dyn RandomSource + Send>,
     /// The threads that scan the blocks if there is no valid index file.
     pub spread: ParallelFor,
+    /// Closed blocks get summaries, which spare that scan, while the store has this many blocks.
+    pub summaries_from: usize,
     /// How many directories above `dir` may exist without being durable. The first sync makes them
     /// so.
     pub unsynced_parents: usize,
@@ -180,6 +187,7 @@ impl FileStoreOptions {
             created,
             random,
             spread: in_turn(),
+            summaries_from: DEFAULT_SUMMARIES_FROM,
         }
     }
 }
@@ -463,6 +471,9 @@ impl FileStore {
         ));
         self.report_unreadable();
         self.effects.push_back(StoreEffect::RemovedMany { messages: count, bytes });
+        if let Err(error) = self.discard_summaries(&[index]) {
+            self.warn(format!("The next start may overlook the damage: {error}"));
+        }
         // Which subjects the lost messages had is not known: the totals are counted anew.
         self.rebuild_subjects();
     }
@@ -493,6 +504,18 @@ impl FileStore {
             if self.blocks[position].is_empty() {
                 continue;
             }
+
+            let block = &self.blocks[position];
+            if !was_loaded
+                && let Some(summary) = self.source().summary_of(block.index, block.key.as_ref())
+                && summary.block().messages == block.messages
+            {
+                for (subject, messages) in summary.subjects() {
+                    add_subject(&mut subjects, subject, messages, block.index);
+                }
+                continue;
+            }
+
             // Damage in another block re-enters this function. The nested call then counts
             // everything, so this one must stop.
             let messages = self.totals.messages;
@@ -603,6 +626,9 @@ impl FileStore {
         if self.failed.is_none() {
             assert!(indexed <= messages);
             self.reclaimer.check_invariants(|index| self.position_of_block(index).is_some());
+        }
+        if let Some(last) = self.blocks.back().filter(|_| self.failed.is_none()) {
+            assert!(!self.maintenance.summaries.has(last.index), "the last block has a summary");
         }
         if !self.closed {
             self.cache.check_invariants(&self.blocks);

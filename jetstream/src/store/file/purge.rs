@@ -394,6 +394,8 @@ impl FileStore {
         self.drop_index_file()?;
         self.sync_names()?;
         let position = self.position_of_cut(seq);
+        let changing = Vec::from_iter(self.blocks.range(position..).map(|block| block.index));
+        self.discard_summaries(&changing)?;
         let timestamp = self.truncated_time(position, seq)?;
         let absent = self.position_of(seq).is_none();
         // The blocks to be removed may hold tombstones, so copy those to new blocks first.
@@ -503,7 +505,7 @@ impl FileStore {
             return Ok(());
         }
         for block in blocks.into_iter().rev() {
-            for path in [self.paths.block(block.index), self.paths.block_key(block.index)] {
+            for path in self.paths.files_of(block.index) {
                 self.remove_file(&path)?;
             }
             self.maintenance.forget_block(block.index);
@@ -613,8 +615,7 @@ impl FileStore {
         self.drop_index_file()?;
         let mut files = Vec::new();
         while let Some(block) = self.blocks.pop_back() {
-            files.push(self.paths.block(block.index));
-            files.push(self.paths.block_key(block.index));
+            files.extend(self.paths.files_of(block.index));
         }
         self.recount_after_truncation();
         self.subjects.clear();
@@ -622,6 +623,9 @@ impl FileStore {
         // Blocks that were dropped before must not come back either.
         let entries = self.list_files(&self.paths.msgs).map_err(|error| self.fail(error))?;
         for entry in entries.into_iter().rev() {
+            if let Some(index) = super::files::numbered(&entry.name, ".blk") {
+                files.push(self.paths.summary(index));
+            }
             if super::files::numbered(&entry.name, ".blk").is_some()
                 || super::files::numbered(&entry.name, ".key").is_some()
             {

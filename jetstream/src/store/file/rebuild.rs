@@ -2,7 +2,8 @@
 //!
 //! Ordinary blocks do not depend on earlier ones, so they are read in parallel, which is most of
 //! the work. The results are then merged in order. Unusual blocks (damaged, needing a key change,
-//! or with repeated sequences) are read again during the merge.
+//! or with repeated sequences) are read again during the merge. An ordinary block with a summary
+//! is not read at all.
 
 use std::cmp::Reverse;
 use std::io;
@@ -21,10 +22,13 @@ use super::record::{MAX_SEQUENCE, NamedHash, NewRecord, find_next};
 use super::remove::Removal;
 use super::scan::{last_before_damage, scan_verified};
 use super::subject_totals::SubjectTotals;
+use super::summaries::Summaries;
+use super::summary::Summary;
 use crate::config::{PersistMode, RetentionPolicy};
 use crate::disk::{
     Disk, Durability, OpenMode, if_exists, remove_file_if_exists, staging_path, written_len,
 };
+use crate::store::StoreEffect;
 use crate::store::error::{StoreError, StoreResult};
 use crate::util::parallel::{ParallelFor, all_computed};
 
@@ -43,16 +47,18 @@ pub(super) struct BlockKey {
 /// What reading a block needs of its store.
 #[derive(Clone, Copy)]
 pub(super) struct Source<'a> {
-    disk: &'a dyn Disk,
-    paths: &'a Paths,
+    pub disk: &'a dyn Disk,
+    pub paths: &'a Paths,
     encryption: Option<&'a EncryptionConfig>,
-    stream: &'a str,
+    pub stream: &'a str,
+    pub summaries: &'a Summaries,
 }
 
 /// A block that was read in parallel, with its stream-wide findings.
 struct ScannedBlock {
     block: Block,
     findings: Findings,
+    is_from_summary: bool,
 }
 
 impl Source<'_> {
@@ -79,27 +85,33 @@ impl Source<'_> {
         }
     }
 
-    /// Reads a block and counts its subjects, unless something about it is odd or fails.
+    /// Reads a block or its summary and counts its subjects, unless something is odd or fails.
     fn read_ordinary(&self, number: u32, totals: &SubjectTotals) -> Option<ScannedBlock> {
         let path = self.paths.block(number);
         let BlockKey { key, convert: false } = self.block_key(number).ok()?? else { return None };
+        if self.disk.try_exists(&staging_path(&path)).ok()? {
+            return None;
+        }
+
+        if let Some(summary) = self.summary_of(number, key.as_ref()) {
+            totals.add_counts(summary.subjects(), number);
+            let (block, findings) = summary.into_parts();
+            return Some(ScannedBlock { block, findings, is_from_summary: true });
+        }
+
         let hash = NamedHash::for_block(self.stream, number);
         let content = read_block(self.disk, &path, key.as_ref(), &hash).ok()?;
         let mut findings = Findings::default();
         let mut scan = BlockScan::new(&content.data, number, hash.clone(), Mark::default());
         scan_verified(&content.data, &hash, &mut |item| scan.take(item, &mut findings));
         scan.finish(&mut findings);
-        let is_odd = scan.damaged_bytes > 0
-            || content.damage.is_some()
-            || scan.depends
-            || self.disk.try_exists(&staging_path(&path)).ok()?;
-        if is_odd || scan.first_in_file.is_none() {
+        if !scan.is_ordinary() || content.damage.is_some() {
             return None;
         }
         totals.add(&scan.subjects, number);
         let mut block = scan.block;
         describe(&mut block, &content, key);
-        Some(ScannedBlock { block, findings })
+        Some(ScannedBlock { block, findings, is_from_summary: false })
     }
 }
 
@@ -117,10 +129,11 @@ impl FileStore {
             paths: &self.paths,
             encryption: self.encryption.as_ref(),
             stream: &self.config.name,
+            summaries: &self.maintenance.summaries,
         }
     }
 
-    /// Reads every block, with as many threads as `spread` has.
+    /// Reads every block or its summary, with as many threads as `spread` has.
     pub(super) fn recover_from_blocks(
         &mut self,
         prior: Option<&IndexFile>,
@@ -128,15 +141,28 @@ impl FileStore {
     ) -> StoreResult<()> {
         self.drop_index_file()?;
         let numbers = self.block_numbers()?;
+        let missing = self.summaries_without_block(&numbers)?;
+        if let Some(last) = numbers.last() {
+            // The blocks behind it are lost, and it is about to grow again.
+            self.discard_summaries(&[*last])?;
+        }
+
         let totals = SubjectTotals::default();
         let source = self.source();
         let places: Vec<usize> = (0..numbers.len()).collect();
         let ordinary = all_computed(spread, &places, |at| {
-            if let Some(later) = numbers.get(at + AHEAD) {
+            if let Some(later) = numbers.get(at + AHEAD).filter(|it| !source.summaries.has(**it)) {
                 self.disk.read_ahead(&self.paths.block(*later));
             }
             source.read_ordinary(numbers[*at], &totals)
         });
+        let is_unused = |number: &u32| {
+            let read = numbers.binary_search(number).ok().and_then(|at| ordinary[at].as_ref());
+            !read.is_some_and(|read| read.is_from_summary)
+        };
+        let unused = Vec::from_iter(source.summaries.blocks().filter(is_unused));
+        self.discard_summaries(&unused)?;
+
         let mut findings = Findings::default();
         let (mut before, mut miscounted) = (Mark::default(), false);
         for (number, ordinary) in numbers.iter().zip(ordinary) {
@@ -164,9 +190,9 @@ impl FileStore {
         self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
         self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
         let mut restore_last = false;
+        let rolls_back =
+            self.config.num_replicas > 1 || self.config.persist_mode == PersistMode::Async;
         if let Some(prior) = prior {
-            let rolls_back =
-                self.config.num_replicas > 1 || self.config.persist_mode == PersistMode::Async;
             if prior.last_seq > last.seq && !rolls_back {
                 last = Mark { seq: prior.last_seq, timestamp: prior.last_time };
                 restore_last = true;
@@ -175,6 +201,14 @@ impl FileStore {
             missing_from(expected, &numbers, findings.last.seq, restore_last, &mut findings);
             self.find_shortened(prior, &mut findings);
         }
+        for summary in missing {
+            if summary.block().last.seq > last.seq && !rolls_back {
+                last = summary.block().last;
+                restore_last = true;
+            }
+            add_missing_block(summary, last.seq, prior, &mut findings);
+        }
+
         self.totals.last = last;
         self.settle_last_block(last)?;
         self.select_first();
@@ -200,6 +234,18 @@ impl FileStore {
         }
         self.index.mark_stale();
         Ok(())
+    }
+
+    /// Reads the summaries whose blocks are not among `numbers`, and so are lost.
+    fn summaries_without_block(&self, numbers: &[u32]) -> StoreResult<Vec<Summary>> {
+        let source = self.source();
+        let mut found = Vec::new();
+        for number in source.summaries.blocks().filter(|it| numbers.binary_search(it).is_err()) {
+            let Some(BlockKey { key, .. }) = source.block_key(number)? else { continue };
+            let failed = |error| disk_error("read", &self.paths.summary(number), &error);
+            found.extend(source.read_summary(number, key).map_err(failed)?);
+        }
+        Ok(found)
     }
 
     /// Returns the blocks of an index whose absence is a loss. The Go server keeps an outdated
@@ -288,6 +334,7 @@ impl FileStore {
         findings: &mut Findings,
         totals: &SubjectTotals,
     ) -> StoreResult<()> {
+        self.discard_summaries(&[number])?;
         let path = self.paths.block(number);
         let Some(BlockKey { mut key, convert }) = self.source().block_key(number)? else {
             findings.lost_bytes += self.file_len(&path)?;
@@ -521,8 +568,12 @@ impl FileStore {
 
     /// Reports the damage, unless it is known to have hit only removed messages.
     fn report_lost(&mut self, findings: &Findings, prior: Option<&IndexFile>) {
+        // Applying a tombstone may have met damage, before it was known what else is removed.
+        self.effects.retain(|effect| !matches!(effect, StoreEffect::Unreadable { .. }));
+
         let (messages, bytes) = (self.lost.sequences.len(), self.lost.bytes);
-        let is_unexplained = bytes > 0 && findings.lost_ranges.is_empty() && prior.is_none();
+        let is_unexplained =
+            findings.lost_bytes > 0 && findings.lost_ranges.is_empty() && prior.is_none();
         if messages > 0 || is_unexplained {
             let mut text = format!("Recovery could not read {messages} messages ({bytes} bytes)");
             if self.config.num_replicas > 1 {
@@ -538,7 +589,6 @@ impl FileStore {
         tombstones.sort_unstable_by_key(|tombstone| (tombstone.seq, Reverse(tombstone.block)));
         tombstones.dedup_by_key(|tombstone| tombstone.seq);
         for tombstone in tombstones.iter() {
-            self.lost.sequences.remove(&tombstone.seq);
             let block = self.position_of(tombstone.seq).and_then(|at| self.blocks.get(at));
             let precedes = block.is_some_and(|block| block.index > tombstone.block);
             if let Some(target) = block.map(|block| block.index).filter(|it| *it < tombstone.block)
@@ -546,6 +596,7 @@ impl FileStore {
                 self.reclaimer.pin(tombstone.block, target, 1);
             }
             let removed = self.take_out(tombstone.seq, Removal::Replay)?;
+            self.lost.sequences.remove(&tombstone.seq);
             // A tombstone's block is kept only for earlier blocks. If the message is in a later
             // one, which no store writes, it would return once the tombstone's block is gone.
             if precedes && removed.is_some() {
@@ -588,6 +639,28 @@ fn missing_from(
             continue;
         };
         findings.lost_ranges.push((from, listed.last_seq));
+    }
+}
+
+/// Counts the messages up to `last` as lost that the summary of a missing block lists.
+fn add_missing_block(
+    summary: Summary,
+    last: u64,
+    prior: Option<&IndexFile>,
+    findings: &mut Findings,
+) {
+    let Block { index, bytes, .. } = *summary.block();
+    let is_counted = prior.is_some_and(|prior| prior.blocks.iter().any(|it| it.index == index));
+    let mut sequences = summary.into_sequences().take_while(|seq| *seq <= last).peekable();
+    if !is_counted && sequences.peek().is_some() {
+        findings.lost_bytes += bytes;
+    }
+
+    for seq in sequences {
+        match findings.lost_ranges.last_mut() {
+            Some((_, end)) if *end + 1 == seq => *end = seq,
+            _ => findings.lost_ranges.push((seq, seq)),
+        }
     }
 }
 

@@ -13,10 +13,12 @@ use super::block::{Block, Mark};
 use super::cache::BlockCache;
 use super::compression;
 use super::encryption::EncryptionError;
-use super::files::{MAX_BLOCK_CONTENT, Paths, disk_error, numbered};
+use super::files::{MAX_BLOCK_CONTENT, Paths, disk_error, numbered, numbers_of};
 use super::index_db::{IndexError, IndexFile};
+use super::maintenance::Maintenance;
 use super::rebuild::BlockKey;
 use super::record::NamedHash;
+use super::summaries::Summaries;
 use super::{FileStore, FileStoreOptions, Lost, MAX_BLOCK_SIZE, SubjectInfo, Totals, meta};
 use crate::config::{StorageType, StreamConfig};
 use crate::disk::{
@@ -107,7 +109,7 @@ impl FileStore {
             effects: Default::default(),
             surcharge: Default::default(),
             now: now.nanos(),
-            maintenance: super::maintenance::Maintenance::new(1),
+            maintenance: Maintenance::new(1, Summaries::new(options.summaries_from)),
             reclaimer: Default::default(),
             expiry: super::expiry::Expiry::new(options.age_rule),
             snapshots: Default::default(),
@@ -140,6 +142,7 @@ impl FileStore {
         } else {
             store.set_aside_unlisted()?;
         }
+        store.plan_summaries();
         let has_new_losses = !store.lost.sequences.is_empty();
         if !is_new {
             store.recall_lost()?;
@@ -164,10 +167,12 @@ impl FileStore {
     /// Syncs the files of a store that was not closed cleanly, because all that recovery finds
     /// counts as durable. The sync at the server's start does not cover a store that has failed
     /// since, for a full disk say, and is opened again.
-    fn sync_found(&self) -> StoreResult<()> {
+    fn sync_found(&mut self) -> StoreResult<()> {
         let mut job = DiskJob::default();
-        for number in self.block_numbers()? {
-            job.sync_named(self.disk.clone(), self.paths.block(number));
+        for number in self.find_blocks_and_summaries()? {
+            if !self.maintenance.summaries.has(number) {
+                job.sync_named(self.disk.clone(), self.paths.block(number));
+            }
         }
         // `msgs` and the store's own directory. An interrupted creation may also have added to
         // `streams` or `_js_`, to the account's directory and to the one above.
@@ -286,12 +291,7 @@ impl FileStore {
     }
 
     pub(super) fn block_numbers(&self) -> StoreResult<Vec<u32>> {
-        let entries = self.list_files(&self.paths.msgs)?;
-        let mut numbers: Vec<u32> =
-            entries.iter().filter_map(|entry| numbered(&entry.name, ".blk")).collect();
-        numbers.sort_unstable();
-        numbers.dedup();
-        Ok(numbers)
+        Ok(numbers_of(&self.list_files(&self.paths.msgs)?, ".blk"))
     }
 
     /// Recovers from the index file if all cheap checks agree with it. On failure, returns the
@@ -461,9 +461,16 @@ impl FileStore {
     }
 
     /// Sets aside the block files that an adopted index does not list. A store unlinks its dropped
-    /// blocks before it writes an index, so these come from elsewhere.
+    /// blocks before it writes an index, so these come from elsewhere. So do the summaries of
+    /// any but its closed blocks, which are removed.
     fn set_aside_unlisted(&mut self) -> StoreResult<()> {
-        for number in self.block_numbers()? {
+        let numbers = self.find_blocks_and_summaries()?;
+        let is_stray =
+            |it: &u32| self.position_of_block(*it).is_none_or(|at| at + 1 == self.blocks.len());
+        let stray = Vec::from_iter(self.maintenance.summaries.blocks().filter(is_stray));
+        self.discard_summaries(&stray)?;
+
+        for number in numbers {
             if self.position_of_block(number).is_none() {
                 self.set_aside(number, "the index does not list it")?;
             }

@@ -163,6 +163,7 @@ impl FileStore {
     ) -> StoreResult<()> {
         self.cache.forget_windows_of(self.blocks[position].index);
         self.settle_sync()?;
+        self.discard_summaries(&[self.blocks[position].index])?;
         let compress =
             may_compress && self.compression == StoreCompression::S2 && content.len() >= 8;
         let path = self.paths.block(self.blocks[position].index);

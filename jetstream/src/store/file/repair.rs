@@ -255,6 +255,7 @@ impl FileStore {
                 .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes });
         }
         block.counted = None;
+        block.is_without_ids = false;
         self.reclaimer.mark_unread(block);
         if self.lost.sequences.is_empty() {
             self.lost.bytes = 0;

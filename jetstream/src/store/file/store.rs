@@ -156,6 +156,14 @@ impl Store for FileStore {
         Some(seq.into())
     }
 
+    fn next_span_with_ids(
+        &self,
+        start: StreamSequence,
+    ) -> Option<(StreamSequence, StreamSequence)> {
+        let (first, last) = self.next_block_with_ids(start.get())?.into_inner();
+        Some((first.into(), last.into()))
+    }
+
     fn load_previous(
         &mut self,
         filter: &SubjectFilter,

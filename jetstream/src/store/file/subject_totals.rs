@@ -57,26 +57,35 @@ fn table_of(hash: u64) -> usize {
 impl SubjectTotals {
     /// Counts one message in `block` for each of `subjects`.
     pub(super) fn add(&self, subjects: &[&[u8]], block: u32) {
-        let hashes: Vec<u64> = subjects.iter().map(|name| self.hasher.hash_one(name)).collect();
+        let runs = subjects.chunk_by(|a, b| a == b).map(|run| (run[0], run.len() as u64));
+        self.add_counts(runs, block);
+    }
+
+    /// Counts the given number of messages in `block` for each subject.
+    pub(super) fn add_counts<'a>(&self, counts: impl Iterator<Item = (&'a [u8], u64)>, block: u32) {
+        let hashed =
+            Vec::from_iter(counts.map(|(name, count)| (self.hasher.hash_one(name), name, count)));
         let mut ends = [0usize; TABLES];
-        for hash in &hashes {
+        for (hash, ..) in &hashed {
             ends[table_of(*hash)] += 1;
         }
         let mut start = 0;
         for end in &mut ends {
             (*end, start) = (start, start + *end);
         }
-        let mut sorted: Vec<(u64, &[u8])> = vec![(0, &[]); subjects.len()];
-        for (hash, subject) in hashes.iter().zip(subjects) {
-            let end = &mut ends[table_of(*hash)];
-            sorted[*end] = (*hash, subject);
+        let mut sorted: Vec<(u64, &[u8], u64)> = vec![(0, &[], 0); hashed.len()];
+        for (hash, subject, count) in hashed {
+            let end = &mut ends[table_of(hash)];
+            sorted[*end] = (hash, subject, count);
             *end += 1;
         }
         let mut start = 0;
         for (table, end) in self.tables.iter().zip(ends) {
             if end > start {
                 let mut table = table.lock().unwrap_or_else(PoisonError::into_inner);
-                sorted[start..end].iter().for_each(|(hash, name)| table.add(name, *hash, block));
+                for (hash, name, count) in &sorted[start..end] {
+                    table.add(name, *hash, *count, block);
+                }
                 start = end;
             }
         }
@@ -134,7 +143,7 @@ impl Table {
         self.names.get(entry.start..entry.start + entry.len).unwrap_or_default()
     }
 
-    fn add(&mut self, subject: &[u8], hash: u64, block: u32) {
+    fn add(&mut self, subject: &[u8], hash: u64, count: u64, block: u32) {
         let names = &mut self.names;
         let slot = self.entries.entry(
             hash,
@@ -147,7 +156,7 @@ impl Table {
         match slot {
             Slot::Occupied(mut found) => {
                 let entry = found.get_mut();
-                entry.total += 1;
+                entry.total += count;
                 entry.first_block = entry.first_block.min(block);
                 entry.last_block = entry.last_block.max(block);
             }
@@ -158,7 +167,7 @@ impl Table {
                     hash,
                     start,
                     len,
-                    total: 1,
+                    total: count,
                     first_block: block,
                     last_block: block,
                 });

@@ -34,6 +34,8 @@ struct InFlightSync {
     job: Arc<DiskJob>,
     /// The last sequence it makes durable.
     last: u64,
+    /// It syncs no block with a lower number.
+    first_block: u32,
     /// Whether it ends by unlinking the index file and dropped blocks.
     unlinks: bool,
     /// How many of the oldest index files can no longer reappear after a crash once this sync is
@@ -50,6 +52,7 @@ struct InFlightSync {
 pub(super) struct Syncs {
     job: DiskJob,
     covers_directory: bool,
+    first_block: u32,
 }
 
 impl Syncs {
@@ -85,6 +88,13 @@ impl SyncOrder {
     /// The last sequence that a completed sync has covered.
     pub(super) fn durable(&self) -> u64 {
         self.durable
+    }
+
+    /// Whether all records of a block are durable.
+    pub(super) fn is_durable(&self, block: &Block) -> bool {
+        block.pending() == 0
+            && !block.is_unsynced()
+            && self.under_way.as_ref().is_none_or(|sync| block.index < sync.first_block)
     }
 
     /// Whether a sync is in progress, or the next one has more to do than the last block.
@@ -159,7 +169,7 @@ impl SyncOrder {
 
     /// Has the next sync unlink the files of a block that the store does not list.
     pub(super) fn drop_files_of(&mut self, index: u32, paths: &Paths) {
-        self.dropped.extend([paths.block(index), paths.block_key(index)]);
+        self.dropped.extend(paths.files_of(index));
     }
 
     /// Whether the next sync unlinks blocks.
@@ -228,7 +238,9 @@ impl SyncOrder {
         assert!(blocks.back().is_none_or(|last| last.pending() == 0), "records are not written");
         let mut job = std::mem::take(&mut self.first);
 
+        let mut first_block = u32::MAX;
         let mut sync = |block: &mut Block| {
+            first_block = first_block.min(block.index);
             let written = block.unsynced_from.take().unwrap_or(0)..block.written;
             job.sync_written(disk.clone(), paths.block(block.index), block.file.clone(), written);
         };
@@ -264,14 +276,14 @@ impl SyncOrder {
             }
             Names::Changed => job.sync_dir(disk.clone(), paths.msgs.clone()),
         }
-        Syncs { job, covers_directory }
+        Syncs { job, covers_directory, first_block }
     }
 
     /// Starts the sync that makes the sequences up to `last` durable and then unlinks the dropped
     /// files. Returns `None` if it has nothing to do.
     pub(super) fn start(
         &mut self,
-        Syncs { mut job, covers_directory }: Syncs,
+        Syncs { mut job, covers_directory, first_block }: Syncs,
         last: u64,
         index: &IndexState,
         disk: &SharedDisk,
@@ -296,6 +308,7 @@ impl SyncOrder {
         self.under_way = Some(InFlightSync {
             job: job.clone(),
             last,
+            first_block,
             unlinks,
             indexes_gone: if covers_directory { index.replaced() } else { 0 },
             changes_meta: std::mem::take(&mut self.meta_staged),
@@ -321,6 +334,7 @@ impl SyncOrder {
         self.under_way = Some(InFlightSync {
             job: Arc::new(job),
             last,
+            first_block: 0,
             unlinks: false,
             indexes_gone: 0,
             changes_meta,

@@ -18,6 +18,7 @@ mod removal;
 mod restart;
 mod sources;
 mod space;
+mod summaries;
 mod timed;
 
 use std::path::PathBuf;
@@ -76,6 +77,7 @@ pub(super) struct Rig {
     pub config: StreamConfig,
     pub block_size: u64,
     pub cache_bytes: usize,
+    pub summaries_from: usize,
     pub encryption: Option<EncryptionConfig>,
     pub now: i64,
     pub store: Option<FileStore>,
@@ -102,6 +104,7 @@ impl Rig {
             config,
             block_size: 0,
             cache_bytes: super::DEFAULT_CACHE_BYTES,
+            summaries_from: super::DEFAULT_SUMMARIES_FROM,
             encryption: None,
             now: 1_700_000_000_000_000_000,
             store: None,
@@ -187,6 +190,7 @@ impl Rig {
             FileStoreOptions::new(disk, Rig::dir(), created, Box::new(TestRandom(99)));
         options.block_size = self.block_size;
         options.cache_bytes = self.cache_bytes;
+        options.summaries_from = self.summaries_from;
         options.encryption = self.encryption.clone();
         options
     }

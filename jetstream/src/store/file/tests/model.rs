@@ -451,6 +451,7 @@ fn rig_for(seed: u64) -> Rig {
     rig.disk = SimDisk::new(seed);
     rig.block_size = 150 + random.below(600);
     rig.cache_bytes = if random.below(2) == 0 { 1 } else { 1 << 20 };
+    rig.summaries_from = 0;
     rig.encryption = match random.below(4) {
         0 => Some(EncryptionConfig::new("key", "$G", Cipher::ChaCha)),
         1 => Some(EncryptionConfig::new("key", "$G", Cipher::Aes)),
@@ -502,6 +503,7 @@ fn store_survives_a_crash_with_a_journal() {
 }
 
 fn crash_often(seeds: &[u64], splits: bool, has_journal: bool) {
+    let mut summaries = 0;
     for &seed in seeds {
         let mut rig = rig_for(seed);
         if has_journal {
@@ -522,12 +524,14 @@ fn crash_often(seeds: &[u64], splits: bool, has_journal: bool) {
             }
             rig.close_roughly();
             rig.disk.power_loss();
+            let context = format!("seed {seed} crash {crash}");
+            summaries += rig.assert_same_without_summaries(&context);
             rig.open();
             history.log.push(format!("crash {crash}: {:?}", contents(&mut rig)));
-            let context = format!("seed {seed} crash {crash}");
             model = check_recovered(&mut rig, &history, &context);
             history.synced(&model);
         }
         check_at_rest(&mut rig, &model, &format!("seed {seed} at rest"));
     }
+    assert!(summaries >= seeds.len() / 10, "the crashes have met only {summaries} summaries");
 }

@@ -1,0 +1,259 @@
+//! When a block has a [`Summary`] beside it.
+//!
+//! Invariant: a summary file that is whole tells what a scan of its block would find, damage aside.
+//! * It is written once its block is closed and durable. It needs no sync: a torn one fails its
+//!   checksum, and the block is scanned.
+//! * It is durably gone before its block changes ([`FileStore::discard_summaries`]).
+//! * It is unlinked ahead of its block, so a summary without a block proves a loss.
+//! * Its name ends in `.fss`. The Go server and our version 0.1.0 know none of these rules, and
+//!   remove such files when they open a stream.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::block::{Block, Mark};
+use super::block_scan::{BlockScan, Findings};
+use super::encryption::AssetKey;
+use super::files::{SUMMARY_SUFFIX, disk_error, numbers_of, read_block};
+use super::rebuild::Source;
+use super::record::{NamedHash, trailing_checksum};
+use super::summary::Summary;
+use super::{FileStore, MAX_BLOCK_SIZE};
+use crate::disk::{remove_file_if_exists, write_new};
+use crate::store::error::StoreResult;
+use crate::util::clock::ClockStep;
+
+/// A summary may take a quarter of its block's space, within these bounds. A longer one saves
+/// little, and is not written.
+const MIN_ALLOWED_BYTES: u64 = 4 << 10;
+const MAX_ALLOWED_BYTES: u64 = MAX_BLOCK_SIZE / 4;
+/// The blocks that one tick sums up, after which the stream gets its store back.
+const BLOCKS_PER_TICK: usize = 4;
+/// The pause after each block of the backlog, which leaves the disk and the store to clients.
+const BACKLOG_PAUSE_NANOS: i64 = 100_000_000;
+
+/// Which blocks have a summary file, and which are to get one. The module doc gives the rules.
+#[derive(Debug, Default)]
+pub(super) struct Summaries {
+    /// See [`FileStoreOptions::summaries_from`](super::FileStoreOptions::summaries_from).
+    min_blocks: usize,
+    /// The blocks that may have a file, whole or not.
+    on_disk: BTreeSet<u32>,
+    /// Blocks that have just been filled. Their summaries must keep up with the writer.
+    closed: BTreeSet<u32>,
+    /// Blocks that were found without a summary, or have changed.
+    backlog: BTreeSet<u32>,
+    backlog_paused_until: Option<i64>,
+}
+
+impl Summaries {
+    /// No summaries yet. They are written while the store has at least `min_blocks` blocks.
+    pub(super) fn new(min_blocks: usize) -> Summaries {
+        Summaries { min_blocks, ..Summaries::default() }
+    }
+
+    /// Whether a block may have a summary file.
+    pub(super) fn has(&self, index: u32) -> bool {
+        self.on_disk.contains(&index)
+    }
+
+    /// The blocks that may have a summary file, ascending.
+    pub(super) fn blocks(&self) -> impl Iterator<Item = u32> {
+        self.on_disk.iter().copied()
+    }
+
+    /// Records that a block is no longer the last one.
+    pub(super) fn close_block(&mut self, index: u32) {
+        self.closed.insert(index);
+    }
+
+    /// Forgets a block whose files the caller removes.
+    pub(super) fn forget_block(&mut self, index: u32) {
+        self.on_disk.remove(&index);
+        self.closed.remove(&index);
+        self.backlog.remove(&index);
+    }
+
+    /// Forgets all blocks, whose files the caller removes.
+    pub(super) fn forget_all_blocks(&mut self) {
+        *self = Summaries::new(self.min_blocks);
+    }
+
+    /// Shifts the pause after a step of the wall clock.
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift_nanos(&mut self.backlog_paused_until);
+    }
+}
+
+impl Source<'_> {
+    /// Reads a summary file without looking at its block. Returns `None` if it is not valid.
+    pub(super) fn read_summary(
+        &self,
+        number: u32,
+        key: Option<AssetKey>,
+    ) -> io::Result<Option<Summary>> {
+        let path = self.paths.summary(number);
+        if self.disk.metadata(&path)?.len > MAX_ALLOWED_BYTES {
+            return Ok(None);
+        }
+        let hash = NamedHash::for_block(self.stream, number);
+        Ok(Summary::open(&self.disk.read(&path)?, number, hash, key))
+    }
+
+    /// The summary of a block, if it has one that agrees with its file. In any other case, errors
+    /// included, the caller reads the block itself.
+    pub(super) fn summary_of(&self, number: u32, key: Option<&AssetKey>) -> Option<Summary> {
+        if !self.summaries.has(number) {
+            return None;
+        }
+        let summary = self.read_summary(number, key.cloned()).ok()??;
+        summary.describes(self.disk, &self.paths.block(number)).ok()?.then_some(summary)
+    }
+}
+
+impl FileStore {
+    /// Notes the summary files of a store that is being opened, and returns its blocks' numbers.
+    pub(super) fn find_blocks_and_summaries(&mut self) -> StoreResult<Vec<u32>> {
+        let entries = self.list_files(&self.paths.msgs)?;
+        self.maintenance.summaries.on_disk.extend(numbers_of(&entries, SUMMARY_SUFFIX));
+        Ok(numbers_of(&entries, ".blk"))
+    }
+
+    /// Plans summaries for the recovered blocks that have none.
+    pub(super) fn plan_summaries(&mut self) {
+        let summaries = &mut self.maintenance.summaries;
+        let closed = self.blocks.iter().rev().skip(1).map(|block| block.index);
+        summaries.backlog = closed.filter(|index| !summaries.has(*index)).collect();
+    }
+
+    /// Durably removes the summaries of these blocks. Call this before their files change.
+    pub(super) fn discard_summaries(&mut self, blocks: &[u32]) -> StoreResult<()> {
+        let summaries = &mut self.maintenance.summaries;
+        let present = Vec::from_iter(blocks.iter().copied().filter(|index| summaries.has(*index)));
+        if present.is_empty() {
+            return Ok(());
+        }
+
+        let remove = |index: &u32| remove_file_if_exists(&*self.disk, &self.paths.summary(*index));
+        let removed = present.iter().try_for_each(|index| remove(index).map(drop));
+        if let Err(error) = removed.and_then(|()| self.disk.sync_dir(&self.paths.msgs)) {
+            let error = disk_error("remove a summary from", &self.paths.msgs, &error);
+            return Err(if error.is_passing() { error } else { self.fail(error) });
+        }
+
+        for index in present {
+            summaries.on_disk.remove(&index);
+            summaries.backlog.insert(index);
+        }
+        Ok(())
+    }
+
+    /// When the next summary is due, and the position of its block.
+    pub(super) fn next_summary(&self) -> Option<(i64, usize)> {
+        let summaries = &self.maintenance.summaries;
+        if self.blocks.len() < summaries.min_blocks {
+            return None;
+        }
+        let first_if_ready = |blocks: &BTreeSet<u32>| {
+            let index = *blocks.first()?;
+            let position = self.position_of_block(index)?;
+            let is_ready = position + 1 < self.blocks.len()
+                && self.syncs.is_durable(&self.blocks[position])
+                && !self.maintenance.compress.contains(&index);
+            is_ready.then_some(position)
+        };
+        if let Some(position) = first_if_ready(&summaries.closed) {
+            return Some((self.now, position));
+        }
+
+        // A stream that does not change starts from its index file.
+        let position = first_if_ready(&summaries.backlog).filter(|_| self.index.is_stale())?;
+        Some((summaries.backlog_paused_until.unwrap_or(self.now), position))
+    }
+
+    /// Writes the summaries that are due. A block that gets none is scanned by the next recovery.
+    pub(super) fn write_summaries(&mut self) {
+        for _ in 0..BLOCKS_PER_TICK {
+            let due = self.next_summary().filter(|(due, _)| *due <= self.now);
+            let Some((_, position)) = due.filter(|_| self.failed.is_none()) else { return };
+
+            let index = self.blocks[position].index;
+            let summaries = &mut self.maintenance.summaries;
+            summaries.closed.remove(&index);
+            if summaries.backlog.remove(&index) {
+                summaries.backlog_paused_until = Some(self.now.saturating_add(BACKLOG_PAUSE_NANOS));
+            }
+
+            // The last free bytes are for messages.
+            if self.has_ample_room()
+                && let Err(error) = self.write_summary(position)
+            {
+                self.warn(format!("Could not write the summary of block {index}: {error}"));
+            }
+        }
+    }
+
+    fn write_summary(&mut self, position: usize) -> io::Result<()> {
+        let block = &self.blocks[position];
+        let file_len = self.disk.metadata(&self.paths.block(block.index))?.len;
+        let Some(summary) = self.sum_up(block, file_len)? else { return Ok(()) };
+        let file = summary.seal(self.random.as_mut());
+        if file.len() as u64 > (file_len / 4).clamp(MIN_ALLOWED_BYTES, MAX_ALLOWED_BYTES) {
+            return Ok(());
+        }
+
+        // Even a write that fails may leave the file.
+        self.maintenance.summaries.on_disk.insert(block.index);
+        write_new(self.disk.as_ref(), &self.paths.summary(block.index), &file)
+    }
+
+    /// Scans a closed block, in memory if it is loaded. Returns `None` unless it is ordinary.
+    fn sum_up(&self, block: &Block, file_len: u64) -> io::Result<Option<Summary>> {
+        let (pieces, is_compressed): (Vec<Bytes>, bool) = match &block.loaded {
+            Some(loaded) if block.is_loaded() => {
+                (loaded.segments_from(0).map(|(_, bytes)| bytes.clone()).collect(), block.packed)
+            }
+            _ => {
+                let path = self.paths.block(block.index);
+                let content = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash)?;
+                if content.damage.is_some() {
+                    return Ok(None);
+                }
+                (vec![content.data], content.compressed)
+            }
+        };
+
+        let mut findings = Findings::default();
+        let mut scan = BlockScan::new(&[], block.index, block.hash.clone(), Mark::default());
+        for piece in &pieces {
+            scan.take_all(piece, &mut findings);
+        }
+        scan.finish(&mut findings);
+        let last_checksum = pieces.last().and_then(|piece| trailing_checksum(piece));
+        let Some(last_checksum) = last_checksum.filter(|_| scan.is_ordinary()) else {
+            return Ok(None);
+        };
+
+        scan.block.key.clone_from(&block.key);
+        scan.block.raw_len = pieces.iter().map(|piece| piece.len() as u64).sum();
+        scan.block.last_checksum = last_checksum;
+        scan.block.sealed = is_compressed;
+        Ok(Some(Summary::new(scan, findings, file_len)))
+    }
+
+    /// The sequences, from `start` on, of the first block that may have a message with an id.
+    pub(super) fn next_block_with_ids(&self, start: u64) -> Option<RangeInclusive<u64>> {
+        let has_none = |block: &Block| {
+            let summary = || self.source().summary_of(block.index, block.key.as_ref());
+            block.is_empty()
+                || block.is_without_ids
+                || summary().is_some_and(|summary| summary.block().is_without_ids)
+        };
+        let block =
+            self.blocks.range(self.position_at_or_after(start)..).find(|it| !has_none(it))?;
+        Some(block.first.seq.max(start)..=block.last.seq)
+    }
+}

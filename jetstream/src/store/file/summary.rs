@@ -1,0 +1,212 @@
+//! The summary of a block: what a scan of its file finds, so that recovery need not repeat it.
+//!
+//! ```text
+//! u8 version | u8 flags: 1 compressed, 2 no message has an id
+//! uvarint length of the file | uvarint length of its records | uvarint lowest sequence
+//! uvarint highest sequence, tombstones included | varint its time
+//! uvarint tombstones { varint sequence - previous | varint time - previous }
+//! the content of an index file for this block alone
+//! 8 bytes HighwayHash-64 of all before, which is sealed if the block has a key
+//! ```
+//! A summary describes the file, not the stream: it also counts messages that were removed since.
+//! `summaries` has the rules for when one exists.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::Path;
+
+use super::block::{Block, Mark};
+use super::block_scan::{BlockScan, Findings, Tombstone};
+use super::encryption::AssetKey;
+use super::files::MAX_BLOCK_CONTENT;
+use super::index_db::{IndexFile, IndexedBlock, IndexedSubject, IndexedSubjects};
+use super::record::{CHECKSUM_LEN, MAX_SEQUENCE, NamedHash};
+use crate::disk::{Disk, OpenMode, read_full_at};
+use crate::store::RandomSource;
+use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
+
+const VERSION: u8 = 1;
+const COMPRESSED: u8 = 1;
+const WITHOUT_IDS: u8 = 2;
+
+/// The result of scanning a block that is sound and does not depend on earlier ones.
+pub(super) struct Summary {
+    file_len: u64,
+    block: Block,
+    findings: Findings,
+    subjects: IndexedSubjects,
+}
+
+impl Summary {
+    /// Sums up a finished scan, whose block has the key, lengths and checksum of its file.
+    pub(super) fn new(scan: BlockScan<'_>, findings: Findings, file_len: u64) -> Summary {
+        let mut places = HashMap::with_hasher(ahash::RandomState::new());
+        let mut counts: Vec<(&[u8], u64)> = Vec::new();
+        for run in scan.subjects.chunk_by(|a, b| a == b) {
+            let place = *places.entry(run[0]).or_insert(counts.len());
+            if place == counts.len() {
+                counts.push((run[0], 0));
+            }
+            counts[place].1 += run.len() as u64;
+        }
+
+        let mut subjects = IndexedSubjects::default();
+        for (subject, total) in counts {
+            subjects.push(IndexedSubject { subject, total, first_block: 0, last_block: 0 });
+        }
+        Summary { file_len, block: scan.block, findings, subjects }
+    }
+
+    /// The block as it is before any tombstone or limit is applied.
+    pub(super) fn block(&self) -> &Block {
+        &self.block
+    }
+
+    /// Each subject of the block, with the number of its messages.
+    pub(super) fn subjects(&self) -> impl Iterator<Item = (&[u8], u64)> {
+        self.subjects.iter().map(|it| (it.subject, it.total))
+    }
+
+    /// The block, and what its records mean for the whole stream.
+    pub(super) fn into_parts(self) -> (Block, Findings) {
+        (self.block, self.findings)
+    }
+
+    /// The sequences of the block's messages, except those for which it has tombstones itself.
+    pub(super) fn into_sequences(self) -> impl Iterator<Item = u64> {
+        let mut block = self.block;
+        for tombstone in self.findings.tombstones {
+            block.deleted.insert(tombstone.seq);
+        }
+        std::iter::successors(block.next_live(0), move |seq| block.next_live(seq + 1))
+    }
+
+    /// Whether the block file at `path` has the length and the last checksum that were summed up.
+    pub(super) fn describes(&self, disk: &dyn Disk, path: &Path) -> io::Result<bool> {
+        let file = disk.open(path, OpenMode::Read)?;
+        let at = self.file_len.saturating_sub(CHECKSUM_LEN as u64);
+        let mut checksum = [0; CHECKSUM_LEN];
+        if file.len()? != self.file_len || read_full_at(&*file, &mut checksum, at)? < CHECKSUM_LEN {
+            return Ok(false);
+        }
+        if let Some(key) = &self.block.key {
+            key.apply_keystream(&mut checksum, at);
+        }
+        Ok(checksum == self.block.last_checksum)
+    }
+
+    /// The content of the summary's file.
+    pub(super) fn seal(self, random: &mut dyn RandomSource) -> Vec<u8> {
+        let Summary { file_len, block, findings, subjects } = self;
+        let compressed = if block.sealed { COMPRESSED } else { 0 };
+        let without_ids = if block.is_without_ids { WITHOUT_IDS } else { 0 };
+        let mut out = vec![VERSION, compressed | without_ids];
+        for number in [file_len, block.raw_len, block.file_first, findings.last.seq] {
+            put_uvarint(&mut out, number);
+        }
+        put_varint(&mut out, findings.last.timestamp);
+
+        put_uvarint(&mut out, findings.tombstones.len() as u64);
+        let mut previous = Mark::default();
+        for Tombstone { seq, timestamp, .. } in findings.tombstones {
+            put_varint(&mut out, seq.wrapping_sub(previous.seq) as i64);
+            put_varint(&mut out, timestamp.wrapping_sub(previous.timestamp));
+            previous = Mark { seq, timestamp };
+        }
+        out.extend(index_of(&block, subjects).encode());
+
+        if let Some(key) = &block.key {
+            out = key.seal(&out, &mut |bytes| random.fill(bytes));
+        }
+        let sum = block.hash.sum(&out);
+        out.extend_from_slice(&sum);
+        out
+    }
+
+    /// Reads the summary file of block `number`. Returns `None` if it is torn, damaged, of another
+    /// version, or not that of this block and key.
+    pub(super) fn open(
+        file: &[u8],
+        number: u32,
+        hash: NamedHash,
+        key: Option<AssetKey>,
+    ) -> Option<Summary> {
+        let (content, sum) = file.split_last_chunk::<CHECKSUM_LEN>()?;
+        if hash.sum(content) != *sum {
+            return None;
+        }
+        let block = Block::new(number, hash, key, Mark::default());
+        match &block.key {
+            None => Summary::decode(content, block),
+            Some(key) => Summary::decode(&key.open(content).ok()?, block),
+        }
+    }
+
+    fn decode(content: &[u8], mut block: Block) -> Option<Summary> {
+        let (&[VERSION, flags], mut rest) = content.split_first_chunk::<2>()? else { return None };
+        let input = &mut rest;
+        block.sealed = flags & COMPRESSED != 0;
+        block.is_without_ids = flags & WITHOUT_IDS != 0;
+        let file_len = take_uvarint(input)?;
+        block.raw_len = take_uvarint(input)?;
+        block.written = block.raw_len;
+        block.file_first = take_uvarint(input)?;
+        block.told = take_uvarint(input)?;
+        let last = Mark { seq: block.told, timestamp: take_varint(input)? };
+
+        let mut findings = Findings { last, ..Findings::default() };
+        let mut tombstone = Tombstone { seq: 0, timestamp: 0, block: block.index };
+        for _ in 0..take_uvarint(input)? {
+            tombstone.seq = tombstone.seq.checked_add_signed(take_varint(input)?)?;
+            tombstone.timestamp = tombstone.timestamp.wrapping_add(take_varint(input)?);
+            findings.tombstones.push(tombstone);
+        }
+
+        let mut index = IndexFile::decode_within(input, 1).ok()?;
+        index.check().ok()?;
+        let listed = index.blocks.pop()?;
+        block.first = Mark { seq: listed.first_seq, timestamp: listed.first_time };
+        block.last = Mark { seq: listed.last_seq, timestamp: listed.last_time };
+        block.messages = index.messages;
+        block.bytes = listed.bytes;
+        block.deleted = listed.deleted;
+        block.ttls = listed.ttls;
+        block.schedules = listed.schedules;
+        block.last_checksum = index.last_checksum;
+
+        let is_possible = (1..=block.first.seq).contains(&block.file_first)
+            && (block.last.seq..=MAX_SEQUENCE).contains(&block.told)
+            && (block.bytes..=MAX_BLOCK_CONTENT).contains(&block.raw_len)
+            && !block.deleted.contains(block.first.seq)
+            && findings.tombstones.iter().all(|it| it.seq <= block.told)
+            && index.subjects.iter().all(|it| it.total > 0);
+        is_possible.then_some(Summary { file_len, block, findings, subjects: index.subjects })
+    }
+}
+
+/// The index of a stream that has only this block.
+fn index_of(block: &Block, subjects: IndexedSubjects) -> IndexFile {
+    let listed = IndexedBlock {
+        index: block.index,
+        bytes: block.bytes,
+        first_seq: block.first.seq,
+        first_time: block.first.timestamp,
+        last_seq: block.last.seq,
+        last_time: block.last.timestamp,
+        deleted: block.deleted.clone(),
+        ttls: block.ttls,
+        schedules: block.schedules,
+    };
+    IndexFile {
+        messages: block.messages,
+        bytes: block.bytes,
+        first_seq: block.first.seq,
+        first_time: block.first.timestamp,
+        last_seq: block.last.seq,
+        last_time: block.last.timestamp,
+        subjects,
+        blocks: vec![listed],
+        last_block: block.index,
+        last_checksum: block.last_checksum,
+    }
+}

@@ -1,0 +1,301 @@
+//! Recovery from the summaries of blocks.
+
+use super::*;
+use crate::disk::Fault;
+use crate::store::error::StoreResult;
+use crate::store::file::files::SUMMARY_SUFFIX;
+use crate::store::file::full_disk::Unchanged;
+use crate::store::file::record::NamedHash;
+
+const WITH_ID: &str = "NATS/1.0\r\nNats-Msg-Id: one\r\n\r\n";
+
+impl Rig {
+    /// Recovers two copies of the disk, one without its summaries, and compares the stores. Returns
+    /// the number of summaries.
+    pub(super) fn assert_same_without_summaries(&self, context: &str) -> usize {
+        let mut summaries = self.disk.file_paths();
+        summaries.retain(|path| path.to_string_lossy().ends_with(SUMMARY_SUFFIX));
+        let recover_without = |removed: &[PathBuf]| {
+            let mut copy = self.fork(1);
+            removed.iter().for_each(|path| copy.disk.remove_file(path).unwrap());
+            copy.open();
+            let blocks = Vec::from_iter(copy.store().blocks.iter().map(|it| {
+                (it.raw_len, it.written, it.file_first, it.told, it.sealed, it.is_without_ids)
+            }));
+            (blocks, copy.store().index_content(), copy.state(), copy.all(), copy.opened)
+        };
+        if !summaries.is_empty() {
+            assert_eq!(recover_without(&[]), recover_without(&summaries), "{context}");
+        }
+        summaries.len()
+    }
+
+    /// A closed store on a copy of the disk.
+    fn fork(&self, seed: u64) -> Rig {
+        let (config, encryption) = (self.config.clone(), self.encryption.clone());
+        Rig { disk: self.disk.fork(seed), config, encryption, store: None, opened: vec![], ..*self }
+    }
+
+    /// Syncs, and gives the store the time to sum up its blocks but not to write its index file.
+    fn sum_up(&mut self) {
+        self.store().sync().unwrap();
+        for _ in 0..self.store().blocks.len() {
+            self.tick_after(0.11);
+        }
+    }
+
+    fn bytes_read_by(&mut self, work: impl FnOnce(&mut Rig)) -> u64 {
+        let before = self.disk.bytes_read();
+        work(self);
+        self.disk.bytes_read() - before
+    }
+
+    fn any_file_has(&self, text: &str) -> bool {
+        let has = |path: &PathBuf| {
+            memchr::memmem::find(&self.disk.read(path).unwrap(), text.as_bytes()).is_some()
+        };
+        self.disk.file_paths().iter().any(has)
+    }
+
+    fn lost(&mut self) -> Vec<u64> {
+        self.state().lost.and_then(|lost| lost.messages).unwrap_or_default()
+    }
+
+    fn has_reported_a_loss(&self) -> bool {
+        self.opened.iter().any(|effect| matches!(effect, StoreEffect::Unreadable { .. }))
+    }
+}
+
+/// Stores 48 messages of 50 bytes, each on its own subject, and sums them up.
+fn fill(rig: &mut Rig) {
+    for number in 1..=48 {
+        rig.put(&format!("subject.{number:02}"), "ten bytes.");
+    }
+    rig.sum_up();
+    assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 9);
+}
+
+/// Nine blocks of five messages with their summaries, and a last one.
+fn filled() -> Rig {
+    let mut rig = Rig::small(250, |_| {});
+    fill(&mut rig);
+    rig
+}
+
+#[test]
+fn neither_a_start_nor_a_truncation_reads_the_closed_blocks() {
+    for max_bytes in [-1, 800_000] {
+        let check = |rig: &mut Rig| {
+            let mut random = TestRandom(1);
+            for _ in 0..250 {
+                let payload = Vec::from_iter((0..245).map(|_| format!("{:016x}", random.next())));
+                rig.put("foo", &payload.concat());
+            }
+            rig.sum_up();
+            let state = rig.state();
+
+            let read = rig.bytes_read_by(Rig::kill_after_sync);
+            assert!(read < state.bytes / 15, "{read} of {} bytes", state.bytes);
+            assert_eq!(rig.state(), state);
+
+            let now = rig.time();
+            let read = rig.bytes_read_by(|rig| rig.store().truncate(seq(247), now).unwrap());
+            assert!(read < state.bytes / 15, "{read} of {} bytes", state.bytes);
+            assert_eq!(rig.store().subjects_totals(b">").unwrap()[0].1, state.messages - 3);
+        };
+        Rig::each(8_000, |config| config.max_bytes = max_bytes, check);
+    }
+}
+
+#[test]
+fn a_block_is_summed_up_from_memory_once_its_sync_has_ended() {
+    let mut rig = filled();
+    rig.put_many("foo", 4);
+    rig.tick_after(0.2);
+    let job = rig.store().start_sync().unwrap().unwrap();
+    rig.tick_after(0.2);
+    assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 9);
+
+    job.run().unwrap();
+    rig.store().end_sync().unwrap();
+    assert_eq!(rig.store().next_deadline(), Some(rig.time()));
+    assert_eq!(rig.bytes_read_by(|rig| rig.tick_after(0.0)), 0);
+    assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 10);
+}
+
+#[test]
+fn blocks_of_another_server_are_summed_up_slowly_once_the_stream_changes() {
+    let mut rig = filled();
+    for name in rig.files(".fss") {
+        rig.disk.remove_file(&rig.file(&name)).unwrap();
+    }
+    rig.reopen();
+    assert_eq!(rig.bytes_read_by(Rig::sum_up), 0);
+
+    rig.put("foo", "x");
+    (0..3).for_each(|_| rig.tick_after(0.01));
+    assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 1);
+    rig.sum_up();
+    assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 9);
+}
+
+#[test]
+fn no_crash_in_a_change_of_blocks_leaves_a_false_summary() {
+    type Change = fn(&mut FileStore, Timestamp) -> StoreResult<()>;
+    let changes: [(&str, Change); 6] = [
+        ("erase", |store, _| store.erase(seq(7), &mut TestRandom(1)).map(drop)),
+        ("erase in place", |store, _| store.erase_records(&[7].into(), &mut Unchanged).map(drop)),
+        ("compact", |store, _| store.compact(seq(15)).map(drop)),
+        ("truncate", |store, now| store.truncate(seq(38), now)),
+        ("reset", |store, now| store.compact(seq(11)).and_then(|_| store.truncate(seq(0), now))),
+        ("purge on a full disk", |store, _| store.purge_first_blocks()),
+    ];
+    let origin = filled();
+    for (name, change) in changes {
+        for attempt in 0.. {
+            let mut rig = origin.fork(attempt);
+            rig.open();
+            rig.disk.set_fault(rig.disk.calls() + attempt / 3, Fault::Crash);
+            let now = rig.time();
+            let is_done = change(rig.store(), now).is_ok() && rig.store().sync().is_ok();
+            rig.close_roughly();
+            rig.disk.power_loss();
+            rig.assert_same_without_summaries(&format!("{name}, attempt {attempt}"));
+            if is_done {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_summary_that_is_damaged_or_of_other_content_is_not_used() {
+    let origin = filled();
+    let (summary, block) = (origin.read_file("2.summary.fss"), origin.read_file("2.blk"));
+    let mut other = Rig::small(250, |_| {});
+    other.put_many("other.subject", 11);
+    assert_eq!(other.read_file("2.blk").len(), block.len());
+
+    let mut flipped = summary.clone();
+    flipped[summary.len() / 2] ^= 1;
+    for (name, content) in [
+        ("2.summary.fss", flipped),
+        ("2.summary.fss", Vec::new()),
+        ("2.summary.fss", origin.read_file("3.summary.fss")),
+        ("2.blk", block[50..].to_vec()),
+        ("2.blk", other.read_file("2.blk")),
+    ] {
+        let mut rig = origin.fork(1);
+        rig.write_file(name, &content);
+        rig.assert_same_without_summaries(name);
+        rig.open();
+        assert!(!rig.disk.exists(&rig.file("2.summary.fss")));
+    }
+}
+
+#[test]
+fn no_forged_summary_breaks_the_invariants_of_a_store() {
+    let origin = filled();
+    let summary = origin.read_file("2.summary.fss");
+    for at in 0..summary.len() - 8 {
+        for byte in [0, 0x7f, 0xff] {
+            let mut forged = summary[..summary.len() - 8].to_vec();
+            forged[at] = byte;
+            forged.extend(NamedHash::for_block("S", 2).sum(&forged));
+            let mut rig = origin.fork(1);
+            rig.write_file("2.summary.fss", &forged);
+            rig.open();
+            assert_eq!(rig.sequences().len(), 48, "byte {at} is {byte}");
+        }
+    }
+}
+
+#[test]
+fn summaries_show_no_erased_or_encrypted_subject_and_go_with_their_blocks() {
+    let check = |rig: &mut Rig| {
+        fill(rig);
+        assert_eq!(rig.any_file_has("subject.07"), rig.encryption.is_none());
+        rig.store().erase(seq(7), &mut TestRandom(1)).unwrap();
+        assert!(!rig.any_file_has("subject.07"));
+        rig.sum_up();
+        assert!(!rig.any_file_has("subject.07"));
+        assert_eq!(rig.assert_same_without_summaries("erased"), 9);
+
+        rig.store().compact(seq(41)).unwrap();
+        rig.store().sync().unwrap();
+        assert_eq!(rig.files(SUMMARY_SUFFIX), ["9.summary.fss"]);
+    };
+    Rig::each(250, |_| {}, check);
+}
+
+/// The loaded block once kept the record, and the next erasure wrote it to the file again.
+#[test]
+fn a_message_that_a_full_disk_had_erased_in_place_stays_away() {
+    for erases_another in [false, true] {
+        let mut rig = filled();
+        rig.disk.fill_up();
+        rig.remove(7);
+        rig.store().sync().unwrap();
+        rig.disk.set_capacity(None);
+        if erases_another {
+            rig.store().erase(seq(8), &mut TestRandom(1)).unwrap();
+        }
+        rig.sum_up();
+        rig.kill_after_sync();
+        assert_eq!(rig.shape().0, 47 - u64::from(erases_another));
+    }
+}
+
+#[test]
+fn damage_behind_a_summary_is_found_by_a_read_and_stays_known() {
+    let mut rig = filled();
+    rig.remove(17);
+    for name in ["2.blk", "4.blk"] {
+        assert!(rig.disk.flip_bit(&rig.file(name), 85, 0));
+    }
+    rig.kill_after_sync();
+    assert!(rig.lost().is_empty() && !rig.has_reported_a_loss(), "{:?}", rig.opened);
+
+    assert_eq!((rig.sequences().len(), rig.lost()), (46, vec![7]));
+    rig.sum_up();
+    rig.kill_after_sync();
+    assert_eq!((rig.shape().0, rig.lost()), (46, vec![7]));
+}
+
+#[test]
+fn a_summary_without_its_block_is_a_loss() {
+    let check = |origin: &mut Rig| {
+        fill(origin);
+        origin.remove(7);
+        origin.store().sync().unwrap();
+        for (names, lost, last) in [
+            (vec!["1.blk"], vec![1, 2, 3, 4, 5], 48),
+            (vec!["2.blk"], vec![6, 8, 9, 10], 48),
+            (vec!["9.blk", "10.blk"], vec![41, 42, 43, 44, 45], 45),
+        ] {
+            let mut rig = origin.fork(1);
+            names.iter().for_each(|name| rig.disk.remove_file(&rig.file(name)).unwrap());
+            rig.open();
+            assert!(rig.has_reported_a_loss());
+            assert_eq!((rig.lost(), rig.shape().2), (lost, last));
+        }
+    };
+    Rig::each(250, |_| {}, check);
+}
+
+#[test]
+fn only_blocks_with_ids_are_named_for_the_duplicate_window() {
+    let mut rig = filled();
+    assert_eq!(rig.put_with("foo", WITH_ID, "x"), 49);
+    rig.put_many("foo", 20);
+    rig.sum_up();
+    for restart in [Rig::kill_after_sync, Rig::reopen] {
+        restart(&mut rig);
+        assert_eq!(rig.store().next_span_with_ids(seq(1)), Some((seq(46), seq(49))));
+    }
+
+    rig.lose_index();
+    assert_eq!(rig.store().next_span_with_ids(seq(50)), None);
+    rig.put_with("foo", WITH_ID, "x");
+    assert_eq!(rig.store().next_span_with_ids(seq(50)), Some((seq(68), seq(70))));
+}
