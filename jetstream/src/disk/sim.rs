@@ -605,6 +605,16 @@ impl SimDisk {
         matches!(state.names.get(path), Some(Node::File(it)) if !state.inodes[*it].pending.is_empty())
     }
 
+    /// The bytes that were written to the existing files since their last syncs.
+    pub fn unsynced_bytes(&self) -> usize {
+        let state = locked(&self.state);
+        let changes = state.names.values().flat_map(|node| match node {
+            Node::File(inode) => state.inodes[*inode].pending.as_slice(),
+            Node::Dir => &[],
+        });
+        changes.map(|it| if let Pending::Write { data, .. } = it { data.len() } else { 0 }).sum()
+    }
+
     /// Flips one bit of a file, in both the visible and the durable content. Returns false if the
     /// file has no such byte.
     pub fn flip_bit(&self, path: &Path, offset: usize, bit: u8) -> bool {

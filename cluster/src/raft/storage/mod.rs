@@ -120,6 +120,8 @@ fn encryption(keys: Option<&Keys>, group: &str) -> Option<EncryptionConfig> {
 #[derive(Debug, Default)]
 struct Unsynced {
     operations: u64,
+    /// See [`GroupLog::sync_next_job`].
+    must_sync: bool,
 }
 
 impl Unsynced {
@@ -130,7 +132,7 @@ impl Unsynced {
                 self.operations += record.entry.entries.len() as u64;
             }
         }
-        self.operations <= MAX_UNSYNCED_OPERATIONS
+        !self.must_sync && self.operations <= MAX_UNSYNCED_OPERATIONS
     }
 }
 
@@ -188,6 +190,11 @@ impl GroupLog {
             self.settle_at = self.settle_at.map(|due| due.min(now));
         }
         before != interval
+    }
+
+    /// Has the next job that could leave its entries unsynced sync them, despite the interval.
+    pub fn sync_next_job(&mut self) {
+        self.unsynced.must_sync = self.sync_interval.is_some();
     }
 
     /// Queues a write for the next job. Writes run in order.

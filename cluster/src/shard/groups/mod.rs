@@ -862,6 +862,10 @@ impl Groups {
             }
         }
         let has_work = !writes.is_empty() || !reads.is_empty();
+        if !writes.is_empty() && group.raft.is_catching_up() {
+            // The leader's whole log arrives at once, and must not reach the disk in one burst.
+            group.log.sync_next_job();
+        }
         for write in writes {
             group.unwritten_bytes += group.unapplied.record(&write);
             group.log.write(write);

@@ -1,5 +1,6 @@
 //! Syncs what catch-ups have stored while they go on. Left to the operating system, it would reach
-//! the disk in one burst, and the syncs that clients wait for would queue behind it.
+//! the disk in one burst, and the syncs that clients wait for would queue behind it. The entries
+//! of the log that a replica applies before it is current count as part of its catch-up.
 //!
 //! Invariant: no catch-up of a server stores more while [`STOP_BYTES`] are unsynced.
 
@@ -143,5 +144,29 @@ mod tests {
 
         cluster.converge();
         assert_eq!(stored(&mut cluster), (120, 0));
+    }
+
+    /// What came through the log once stayed unsynced in the store, and with an interval in the log.
+    #[test]
+    fn a_refill_from_the_log_has_at_most_16_mib_unsynced() {
+        let mut cluster =
+            TestCluster::with_stream(json!({ "metadata": { "sync_interval": "2m" } }));
+        let follower = cluster.followers("S")[0];
+        cluster.stop(follower);
+        // Entries of this size are not compressed.
+        let body = "x".repeat(8_000);
+        for _ in 0..24 {
+            cluster.send_all(&[("s.a", "", body.as_str()); 100]);
+        }
+
+        let disk = cluster.disk(follower).clone();
+        let before = disk.bytes_written();
+        cluster.start(follower);
+        cluster.run_until(|_| {
+            assert!(disk.unsynced_bytes() <= 16 << 20, "{} are unsynced", disk.unsynced_bytes());
+            disk.bytes_written() - before > 36 << 20
+        });
+        cluster.converge();
+        assert!(disk.unsynced_bytes() <= 4 << 20, "{} stay unsynced", disk.unsynced_bytes());
     }
 }

@@ -13,6 +13,7 @@ use crate::raft::types::{Entry, EntryKind, Index, Record};
 use crate::raft::{State, Time};
 use crate::shard::api::request::audit_logged;
 use crate::shard::replica::digests::ReplicaDigest;
+use crate::shard::replica::write_back;
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::{Purged, Response, Success};
@@ -31,6 +32,9 @@ use std::time::Duration;
 /// A new leader acknowledges messages of its predecessor up to this age: older ones have no
 /// publisher waiting.
 const REPLY_WITHIN: Duration = Duration::from_secs(10);
+
+/// A replica that refills from the log looks at what is unsynced after so many bytes of a record.
+const MAX_REFILLED_BYTES: usize = 256 << 10;
 
 /// A stream replica's progress in applying its log.
 #[derive(Default)]
@@ -81,6 +85,11 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    /// Whether a record is one that the replica has missed, and has received since its start.
+    pub(super) fn is_refilled_by(&self, record: &Record) -> bool {
+        self.current_at.is_none() && record.entry.position().index > self.replayed_through
+    }
+
     /// Whether all entries that the group has handed over are applied.
     pub(super) fn is_idle(&self) -> bool {
         self.snapshot.is_none() && self.unfinished.is_none() && self.catch_up.is_none()
@@ -245,18 +254,29 @@ impl StreamReplica {
             _ if record.entry.position().index <= self.progress.led_through => Role::Successor,
             _ => Role::Follower,
         };
+
+        let refills = matches!(role, Role::Follower) && self.progress.is_refilled_by(record);
+        let mut message_bytes = 0;
         let next = (from..).zip(entries).find_map(|(at, entry)| {
-            if is_over_after(at - from, cx.out) {
+            if refills && write_back::is_behind(cx.shards.shared()) {
+                return Some(at);
+            }
+            if is_over_after(at - from, cx.out) || (refills && message_bytes >= MAX_REFILLED_BYTES)
+            {
                 cx.work.cut.insert(self.id);
                 return Some(at);
             }
-            match self.apply_entry(entry, role, cx) {
+            match self.apply_entry(entry, role, &mut message_bytes, cx) {
                 Step::Done => None,
                 Step::Began => Some(at + 1),
                 Step::Stalled => Some(at),
             }
         });
         cx.with_stream(stream, StreamEntry::end_applying);
+        if let Some(filled) = cx.engine.stream(stream).filter(|_| refills && message_bytes > 0) {
+            write_back::record(stream, filled.last_sequence(), message_bytes, cx);
+        }
+
         let applied = entries.iter().take(next.map_or(usize::MAX, |next| next - from));
         self.progress.bytes += applied.map(|entry| entry.data.len()).sum::<usize>();
         if let Some(next) = next {
@@ -266,7 +286,14 @@ impl StreamReplica {
         next.is_none()
     }
 
-    fn apply_entry(&mut self, entry: &Entry, role: Role, cx: &mut ClusterContext<'_>) -> Step {
+    /// Applies one entry, and adds the uncompressed size of its message to `message_bytes`.
+    fn apply_entry(
+        &mut self,
+        entry: &Entry,
+        role: Role,
+        message_bytes: &mut usize,
+        cx: &mut ClusterContext<'_>,
+    ) -> Step {
         if self.awaits_tail(cx) {
             return Step::Stalled;
         }
@@ -289,10 +316,11 @@ impl StreamReplica {
             Role::Follower => false,
         };
         let op = StreamOp::decode(&entry.data);
-        if let Ok(StreamOp::Message(message) | StreamOp::Batched(_, message)) = &op
-            && awaits_blocks(self.stream, message, cx)
-        {
-            return Step::Stalled;
+        if let Ok(StreamOp::Message(message) | StreamOp::Batched(_, message)) = &op {
+            if awaits_blocks(self.stream, message, cx) {
+                return Step::Stalled;
+            }
+            *message_bytes += entry.data.len().max(message.header.len() + message.payload.len());
         }
         let Some(replica) = cx.engine.replica(self.stream) else { return Step::Done };
         let applied = match op {

@@ -259,8 +259,12 @@ impl StreamReplica {
 
     /// Whether the replica's catch-up must wait until more of what was fetched is synced.
     pub(in crate::shard::replica) fn awaits_write_back(&self, shared: &Shared) -> bool {
-        self.progress.catch_up.as_ref().is_some_and(|it| it.repair.is_none())
-            && write_back::is_behind(shared)
+        let progress = &self.progress;
+        let refills = match &progress.catch_up {
+            Some(catch_up) => catch_up.repair.is_none(),
+            None => progress.unfinished.as_ref().is_some_and(|(it, _)| progress.is_refilled_by(it)),
+        };
+        refills && write_back::is_behind(shared)
     }
 
     /// Stores a bounded batch of the messages that a replica has received.
