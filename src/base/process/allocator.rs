@@ -35,7 +35,10 @@ pub struct Heap {
 impl Heap {
     /// Asks the allocator. `None` where it does not tell.
     pub fn read() -> Option<Heap> {
-        IS_GLOBAL.load(Ordering::Relaxed).then(imp::read).flatten()
+        if !IS_GLOBAL.load(Ordering::Relaxed) {
+            return None;
+        }
+        imp::read()
     }
 
     /// Obtained, but not in use.
@@ -91,9 +94,9 @@ mod imp {
 mod imp {
     pub use std::alloc::System as Allocator;
 
-    pub fn restart_threads() {}
+    pub(super) fn restart_threads() {}
 
-    pub fn read() -> Option<super::Heap> {
+    pub(super) fn read() -> Option<super::Heap> {
         None
     }
 }

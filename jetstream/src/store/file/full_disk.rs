@@ -31,6 +31,8 @@ const AMPLE_ROOM: u64 = 64 << 20;
 /// checked again.
 const UNASKED_BYTES: u64 = 1 << 20;
 const UNASKED_NANOS: i64 = 1_000_000_000;
+/// With less free space, a new block may find no room for its first record.
+const ROOM_FOR_NEW_BLOCK: u64 = 64 << 10;
 /// Room that is kept behind each message for tombstones.
 const FOR_TOMBSTONES: u64 = 4 << 10;
 /// The same for compressed stores, even with ample space: compressed records cannot be erased in
@@ -333,6 +335,8 @@ impl FileStore {
         if places.is_empty() {
             return Ok(true);
         }
+        self.discard_summaries(&[block.index])?;
+        let block = &self.blocks[position];
         let mut content = content.to_vec();
         let erased = (|| {
             let file = self.disk.open(&path, OpenMode::ReadWrite)?;
@@ -357,6 +361,8 @@ impl FileStore {
             return Err(self.fail(disk_error("write", &path, &error)));
         }
         let block = &mut self.blocks[position];
+        // A rewrite or a summary of the loaded bytes would bring the messages back.
+        block.unload();
         if block.pending() == 0 {
             // The last record may have changed.
             block.last_checksum = trailing_checksum(&content).unwrap_or_default();
@@ -384,11 +390,31 @@ impl FileStore {
         // Also those of blocks that were dropped before and not unlinked yet.
         let first = self.blocks[0].index;
         let gone = self.block_numbers()?.into_iter().filter(|index| *index < first);
-        let files: Vec<PathBuf> =
-            gone.flat_map(|index| [self.paths.block(index), self.paths.block_key(index)]).collect();
+        let files: Vec<PathBuf> = gone.flat_map(|index| self.paths.files_of(index)).collect();
         self.syncs.forget_dropped();
         self.unlink(files)?;
         self.sync_names()?;
+        self.cut_first_block()
+    }
+
+    /// Cuts the only block of an empty store down to a tombstone, if the disk is full. That block
+    /// could not go otherwise: it records the last sequence, and a new one finds no room to do so.
+    pub(super) fn shrink_if_empty_and_full(&mut self) -> StoreResult<()> {
+        let is_full = |free| free < ROOM_FOR_NEW_BLOCK;
+        if self.totals.messages > 0 || !self.disk.free_bytes(&self.paths.dir).is_some_and(is_full) {
+            return Ok(());
+        }
+
+        // The cut forgets all tombstones, so the files of earlier blocks must be gone for good.
+        self.unlink_unneeded()?;
+        self.sync_now()?;
+        if self.blocks.len() != 1 {
+            return Ok(());
+        }
+
+        self.drop_index_file()?;
+        self.sync_names()?;
+        self.cache.forget_windows_of(self.blocks[0].index);
         self.cut_first_block()
     }
 
@@ -404,6 +430,7 @@ impl FileStore {
     /// possible in place.
     fn cut_first_block(&mut self) -> StoreResult<()> {
         let last = Mark { seq: self.syncs.durable(), timestamp: self.totals.last.timestamp };
+        self.discard_summaries(&[self.blocks[0].index])?;
         let block = &mut self.blocks[0];
         if block.key.is_some() {
             // Reusing the keystream for different bytes would reveal both.
