@@ -407,7 +407,7 @@ impl FileStore {
 
         // The cut forgets all tombstones, so the files of earlier blocks must be gone for good.
         self.unlink_unneeded()?;
-        self.sync_now()?;
+        self.sync_with_sources()?;
         if self.blocks.len() != 1 {
             return Ok(());
         }
@@ -415,7 +415,15 @@ impl FileStore {
         self.drop_index_file()?;
         self.sync_names()?;
         self.cache.forget_windows_of(self.blocks[0].index);
-        self.cut_first_block()
+        self.cut_first_block()?;
+
+        // The removed messages held the positions in sources, which may only now find room.
+        self.sync_with_sources()
+    }
+
+    fn sync_with_sources(&mut self) -> StoreResult<()> {
+        self.sources_unsaved = true;
+        self.sync_now().map(drop)
     }
 
     /// Whether the file of a block proves that the last durable sequence was given out.
@@ -442,6 +450,7 @@ impl FileStore {
             Ok(Some(len)) => {
                 block.file = None;
                 block.loaded = None;
+                block.marks.clear();
                 block.raw_len = len;
                 block.written = len;
                 Ok(())
@@ -477,7 +486,7 @@ impl FileStore {
 
 /// Writes a tombstone over the first records of a block's file, and cuts off the rest once that is
 /// durable. Returns the new length, or `None` when the file cannot be cut like this: it is
-/// compressed, or one of its first records holds the last sequence.
+/// compressed, or only its first records hold the last sequence.
 fn cut_to_tombstone(
     disk: &dyn Disk,
     path: &Path,
@@ -491,12 +500,16 @@ fn cut_to_tombstone(
     let Some(front) = tombstone_over(&content.data, hash, last) else { return Ok(None) };
     let file = disk.open(path, OpenMode::ReadWrite)?;
     if !front.is_empty() {
+        // The later record that preserves the last sequence must be durable.
+        file.sync_data()?;
         file.write_at(&front, 0)?;
         file.sync_data()?;
     }
-    file.set_len(front.len() as u64)?;
+
+    let len = front.len().min(EMPTY_RECORD_LEN) as u64;
+    file.set_len(len)?;
     file.sync_data()?;
-    Ok(Some(front.len() as u64))
+    Ok(Some(len))
 }
 
 /// A tombstone and an erased filler record that together exactly cover the first few records.
@@ -505,14 +518,19 @@ fn tombstone_over(content: &[u8], hash: &NamedHash, last: Mark) -> Option<Vec<u8
     if last.seq == 0 {
         return Some(front);
     }
+
     let mut room = 0;
+    let mut covers_last = false;
     while room < 2 * EMPTY_RECORD_LEN {
         let record = Record::read(content.get(room..)?, hash).ok()?;
-        if record.seq >= last.seq {
-            return None;
-        }
+        covers_last |= record.seq >= last.seq;
         room += record.len;
     }
+    // The overwritten records may be torn, so a later one must preserve the last sequence.
+    if covers_last && highest(content.get(room..)?, hash) < last.seq {
+        return None;
+    }
+
     NewRecord::tombstone(last.seq, last.timestamp).encode(&mut front, hash)?;
     let filler = front.len();
     front.resize(room, 0);

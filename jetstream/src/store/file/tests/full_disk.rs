@@ -77,12 +77,12 @@ fn purge_of_a_full_disk_cut_short_never_goes_back_behind_the_last_sequence() {
     }
 }
 
-/// Leaves one large block in which all five messages are removed.
-fn empty_a_large_block(rig: &mut Rig) {
+/// Leaves one large block in which all messages are removed.
+pub(super) fn empty_a_large_block(rig: &mut Rig, header: &str, messages: u64) {
     rig.block_size = 1 << 20;
     rig.reopen();
-    for _ in 0..5 {
-        let sequence = rig.put("foo", &"x".repeat(20_000));
+    for _ in 0..messages {
+        let sequence = rig.put_with("foo", header, &"x".repeat(70_000));
         assert!(rig.remove(sequence));
     }
     rig.store().sync().unwrap();
@@ -91,28 +91,32 @@ fn empty_a_large_block(rig: &mut Rig) {
 
 #[test]
 fn emptied_store_frees_its_last_block_on_a_full_disk() {
-    let mut rig = Rig::new();
-    empty_a_large_block(&mut rig);
-    rig.disk.fill_up();
-    rig.tick_after(10.0);
+    for messages in [1, 3] {
+        let mut rig = Rig::new();
+        empty_a_large_block(&mut rig, "", messages);
+        rig.disk.fill_up();
+        rig.tick_after(10.0);
 
-    assert_eq!(rig.put("foo", &"x".repeat(20_000)), 6);
-    rig.kill_after_sync();
-    assert_eq!(rig.sequences(), [6]);
+        assert_eq!(rig.put("foo", &"x".repeat(20_000)), messages + 1);
+        rig.kill_after_sync();
+        assert_eq!(rig.sequences(), [messages + 1]);
+    }
 }
 
 #[test]
 fn freeing_the_last_block_cut_short_keeps_the_last_sequence_and_revives_nothing() {
-    crash_everywhere(
-        empty_a_large_block,
-        |rig| {
-            rig.disk.fill_up();
-            let now = rig.time();
-            rig.store().run_maintenance(now)?;
-            rig.store().sync().map(drop)
-        },
-        |rig, context| assert_eq!(rig.shape(), (0, 6, 5), "{context}"),
-    );
+    for messages in [1, 3] {
+        crash_everywhere(
+            |rig| empty_a_large_block(rig, "", messages),
+            |rig| {
+                rig.disk.fill_up();
+                let now = rig.time();
+                rig.store().run_maintenance(now)?;
+                rig.store().sync().map(drop)
+            },
+            |rig, context| assert_eq!(rig.shape(), (0, messages + 1, messages), "{context}"),
+        );
+    }
 }
 
 #[test]

@@ -39,6 +39,20 @@ fn an_added_source_has_its_position_before_the_configuration_names_it() {
 }
 
 #[test]
+fn freeing_the_last_block_on_a_full_disk_keeps_the_positions() {
+    let mut rig = Rig::new();
+    configure(&mut rig, &["A"]).unwrap();
+    let header = "NATS/1.0\r\nNats-Stream-Source: A 7 > > a\r\n\r\n";
+    super::full_disk::empty_a_large_block(&mut rig, header, 2);
+    rig.disk.fill_up();
+    rig.tick_after(10.0);
+
+    rig.close_roughly();
+    rig.open();
+    assert_eq!(position(&mut rig, "A"), Some(7));
+}
+
+#[test]
 fn a_purge_keeps_the_positions() {
     crash_everywhere(
         |rig| {
