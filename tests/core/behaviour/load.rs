@@ -98,8 +98,10 @@ fn a_publisher_that_is_faster_than_its_readers_fills_no_memory() {
     for _ in 0..4 {
         publisher.send(format!("PUB foo 1000\r\n{payload}\r\n").repeat(BURST));
         publisher.expect_nothing();
-        let growth = server.resident_bytes().saturating_sub(before);
-        assert!(growth < 40 * MIB, "{growth}");
+        // The allocator gives back the memory of earlier bursts only some seconds later.
+        support::wait_until("memory follows the backlog", || {
+            (server.resident_bytes() < before + 40 * MIB).then_some(())
+        });
 
         let expected = format!("MSG foo 1 1000\r\n{payload}\r\n").repeat(BURST);
         assert!(sub.bytes(expected.len()) == expected.as_bytes());
