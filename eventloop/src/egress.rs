@@ -970,7 +970,7 @@ impl Egress {
 fn queue(chunks: &mut VecDeque<Chunk>, staged: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {
     for chunk in staged.drain(..) {
         let Chunk::Owned(buffer) = chunk else {
-            push_chunk(chunks, chunk);
+            chunks.push_back(chunk);
             continue;
         };
         let (len, capacity) = (buffer.len(), buffer.capacity());
@@ -982,24 +982,12 @@ fn queue(chunks: &mut VecDeque<Chunk>, staged: &mut Staged, recycle: &mut dyn Fn
         } else if len <= COPIED_BYTES && capacity >= 2 * len.max(QUEUED_BYTES) {
             let mut own = Vec::with_capacity(len.max(QUEUED_BYTES));
             own.extend_from_slice(&buffer);
-            push_chunk(chunks, Chunk::Owned(own));
+            chunks.push_back(Chunk::Owned(own));
             recycle(buffer);
         } else {
-            push_chunk(chunks, Chunk::Owned(buffer));
+            chunks.push_back(Chunk::Owned(buffer));
         }
     }
-}
-
-/// Appends a chunk. In a long queue, the buffer before it gives up its spare capacity, which
-/// `max_pending` does not count. A short queue soon returns its buffers to the pool as they are.
-fn push_chunk(chunks: &mut VecDeque<Chunk>, chunk: Chunk) {
-    if chunks.len() > MAX_SLICES
-        && let Some(Chunk::Owned(last)) = chunks.back_mut()
-        && last.capacity() - last.len() > QUEUED_BYTES
-    {
-        last.shrink_to_fit();
-    }
-    chunks.push_back(chunk);
 }
 
 fn recycle_all(staged: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {

@@ -323,28 +323,6 @@ fn small_messages_that_wait_are_put_together() {
 }
 
 #[test]
-fn a_long_queue_takes_little_more_memory_than_its_bytes() {
-    const CHUNKS: usize = 1_000;
-    const BYTES: usize = 17_000;
-    let (egress, mut peer) = egress(LIMITS);
-    let total = fill(&egress, 0) + CHUNKS * BYTES;
-    for _ in 0..CHUNKS {
-        let mut buffer = Vec::with_capacity(32 * 1024);
-        buffer.resize(BYTES, b'x');
-        assert!(matches!(give(&egress, buffer, 0), HandOver::Pending(_)));
-    }
-
-    let reader = std::thread::spawn(move || peer.read_exact(&mut vec![0; total]).unwrap());
-    let mut capacity = 0;
-    while egress.pending_bytes() > 0 {
-        egress.flush(0, &mut |buffer| capacity += buffer.capacity());
-        std::thread::yield_now();
-    }
-    reader.join().unwrap();
-    assert!((CHUNKS * BYTES..CHUNKS * BYTES * 9 / 8).contains(&capacity), "{capacity}");
-}
-
-#[test]
 fn output_of_others_waits_behind_a_fence_for_what_the_owner_puts_first() {
     let (egress, mut peer) = egress(LIMITS);
     egress.raise_fence();
