@@ -18,6 +18,9 @@ const PATIENCE: u64 = 6;
 const MIN_RATE: u64 = 4_000;
 /// A peer that sends PINGs in so many intervals in a row has a watchdog too.
 const STEADY_PINGS: u8 = 3;
+/// The most checks that output adds to the wait of a route whose peer has a watchdog. That peer
+/// sends PINGs while any of the output arrives, and counts as reachable until the route is closed.
+const MAX_ROUTE_ALLOWANCE: u64 = 2;
 /// A PING and a PONG. They are no traffic, or probes would cause each other.
 const IDLE_BYTES: u64 = 12;
 
@@ -48,7 +51,7 @@ struct Probe {
 /// Watches one link; see the module.
 #[derive(Clone, Debug, Default)]
 pub struct Watchdog {
-    probes_when_idle: bool,
+    is_route: bool,
     last: Traffic,
     /// There is output that no probe has followed yet.
     has_output: bool,
@@ -64,10 +67,10 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// Creates a watchdog. Unless it `probes_when_idle`, an idle link costs no traffic.
+    /// Creates a watchdog. Only a route is probed while it is idle.
     #[must_use]
-    pub fn new(probes_when_idle: bool) -> Watchdog {
-        Watchdog { probes_when_idle, ..Watchdog::default() }
+    pub fn new(is_route: bool) -> Watchdog {
+        Watchdog { is_route, ..Watchdog::default() }
     }
 
     /// Decides what the link must do after another [`INTERVAL`].
@@ -78,16 +81,21 @@ impl Watchdog {
         if self.ping_run < STEADY_PINGS {
             self.ping_run = if was_pinged { self.ping_run + 1 } else { 0 };
         }
-        let expected_rate = if self.ping_run == STEADY_PINGS { self.rate / 2 } else { 0 };
+        let peer_has_watchdog = self.ping_run == STEADY_PINGS;
+        let expected_rate = if peer_has_watchdog { self.rate / 2 } else { 0 };
 
         if let Some(probe) = &mut self.probe {
             probe.age += 1;
             probe.silence = if traffic.has_input { 0 } else { probe.silence + 1 };
             let ahead = probe.sent_bytes.saturating_sub(self.confirmed_bytes);
-            if probe.silence >= PATIENCE + ahead / expected_rate.max(MIN_RATE) {
+            let mut allowance = ahead / expected_rate.max(MIN_RATE);
+            if peer_has_watchdog && self.is_route {
+                allowance = allowance.min(MAX_ROUTE_ALLOWANCE);
+            }
+            if probe.silence >= PATIENCE + allowance {
                 return Beat::Stale;
             }
-        } else if std::mem::take(&mut self.has_output) || self.probes_when_idle {
+        } else if std::mem::take(&mut self.has_output) || self.is_route {
             let Traffic { sent_bytes, unanswered: pongs_ahead, .. } = traffic;
             self.probe = Some(Probe { sent_bytes, pongs_ahead, age: 0, silence: 0 });
             return Beat::Ping;
@@ -143,6 +151,19 @@ mod tests {
             busy.check(sent(900_000));
         }
         assert_eq!(checks_until_stale(busy, sent(1_800_000)), Some(9));
+    }
+
+    /// A burst kept one connection of a dead route open for 26 s, and the watchers behind it.
+    #[test]
+    fn a_burst_hardly_prolongs_the_wait_of_a_route_whose_peer_has_a_watchdog() {
+        let mut route = Watchdog::new(true);
+        assert_eq!(checks_until_stale(route.clone(), sent(900_000)), Some(232), "a Go server");
+        for _ in 0..STEADY_PINGS {
+            route.ping();
+            route.check(sent(0));
+            route.pong();
+        }
+        assert_eq!(checks_until_stale(route, sent(900_000)), Some(9));
     }
 
     #[test]
