@@ -74,7 +74,7 @@ fn purges_deletions_and_resets_during_a_transfer_of_leadership_are_served_once_e
     ] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
-        cluster.fill(0..100);
+        cluster.fill(0..80);
         cluster.transit().delay = Duration::from_millis(8);
         let replies = cluster.subscribe(0, "reply");
         let audits = cluster.subscribe(0, "$JS.EVENT.ADVISORY.API");

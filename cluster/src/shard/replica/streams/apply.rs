@@ -8,7 +8,7 @@
 
 use super::StreamReplica;
 use super::catchup::CatchUp;
-use crate::entries::stream::{ClientRequest, Marker, Purge, StreamOp};
+use crate::entries::stream::{ClientRequest, Delete, Marker, Purge, StreamOp};
 use crate::raft::types::{Entry, EntryKind, Index, Record};
 use crate::raft::{State, Time};
 use crate::shard::api::request::audit_logged;
@@ -315,7 +315,16 @@ impl StreamReplica {
             Role::Successor => now.saturating_since(message.timestamp) < REPLY_WITHIN,
             Role::Follower => false,
         };
-        let op = StreamOp::decode(&entry.data);
+        let mut op = StreamOp::decode(&entry.data);
+        // Who replies is decided now: the leader may have changed when the store's job ends.
+        if role == Role::Follower
+            && let Ok(
+                StreamOp::Delete(Delete { requested, .. })
+                | StreamOp::Purge(Purge { requested, .. }),
+            ) = &mut op
+        {
+            requested.reply.clear();
+        }
         if let Ok(StreamOp::Message(message) | StreamOp::Batched(_, message)) = &op {
             if awaits_blocks(self.stream, message, cx) {
                 return Step::Stalled;
@@ -342,7 +351,7 @@ impl StreamReplica {
                 let call = StreamCall::MessageDelete;
                 match removed.unwrap_or(Poll::Ready(Ok(Err(ErrorKind::StreamNotFound.into())))) {
                     Poll::Ready(removed) => {
-                        removed.map(|it| self.reply(call, &delete.requested, it, cx))
+                        removed.map(|it| Self::reply(call, &delete.requested, it, cx))
                     }
                     Poll::Pending => {
                         self.progress.job = Some(StoreJob::Removal(call, delete.requested));
@@ -449,7 +458,7 @@ impl StreamReplica {
         match cx.with_stream(self.stream, |it, cx| it.purge_committed(request, cx)) {
             Some(Poll::Ready(Ok(purged))) => {
                 cx.with_stream(self.stream, StreamEntry::end_applying);
-                self.reply(StreamCall::Purge, &purge.requested, purged, cx);
+                Self::reply(StreamCall::Purge, &purge.requested, purged, cx);
             }
             Some(Poll::Ready(Err(why))) => return self.not_applied(why, cx),
             Some(Poll::Pending) | None => {
@@ -468,7 +477,7 @@ impl StreamReplica {
     ) {
         match (self.progress.job.take(), event) {
             (Some(StoreJob::Removal(call, requested)), ShardEvent::Removed(_, Ok(removed))) => {
-                self.reply(call, &requested, removed, cx)
+                Self::reply(call, &requested, removed, cx)
             }
             (Some(StoreJob::Removal(..)), ShardEvent::Removed(_, Err(why))) => {
                 if let Some((_, next)) = &mut self.progress.unfinished {
@@ -484,15 +493,14 @@ impl StreamReplica {
         }
     }
 
-    /// Has the leader reply to the client that asked for a purge or a deletion, if there is one.
+    /// Replies to the client that asked for a purge or a deletion, if there is one.
     fn reply(
-        &self,
         call: StreamCall,
         requested: &ClientRequest,
         removed: Result<u64, ApiError>,
         cx: &mut ClusterContext<'_>,
     ) {
-        if !self.leads() || requested.reply.is_empty() {
+        if requested.reply.is_empty() {
             return;
         }
         let kind = Call::Stream { stream: "", call }.response_type();
