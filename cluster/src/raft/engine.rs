@@ -80,6 +80,8 @@ pub struct Raft {
     pub(super) initializing: bool,
     /// A leader has named this member as its successor.
     pub(super) transfer: bool,
+    /// The last term in which this member has named a successor.
+    pub(super) handed_over_in: Option<Term>,
     /// The candidate that waits until this member's vote is durable.
     pub(super) waiting_candidate: Option<Inbox>,
     /// The state of recovery, while the member is damaged.
@@ -163,6 +165,7 @@ impl Raft {
             initializing: config.initializing && is_empty,
             has_only_state: config.has_only_state,
             transfer: false,
+            handed_over_in: None,
             waiting_candidate: None,
             recovery,
             rescue: None,

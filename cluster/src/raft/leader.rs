@@ -221,10 +221,16 @@ impl Raft {
             .map(|(peer, _)| peer);
         if let Some(successor) = successor {
             self.append(vec![about(EntryKind::LeaderTransfer, successor)], now, effects);
+            self.handed_over_in = Some(self.hard_state.term);
         }
         self.become_follower(now, effects);
         self.check_invariants_after_request();
         Ok(())
+    }
+
+    /// The last term that this member has ended by naming a successor.
+    pub fn handed_over_in(&self) -> Option<Term> {
+        self.handed_over_in
     }
 
     /// Whether this member leads, but members that could elect another leader have been silent for

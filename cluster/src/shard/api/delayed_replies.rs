@@ -12,7 +12,7 @@ use jetstream::shard::GroupId;
 use serde::Serialize;
 
 /// A leader has stepped down whether or not another one is elected within this.
-const MAX_ELECTION: Time = Time::from_secs(1);
+const MAX_ELECTION: Time = Time::from_millis(1_250);
 /// How long a commit, or a successor's subscriptions, may take to reach the other servers.
 const SPREAD: Time = Time::from_millis(20);
 /// Further replies, and those to larger requests, are sent at once, as by a Go server.

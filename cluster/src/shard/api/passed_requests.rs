@@ -10,8 +10,11 @@
 //!
 //! A server that would not recognize the pair, such as the Go server, is not subscribed there.
 //!
-//! Invariant: a copy is served only in the term right after the former leader's, and only by a
-//! leader that remembers all requests of that term.
+//! A late purge would remove what its client has published after giving up on it. So a leader that
+//! was deposed passes nothing on: it may have been suspended, with old requests in its inbox.
+//!
+//! Invariant: a copy is served only in the first seconds of the term after a hand-over, and only by
+//! a leader that remembers all requests of that term.
 
 use super::relay;
 use crate::raft::Time;
@@ -24,7 +27,7 @@ use xxhash_rust::xxh64::xxh64;
 const PREFIX: &str = "$JSC.PASSED.";
 /// The header of a copy, with the only term in which it may be served.
 const TERM: &str = "Leader-Term";
-/// How long a former leader passes requests on.
+/// How long a former leader passes requests on, and how long a new one takes them.
 const PASSES_FOR: Time = Time::from_secs(2);
 /// A leader remembers so many of the first requests of its term. After those it serves no copies.
 const MAX_REMEMBERED: usize = 256;
@@ -40,15 +43,16 @@ struct Served {
 #[derive(Default)]
 pub(crate) struct LedTerm {
     term: Term,
+    began_at: Time,
     ended_at: Option<Time>,
     served: Vec<Served>,
 }
 
 impl LedTerm {
     /// Records that this server leads in `term`.
-    pub(crate) fn begin(&mut self, term: Term) {
+    pub(crate) fn begin(&mut self, term: Term, now: Time) {
         if term != self.term {
-            *self = LedTerm { term, ..LedTerm::default() };
+            *self = LedTerm { term, began_at: now, ..LedTerm::default() };
         }
         self.ended_at = None;
     }
@@ -63,25 +67,35 @@ impl LedTerm {
         self.ended_at.is_some()
     }
 
-    /// Returns the copy of a request for the successor, if this server has just stopped leading.
-    pub(super) fn copy_for_successor(&self, request: &Incoming, now: Time) -> Option<Incoming> {
+    /// Returns the copy of a request for the successor, if this server has just handed over.
+    pub(super) fn copy_for_successor(
+        &self,
+        request: &Incoming,
+        handed_over_in: Option<Term>,
+        now: Time,
+    ) -> Option<Incoming> {
         let is_recent = self.ended_at.is_some_and(|at| now < at + PASSES_FOR);
-        if !is_recent || is_copy(request) || id_of(request).is_none() {
+        if !is_recent || handed_over_in != Some(self.term) || is_copy(request) {
             return None;
         }
+        let id = id_of(request)?;
+        if self.served.iter().any(|served| served.id == id) {
+            return None;
+        }
+
         let mut header = request.header.to_vec();
         headers::append(&mut header, TERM, &self.term.0.saturating_add(1).to_string());
         Some(Incoming { header: header.into(), ..request.clone() })
     }
 
     /// Decides whether this leader serves a request, and remembers it if so.
-    pub(super) fn admit(&mut self, request: &Incoming) -> bool {
+    pub(super) fn admit(&mut self, request: &Incoming, now: Time) -> bool {
         let is_copy = is_copy(request);
         let Some(id) = id_of(request) else { return !is_copy };
         if self.served.contains(&Served { id, is_copy: !is_copy }) {
             return false;
         }
-        if self.served.len() == MAX_REMEMBERED {
+        if self.served.len() == MAX_REMEMBERED || self.began_at + PASSES_FOR <= now {
             return !is_copy;
         }
 
@@ -137,28 +151,53 @@ mod tests {
         let request = Incoming { reply: format!("_R_.a.{number}").into(), ..Incoming::default() };
         let mut former = leading(1);
         former.end(Time::ZERO);
-        let copy = former.copy_for_successor(&request, Time::ZERO).expect("a copy");
+        let copy = former.copy_for_successor(&request, Some(Term(1)), Time::ZERO).expect("a copy");
         [request, copy]
     }
 
     #[test]
     fn only_the_first_of_a_request_and_its_copy_is_served() {
         let mut leader = leading(2);
-        assert_eq!(pair(0).map(|it| leader.admit(&it)), [true, false]);
+        assert_eq!(pair(0).map(|it| leader.admit(&it, Time::ZERO)), [true, false]);
 
         let [mut request, copy] = pair(1);
         request.reply = "_GR_.cluster.server._R_.a.1".into();
-        assert_eq!([copy, request].map(|it| leader.admit(&it)), [true, false]);
+        assert_eq!([copy, request].map(|it| leader.admit(&it, Time::ZERO)), [true, false]);
+    }
+
+    #[test]
+    fn a_request_that_may_be_stale_is_neither_passed_on_nor_taken() {
+        let [request, copy] = pair(0);
+        let mut leader = leading(2);
+        assert!(!leader.admit(&copy, PASSES_FOR));
+
+        leader.end(Time::ZERO);
+        let passes =
+            |term, now| leader.copy_for_successor(&request, Some(Term(term)), now).is_some();
+        assert!(passes(2, Time::ZERO));
+        assert!(!passes(2, PASSES_FOR));
+        assert!(!passes(1, Time::ZERO), "it was deposed");
+    }
+
+    #[test]
+    fn a_late_original_of_a_served_copy_is_neither_served_nor_passed_on() {
+        let [request, copy] = pair(0);
+        let mut leader = leading(2);
+        assert!(leader.admit(&copy, Time::ZERO));
+        assert!(!leader.admit(&request, PASSES_FOR));
+
+        leader.end(PASSES_FOR);
+        assert!(leader.copy_for_successor(&request, Some(Term(2)), PASSES_FOR).is_none());
     }
 
     #[test]
     fn a_leader_that_cannot_know_whether_a_request_was_served_ignores_its_copy() {
         let [_, copy] = pair(0);
-        assert!(!leading(3).admit(&copy));
+        assert!(!leading(3).admit(&copy, Time::ZERO));
 
         let mut busy = leading(2);
         for number in 1..=2 * MAX_REMEMBERED {
-            assert_eq!(pair(number).map(|it| busy.admit(&it)), [true, false]);
+            assert_eq!(pair(number).map(|it| busy.admit(&it, Time::ZERO)), [true, false]);
         }
         assert_eq!(busy.served.len(), MAX_REMEMBERED);
     }

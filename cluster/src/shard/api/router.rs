@@ -150,7 +150,7 @@ fn admit_once(
     cx: &ClusterContext<'_>,
 ) -> bool {
     match assets.led_term_mut(asset, cx.engine) {
-        Some(led) => led.admit(request.message),
+        Some(led) => led.admit(request.message, cx.time),
         None => !is_copy(request.message),
     }
 }
@@ -558,8 +558,11 @@ impl Router {
         }
 
         if !assets.is_leaderless_member(asset, cx)
+            && let Some(id) = assets.replicas().group_of(asset, cx.engine)
+            && let Some(raft) = cx.groups.raft(id)
             && let Some(led) = assets.led_term_mut(asset, cx.engine)
-            && let Some(message) = led.copy_for_successor(request.message, cx.time)
+            && let Some(message) =
+                led.copy_for_successor(request.message, raft.handed_over_in(), cx.time)
             && let Some(copy) = Request::new(&message, request.info.clone())
         {
             self.wait(&copy, Awaited::Successor(asset.clone()), cx);

@@ -100,7 +100,7 @@ impl Registry {
     pub(crate) fn set_leads(&mut self, id: GroupId, leads: Option<(Term, Timestamp)>, now: Time) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         if let Some((term, _)) = leads {
-            group.led.begin(term);
+            group.led.begin(term, now);
         } else if group.leads.is_some() {
             group.led.end(now);
         }

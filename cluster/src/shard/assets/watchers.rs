@@ -53,8 +53,7 @@ struct Watcher {
     id: ConsumerId,
     /// When its turn began.
     since: Option<Time>,
-    /// When its request is repeated; `None` before the first.
-    repeat_at: Option<Time>,
+    request_due: Time,
 }
 
 /// The watchers that a shard has yet to move; see the module.
@@ -79,7 +78,7 @@ impl LeavingWatchers {
         for found in all.filter(|it| is_watcher_on(cx.own, it)) {
             let asset = asset(found.account(), &found.stream, Some(&found.name));
             if let Some(AssetId::Consumer(id)) = super::local_id(&asset, cx.engine) {
-                self.queue.push_back(Watcher { asset, id, since: None, repeat_at: None });
+                self.queue.push_back(Watcher { asset, id, since: None, request_due: cx.time });
             }
         }
     }
@@ -126,9 +125,10 @@ impl Watcher {
             return false;
         }
 
-        // Nothing checks a forwarded assignment, so a second one would set a moved watcher back.
+        // A new Go leader drops proposals until its first commit, which also settles earlier requests.
         let is_go = leader.and_then(|it| cx.nodes.get(it)).is_some_and(|it| it.is_reference);
-        let is_due = leader.is_some() && self.repeat_at.is_none_or(|at| !is_go && at <= cx.time);
+        let is_ready = leader.is_some() && (!is_go || cx.shards.view().is_current);
+        let is_due = is_ready && self.request_due <= cx.time;
         let position = cx.engine.consumer(self.id).and_then(ConsumerEntry::position);
         let Some(delivered) = position.filter(|_| is_due) else { return true };
 
@@ -147,10 +147,12 @@ impl Watcher {
         }
         if is_go {
             propose_move(assigned, peers, delivered, cx);
+            // Nothing checks a forwarded assignment, so a second one would set the watcher back.
+            self.request_due = Time::MAX;
         } else {
             cx.out.send_system(SUBJECT, json!(request).to_string().as_bytes());
+            self.request_due = cx.time + REPEAT;
         }
-        self.repeat_at = Some(cx.time + REPEAT);
         true
     }
 }
