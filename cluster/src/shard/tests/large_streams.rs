@@ -295,17 +295,21 @@ fn a_catch_up_is_sent_and_stored_in_parts() {
 /// A start once read all blocks after a kill, and in any case those of the duplicate window.
 #[test]
 fn a_start_reads_less_than_a_twentieth_of_a_stream() {
-    const BYTES: u64 = 6_000_000;
-    let body = "x".repeat(10_000);
+    const BYTES: u64 = 8_000_000;
+    // Entries of this size are not compressed, so the log is long enough to be removed.
+    let body = "x".repeat(7_900);
     for (replicas, max_bytes) in [(1, -1), (1, BYTES as i64), (3, -1), (3, BYTES as i64)] {
         let mut cluster =
             if replicas == 1 { TestCluster::standalone() } else { TestCluster::new(3) };
         // The first limit chooses blocks of 32,000 bytes.
         cluster.add_stream(json!({ "num_replicas": replicas, "max_bytes": 100_000 }));
-        cluster.update("S", json!({ "max_bytes": max_bytes }));
-        cluster.send_all(&[("s.a", "", body.as_str()); 320]);
+        let config = json!({
+            "name": "S", "subjects": ["s.>"], "num_replicas": replicas, "max_bytes": max_bytes
+        });
+        cluster.api(0, "STREAM.UPDATE.S", &config.to_string());
+        cluster.send_all(&[("s.a", "", body.as_str()); 520]);
         cluster.send("s.a", "Nats-Msg-Id: one", "");
-        cluster.send_all(&[("s.a", "", body.as_str()); 320]);
+        cluster.send_all(&[("s.a", "", body.as_str()); 520]);
         if replicas > 1 {
             cluster.compact_logs();
         }
@@ -325,7 +329,7 @@ fn a_start_reads_less_than_a_twentieth_of_a_stream() {
             let before = cluster.disk(0).bytes_read();
             (0..replicas).for_each(|server| cluster.start(server));
             cluster.seconds(15);
-            assert_eq!(cluster.send("s.a", "Nats-Msg-Id: one", "")["seq"], 321);
+            assert_eq!(cluster.send("s.a", "Nats-Msg-Id: one", "")["seq"], 521);
 
             let read = cluster.disk(0).bytes_read() - before;
             assert!(read < BYTES / 20, "R{replicas}, {max_bytes}, {is_killed}: {read} bytes");

@@ -808,13 +808,18 @@ impl Block {
     /// Locates and verifies the records of the live sequences in the loaded bytes. After a damaged
     /// record, searches for the next valid one.
     pub(super) fn index_loaded(&mut self) -> Option<MissingRecords> {
+        self.index_and_find_damage().filter(|missing| !missing.sequences.is_empty())
+    }
+
+    /// Like [`Block::index_loaded`], but also reports damage that has hit no live message.
+    pub(super) fn index_and_find_damage(&mut self) -> Option<MissingRecords> {
         let mut loaded = self.loaded.take()?;
         loaded.subjects = None;
         loaded.sketches = None;
         let sound = self.index_sound(&mut loaded);
         let missing = if sound { None } else { Some(self.index_damaged(&mut loaded)) };
         self.loaded = Some(loaded);
-        missing.filter(|missing| !missing.sequences.is_empty())
+        missing
     }
 
     /// Like [`Block::index_loaded`], for a block known to be damaged.

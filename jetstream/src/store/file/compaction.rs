@@ -161,6 +161,11 @@ impl FileStore {
         // A sync may append to the last block, so it comes before the reading.
         self.sync_now()?;
         self.load_block(position)?;
+        if self.maintenance.erase.contains(&self.blocks[position].index) {
+            // Damage may have hit tombstones. Writing them may evict the block.
+            self.repeat_tombstones(position)?;
+            self.load_block(position)?;
+        }
         let loaded = self.blocks[position].loaded.as_mut();
         let content = loaded.map(Loaded::contiguous).ok_or(StoreError::NoMessageBlock)?;
 

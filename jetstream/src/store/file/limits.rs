@@ -118,9 +118,15 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes the oldest message of a subject; false when none could be found.
+    /// Removes the oldest message of a subject that is above its limit. Returns whether it did.
     pub(super) fn remove_oldest_of(&mut self, subject: &[u8]) -> StoreResult<bool> {
         let Some(seq) = self.first_of_subject(subject, 0)? else { return Ok(false) };
+
+        // The lookup may have found older messages damaged, and so have met the limit already.
+        let held = self.subjects.find(subject).map_or(0, |info| info.total);
+        if limit(self.config.max_msgs_per_subject).is_none_or(|max| held <= max) {
+            return Ok(false);
+        }
         self.remove_one(seq, Removal::Limit)
     }
 

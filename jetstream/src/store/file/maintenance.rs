@@ -42,7 +42,8 @@ pub(super) struct NextKey {
 pub(super) struct Maintenance {
     /// A block became empty; the block list is to be tidied.
     pub emptied: bool,
-    /// Blocks with erased messages that could not be overwritten for lack of disk space.
+    /// Blocks with bytes that a rewrite must remove: damage, or erased messages that could not be
+    /// overwritten for lack of disk space.
     pub erase: BTreeSet<u32>,
     /// Blocks to be compressed.
     pub compress: BTreeSet<u32>,

@@ -409,10 +409,13 @@ impl FileStore {
             }
             None => block.loaded = Some(block::Loaded::whole(content)),
         }
-        let missing = block.index_loaded();
+        let damage = block.index_and_find_damage();
+        let index = block.index;
         self.cache.arm(now);
-        if let Some(missing) = missing {
-            self.declare_lost(position, missing);
+        match damage {
+            None => {}
+            Some(missing) if missing.sequences.is_empty() => self.plan_mending(index),
+            Some(missing) => self.declare_lost(position, missing),
         }
         self.cache.shrink(&mut self.blocks, position, now);
         Ok(())

@@ -610,6 +610,7 @@ impl FileStore {
 
     /// Removes everything and forgets the sequences: numbering starts again.
     fn reset(&mut self, now: Timestamp) -> StoreResult<()> {
+        self.discard_summaries(&Vec::from_iter(self.maintenance.summaries.blocks()))?;
         self.cache.forget_windows();
         self.syncs.forget_all_blocks();
         self.drop_index_file()?;

@@ -6,6 +6,7 @@
 //! is not read at all.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
@@ -133,20 +134,15 @@ impl FileStore {
         }
     }
 
-    /// Reads every block or its summary, with as many threads as `spread` has.
+    /// Reads every block or its summary, with as many threads as `spread` has. Returns the blocks
+    /// for [`FileStore::discard_unused_summaries`].
     pub(super) fn recover_from_blocks(
         &mut self,
         prior: Option<&IndexFile>,
         spread: &ParallelFor,
-    ) -> StoreResult<()> {
+    ) -> StoreResult<Vec<u32>> {
         self.drop_index_file()?;
         let numbers = self.block_numbers()?;
-        let missing = self.summaries_without_block(&numbers)?;
-        if let Some(last) = numbers.last() {
-            // The blocks behind it are lost, and it is about to grow again.
-            self.discard_summaries(&[*last])?;
-        }
-
         let totals = SubjectTotals::default();
         let source = self.source();
         let places: Vec<usize> = (0..numbers.len()).collect();
@@ -156,24 +152,22 @@ impl FileStore {
             }
             source.read_ordinary(numbers[*at], &totals)
         });
-        let is_unused = |number: &u32| {
-            let read = numbers.binary_search(number).ok().and_then(|at| ordinary[at].as_ref());
-            !read.is_some_and(|read| read.is_from_summary)
-        };
-        let unused = Vec::from_iter(source.summaries.blocks().filter(is_unused));
-        self.discard_summaries(&unused)?;
+        let mut unused = BTreeSet::from_iter(source.summaries.blocks());
 
         let mut findings = Findings::default();
         let (mut before, mut miscounted) = (Mark::default(), false);
         for (number, ordinary) in numbers.iter().zip(ordinary) {
+            let is_last = numbers.last() == Some(number);
             match ordinary {
                 Some(read) if read.block.file_first > before.seq => {
+                    if read.is_from_summary && !is_last {
+                        unused.remove(number);
+                    }
                     findings.append(read.findings, read.block.file_first);
                     self.blocks.push_back(read.block);
                 }
                 read => {
                     miscounted |= read.is_some();
-                    let is_last = numbers.last() == Some(number);
                     self.recover_block(*number, is_last, before, &mut findings, &totals)?;
                 }
             }
@@ -183,6 +177,9 @@ impl FileStore {
                 before = block.last;
             }
         }
+        let unused = Vec::from_iter(unused);
+        let former = self.read_unused_summaries(&unused)?;
+
         totals.move_to(&mut self.subjects);
         self.maintenance.next_block_index = numbers.last().map_or(1, |last| last.saturating_add(1));
         self.remove_orphan_keys(&numbers);
@@ -201,13 +198,13 @@ impl FileStore {
             missing_from(expected, &numbers, findings.last.seq, restore_last, &mut findings);
             self.find_shortened(prior, &mut findings);
         }
-        for summary in missing {
-            if summary.block().last.seq > last.seq && !rolls_back {
-                last = summary.block().last;
+        for block in former.iter().map(Summary::block) {
+            if block.last.seq > last.seq && !rolls_back {
+                last = block.last;
                 restore_last = true;
             }
-            add_missing_block(summary, last.seq, prior, &mut findings);
         }
+        self.compare_with_summaries(former, last.seq, &mut findings);
 
         self.totals.last = last;
         self.settle_last_block(last)?;
@@ -224,6 +221,9 @@ impl FileStore {
         self.record_lost(&findings, prior);
         self.apply_tombstones(&mut findings.tombstones)?;
         self.report_lost(&findings, prior);
+        if let Some(last_block) = numbers.last() {
+            self.report_missing_end(*last_block, prior);
+        }
         for repeated in &findings.repeated {
             let block = self.position_of(repeated.seq).and_then(|at| self.blocks.get(at));
             if !block.is_some_and(|block| block.is_live(repeated.seq)) {
@@ -233,19 +233,58 @@ impl FileStore {
             }
         }
         self.index.mark_stale();
-        Ok(())
+        Ok(unused)
     }
 
-    /// Reads the summaries whose blocks are not among `numbers`, and so are lost.
-    fn summaries_without_block(&self, numbers: &[u32]) -> StoreResult<Vec<Summary>> {
-        let source = self.source();
+    /// Reads the summaries that recovery has not used, except those whose blocks have all their
+    /// bytes. The others tell what a missing or shortened file has held.
+    fn read_unused_summaries(&mut self, unused: &[u32]) -> StoreResult<Vec<Summary>> {
         let mut found = Vec::new();
-        for number in source.summaries.blocks().filter(|it| numbers.binary_search(it).is_err()) {
-            let Some(BlockKey { key, .. }) = source.block_key(number)? else { continue };
-            let failed = |error| disk_error("read", &self.paths.summary(number), &error);
-            found.extend(source.read_summary(number, key).map_err(failed)?);
+        for &number in unused {
+            let Some(BlockKey { key, .. }) = self.source().block_key(number)? else { continue };
+            let len = self.position_of_block(number).map(|at| self.blocks[at].raw_len);
+            match self.source().read_summary(number, key) {
+                Ok(read) => found.extend(read.filter(|it| len < Some(it.block().raw_len))),
+                Err(error) if len.is_some() => {
+                    self.warn(format!("Could not read the summary of block {number}: {error}"));
+                }
+                Err(error) => return Err(disk_error("read", &self.paths.summary(number), &error)),
+            }
         }
         Ok(found)
+    }
+
+    /// Adds what these summaries list and the blocks lack: messages up to `last`, and tombstones.
+    fn compare_with_summaries(&self, summaries: Vec<Summary>, last: u64, findings: &mut Findings) {
+        let mut missing_bytes = 0;
+        for (listed, of_block) in summaries.into_iter().map(Summary::into_parts) {
+            let found = self.position_of_block(listed.index).map_or(0, |at| self.blocks[at].bytes);
+            missing_bytes += listed.bytes.saturating_sub(found);
+
+            let live = std::iter::successors(listed.next_live(0), |seq| listed.next_live(seq + 1));
+            for seq in live.filter(|seq| *seq <= last && self.position_of(*seq).is_none()) {
+                match findings.lost_ranges.last_mut() {
+                    Some((_, end)) if *end + 1 == seq => *end = seq,
+                    _ => findings.lost_ranges.push((seq, seq)),
+                }
+            }
+
+            // Block 0 precedes all messages, so those that no block has are written again.
+            let tombstones = of_block.tombstones.into_iter();
+            findings.tombstones.extend(tombstones.map(|it| Tombstone { block: 0, ..it }));
+        }
+        findings.lost_bytes = findings.lost_bytes.max(missing_bytes);
+    }
+
+    /// Reports a loss of unknown size if the last block has a summary: another one has followed it.
+    fn report_missing_end(&mut self, last_block: u32, prior: Option<&IndexFile>) {
+        let is_listed = prior.is_some_and(|prior| prior.last_block > last_block);
+        if self.maintenance.summaries.has(last_block) && !is_listed {
+            self.warn(format!("The message blocks after {last_block}.blk are missing"));
+            if self.lost.sequences.is_empty() {
+                self.report_unreadable();
+            }
+        }
     }
 
     /// Returns the blocks of an index whose absence is a loss. The Go server keeps an outdated
@@ -334,7 +373,6 @@ impl FileStore {
         findings: &mut Findings,
         totals: &SubjectTotals,
     ) -> StoreResult<()> {
-        self.discard_summaries(&[number])?;
         let path = self.paths.block(number);
         let Some(BlockKey { mut key, convert }) = self.source().block_key(number)? else {
             findings.lost_bytes += self.file_len(&path)?;
@@ -543,6 +581,7 @@ impl FileStore {
         for entry in entries {
             if let Some(number) = numbered(&entry.name, ".key")
                 && numbers.binary_search(&number).is_err()
+                && !self.maintenance.summaries.has(number)
             {
                 let path = self.paths.msgs.join(entry.name);
                 let _ = remove_file_if_exists(self.disk.as_ref(), &path);
@@ -639,28 +678,6 @@ fn missing_from(
             continue;
         };
         findings.lost_ranges.push((from, listed.last_seq));
-    }
-}
-
-/// Counts the messages up to `last` as lost that the summary of a missing block lists.
-fn add_missing_block(
-    summary: Summary,
-    last: u64,
-    prior: Option<&IndexFile>,
-    findings: &mut Findings,
-) {
-    let Block { index, bytes, .. } = *summary.block();
-    let is_counted = prior.is_some_and(|prior| prior.blocks.iter().any(|it| it.index == index));
-    let mut sequences = summary.into_sequences().take_while(|seq| *seq <= last).peekable();
-    if !is_counted && sequences.peek().is_some() {
-        findings.lost_bytes += bytes;
-    }
-
-    for seq in sequences {
-        match findings.lost_ranges.last_mut() {
-            Some((_, end)) if *end + 1 == seq => *end = seq,
-            _ => findings.lost_ranges.push((seq, seq)),
-        }
     }
 }
 

@@ -134,15 +134,15 @@ impl FileStore {
         let key_is_current = store.open_key()?;
         store.finish_purge()?;
         let convert_key = !key_is_current && store.encryption.is_some();
+        let mut unused_summaries = Vec::new();
         if let Err(prior) = store.recover_from_index() {
             if !is_new {
                 store.sync_found()?;
             }
-            store.recover_from_blocks(prior.as_deref(), &options.spread)?;
+            unused_summaries = store.recover_from_blocks(prior.as_deref(), &options.spread)?;
         } else {
             store.set_aside_unlisted()?;
         }
-        store.plan_summaries();
         let has_new_losses = !store.lost.sequences.is_empty();
         if !is_new {
             store.recall_lost()?;
@@ -153,6 +153,8 @@ impl FileStore {
             store.expect_repairs(true);
             store.lost.come_back = false;
         }
+        store.discard_unused_summaries(&unused_summaries)?;
+        store.plan_summaries();
         store.after_recovery(now, convert_key)?;
         if !is_new
             && let Err(error) = store.sync_now()

@@ -3,7 +3,8 @@
 //! Invariant: a summary file that is whole tells what a scan of its block would find, damage aside.
 //! * It is written once its block is closed and durable. It needs no sync: a torn one fails its
 //!   checksum, and the block is scanned.
-//! * It is durably gone before its block changes ([`FileStore::discard_summaries`]).
+//! * It is durably gone before its block changes ([`FileStore::discard_summaries`]). Only recovery
+//!   removes it afterwards: its repairs change a block's length or key, which voids the summary.
 //! * It is unlinked ahead of its block, so a summary without a block proves a loss.
 //! * Its name ends in `.fss`. The Go server and our version 0.1.0 know none of these rules, and
 //!   remove such files when they open a stream.
@@ -15,14 +16,14 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use super::block::{Block, Mark};
-use super::block_scan::{BlockScan, Findings};
+use super::block_scan::{BlockScan, Findings, Tombstone};
 use super::encryption::AssetKey;
 use super::files::{SUMMARY_SUFFIX, disk_error, numbers_of, read_block};
 use super::rebuild::Source;
 use super::record::{NamedHash, trailing_checksum};
 use super::summary::Summary;
 use super::{FileStore, MAX_BLOCK_SIZE};
-use crate::disk::{remove_file_if_exists, write_new};
+use crate::disk::{if_exists, remove_file_if_exists, write_new};
 use crate::store::error::StoreResult;
 use crate::util::clock::ClockStep;
 
@@ -120,6 +121,51 @@ impl FileStore {
         let entries = self.list_files(&self.paths.msgs)?;
         self.maintenance.summaries.on_disk.extend(numbers_of(&entries, SUMMARY_SUFFIX));
         Ok(numbers_of(&entries, ".blk"))
+    }
+
+    /// Removes the summaries that recovery has not used. They may be the only evidence of a loss or a
+    /// removal, so this comes after `lost.db` is written, and syncs the new tombstones first.
+    pub(super) fn discard_unused_summaries(&mut self, unused: &[u32]) -> StoreResult<()> {
+        if unused.is_empty() {
+            return Ok(());
+        }
+        if let Err(error) = self.sync_now()
+            && !error.is_passing()
+        {
+            return Err(error);
+        }
+
+        self.discard_summaries(unused)?;
+        for index in unused {
+            if self.position_of_block(*index).is_none() {
+                self.remove_file(&self.paths.block_key(*index))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Plans the rewrite of a block in which damage has hit no live message. Recovery would do that,
+    /// but does not see behind a summary.
+    pub(super) fn plan_mending(&mut self, index: u32) {
+        if self.maintenance.summaries.has(index) && self.maintenance.erase.insert(index) {
+            self.warn(format!("Message block {index}.blk is damaged, but has lost no message"));
+            self.index.mark_stale();
+        }
+    }
+
+    /// Durably repeats the tombstones for earlier blocks that the summary of a block lists.
+    pub(super) fn repeat_tombstones(&mut self, position: usize) -> StoreResult<()> {
+        let Block { index, key, .. } = &self.blocks[position];
+        let read = if_exists(self.source().read_summary(*index, key.clone()));
+        let read = read.map_err(|error| disk_error("read", &self.paths.summary(*index), &error))?;
+        let Some((_, findings)) = read.flatten().map(Summary::into_parts) else { return Ok(()) };
+
+        for Tombstone { seq, timestamp, .. } in findings.tombstones {
+            if self.earlier_block_of(seq, position).is_some_and(|block| !block.is_live(seq)) {
+                self.append_tombstone(seq, timestamp)?;
+            }
+        }
+        self.sync_now().map(drop)
     }
 
     /// Plans summaries for the recovered blocks that have none.

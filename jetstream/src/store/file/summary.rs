@@ -72,15 +72,6 @@ impl Summary {
         (self.block, self.findings)
     }
 
-    /// The sequences of the block's messages, except those for which it has tombstones itself.
-    pub(super) fn into_sequences(self) -> impl Iterator<Item = u64> {
-        let mut block = self.block;
-        for tombstone in self.findings.tombstones {
-            block.deleted.insert(tombstone.seq);
-        }
-        std::iter::successors(block.next_live(0), move |seq| block.next_live(seq + 1))
-    }
-
     /// Whether the block file at `path` has the length and the last checksum that were summed up.
     pub(super) fn describes(&self, disk: &dyn Disk, path: &Path) -> io::Result<bool> {
         let file = disk.open(path, OpenMode::Read)?;

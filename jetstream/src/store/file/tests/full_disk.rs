@@ -285,6 +285,9 @@ fn part_of_a_record_at_the_end_is_cut_off_without_a_word() {
 #[test]
 fn messages_of_compressed_blocks_can_be_removed_from_a_full_disk() {
     let mut rig = Rig::small(500, |config| config.compression = StoreCompression::S2);
+    // The removal of a summary would make room for the rewrite of so small a block.
+    rig.summaries_from = usize::MAX;
+    rig.reopen();
     rig.disk.set_reports_room(true);
     for number in 0..40 {
         rig.put("foo", &format!("secret {number} {}", "x".repeat(60)));

@@ -182,7 +182,7 @@ fn a_summary_that_is_damaged_or_of_other_content_is_not_used() {
         ("2.summary.fss", flipped),
         ("2.summary.fss", Vec::new()),
         ("2.summary.fss", origin.read_file("3.summary.fss")),
-        ("2.blk", block[50..].to_vec()),
+        ("2.blk", [&block[..], &block[200..]].concat()),
         ("2.blk", other.read_file("2.blk")),
     ] {
         let mut rig = origin.fork(1);
@@ -271,6 +271,7 @@ fn a_summary_without_its_block_is_a_loss() {
         for (names, lost, last) in [
             (vec!["1.blk"], vec![1, 2, 3, 4, 5], 48),
             (vec!["2.blk"], vec![6, 8, 9, 10], 48),
+            (vec!["10.blk"], vec![], 45),
             (vec!["9.blk", "10.blk"], vec![41, 42, 43, 44, 45], 45),
         ] {
             let mut rig = origin.fork(1);
@@ -298,4 +299,67 @@ fn only_blocks_with_ids_are_named_for_the_duplicate_window() {
     assert_eq!(rig.store().next_span_with_ids(seq(50)), None);
     rig.put_with("foo", WITH_ID, "x");
     assert_eq!(rig.store().next_span_with_ids(seq(50)), Some((seq(68), seq(70))));
+}
+
+/// As [`filled`], with a summary for block 10, whose last record is the tombstone of message 7.
+fn with_tombstone() -> Rig {
+    let mut rig = filled();
+    rig.remove(7);
+    rig.roll();
+    rig.put("foo", "x");
+    rig.sum_up();
+    rig
+}
+
+#[test]
+fn a_replica_knows_what_a_shortened_or_missing_block_had_after_any_crash_in_its_recovery() {
+    let mut origin = with_tombstone();
+    origin.config.num_replicas = 3;
+    for (kept, first_lost) in [(None, 46), (Some(0), 46), (Some(50), 47)] {
+        for call in 0.. {
+            let mut rig = origin.fork(call);
+            match kept {
+                None => rig.disk.remove_file(&rig.file("10.blk")).unwrap(),
+                Some(len) => rig.write_file("10.blk", &rig.read_file("10.blk")[..len]),
+            }
+            rig.disk.sync_all();
+            rig.disk.set_fault(rig.disk.calls() + call, Fault::Crash);
+            let is_done = rig.try_open().is_ok();
+            rig.close_roughly();
+            rig.disk.power_loss();
+
+            rig.open();
+            assert_eq!(rig.lost(), Vec::from_iter(first_lost..=48), "{kept:?}, call {call}");
+            assert!(!rig.sequences().contains(&7), "{kept:?}, call {call}");
+            if is_done {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_damaged_tombstone_is_written_again_from_the_summary() {
+    let mut rig = with_tombstone();
+    assert!(rig.disk.flip_bit(&rig.file("10.blk"), 165, 0));
+    rig.kill_after_sync();
+    assert_eq!(rig.sequences().len(), 48);
+    rig.store().scrub(seq(46)).unwrap();
+    assert!(rig.effects().iter().any(|effect| matches!(effect, StoreEffect::Warn { .. })));
+
+    rig.maintenance();
+    assert_eq!(rig.read_file("10.blk").len(), 150);
+    rig.lose_index();
+    assert_eq!(rig.sequences().len(), 48);
+}
+
+/// The limit once took the current value for the oldest, after its lookup had dropped the old one.
+#[test]
+fn damage_in_the_old_value_of_a_key_leaves_its_current_value() {
+    let mut rig = Rig::small(250, |config| config.max_msgs_per_subject = 1);
+    fill(&mut rig);
+    rig.put("subject.07", "current");
+    assert!(rig.disk.flip_bit(&rig.file("2.blk"), 85, 0));
+    rig.kill_after_sync();
+    assert_eq!((rig.shape().0, rig.sequences().pop()), (48, Some(49)));
 }
