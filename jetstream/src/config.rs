@@ -1,6 +1,6 @@
 //! Configuration of streams and consumers, in the exact JSON form of the API and of `meta.inf`.
 //!
-//! The reference decides names, order and which fields are always written. Durations are integer
+//! The Go server decides names, order and which fields are always written. Durations are integer
 //! nanoseconds. Values are kept as they were given: checking and defaulting is the stream
 //! engine's work. A JSON `null` reads as the field's zero value.
 
@@ -61,12 +61,12 @@ fn can_not_unmarshal(given: &str) -> String {
 json_words! {
     /// Which messages a stream keeps.
     RetentionPolicy, can_not_unmarshal, str::to_owned;
-    /// All, until a limit is reached.
+    /// Keep all messages until a limit is reached.
     #[default]
     Limits = "limits",
-    /// Those that a consumer still needs.
+    /// Keep the messages that a consumer still needs.
     Interest = "interest",
-    /// Those that no consumer has acknowledged.
+    /// Keep the messages that no consumer has acknowledged.
     WorkQueue = "workqueue",
 }
 
@@ -105,10 +105,10 @@ json_words! {
     PersistMode, can_not_unmarshal, |given| {
         if given.is_empty() { "default".to_owned() } else { given.to_owned() }
     };
-    /// Once it is stored.
+    /// Acknowledge once the message is stored.
     #[default]
     Default = "default",
-    /// Possibly before.
+    /// Acknowledge possibly before the message is stored.
     Async = "async",
 }
 
@@ -138,7 +138,7 @@ json_words! {
     /// Nothing.
     #[default]
     None = "none",
-    /// One message for all before it.
+    /// An acknowledgement also covers all earlier messages.
     All = "all",
     /// Every message.
     Explicit = "explicit",
@@ -166,7 +166,7 @@ json_words! {
     None = "none",
     /// Clients take part when a threshold is exceeded.
     Overflow = "overflow",
-    /// One client at a time.
+    /// Only the pinned client receives messages.
     PinnedClient = "pinned_client",
     /// The lowest priority first.
     Prioritized = "prioritized",
@@ -235,7 +235,7 @@ pub struct SubjectTransformConfig {
     /// The subjects it applies to.
     #[serde(rename = "src", deserialize_with = "or_default")]
     pub source: String,
-    /// What they become.
+    /// The template of the new subject.
     #[serde(rename = "dest", deserialize_with = "or_default")]
     pub destination: String,
 }
@@ -247,7 +247,7 @@ pub struct RePublish {
     /// The subjects it applies to.
     #[serde(rename = "src", deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub source: String,
-    /// What they become.
+    /// The template of the new subject.
     #[serde(rename = "dest", deserialize_with = "or_default")]
     pub destination: String,
     /// Whether the payload is left out.
@@ -283,7 +283,7 @@ pub struct StreamConsumerSource {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StreamSource {
-    /// Its name.
+    /// The stream's name.
     #[serde(deserialize_with = "or_default")]
     pub name: String,
     /// The sequence to start at, 0 for the first.
@@ -310,7 +310,7 @@ pub struct StreamSource {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StreamConsumerLimits {
-    /// In nanoseconds.
+    /// How long a consumer may be inactive, in nanoseconds.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub inactive_threshold: i64,
     /// Messages delivered and not yet acknowledged.
@@ -541,7 +541,7 @@ pub struct ConsumerConfig {
     /// Names of its priority groups.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub priority_groups: Box<[String]>,
-    /// How it chooses among them.
+    /// How the consumer chooses among the pull requests of a priority group.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub priority_policy: PriorityPolicy,
     /// How long a client stays pinned, in nanoseconds.
@@ -555,7 +555,7 @@ pub struct StreamMeta {
     /// When the stream was created.
     #[serde(rename = "Created")]
     pub created: DateTime,
-    /// Its configuration, at the same level of the JSON.
+    /// The stream's configuration, at the same level of the JSON.
     #[serde(flatten)]
     pub config: StreamConfig,
 }
@@ -566,10 +566,10 @@ pub struct ConsumerMeta {
     /// When the consumer was created.
     #[serde(rename = "Created")]
     pub created: DateTime,
-    /// Its name, apart from the one in the configuration.
+    /// The consumer's name, apart from the one in the configuration.
     #[serde(rename = "Name")]
     pub name: String,
-    /// Its configuration, at the same level of the JSON.
+    /// The consumer's configuration, at the same level of the JSON.
     #[serde(flatten)]
     pub config: ConsumerConfig,
 }

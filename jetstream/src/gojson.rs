@@ -1,4 +1,4 @@
-//! JSON as the reference writes it, counted as work of the turn.
+//! JSON as the Go server writes it, counted as work of the turn.
 
 use crate::util::work_counter;
 use parser::compat::json_write;

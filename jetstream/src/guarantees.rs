@@ -96,7 +96,7 @@ pub struct GuaranteesInfo {
 }
 
 impl Guarantees {
-    /// Those of a stream on a server that has these defaults.
+    /// The guarantees of a stream on a server that has these defaults.
     #[must_use]
     pub fn of_stream(self, config: &StreamConfig) -> Guarantees {
         let value = |key| config.metadata.get(key);
@@ -121,7 +121,7 @@ impl Guarantees {
 
     /// What holds for a stream that has these guarantees. `obstacle` says why its reads could be
     /// stale all the same. `None` if nobody has chosen anything, so that the info is that of the
-    /// reference.
+    /// Go server.
     pub(crate) fn info(
         self,
         config: &StreamConfig,
@@ -137,7 +137,8 @@ impl Guarantees {
         }
         let reason = (self.reads == ReadConsistency::Strong).then(obstacle).flatten();
         let reads = if reason.is_some() { ReadConsistency::Eventual } else { self.reads };
-        let (sync_interval, read_consistency) = (self.commit.to_string(), reads.to_string());
+        let sync_interval = self.commit.to_string();
+        let read_consistency = reads.to_string();
         Some(GuaranteesInfo { sync_interval, read_consistency, reason })
     }
 }

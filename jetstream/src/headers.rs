@@ -37,7 +37,7 @@ pub const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 pub const EXPECTED_LAST_SEQUENCE: &str = "Nats-Expected-Last-Sequence";
 /// The expected last sequence of a subject.
 pub const EXPECTED_LAST_SUBJECT_SEQUENCE: &str = "Nats-Expected-Last-Subject-Sequence";
-/// That subject, when it is not the one published to.
+/// The subject of [`EXPECTED_LAST_SUBJECT_SEQUENCE`], when it is not the one published to.
 pub const EXPECTED_LAST_SUBJECT_SEQUENCE_SUBJECT: &str =
     "Nats-Expected-Last-Subject-Sequence-Subject";
 /// The expected id of the last message.
@@ -48,9 +48,9 @@ pub const INCREMENT: &str = "Nats-Incr";
 pub const COUNTER_SOURCES: &str = "Nats-Counter-Sources";
 /// The atomic batch a message belongs to.
 pub const BATCH_ID: &str = "Nats-Batch-Id";
-/// Its place in that batch.
+/// The position of a message in its atomic batch.
 pub const BATCH_SEQUENCE: &str = "Nats-Batch-Sequence";
-/// Ends that batch: `1` with this message, `eob` before it.
+/// Ends an atomic batch: `1` with this message, `eob` before it.
 pub const BATCH_COMMIT: &str = "Nats-Batch-Commit";
 /// Where a sourced message comes from.
 pub const STREAM_SOURCE: &str = "Nats-Stream-Source";

@@ -1,4 +1,23 @@
 //! Storage and engines of JetStream, free of sockets and threads of their own.
+//!
+//! A [`shard`] is JetStream of one server. It serves the [`api`], and drives each [`stream`] with
+//! its [`store`] and every [`consumer`]. Each part also works alone; this reads an API request:
+//!
+//! ```
+//! use jetstream::api::command::{self, Admission, Body, Command};
+//! use jetstream::api::subjects::Call;
+//!
+//! let subject = "$JS.API.STREAM.CREATE.ORDERS";
+//! let call = Call::parse(subject).expect("a subject of the API");
+//! assert_eq!(call.stream(), "ORDERS");
+//!
+//! let mut body = Body::new(br#"{"name": "ORDERS", "max_msgs": 100}"#, true);
+//! let admission = Admission { is_enabled: true, is_clustered: false };
+//! let parsed = command::parse(&call, subject, b"", &mut body, admission);
+//!
+//! let Ok(Command::CreateStream(request)) = parsed else { panic!("the request is valid") };
+//! assert_eq!(request.config.max_msgs, 100);
+//! ```
 
 // Only `store::file::highway64` allows unsafe code, for checksums.
 #![deny(unsafe_code)]

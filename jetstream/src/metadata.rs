@@ -29,20 +29,20 @@ impl Entry {
 }
 
 impl Metadata {
-    fn place(&self, key: &str) -> Result<usize, usize> {
+    fn search(&self, key: &str) -> Result<usize, usize> {
         self.0.binary_search_by(|entry| entry.parts().0.cmp(key))
     }
 
     /// The value of a key.
     pub fn get(&self, key: &str) -> Option<&str> {
-        let entry = self.0.get(self.place(key).ok()?)?;
+        let entry = self.0.get(self.search(key).ok()?)?;
         Some(entry.parts().1)
     }
 
     /// Sets the value of a key.
     pub fn insert(&mut self, key: &str, value: &str) {
         self.remove(key);
-        let (Ok(at) | Err(at)) = self.place(key);
+        let (Ok(at) | Err(at)) = self.search(key);
         let mut entries = std::mem::take(&mut self.0).into_vec();
         entries.insert(at, Entry::new(key, value));
         self.0 = entries.into();
@@ -50,7 +50,7 @@ impl Metadata {
 
     /// Takes a key out, if it is there.
     pub fn remove(&mut self, key: &str) {
-        if let Ok(at) = self.place(key) {
+        if let Ok(at) = self.search(key) {
             let mut entries = std::mem::take(&mut self.0).into_vec();
             entries.remove(at);
             self.0 = entries.into();

@@ -24,7 +24,7 @@ pub(crate) struct TooManyPatterns;
 pub(crate) struct Subjects {
     /// The hashes of all tokens.
     hashes: Vec<u64>,
-    /// Where those of each subject are.
+    /// The range of each subject in `hashes`.
     places: Vec<Range<usize>>,
     groups: BTreeMap<Shape, Vec<usize>>,
     hasher: RandomState,
@@ -42,7 +42,7 @@ struct Shape {
 }
 
 impl Shape {
-    /// As the reference does, a longer token that starts like a wildcard counts as one beside a
+    /// As the Go server does, a longer token that starts like a wildcard counts as one beside a
     /// real one.
     fn of(subject: &[u8]) -> Shape {
         let mut shape = Shape { len: 0, is_full: false, wildcards: SmallVec::new() };
@@ -101,7 +101,8 @@ impl Subjects {
         hasher: RandomState,
         subjects: impl IntoIterator<Item = &'a [u8]>,
     ) -> Subjects {
-        let (mut hashes, mut places) = (Vec::new(), Vec::new());
+        let mut hashes = Vec::new();
+        let mut places = Vec::new();
         let mut groups: BTreeMap<Shape, Vec<usize>> = BTreeMap::new();
         for subject in subjects {
             let start = hashes.len();
@@ -113,7 +114,7 @@ impl Subjects {
         Subjects { hashes, places, groups, hasher }
     }
 
-    /// One hash of the tokens of a subject in these places.
+    /// Hashes the tokens of a subject at the given positions.
     fn hash(
         &self,
         subject: usize,
@@ -124,21 +125,26 @@ impl Subjects {
         let place = self.places.get(subject).cloned().unwrap_or_default();
         let hashes = self.hashes.get(place).unwrap_or_default();
         let mut hasher = self.hasher.build_hasher();
-        tokens.iter().for_each(|at| hasher.write_u64(hashes.get(*at).copied().unwrap_or(0)));
+        for at in tokens {
+            hasher.write_u64(hashes.get(*at).copied().unwrap_or(0));
+        }
         Ok(hasher.finish())
     }
 
     /// The first subject that has a literal subject in common with a later one, and the first such.
     pub(crate) fn first_collision(&self) -> Result<Option<(usize, usize)>, TooManyPatterns> {
-        let (mut first, mut left) = (None, MAX_TOKENS);
+        let mut first = None;
+        let mut left = MAX_TOKENS;
         for (at, (shape, subjects)) in self.groups.iter().enumerate() {
             let others =
                 self.groups.iter().skip(at + 1).map(|(shape, others)| (shape, &others[..]));
+            // The empty list stands for comparing the group with itself.
             for (other, others) in std::iter::once((shape, &[][..])).chain(others) {
                 spend(1, &mut left)?;
                 if !shape.lengths_meet(other) {
                     continue;
                 }
+
                 let end = shape.len.min(other.len);
                 let tokens = Shape::literal_places(&[shape, other], end, &mut left)?;
                 let mut known: HashMap<u64, usize, RandomState> = HashMap::default();
@@ -162,7 +168,8 @@ impl Subjects {
 
     /// The first subject that is a subset of another one.
     pub(crate) fn first_covered(&self) -> Result<Option<usize>, TooManyPatterns> {
-        let (mut first, mut left) = (None, MAX_TOKENS);
+        let mut first = None;
+        let mut left = MAX_TOKENS;
         for (wide, covering) in &self.groups {
             let end = if wide.is_full { wide.len - 1 } else { wide.len };
             let tokens = Shape::literal_places(&[wide], end, &mut left)?;
@@ -175,6 +182,7 @@ impl Subjects {
                     .and_modify(|(_, other)| *other = Some(*subject))
                     .or_insert((*subject, None));
             }
+
             for (narrow, covered) in &self.groups {
                 spend(1, &mut left)?;
                 let fits = if wide.is_full {
@@ -206,6 +214,7 @@ pub(crate) fn have_collision<'a>(
     if other.peek().is_none() {
         return Ok(false);
     }
+
     let one = Subjects::new(one);
     let other = Subjects::hashed_by(one.hasher.clone(), other);
     let mut left = MAX_TOKENS;

@@ -157,7 +157,7 @@ kinds! {
 /// What a problem is about. Without any name, that is the server itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Place {
+pub struct Location {
     /// The account, whose users may see the problem.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub account: String,
@@ -172,9 +172,9 @@ pub struct Place {
     pub item: String,
 }
 
-impl Display for Place {
+impl Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Place { account, stream, consumer, item } = self;
+        let Location { account, stream, consumer, item } = self;
         match [account, stream, consumer, item].map(String::as_str) {
             ["", _, _, ""] => f.write_str("this server"),
             ["", ..] => write!(f, "'{item}'"),
@@ -191,7 +191,7 @@ pub struct Finding {
     /// What is wrong.
     pub kind: Kind,
     /// What it is about.
-    pub place: Place,
+    pub place: Location,
     /// A sentence that the users of the account may read.
     pub cause: String,
     /// What only the operator may read, such as an error with a path.
@@ -201,14 +201,14 @@ pub struct Finding {
 impl Finding {
     /// A finding about the server itself.
     pub fn new(kind: Kind, cause: impl Display) -> Finding {
-        Finding { kind, place: Place::default(), cause: one_line(cause), detail: String::new() }
+        Finding { kind, place: Location::default(), cause: one_line(cause), detail: String::new() }
     }
 
     /// Makes it a finding about an account, stream or consumer. The last names may be empty.
     #[must_use]
     pub fn of(mut self, names: [&str; 3]) -> Finding {
         let [account, stream, consumer] = names.map(str::to_owned);
-        self.place = Place { account, stream, consumer, item: self.place.item };
+        self.place = Location { account, stream, consumer, item: self.place.item };
         self
     }
 

@@ -36,7 +36,8 @@ impl RateLimit {
     pub fn parse<'a>(
         pairs: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> (RateLimit, Option<&'a str>) {
-        let (mut limit, mut invalid) = (RateLimit::default(), None);
+        let mut limit = RateLimit::default();
+        let mut invalid = None;
         for (key, value) in pairs {
             let field = match key {
                 MESSAGES_KEY => &mut limit.messages,

@@ -91,10 +91,10 @@ pub struct SimpleState {
     /// How many messages.
     #[serde(rename = "messages")]
     pub messages: u64,
-    /// The first of them, 0 when there is none.
+    /// The first message's sequence, 0 when there is none.
     #[serde(rename = "first_seq")]
     pub first: StreamSequence,
-    /// The last of them, 0 when there is none.
+    /// The last message's sequence, 0 when there is none.
     #[serde(rename = "last_seq")]
     pub last: StreamSequence,
 }
@@ -102,14 +102,14 @@ pub struct SimpleState {
 /// Messages that a recovery found missing or damaged.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LostStreamData {
-    /// Their sequences where known, in order; `None` is written as `null`.
+    /// The lost sequences where known, in order; `None` is written as `null`.
     #[serde(rename = "msgs")]
     pub messages: Option<Vec<u64>>,
     /// How many bytes of the store they took.
     pub bytes: u64,
 }
 
-/// The state of a stream, in the reference's JSON form.
+/// The state of a stream, in the Go server's JSON form.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StreamState {
@@ -119,7 +119,7 @@ pub struct StreamState {
     pub bytes: u64,
     /// The first message held; one past the last sequence when the stream is empty.
     pub first_seq: StreamSequence,
-    /// When that message was stored.
+    /// When the first message was stored.
     #[serde(rename = "first_ts")]
     pub first_time: Timestamp,
     /// The last sequence given out; it never goes back.
@@ -136,7 +136,7 @@ pub struct StreamState {
     /// Sequences between first and last that hold nothing.
     #[serde(skip_serializing_if = "is_default")]
     pub num_deleted: u64,
-    /// Those sequences in order, only in the detailed state.
+    /// The deleted sequences in order, only in the detailed state.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deleted: Vec<u64>,
     /// What was lost, only in the detailed state.

@@ -1,7 +1,7 @@
 //! Turns an API request into a [`Command`], or into the error for its client.
 //!
 //! [`parse`] is pure. A single server and a cluster both use it, so they refuse the same requests
-//! in the same way. Its checks come in the reference's order, which differs from call to call.
+//! in the same way. Its checks come in the Go server's order, which differs from call to call.
 
 use super::decode::{Object, decode, is_empty, looks_like_json};
 use super::error::{ApiError, ErrorKind};
@@ -115,7 +115,7 @@ impl<'a> Body<'a> {
         Body { bytes, is_strict, ignored: None, mistaken: None }
     }
 
-    /// Decodes it.
+    /// Decodes the body as an object of the given shape.
     ///
     /// # Errors
     /// When it is too long, or not of that shape.
@@ -150,7 +150,8 @@ impl<'a> Body<'a> {
     }
 
     fn required(&mut self) -> Result<&mut Self, ApiError> {
-        require(!is_empty(self.bytes), ErrorKind::BadRequest).map(|()| self)
+        require(!is_empty(self.bytes), ErrorKind::BadRequest)?;
+        Ok(self)
     }
 
     fn none(&self) -> Result<(), ApiError> {
@@ -170,6 +171,7 @@ pub fn parse(
     admission: Admission,
 ) -> Result<Command, ApiError> {
     let command = parse_call(call, subject, header, body, admission)?;
+
     let (metadata, effective) = match &command {
         Command::CreateStream(request) | Command::UpdateStream(request) => {
             (&request.config.metadata, STREAM_KEYS)
@@ -193,6 +195,7 @@ fn parse_call(
         let page: PageRequest = body.optional(shape)?;
         check_list_filter(&page.subject).map(|()| page)
     };
+
     match *call {
         Call::System => Err(ErrorKind::NotEnabledForAccount.into()),
         Call::AccountInfo => admission.check(header).map(|()| Command::AccountInfo),
@@ -209,7 +212,7 @@ fn parse_call(
                 body.read(&shapes::CREATE_CONSUMER_REQUEST)?;
             admission.check(header)?;
             match request::check(subject, &requested.stream_name, &mut requested.config) {
-                // That is its last check.
+                // Replicas are checked last, so the request has passed all other checks.
                 Err(Some(error))
                     if admission.is_clustered
                         && error.is(ErrorKind::StreamReplicasNotSupported) => {}
@@ -234,6 +237,7 @@ fn parse_for_stream(
         require(admission.is_clustered, ErrorKind::ClusterRequired)?;
     }
     admission.check(header)?;
+
     let check_name = |config: &StreamConfig| {
         require(config.name == stream, ErrorKind::StreamMismatch)?;
         require(!stream.contains(['/', '\\']), ErrorKind::StreamNameContainsPathSeparators)
@@ -294,6 +298,7 @@ fn parse_for_consumer(
     body: &mut Body<'_>,
     admission: Admission,
 ) -> Result<Command, ApiError> {
+    // Calls differ in whether this error or an error in the body is reported first.
     let admitted = admission.check(header);
     match call {
         ConsumerCall::Info => body.none().and(admitted).map(|()| Command::ConsumerInfo),
@@ -327,7 +332,8 @@ fn parse_for_consumer(
 
 fn parse_peer(body: &mut Body<'_>) -> Result<String, ApiError> {
     let PeerRequest { peer, .. } = body.required()?.read(&shapes::STREAM_PEER_REQUEST)?;
-    require(!peer.is_empty(), ErrorKind::BadRequest).map(|()| peer)
+    require(!peer.is_empty(), ErrorKind::BadRequest)?;
+    Ok(peer)
 }
 
 fn check_level(header: &[u8]) -> Result<(), ApiError> {
@@ -370,5 +376,5 @@ pub fn error_response(call: &Call<'_>, kind: String, error: ApiError) -> Vec<u8>
 pub fn check_identity(identity: &str, header: &[u8]) -> Result<(), ApiError> {
     let meant = headers::value(header, headers::STREAM_IDENTITY).unwrap_or_default();
     let is_meant = meant.is_empty() || meant == identity.as_bytes();
-    is_meant.then_some(()).ok_or_else(|| ErrorKind::ConsumerStreamIdentityMismatch.with(identity))
+    if is_meant { Ok(()) } else { Err(ErrorKind::ConsumerStreamIdentityMismatch.with(identity)) }
 }

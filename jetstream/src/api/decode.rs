@@ -1,8 +1,8 @@
-//! Decoding the JSON of requests as the reference does.
+//! Decoding the JSON of requests as the Go server does.
 //!
 //! A [`Shape`] tells what a request may hold. The text is checked and brought into the form that
 //! the types of this crate read: names as they are spelled here, unknown fields and `null` taken
-//! out, the last of several duplicates kept. Errors have the reference's words, and the first one
+//! out, the last of several duplicates kept. Errors have the Go server's words, and the first one
 //! counts.
 
 use crate::util::work_counter;
@@ -34,7 +34,7 @@ pub enum Shape {
     Counts,
     /// An object.
     Object(&'static Object),
-    /// The same, where the reference's type names have a star in lists.
+    /// An object that the Go server holds by pointer, which errors about lists show as a star.
     Pointer(&'static Object),
 }
 
@@ -43,17 +43,17 @@ pub enum Shape {
 pub enum Unknown {
     /// `can not unmarshal "\"x\""`.
     CanNotUnmarshal,
-    /// The same, and known words may be written in any case.
+    /// Like [`Unknown::CanNotUnmarshal`], and known words may be written in any case.
     AnyCase,
-    /// A text of its own.
+    /// This error text.
     Says(&'static str),
-    /// A text of its own, and what was given.
+    /// This error text, followed by the given value.
     SaysWhat(&'static str),
 }
 
 /// The fields of an object.
 pub struct Object {
-    /// The name of the reference's type.
+    /// The name of the Go server's type.
     pub name: &'static str,
     /// The fields with their names.
     pub fields: &'static [(&'static str, Shape)],
@@ -103,6 +103,7 @@ pub fn decode<T: DeserializeOwned>(
             let read = error.read().map(|read| format!(" at offset {read}"));
             format!("{error}{}", read.unwrap_or_default())
         })?;
+
         let mut walk = Walk { strict, first: None, refused: None };
         let mut reader = Reader::new(json, at);
         match reader.peek_type() {
@@ -115,6 +116,7 @@ pub fn decode<T: DeserializeOwned>(
                 ));
             }
         }
+
         if let Some(error) = walk.refused.or(walk.first) {
             return Err(error);
         }
@@ -175,11 +177,13 @@ impl Walk {
                 }
                 return reader.skip();
             };
+
             let path = [path, within, name];
             let path: Vec<&str> = path.into_iter().filter(|part| !part.is_empty()).collect();
             let path = path.join(".");
             let mut before = into.remove(name);
             let value = self.value(reader, shape, object, &path, &mut before);
+
             // A `null` takes back what came before it only where that was a reference.
             let is_reference = matches!(
                 shape,
@@ -202,7 +206,7 @@ impl Walk {
     ) -> Option<Value> {
         let found = reader.peek_type();
         match (shape, found) {
-            // The reference takes a word with a text of its own for a string first.
+            // The Go server takes a word with a text of its own for a string first.
             (Shape::Words(_, Unknown::Says(_)), "number" | "bool" | "array" | "object") => {
                 self.wrong(found, object, path, "string");
             }
@@ -285,6 +289,7 @@ impl Walk {
         if let Some(word) = found {
             return Some(Value::String((*word).to_owned()));
         }
+
         self.refused = Some(match unknown {
             Unknown::CanNotUnmarshal | Unknown::AnyCase => {
                 format!("can not unmarshal {}", quote(&text))

@@ -62,12 +62,8 @@ impl ErrorKind {
         let mut description = String::new();
         let mut rest = self.description();
         for value in values {
-            let Some((before, (_, after))) = rest
-                .split_once('{')
-                .and_then(|(before, tail)| Some((before, tail.split_once('}')?)))
-            else {
-                break;
-            };
+            let Some((before, tail)) = rest.split_once('{') else { break };
+            let Some((_placeholder, after)) = tail.split_once('}') else { break };
             description.push_str(before);
             description.push_str(&value.to_string());
             rest = after;
@@ -87,7 +83,7 @@ macro_rules! error_table {
         }
 
         impl ErrorKind {
-            /// All of them, by number.
+            /// All kinds of errors, ordered by their codes.
             pub const ALL: &[ErrorKind] = &[$(ErrorKind::$name),+];
 
             /// The unique JetStream error code.

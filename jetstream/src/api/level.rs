@@ -6,7 +6,7 @@ use crate::metadata::Metadata;
 
 /// The level this server offers.
 pub const API_LEVEL: u32 = 5;
-/// The version of the reference this server stands in for, as its clients see it.
+/// The version of the Go server this server stands in for, as its clients see it.
 pub const SERVER_VERSION: &str = "2.15.3";
 
 /// Metadata: the level an asset needs; stored.

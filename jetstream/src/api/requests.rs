@@ -47,7 +47,7 @@ pub struct CreateConsumerRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct PageRequest {
-    /// Where the page starts; less than nothing is the start.
+    /// Where the page starts; a negative offset counts as 0.
     pub offset: i64,
     /// Only streams with subjects that have one in common with this.
     pub subject: String,
@@ -59,41 +59,41 @@ pub struct PageRequest {
 pub struct StreamInfoRequest {
     /// Where the page of subjects starts.
     pub offset: i64,
-    /// With the deleted sequences.
+    /// Whether to list the deleted sequences.
     pub deleted_details: bool,
-    /// With the messages of each of these subjects.
+    /// Count the messages of each subject that matches this filter.
     pub subjects_filter: String,
 }
 
-/// What is purged.
+/// A request to purge a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct PurgeRequest {
-    /// Below this sequence.
+    /// Purge only messages below this sequence.
     #[serde(rename = "seq")]
     pub sequence: u64,
-    /// Of these subjects.
+    /// Purge only messages that match this subject filter.
     pub filter: String,
-    /// All but so many.
+    /// The number of newest messages to keep.
     pub keep: u64,
 }
 
-/// Which message is deleted.
+/// A request to delete a message.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct MessageDeleteRequest {
-    /// By its sequence.
+    /// The message's stream sequence.
     #[serde(rename = "seq")]
     pub sequence: u64,
-    /// Without overwriting it.
+    /// Delete the message without overwriting its bytes.
     pub no_erase: bool,
 }
 
-/// Until when a consumer rests.
+/// A request to pause or resume a consumer.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct PauseRequest {
-    /// Until then.
+    /// When the pause ends; `None` or a past time resumes the consumer.
     pub pause_until: Option<DateTime>,
 }
 
@@ -105,7 +105,7 @@ pub struct UnpinRequest {
     pub group: String,
 }
 
-/// What a snapshot is to be like.
+/// A request for a snapshot of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct SnapshotRequest {
@@ -122,7 +122,7 @@ pub struct SnapshotRequest {
     pub check_messages: bool,
 }
 
-/// What a restored stream is to be like. What the request says of the state is not looked at.
+/// A request to restore a stream. Its `state` field is ignored.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct RestoreRequest {

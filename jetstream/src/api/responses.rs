@@ -1,4 +1,4 @@
-//! Answers of the API; the order of fields is that of the JSON.
+//! Responses of the API; the order of fields is that of the JSON.
 
 use crate::api::error::ApiError;
 use crate::config::{Placement, RetentionPolicy, StreamConfig};
@@ -18,19 +18,19 @@ pub const SUBJECTS_LIMIT: usize = 100_000;
 /// A reply: its type, an error if there is one, and what belongs to the request.
 #[derive(Debug, Serialize)]
 pub struct Response<T: Serialize> {
-    /// What it answers to.
+    /// The response type, such as `io.nats.jetstream.api.v1.stream_info_response`.
     #[serde(rename = "type")]
     pub kind: String,
     /// What went wrong.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<ApiError>,
-    /// The rest.
+    /// The fields that are specific to the call.
     #[serde(flatten)]
     pub body: T,
 }
 
 impl<T: Serialize> Response<T> {
-    /// The JSON.
+    /// Encodes the response as JSON.
     pub fn to_json(&self) -> Vec<u8> {
         // Plain structures have no way to fail.
         gojson::to_vec(self).unwrap_or_default()
@@ -41,30 +41,30 @@ impl<T: Serialize> Response<T> {
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct EmptyBody {}
 
-/// Whether it was done; only said when it was.
+/// A response that only reports success.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Success {
-    /// It was.
+    /// Whether the request succeeded; omitted if not.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub success: bool,
 }
 
-/// Something was begun.
+/// A response that reports the start of an operation.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Initiated {
-    /// It was.
+    /// Whether the operation has started; omitted if not.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub initiated: bool,
 }
 
-/// A page.
+/// The position of a page in a list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Page {
-    /// All there are.
+    /// The number of items on all pages.
     pub total: usize,
     /// Where the page starts.
     pub offset: usize,
-    /// How many fit.
+    /// The maximum number of items on this page.
     pub limit: usize,
 }
 
@@ -81,10 +81,10 @@ impl Page {
 /// What was purged.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Purged {
-    /// It was done.
+    /// Whether the purge succeeded.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub success: bool,
-    /// Messages.
+    /// The number of messages removed.
     pub purged: u64,
 }
 
@@ -93,7 +93,7 @@ pub struct Purged {
 pub struct SnapshotStarted {
     /// The configuration of the stream.
     pub config: StreamConfig,
-    /// Its state in the snapshot.
+    /// The stream's state in the snapshot.
     pub state: StreamState,
 }
 
@@ -107,7 +107,7 @@ pub struct RestoreStarted {
 /// Names of streams.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct StreamNames {
-    /// Where in all of them.
+    /// The position of this page in the whole list.
     #[serde(flatten)]
     pub page: Page,
     /// The names; `null` when there are none.
@@ -117,7 +117,7 @@ pub struct StreamNames {
 /// Names of consumers.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ConsumerNames {
-    /// Where in all of them.
+    /// The position of this page in the whole list.
     #[serde(flatten)]
     pub page: Page,
     /// The names.
@@ -127,22 +127,22 @@ pub struct ConsumerNames {
 /// Streams or consumers, under the name `streams` or `consumers`.
 #[derive(Clone, Debug, Serialize)]
 pub struct List<T: Serialize> {
-    /// Where in all of them.
+    /// The position of this page in the whole list.
     #[serde(flatten)]
     pub page: Page,
     /// The assets.
     #[serde(flatten)]
     pub assets: BTreeMap<&'static str, Vec<T>>,
-    /// Those that cannot be shown.
+    /// The names of the assets that cannot be shown.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
-    /// Why.
+    /// Why assets are offline, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub offline: BTreeMap<String, String>,
 }
 
 impl<T: Serialize> List<T> {
-    /// Nothing, under that name.
+    /// An empty list whose JSON field is named `assets`.
     pub fn empty(assets: &'static str) -> List<T> {
         List {
             page: Page::default(),
@@ -165,13 +165,13 @@ pub struct ClusterInfo {
     /// The name of the server that leads; empty if none does.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub leader: String,
-    /// Since when, if the server that answers does.
+    /// When the responding server became leader, if it leads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leader_since: Option<Timestamp>,
     /// Whether the servers talk to each other in the system account.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub system_account: bool,
-    /// The account in which they do.
+    /// The account that carries the replication traffic.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub traffic_account: String,
     /// The other servers.
@@ -188,7 +188,7 @@ pub struct DesiredInfo {
     /// When the meta leader recorded the change; unknown while there is only a `status`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created: Option<DateTime>,
-    /// Their cluster.
+    /// The cluster of the desired peers.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// The peers; none while those that stay have not been chosen.
@@ -218,7 +218,7 @@ pub struct DesiredOrigin {
 /// The current step of a change of peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MigrationStatus {
-    /// For people.
+    /// A human-readable description of the step.
     pub description: String,
     /// For programs: `meta`, `membership`, `snapshot`, `catchup`, `quorum` or `blocked`.
     #[serde(rename = "type")]
@@ -228,23 +228,23 @@ pub struct MigrationStatus {
 /// A stream or one of its mirrors, which clients may read instead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Alternate {
-    /// Its name.
+    /// The stream's name.
     pub name: String,
-    /// Its domain.
+    /// The stream's domain.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub domain: String,
-    /// Its cluster.
+    /// The stream's cluster.
     pub cluster: String,
 }
 
 /// A server that has a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ReplicaInfo {
-    /// Its name.
+    /// The server's name.
     pub name: String,
-    /// Whether it has everything.
+    /// Whether the replica is up to date.
     pub current: bool,
-    /// Whether it is away.
+    /// Whether the server is offline.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub offline: bool,
     /// Nanoseconds since it was last heard from.
@@ -252,7 +252,7 @@ pub struct ReplicaInfo {
     /// Entries that it lacks.
     #[serde(skip_serializing_if = "is_default")]
     pub lag: u64,
-    /// Its id.
+    /// The server's peer id.
     pub peer: String,
     /// It is assigned, and has not joined the RAFT group yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -262,16 +262,16 @@ pub struct ReplicaInfo {
 /// A stream with its state.
 #[derive(Clone, Debug, Serialize)]
 pub struct StreamInfo<S: Serialize> {
-    /// Its configuration.
+    /// The stream's configuration.
     pub config: StreamConfig,
     /// When it was created.
     pub created: Timestamp,
-    /// Its state.
+    /// The stream's state.
     pub state: StreamState,
     /// The server's domain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub domain: Option<String>,
-    /// Where it is.
+    /// The servers that have the stream, in a cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterInfo>,
     /// The stream it mirrors.
@@ -283,10 +283,10 @@ pub struct StreamInfo<S: Serialize> {
     /// The stream and its mirrors, the nearest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub alternates: Vec<Alternate>,
-    /// What it promises, unless those are the defaults. The reference does not have it.
+    /// What it promises, unless those are the defaults. The Go server does not have it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guarantees: Option<crate::guarantees::GuaranteesInfo>,
-    /// When this was said.
+    /// When this info was collected.
     pub ts: Timestamp,
     /// It was created just now.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -304,7 +304,7 @@ pub struct PagedStreamInfo<S: Serialize> {
     pub info: Option<StreamInfo<S>>,
 }
 
-/// A message that was got.
+/// The response to a request for a message.
 #[derive(Clone, Debug, Serialize)]
 pub struct MessageGet {
     /// The message.
@@ -315,28 +315,28 @@ pub struct MessageGet {
 /// A stored message in JSON.
 #[derive(Clone, Debug, Serialize)]
 pub struct StoredMessageJson {
-    /// Its subject.
+    /// The message's subject.
     pub subject: String,
-    /// Its sequence.
+    /// The message's sequence.
     pub seq: u64,
-    /// Its header block in base 64.
+    /// The message's header block in base 64.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hdrs: String,
-    /// Its payload in base 64.
+    /// The message's payload in base 64.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub data: String,
     /// When it was stored.
     pub time: Timestamp,
 }
 
-/// How a consumer's rest was changed.
+/// The response to a request to pause or resume a consumer.
 #[derive(Clone, Debug, Serialize)]
 pub struct Paused {
-    /// Whether it rests.
+    /// Whether the consumer is paused.
     pub paused: bool,
-    /// Until when.
+    /// When the pause ends.
     pub pause_until: crate::util::time::DateTime,
-    /// For how long, in nanoseconds.
+    /// The remaining pause, in nanoseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub pause_remaining: i64,
 }
@@ -421,9 +421,9 @@ pub struct TierUsage {
 pub struct ApiUsage {
     /// The level of the API.
     pub level: u32,
-    /// Answers.
+    /// The number of responses.
     pub total: u64,
-    /// Answers with errors.
+    /// The number of error responses.
     pub errors: u64,
     /// Requests waiting.
     #[serde(skip_serializing_if = "is_default")]

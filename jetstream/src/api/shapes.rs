@@ -199,7 +199,7 @@ pub static CREATE_CONSUMER_REQUEST: Object = object(
 /// A page of names or of streams.
 pub static STREAM_NAMES_REQUEST: Object =
     object("JSApiStreamNamesRequest", &[("offset", INT), ("subject", Shape::Text)]);
-/// The same for the list.
+/// A request for a page of stream infos.
 pub static STREAM_LIST_REQUEST: Object =
     object("JSApiStreamListRequest", &[("offset", INT), ("subject", Shape::Text)]);
 /// What of a stream's state is asked for.
@@ -233,13 +233,13 @@ pub static MSG_DELETE_REQUEST: Object =
     object("JSApiMsgDeleteRequest", &[("seq", Shape::Unsigned), ("no_erase", Shape::Bool)]);
 /// A page of consumers or their names.
 pub static CONSUMERS_REQUEST: Object = object("JSApiConsumersRequest", &[("offset", INT)]);
-/// Until when a consumer rests.
+/// A request to pause or resume a consumer.
 pub static CONSUMER_PAUSE_REQUEST: Object =
     object("JSApiConsumerPauseRequest", &[("pause_until", Shape::Time)]);
 /// Which group loses its pinned client.
 pub static CONSUMER_UNPIN_REQUEST: Object =
     object("JSApiConsumerUnpinRequest", &[("group", Shape::Text)]);
-/// What a snapshot is to be like.
+/// A request for a snapshot of a stream.
 pub static SNAPSHOT_REQUEST: Object = object(
     "JSApiStreamSnapshotRequest",
     &[
@@ -274,7 +274,7 @@ static STREAM_STATE: Object = object(
     ],
 );
 
-/// What a restored stream is to be like.
+/// A request to restore a stream.
 pub static RESTORE_REQUEST: Object = object(
     "JSApiStreamRestoreRequest",
     &[("config", Shape::Object(&STREAM_CONFIG)), ("state", Shape::Object(&STREAM_STATE))],

@@ -23,9 +23,9 @@ pub enum Call<'a> {
     StreamList,
     /// Something about one stream.
     Stream {
-        /// Its name.
+        /// The stream's name.
         stream: &'a str,
-        /// What.
+        /// The requested operation.
         call: StreamCall,
     },
     /// A consumer is to be created or updated, in one of several forms.
@@ -33,7 +33,7 @@ pub enum Call<'a> {
         /// The stream's name.
         stream: &'a str,
     },
-    /// The same, in the old form for durable consumers.
+    /// A durable consumer is to be created or updated, by the legacy subject.
     ConsumerDurableCreate {
         /// The stream's name.
         stream: &'a str,
@@ -42,9 +42,9 @@ pub enum Call<'a> {
     Consumer {
         /// The stream's name.
         stream: &'a str,
-        /// Its own name.
+        /// The consumer's name.
         consumer: &'a str,
-        /// What.
+        /// The requested operation.
         call: ConsumerCall,
     },
 }
@@ -80,7 +80,7 @@ pub enum StreamCall {
     PeerEvacuate,
     /// Names of its consumers.
     ConsumerNames,
-    /// Its consumers with their states.
+    /// List the stream's consumers with their states.
     ConsumerList,
 }
 
@@ -91,9 +91,9 @@ pub enum ConsumerCall {
     Info,
     /// Delete it.
     Delete,
-    /// Let it rest, or wake it.
+    /// Pause or resume the consumer.
     Pause,
-    /// Take a pinned client's privilege away.
+    /// Unpin the client of a priority group.
     Unpin,
     /// Have another replica lead.
     LeaderStepdown,
@@ -206,7 +206,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// The same for the consumer.
+    /// The consumer that a [`Call::Consumer`] names; empty for other calls.
     pub fn consumer(&self) -> &'a str {
         if let Call::Consumer { consumer, .. } = *self { consumer } else { "" }
     }

@@ -1,4 +1,4 @@
-//! Requests as clients send them, with the texts of the reference.
+//! Requests as clients send them, with the texts of the Go server.
 
 use super::decode::{decode, is_empty, looks_like_json};
 use super::requests::{CreateConsumerRequest, PurgeRequest, StreamConfigRequest};

@@ -51,7 +51,7 @@ pub struct EntryHeader {
 }
 
 impl EntryHeader {
-    /// Appends it to `out`.
+    /// Appends the encoded header to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_uvarint(out, self.name.len() as u64);
         put_varint(out, self.timestamp);
@@ -66,12 +66,12 @@ impl EntryHeader {
         *self == EntryHeader::default()
     }
 
-    /// Bytes that follow it.
+    /// The length of the entry's content: header block and payload.
     pub fn content_len(&self) -> u64 {
         self.header_len.saturating_add(self.payload_len)
     }
 
-    /// Takes one off the front of `input`; `None`, with `input` unchanged, when more has to arrive.
+    /// Takes a header off the front of `input`; `None`, with `input` unchanged, if it is cut short.
     ///
     /// # Errors
     /// The header is malformed.
@@ -93,11 +93,13 @@ impl EntryHeader {
                 None => return Ok(None),
             }
         }
+
         let [name_len, sequence, header_len, payload_len] = fields;
         let total = header_len.checked_add(payload_len);
         if name_len > MAX_NAME_LEN || total.is_none_or(|total| i64::try_from(total).is_err()) {
             return Err(BackupError::invalid());
         }
+
         let Some((name, rest)) =
             usize::try_from(name_len).ok().and_then(|len| rest.split_at_checked(len))
         else {

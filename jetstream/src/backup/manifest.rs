@@ -16,17 +16,17 @@ use std::collections::BTreeMap;
 pub struct BackupState {
     /// Messages it holds.
     pub messages: u64,
-    /// Their bytes, as the stream it was taken of accounted for them.
+    /// The size of the messages in bytes, as the original stream accounted for it.
     pub bytes: u64,
     /// The first sequence.
     pub first_seq: u64,
-    /// The last one, whether or not there is a message.
+    /// The last sequence, whether or not it still has a message.
     pub last_seq: u64,
     /// Consumers that follow.
     pub consumer_count: u64,
-    /// When the stream was created; not in backups of the reference.
+    /// When the stream was created; not in backups of the Go server.
     pub created: Option<DateTime>,
-    /// Its positions in its sources; not in backups of the reference.
+    /// The stream's positions in its sources; not in backups of the Go server.
     pub sources: Option<ExportedPositions>,
 }
 
@@ -66,11 +66,11 @@ impl BackupState {
 /// A consumer in a backup.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ConsumerBackup {
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
     /// When it was created, if the backup tells.
     pub created: Option<DateTime>,
-    /// Its configuration.
+    /// The consumer's configuration.
     pub config: ConsumerConfig,
     /// How far it has come.
     pub state: ConsumerState,
@@ -154,6 +154,7 @@ impl ConsumerBackup {
             pending: Some(pending).filter(|pending| !pending.is_empty()),
             redelivered: Some(redelivered).filter(|redelivered| !redelivered.is_empty()),
         };
+
         let config = ConsumerConfig { name: self.name.clone(), ..self.config.clone() };
         let form = ConsumerForm { config: Some(config), state: Some(state), created: self.created };
         gojson::to_vec(&form).unwrap_or_default()

@@ -1,11 +1,11 @@
-//! Backups of streams in the format of the reference since 2.15.
+//! Backups of streams in the format of the Go server since 2.15.
 //!
 //! A backup is an S2 stream of entries: the stream's state, its consumers, its messages, and an end
 //! mark. [`BackupWriter`] encodes a point-in-time view of a stream; [`BackupReader`] decodes a
 //! backup that arrives in chunks. Neither depends on the storage type, so a file stream can be
 //! restored as a memory stream. [`TarReader`] decodes the format of earlier versions.
 //!
-//! We add fields that the reference ignores: the creation times of the stream and its consumers. A
+//! We add fields that the Go server ignores: the creation times of the stream and its consumers. A
 //! restored stream thus keeps its identity for streams that source it. With the positions in its
 //! own sources, it resumes those where they were.
 
@@ -32,7 +32,7 @@ use crate::types::StreamState;
 
 /// A point-in-time view of a store's messages, read in order while the store keeps changing.
 pub trait FrozenMessages: Send {
-    /// The next one; `None` after the last.
+    /// The next message; `None` after the last.
     ///
     /// # Errors
     /// A message cannot be read; the caller should stop.
@@ -41,10 +41,10 @@ pub trait FrozenMessages: Send {
 
 /// What a store held at one moment.
 pub struct Frozen {
-    /// Its state, without lists.
+    /// The stream's state, without lists.
     pub state: StreamState,
-    /// Its positions in its sources.
+    /// The stream's positions in its sources.
     pub sources: ExportedPositions,
-    /// Its messages.
+    /// The stream's messages.
     pub messages: Box<dyn FrozenMessages>,
 }

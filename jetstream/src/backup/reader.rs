@@ -17,7 +17,7 @@ pub struct BackupMessage {
     pub subject: Bytes,
     /// When it was stored.
     pub timestamp: Timestamp,
-    /// Its sequence.
+    /// The message's sequence.
     pub sequence: StreamSequence,
     /// The header block, or empty.
     pub header: Bytes,
@@ -30,9 +30,9 @@ pub struct BackupMessage {
 pub enum BackupItem {
     /// The stream.
     State(BackupState),
-    /// As many as the state says.
+    /// A consumer. There are as many as the stream's state says.
     Consumer(Box<ConsumerBackup>),
-    /// In the order of their sequences.
+    /// A message. Sequences ascend.
     Message(BackupMessage),
     /// The backup is complete.
     End,
@@ -75,7 +75,7 @@ impl BackupReader {
         self.entries.check_end()
     }
 
-    /// Takes a piece.
+    /// Adds compressed input.
     pub fn feed(&mut self, piece: &[u8]) {
         if !self.is_complete() {
             self.decoder.feed(piece);
@@ -167,6 +167,7 @@ impl EntryReader {
         if self.is_complete() {
             return Ok(None);
         }
+
         let entry = match self.entry.take() {
             Some(entry) => entry,
             None => {
@@ -178,6 +179,7 @@ impl EntryReader {
                 entry
             }
         };
+
         let len = usize::try_from(entry.content_len()).map_err(|_| BackupError::invalid())?;
         if self.input.len() < len {
             self.entry = Some(entry);
@@ -205,6 +207,7 @@ impl EntryReader {
             let fits = entry.content_len() <= MAX_FORM_LEN;
             return if fits { Ok(()) } else { Err(BackupError::invalid()) };
         }
+
         if entry.sequence == 0 {
             let is_end = entry.is_end();
             return if is_end {
@@ -213,7 +216,9 @@ impl EntryReader {
                 Err(BackupError::new("expected message sequence"))
             };
         }
-        let (sequence, len) = (entry.sequence, entry.content_len());
+
+        let sequence = entry.sequence;
+        let len = entry.content_len();
         if len > self.limits.max_payload {
             let text = format!("message sequence {sequence} exceeds maximum payload size");
             return Err(BackupError(text));
@@ -250,7 +255,8 @@ impl EntryReader {
             _ => {
                 self.after = entry.sequence;
                 let header_len = usize::try_from(entry.header_len).unwrap_or(usize::MAX);
-                let (header, payload) = (content.slice(..header_len), content.slice(header_len..));
+                let header = content.slice(..header_len);
+                let payload = content.slice(header_len..);
                 Ok(BackupItem::Message(BackupMessage {
                     subject: entry.name.into(),
                     timestamp: Timestamp::from_nanos(entry.timestamp),

@@ -275,6 +275,7 @@ impl TarReader {
                     self.last_block
                 )));
             }
+
             let raw = match RawRecord::parse(&self.content) {
                 Ok(raw) => raw,
                 Err(RecordError::TooShort | RecordError::Overrun) => break,
@@ -283,6 +284,7 @@ impl TarReader {
                     break;
                 }
             };
+
             *is_at_start = false;
             let bytes = self.content.split_to(raw.len).freeze();
             let Ok(record) = raw.verify(&bytes, hash) else {

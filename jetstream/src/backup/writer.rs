@@ -61,7 +61,9 @@ impl BackupWriter {
         let mut bytes = Vec::with_capacity(64);
         header.encode(&mut bytes);
         self.encoder.write(&bytes, &mut self.ready);
-        parts.iter().for_each(|part| self.encoder.write(part, &mut self.ready));
+        for part in parts {
+            self.encoder.write(part, &mut self.ready);
+        }
     }
 
     fn put_file(&mut self, name: &str, content: &[u8]) {

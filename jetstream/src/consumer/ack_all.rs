@@ -21,7 +21,7 @@ impl Acknowledged {
         Acknowledged { pending, redelivered }
     }
 
-    /// The last of them that was pending.
+    /// The highest of the acknowledged sequences that was pending.
     pub(super) fn last_pending(&self) -> Option<StreamSequence> {
         self.pending.last_key_value().map(|(last, _)| *last)
     }

@@ -45,7 +45,7 @@ impl Confirmations {
         confirmed
     }
 
-    /// Whether some wait for a write that has not begun.
+    /// Whether confirmations wait for a write that has not begun.
     pub(super) fn is_waiting(&self) -> bool {
         self.0.as_ref().is_some_and(|held| !held.later.is_empty())
     }

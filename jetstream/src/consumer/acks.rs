@@ -1,6 +1,6 @@
 //! Acknowledgements: ACK, NAK, TERM, progress and next.
 
-use super::advisory::{AboutDelivery, Event};
+use super::advisory::{DeliveryInfo, Event};
 use super::subjects::ack_numbers;
 use super::{Consumer, Turn};
 use crate::config::AckPolicy;
@@ -24,21 +24,23 @@ pub(super) const UNACKED_DELETED: &str = "Unacknowledged message was deleted";
 
 /// The delivery that an ack subject identifies.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Named {
+pub(super) struct AckTarget {
     pub(super) stream: StreamSequence,
     pub(super) consumer: ConsumerSequence,
     pub(super) deliveries: u64,
 }
 
-impl Named {
-    fn by(subject: &[u8]) -> Option<Named> {
+impl AckTarget {
+    fn parse(subject: &[u8]) -> Option<AckTarget> {
         let mut numbers = ack_numbers(subject)?;
-        let (deliveries, stream, consumer) = (numbers.next()?, numbers.next()?, numbers.next()?);
-        Some(Named { stream: stream.into(), consumer: consumer.into(), deliveries })
+        let deliveries = numbers.next()?;
+        let stream = numbers.next()?;
+        let consumer = numbers.next()?;
+        Some(AckTarget { stream: stream.into(), consumer: consumer.into(), deliveries })
     }
 
-    pub(super) fn about(self) -> AboutDelivery {
-        AboutDelivery {
+    pub(super) fn info(self) -> DeliveryInfo {
+        DeliveryInfo {
             consumer_seq: self.consumer.get(),
             stream_seq: self.stream.get(),
             deliveries: self.deliveries,
@@ -56,30 +58,33 @@ impl Consumer {
         if self.config().inactive_threshold > 0 {
             self.record_use(turn.now);
         }
-        let named = Named::by(subject).unwrap_or_default();
+
+        let target = AckTarget::parse(subject).unwrap_or_default();
         let is_confirmed = match payload {
-            b"" | b"+ACK" | b"+OK" => self.acknowledge(turn, named, true),
+            b"" | b"+ACK" | b"+OK" => self.acknowledge(turn, target, true),
             PROGRESS => {
-                self.progress_update(named.stream, turn.now);
+                self.progress_update(target.stream, turn.now);
                 true
             }
             _ if payload.starts_with(NEXT) => {
-                self.acknowledge(turn, named, true);
+                self.acknowledge(turn, target, true);
                 self.pull(turn, reply, b"", &payload[NEXT.len()..]);
+                // The reply subject belongs to the pull request.
                 false
             }
             _ if payload.starts_with(NAK) => {
-                self.nak(named, &payload[NAK.len()..], turn.now);
+                self.nak(target, &payload[NAK.len()..], turn.now);
                 true
             }
             _ if payload.starts_with(TERM) => {
                 let reason = String::from_utf8_lossy(payload[TERM.len()..].trim_ascii());
-                !self.dead_letter_terminated(named, &reason, reply, turn.now)
-                    && self.terminate(turn, named, reason.into_owned())
+                !self.dead_letter_terminated(target, &reason, reply, turn.now)
+                    && self.terminate(turn, target, reason.into_owned())
             }
             _ => true,
         };
-        if is_confirmed && !named.stream.is_zero() {
+
+        if is_confirmed && !target.stream.is_zero() {
             self.confirm(reply);
         }
         self.publish_dead_letters(turn);
@@ -87,8 +92,13 @@ impl Consumer {
     }
 
     /// Takes an acknowledgement; returns whether it may be confirmed.
-    pub(super) fn acknowledge(&mut self, turn: &mut Turn<'_>, named: Named, sample: bool) -> bool {
-        let Named { stream, consumer, .. } = named;
+    pub(super) fn acknowledge(
+        &mut self,
+        turn: &mut Turn<'_>,
+        target: AckTarget,
+        sample: bool,
+    ) -> bool {
+        let AckTarget { stream, consumer, .. } = target;
         // Flow control acknowledges the last delivery that the client has seen, which may arrive
         // late.
         if stream >= self.progress.next_stream && !self.config().flow_control {
@@ -102,6 +112,7 @@ impl Consumer {
             }
             return false;
         }
+
         let unblocks = self.is_at_max_ack_pending();
         let was_delivered;
         let consumer = match self.config().ack_policy {
@@ -110,7 +121,7 @@ impl Consumer {
                 // What was never delivered here may be another consumer's.
                 was_delivered = self.progress.pending.contains_key(&stream)
                     || self.progress.redelivered.contains_key(&stream);
-                self.acknowledge_one(named, sample, turn.now).unwrap_or(consumer)
+                self.acknowledge_one(target, sample, turn.now).unwrap_or(consumer)
             }
             AckPolicy::All | AckPolicy::FlowControl => {
                 // What was never delivered cannot be acknowledged, whatever the client says.
@@ -123,6 +134,7 @@ impl Consumer {
                 if floor.consumer <= current.consumer || floor.stream <= current.stream {
                     return true;
                 }
+
                 let acknowledged = self.progress.acknowledge_up_to(floor);
                 self.redelivery.keep_from(floor.stream.next());
                 self.record_acked(floor.consumer, floor.stream, turn.now);
@@ -136,6 +148,7 @@ impl Consumer {
                 return true;
             }
         };
+
         self.record_acked(consumer, stream, turn.now);
         if was_delivered {
             self.release(stream, stream);
@@ -147,21 +160,21 @@ impl Consumer {
     /// Takes one message off what is pending; returns the number of its first delivery.
     fn acknowledge_one(
         &mut self,
-        named: Named,
+        target: AckTarget,
         sample: bool,
         now: Timestamp,
     ) -> Option<ConsumerSequence> {
-        let pending = self.progress.pending.remove(&named.stream);
+        let pending = self.progress.pending.remove(&target.stream);
         if let Some(pending) = pending {
             if sample && self.is_sampled() {
                 let ack_time = now.nanos().saturating_sub(pending.timestamp.nanos());
-                self.advise(Event::Acked { delivery: named.about(), ack_time }, now);
+                self.advise(Event::Acked { delivery: target.info(), ack_time }, now);
             }
-            self.progress.raise_floor(pending.sequence, named.stream);
-            self.forget_pending(named.stream);
+            self.progress.raise_floor(pending.sequence, target.stream);
+            self.forget_pending(target.stream);
         }
-        self.progress.redelivered.remove(&named.stream);
-        self.redelivery.remove(named.stream);
+        self.progress.redelivered.remove(&target.stream);
+        self.redelivery.remove(target.stream);
         pending.map(|pending| pending.sequence)
     }
 
@@ -169,7 +182,7 @@ impl Consumer {
         match self.config().sample_percent() {
             0 => false,
             100.. => true,
-            // One in a hundred more than asked for, as in the reference.
+            // One in a hundred more than asked for, as in the Go server.
             percent => self.random.below(100) <= percent,
         }
     }
@@ -184,18 +197,20 @@ impl Consumer {
     }
 
     /// Handles `-NAK`: redelivers the message, now or after a delay.
-    fn nak(&mut self, named: Named, argument: &[u8], now: Timestamp) {
-        let Named { stream, consumer, .. } = named;
+    fn nak(&mut self, target: AckTarget, argument: &[u8], now: Timestamp) {
+        let AckTarget { stream, consumer, .. } = target;
         let is_known = consumer > self.progress.floor.consumer
             && consumer <= self.progress.next_consumer
             && self.progress.pending.contains_key(&stream);
         if !is_known || self.is_parked(stream) {
             return;
         }
-        self.advise(Event::Nak(named.about()), now);
+
+        self.advise(Event::Nak(target.info()), now);
         if self.dead_letter_if_exhausted(stream, now) {
             return;
         }
+
         let argument = argument.trim_ascii();
         if !argument.is_empty() {
             if let Some(delay) = nak_delay(argument) {
@@ -208,6 +223,7 @@ impl Consumer {
                 self.label()
             ));
         }
+
         self.redelivery.push(stream);
         self.ready = true;
     }
@@ -227,9 +243,9 @@ impl Consumer {
     }
 
     /// Handles `+TERM`: stops redelivery. Returns whether it may be confirmed.
-    fn terminate(&mut self, turn: &mut Turn<'_>, named: Named, reason: String) -> bool {
-        let is_confirmed = self.acknowledge(turn, named, false);
-        self.advise(Event::Terminated { delivery: named.about(), reason }, turn.now);
+    fn terminate(&mut self, turn: &mut Turn<'_>, target: AckTarget, reason: String) -> bool {
+        let is_confirmed = self.acknowledge(turn, target, false);
+        self.advise(Event::Terminated { delivery: target.info(), reason }, turn.now);
         is_confirmed
     }
 
@@ -242,18 +258,20 @@ impl Consumer {
     ) {
         let Some(pending) = self.progress.pending.get(&stream) else { return };
         let deliveries = self.progress.redeliveries(stream).max(1);
-        let named = Named { stream, consumer: pending.sequence, deliveries };
+        let target = AckTarget { stream, consumer: pending.sequence, deliveries };
         if self.is_held(stream) {
             // No client has got it, so there is no delivery to report as terminated.
-            self.acknowledge(turn, named, false);
+            self.acknowledge(turn, target, false);
             return;
         }
+
         let is_first = self.progress.pending.first_key_value().is_some_and(|(at, _)| *at == stream);
         let is_alone = is_first && self.progress.redelivered.range(..stream).next().is_none();
         if self.config().ack_policy == AckPolicy::Explicit || is_alone {
-            self.terminate(turn, named, reason.to_owned());
+            self.terminate(turn, target, reason.to_owned());
             return;
         }
+
         // Acknowledging it would acknowledge those before it, which were not deleted. The
         // reference does that, and so forgets messages that nobody acknowledged.
         self.ready |= self.is_at_max_ack_pending();
@@ -266,7 +284,8 @@ impl Consumer {
             self.progress.raise_floor(pending.sequence, stream);
             self.record_floor();
         }
-        let delivery = named.about();
+
+        let delivery = target.info();
         self.advise(Event::Terminated { delivery, reason: reason.to_owned() }, turn.now);
     }
 }
@@ -282,6 +301,6 @@ fn nak_delay(argument: &[u8]) -> Option<i64> {
             delay = nanos;
         }
     })
-    .ok()
-    .map(|()| delay)
+    .ok()?;
+    Some(delay)
 }

@@ -24,7 +24,7 @@ pub struct Advisory {
 
 /// A delivery that an event is about.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct AboutDelivery {
+pub struct DeliveryInfo {
     /// The number of the delivery.
     pub consumer_seq: u64,
     /// The message.
@@ -44,7 +44,7 @@ pub enum Event {
     Pause {
         /// Whether it is paused now.
         paused: bool,
-        /// Until when.
+        /// When the pause ends.
         until: DateTime,
     },
     /// A client was pinned.
@@ -73,18 +73,18 @@ pub enum Event {
         deliveries: u64,
     },
     /// A client sent a NAK.
-    Nak(AboutDelivery),
+    Nak(DeliveryInfo),
     /// A message was terminated.
     Terminated {
         /// The delivery.
-        delivery: AboutDelivery,
+        delivery: DeliveryInfo,
         /// Why; may be empty.
         reason: String,
     },
     /// A sample of an acknowledgement.
     Acked {
         /// The delivery.
-        delivery: AboutDelivery,
+        delivery: DeliveryInfo,
         /// Nanoseconds from delivery to acknowledgement.
         ack_time: i64,
     },
@@ -159,7 +159,8 @@ impl Serialize for Encoded<'_> {
         }
         map.serialize_entry("stream", &advisory.stream)?;
         map.serialize_entry("consumer", &advisory.consumer)?;
-        let delivery = |about: &AboutDelivery, map: &mut S::SerializeMap| {
+
+        let delivery = |about: &DeliveryInfo, map: &mut S::SerializeMap| {
             map.serialize_entry("consumer_seq", &about.consumer_seq)?;
             map.serialize_entry("stream_seq", &about.stream_seq)
         };
@@ -204,6 +205,7 @@ impl Serialize for Encoded<'_> {
                 map.serialize_entry("deliveries", &about.deliveries)?;
             }
         }
+
         serialize_domain(&mut map, *domain)?;
         map.end()
     }
@@ -233,7 +235,7 @@ mod tests {
 
     #[test]
     fn every_advisory_has_its_subject_and_form() {
-        let delivery = AboutDelivery { consumer_seq: 3, stream_seq: 2, deliveries: 1 };
+        let delivery = DeliveryInfo { consumer_seq: 3, stream_seq: 2, deliveries: 1 };
         let until = DateTime::parse("2030-01-01T00:00:00Z").expect("a date");
         for (event, place, kind, rest) in [
             (

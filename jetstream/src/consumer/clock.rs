@@ -53,9 +53,9 @@ impl Consumer {
         written: Option<Timestamp>,
         now: Timestamp,
     ) -> StoreResult<()> {
-        if let (Some(agreement), Some(written)) = (&mut self.agreement, written) {
-            agreement.clock_offset = now.nanos().saturating_sub(written.nanos()).min(0);
-            state.pending.shift(agreement.clock_offset);
+        if let (Some(committed), Some(written)) = (&mut self.committed, written) {
+            committed.clock_offset = now.nanos().saturating_sub(written.nanos()).min(0);
+            state.pending.shift(committed.clock_offset);
         }
         self.restore_committed(state)
     }
@@ -74,6 +74,7 @@ impl Consumer {
         if let Some(letters) = &mut self.dead_letters {
             letters.clock_stepped(step);
         }
+
         match &mut self.mode {
             Mode::Push(push) => step.shift(&mut push.heartbeat),
             Mode::Pull(pull) => {
@@ -84,16 +85,18 @@ impl Consumer {
                 }
             }
         }
+
         self.store.clock_stepped(step);
         for pass in &mut self.passes {
             if let Pass::FindActivity { latest, .. } = pass {
                 step.shift([latest]);
             }
         }
+
         let mut nanos = 0;
         step.shift_nanos([&mut nanos]);
-        if let Some(agreement) = &mut self.agreement {
-            agreement.clock_stepped(nanos);
+        if let Some(committed) = &mut self.committed {
+            committed.clock_stepped(nanos);
         }
         self.progress.pending.shift(nanos);
         // After a restart the times on disk are compared with the clock as it is now.

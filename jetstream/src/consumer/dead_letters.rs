@@ -10,7 +10,7 @@
 //! A TERM that was not settled yet is lost like any unconfirmed acknowledgement: the message is
 //! redelivered.
 
-use super::acks::{Named, UNACKED_DELETED};
+use super::acks::{AckTarget, UNACKED_DELETED};
 use super::advisory::Event;
 use super::delivery::load_known;
 use super::info::DeadLetterInfo;
@@ -38,7 +38,8 @@ use std::time::Duration;
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// Publishes without a reply: enough to share the target stream's syncs.
 const MAX_IN_FLIGHT: usize = 128;
-/// Their bytes; one message may exceed it. This also bounds the work of one turn.
+/// The bytes of publishes without a reply; one message may exceed it. This also bounds the work of
+/// one turn.
 const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
 /// Bytes of a client's TERM reason, or of a stream's error, that are kept.
 const MAX_TEXT_LEN: usize = 256;
@@ -134,7 +135,9 @@ impl DeadLetters {
     /// No message is pending any more.
     pub(super) fn clear(&mut self) {
         self.unsettled.clear();
-        (self.new, self.repeated, self.in_flight) = Default::default();
+        self.new = VecDeque::new();
+        self.repeated = VecDeque::new();
+        self.in_flight = VecDeque::new();
     }
 
     /// Whether dead letters wait, and attempts to store them keep failing.
@@ -195,7 +198,10 @@ impl Consumer {
 
     /// Whether a pending message waits to be stored as a dead letter.
     pub(super) fn is_dead_letter(&self, sequence: StreamSequence) -> bool {
-        let is_ending = |pass: &Pass| matches!(pass, Pass::EndDeadLetters(rest) if rest.contains_key(&sequence));
+        let is_ending = |pass: &Pass| match pass {
+            Pass::EndDeadLetters(rest) => rest.contains_key(&sequence),
+            _ => false,
+        };
         self.dead_letters.as_ref().is_some_and(|letters| letters.unsettled.contains_key(&sequence))
             || self.passes.iter().any(is_ending)
     }
@@ -224,12 +230,12 @@ impl Consumer {
     /// pending; returns whether it did.
     pub(super) fn dead_letter_terminated(
         &mut self,
-        named: Named,
+        target: AckTarget,
         reason: &str,
         reply: &[u8],
         now: Timestamp,
     ) -> bool {
-        let sequence = named.stream;
+        let sequence = target.stream;
         let Some(letters) = &mut self.dead_letters else { return false };
         let confirm_to = Bytes::copy_from_slice(reply);
         if let Some(failure) = letters.unsettled.get_mut(&sequence) {
@@ -239,12 +245,13 @@ impl Consumer {
             }
             return true;
         }
+
         if !self.progress.pending.contains_key(&sequence) {
             return false;
         }
         // A held message is still to be delivered, and can be terminated then.
         if !self.is_held(sequence) {
-            self.advise(Event::Terminated { delivery: named.about(), reason: reason.into() }, now);
+            self.advise(Event::Terminated { delivery: target.info(), reason: reason.into() }, now);
             let deliveries = self.progress.redeliveries(sequence).saturating_add(1);
             let terminated = Some(shortened(reason));
             self.add_dead_letter(sequence, Failure { deliveries, terminated, confirm_to });
@@ -275,6 +282,7 @@ impl Consumer {
                 }
             }
         }
+
         let mut allowance = ALLOWANCE;
         for _ in 0..MAX_IN_FLIGHT {
             let Some(letters) = self.dead_letters.as_mut().filter(|all| all.can_publish()) else {
@@ -285,6 +293,7 @@ impl Consumer {
             if !letters.unsettled.contains_key(&sequence) {
                 continue;
             }
+
             let wanted = (&SubjectFilter::All, sequence);
             let load = |store: &mut dyn Store| load_known(store, sequence);
             let Some(loaded) = letters.reading.look_up(turn.store, &mut allowance, wanted, load)
@@ -326,6 +335,7 @@ impl Consumer {
                 self.record_failed_attempt(&error.to_string(), turn.now);
             }
         }
+
         if let Some(letters) = &mut self.dead_letters {
             letters.in_flight.push_back(attempt);
         }
@@ -335,15 +345,20 @@ impl Consumer {
         let letters = self.dead_letters.as_ref()?;
         let sequence = message.sequence();
         let failure = letters.unsettled.get(&sequence)?;
+
         let original = message.header();
         let mut header = headers::without_status(original).unwrap_or_else(|| original.to_vec());
         // These headers were instructions to the first stream: expectations, rollups, batches,
         // schedules, TTLs.
         headers::remove_with_prefix(&mut header, "Nats-");
-        let (stream, consumer, time) = (self.stream(), self.name(), message.timestamp());
+
+        let stream = self.stream();
+        let consumer = self.name();
+        let time = message.timestamp();
         // The time tells apart the messages of streams that had the same name.
         let id = format!("{stream}.{consumer}.{sequence}.{}", time.nanos());
         headers::append(&mut header, headers::MESSAGE_ID, &id);
+
         let mut describe = |name: &str, value: &str| {
             if !value.is_empty() {
                 headers::append(&mut header, &format!("Nats-Dead-Letter-{name}"), value);
@@ -358,6 +373,7 @@ impl Consumer {
         describe("Detail", failure.terminated.as_deref().unwrap_or_default());
         let original_id = headers::value(original, headers::MESSAGE_ID).unwrap_or_default();
         describe("Msg-Id", &String::from_utf8_lossy(original_id));
+
         Some(DeadLetter {
             subject: self.config().dead_letter_subject()?.to_owned(),
             reply: format!("{}{sequence}", letters.reply_prefix),
@@ -373,9 +389,12 @@ impl Consumer {
         let number = number.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
         let Some(sequence) = number.map(StreamSequence::new) else { return };
         let at = letters.in_flight.iter().position(|attempt| attempt.sequence == sequence);
+
         match stream_response(payload) {
             Some(Ok(())) => {
-                at.and_then(|at| letters.in_flight.remove(at));
+                if let Some(at) = at {
+                    letters.in_flight.remove(at);
+                }
                 if let Some(failure) = letters.unsettled.remove(&sequence) {
                     letters.stored += 1;
                     if letters.unsettled.is_empty() {
@@ -406,9 +425,9 @@ impl Consumer {
         failure: &Failure,
     ) {
         if let Some(pending) = self.progress.pending.get(&stream) {
-            let named =
-                Named { stream, consumer: pending.sequence, deliveries: failure.deliveries };
-            self.acknowledge(turn, named, false);
+            let target =
+                AckTarget { stream, consumer: pending.sequence, deliveries: failure.deliveries };
+            self.acknowledge(turn, target, false);
         }
         self.confirm(&failure.confirm_to);
     }
@@ -440,7 +459,8 @@ fn stream_response(payload: &[u8]) -> Option<Result<(), String>> {
     if let Some(error) = response.get("error") {
         return Some(Err(error.get("description")?.as_str()?.to_owned()));
     }
-    (response.get("stream")?.is_string() && response.get("seq")?.as_u64()? > 0).then_some(Ok(()))
+    let is_stored = response.get("stream")?.is_string() && response.get("seq")?.as_u64()? > 0;
+    is_stored.then_some(Ok(()))
 }
 
 fn shortened(text: &str) -> String {

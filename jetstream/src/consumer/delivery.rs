@@ -30,7 +30,7 @@ const REPLY_BUFFER_LEN: usize = 2048;
 /// How much may be delivered in one call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Budget {
-    /// Messages.
+    /// The maximum number of messages.
     pub messages: usize,
     /// Bytes of subjects, headers and payloads; one message may exceed it.
     pub bytes: usize,
@@ -52,7 +52,7 @@ impl Default for Budget {
 /// What was delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Delivered {
-    /// Messages.
+    /// The number of messages.
     pub messages: usize,
     /// Bytes of subjects, headers and payloads.
     pub bytes: usize,
@@ -148,6 +148,7 @@ impl Consumer {
                 }
             }
         }
+
         self.publish_dead_letters(turn);
         self.check_invariants();
         delivered
@@ -169,7 +170,7 @@ impl Consumer {
         }
         // The deadline of a paced message would stay due.
         if let Some(pacing) = &mut self.pacing {
-            pacing.let_go();
+            pacing.clear_held();
         }
         self.publish_dead_letters(turn);
     }
@@ -199,11 +200,14 @@ impl Consumer {
         if self.reading.deadline().is_some() {
             return Err(Stall::Unreadable);
         }
+
         let candidate = self.next_candidate(turn, allowance)?;
         let sequence = candidate.message.sequence();
         if sequence > turn.visible {
             return Err(Stall::NotDurable);
         }
+
+        // A message whose subject is at `max_ack_pending_per_subject` is held instead.
         let is_first = candidate.origin != Origin::Redelivery;
         let order = self.subject_order.as_ref().filter(|_| is_first);
         let key = order.map(|order| order.key(candidate.message.subject()));
@@ -218,6 +222,7 @@ impl Consumer {
             // It counts against the budget, so that passing over a backlog takes many short turns.
             return Ok(candidate.message.payload().len());
         }
+
         let left = self.num_pending().saturating_sub(u64::from(is_first));
         let info = super::subjects::AckInfo {
             deliveries: candidate.count,
@@ -227,6 +232,7 @@ impl Consumer {
             pending: left,
         };
         let reply = ack_reply(self.names.ack_prefix(), &info, replies);
+
         let headers_only = self.config().headers_only;
         let mut header = headers_only.then(|| {
             let mut header = candidate.message.header().to_vec();
@@ -238,28 +244,32 @@ impl Consumer {
         let header_len = header.as_ref().map_or(candidate.message.header().len(), Bytes::len);
         let content_len = reply.len() + header_len + payload_len;
         let size = candidate.message.subject().len() + content_len;
+
         if let Some(pacing) = &mut self.pacing
             && !pacing.admit(sequence, candidate.message.timestamp(), size as u64, turn.now)
         {
             return Err(Stall::Paced);
         }
+
         let mut served = None;
         let to = match &self.mode {
             Mode::Push(push) => push.subject.clone(),
             Mode::Pull(_) => {
                 let min_pending = left.saturating_add(1);
-                let taker = self.next_taker(turn, size, min_pending)?;
-                if let Some(id) = taker.pin_id {
+                let selected = self.select_request(turn, size, min_pending)?;
+                if let Some(id) = selected.pin_id {
                     let stored = header.as_deref().unwrap_or(candidate.message.header());
                     let mut pinned = stored.to_vec();
                     headers::append(&mut pinned, PIN_ID, &id);
                     header = Some(Bytes::from(pinned));
                 }
-                let to = taker.served.reply.clone();
-                served = Some(taker.served);
+                let to = selected.served.reply.clone();
+                served = Some(selected.served);
                 to
             }
         };
+
+        // Nothing can stall from here on, so the delivery is counted.
         let flow_len = to.len() + content_len;
         let delivery = Delivery { to, reply, header, headers_only, message: candidate.message };
         self.commit(sequence, candidate.count, candidate.origin, turn.now);
@@ -273,7 +283,9 @@ impl Consumer {
 
     /// Passes over a message whose subject is at its limit, and records it as pending.
     fn hold(&mut self, candidate: &Candidate, key: u64, now: Timestamp) {
-        let (sequence, last_delivery) = (candidate.message.sequence(), self.last_delivery);
+        let sequence = candidate.message.sequence();
+        // Holding is no delivery, so the time of the last one is restored below.
+        let last_delivery = self.last_delivery;
         let consumer = self.advance(sequence, candidate.origin);
         self.record_delivered(consumer, sequence, 1, NEVER_DELIVERED, now);
         self.last_delivery = last_delivery;
@@ -352,9 +364,12 @@ impl Consumer {
         if let Some(candidate) = self.next_redelivery(turn, allowance)? {
             return Ok(candidate);
         }
+
+        // Redeliveries are pending already, so the limit applies only to what follows.
         if self.is_at_max_ack_pending() {
             return Err(Stall::MaxAckPending);
         }
+
         while let Some(sequence) = self.subject_order.as_ref().and_then(|o| o.next_released()) {
             match self.load(turn, sequence, allowance)? {
                 Ok(Some(message)) => {
@@ -367,6 +382,7 @@ impl Consumer {
                 Err(error) => return Err(self.lookup_failed(&error, turn.store)),
             }
         }
+
         while let Some(sequence) =
             self.skip_list.as_ref().and_then(|list| list.sequences.keys().next().copied())
         {
@@ -382,7 +398,9 @@ impl Consumer {
                 Err(error) => return Err(self.lookup_failed(&error, turn.store)),
             }
         }
-        let (filter, start) = (&self.filter, self.progress.next_stream);
+
+        let filter = &self.filter;
+        let start = self.progress.next_stream;
         let search =
             |store: &mut dyn Store| store.search_next(filter, start, &mut allowance.search);
         let found = self.reading.look_up(turn.store, &mut allowance.quick, (filter, start), search);
@@ -411,7 +429,8 @@ impl Consumer {
         sequence: StreamSequence,
         allowance: &mut Allowance,
     ) -> Result<StoreResult<Option<StoredMessage>>, Stall> {
-        let (wanted, left) = ((&SubjectFilter::All, sequence), &mut allowance.quick);
+        let wanted = (&SubjectFilter::All, sequence);
+        let left = &mut allowance.quick;
         let found =
             self.reading.look_up(turn.store, left, wanted, |store| load_known(store, sequence));
         found.ok_or(Stall::Searching)
@@ -445,18 +464,21 @@ impl Consumer {
             self.continue_passes(turn);
             return Err(Stall::Searching);
         }
+
         while let Some(sequence) = self.redelivery.front() {
             if sequence > turn.visible {
                 // An earlier leader has delivered it, and this server's replica of the stream is
                 // behind.
                 return Err(Stall::NotDurable);
             }
+
             let count = self.progress.next_count(sequence);
             if self.gave_up_redelivery(sequence, count, turn.now) {
                 self.redelivery.remove(sequence);
                 allowance.pass()?;
                 continue;
             }
+
             match self.load(turn, sequence, allowance)? {
                 Ok(Some(message)) => {
                     return Ok(Some(Candidate { message, count, origin: Origin::Redelivery }));
@@ -502,15 +524,17 @@ impl Consumer {
             self.awaits_commit = true;
             return;
         }
+
         self.ready = false;
         if matches!(stall, Stall::Paced | Stall::Unreadable) {
             return;
         }
         if let Some(pacing) = &mut self.pacing {
-            pacing.let_go();
+            pacing.clear_held();
             pacing.caught_up(self.progress.next_stream);
             self.drop_idle_pacing();
         }
+
         if let Mode::Pull(pull) = &self.mode {
             // One-shot requests end here, but not while only acknowledgements are missing.
             let ends = stall != Stall::MaxAckPending && pull.waiting.has_no_wait();

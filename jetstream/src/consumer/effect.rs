@@ -35,9 +35,9 @@ pub enum ConsumerEffect {
     /// These messages are acknowledged, so the stream may remove those that no other consumer
     /// needs. Only emitted for interest and work-queue streams.
     Acked {
-        /// The first of them.
+        /// The first acknowledged sequence.
         first: StreamSequence,
-        /// The last of them.
+        /// The last acknowledged sequence.
         last: StreamSequence,
     },
     /// Like [`ConsumerEffect::Acked`], for more messages than one turn can handle. A follower emits

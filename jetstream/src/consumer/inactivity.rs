@@ -6,7 +6,7 @@ use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use std::time::Duration;
 
-/// See the module.
+/// The timer after which an unused consumer is deleted.
 #[derive(Default)]
 pub(super) struct InactivityTimer {
     /// With jitter; zero for none. A `Duration` would take a word more.

@@ -15,13 +15,13 @@ pub(crate) const RESET_TYPE: &str = "io.nats.jetstream.api.v1.consumer_reset_res
 /// The state of a consumer, in the form of the API.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ConsumerInfo {
-    /// Its stream.
+    /// The consumer's stream.
     pub stream_name: String,
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
     /// When it was created.
     pub created: DateTime,
-    /// Its configuration.
+    /// The consumer's configuration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config: Option<ConsumerConfig>,
     /// The last delivery.
@@ -51,7 +51,7 @@ pub struct ConsumerInfo {
     /// When this info was collected.
     #[serde(rename = "ts")]
     pub timestamp: Timestamp,
-    /// Its first priority group.
+    /// The consumer's first priority group.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub priority_groups: Vec<PriorityGroupInfo>,
     /// With `max_ack_pending_per_subject`: messages that wait for earlier ones of their subjects.
@@ -72,7 +72,7 @@ pub struct DeadLetterInfo {
     pub waiting: usize,
     /// Publishes that were refused or not answered.
     pub failed_attempts: u64,
-    /// Why the last of those failed.
+    /// Why the last failed publish failed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub last_error: String,
 }
@@ -91,12 +91,12 @@ pub struct SequenceInfo {
 /// A priority group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct PriorityGroupInfo {
-    /// Its name.
+    /// The group's name.
     pub group: String,
     /// The client that is pinned, empty for none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub pinned_client_id: String,
-    /// Since when.
+    /// When the client was pinned.
     pub pinned_ts: Timestamp,
 }
 
@@ -117,12 +117,14 @@ impl Consumer {
     /// pending count.
     pub fn info(&mut self, turn: &mut Turn<'_>) -> ConsumerInfo {
         self.limit_num_pending(turn);
-        if !matches!(&self.mode, super::Mode::Pull(pull) if !pull.may_check(turn.now)) {
+        let is_throttled = matches!(&self.mode, Mode::Pull(pull) if !pull.may_check(turn.now));
+        if !is_throttled {
             self.check_waiting(turn.interest, turn.now, false);
         }
+
         let config = self.config();
-        let delivered = self.progress.delivered();
-        let (mut delivered, mut ack_floor) = (delivered, self.progress.floor);
+        let mut delivered = self.progress.delivered();
+        let mut ack_floor = self.progress.floor;
         if let Ok(state) = self.store.state() {
             // Use the recorded state: the next sequence may be far beyond the last delivery.
             if self.store.has_state() {
@@ -133,8 +135,10 @@ impl Consumer {
         // A follower delivers nothing: it shows the state that its group has committed.
         let committed = self.committed_state().filter(|_| self.is_asleep());
         if let Some(state) = committed {
-            (delivered, ack_floor) = (state.delivered, state.ack_floor);
+            delivered = state.delivered;
+            ack_floor = state.ack_floor;
         }
+
         let remaining = self.pause_remaining(turn.now);
         // Without redeliveries, the count would only show messages that reached `max_deliver`.
         let num_redelivered = if config.max_deliver == 1 {
@@ -144,6 +148,7 @@ impl Consumer {
         } else {
             self.progress.redelivered.len()
         };
+
         ConsumerInfo {
             cluster: None,
             stream_name: self.stream().to_owned(),

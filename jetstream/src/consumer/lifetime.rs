@@ -79,6 +79,7 @@ impl Consumer {
         if let Some(until) = self.in_use_until(turn, last_used) {
             return self.inactivity.set_deadline(Some(until));
         }
+
         // A client may still be processing a message, so count inactivity from the end of its ack
         // wait.
         for (checked, (stream, pending)) in self.progress.pending.range(from..).enumerate() {
@@ -87,10 +88,11 @@ impl Consumer {
             }
             work_counter::count(1);
             if !self.redelivery.contains(*stream) {
-                let wait = self.wait_for(*stream).unwrap_or_default().saturating_add(threshold);
+                let wait = self.ack_wait_of(*stream).unwrap_or_default().saturating_add(threshold);
                 latest = latest.max(pending.timestamp.saturating_add(wait));
             }
         }
+
         if latest > turn.now {
             self.inactivity.set_deadline(Some(latest));
         } else {

@@ -146,12 +146,12 @@ pub struct Turn<'a> {
 
 /// The parameters for creating a consumer.
 pub struct NewConsumer {
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
     /// When it was created.
     pub created: DateTime,
-    /// Its store, with the checked configuration. Consumers of mirrors and sources have one in
-    /// memory.
+    /// The consumer's store, with the checked configuration. Consumers of mirrors and sources have
+    /// one in memory.
     pub store: ConsumerStore,
     /// What the consumers of its account share.
     pub context: Arc<ConsumerContext>,
@@ -186,7 +186,7 @@ pub struct Consumer {
     skip_list: Option<Box<SkipList>>,
     /// The pending messages by subject, with `max_ack_pending_per_subject`.
     subject_order: Option<Box<SubjectOrder>>,
-    /// Whether a job must rebuild that index.
+    /// Whether a job must rebuild `subject_order`.
     index_state: IndexState,
     /// Pending messages on their way to the `dead_letter_subject`, if there is one.
     dead_letters: Option<Box<DeadLetters>>,
@@ -223,7 +223,7 @@ pub struct Consumer {
     /// See [`Consumer::set_moved`].
     has_moved: bool,
     /// The committed state, if the consumer is replicated.
-    agreement: Option<Box<CommittedState>>,
+    committed: Option<Box<CommittedState>>,
 }
 
 /// How messages reach clients.
@@ -275,6 +275,7 @@ impl Consumer {
                 pin: None,
             })
         };
+
         let mut consumer = Consumer {
             names: new.context.names(&stream.name, &new.name),
             created: new.created,
@@ -307,23 +308,25 @@ impl Consumer {
             effects: VecDeque::new(),
             closed: false,
             has_moved: false,
-            agreement: None,
+            committed: None,
             store: new.store,
         };
         if new.asleep {
             consumer.replicate(None, true)?;
             return Ok(consumer);
         }
+
         // A stream replica fetches missing messages from its peers, so it needs no correction.
-        consumer.find_place(turn, new.recovering && !new.stream_is_replicated)?;
+        consumer.restore_or_select_start(turn, new.recovering && !new.stream_is_replicated)?;
         consumer.set_inactive_threshold();
         // The next leader of a replicated one goes on counting its deliveries: its source is still
-        // connected, and a reference server would pass over messages until the new count has
+        // connected, and a Go server would pass over messages until the new count has
         // reached the old one.
         let takes_over = new.recovering && new.stream_is_replicated;
         if consumer.config().sourcing && !consumer.config().direct && !takes_over {
             consumer.reset_to(turn, None).map_err(|error| StoreError::Other(error.to_string()))?;
         }
+
         consumer.start(turn, new.active, new.recovering);
         if !new.recovering {
             consumer.advise(Event::Created, turn.now);
@@ -336,7 +339,11 @@ impl Consumer {
     /// Restores the state, or finds where to start. If the stream `may_have_lost` its last
     /// messages, their sequences are used again, and the state goes back to the last one that is
     /// stored.
-    fn find_place(&mut self, turn: &mut Turn<'_>, may_have_lost: bool) -> StoreResult<()> {
+    fn restore_or_select_start(
+        &mut self,
+        turn: &mut Turn<'_>,
+        may_have_lost: bool,
+    ) -> StoreResult<()> {
         if !self.store.has_state() {
             return self.select_start(turn);
         }
@@ -361,6 +368,7 @@ impl Consumer {
         self.index_subjects(turn);
         self.configure_dead_letters(turn);
         self.forget_removed_redeliveries(turn);
+
         if recovering {
             // Lists and monitoring show this upper bound until a job has counted.
             self.num_pending.set(turn.store.fast_state().messages);
@@ -368,6 +376,7 @@ impl Consumer {
         } else {
             self.count_pending(turn);
         }
+
         self.drop_gone(turn);
         if !self.progress.pending.is_empty() {
             // Check sooner than usual, in case the clients that held messages are gone.
@@ -375,6 +384,7 @@ impl Consumer {
             let delay = self.ack_wait().map_or(Duration::ZERO, |wait| wait.min(jitter));
             self.pending_deadline = Some(turn.now.saturating_add(delay));
         }
+
         self.set_rate_limit(turn);
         if self.config().replay_policy == ReplayPolicy::Original {
             let last = turn.store.fast_state().last_seq;
@@ -393,7 +403,7 @@ impl Consumer {
         self.store.config()
     }
 
-    /// Its name.
+    /// The consumer's name.
     pub fn name(&self) -> &str {
         self.names.consumer()
     }
@@ -465,6 +475,7 @@ impl Consumer {
         if self.closed || self.is_asleep() {
             return;
         }
+
         if is_due(self.pause_deadline) {
             self.pause_deadline = None;
             self.advise(Event::pause(self.config(), now), now);
@@ -476,6 +487,7 @@ impl Consumer {
         if is_due(self.reading.deadline()) {
             self.retry_reading(turn);
         }
+
         if self.has_passes() {
             self.continue_passes(turn);
         } else if is_due(self.pending_deadline) {
@@ -483,12 +495,13 @@ impl Consumer {
             self.check_pending(turn, StreamSequence::ZERO);
         }
         self.publish_dead_letters(turn);
+
         match &self.mode {
             Mode::Push(push) if is_due(push.heartbeat) => self.send_push_heartbeat(now),
             Mode::Push(_) => {}
             Mode::Pull(pull) => {
-                let (pin, waiting) =
-                    (pull.pin.as_ref().and_then(|pin| pin.deadline), pull.next_check());
+                let pin = pull.pin.as_ref().and_then(|pin| pin.deadline);
+                let waiting = pull.next_check();
                 if is_due(pin) {
                     self.pin_timed_out(now);
                 }
@@ -497,6 +510,7 @@ impl Consumer {
                 }
             }
         }
+
         if is_due(self.inactivity.deadline()) {
             self.check_inactivity(turn);
         }
@@ -543,12 +557,12 @@ impl Consumer {
         for subject in self.confirmations.end_write(written.is_ok()) {
             self.send_confirmation(subject);
         }
-        if self.confirmations.is_waiting() {
-            // A failed write is tried again when it is due as usual.
-            if written.is_ok() {
-                self.store.hurry();
-            }
+
+        // A failed write is tried again when it is due as usual.
+        if self.confirmations.is_waiting() && written.is_ok() {
+            self.store.hurry();
         }
+
         if let Err(error) = &written {
             self.warn(format!(
                 "JetStream consumer '{}' state could not be written: {error}",
@@ -582,13 +596,13 @@ impl Consumer {
         self.last_ack = Some(now);
     }
 
-    /// Replaces the stored state with the current one. `occasion` names the cause in the warning on
+    /// Replaces the stored state with the current one. `cause` names the cause in the warning on
     /// failure.
-    fn record_state(&mut self, occasion: &str) {
+    fn record_state(&mut self, cause: &str) {
         self.propose_dropped();
         if let Err(error) = self.store.update(self.progress.to_state()) {
             self.warn(format!(
-                "Consumer '{}' error on write store state from {occasion}: {error}",
+                "Consumer '{}' error on write store state from {cause}: {error}",
                 self.label()
             ));
         }
@@ -645,14 +659,13 @@ impl Consumer {
     }
 
     fn send_confirmation(&mut self, subject: Bytes) {
-        let (reply, header) = (Bytes::new(), Bytes::new());
-        self.effect(ConsumerEffect::Send { subject, reply, header });
+        self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header: Bytes::new() });
     }
 
     /// Reports acknowledged messages to an interest or work-queue stream.
     fn release(&mut self, first: StreamSequence, last: StreamSequence) {
         // A replicated consumer releases messages when the acknowledgement is committed.
-        if self.retention != RetentionPolicy::Limits && !last.is_zero() && self.agreement.is_none()
+        if self.retention != RetentionPolicy::Limits && !last.is_zero() && self.committed.is_none()
         {
             self.effect(ConsumerEffect::Acked { first, last });
         }
@@ -660,7 +673,7 @@ impl Consumer {
 
     /// Like [`Consumer::release`], for an acknowledgement of many messages.
     fn release_all(&mut self, mut acknowledged: Acknowledged) {
-        if self.retention == RetentionPolicy::Limits || self.agreement.is_some() {
+        if self.retention == RetentionPolicy::Limits || self.committed.is_some() {
             return;
         }
         for (first, last) in acknowledged.take_part() {

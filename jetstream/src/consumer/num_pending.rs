@@ -33,7 +33,7 @@ pub struct Counted {
 }
 
 impl Count {
-    /// Counts them.
+    /// Counts the matching messages in `store`.
     pub fn of(self, store: &mut dyn Store) -> Counted {
         let pending = store.num_pending(self.from, &self.filter, self.last_per_subject);
         Counted { count: self, pending }
@@ -50,7 +50,7 @@ impl Count {
         all
     }
 
-    /// Whether that may take long, or wait for a job that has the store.
+    /// Whether counting may take long, or wait for a job that has the store.
     pub fn takes_long(&self, store: &dyn Store) -> bool {
         let is_by_subject = !self.filter.is_all() || self.last_per_subject;
         store.is_leased() || (is_by_subject && store.fast_state().messages >= LARGE)
@@ -92,7 +92,8 @@ impl NumPending {
     /// The consumer is past `last`, the stream's last message.
     pub(super) fn reached_end(&mut self, last: StreamSequence) {
         if self.count != 0 {
-            (self.count, self.counted_through) = (0, last);
+            self.count = 0;
+            self.counted_through = last;
         }
     }
 }

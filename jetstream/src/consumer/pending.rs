@@ -22,7 +22,7 @@ const FLOOR_DRIFT: u64 = 50;
 impl Consumer {
     /// How long to wait for the acknowledgement of a message, given how often it was delivered
     /// before; `None` for ever.
-    pub(super) fn wait_for(&self, stream: StreamSequence) -> Option<Duration> {
+    pub(super) fn ack_wait_of(&self, stream: StreamSequence) -> Option<Duration> {
         let wait = self.ack_wait()?;
         let backoff = &self.config().backoff;
         let Some(last) = backoff.len().checked_sub(1) else { return Some(wait) };
@@ -33,7 +33,7 @@ impl Consumer {
 
     /// A message's wait starts at `from`.
     pub(super) fn expect_ack(&mut self, stream: StreamSequence, from: Timestamp) {
-        if let Some(wait) = self.wait_for(stream) {
+        if let Some(wait) = self.ack_wait_of(stream) {
             let deadline = from.saturating_add(wait).saturating_add(GRANULARITY);
             self.check_pending_by(deadline);
         }
@@ -53,6 +53,7 @@ impl Consumer {
         if !self.drop_outdated_pending(turn) {
             return self.passes.push(Pass::Expire { from });
         }
+
         let mut rest = None;
         let mut expired = Vec::new();
         let mut next: Option<Timestamp> = None;
@@ -65,7 +66,7 @@ impl Consumer {
             if pending.timestamp == NEVER_DELIVERED || self.is_dead_letter(*stream) {
                 continue;
             }
-            let wait = self.wait_for(*stream).unwrap_or_default();
+            let wait = self.ack_wait_of(*stream).unwrap_or_default();
             let due = pending.timestamp.saturating_add(wait);
             if due > now {
                 next = next.into_iter().chain([due]).min();
@@ -73,6 +74,7 @@ impl Consumer {
                 expired.push(*stream);
             }
         }
+
         expired.retain(|stream| !self.gave_up_expired(*stream, now));
         if let Some(first) = expired.first() {
             // Restart their ack wait, keeping their relative order.
@@ -88,21 +90,26 @@ impl Consumer {
                 if let Some(pending) = self.progress.pending.get(stream) {
                     self.progress.pending.set_time(*stream, moved(pending.timestamp, offset));
                 }
-                let wait = self.wait_for(*stream).unwrap_or_default();
+                let wait = self.ack_wait_of(*stream).unwrap_or_default();
                 next = next.into_iter().chain([now.saturating_add(wait)]).min();
             }
             self.ready = true;
         }
+
         if self.progress.pending.is_empty() {
             self.redelivery.clear();
             self.progress.floor = self.progress.delivered();
             self.pending_deadline = None;
             return;
         }
-        next.into_iter().for_each(|deadline| self.check_pending_by(deadline));
+
+        if let Some(deadline) = next {
+            self.check_pending_by(deadline);
+        }
         if let Some(from) = rest {
             return self.passes.push(Pass::Expire { from });
         }
+
         // Messages queued for redelivery are checked when they would expire again.
         let looked = COST_OF_LOOKING
             .saturating_mul(u32::try_from(self.progress.pending.len()).unwrap_or(u32::MAX));
@@ -212,8 +219,10 @@ impl Consumer {
     ) {
         let rest = self.progress.pending.range(from..=through).map(|(stream, _)| *stream);
         let mut part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN + 1).collect();
-        if part.len() > MAX_CHECKED_PER_TURN {
-            self.passes.extend(part.pop().map(|from| Pass::Redeliver { from, through }));
+        if part.len() > MAX_CHECKED_PER_TURN
+            && let Some(from) = part.pop()
+        {
+            self.passes.push(Pass::Redeliver { from, through });
         }
         work_counter::count(part.len());
         for stream in part {
@@ -246,6 +255,7 @@ impl Consumer {
         if from.is_zero() && (first.is_zero() || floor >= first.previous()) {
             return true;
         }
+
         let gone = self.progress.pending.range(from..first).take(MAX_CHECKED_PER_TURN);
         let gone: Vec<StreamSequence> = gone.map(|(stream, _)| *stream).collect();
         work_counter::count(gone.len());
@@ -256,6 +266,7 @@ impl Consumer {
             self.removal_cursor = last.next();
             return false;
         }
+
         if self.progress.floor.stream.get().saturating_add(FLOOR_DRIFT) >= first.get() {
             return true;
         }

@@ -15,9 +15,9 @@ const PIN_ID_LEN: usize = 22;
 pub(super) struct Pin {
     /// The id it was given.
     pub(super) id: String,
-    /// Its group.
+    /// The client's priority group.
     group: String,
-    /// Since when.
+    /// When the client was pinned.
     pub(super) since: Timestamp,
     /// When it is given up, unless the client asks again.
     pub(super) deadline: Option<Timestamp>,
@@ -48,7 +48,7 @@ impl Consumer {
     /// served.
     ///
     /// `min_pending` is the number of messages to be delivered, counting this one.
-    pub(super) fn next_taker(
+    pub(super) fn select_request(
         &mut self,
         turn: &mut Turn<'_>,
         size: usize,
@@ -95,6 +95,7 @@ impl Consumer {
         if request.has_expired(now) {
             return Some(Verdict::End(Some("408 Request Timeout")));
         }
+
         let mut pins_it = false;
         if policy == PriorityPolicy::PinnedClient || pull.pin.is_some() {
             let id = request.pin_id();
@@ -106,6 +107,7 @@ impl Consumer {
                 _ => return Some(Verdict::End(Some("423 Nats-Wrong-Pin-Id"))),
             }
         }
+
         if policy == PriorityPolicy::Overflow
             && let Some(group) = &request.priority
         {
@@ -116,6 +118,7 @@ impl Consumer {
                 return Some(Verdict::Rotate);
             }
         }
+
         if request.bytes > 0 && size > request.bytes {
             // A client that was about to be pinned is not: it cannot take the message.
             return Some(Verdict::End(Some("409 Message Size Exceeds MaxBytes")));
@@ -127,6 +130,7 @@ impl Consumer {
         if pull.waiting.len() > 1 && turn.interest.is_backed_up(&request.reply) {
             return Some(Verdict::Wait);
         }
+
         if pins_it {
             self.pin_front(now);
         }

@@ -164,7 +164,8 @@ impl Progress {
         let highest = self.pending.values().map(|pending| pending.sequence).max();
         match self.pending.last_key_value().zip(highest) {
             Some(((stream, _), consumer)) => {
-                (self.next_stream, self.next_consumer) = (stream.next(), consumer.next());
+                self.next_stream = stream.next();
+                self.next_consumer = consumer.next();
             }
             None => {
                 self.next_stream = self.floor.stream.next();

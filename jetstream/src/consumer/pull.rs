@@ -71,6 +71,7 @@ impl Consumer {
         if crate::api::level::exceeds_level(header) {
             return Err("412 Required Api Level".to_owned());
         }
+
         let request =
             PullRequest::parse(body).map_err(|error| format!("400 Bad Request - {error}"))?;
         self.check_request(&request)?;
@@ -79,6 +80,7 @@ impl Consumer {
         if request.no_wait {
             self.check_no_wait(turn, &request)?;
         }
+
         let now = turn.now;
         let next_heartbeat =
             (!request.heartbeat.is_zero()).then(|| now.saturating_add(request.heartbeat));
@@ -94,6 +96,7 @@ impl Consumer {
             no_wait: request.no_wait,
             priority: request.priority,
         };
+
         let Some(pull) = self.as_pull() else { return Ok(()) };
         if pull.waiting.add(waiting).is_err() {
             // A client with heartbeats notices by itself, and should not retry at once.
@@ -145,6 +148,7 @@ impl Consumer {
         if !(0..=MAX_PRIORITY).contains(&group.priority) {
             return bad("Priority must be between 0 and 9");
         }
+
         if policy == PriorityPolicy::None {
             return Ok(());
         }
@@ -154,6 +158,7 @@ impl Consumer {
         if !self.config().priority_groups.contains(&group.group) {
             return bad("Invalid Priority Group");
         }
+
         let pinned = self.pinned_id();
         if pinned.is_empty() || group.id.is_empty() {
             return Ok(());
@@ -213,6 +218,7 @@ impl Consumer {
         let mut send = |request: &WaitingRequest, header: String| {
             effects.push_back(status(request.reply.clone(), header));
         };
+
         pull.waiting.retain(|request| {
             if request.has_expired(now) {
                 send(request, ended(request, "408 Request Timeout"));

@@ -92,9 +92,11 @@ impl PullRequest {
                 "request is too long, maximum allowed is {MAX_OBJECT_BYTES} bytes"
             ));
         }
+
         let mut request = PullRequest { batch: 0, ..PullRequest::default() };
         let mut priority = PriorityRequest::default();
-        let (mut expires, mut heartbeat) = (0_i64, 0_i64);
+        let mut expires = 0_i64;
+        let mut heartbeat = 0_i64;
         json_read::decode(body, NAME, &FIELDS, &mut |at, value| match (at, value) {
             (0, Value::Integer(nanos)) => expires = nanos,
             (1, Value::Integer(batch)) => request.batch = batch,
@@ -109,12 +111,14 @@ impl PullRequest {
             _ => {}
         })
         .map_err(|error| error.to_string())?;
+
         if heartbeat > 0 && heartbeat.saturating_mul(2) > expires {
             return Err("heartbeat value too large".to_owned());
         }
         if (1..MIN_HEARTBEAT).contains(&heartbeat) {
             return Err("heartbeat needs to be >= 10ms".to_owned());
         }
+
         request.heartbeat = Duration::from_nanos(u64::try_from(heartbeat).unwrap_or(0));
         request.expires = Some(expires).filter(|expires| *expires != 0);
         request.priority = Some(Box::new(priority));

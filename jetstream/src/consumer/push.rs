@@ -1,6 +1,6 @@
 //! Push delivery: interest, heartbeats and flow control.
 
-use super::acks::Named;
+use super::acks::AckTarget;
 use super::{Consumer, ConsumerEffect, Mode, Turn};
 use crate::config::AckPolicy;
 use crate::headers;
@@ -66,8 +66,9 @@ impl Consumer {
             let reply = String::from_utf8_lossy(reply).into_owned();
             headers::append(&mut header, headers::CONSUMER_STALLED, &reply);
         }
-        let (reply, header) = (Bytes::new(), Bytes::from(header));
-        self.effect(ConsumerEffect::Send { subject, reply, header });
+        let header = Bytes::from(header);
+        self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header });
+
         let by_flow_control = self.config().ack_policy == AckPolicy::FlowControl;
         if by_flow_control && has_reply && !self.progress.pending.is_empty() {
             self.send_flow_control();
@@ -112,9 +113,9 @@ impl Consumer {
             let stream = number(headers::LAST_STREAM).unwrap_or(0);
             let consumer = number(headers::LAST_CONSUMER).unwrap_or(0);
             if stream > 0 {
-                let named =
-                    Named { stream: stream.into(), consumer: consumer.into(), deliveries: 1 };
-                self.acknowledge(turn, named, false);
+                let target =
+                    AckTarget { stream: stream.into(), consumer: consumer.into(), deliveries: 1 };
+                self.acknowledge(turn, target, false);
             }
         }
         self.check_invariants();

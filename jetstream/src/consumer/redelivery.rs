@@ -87,7 +87,7 @@ impl RedeliveryQueue {
         self.0.as_ref().is_some_and(|queue| !queue.stale.is_empty())
     }
 
-    /// Does a part of that work.
+    /// Does a part of the work that [`RedeliveryQueue::keep_from`] has left.
     pub(super) fn remove_stale(&mut self) {
         let Some(queue) = &mut self.0 else { return };
         let Some(mut part) = queue.stale.pop() else { return };

@@ -29,7 +29,7 @@ pub enum ConsumerOp {
         stream: StreamSequence,
         /// How often it was delivered by now.
         count: u64,
-        /// When.
+        /// The time of the delivery.
         timestamp: Timestamp,
     },
     /// A message was acknowledged.
@@ -82,7 +82,7 @@ type EncodedState = Arc<OnceLock<Bytes>>;
 /// The committed state of a replicated consumer.
 #[derive(Debug)]
 pub(super) struct CommittedState {
-    /// Its times are those of this server's clock.
+    /// The committed state, with times of this server's clock.
     pub(super) store: ConsumerStore,
     /// This replica is a follower.
     pub(super) asleep: bool,
@@ -110,11 +110,13 @@ impl Consumer {
         if let Some(state) = state {
             store.force_update(state, Timestamp::ZERO)?;
         }
-        self.agreement =
+        self.committed =
             Some(Box::new(CommittedState { store, asleep, clock_offset: 0, encoded: None }));
+
         if asleep {
             return Ok(());
         }
+
         // The proposals for the starting state must precede the effects already queued.
         let started = std::mem::take(&mut self.effects);
         if !is_known {
@@ -132,7 +134,7 @@ impl Consumer {
     /// Proposes acknowledgements for messages that are pending in the store but were dropped
     /// because the stream removed them. The log has no other operation for that.
     pub(super) fn propose_dropped(&mut self) {
-        if self.agreement.is_some()
+        if self.committed.is_some()
             && let Ok(before) = self.store.state()
         {
             let dropped = self.dropped_since(before);
@@ -163,7 +165,9 @@ impl Consumer {
     }
 
     fn propose_drops(&mut self, dropped: Vec<(StreamSequence, ConsumerSequence)>) {
-        dropped.into_iter().for_each(|(stream, consumer)| self.propose_drop(stream, consumer));
+        for (stream, consumer) in dropped {
+            self.propose_drop(stream, consumer);
+        }
     }
 
     fn propose_drop(&mut self, stream: StreamSequence, consumer: ConsumerSequence) {
@@ -196,12 +200,12 @@ impl Consumer {
 
     /// Whether the consumer has replicas on other servers.
     pub fn is_replica(&self) -> bool {
-        self.agreement.is_some()
+        self.committed.is_some()
     }
 
     /// Whether this replica is a follower.
     pub fn is_asleep(&self) -> bool {
-        self.agreement.as_ref().is_some_and(|agreement| agreement.asleep)
+        self.committed.as_ref().is_some_and(|committed| committed.asleep)
     }
 
     /// Whether the consumer is closed or a follower.
@@ -211,13 +215,13 @@ impl Consumer {
 
     /// The committed state, once there is one.
     pub fn committed_state(&self) -> Option<&ConsumerState> {
-        let agreement = self.agreement.as_ref()?;
-        agreement.store.state().ok().filter(|_| agreement.store.has_state())
+        let committed = self.committed.as_ref()?;
+        committed.store.state().ok().filter(|_| committed.store.has_state())
     }
 
     /// The store of the committed state, if the consumer is replicated.
-    pub fn agreement(&self) -> Option<&ConsumerStore> {
-        self.agreement.as_ref().map(|agreement| &agreement.store)
+    pub fn committed_store(&self) -> Option<&ConsumerStore> {
+        self.committed.as_ref().map(|committed| &committed.store)
     }
 
     /// Replaces the encoding of the present committed state, and returns the former one.
@@ -225,7 +229,7 @@ impl Consumer {
         &mut self,
         encoded: Option<EncodedState>,
     ) -> Option<EncodedState> {
-        std::mem::replace(&mut self.agreement.as_mut()?.encoded, encoded)
+        std::mem::replace(&mut self.committed.as_mut()?.encoded, encoded)
     }
 
     /// Takes over the state of a snapshot.
@@ -233,26 +237,26 @@ impl Consumer {
     /// # Errors
     /// The state is inconsistent.
     pub fn restore_committed(&mut self, state: ConsumerState) -> StoreResult<()> {
-        match &mut self.agreement {
-            Some(agreement) => {
-                agreement.encoded = None;
-                agreement.store.force_update(state, Timestamp::ZERO)
+        match &mut self.committed {
+            Some(committed) => {
+                committed.encoded = None;
+                committed.store.force_update(state, Timestamp::ZERO)
             }
             None => Ok(()),
         }
     }
 
     /// Updates the configuration of the committed state.
-    pub(super) fn change_agreement(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
-        match &mut self.agreement {
-            Some(agreement) => agreement.store.update_config(config.clone()),
+    pub(super) fn update_committed_config(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
+        match &mut self.committed {
+            Some(committed) => committed.store.update_config(config.clone()),
             None => Ok(()),
         }
     }
 
     /// Proposes an operation, if the consumer is replicated.
     pub(super) fn propose(&mut self, op: ConsumerOp) {
-        if self.agreement.is_some() {
+        if self.committed.is_some() {
             self.effect(ConsumerEffect::Propose(op));
         }
     }
@@ -260,13 +264,17 @@ impl Consumer {
     /// Applies a committed operation. For interest and work-queue streams, returns the messages
     /// that it acknowledges, or emits [`ConsumerEffect::AckedMany`] for them.
     pub fn apply_committed(&mut self, op: &ConsumerOp, now: Timestamp) -> Vec<StreamSequence> {
-        let (retention, policy) = (self.retention, self.config().ack_policy);
-        let Some(agreement) = &mut self.agreement else { return Vec::new() };
-        agreement.encoded = None;
+        let retention = self.retention;
+        let policy = self.config().ack_policy;
+        let Some(committed) = &mut self.committed else { return Vec::new() };
+        committed.encoded = None;
         if let ConsumerOp::Delivered { consumer, timestamp, .. } = op {
-            agreement.compare_clocks(*consumer, *timestamp, now);
+            committed.compare_clocks(*consumer, *timestamp, now);
         }
-        let (store, offset) = (&mut agreement.store, agreement.clock_offset);
+
+        // Collect the acknowledged messages first: applying the operation removes them.
+        let store = &mut committed.store;
+        let offset = committed.clock_offset;
         let mut gone = Vec::new();
         match op {
             ConsumerOp::Delivered { stream, .. } if policy == AckPolicy::None => gone.push(*stream),
@@ -279,7 +287,9 @@ impl Consumer {
                         AckPolicy::Explicit | AckPolicy::None => {
                             let was_delivered = state.pending.contains_key(stream)
                                 || state.redelivered.contains_key(stream);
-                            gone.extend(was_delivered.then_some(*stream));
+                            if was_delivered {
+                                gone.push(*stream);
+                            }
                         }
                         AckPolicy::All | AckPolicy::FlowControl if has_many(state, *stream) => {
                             let ConsumerState { mut pending, mut redelivered, .. } = state.clone();
@@ -304,6 +314,7 @@ impl Consumer {
             }
             _ => {}
         }
+
         op.apply_to(store, offset);
         if retention == RetentionPolicy::Limits { Vec::new() } else { gone }
     }
@@ -315,19 +326,24 @@ impl Consumer {
             _ if !self.is_asleep() => {}
             ConsumerOp::Delivered { .. } => self.last_delivery = Some(now),
             ConsumerOp::Acked { .. } => self.last_ack = Some(now),
-            ConsumerOp::Reset(..) => (self.last_delivery, self.last_ack) = (None, None),
+            ConsumerOp::Reset(..) => {
+                self.last_delivery = None;
+                self.last_ack = None;
+            }
             _ => {}
         }
     }
 
-    /// Takes those times over from the consumer that this one replaces when the leadership changes.
+    /// Takes over the times of the last delivery and acknowledgement from the consumer that this
+    /// one replaces when the leadership changes.
     pub fn inherit_activity(&mut self, before: &Consumer) {
-        (self.last_delivery, self.last_ack) = (before.last_delivery, before.last_ack);
+        self.last_delivery = before.last_delivery;
+        self.last_ack = before.last_ack;
     }
 
     /// Whether the committed state still needs a message; `None` if not replicated.
-    pub(super) fn agreement_needs(&self, sequence: StreamSequence) -> Option<bool> {
-        let state = self.agreement.as_ref()?.store.state().ok()?;
+    pub(super) fn committed_needs(&self, sequence: StreamSequence) -> Option<bool> {
+        let state = self.committed.as_ref()?.store.state().ok()?;
         let is_awaited = sequence > state.delivered.stream || state.pending.contains_key(&sequence);
         Some(is_awaited || state.redelivered.contains_key(&sequence))
     }

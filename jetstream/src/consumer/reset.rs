@@ -106,6 +106,7 @@ impl Consumer {
         if let Some(sequence) = sequence {
             self.check_reset(turn, sequence)?;
         }
+
         let first = self.restart(sequence);
         self.progress = Progress::starting_at(first);
         self.redelivery.clear();
@@ -119,6 +120,7 @@ impl Consumer {
         self.pending_deadline = None;
         self.last_delivery = None;
         self.last_ack = None;
+
         if let Err(error) = self.store.reset(first.previous(), turn.now) {
             self.warn(format!(
                 "JetStream consumer '{}' could not write its reset: {error}",
@@ -133,6 +135,7 @@ impl Consumer {
                 self.release(state.first_seq, first.previous());
             }
         }
+
         self.recount(turn);
         self.ready = true;
         Ok(first)

@@ -15,7 +15,7 @@ impl Consumer {
         if !self.filter.matches(subject) {
             return false;
         }
-        if let Some(is_needed) = self.agreement_needs(sequence) {
+        if let Some(is_needed) = self.committed_needs(sequence) {
             return is_needed;
         }
         let progress = &self.progress;

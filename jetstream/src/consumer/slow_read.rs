@@ -45,16 +45,13 @@ impl SlowRead {
     /// Searches, in files for a block or two. Returns a sequence before which nothing matches;
     /// `None` after an error.
     pub fn run(&self, store: &mut dyn Store) -> Option<StreamSequence> {
-        Some(
-            match store
-                .search_next(&self.filter, self.start, &mut { MAX_SEARCHED_PER_TURN })
-                .ok()?
-            {
-                Search::Ended(Lookup::Found(message)) => message.sequence(),
-                Search::Ended(Lookup::Exhausted(last)) => last.next(),
-                Search::Paused(next) => next,
-            },
-        )
+        let mut allowance = MAX_SEARCHED_PER_TURN;
+        let search = store.search_next(&self.filter, self.start, &mut allowance).ok()?;
+        Some(match search {
+            Search::Ended(Lookup::Found(message)) => message.sequence(),
+            Search::Ended(Lookup::Exhausted(last)) => last.next(),
+            Search::Paused(next) => next,
+        })
     }
 }
 
@@ -133,7 +130,7 @@ impl Consumer {
             || self.dead_letters.as_ref().is_some_and(|letters| letters.reading.is_wanted())
     }
 
-    /// Takes that lookup, to run it in a job.
+    /// Takes the lookup that has given up, to run it in a job.
     pub fn take_slow_read(&mut self) -> Option<SlowRead> {
         self.reading.take_wanted().or_else(|| self.dead_letters.as_mut()?.reading.take_wanted())
     }

@@ -38,7 +38,7 @@ impl Consumer {
         config.filters().next().is_some() || config.deliver_policy == DeliverPolicy::ByStartTime
     }
 
-    /// Whether those searches fit into a turn. It tries them, which loads no block.
+    /// Whether a new consumer's searches fit into a turn. It tries them, which loads no block.
     pub fn starts_quickly(config: &ConsumerConfig, store: &mut dyn Store) -> bool {
         if store.is_leased() {
             return false;
@@ -47,6 +47,7 @@ impl Consumer {
         if state.messages < LARGE || !Consumer::searches_at_start(config) {
             return true;
         }
+
         let has_wildcard = config.filters().any(|filter| subject_has_wildcard(filter.as_bytes()));
         let filter = SubjectFilter::any(config.filters());
         let search = |store: &mut dyn Store| {
@@ -76,6 +77,7 @@ impl Consumer {
         } else {
             chosen.max(state.first_seq)
         };
+
         let first = first.clamp(StreamSequence::new(1), MAX_START);
         let is_alone = config.replicas(turn.store.config()) <= 1;
         self.progress = Progress::starting_at(first);

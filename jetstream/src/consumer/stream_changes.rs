@@ -14,11 +14,11 @@ use sublist::subject;
 /// How what was purged relates to what the consumer delivers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purged {
-    /// Nothing of it.
+    /// No purged subject matches the consumer's filters.
     Nothing,
-    /// All of it, up to the new first message.
+    /// All matching messages were purged, up to the new first message.
     All,
-    /// Some of it.
+    /// Some matching messages may have been purged.
     Some,
 }
 
@@ -55,7 +55,7 @@ impl Consumer {
             || self.skip_list.is_some()
     }
 
-    /// One message went away: it was deleted, expired, or pushed out by a limit. To be called where
+    /// Handles a message that was deleted, expired, or pushed out by a limit. To be called where
     /// the subject matches, or [`Consumer::holds_deliveries`].
     pub fn removed(&mut self, turn: &mut Turn<'_>, sequence: StreamSequence, subject: &[u8]) {
         if self.is_silent() {
@@ -115,6 +115,7 @@ impl Consumer {
         if self.is_silent() {
             return true;
         }
+
         let state = turn.store.fast_state();
         let (kind, first) = match purged.filter(|purged| !purged.is_empty()) {
             None => (Purged::All, state.first_seq),
@@ -123,6 +124,7 @@ impl Consumer {
                 other => (other, state.first_seq),
             },
         };
+
         if kind != Purged::Nothing {
             if from.is_zero() && !self.drop_purged_skips(turn, first) {
                 return false;
@@ -133,6 +135,7 @@ impl Consumer {
             }
             self.end_purge();
         }
+
         self.forget_removed_redeliveries(turn);
         self.recount(turn);
         self.check_invariants();
@@ -146,7 +149,8 @@ impl Consumer {
         if filters.peek().is_none() {
             return Purged::Some;
         }
-        let (mut all, mut some) = (true, false);
+        let mut all = true;
+        let mut some = false;
         for filter in filters {
             let is_part = subject::is_subset_match(filter, purged);
             all &= is_part;
@@ -176,6 +180,7 @@ impl Consumer {
             // Nothing of what the consumer delivers is left below.
             progress.redelivered.take_below(&first);
         }
+
         let rest = (Included(from), if look { Unbounded } else { Excluded(first) });
         let ends = [
             progress.pending.range(rest).nth(MAX_CHECKED_PER_TURN).map(|(stream, _)| *stream),
@@ -185,6 +190,7 @@ impl Consumer {
         if is_behind && next.is_none() {
             progress.floor.stream = first.previous();
         }
+
         let part = (rest.0, next.map_or(rest.1, Excluded));
         let mut is_purged = |stream: &StreamSequence| look && is_gone(turn.store, *stream);
         let pending = progress.pending.range(part).map(|(stream, _)| *stream);
@@ -192,13 +198,16 @@ impl Consumer {
             pending.filter(|stream| (is_behind && *stream < first) || is_purged(stream)).collect();
         gone.extend(progress.redelivered.range(part).map(|(stream, _)| *stream).filter(is_purged));
         work_counter::count(gone.len());
+
         for stream in &gone {
             progress.pending.remove(stream);
             progress.redelivered.remove(stream);
             self.redelivery.remove(*stream);
         }
         self.record_dropped(&gone);
-        gone.into_iter().for_each(|stream| self.forget_pending(stream));
+        for stream in gone {
+            self.forget_pending(stream);
+        }
         next
     }
 

@@ -1,7 +1,7 @@
 //! Order per key: at most N messages of one subject are unacknowledged, while other subjects go on
 //! (docs/extensions.md).
 //!
-//! A message whose subject is at the limit is *held*. The reference's state has no place for a
+//! A message whose subject is at the limit is *held*. The Go server's state has no place for a
 //! message that was passed over, so a held message is recorded as pending with the delivery time
 //! [`NEVER_DELIVERED`]. It thus survives restarts, reaches replicas, keeps the ack floor below it
 //! and stays in a work queue; a Go server delivers it as expired. [`SubjectOrder`] is an index over
@@ -181,11 +181,13 @@ impl Consumer {
         let pending = &self.progress.pending;
         let is_few = pending.len() <= MAX_CHECKED_PER_TURN;
         if is_few && self.config().max_ack_pending_per_subject().is_none() && !has_held(pending) {
-            (self.subject_order, self.index_state) = (None, IndexState::Current);
+            self.subject_order = None;
+            self.index_state = IndexState::Current;
             return;
         }
         // The driver then gives it a turn as soon as the index is built.
-        (self.index_state, self.ready) = (IndexState::Wanted, true);
+        self.index_state = IndexState::Wanted;
+        self.ready = true;
         let is_short = pending.is_empty() || (is_few && !turn.store.is_leased());
         if is_short && let Some(indexing) = self.take_indexing() {
             match quickly(turn.store, &mut { ALLOWANCE }, |store| indexing.run(store)) {

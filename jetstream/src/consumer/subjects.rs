@@ -44,21 +44,21 @@ pub enum AckFormat {
 
 impl ConsumerContext {
     /// What stands between `$JS.ACK.` and the stream's name in version 2.
-    fn place(&self) -> String {
+    fn scope(&self) -> String {
         let domain = self.domain.as_deref().filter(|domain| !domain.is_empty());
         format!("{}.{}.", domain.unwrap_or(NO_DOMAIN), short_hash(&self.account))
     }
 
-    fn written_place(&self) -> String {
+    fn written_scope(&self) -> String {
         match self.ack_format {
             AckFormat::V1 => String::new(),
-            AckFormat::V2 => self.place(),
+            AckFormat::V2 => self.scope(),
         }
     }
 
     /// What acknowledgement subjects of a consumer start with, up to the numbers.
     pub(super) fn ack_prefix(&self, stream: &str, consumer: &str) -> String {
-        format!("{ACK_PREFIX}{}{stream}.{consumer}.", self.written_place())
+        format!("{ACK_PREFIX}{}{stream}.{consumer}.", self.written_scope())
     }
 
     /// A consumer's names, as they stand in the subjects of its acknowledgements.
@@ -72,20 +72,20 @@ impl ConsumerContext {
 
     /// What flow control subjects of a consumer start with.
     pub(super) fn flow_control_prefix(&self, stream: &str, consumer: &str) -> String {
-        format!("{FLOW_CONTROL_PREFIX}{}{stream}.{consumer}.", self.written_place())
+        format!("{FLOW_CONTROL_PREFIX}{}{stream}.{consumer}.", self.written_scope())
     }
 
     /// The subject on which all consumers of a stream get acknowledgements of version 2.
     pub fn ack_subscription_v2(&self, stream: &str) -> String {
-        format!("{ACK_PREFIX}{}{stream}.*.*.*.*.*.>", self.place())
+        format!("{ACK_PREFIX}{}{stream}.*.*.*.*.*.>", self.scope())
     }
 
     /// The subjects on which a consumer gets replies to flow control.
     pub fn flow_control_subscriptions(&self, stream: &str, consumer: &str) -> [String; 2] {
-        let place = self.place();
+        let scope = self.scope();
         [
             format!("{FLOW_CONTROL_PREFIX}{stream}.{consumer}.*"),
-            format!("{FLOW_CONTROL_PREFIX}{place}{stream}.{consumer}.*"),
+            format!("{FLOW_CONTROL_PREFIX}{scope}{stream}.{consumer}.*"),
         ]
     }
 }
@@ -165,7 +165,7 @@ pub fn reset_consumer(subject: &[u8]) -> Option<(&str, &str)> {
 pub struct AckInfo {
     /// How often the message was delivered.
     pub deliveries: u64,
-    /// Its sequence in the stream.
+    /// The message's sequence in the stream.
     pub stream: u64,
     /// The number of the delivery.
     pub consumer: u64,

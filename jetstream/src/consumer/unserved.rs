@@ -156,6 +156,7 @@ impl Unserved {
         if self.reply.is_empty() {
             return;
         }
+
         let mut send_status = |header: &str| {
             send(Outgoing { header: header.as_bytes(), ..Outgoing::plain(&self.reply, b"") });
         };

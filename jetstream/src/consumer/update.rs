@@ -81,11 +81,12 @@ impl Consumer {
         let old = self.config().clone();
         self.store.update_config(config)?;
         let new = self.config().clone();
-        self.change_agreement(&new)?;
+        self.update_committed_config(&new)?;
         if self.is_asleep() {
             self.filter = SubjectFilter::any(new.filters());
             return Ok(());
         }
+
         let now = turn.now;
         if old.deliver_subject != new.deliver_subject {
             self.change_deliver_subject(&new.deliver_subject, now);
@@ -100,6 +101,7 @@ impl Consumer {
             self.index_subjects(turn);
         }
         self.configure_dead_letters(turn);
+
         let changes_wait = old.ack_wait != new.ack_wait || old.backoff != new.backoff;
         if changes_wait && !self.progress.pending.is_empty() {
             self.pending_deadline = Some(now.saturating_add(CHANGED_WAIT_DELAY));
@@ -117,6 +119,7 @@ impl Consumer {
             self.set_pause_deadline(now);
             self.advise(Event::pause(&new, now), now);
         }
+
         let filters = |config: &ConsumerConfig| -> BTreeSet<String> {
             config.filters().map(str::to_owned).collect()
         };

@@ -218,6 +218,7 @@ impl WaitingQueue {
             remaining: request.remaining,
             bytes: request.bytes,
         };
+
         if request.remaining <= 0 {
             self.remove_front();
             return Some(served);
@@ -251,7 +252,8 @@ impl WaitingQueue {
     }
 
     pub(super) fn drain(&mut self) -> VecDeque<WaitingRequest> {
-        (self.no_wait, self.bytes) = (0, 0);
+        self.no_wait = 0;
+        self.bytes = 0;
         self.deadline = None;
         std::mem::take(&mut self.requests)
     }

@@ -65,9 +65,10 @@ impl Field {
             None => (range, None),
             Some((low, high)) => (low, Some(high)),
         };
+
         let any = low == "*" || low == "?";
         let (start, mut end) = if any {
-            // Like the reference, what follows a star and a hyphen is not looked at, except that
+            // Like the Go server, what follows a star and a hyphen is not looked at, except that
             // there must not be a second hyphen in a range of numbers.
             (bounds.min, bounds.max)
         } else {
@@ -77,6 +78,7 @@ impl Field {
         if step.is_some() && high.is_none() {
             end = bounds.max;
         }
+
         let step = step.unwrap_or(1);
         if start < bounds.min || end > bounds.max || start > end || step == 0 {
             return None;
@@ -170,6 +172,7 @@ impl Cron {
         if !self.can_match() {
             return None;
         }
+
         let mut at = jiff::Timestamp::from_second(after.checked_add(1)?).ok()?;
         let last_year = zone.to_datetime(at).year().checked_add(SEARCH_YEARS)?;
         loop {
@@ -178,6 +181,7 @@ impl Cron {
             if local.year() > last_year {
                 return None;
             }
+
             let day = self.next_day(local.date(), last_year)?;
             at = if day != local.date() {
                 start_of_day(day, zone)?

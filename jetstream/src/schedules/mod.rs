@@ -224,7 +224,9 @@ impl Schedules {
 
     /// Lets every schedule that was handed out fire again.
     pub fn clear_in_flight(&mut self) {
-        self.by_subject.values_mut().for_each(|schedule| schedule.in_flight = false);
+        for schedule in self.by_subject.values_mut() {
+            schedule.in_flight = false;
+        }
     }
 
     /// Sets the deadline by what is due next, no sooner than [`MIN_INTERVAL`] from now and never
@@ -257,11 +259,14 @@ impl Schedules {
     ) -> Vec<ScheduledMessage> {
         let mut due: Vec<(u64, Timestamp)> = self.wheel.expired(now).collect();
         due.sort_unstable();
-        let (mut messages, mut bytes) = (Vec::new(), 0);
+
+        let mut messages = Vec::new();
+        let mut bytes = 0;
         for (sequence, at) in due {
             if bytes >= MAX_FIRED_BYTES {
                 break;
             }
+
             let subject = self.subjects.get(&sequence);
             let Some(subject) = subject.filter(|subject| {
                 self.by_subject.get(*subject).is_some_and(|schedule| !schedule.in_flight)
@@ -269,6 +274,7 @@ impl Schedules {
                 continue;
             };
             let subject = subject.clone();
+
             // A schedule that cannot be read now stays due.
             let Ok(stored) = read_schedule(sequence, source) else { continue };
             match stored.and_then(|stored| scheduled_message(sequence, at, now, stored)) {
@@ -282,6 +288,7 @@ impl Schedules {
                 None => self.remove_subject(&subject),
             }
         }
+
         self.deadline = None;
         self.arm(now);
         messages
@@ -365,12 +372,14 @@ fn scheduled_message(
     }
     let target = Bytes::copy_from_slice(target);
     let rollup = text(headers::value(header, headers::SCHEDULE_ROLLUP));
+
     let mut header = content.header().to_vec();
     headers::remove_with_prefix(&mut header, "Nats-Schedule");
     headers::remove_with_prefix(&mut header, "Nats-Expected-");
     headers::remove(&mut header, headers::MESSAGE_ID);
     headers::remove(&mut header, headers::TTL);
     headers::remove(&mut header, headers::ROLLUP);
+
     headers::append(&mut header, headers::SCHEDULER, &text(Some(schedule.subject())));
     match firing {
         Firing::Once(_) => headers::append(&mut header, headers::SCHEDULE_NEXT, NEXT_PURGE),
@@ -384,6 +393,7 @@ fn scheduled_message(
     if !rollup.is_empty() {
         headers::append(&mut header, headers::ROLLUP, &rollup);
     }
+
     Some(ScheduledMessage {
         sequence,
         subject: Bytes::copy_from_slice(schedule.subject()),

@@ -87,6 +87,7 @@ fn parse(pattern: &str, zone: Option<TimeZone>, from: Timestamp, now: Timestamp)
             Some(_) => None,
         };
     }
+
     if let Some(interval) = pattern.strip_prefix("@every ") {
         let nanos = duration::parse(interval.as_bytes()).ok().filter(|nanos| *nanos >= SECOND)?;
         if zone.is_some() {
@@ -97,6 +98,7 @@ fn parse(pattern: &str, zone: Option<TimeZone>, from: Timestamp, now: Timestamp)
         let next = if next < now { rounded(now).saturating_add(interval) } else { next };
         return Some(Firing::Repeating(next));
     }
+
     let pattern = match pattern {
         "@yearly" | "@annually" => "0 0 0 1 1 *",
         "@monthly" => "0 0 0 1 * *",
@@ -105,6 +107,7 @@ fn parse(pattern: &str, zone: Option<TimeZone>, from: Timestamp, now: Timestamp)
         "@hourly" => "0 0 * * * *",
         other => other,
     };
+
     let cron = Cron::parse(pattern)?;
     let zone = zone.unwrap_or(TimeZone::UTC);
     let next_after = |time: Timestamp| {

@@ -22,7 +22,7 @@ impl ClockStep {
         }
     }
 
-    /// The same for times in nanoseconds.
+    /// Like [`ClockStep::shift`], for times in nanoseconds.
     pub(crate) fn shift_nanos<'a>(self, times: impl IntoIterator<Item = &'a mut i64>) {
         for time in times {
             *time = time.saturating_add(self.0);

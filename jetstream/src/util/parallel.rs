@@ -7,17 +7,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// returns when all calls are done. Calls may nest.
 pub type ParallelFor = Arc<dyn Fn(usize, &(dyn Fn(usize) + Sync)) + Send + Sync>;
 
-/// One call after the other.
+/// A [`ParallelFor`] that makes the calls in order on the caller's thread.
 pub(crate) fn in_turn() -> ParallelFor {
     Arc::new(|count, call| (0..count).for_each(call))
 }
 
 /// Runs calls on at most half of the processors, so that the others are free for clients.
-pub(crate) fn on_half(spread: &ParallelFor) -> ParallelFor {
-    let spread = spread.clone();
+pub(crate) fn on_half(parallel_for: &ParallelFor) -> ParallelFor {
+    let parallel_for = parallel_for.clone();
     Arc::new(move |count, call| {
         let next = AtomicUsize::new(0);
-        spread(processors().div_ceil(2).min(count), &|_| {
+        parallel_for(processors().div_ceil(2).min(count), &|_| {
             while let at = next.fetch_add(1, Ordering::Relaxed)
                 && at < count
             {
@@ -27,19 +27,19 @@ pub(crate) fn on_half(spread: &ParallelFor) -> ParallelFor {
     })
 }
 
-/// Takes a dozen system calls.
+/// The number of processors. Asking takes a dozen system calls.
 fn processors() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// Maps `items` in parallel, keeping their order.
 pub(crate) fn all_of<T: Sync, R: Send>(
-    spread: &ParallelFor,
+    parallel_for: &ParallelFor,
     items: &[T],
     make: impl Fn(&T) -> R + Sync,
 ) -> Vec<R> {
     let made: Vec<Mutex<Option<R>>> = items.iter().map(|_| Mutex::new(None)).collect();
-    spread(items.len(), &|at| {
+    parallel_for(items.len(), &|at| {
         let result = make(&items[at]);
         *made[at].lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
     });
@@ -50,7 +50,7 @@ pub(crate) fn all_of<T: Sync, R: Send>(
 /// Like `all_of`, for CPU-bound work: uses at most one thread per processor, since more would only
 /// evict each other's caches.
 pub(crate) fn all_computed<T: Sync, R: Send>(
-    spread: &ParallelFor,
+    parallel_for: &ParallelFor,
     items: &[T],
     make: impl Fn(&T) -> R + Sync,
 ) -> Vec<R> {
@@ -59,7 +59,7 @@ pub(crate) fn all_computed<T: Sync, R: Send>(
     }
     let next = AtomicUsize::new(0);
     let lanes: Vec<()> = vec![(); processors().min(items.len())];
-    let made = all_of(spread, &lanes, |()| {
+    let made = all_of(parallel_for, &lanes, |()| {
         let mut made = Vec::new();
         while let at = next.fetch_add(1, Ordering::Relaxed)
             && let Some(item) = items.get(at)

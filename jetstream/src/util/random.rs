@@ -22,7 +22,7 @@ impl Random {
         Random(seed)
     }
 
-    /// 64 bits.
+    /// Returns 64 random bits.
     #[expect(clippy::should_implement_trait, reason = "it never ends, and is no iterator")]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -32,7 +32,7 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// 32 bits.
+    /// Returns 32 random bits.
     pub fn bits(&mut self) -> u32 {
         (self.next() >> 32) as u32
     }

@@ -91,7 +91,7 @@ impl Timestamp {
         Duration::from_nanos(u64::try_from(nanos.max(0)).unwrap_or(u64::MAX))
     }
 
-    /// The same moment as a [`DateTime`] in UTC.
+    /// Converts to a [`DateTime`] in UTC.
     pub fn to_date_time(self) -> DateTime {
         if self.is_zero() {
             return DateTime::ZERO;
@@ -161,7 +161,7 @@ impl DateTime {
         self.seconds == ZERO_TIME_SECONDS && self.nanos == 0
     }
 
-    /// The same moment without a zone offset, or the nearest one within the years 0 to 9999.
+    /// Converts to UTC, clamped to the years 0 to 9999.
     pub fn to_utc(self) -> DateTime {
         let seconds = self.seconds.clamp(DateTime::MIN.seconds, DateTime::MAX.seconds);
         DateTime { seconds, offset_minutes: 0, ..self }
@@ -172,7 +172,7 @@ impl DateTime {
         self.seconds
     }
 
-    /// The same moment in nanoseconds, saturating at the ends of their range.
+    /// Converts to a [`Timestamp`], saturating at the ends of its range.
     pub fn to_timestamp(self) -> Timestamp {
         if self.is_zero() {
             return Timestamp::ZERO;
@@ -202,12 +202,14 @@ impl DateTime {
             return None;
         }
         let local = local.parse::<civil::DateTime>().ok()?.duration_since(EPOCH).as_secs();
+
         let mut nanos = 0;
         if let Some(fraction) = rest.strip_prefix('.') {
             rest = fraction.trim_start_matches(|c: char| c.is_ascii_digit());
             let digits = fraction.strip_suffix(rest).filter(|digits| !digits.is_empty())?;
             nanos = format!("{digits:0<9.9}").parse().ok()?;
         }
+
         let offset_minutes = match rest.split_at_checked(1)? {
             ("Z", "") => 0,
             (sign @ ("+" | "-"), offset) if has_shape(offset, "99:59") => {

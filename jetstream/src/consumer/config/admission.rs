@@ -43,6 +43,7 @@ pub(crate) fn check_new<'a>(
     others: impl Iterator<Item = (&'a str, &'a ConsumerConfig)> + Clone,
 ) -> Result<(), ApiError> {
     check_internal(config, limits, others.clone())?;
+
     let of_account = limits.account_max_consumers;
     let mut allowed = stream.max_consumers;
     if allowed <= 0 || (of_account > 0 && of_account < allowed) {
@@ -59,6 +60,7 @@ pub(crate) fn check_new<'a>(
     {
         return Err(ErrorKind::MaximumConsumersLimit.into());
     }
+
     if stream.retention == RetentionPolicy::WorkQueue && !config.is_internal() {
         if !matches!(config.ack_policy, AckPolicy::Explicit | AckPolicy::FlowControl) {
             return Err(ErrorKind::ConsumerWorkQueueRequiresExplicitAck.into());
@@ -73,6 +75,7 @@ pub(crate) fn check_new<'a>(
             check_partition(config, others)?;
         }
     }
+
     if config.given_name().len() > MAX_NAME_LEN {
         return Err(ErrorKind::ConsumerNameTooLong.with(MAX_NAME_LEN));
     }

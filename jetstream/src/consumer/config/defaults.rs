@@ -57,6 +57,7 @@ pub fn apply(
             adjust(field, 0, pedantic, text)?;
         }
     }
+
     apply_waits(config, pedantic)?;
     apply_limits(config, stream, limits, pedantic)?;
     if config.priority_policy == PriorityPolicy::PinnedClient && config.priority_timeout == 0 {
@@ -106,6 +107,7 @@ fn apply_limits(
         }
         config.inactive_threshold = of_stream.inactive_threshold;
     }
+
     let of_operator = [limits.server_max_ack_pending, limits.account_max_ack_pending];
     let of_operator = of_operator.into_iter().filter(|limit| *limit > 0).min();
     if config.max_ack_pending == 0 && config.ack_policy != AckPolicy::None {

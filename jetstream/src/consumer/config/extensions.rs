@@ -1,4 +1,4 @@
-//! Settings of a consumer that the reference does not have (docs/extensions.md).
+//! Settings of a consumer that the Go server does not have (docs/extensions.md).
 //!
 //! They are metadata, because a Go server takes a consumer with an unknown field offline. A request
 //! with an invalid value is refused. An invalid value that a Go server stored counts as not set.
@@ -74,6 +74,7 @@ pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<()
             return refuse(key, &format!("must be a number from 1 to {MAX_COUNT}"));
         }
     }
+
     let Some(target) = config.metadata.get(DEAD_LETTER_SUBJECT) else { return Ok(()) };
     if !is_dead_letter_subject(target) {
         return refuse(DEAD_LETTER_SUBJECT, "must be a literal subject that is not reserved");

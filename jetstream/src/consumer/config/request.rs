@@ -54,6 +54,7 @@ fn check_parts(
     if stream != stream_name {
         return Err(ErrorKind::StreamMismatch.into());
     }
+
     let (name, filter) = match rest {
         [] => (config.name.clone(), String::new()),
         [name, filter @ ..] => ((*name).to_owned(), filter.join(".")),
@@ -74,6 +75,7 @@ fn check_parts(
         Form::Durable | Form::Named => config.name = name,
         Form::Ephemeral => {}
     }
+
     if !filter.is_empty() {
         if !config.filter_subjects.is_empty() {
             return Err(ErrorKind::ConsumerMultipleFiltersNotAllowed.into());

@@ -572,7 +572,7 @@ fn work_queue_gives_each_message_to_one_consumer() {
     assert_eq!(admission::check_partition(&named("A", "c"), others()), Ok(()));
     assert_eq!(admission::check_partition(&named("A", "a"), others()), Ok(()));
     assert!(admission::check_partition(&named("A", "b"), others()).is_err());
-    // Taking the filters away is not noticed, as in the reference.
+    // Taking the filters away is not noticed, as in the Go server.
     assert_eq!(admission::check_partition(&named("A", ""), others()), Ok(()));
 }
 

@@ -25,6 +25,7 @@ pub(crate) fn check(
     if current == requested {
         return Ok(());
     }
+
     let fixed = |text: &str| Err(ErrorKind::ConsumerCreate.with(text));
     let start_time = |config: &ConsumerConfig| config.opt_start_time.map(|t| t.to_timestamp());
     for (what, changes) in [
@@ -43,6 +44,7 @@ pub(crate) fn check(
             return fixed(&format!("{what} can not be updated"));
         }
     }
+
     if current.deliver_subject != requested.deliver_subject {
         if !current.is_push() {
             return fixed("can not update pull consumer to push based");
@@ -54,6 +56,7 @@ pub(crate) fn check(
             return Err(ErrorKind::ConsumerNameExist.into());
         }
     }
+
     if current.max_waiting != requested.max_waiting {
         return fixed("max waiting can not be updated");
     }

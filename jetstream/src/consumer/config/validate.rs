@@ -65,6 +65,7 @@ pub fn check(
     if config.description.len() > MAX_DESCRIPTION_LEN {
         return Err(ErrorKind::ConsumerDescriptionTooLong.with(MAX_DESCRIPTION_LEN));
     }
+
     if config.is_push() {
         check_push(config, stream)?;
     } else {
@@ -73,6 +74,7 @@ pub fn check(
     check_limits(config, stream, limits)?;
     refuse_if!(config.direct && !config.is_push(), ConsumerDirectRequiresPush);
     refuse_if!(config.direct && config.is_durable(), ConsumerDirectRequiresEphemeral);
+
     check_filters(config)?;
     check_start(config)?;
     sampling(&config.sample_freq).map_err(|text| ErrorKind::ConsumerInvalidSampling.with(text))?;
@@ -84,6 +86,7 @@ pub fn check(
         config.is_durable() && !config.name.is_empty() && config.name != config.durable_name,
         ConsumerCreateDurableAndNameMismatch
     );
+
     let metadata_len: usize = config.metadata.iter().map(|(k, v)| k.len() + v.len()).sum();
     if metadata_len > MAX_METADATA_LEN {
         let limit = format!("{}KB", MAX_METADATA_LEN / 1024);
@@ -239,6 +242,7 @@ fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
         return Err(bad_subject());
     }
     refuse_if!(config.filter_subjects.iter().any(String::is_empty), ConsumerEmptyFilter);
+
     let filters: Vec<&[u8]> = config.filters().map(str::as_bytes).collect();
     let covered = match &filters[..] {
         [] | [_] => None,
@@ -268,6 +272,7 @@ fn check_start(config: &ConsumerConfig) -> Result<(), ApiError> {
             "consumer delivery policy is deliver {policy}, but optional {what} is not set"
         )))
     };
+
     let policy = match config.deliver_policy {
         DeliverPolicy::ByStartSequence if !has_sequence => {
             return not_set("by start sequence", "start sequence");
@@ -276,7 +281,7 @@ fn check_start(config: &ConsumerConfig) -> Result<(), ApiError> {
         DeliverPolicy::ByStartTime if !has_time => {
             return not_set("by start time", "start time");
         }
-        // The reference says "start" twice here.
+        // The Go server says "start" twice here.
         DeliverPolicy::ByStartTime if has_sequence => {
             return also_set("by start time", "start sequence");
         }
@@ -286,6 +291,7 @@ fn check_start(config: &ConsumerConfig) -> Result<(), ApiError> {
         DeliverPolicy::LastPerSubject => "last per subject",
         DeliverPolicy::New => "new",
     };
+
     if has_sequence {
         return also_set(policy, "sequence");
     }

@@ -33,6 +33,7 @@ pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
     put_uvarint(&mut out, floor.stream.get());
     put_uvarint(&mut out, state.delivered.consumer.get());
     put_uvarint(&mut out, state.delivered.stream.get());
+
     put_uvarint(&mut out, state.pending.len() as u64);
     if !state.pending.is_empty() {
         let base = now.nanos().saturating_add(SECOND / 2).div_euclid(SECOND);
@@ -43,6 +44,7 @@ pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
             put_varint(&mut out, base.saturating_sub(pending.timestamp.seconds()));
         }
     }
+
     put_uvarint(&mut out, state.redelivered.len() as u64);
     for (stream, count) in state.redelivered.iter() {
         put_uvarint(&mut out, stream.get().wrapping_sub(floor.stream.get()));
@@ -90,11 +92,13 @@ fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
     if floor_consumer.max(floor_stream).max(consumer).max(stream) > MAX_SEQUENCE {
         return None;
     }
+
     let mut state = ConsumerState {
         delivered: SequencePair { consumer: consumer.into(), stream: stream.into() },
         ack_floor: SequencePair { consumer: floor_consumer.into(), stream: floor_stream.into() },
         ..ConsumerState::default()
     };
+
     // Like the redelivered entries, a count that breaks off counts as none.
     let pending = take_uvarint(input).unwrap_or(0);
     if pending > 0 {
@@ -115,6 +119,7 @@ fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
             state.pending.insert(stream.into(), delivery);
         }
     }
+
     let redelivered = take_uvarint(input).unwrap_or(0);
     for _ in 0..redelivered {
         let (Some(above), Some(count)) = (take_uvarint(input), take_uvarint(input)) else { break };

@@ -94,6 +94,7 @@ impl ConsumerFiles {
             is_awaited: false,
             is_fresh: false,
         };
+
         let is_new = !files.exists(META)?;
         let is_empty = is_new && !files.exists(STATE)?;
         if is_new {
@@ -103,6 +104,7 @@ impl ConsumerFiles {
                 .create_dir_all(&files.path())
                 .map_err(|error| disk_error("create", &files.path(), &error))?;
         }
+
         let opened = if is_empty {
             files.create(config).map(|()| ConsumerState::default())
         } else {
@@ -134,10 +136,12 @@ impl ConsumerFiles {
         for (file, content) in self.meta_files(config)? {
             self.write_new(file, &content)?;
         }
+
         let path = self.path();
         self.first.get_or_insert_default().creates(path);
         if self.is_synced() {
-            let (disk, path) = (self.directory.disk.clone(), self.path());
+            let disk = self.directory.disk.clone();
+            let path = self.path();
             let first = self.first.get_or_insert_default();
             for changed in path.ancestors().take(2) {
                 first.sync_dir(disk.clone(), changed.to_path_buf());
@@ -148,7 +152,8 @@ impl ConsumerFiles {
     }
 
     fn write_new(&mut self, file: &str, content: &[u8]) -> StoreResult<()> {
-        let (disk, path) = (self.directory.disk.clone(), self.path().join(file));
+        let disk = self.directory.disk.clone();
+        let path = self.path().join(file);
         disk::write_new(disk.as_ref(), &path, content).map_err(|error| self.error(file, &error))?;
         self.first.get_or_insert_default().sync_named(disk, path);
         Ok(())
@@ -256,7 +261,8 @@ impl ConsumerFiles {
     /// Queues `meta.inf` and its checksum for the next job.
     pub(super) fn change_meta(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
         let files = self.meta_files(config)?;
-        let (disk, path) = (self.directory.disk.clone(), self.path());
+        let disk = self.directory.disk.clone();
+        let path = self.path();
         let files = files.into_iter().map(|(file, content)| (path.join(file), content)).collect();
         self.first.get_or_insert_default().replace_together(disk, path, files);
         self.is_awaited = true;
@@ -295,9 +301,12 @@ impl ConsumerFiles {
     /// which can take long.
     pub(super) fn job(&mut self, state: Option<ConsumerState>, now: Timestamp) -> DiskJob {
         let mut job = self.first.take().map(|job| *job).unwrap_or_default();
-        (self.is_awaited, self.is_fresh) = (false, false);
+        self.is_awaited = false;
+        self.is_fresh = false;
+
         if let Some(state) = state {
-            let (key, directory) = (self.key.clone(), self.directory.clone());
+            let key = self.key.clone();
+            let directory = self.directory.clone();
             let len = BYTES_PER_MESSAGE * (state.pending.len() + state.redelivered.len()) as u64;
             let content = move || match (codec::encode(&state, now), &key) {
                 (plain, Some(key)) => key.seal(&plain, &mut |bytes| (directory.random)(bytes)),

@@ -287,7 +287,9 @@ impl ConsumerStore {
     }
 
     pub(super) fn set_directory(&mut self, directory: &Arc<ConsumerDirectory>) {
-        self.files.iter_mut().for_each(|files| files.set_directory(directory.clone()));
+        if let Some(files) = &mut self.files {
+            files.set_directory(directory.clone());
+        }
     }
 
     /// Whether anything must still be written.
@@ -377,7 +379,8 @@ impl ConsumerStore {
         let _ = self.end_write();
         self.hurry();
         let job = self.start_write(now);
-        (self.closed, self.under_way) = (true, None);
+        self.closed = true;
+        self.under_way = None;
         job
     }
 

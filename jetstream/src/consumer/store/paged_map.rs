@@ -22,7 +22,7 @@ const KEPT: usize = 16;
 /// start are fastest.
 #[derive(Clone)]
 pub struct PagedMap<K, V> {
-    /// One word, because every idle consumer has five maps.
+    /// A `ThinVec` takes one word, which matters because every idle consumer has five maps.
     pages: ThinVec<Page<K, V>>,
     len: usize,
 }
@@ -106,6 +106,7 @@ impl<K: Copy + Ord, V: Clone> PagedMap<K, V> {
             self.len += 1;
             return;
         };
+
         match page.search(&key) {
             Ok(index) => {
                 if let Some(entry) = page.entries_mut().get_mut(index) {

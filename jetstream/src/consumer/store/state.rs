@@ -104,7 +104,7 @@ impl ConsumerState {
         }
     }
 
-    /// Returns whether the state changed; so do the functions below.
+    /// Moves the start forward, and returns whether the state changed.
     pub(super) fn update_starting(&mut self, policy: AckPolicy, sequence: StreamSequence) -> bool {
         if sequence <= self.delivered.stream {
             return false;
@@ -116,6 +116,7 @@ impl ConsumerState {
         true
     }
 
+    /// Records the `count`th delivery of a message, and returns whether the state changed.
     pub(super) fn update_delivered(
         &mut self,
         config: &ConsumerConfig,
@@ -132,6 +133,7 @@ impl ConsumerState {
         if consumer <= self.ack_floor.consumer {
             return Ok(false);
         }
+
         if acknowledges {
             if stream > self.delivered.stream {
                 let delivery = PendingDelivery { sequence: consumer, timestamp };
@@ -145,8 +147,10 @@ impl ConsumerState {
                 self.ack_floor.stream = stream;
             }
         }
+
         self.delivered.consumer = self.delivered.consumer.max(consumer);
         self.delivered.stream = self.delivered.stream.max(stream);
+
         if count > 1 {
             let limit = u64::try_from(config.max_deliver).unwrap_or(0);
             if limit > 0 && count > limit {
@@ -158,6 +162,7 @@ impl ConsumerState {
         Ok(true)
     }
 
+    /// Records an acknowledgement. The flag says whether the state changed, even with an error.
     pub(super) fn update_acks(
         &mut self,
         policy: AckPolicy,

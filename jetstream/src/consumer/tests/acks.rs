@@ -1,14 +1,14 @@
 //! What clients may answer, and what follows.
 
 use super::*;
-use crate::consumer::advisory::AboutDelivery;
+use crate::consumer::advisory::DeliveryInfo;
 
 fn explicit() -> Fixture {
     Fixture::new(push(|_| {}))
 }
 
-fn about(consumer_seq: u64, stream_seq: u64, deliveries: u64) -> AboutDelivery {
-    AboutDelivery { consumer_seq, stream_seq, deliveries }
+fn about(consumer_seq: u64, stream_seq: u64, deliveries: u64) -> DeliveryInfo {
+    DeliveryInfo { consumer_seq, stream_seq, deliveries }
 }
 
 #[test]

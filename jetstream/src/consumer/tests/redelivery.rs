@@ -1,7 +1,7 @@
 //! Messages that are not acknowledged in time.
 
 use super::*;
-use crate::consumer::advisory::AboutDelivery;
+use crate::consumer::advisory::DeliveryInfo;
 
 const WAIT: i64 = 100_000_000;
 
@@ -165,7 +165,7 @@ fn deleted_message_is_terminated_and_never_delivered_again() {
     fixture.take_events();
     fixture.take_got();
     fixture.remove(2);
-    let delivery = AboutDelivery { consumer_seq: 2, stream_seq: 2, deliveries: 1 };
+    let delivery = DeliveryInfo { consumer_seq: 2, stream_seq: 2, deliveries: 1 };
     let reason = "Unacknowledged message was deleted".to_owned();
     assert_eq!(fixture.take_events(), [Event::Terminated { delivery, reason }]);
     assert_eq!(fixture.info().num_ack_pending, 2);

@@ -427,7 +427,7 @@ impl TarEntry {
         if !own.is_in_files() && (!consumer.is_replica() || config.mem_storage) {
             return None;
         }
-        let state = consumer.agreement().unwrap_or(own).state().cloned();
+        let state = consumer.committed_store().unwrap_or(own).state().cloned();
         let meta = encode_meta(name, consumer.created(), config).ok()?;
         Some(TarEntry { name: name.to_owned(), meta, state })
     }

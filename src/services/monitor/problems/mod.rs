@@ -9,7 +9,7 @@ mod survey;
 mod tracker;
 
 use crate::services::server::ServerServices;
-use jetstream::problem::{Finding, Kind, Owner, Place, Severity};
+use jetstream::problem::{Finding, Kind, Location, Owner, Severity};
 use jetstream::shard::TopConsumers;
 use jetstream::util::time::Timestamp;
 use parking_lot::Mutex;
@@ -43,7 +43,7 @@ pub(crate) struct Problem {
     /// The server that reports it.
     pub server: String,
     #[serde(flatten)]
-    pub place: Place,
+    pub place: Location,
     pub title: String,
     pub cause: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -57,7 +57,7 @@ impl Problem {
     pub(crate) fn new(finding: Finding, server: &str, since: Timestamp) -> Problem {
         let Finding { kind, place, cause, detail } = finding;
         let description = kind.description();
-        let Place { account, stream, consumer, item } = &place;
+        let Location { account, stream, consumer, item } = &place;
         let is_shared = match kind {
             Kind::NoMetaLeader | Kind::ServerOffline => true,
             Kind::ReplicaDiffers | Kind::StoreFailed => false,
@@ -121,7 +121,7 @@ impl Report {
         list
     }
 
-    fn list(&self, is_wanted: impl Fn(&Place) -> bool) -> ProblemList {
+    fn list(&self, is_wanted: impl Fn(&Location) -> bool) -> ProblemList {
         let mut wanted = self.problems.iter().filter(|problem| is_wanted(&problem.place));
         let mut problems: Vec<Problem> = wanted.by_ref().take(MAX_LISTED).cloned().collect();
         problems.sort_by_key(|problem| Reverse(problem.severity));

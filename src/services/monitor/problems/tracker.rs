@@ -5,7 +5,7 @@
 
 use super::Problem;
 use crate::base::logging::Level;
-use jetstream::problem::{Finding, Kind, Place};
+use jetstream::problem::{Finding, Kind, Location};
 use jetstream::util::time::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -16,7 +16,7 @@ const MAX_LOGGED: usize = 5;
 /// The findings of the latest survey, with their history.
 pub(super) struct Tracker {
     server: String,
-    tracked: BTreeMap<(Kind, Place), Tracked>,
+    tracked: BTreeMap<(Kind, Location), Tracked>,
 }
 
 struct Tracked {
