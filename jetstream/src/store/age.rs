@@ -15,13 +15,13 @@ use crate::util::time::Timestamp;
 /// What a store does with messages that are older than its `max_age`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum AgeRule {
-    /// It keeps them: the age may have been raised without its knowledge.
+    /// The store keeps old messages: the age may have been raised without its knowledge.
     #[default]
     Keep,
-    /// It reports them with [`StoreEffect::ProposeExpiry`]. A leader of an earlier version proposes
-    /// nothing, so it removes those that are long overdue.
+    /// The store reports old messages with [`StoreEffect::ProposeExpiry`]. A leader of an earlier
+    /// version proposes nothing, so the store removes those that are long overdue.
     Propose,
-    /// It removes them: the stream is unreplicated, or a Go server leads it.
+    /// The store removes old messages: the stream is unreplicated, or a Go server leads it.
     Remove,
 }
 

@@ -28,15 +28,15 @@ pub enum DeleteBlock {
     Set(SequenceSet),
     /// `count` sequences from `first`.
     Range {
-        /// The first of them.
+        /// The first sequence of the range.
         first: u64,
-        /// How many.
+        /// The number of sequences in the range.
         count: u64,
     },
 }
 
 impl DeleteBlock {
-    /// First and last sequence and their count. Zeros when a set or list is empty.
+    /// First and last sequence and their count. Zeros for an empty set.
     pub fn state(&self) -> (u64, u64, u64) {
         match self {
             DeleteBlock::Set(set) => set.state(),
@@ -54,7 +54,7 @@ impl DeleteBlock {
         }
     }
 
-    /// Appends the block's encoding. A list is written as the set of its members.
+    /// Appends the block's encoding.
     pub fn encode_into(&self, out: &mut Vec<u8>) {
         match self {
             DeleteBlock::Set(set) => set.encode_into(out),
@@ -182,7 +182,7 @@ impl ReplicatedState {
                 state.sources.insert(name.to_vec(), position);
             }
         }
-        // A count that breaks off counts as none: that is how far the reference reads.
+        // A count that breaks off counts as none: that is how far the Go server reads.
         if take_uvarint(input).unwrap_or(0) > 0 {
             while !input.is_empty() {
                 state.deleted.push(DeleteBlock::take(input)?);

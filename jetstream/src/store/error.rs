@@ -2,7 +2,7 @@
 
 /// An error of a message store or consumer store.
 ///
-/// `Display` gives the reference's exact texts: publish failures carry them to clients.
+/// `Display` gives the Go server's exact texts: publish failures carry them to clients.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
@@ -75,7 +75,7 @@ pub enum StoreError {
     /// A message block is larger than memory can address.
     #[error("message block size exceeded int capacity")]
     BlockSizeExceeded,
-    /// A record of message block `block` is damaged; `reason` is one of the reference's texts,
+    /// A record of message block `block` is damaged; `reason` is one of the Go server's texts,
     /// such as `invalid checksum`.
     #[error("malformed or corrupt message in {block}.blk: {reason}")]
     CorruptMessage {

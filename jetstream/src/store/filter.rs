@@ -38,20 +38,20 @@ pub struct FilterUnion {
     literals: Vec<SubjectFilter>,
     /// Sorted, each once.
     wildcards: Vec<SubjectFilter>,
-    /// All of them, when there are many wildcards.
+    /// The literals and wildcards as a sublist, when there are many wildcards.
     list: Option<SimpleSublist>,
-    /// Where literals are, when there are many.
-    places: Option<Places>,
+    /// A hash index of `literals`, when there are many.
+    literal_index: Option<LiteralIndex>,
 }
 
-/// The places of literals by their hash.
+/// The positions of a union's literals, by their hash.
 #[derive(Clone, Debug)]
-struct Places {
+struct LiteralIndex {
     hasher: RandomState,
     table: HashTable<u32>,
 }
 
-impl Places {
+impl LiteralIndex {
     fn new(literals: &[SubjectFilter]) -> Self {
         let hasher = RandomState::new();
         let hash = |place: &u32| {
@@ -61,10 +61,10 @@ impl Places {
         for place in (0_u32..).take(literals.len()) {
             table.insert_unique(hash(&place), place, hash);
         }
-        Places { hasher, table }
+        LiteralIndex { hasher, table }
     }
 
-    fn contain(&self, literals: &[SubjectFilter], subject: &[u8]) -> bool {
+    fn contains(&self, literals: &[SubjectFilter], subject: &[u8]) -> bool {
         let is_it = |place: &u32| {
             literals.get(*place as usize).is_some_and(|literal| literal.text() == subject)
         };
@@ -93,8 +93,9 @@ impl FilterUnion {
             }
             list
         });
-        let places = (literals.len() >= HASHED_LITERALS).then(|| Places::new(&literals));
-        FilterUnion { literals, wildcards, list, places }
+        let literal_index =
+            (literals.len() >= HASHED_LITERALS).then(|| LiteralIndex::new(&literals));
+        FilterUnion { literals, wildcards, list, literal_index }
     }
 
     fn matches(&self, subject: &[u8]) -> bool {
@@ -106,8 +107,8 @@ impl FilterUnion {
     }
 
     fn has_literal(&self, subject: &[u8]) -> bool {
-        if let Some(places) = &self.places {
-            return places.contain(&self.literals, subject);
+        if let Some(literal_index) = &self.literal_index {
+            return literal_index.contains(&self.literals, subject);
         }
         self.literals.binary_search_by(|part| part.text().cmp(subject)).is_ok()
     }
@@ -128,7 +129,8 @@ impl SubjectFilter {
 
     /// The union of several filters; everything when there are none or one is `>`.
     pub fn any<T: AsRef<[u8]>>(filters: impl IntoIterator<Item = T>) -> Self {
-        let (mut literals, mut wildcards) = (Vec::new(), Vec::new());
+        let mut literals = Vec::new();
+        let mut wildcards = Vec::new();
         for filter in filters {
             match SubjectFilter::new(filter) {
                 SubjectFilter::Literal(subject) => literals.push(SubjectFilter::Literal(subject)),
@@ -138,6 +140,7 @@ impl SubjectFilter {
                 _ => return SubjectFilter::All,
             }
         }
+
         for parts in [&mut literals, &mut wildcards] {
             parts.sort_unstable_by(|one, other| one.text().cmp(other.text()));
             parts.dedup();

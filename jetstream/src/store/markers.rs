@@ -12,7 +12,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The same message is proposed again only after this time.
+/// The minimum interval between two proposals for one message.
 const PROPOSAL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,7 +26,7 @@ struct Proposal {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MarkerProposals {
     by_sequence: BTreeMap<u64, Proposal>,
-    /// How many of them each subject has.
+    /// The number of proposals for each subject.
     by_subject: BTreeMap<Box<[u8]>, u64>,
 }
 
@@ -56,6 +56,7 @@ impl MarkerProposals {
             proposal.at = now;
             return Some(proposal.last);
         }
+
         if held == 0 {
             return Some(false);
         }
@@ -65,12 +66,12 @@ impl MarkerProposals {
         Some(last)
     }
 
-    /// The wall clock was set.
+    /// Shifts the times of the proposals after a step of the wall clock.
     pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.by_sequence.values_mut().map(|proposal| &mut proposal.at));
     }
 
-    /// The message is gone.
+    /// Forgets the proposal for a message that was removed.
     pub(crate) fn remove(&mut self, sequence: u64, subject: &[u8]) {
         if self.by_sequence.remove(&sequence).is_none() {
             return;

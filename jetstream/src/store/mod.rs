@@ -1,7 +1,6 @@
 //! The interface of a message store, for files and for memory alike.
 //!
-//! A store is an
-//! engine: it has no clock, no thread and no callback. Its driver
+//! A store is an engine: it has no clock, no thread and no callback. Its driver
 //! 1. calls an operation, passing the time where the operation depends on it;
 //! 2. drains [`Store::poll_effect`] after *every* call that can change the store, so that the
 //!    effects it queues stay as few as one call can cause;
@@ -67,9 +66,9 @@ pub struct NewMessage<'a> {
 /// Where a message was stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stored {
-    /// Its sequence.
+    /// The stream sequence of the message.
     pub sequence: StreamSequence,
-    /// Its time.
+    /// The timestamp of the message.
     pub timestamp: Timestamp,
     /// The bytes the store accounts for it.
     pub bytes: u64,
@@ -78,11 +77,11 @@ pub struct Stored {
 /// A lost message as another replica has it.
 #[derive(Clone, Copy, Debug)]
 pub struct Restored<'a> {
-    /// Its sequence.
+    /// The stream sequence of the message.
     pub sequence: StreamSequence,
-    /// Its time.
+    /// When the message was first stored.
     pub timestamp: Timestamp,
-    /// Its content.
+    /// The content of the message.
     pub message: NewMessage<'a>,
 }
 
@@ -178,7 +177,7 @@ impl Lookup {
 /// A count of messages to be delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Pending {
-    /// How many.
+    /// The number of matching messages.
     pub total: u64,
     /// The last sequence that was counted; later messages are not included.
     pub valid_through: StreamSequence,
@@ -187,9 +186,9 @@ pub struct Pending {
 /// Which messages a purge removes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PurgeRequest {
-    /// Of these subjects.
+    /// The subjects to purge.
     pub filter: SubjectFilter,
-    /// Below this sequence; 0 for any.
+    /// Only messages below this sequence are purged; 0 for no bound.
     pub below: StreamSequence,
     /// How many of the matching messages to leave.
     pub keep: u64,
@@ -201,25 +200,25 @@ pub struct PurgeRequest {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum StoreEffect {
-    /// One message was added.
+    /// A message was added.
     Added {
-        /// Its sequence.
+        /// The stream sequence of the added message.
         sequence: StreamSequence,
         /// Bytes accounted for it.
         bytes: u64,
     },
-    /// One message went away.
+    /// A message was removed.
     Removed {
-        /// Its sequence.
+        /// The stream sequence of the removed message.
         sequence: StreamSequence,
-        /// Its subject, or the filter of a purge that removed just this message from files.
+        /// The message's subject, or the filter of a purge that removed only it from files.
         subject: Bytes,
         /// Bytes accounted for it.
         bytes: u64,
     },
     /// Many messages were removed at once: consumers must recount.
     RemovedMany {
-        /// How many.
+        /// The number of removed messages.
         messages: u64,
         /// Bytes accounted for them.
         bytes: u64,
@@ -233,13 +232,13 @@ pub enum StoreEffect {
     /// A message expired, but the stream decides: without replicas it calls [`Store::remove`],
     /// with replicas its leader proposes the removal.
     ProposeRemoval {
-        /// Its sequence.
+        /// The stream sequence of the expired message.
         sequence: StreamSequence,
     },
     /// Messages have passed `max_age`. The leader proposes that all replicas call
     /// [`Store::expire_through`].
     ProposeExpiry {
-        /// The last of them.
+        /// The sequence of the last expired message.
         last: StreamSequence,
     },
     /// The stream is to publish this message to itself, through its usual path: a delete marker or
@@ -259,9 +258,9 @@ pub enum StoreEffect {
     Unreadable {
         /// How many messages it cannot read; 0 if it cannot tell what the damaged bytes held.
         messages: u64,
-        /// The lowest of their sequences.
+        /// The lowest unreadable sequence.
         first: u64,
-        /// The highest of their sequences.
+        /// The highest unreadable sequence.
         last: u64,
     },
     /// The disk has refused to read messages, which may be intact. The reader gets the error too.

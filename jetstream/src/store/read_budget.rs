@@ -85,6 +85,7 @@ impl ReadMeter {
         if self.0.get() == Limit::None || matches!(filter, SubjectFilter::Literal(_)) {
             return true;
         }
+
         let mut visited = tree.len();
         let is_narrow = visited <= MAX_VISITED || {
             visited = 0;

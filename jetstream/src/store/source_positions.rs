@@ -27,7 +27,7 @@ const MAX_POSITIONS: usize = 2_000;
 /// The last message of a source that was stored.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SourcePosition {
-    /// Its sequence in the origin.
+    /// The message's sequence in the origin.
     pub sequence: u64,
     /// The origin's identity, a hash of its creation time. Empty if unknown.
     pub identity: String,
@@ -97,6 +97,7 @@ impl SourcePositions {
             // Older forms do not tell which source it is.
             return;
         };
+
         self.wanted.clear();
         for (number, part) in [origin, filters, destinations].into_iter().enumerate() {
             if number > 0 {
@@ -104,6 +105,7 @@ impl SourcePositions {
             }
             self.wanted.extend_from_slice(part);
         }
+
         let sequence = std::str::from_utf8(sequence).ok().and_then(|digits| digits.parse().ok());
         let identity = fields.nth(1).unwrap_or_default();
         if let (Some(position), Some(sequence)) = (self.sources.get_mut(&self.wanted), sequence) {
@@ -114,7 +116,8 @@ impl SourcePositions {
             }
         } else if let Some(sequence) = sequence {
             let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-            let (name, identity) = (text(&self.wanted), text(identity));
+            let name = text(&self.wanted);
+            let identity = text(identity);
             self.set(&name, SourcePosition { sequence, identity });
         }
     }
@@ -198,6 +201,7 @@ impl SourcePositions {
         for _ in 0..count {
             found.push(take_entry(&mut rest).ok_or("unexpected EOF")?);
         }
+
         for (name, position) in found {
             if let Some(known) = self.sources.get_mut(name) {
                 *known = Some(position);

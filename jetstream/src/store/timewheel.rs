@@ -1,6 +1,6 @@
 //! Which messages expire when, and the file that remembers it.
 //!
-//! Its file is `thw.db`. The reference hashes expiries into a wheel of one-second slots; an
+//! Its file is `thw.db`. The Go server hashes expiries into a wheel of one-second slots; an
 //! ordered set gives the same answers, fires in order, knows the next expiry exactly, and needs
 //! no per-slot maps.
 //!
@@ -44,7 +44,7 @@ pub(crate) fn put_header(out: &mut Vec<u8>, entries: usize, high_sequence: u64) 
     out.extend_from_slice(&high_sequence.to_le_bytes());
 }
 
-/// Takes that header off: the number of entries and the high sequence.
+/// Consumes the header of `thw.db` or `sched.db`: the number of entries and the high sequence.
 pub(crate) fn take_header(input: &mut &[u8]) -> Result<(u64, u64), WheelDecodeError> {
     let (header, rest) =
         input.split_first_chunk::<HEADER_LEN>().ok_or(WheelDecodeError::ShortBuffer)?;
@@ -79,7 +79,7 @@ impl TimeWheel {
         self.entries.len()
     }
 
-    /// Whether there are none.
+    /// Whether the wheel has no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

@@ -17,9 +17,9 @@ use crate::types::{MessageTtl, StreamSequence};
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 
-/// Where a message goes.
+/// The sequence and time at which a message is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Place {
+pub enum StorePosition {
     /// After the last one, at the time of storing.
     Next,
     /// At this sequence and time, decided by a leader or by the origin of a mirror.
@@ -33,10 +33,10 @@ pub enum Place {
 
 /// The batch that a message belongs to.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Member<'a> {
-    /// It is in none.
+pub(super) enum BatchMember<'a> {
+    /// The message is not part of a batch.
     No,
-    /// In an atomic batch of this id, at this place of it.
+    /// The message has this sequence in the atomic batch `id`.
     Atomic { id: &'a [u8], sequence: u64 },
     /// In a fast batch.
     Fast(&'a FastReply),
@@ -48,31 +48,35 @@ impl Stream {
     pub(super) fn apply_as(
         &mut self,
         proposal: &Proposal,
-        place: Place,
-        member: Member<'_>,
+        place: StorePosition,
+        member: BatchMember<'_>,
         now: Timestamp,
     ) -> Published {
         if let Some(error) = self.write_error().cloned() {
             return self.not_stored(&proposal.reply, member, error);
         }
-        if let Place::At { sequence, .. } = place
+        if let StorePosition::At { sequence, .. } = place
             && !self.take_position(sequence)
         {
             return Published::OutOfSequence;
         }
+
         let fields = PublishHeaders::parse(&proposal.header);
-        let what_follows = PostStoreActions::of(&fields);
+        let actions = PostStoreActions::of(&fields);
         let storage = self.config.storage;
         // Resource limits were already checked for batches.
-        let is_single = matches!(member, Member::No);
-        let is_in_atomic = matches!(member, Member::Atomic { .. });
+        let is_single = matches!(member, BatchMember::No);
+        let is_in_atomic = matches!(member, BatchMember::Atomic { .. });
         if is_single && self.context.resources.server_exhausted(storage) {
             self.warn(format!("JetStream {storage} resource limits exceeded for server"));
             return self.refuse(&proposal.reply, ErrorKind::InsufficientResources.into());
         }
+
         if self.lacks_interest(&proposal.subject) {
-            return self.skip(proposal, &what_follows, member, now);
+            return self.skip(proposal, &actions, member, now);
         }
+
+        // The subject's previous sequence must be read before this message becomes its last.
         let republish = match self.republish_destination(&proposal.subject) {
             Ok(republish) => republish,
             Err(error) if is_single && !proposal.trusted => {
@@ -81,6 +85,7 @@ impl Stream {
             // No client would send this message again.
             Err(_) => None,
         };
+
         let size = self.stored_size(proposal);
         let replicas = self.config.num_replicas;
         if is_single
@@ -93,6 +98,7 @@ impl Stream {
             ));
             return self.refuse(&proposal.reply, error);
         }
+
         let (ttl, header) = match self.time_to_live(&fields, &proposal.header) {
             Ok(both) => both,
             Err(error) => return self.refuse(&proposal.reply, error),
@@ -104,8 +110,8 @@ impl Stream {
             ttl,
         };
         let stored = match place {
-            Place::Next => self.store.store_message(message, now),
-            Place::At { sequence, timestamp } => self.store.store_raw_message(
+            StorePosition::Next => self.store.store_message(message, now),
+            StorePosition::At { sequence, timestamp } => self.store.store_raw_message(
                 message,
                 sequence,
                 timestamp,
@@ -113,27 +119,31 @@ impl Stream {
                 now,
             ),
         };
+
         let stored = match stored {
             Ok(stored) => stored,
             Err(error)
                 if error.is_passing()
-                    && place == Place::Next
+                    && place == StorePosition::Next
                     && !is_in_atomic
                     // A failure after the store accepted the message is handled below.
                     && self.store.fast_state().last_seq == self.last_sequence =>
             {
-                return self.lacks_room(&proposal.reply, size, error);
+                return self.refuse_for_lack_of_room(&proposal.reply, size, error);
             }
             Err(error) => return self.store_refused(&proposal.reply, member, error),
         };
+
         let sequence = stored.sequence;
         self.last_sequence = sequence;
-        self.remember(what_follows.message_id, sequence, stored.timestamp);
+        self.record_message_id(actions.message_id, sequence, stored.timestamp);
         self.drain_store();
         self.outbox.stored(sequence, proposal.subject.clone());
-        if let Err(error) = self.roll_up(&proposal.subject, &what_follows, 1) {
+
+        if let Err(error) = self.roll_up(&proposal.subject, &actions, 1) {
             return self.store_failed(error);
         }
+
         if let Some((destination, last)) = republish {
             let message = self.republished(destination, last, proposal, &header, &stored);
             self.outbox.hold(self.last_sequence, message, OnFailure::Drop);
@@ -186,26 +196,29 @@ impl Stream {
     fn skip(
         &mut self,
         proposal: &Proposal,
-        what_follows: &PostStoreActions<'_>,
-        member: Member<'_>,
+        actions: &PostStoreActions<'_>,
+        member: BatchMember<'_>,
         now: Timestamp,
     ) -> Published {
         let sequence = match self.store.skip_no_interest(StreamSequence::default(), now) {
             Ok(sequence) => sequence,
             Err(error) => return self.store_refused(&proposal.reply, member, error),
         };
+
         self.last_sequence = sequence;
         self.record_source_position(&proposal.header);
-        self.remember(what_follows.message_id, sequence, now);
+        self.record_message_id(actions.message_id, sequence, now);
         self.drain_store();
-        if let Err(error) = self.roll_up(&proposal.subject, what_follows, 0) {
+
+        if let Err(error) = self.roll_up(&proposal.subject, actions, 0) {
             return self.store_failed(error);
         }
         self.acknowledge(proposal, sequence, member, now);
         Published::NoInterest(sequence)
     }
 
-    pub(super) fn remember(
+    /// Records the id of the last message, for deduplication and `Nats-Expected-Last-Msg-Id`.
+    pub(super) fn record_message_id(
         &mut self,
         message_id: &[u8],
         sequence: StreamSequence,
@@ -225,14 +238,10 @@ impl Stream {
     pub(super) fn roll_up(
         &mut self,
         subject: &[u8],
-        what_follows: &PostStoreActions<'_>,
+        actions: &PostStoreActions<'_>,
         keep: u64,
     ) -> Result<(), StoreError> {
-        if self.allows_rollup() {
-            self.remove_replaced(subject, what_follows, keep)
-        } else {
-            Ok(())
-        }
+        if self.allows_rollup() { self.remove_replaced(subject, actions, keep) } else { Ok(()) }
     }
 
     /// Removes the schedule that the last message has ended, if an error or a crash has left it. It
@@ -260,10 +269,10 @@ impl Stream {
     pub(super) fn remove_replaced(
         &mut self,
         subject: &[u8],
-        what_follows: &PostStoreActions<'_>,
+        actions: &PostStoreActions<'_>,
         keep: u64,
     ) -> Result<(), StoreError> {
-        let filter = match what_follows.rollup {
+        let filter = match actions.rollup {
             Some(Rollup::Subject) => Some(SubjectFilter::new(subject)),
             Some(Rollup::All) => Some(SubjectFilter::All),
             None => None,
@@ -272,7 +281,7 @@ impl Stream {
         if let Some(filter) = filter {
             self.replace(PurgeRequest { filter, below, keep })?;
         }
-        if let Some(schedule) = what_follows.ended_schedule {
+        if let Some(schedule) = actions.ended_schedule {
             let filter = SubjectFilter::new(schedule);
             self.replace(PurgeRequest { filter, below, keep: 0 })?;
         }
@@ -283,18 +292,19 @@ impl Stream {
         &mut self,
         proposal: &Proposal,
         sequence: StreamSequence,
-        member: Member<'_>,
+        member: BatchMember<'_>,
         now: Timestamp,
     ) {
-        if let Member::Fast(fast) = member {
+        if let BatchMember::Fast(fast) = member {
             return self.register_fast(fast, &proposal.reply, now);
         }
-        if !self.responses(&proposal.reply) {
+        if !self.should_reply(&proposal.reply) {
             return;
         }
+
         let value;
         let tail = match member {
-            Member::Atomic { id, sequence } => Tail::Batch { id, count: sequence },
+            BatchMember::Atomic { id, sequence } => Tail::Batch { id, count: sequence },
             _ if self.config.allow_msg_counter => {
                 value = counter::value_of(&proposal.payload);
                 Tail::Counter(&value)
@@ -305,8 +315,8 @@ impl Stream {
         self.send_held(Outbound::plain(proposal.reply.clone(), ack));
     }
 
-    /// Whether a publisher is answered.
-    pub(super) fn responses(&self, reply: &[u8]) -> bool {
+    /// Whether the publisher of a message with this reply subject gets a response.
+    pub(super) fn should_reply(&self, reply: &[u8]) -> bool {
         !self.config.no_ack && !reply.is_empty()
     }
 
@@ -333,7 +343,7 @@ impl Stream {
     /// Sends the publisher an error response.
     pub(super) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
         self.incidents.refused(&error, self.last_sequence);
-        if self.responses(reply) {
+        if self.should_reply(reply) {
             let response = Outbound::plain(reply.clone(), self.ack.error(&error));
             let is_read = [ErrorKind::StreamWrongLastSequence, ErrorKind::StreamWrongLastMsgId]
                 .iter()
@@ -348,7 +358,12 @@ impl Stream {
     }
 
     /// Refuses a message after a transient store error, usually a full disk.
-    fn lacks_room(&mut self, reply: &Bytes, size: u64, error: StoreError) -> Published {
+    fn refuse_for_lack_of_room(
+        &mut self,
+        reply: &Bytes,
+        size: u64,
+        error: StoreError,
+    ) -> Published {
         if self.failure.refusal().is_none() {
             self.report_failure(&error);
         }
@@ -357,7 +372,12 @@ impl Stream {
     }
 
     /// Handles a store error: a limit refuses the message, a failure stops the stream.
-    fn store_refused(&mut self, reply: &Bytes, member: Member<'_>, error: StoreError) -> Published {
+    fn store_refused(
+        &mut self,
+        reply: &Bytes,
+        member: BatchMember<'_>,
+        error: StoreError,
+    ) -> Published {
         match error {
             StoreError::MaxMessages
             | StoreError::MaxBytes
@@ -378,8 +398,13 @@ impl Stream {
 
     /// Reports a store failure to the publisher, unless the message is in an atomic batch, which
     /// gets one response.
-    fn not_stored(&mut self, reply: &Bytes, member: Member<'_>, error: StoreError) -> Published {
-        if !matches!(member, Member::Atomic { .. }) {
+    fn not_stored(
+        &mut self,
+        reply: &Bytes,
+        member: BatchMember<'_>,
+        error: StoreError,
+    ) -> Published {
+        if !matches!(member, BatchMember::Atomic { .. }) {
             self.refuse(reply, ErrorKind::StreamStoreFailed.with(&error));
         }
         Published::Failed(error)
@@ -451,12 +476,13 @@ impl Stream {
     }
 
     /// The atomic batch that a stored header names.
-    pub(super) fn atomic_member<'a>(fields: &PublishHeaders<'a>) -> Member<'a> {
+    pub(super) fn atomic_member<'a>(fields: &PublishHeaders<'a>) -> BatchMember<'a> {
         match given(fields.batch_id) {
-            None => Member::No,
-            Some(id) => {
-                Member::Atomic { id, sequence: fields.batch_sequence.and_then(number).unwrap_or(0) }
-            }
+            None => BatchMember::No,
+            Some(id) => BatchMember::Atomic {
+                id,
+                sequence: fields.batch_sequence.and_then(number).unwrap_or(0),
+            },
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The checks a message passes before it is stored, in the reference's order.
+//! The checks a message passes before it is stored, in the Go server's order.
 
 use super::Stream;
 use super::counter::Counter;
@@ -37,9 +37,9 @@ pub struct Proposal {
 /// Why a message is not stored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// It breaks a rule.
+    /// The message breaks a rule.
     Error(ApiError),
-    /// A message of its id is stored already.
+    /// A message with the same id is stored at this sequence.
     Duplicate(StreamSequence),
 }
 
@@ -95,10 +95,12 @@ impl Stream {
             payload: message.payload,
             trusted,
         };
+
         self.check_record(&proposal)?;
         if self.config.sealed {
             return Err(ErrorKind::StreamSealed.into());
         }
+
         let mut increment = None;
         if !proposal.header.is_empty() {
             self.check_header(&mut proposal, &mut increment, now)?;
@@ -106,6 +108,7 @@ impl Stream {
         if self.config.allow_msg_counter {
             self.count(&mut proposal, increment)?;
         }
+
         let (header, payload) = (proposal.header.len(), proposal.payload.len());
         if rules::exceeds_max_msg_size(&self.config, header, payload) {
             return Err(ErrorKind::StreamMessageExceedsMaximum.into());
@@ -151,6 +154,7 @@ impl Stream {
         }
         let fields = PublishHeaders::parse(&header);
         let trusted = proposal.trusted;
+
         *increment = rules::check_increment(&fields, &proposal.payload, &self.config, trusted)?;
         rules::check_expected_stream(&fields, &self.config)?;
         if !trusted
@@ -159,6 +163,7 @@ impl Stream {
         {
             return Err(ErrorKind::MessageTtlDisabled.into());
         }
+
         let expected = rules::expected_last_of_subject(&fields, &proposal.subject)?;
         if let Some((expected, subject)) = expected {
             self.check_last_of_subject(expected, subject)?;
@@ -168,9 +173,11 @@ impl Stream {
         {
             return Err(ErrorKind::StreamWrongLastSequence.with(self.expected_last()).into());
         }
+
         proposal.header = header.clone();
         if !trusted {
-            let (store, config) = (&mut self.store, &self.config);
+            let store = &mut self.store;
+            let config = &self.config;
             let is_other = |subject: &[u8]| is_no_schedule(&mut **store, subject);
             let scheduling =
                 rules::check_schedule(&fields, &header, &proposal.subject, config, now, is_other)?;
@@ -178,6 +185,7 @@ impl Stream {
                 proposal.header = rules::with_rollup(&header).into();
             }
         }
+
         rules::check_stream_source(&fields, trusted)?;
         if let Some(id) = given(fields.message_id)
             && self.config.mirror.is_none()

@@ -110,6 +110,7 @@ impl Counter {
                 difference
             }
         };
+
         self.total = self.total.plus(&increment);
         if !self.sources.is_empty() {
             let json = gojson::to_vec(&self.sources)

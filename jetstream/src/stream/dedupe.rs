@@ -34,11 +34,11 @@ pub(super) struct Dedupe {
 
 /// Whether a stream knows the ids of the messages in its store.
 pub(super) enum IdRecovery {
-    /// They are still to be read.
+    /// The ids are still to be read.
     Due,
-    /// Reading them has failed in this second since 1970, and is tried again in another.
+    /// Reading the ids has failed in this second since 1970, and is tried again in another.
     Failed { error: Box<StoreError>, second: i64 },
-    /// They were read, and have followed every message since, with or without replicas.
+    /// The ids were read, and have followed every message since, with or without replicas.
     Done,
 }
 
@@ -64,9 +64,10 @@ pub(crate) struct RecentIds {
 }
 
 impl RecentIds {
-    /// Reads them, unless the store is so small that its stream can do that itself.
+    /// Reads the ids, unless the store is so small that its stream can do that itself.
     pub(crate) fn of(store: &mut dyn Store, now: Timestamp) -> Option<Box<RecentIds>> {
-        let (state, window) = (store.fast_state(), store.config().duplicate_window);
+        let state = store.fast_state();
+        let window = store.config().duplicate_window;
         let last = state.last_seq;
         if state.messages < super::LARGE {
             return None;
@@ -94,6 +95,7 @@ impl Dedupe {
         if dedupe.window.is_zero() {
             return Ok(dedupe);
         }
+
         let mut next = store.sequence_from_time(now.saturating_sub(dedupe.window))?;
         let mut span_end = StreamSequence::ZERO;
         while next <= last {
@@ -111,6 +113,7 @@ impl Dedupe {
                 Ok(Lookup::Exhausted(_)) => break,
                 Err(error) => return Err(error),
             };
+
             if let Some(id) = headers::value(message.header(), headers::MESSAGE_ID)
                 && !id.is_empty()
             {
@@ -118,6 +121,7 @@ impl Dedupe {
             }
             next = message.sequence().next();
         }
+
         dedupe.expire(now);
         Ok(dedupe)
     }

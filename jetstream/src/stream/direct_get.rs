@@ -72,8 +72,10 @@ impl GetRequest {
     /// # Errors
     /// `10003` when it contradicts itself or asks for more.
     pub fn check_single(&self) -> Result<(), ApiError> {
-        let (seq, start) = (self.seq > 0, self.start_time);
-        let (last, next) = (!self.last_for.is_empty(), !self.next_for.is_empty());
+        let seq = self.seq > 0;
+        let start = self.start_time;
+        let last = !self.last_for.is_empty();
+        let next = !self.next_for.is_empty();
         if self.batch > 0
             || self.max_bytes > 0
             || (seq && last)
@@ -86,9 +88,7 @@ impl GetRequest {
         }
         Ok(())
     }
-}
 
-impl GetRequest {
     /// The request in a body.
     fn parse(body: &[u8]) -> Result<Self, &'static str> {
         serde_json::from_slice::<Option<GetRequest>>(body)
@@ -97,12 +97,15 @@ impl GetRequest {
     }
 
     fn check(&self) -> Result<(), &'static str> {
-        let (seq, start) = (self.seq > 0, self.start_time.is_some());
-        let (last, next) = (!self.last_for.is_empty(), !self.next_for.is_empty());
+        let seq = self.seq > 0;
+        let start = self.start_time.is_some();
+        let last = !self.last_for.is_empty();
+        let next = !self.next_for.is_empty();
         let multi = !self.multi_last_for.is_empty();
         if !(seq || last || next || multi || start) {
             return Err(EMPTY);
         }
+
         let batch = self.batch > 0;
         let ceilings = self.up_to_seq > 0 && self.up_to_time.is_some();
         let conflicting = [
@@ -135,16 +138,16 @@ pub struct DirectGet {
     no_headers: bool,
     /// Bytes still to be sent before the reply ends.
     bytes_left: u64,
-    step: Step,
+    phase: GetPhase,
 }
 
 #[derive(Debug)]
-enum Step {
+enum GetPhase {
     /// The request needs the store to tell which messages it is about.
     Start(Box<GetRequest>),
-    /// One message.
+    /// The reply is a single message.
     Single(Target),
-    /// Messages one after the other.
+    /// The reply is a run of matching messages.
     Batch(Batch),
     /// The last messages of several subjects.
     Multi(Multi),
@@ -160,7 +163,7 @@ pub struct Reading(Found);
 #[derive(Debug)]
 enum Found {
     /// Nothing to send; the reply goes on with this.
-    Step(Step),
+    NextPhase(GetPhase),
     Message(StoredMessage),
     /// The header of the last message.
     End(Vec<u8>),
@@ -204,31 +207,31 @@ fn status(text: &str) -> Vec<u8> {
 
 impl DirectGet {
     fn ended_by(reply: Bytes, text: &str) -> Self {
-        DirectGet { reply, no_headers: false, bytes_left: 0, step: Step::Status(status(text)) }
+        DirectGet { reply, no_headers: false, bytes_left: 0, phase: GetPhase::Status(status(text)) }
     }
 
     /// Whether the reply is complete.
     pub fn is_done(&self) -> bool {
-        matches!(self.step, Step::Done)
+        matches!(self.phase, GetPhase::Done)
     }
 
     /// Refuses a new request with status 429, unless one lookup answers it.
     pub fn refuse_if_long(&mut self) {
-        if matches!(self.step, Step::Start(_)) {
+        if matches!(self.phase, GetPhase::Start(_)) {
             self.refuse();
         }
     }
 
     /// Replies only that there are too many requests.
     pub fn refuse(&mut self) {
-        self.step = Step::Status(status(BUSY));
+        self.phase = GetPhase::Status(status(BUSY));
     }
 
     /// The reply subject, if the next step may wait until its receiver has room. A status is small,
     /// and listed messages must be sent before the stream changes.
     pub fn receiver_to_await(&self) -> Option<&[u8]> {
-        match self.step {
-            Step::Start(_) | Step::Single(_) | Step::Batch(_) => Some(&self.reply),
+        match self.phase {
+            GetPhase::Start(_) | GetPhase::Single(_) | GetPhase::Batch(_) => Some(&self.reply),
             _ => None,
         }
     }
@@ -240,13 +243,13 @@ impl DirectGet {
 
     /// Sends no more of the reply.
     pub fn cancel(&mut self) {
-        self.step = Step::Done;
+        self.phase = GetPhase::Done;
     }
 
     /// Whether it has listed the messages that it will send, so that the stream must not change
     /// until it is done.
     pub fn has_listed(&self) -> bool {
-        matches!(self.step, Step::Multi(_))
+        matches!(self.phase, GetPhase::Multi(_))
     }
 
     /// Looks up what the next step needs. It changes nothing, so it can be repeated on another
@@ -259,21 +262,23 @@ impl DirectGet {
         let or_not_found = |message: Option<StoredMessage>| {
             message.map_or_else(|| Found::End(status(NOT_FOUND)), Found::Message)
         };
-        Ok(match &self.step {
-            Step::Start(request) if request.multi_last_for.is_empty() => {
-                Found::Step(request.start_sequential(store)?)
+        Ok(match &self.phase {
+            GetPhase::Start(request) if request.multi_last_for.is_empty() => {
+                Found::NextPhase(request.start_sequential(store)?)
             }
-            Step::Start(request) => {
-                Found::Step(request.start_multi(store).map_or_else(Step::Status, Step::Multi))
+            GetPhase::Start(request) => Found::NextPhase(
+                request.start_multi(store).map_or_else(GetPhase::Status, GetPhase::Multi),
+            ),
+            GetPhase::Single(target) => or_not_found(target.load(store)?),
+            GetPhase::Batch(batch) => batch.read(store)?,
+            GetPhase::Multi(multi) => {
+                match multi.sequences.front().filter(|_| multi.left != Some(0)) {
+                    Some(sequence) => or_not_found(store.load(*sequence)?),
+                    None => Found::End(end_of_batch(multi.pending, multi.last, Some(multi.up_to))),
+                }
             }
-            Step::Single(target) => or_not_found(target.load(store)?),
-            Step::Batch(batch) => batch.read(store)?,
-            Step::Multi(multi) => match multi.sequences.front().filter(|_| multi.left != Some(0)) {
-                Some(sequence) => or_not_found(store.load(*sequence)?),
-                None => Found::End(end_of_batch(multi.pending, multi.last, Some(multi.up_to))),
-            },
-            Step::Status(header) => Found::End(header.clone()),
-            Step::Done => Found::Step(Step::Done),
+            GetPhase::Status(header) => Found::End(header.clone()),
+            GetPhase::Done => Found::NextPhase(GetPhase::Done),
         })
     }
 }
@@ -309,6 +314,7 @@ impl Stream {
         if reply.is_empty() {
             return None;
         }
+
         let request = if level::exceeds_level(header) {
             Err(LEVEL_TOO_HIGH)
         } else if body.is_empty() {
@@ -319,12 +325,13 @@ impl Stream {
         let request = request.and_then(|request| {
             if subject.is_empty() || !request.is_blank() { Err(CONFLICTING) } else { Ok(request) }
         });
+
         Some(match request {
             Ok(request) => DirectGet {
                 reply,
                 no_headers: request.no_headers,
                 bytes_left: u64::MAX,
-                step: Step::Single(Target::Last(SubjectFilter::new(subject))),
+                phase: GetPhase::Single(Target::Last(SubjectFilter::new(subject))),
             },
             Err(text) => DirectGet::ended_by(reply, text),
         })
@@ -339,27 +346,27 @@ impl Stream {
         };
         let no_headers = request.no_headers;
         let is_single = request.batch == 0 && request.multi_last_for.is_empty();
-        let step = if is_single && request.start_time.is_none() {
-            Step::Single(request.target(StreamSequence::new(request.seq)))
+        let phase = if is_single && request.start_time.is_none() {
+            GetPhase::Single(request.target(StreamSequence::new(request.seq)))
         } else {
-            Step::Start(Box::new(request))
+            GetPhase::Start(Box::new(request))
         };
-        DirectGet { reply, no_headers, bytes_left, step }
+        DirectGet { reply, no_headers, bytes_left, phase }
     }
 
     /// Resumes what [`DirectGet::read`] has found. Returns the next message of the reply, if that
     /// follows.
     pub fn advance_direct(&self, get: &mut DirectGet, reading: Reading) -> Option<Outbound> {
-        match (reading.0, std::mem::replace(&mut get.step, Step::Done)) {
-            (Found::Step(step), _) => {
-                get.step = step;
+        match (reading.0, std::mem::replace(&mut get.phase, GetPhase::Done)) {
+            (Found::NextPhase(phase), _) => {
+                get.phase = phase;
                 None
             }
             (Found::End(header), _) => Some(Outbound::status(get.reply.clone(), header)),
-            (Found::Message(message), Step::Batch(batch)) => {
+            (Found::Message(message), GetPhase::Batch(batch)) => {
                 Some(self.next_of_batch(get, batch, &message))
             }
-            (Found::Message(message), Step::Multi(multi)) => {
+            (Found::Message(message), GetPhase::Multi(multi)) => {
                 Some(self.next_of_multi(get, multi, &message))
             }
             (Found::Message(message), _) => Some(self.respond(get, &message, None)),
@@ -383,7 +390,7 @@ impl Stream {
         if !get.spend(message) {
             batch.left = 0;
         }
-        get.step = Step::Batch(batch);
+        get.phase = GetPhase::Batch(batch);
         response
     }
 
@@ -403,7 +410,7 @@ impl Stream {
         if !get.spend(message) {
             multi.left = Some(0);
         }
-        get.step = Step::Multi(multi);
+        get.phase = GetPhase::Multi(multi);
         response
     }
 
@@ -419,6 +426,7 @@ impl Stream {
         if get.no_headers {
             return Outbound::plain(subject, payload);
         }
+
         let mut header = open_block(message.header(), 160 + message.subject().len());
         put(&mut header, headers::STREAM, &self.config.name);
         put_bytes(&mut header, headers::SUBJECT, message.subject());
@@ -521,17 +529,17 @@ impl GetRequest {
         }
     }
 
-    fn start_sequential(&self, store: &mut dyn Store) -> StoreResult<Step> {
+    fn start_sequential(&self, store: &mut dyn Store) -> StoreResult<GetPhase> {
         let start = self.start(store)?;
         let left = match u64::try_from(self.batch) {
-            Ok(0) => return Ok(Step::Single(self.target(start))),
+            Ok(0) => return Ok(GetPhase::Single(self.target(start))),
             Ok(left) => left,
             // A negative number of messages is answered by none.
             Err(_) => 0,
         };
         let filter = SubjectFilter::new(&self.next_for);
         let pending = store.num_pending(start, &filter, false)?;
-        Ok(Step::Batch(Batch {
+        Ok(GetPhase::Batch(Batch {
             filter,
             next: start,
             left,
@@ -555,6 +563,7 @@ impl GetRequest {
         if up_to.is_zero() {
             up_to = store.fast_state().last_seq;
         }
+
         let filters: Vec<SubjectFilter> =
             self.multi_last_for.iter().map(SubjectFilter::new).collect();
         let sequences = match store.multi_last_sequences(&filters, up_to, MAX_SUBJECTS) {
@@ -565,6 +574,7 @@ impl GetRequest {
         if sequences.is_empty() {
             return Err(status(NO_RESULTS));
         }
+
         let sequences: VecDeque<StreamSequence> =
             sequences.into_iter().filter(|sequence| sequence.get() >= self.seq).collect();
         Ok(Multi {

@@ -2,7 +2,7 @@
 //!
 //! A message that the store rejects is refused; others may still fit. Messages that the store
 //! accepted but could not write stay in memory and are written once the error clears, and the
-//! stream then resumes. The reference accepts no messages until it is restarted.
+//! stream then resumes. The Go server accepts no messages until it is restarted.
 
 use super::{ReplicatedMessage, Stream, rules};
 use crate::api::error::{ApiError, ErrorKind};
@@ -52,8 +52,8 @@ impl Stream {
     ) -> Option<impl FnOnce(&mut dyn Store) -> bool + Send + use<>> {
         self.failure.deadline().filter(|deadline| *deadline <= now)?;
         self.failure.retry_later(now);
-        let (has_failed, size) =
-            (self.write_error().is_some(), self.failure.refusal().map(|it| it.1));
+        let has_failed = self.write_error().is_some();
+        let size = self.failure.refusal().map(|it| it.1);
         Some(move |store: &mut dyn Store| {
             if let Err(error) = store.try_again() {
                 return !error.is_passing();

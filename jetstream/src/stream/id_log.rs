@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 const PAGE: u64 = 256;
 /// The maximum number of ids that are indexed in a single table.
 const MAX_IN_ONE_TABLE: usize = 7_000;
-/// The number of tables beyond that.
+/// The number of tables of an index that has outgrown [`MAX_IN_ONE_TABLE`].
 const TABLES: usize = 256;
 
 /// Where and when a message with an id was stored.
@@ -37,7 +37,7 @@ struct Record {
 #[derive(Debug)]
 struct Page {
     records: Vec<Record>,
-    /// The highest sequence among them.
+    /// The highest sequence among the page's records.
     highest: StreamSequence,
 }
 
@@ -129,7 +129,8 @@ impl IdLog {
     pub(super) fn push(&mut self, id: &[u8], entry: Entry) {
         self.make_room();
         let hash = self.hasher.hash_one(id);
-        let (at, records) = (self.table_of(hash), &mut self.records);
+        let at = self.table_of(hash);
+        let records = &mut self.records;
         let Some(table) = self.tables.get_mut(at) else { return };
         let is_it = |indexed: &Indexed| {
             indexed.hash == hash && records.get(indexed.position).is_some_and(|r| *r.id == *id)
@@ -138,6 +139,7 @@ impl IdLog {
             work_counter::count(1);
             indexed.hash
         };
+
         let slot = table.entry(hash, is_it, rehash);
         if let Slot::Occupied(known) = &slot
             && records.get(known.get().position).is_some_and(|record| record.entry == entry)
@@ -177,7 +179,8 @@ impl IdLog {
         work_counter::count(1);
         if self.records.first + 1 >= self.records.end {
             // A burst of ids should not hold memory for good.
-            (self.records, self.tables) = Default::default();
+            self.records = Pages::default();
+            self.tables = Vec::new();
             return;
         }
         self.unindex(self.records.first);

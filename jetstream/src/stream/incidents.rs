@@ -29,7 +29,7 @@ pub(super) struct Incidents {
 
 struct Incident {
     finding: Finding,
-    /// How long it counts.
+    /// How long the incident counts after its first report.
     kept: Duration,
     /// For a refusal, the stream's last sequence at that time.
     refused_after: Option<StreamSequence>,

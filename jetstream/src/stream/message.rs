@@ -71,19 +71,19 @@ impl Outbound {
 /// The outcome of a publish.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Published {
-    /// It is stored.
+    /// The message is stored at this sequence.
     Stored(StreamSequence),
-    /// It was assigned a sequence but not stored, because no consumer wants it.
+    /// The message was assigned a sequence but not stored, because no consumer wants it.
     NoInterest(StreamSequence),
     /// A message of the same id is stored already, at this sequence if it is known.
     Duplicate(StreamSequence),
     /// The outcome is not known yet: it waits for its batch, a lookup or replication.
     Staged,
-    /// It was consumed without being stored, such as a batch ping.
+    /// The message was consumed without being stored, such as a batch ping.
     Handled,
-    /// It was refused with this error.
+    /// The message was refused with this error.
     Refused(ApiError),
-    /// It was not stored, because its sequence is not the next one.
+    /// The message was not stored, because its sequence is not the next one.
     OutOfSequence,
     /// The store failed, so it is unknown whether the message is stored.
     Failed(StoreError),
@@ -114,21 +114,21 @@ pub enum StreamEffect {
     SendAfterRead(Outbound),
     /// A message was stored: consumers may deliver it.
     Stored {
-        /// Its sequence.
+        /// The stream sequence of the message.
         sequence: StreamSequence,
-        /// Its subject.
+        /// The subject under which the message is stored.
         subject: Bytes,
     },
     /// A message is gone: consumers forget it.
     Removed {
-        /// Its sequence.
+        /// The stream sequence of the removed message.
         sequence: StreamSequence,
-        /// Its subject, or the filter of a purge that removed just this message.
+        /// The message's subject, or the filter of a purge that removed just this message.
         subject: Bytes,
     },
     /// Many messages were removed at once: consumers must recount their pending messages.
     RemovedMany {
-        /// How many.
+        /// The number of removed messages.
         messages: u64,
         /// The first sequence that is left.
         first: StreamSequence,

@@ -51,7 +51,7 @@ mod update;
 mod write_failure;
 
 pub use advisory::Action;
-pub use apply::Place;
+pub use apply::StorePosition;
 pub(crate) use check::last_sequence_of;
 pub use check::{Proposal, Refusal};
 pub use context::StreamContext;
@@ -78,7 +78,7 @@ use crate::util::clock::ClockStep;
 use crate::util::random::Random;
 use crate::util::time::Timestamp;
 use ack::AckWriter;
-use apply::Member;
+use apply::BatchMember;
 use batch::{AtomicBatches, FastBatches, FastReply};
 use bytes::Bytes;
 pub(crate) use dedupe::RecentIds;
@@ -244,6 +244,7 @@ impl Stream {
             }
             IdRecovery::Due | IdRecovery::Failed { .. } => {}
         }
+
         let read = self.read_ids(now);
         self.id_recovery = match read.clone() {
             Ok(()) => IdRecovery::Done,
@@ -254,7 +255,8 @@ impl Stream {
 
     fn read_ids(&mut self, now: Timestamp) -> StoreResult<()> {
         self.read_last_id()?;
-        let (window, last) = (self.config.duplicate_window, self.last_sequence);
+        let window = self.config.duplicate_window;
+        let last = self.last_sequence;
         let read = match self.recent_ids.take().and_then(|ids| ids.into_dedupe(window, last)) {
             Some(read) => read,
             None => Dedupe::read(&mut *self.store, window, last, now)?,
@@ -320,9 +322,12 @@ impl Stream {
 
     /// Handles a message that is not part of a batch.
     fn publish_single(&mut self, message: Inbound, now: Timestamp) -> Published {
-        let (subject, reply) = (message.subject.clone(), message.reply.clone());
+        let subject = message.subject.clone();
+        let reply = message.reply.clone();
         match self.check(message, now) {
-            Ok(proposal) => self.store_or_propose(proposal, subject, Place::Next, Member::No, now),
+            Ok(proposal) => {
+                self.store_or_propose(proposal, subject, StorePosition::Next, BatchMember::No, now)
+            }
             Err(refusal) => self.reply_with_refusal(&reply, refusal),
         }
     }
@@ -331,7 +336,7 @@ impl Stream {
         match refusal {
             Refusal::Error(error) => self.refuse(reply, error),
             Refusal::Duplicate(sequence) => {
-                if self.responses(reply) {
+                if self.should_reply(reply) {
                     let ack = self.ack.ack(sequence, ack::Tail::Duplicate);
                     self.send_held(Outbound::plain(reply.clone(), ack));
                 }
@@ -449,7 +454,7 @@ impl Stream {
         &self.config
     }
 
-    /// When it syncs, and whether reads may be stale.
+    /// When the stream syncs, and whether reads may be stale.
     pub fn guarantees(&self) -> Guarantees {
         self.guarantees
     }
@@ -470,7 +475,7 @@ impl Stream {
         self.last_sequence
     }
 
-    /// The name of its account.
+    /// The name of the stream's account.
     pub fn account(&self) -> &str {
         &self.context.account
     }
@@ -612,7 +617,10 @@ impl Stream {
             self.loading = steps::Loading::Done;
             self.commit_step(now);
         }
-        (self.suspended, self.last_of, self.loading) = (None, None, steps::Loading::No);
+
+        self.suspended = None;
+        self.last_of = None;
+        self.loading = steps::Loading::No;
         self.atomic.clear();
         self.fast.clear();
         self.stop_sourcing();
@@ -631,7 +639,10 @@ impl Stream {
             self.advise(Action::Delete, now);
             self.delete_sourcing_consumers();
         }
-        (self.suspended, self.last_of, self.loading) = (None, None, steps::Loading::No);
+
+        self.suspended = None;
+        self.last_of = None;
+        self.loading = steps::Loading::No;
         self.expired.clear();
         self.internal.clear();
         self.atomic.clear();
@@ -652,7 +663,7 @@ impl Stream {
             state.last_seq
         );
         self.sourcing.check_invariants();
-        self.check_overlay();
+        self.check_leader_invariants();
         // The store's check visits every message, and this one runs after every entry of a shard.
         if state.messages <= 16 && self.write_error().is_none() {
             self.store.check_invariants();

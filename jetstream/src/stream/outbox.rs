@@ -103,7 +103,7 @@ impl Outbox {
         self.durable = self.durable.max(sequence);
     }
 
-    /// Messages that wait.
+    /// The number of held messages.
     pub(super) fn held(&self) -> usize {
         self.held.len()
     }

@@ -72,7 +72,7 @@ pub(super) fn given(value: Option<&[u8]>) -> Option<&[u8]> {
 
 /// A sequence as a publisher expects it. What cannot be read becomes the highest number, which no
 /// stream gets to, so that it never matches. Numbers too large wrap around, as they do in the
-/// reference.
+/// Go server.
 pub(super) fn expected_sequence(value: Option<&[u8]>) -> Option<u64> {
     given(value).map(|digits| {
         if !digits.iter().all(u8::is_ascii_digit) {
@@ -95,9 +95,9 @@ pub(super) fn number(digits: &[u8]) -> Option<u64> {
 /// What a message replaces once it is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Rollup {
-    /// All others of its subject.
+    /// All other messages of its subject.
     Subject,
-    /// All others.
+    /// All other messages of the stream.
     All,
 }
 

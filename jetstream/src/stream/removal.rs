@@ -23,7 +23,7 @@ pub struct PurgedStore {
 }
 
 impl PurgedStore {
-    /// Purges a store. One in files that is emptied waits for its new directory, so that the next
+    /// Purges a store. A file store that is emptied waits for its new directory, so that the next
     /// access need not.
     pub fn of(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
         let purged = PurgedStore::without_sync(store, request);
@@ -179,6 +179,7 @@ impl Stream {
         if !waits && self.store.fast_state().messages < LARGE {
             return self.purge_store(request).map(|_| ());
         }
+
         let mut is_only = false;
         if let SubjectFilter::Literal(subject) = &request.filter {
             let totals = self.store.subjects_totals(subject)?;

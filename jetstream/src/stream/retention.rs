@@ -27,7 +27,7 @@ impl Interest {
     }
 
     fn record(&mut self, filter: &[u8], wanted: bool) {
-        // As below; a filter that is not there need not be removed.
+        // An invalid filter can match nothing, and one that is not there need not be removed.
         let _ = match wanted {
             true => self.filters.insert(filter, ()),
             false => self.filters.remove(filter, &()),
@@ -83,7 +83,7 @@ impl Stream {
         self.config.retention == RetentionPolicy::Interest && self.interest.has_offline_consumer
     }
 
-    /// All filters were noted.
+    /// Records that all filters were added since [`Stream::restart_interest`].
     pub(crate) fn complete_interest(&mut self) {
         self.interest.is_partial = false;
     }
@@ -114,6 +114,7 @@ impl Stream {
             self.request_review(sequence, sequence);
             return Ok(false);
         }
+
         let subject = match self.store.subject_for_sequence(sequence) {
             Ok(Some(subject)) => subject,
             Ok(None) | Err(StoreError::CorruptMessage { .. }) => return Ok(false),

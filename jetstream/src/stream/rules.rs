@@ -50,6 +50,7 @@ pub(super) fn check_increment(
     if increment.is_none() || trusted {
         return Ok(increment);
     }
+
     if !config.allow_msg_counter {
         return Err(ErrorKind::MessageIncrDisabled.into());
     }
@@ -118,7 +119,7 @@ pub(super) fn expected_last_of_subject<'a>(
 /// What a message has to do with schedules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Scheduling {
-    /// Nothing.
+    /// The message is not a schedule.
     None,
     /// It is a schedule; the stored header gets a rollup when the message came without.
     Schedule { add_rollup: bool },
@@ -163,6 +164,7 @@ fn check_pattern(
             return Err(ErrorKind::MessageSchedulesPatternInvalid.into());
         }
     }
+
     let schedule_ttl = given(fields.schedule_ttl);
     if schedule_ttl.is_some_and(|ttl| MessageTtl::parse(ttl).is_err()) {
         return Err(ErrorKind::MessageSchedulesTtlInvalid.into());
@@ -173,6 +175,7 @@ fn check_pattern(
     if schedule_ttl.is_some() && !config.allow_msg_ttl {
         return Err(ErrorKind::MessageTtlDisabled.into());
     }
+
     let target = fields.schedule_target.unwrap_or_default();
     if !is_valid_publish_subject(target) || target == subject {
         return Err(ErrorKind::MessageSchedulesTargetInvalid.into());
@@ -183,6 +186,7 @@ fn check_pattern(
     }) {
         return Err(ErrorKind::MessageSchedulesSourceInvalid.into());
     }
+
     let covered = |subject: &[u8]| {
         subject.len() <= super::config::MAX_COMPARED_SUBJECT_BYTES
             && config.subjects.iter().any(|own| subjects_collide(own.as_bytes(), subject))
@@ -193,6 +197,7 @@ fn check_pattern(
     if source.is_some_and(|source| !covered(source)) {
         return Err(ErrorKind::MessageSchedulesSourceInvalid.into());
     }
+
     match given(fields.rollup).map(Rollup::parse) {
         None => Ok(Scheduling::Schedule { add_rollup: true }),
         Some(Ok(Rollup::Subject)) => Ok(Scheduling::Schedule { add_rollup: false }),

@@ -35,7 +35,7 @@ const MAX_UNREPORTED_BYTES: i64 = 64 << 10;
 #[derive(Debug)]
 pub(super) struct LastOf {
     subject: Bytes,
-    /// Its sequence, 0 if there is none; `None` until it is found.
+    /// The sequence of the last message, 0 if there is none; `None` until it is found.
     sequence: Option<StoreResult<StreamSequence>>,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct LastOf {
 pub(super) enum Loading {
     #[default]
     No,
-    /// It does, and the driver has not taken that yet.
+    /// The next part needs this access, and the driver has not taken the request yet.
     Wanted(Box<Access<'static>>),
     /// The driver loads the block.
     Taken,
@@ -98,6 +98,7 @@ impl Stream {
         if !matches!(self.loading, Loading::No) {
             self.loading = Loading::Done;
         }
+
         let published = match self.suspended.take() {
             Some(message) => {
                 let published = match self.tracing.as_deref() {
@@ -116,6 +117,7 @@ impl Stream {
             }
             None => self.commit_step(now),
         };
+
         self.record_traced(published.as_ref());
         self.settle(now);
         if matches!(self.loading, Loading::Done) {
@@ -131,7 +133,7 @@ impl Stream {
         Some(SubjectFilter::new(&wanted.subject))
     }
 
-    /// Supplies the result of that lookup; 0 if there is no such message.
+    /// Supplies the result of the lookup for [`Stream::wanted_last`]; 0 if there is no message.
     pub(crate) fn found_last(&mut self, sequence: StoreResult<StreamSequence>) {
         if let Some(wanted) = &mut self.last_of {
             wanted.sequence = Some(sequence);
@@ -174,6 +176,7 @@ impl Stream {
         if config.storage != StorageType::File {
             return None;
         }
+
         let value = |name| headers::value(header, name);
         let expects =
             !header.is_empty() && value(headers::EXPECTED_LAST_SUBJECT_SEQUENCE).is_some();
@@ -187,12 +190,13 @@ impl Stream {
         {
             return None;
         }
+
         let bytes = rules::stored_size(config.storage, subject.len(), header.len(), payload.len());
         let transformed =
             self.transform.as_ref().and_then(|to| to.match_subject(subject, || 0).ok());
         let subject = transformed.map_or(Cow::Borrowed(subject), Cow::Owned);
         let other =
-            expects.then(|| value(headers::EXPECTED_LAST_SUBJECT_SEQUENCE_SUBJECT)).flatten();
+            if expects { value(headers::EXPECTED_LAST_SUBJECT_SEQUENCE_SUBJECT) } else { None };
         let last_of = reads_last.then(|| other.map_or_else(|| subject.clone(), Cow::Borrowed));
         Some(Access::Publish { subject, bytes, last_of })
     }
@@ -225,6 +229,7 @@ impl Stream {
             self.drain_store();
             left -= 1;
         }
+
         while left > 0
             && (self.replica.is_some() || self.outbox.unreported_usage() < MAX_UNREPORTED_BYTES)
             && let Some((message, cause)) = self.internal.pop_front()
@@ -245,6 +250,7 @@ impl Stream {
             self.drain_store();
             left -= 1;
         }
+
         if self.replica.is_some() && !self.has_rollup() && !self.is_applying() {
             // A replica stores only what is durable in the logs of a quorum.
             self.committed(self.last_sequence);

@@ -7,7 +7,7 @@ use super::check::{Proposal, Refusal};
 use super::message::{Inbound, Published};
 use super::publish_headers::{PublishHeaders, given};
 use super::rules;
-use super::{Member, Place, batch_id};
+use super::{BatchMember, StorePosition, batch_id};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::RetentionPolicy;
 use crate::headers;
@@ -57,6 +57,7 @@ impl Stream {
             let published = self.start_publish(message, now);
             return self.record_traced(Some(&published));
         }
+
         if self.must_look_for_last(&PublishHeaders::parse(&message.header)) {
             self.tracing = Some(Box::new(Tracing::Suspended { only }));
             self.suspend(message);
@@ -98,7 +99,8 @@ impl Stream {
     }
 
     fn trace_single(&mut self, message: Inbound, only: bool, now: Timestamp) -> Traced {
-        let (header, reply) = (message.header.clone(), message.reply.clone());
+        let header = message.header.clone();
+        let reply = message.reply.clone();
         let subject = message.subject.clone();
         match self.check(message, now) {
             Ok(proposal) => {
@@ -111,7 +113,7 @@ impl Stream {
                         Err(error) => self.refuse(&reply, error),
                     }
                 } else {
-                    self.apply_as(&proposal, Place::Next, Member::No, now)
+                    self.apply_as(&proposal, StorePosition::Next, BatchMember::No, now)
                 };
                 outcome(subject, published)
             }
@@ -166,7 +168,7 @@ impl Stream {
     }
 }
 
-/// The trace's text for an error, without the error code where the reference omits it.
+/// The trace's text for an error, without the error code where the Go server omits it.
 fn text(error: &ApiError) -> String {
     match error.kind() {
         Some(

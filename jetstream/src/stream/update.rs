@@ -29,6 +29,7 @@ impl Stream {
             replica.has_new_limits |=
                 Limits::of(&old) != Limits::of(&self.config) || old.max_age != self.config.max_age;
         }
+
         self.transform = transform_of(&self.config);
         self.republish = Republish::of(&self.config);
         if self.config.duplicate_window != old.duplicate_window {
@@ -40,6 +41,7 @@ impl Stream {
         if !self.config.allow_batched {
             self.fast.clear();
         }
+
         if self.leads() {
             self.update_sourcing(&old, now);
             self.advise(Action::Modify, now);

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The store errors that keep a stream from storing messages, and the time of the next retry.
 #[derive(Default)]
 pub(super) struct WriteFailure {
     error: Option<StoreError>,
     refusal: Option<(StoreError, u64)>,
-    /// At once if unset.
+    /// When to retry; at once if unset.
     retry_at: Option<Timestamp>,
 }
 

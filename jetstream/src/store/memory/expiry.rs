@@ -115,6 +115,7 @@ impl MemoryStore {
             }
             self.wheel = Some(wheel);
         }
+
         if !self.config.allow_msg_schedules {
             self.schedules = None;
         } else if self.schedules.is_none() {
@@ -127,6 +128,7 @@ impl MemoryStore {
             schedules.arm(now);
             self.schedules = Some(schedules);
         }
+
         self.age_deadline = None;
         self.arm_expiry(None, now);
     }
@@ -164,6 +166,7 @@ impl MemoryStore {
             if ttl_of(record.header()) == MessageTtl::Never {
                 continue;
             }
+
             let expiry = record.timestamp().saturating_add(max_age);
             if self.leaves_to_stream(expiry, now) {
                 *budget -= usize::from(self.expire_one(sequence, expiry, now));

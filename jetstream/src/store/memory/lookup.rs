@@ -73,6 +73,7 @@ impl MemoryStore {
         {
             return Some(found);
         }
+
         let scan = |from: u64, limit: usize| {
             self.slots
                 .from(from)
@@ -90,8 +91,11 @@ impl MemoryStore {
         if !self.meter.can_walk(filter, &self.subjects) {
             return scan(start, usize::MAX);
         }
+
         // Use the tree to find each matching subject's next message, if any.
-        let (mut firsts, mut requested, mut steps) = (Vec::new(), 0, 0);
+        let mut firsts = Vec::new();
+        let mut requested = 0;
+        let mut steps = 0;
         let complete = filter.visit(&self.subjects, |_, state| {
             requested += 1;
             if state.last >= start {
@@ -107,6 +111,7 @@ impl MemoryStore {
         if self.meter.is_exceeded() {
             return None;
         }
+
         let found = firsts.iter().copied().min();
         self.cursor = Some(MatchCursor::new(filter, start, self.last, firsts));
         found
@@ -180,7 +185,9 @@ impl MemoryStore {
     /// The first sequence stored at or after `time`; one past the last sequence if there is none.
     pub(super) fn first_at_or_after(&self, time: Timestamp) -> u64 {
         let end = self.last.saturating_add(1);
-        let (mut low, mut high, mut found) = (self.first, end, end);
+        let mut low = self.first;
+        let mut high = end;
+        let mut found = end;
         while low < high {
             let middle = low + (high - low) / 2;
             match self.slots.next(middle).filter(|(sequence, _)| *sequence < high) {
@@ -204,6 +211,7 @@ impl MemoryStore {
         if filter.is_all() {
             return self.whole_state_from(start);
         }
+
         let mut total = SimpleState::default();
         if self.meter.walk(filter, &self.subjects).is_err() {
             return total;
@@ -267,6 +275,7 @@ impl MemoryStore {
         // There may be many filters, and they may overlap.
         let Some(filter) = SubjectFilter::union_of(filters) else { return Ok(found) };
         self.meter.walk(&filter, &self.subjects)?;
+
         let all = filter.visit(&self.subjects, |_, state| {
             work_counter::count(1);
             let mut last = state.last;
@@ -279,6 +288,7 @@ impl MemoryStore {
             }
             found.len() <= allowed
         });
+
         if !all {
             return Err(StoreError::TooManyResults);
         }
@@ -301,6 +311,7 @@ impl MemoryStore {
             let sequences = std::iter::successors(first, next);
             return sequences.take_while(|sequence| *sequence < below).take(limit).collect();
         }
+
         let ends = self.state_from(1, filter);
         let end = below.min(ends.last.get().saturating_add(1));
         self.slots

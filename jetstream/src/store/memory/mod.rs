@@ -137,6 +137,7 @@ impl MemoryStore {
             discarded: None,
             config,
         };
+
         store.config.max_msgs_per_subject = store.config.max_msgs_per_subject.max(-1);
         if store.config.first_seq > 0 {
             store.purge_to(store.config.first_seq)?;
@@ -166,6 +167,7 @@ impl MemoryStore {
         if self.config.discard != DiscardPolicy::New {
             return Ok(());
         }
+
         let held = self.subjects.find(message.subject).filter(|_| !message.subject.is_empty());
         let full = held.filter(|subject| {
             self.max_per_subject().is_some_and(|limit| subject.messages >= limit)
@@ -176,6 +178,7 @@ impl MemoryStore {
         {
             return Err(StoreError::MaxMessagesPerSubject);
         }
+
         let over_count = limit(self.config.max_msgs).is_some_and(|limit| self.slots.len() >= limit);
         if over_count && full.is_none() {
             return Err(StoreError::MaxMessages);
@@ -625,15 +628,16 @@ impl Store for MemoryStore {
         if sequence > self.last {
             return self.purge_to(sequence);
         }
+
         let gone: Vec<u64> = self
             .slots
             .from(self.first)
             .map(|(gone, _)| gone)
             .take_while(|gone| *gone < sequence)
             .collect();
-        let purged = self.take_out_all(&gone);
-        self.report_many(purged.0, purged.1);
-        Ok(purged.0)
+        let (messages, bytes) = self.take_out_all(&gone);
+        self.report_many(messages, bytes);
+        Ok(messages)
     }
 
     fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
@@ -642,10 +646,13 @@ impl Store for MemoryStore {
         if sequence == 0 {
             let (messages, bytes) = (self.slots.len(), self.bytes);
             self.clear_messages();
-            (self.first, self.last, self.last_time) = (0, 0, now);
+            self.first = 0;
+            self.last = 0;
+            self.last_time = now;
             self.report_many(messages, bytes);
             return Ok(());
         }
+
         if let Some(slot) = self.slots.get(sequence) {
             self.last_time = Record(&slot.record).timestamp();
         }
@@ -656,6 +663,7 @@ impl Store for MemoryStore {
             .take_while(|gone| *gone > sequence)
             .collect();
         let (messages, bytes) = self.take_out_all(&gone);
+
         // The sequences that the cursor holds will be reused.
         self.cursor = None;
         self.last = sequence;
@@ -707,6 +715,7 @@ impl Store for MemoryStore {
         }
         // Readers stop at the first block past their last sequence.
         deleted.sort_by_key(|block| block.state().0);
+
         let state = ReplicatedState {
             messages: self.slots.len(),
             bytes: self.bytes,
@@ -724,6 +733,7 @@ impl Store for MemoryStore {
         if config.storage != StorageType::Memory {
             return Err(StoreError::MemoryStorageRequired);
         }
+
         let limit_before = self.max_per_subject();
         if config.max_age != self.config.max_age {
             self.age.forget();
@@ -732,6 +742,7 @@ impl Store for MemoryStore {
         self.config.max_msgs_per_subject = self.config.max_msgs_per_subject.max(-1);
         self.sources.follow(&self.config.sources);
         self.update_tracking(now);
+
         self.enforce_stream_limits();
         if let Some(limit) = self.max_per_subject()
             && limit_before.is_none_or(|before| limit < before)
@@ -743,8 +754,11 @@ impl Store for MemoryStore {
                 }
                 true
             });
-            over.iter().for_each(|subject| self.enforce_subject_limit(subject));
+            for subject in &over {
+                self.enforce_subject_limit(subject);
+            }
         }
+
         if self.config.max_age > 0 || self.config.allow_msg_ttl {
             self.expire(now);
         }
@@ -876,13 +890,14 @@ impl MemoryStore {
 
     /// Removes messages without reporting each one. Returns their count and bytes.
     fn take_out_all(&mut self, sequences: &[u64]) -> (u64, u64) {
-        sequences.iter().filter_map(|sequence| self.take_out(*sequence)).fold(
-            (0, 0),
-            |(messages, bytes), removed| {
-                crate::util::cpu_yield::offer_in_round(messages);
-                (messages + 1, bytes + removed.bytes)
-            },
-        )
+        let mut messages = 0_u64;
+        let mut bytes = 0;
+        for removed in sequences.iter().filter_map(|sequence| self.take_out(*sequence)) {
+            crate::util::cpu_yield::offer_in_round(messages);
+            messages += 1;
+            bytes += removed.bytes;
+        }
+        (messages, bytes)
     }
 
     /// Removes matching messages, oldest first, below a sequence and down to a number to keep.
@@ -891,6 +906,7 @@ impl MemoryStore {
         if total == 0 || (request.keep > 0 && request.keep >= total) {
             return 0;
         }
+
         let below = match request.below.get() {
             0 => u64::MAX,
             below => below,

@@ -45,6 +45,7 @@ pub(super) fn encode(
         message.payload.len(),
     ))
     .ok()?;
+
     scratch.clear();
     scratch.extend_from_slice(&timestamp.nanos().to_le_bytes());
     scratch.extend_from_slice(&subject_len.to_le_bytes());

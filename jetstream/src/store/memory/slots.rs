@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// Sequences per chunk.
 const SPAN: u64 = 64;
 
-/// One message, with links to its neighbours on the same subject.
+/// A stored message, with links to its neighbours on the same subject.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     /// The encoded message, see `record`.
@@ -250,7 +250,8 @@ impl Slots {
 
     pub(super) fn check_invariants(&self) {
         let mut last = None;
-        let (mut len, mut holes) = (0, 0);
+        let mut len = 0;
+        let mut holes = 0;
         for chunk in &self.chunks {
             assert!(last.is_none_or(|last| last < chunk.number), "chunks ascend");
             last = Some(chunk.number);

@@ -47,6 +47,7 @@ impl MemoryStore {
         if let Some(slot) = self.slots.get_mut(next) {
             slot.previous = previous;
         }
+
         if subject.is_empty() {
             return;
         }
@@ -74,6 +75,7 @@ impl MemoryStore {
         if start > state.last {
             return None;
         }
+
         let (mut low, mut below) = (state.first, 0);
         let (mut high, mut above) = (state.last, 1);
         loop {
@@ -95,13 +97,17 @@ impl MemoryStore {
     pub(super) fn check_subjects(&self) {
         let mut linked = 0;
         self.subjects.iter_ordered(|subject, state| {
-            let (mut previous, mut at, mut count) = (0, state.first, 0);
+            let mut previous = 0;
+            let mut at = state.first;
+            let mut count = 0;
             while at != 0 {
                 let slot = self.slots.get(at).expect("links lead to messages");
                 assert_eq!(Record(&slot.record).subject(), subject, "links keep to the subject");
                 assert_eq!(slot.previous, previous, "links go both ways");
                 assert!(at > previous, "links ascend");
-                (previous, at, count) = (at, slot.next, count + 1);
+                previous = at;
+                at = slot.next;
+                count += 1;
             }
             assert_eq!((previous, count), (state.last, state.messages));
             linked += count;

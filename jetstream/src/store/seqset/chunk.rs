@@ -15,11 +15,11 @@ const _: () = assert!(SPAN == WORDS as u64 * 64);
 /// Members of one range, as offsets below 2048.
 #[derive(Clone)]
 pub(super) enum Chunk {
-    /// The first `len` of these, ascending.
+    /// The members are the first `len` offsets, ascending.
     Few { len: u8, offsets: [u16; FEW] },
-    /// One bit for each; `count` of them set.
+    /// A bitmap of the range, with `count` bits set.
     Bits { count: u16, bits: Box<Bitmap> },
-    /// All of them.
+    /// Every sequence of the range is a member.
     Full,
 }
 
@@ -42,7 +42,7 @@ impl PartialEq for Chunk {
 
 impl Eq for Chunk {}
 
-fn place(offset: u16) -> (usize, u64) {
+fn word_and_bit(offset: u16) -> (usize, u64) {
     (usize::from(offset / 64), 1 << (offset % 64))
 }
 
@@ -80,7 +80,7 @@ impl Chunk {
             Chunk::Few { len, offsets } => {
                 let mut bits = [0; WORDS];
                 for offset in &offsets[..usize::from(*len)] {
-                    let (word, bit) = place(*offset);
+                    let (word, bit) = word_and_bit(*offset);
                     bits[word] |= bit;
                 }
                 bits
@@ -106,7 +106,7 @@ impl Chunk {
         match self {
             Chunk::Few { len, offsets } => offsets[..usize::from(*len)].contains(&offset),
             Chunk::Bits { bits, .. } => {
-                let (word, bit) = place(offset);
+                let (word, bit) = word_and_bit(offset);
                 bits[word] & bit != 0
             }
             Chunk::Full => true,
@@ -127,14 +127,14 @@ impl Chunk {
                     *len += 1;
                 } else {
                     let mut bits = Box::new(self.to_bits());
-                    let (word, bit) = place(offset);
+                    let (word, bit) = word_and_bit(offset);
                     bits[word] |= bit;
                     *self = Chunk::Bits { count: FEW as u16 + 1, bits };
                 }
                 true
             }
             Chunk::Bits { count, bits } => {
-                let (word, bit) = place(offset);
+                let (word, bit) = word_and_bit(offset);
                 if bits[word] & bit != 0 {
                     return false;
                 }
@@ -176,7 +176,7 @@ impl Chunk {
                 true
             }
             Chunk::Bits { count, bits } => {
-                let (word, bit) = place(offset);
+                let (word, bit) = word_and_bit(offset);
                 if bits[word] & bit == 0 {
                     return false;
                 }
@@ -190,7 +190,7 @@ impl Chunk {
             }
             Chunk::Full => {
                 let mut bits = Box::new([u64::MAX; WORDS]);
-                let (word, bit) = place(offset);
+                let (word, bit) = word_and_bit(offset);
                 bits[word] &= !bit;
                 *self = Chunk::Bits { count: (SPAN - 1) as u16, bits };
                 true

@@ -1,6 +1,6 @@
 //! Sets of sequences: which messages of a stream or a block are gone.
 //!
-//! The encodings are the reference's: bitmaps of 2048 sequences in the pre-order of
+//! The encodings are the Go server's: bitmaps of 2048 sequences in the pre-order of
 //! a balanced tree. In memory a set is an ordered map of such ranges, each held in the smallest of
 //! three forms ([`chunk::Chunk`]): a few offsets, a bitmap, or "all of them". Bases are always
 //! multiples of 2048 here; unaligned ones of other writers are re-aligned when decoded.
@@ -39,7 +39,7 @@ impl SequenceSet {
         self.len
     }
 
-    /// Whether there are none.
+    /// Whether the set has no sequences.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -89,9 +89,9 @@ impl SequenceSet {
     /// Takes out every sequence below `sequence`.
     pub fn remove_below(&mut self, sequence: u64) {
         let (key, offset) = split(sequence);
-        let mut kept = self.chunks.split_off(&key);
-        std::mem::swap(&mut self.chunks, &mut kept);
-        self.len -= kept.values().map(|chunk| u64::from(chunk.count())).sum::<u64>();
+        let kept = self.chunks.split_off(&key);
+        let dropped = std::mem::replace(&mut self.chunks, kept);
+        self.len -= dropped.values().map(|chunk| u64::from(chunk.count())).sum::<u64>();
         self.remove_within(key, |chunk| chunk.retain(offset, (SPAN - 1) as u16));
     }
 

@@ -11,7 +11,7 @@ use crate::schedules::next_firing;
 use crate::store::error::StoreError;
 use crate::store::{NewMessage, Store};
 use crate::stream::Stream;
-use crate::stream::apply::{Member, Place};
+use crate::stream::apply::{BatchMember, StorePosition};
 use crate::stream::check::{Proposal, Refusal};
 use crate::stream::context::{BatchPermit, MemoryStaging, StagingArea};
 use crate::stream::message::{Inbound, Outbound, Published};
@@ -89,14 +89,14 @@ struct Commit {
 enum Phase {
     /// The staging store is being synced, by the job if there is one.
     Syncing(Option<Arc<DiskJob>>),
-    /// Its messages are checked one after the other, up to the last that counts.
+    /// The messages are checked in order, up to the batch sequence `last`.
     Checking { staged: Box<Staged>, proposals: Vec<Proposal>, last: u64 },
-    /// They are stored.
+    /// The checked messages are being stored, or proposed if the stream is replicated.
     Storing { proposals: std::vec::IntoIter<Proposal>, published: Published },
 }
 
 /// The outcome of one commit step.
-enum Step {
+enum CommitStep {
     Next,
     /// The last message of a wildcard subject must be looked up first, or a block loaded.
     Wait,
@@ -107,7 +107,7 @@ enum Step {
 #[derive(Default)]
 pub(in crate::stream) struct AtomicBatches {
     open: HashMap<Bytes, AtomicBatch, ahash::RandomState>,
-    /// The one that is being committed.
+    /// The batch that is being committed.
     committing: Option<Box<Commit>>,
     /// No batch times out before this.
     deadline: Option<Timestamp>,
@@ -169,7 +169,7 @@ impl AtomicBatches {
         }
     }
 
-    /// Everything up to `sequence` is durable.
+    /// Deletes the staging stores of the batches that end at or before the durable `sequence`.
     pub(in crate::stream) fn durable(&mut self, sequence: StreamSequence) {
         if self.committed.is_empty() {
             return;
@@ -204,8 +204,11 @@ impl AtomicBatches {
 /// What a message says about the end of its batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum End {
+    /// More messages follow.
     None,
+    /// The message commits the batch, and is stored with it.
     With,
+    /// The message commits the batch, and is not stored itself.
     Without,
 }
 
@@ -221,9 +224,10 @@ impl Stream {
         if let Err(error) = self.check_batch_message(&message) {
             return self.refuse(&message.reply, error);
         }
+
         match self.stage_atomic(&message, &id, now) {
             Ok(End::None) => {
-                if self.responses(&message.reply) {
+                if self.should_reply(&message.reply) {
                     self.send_held(Outbound::plain(message.reply, ""));
                 }
                 Published::Staged
@@ -255,6 +259,7 @@ impl Stream {
             return Err(ErrorKind::InsufficientResources.into());
         }
         self.check_disk_space()?;
+
         let (header, payload) = (message.header.len(), message.payload.len());
         let size = rules::stored_size(storage, message.subject.len(), header, payload);
         let replicas = self.config.num_replicas;
@@ -294,6 +299,7 @@ impl Stream {
         let Some(sequence) = fields.batch_sequence.and_then(number) else {
             return Err(ErrorKind::AtomicPublishMissingSeq.into());
         };
+
         let limits = self.context.batches;
         let without_message = fields.batch_commit == Some(END_OF_BATCH);
         let size = if without_message { sequence.saturating_sub(1) } else { sequence };
@@ -307,6 +313,7 @@ impl Stream {
             }
             self.open_atomic(id, now)?;
         }
+
         let end = match fields.batch_commit {
             None => End::None,
             Some(COMMIT) => End::With,
@@ -316,6 +323,7 @@ impl Stream {
                 return Err(ErrorKind::AtomicPublishInvalidBatchCommit.into());
             }
         };
+
         let mut header = message.header.clone();
         if given(fields.required_api_level).is_some() {
             if level::exceeds_level(&header) {
@@ -326,6 +334,7 @@ impl Stream {
             headers::remove(&mut rest, headers::REQUIRED_API_LEVEL);
             header = rest.into();
         }
+
         let Some(batch) = self.atomic.open.get_mut(id) else {
             return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
         };
@@ -339,6 +348,7 @@ impl Stream {
             self.abandon(id, Abandoned::Large, now);
             return Err(ErrorKind::AtomicPublishTooLargeBatch.with(limits.max_messages));
         }
+
         let staged = NewMessage {
             subject: &message.subject,
             header: &header,
@@ -352,6 +362,7 @@ impl Stream {
             self.abandon(id, Abandoned::Incomplete, now);
             return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
         }
+
         batch.charge.set_rounded(batch.store.fast_state().bytes);
         let storage = self.config.storage;
         let used = self.context.overhead.staged(storage).total();
@@ -370,6 +381,7 @@ impl Stream {
         }
         let _permit = BatchPermit::take(&self.context.batch_count.atomic, limits.atomic_total)
             .ok_or(ErrorKind::AtomicPublishTooManyInflight)?;
+
         let hash = short_hash(&String::from_utf8_lossy(id));
         // The log makes the batch of a replicated stream atomic.
         let stage = match self.is_replicated() {
@@ -377,6 +389,7 @@ impl Stream {
             false => self.context.staging.open(&hash),
         };
         let store = stage.map_err(|_| ErrorKind::AtomicPublishIncompleteBatch)?;
+
         let deadline = now.saturating_add(limits.timeout);
         // Copy the id, so that it does not keep the read buffer alive.
         let id = Bytes::copy_from_slice(id);
@@ -413,22 +426,27 @@ impl Stream {
         while left > 0 {
             work_counter::count(STEPS_OF_A_MESSAGE);
             match self.advance_commit(&mut commit, &mut left, now) {
-                Step::Next => {}
-                Step::Wait => break,
-                Step::Done(published) => return Some(published),
+                CommitStep::Next => {}
+                CommitStep::Wait => break,
+                CommitStep::Done(published) => return Some(published),
             }
         }
         self.atomic.committing = Some(commit);
         None
     }
 
-    fn advance_commit(&mut self, commit: &mut Commit, left: &mut usize, now: Timestamp) -> Step {
+    fn advance_commit(
+        &mut self,
+        commit: &mut Commit,
+        left: &mut usize,
+        now: Timestamp,
+    ) -> CommitStep {
         let Commit { message, id, end, phase } = commit;
         let reply = &message.reply;
         let next = match phase {
             Phase::Syncing(_) => match self.start_checking(reply, id, *end, now) {
                 Ok(checking) => checking,
-                Err(published) => return Step::Done(published),
+                Err(published) => return CommitStep::Done(published),
             },
             Phase::Checking { staged, proposals, last } => {
                 let sequence = proposals.len() as u64 + 1;
@@ -438,9 +456,9 @@ impl Stream {
                             *left =
                                 left.saturating_sub(part_cost(&proposal.header, &proposal.payload));
                             proposals.push(proposal);
-                            Step::Next
+                            CommitStep::Next
                         }
-                        Ok(None) => Step::Wait,
+                        Ok(None) => CommitStep::Wait,
                         Err(error) => self.refuse_batch(id, reply, error),
                     };
                 }
@@ -451,32 +469,32 @@ impl Stream {
             }
             Phase::Storing { proposals, .. } if self.is_replicated() => {
                 return match self.propose_staged(id, std::mem::take(proposals), now) {
-                    Ok(()) => Step::Done(Published::Staged),
+                    Ok(()) => CommitStep::Done(Published::Staged),
                     Err(error) => self.refuse_batch(id, reply, error),
                 };
             }
             Phase::Storing { proposals, .. }
                 if self.must_load_for(proposals.as_slice().first()) =>
             {
-                return Step::Wait;
+                return CommitStep::Wait;
             }
             Phase::Storing { proposals, published } => match proposals.next() {
                 Some(proposal) if !matches!(published, Published::Failed(_)) => {
                     *left = left.saturating_sub(part_cost(&proposal.header, &proposal.payload));
                     let fields = PublishHeaders::parse(&proposal.header);
                     let member = Stream::atomic_member(&fields);
-                    *published = self.apply_as(&proposal, Place::Next, member, now);
-                    return Step::Next;
+                    *published = self.apply_as(&proposal, StorePosition::Next, member, now);
+                    return CommitStep::Next;
                 }
                 _ => {
                     let published = std::mem::replace(published, Published::Handled);
                     self.end_storing(id, &published, reply);
-                    return Step::Done(published);
+                    return CommitStep::Done(published);
                 }
             },
         };
         *phase = next;
-        Step::Next
+        CommitStep::Next
     }
 
     /// Whether storing this message must wait for a block.
@@ -496,20 +514,17 @@ impl Stream {
         let incomplete = || ApiError::from(ErrorKind::AtomicPublishIncompleteBatch);
         let stage = &mut self.atomic.open.get_mut(id).ok_or_else(incomplete)?.store;
         let with_subject = |(proposal, sequence): (Proposal, u64)| {
-            let subject = stage.subject_for_sequence(sequence.into());
-            subject
-                .map_err(|_| incomplete())?
-                .map(|subject| (proposal, subject))
-                .ok_or_else(incomplete)
+            let subject = stage.subject_for_sequence(sequence.into()).map_err(|_| incomplete())?;
+            subject.map(|subject| (proposal, subject)).ok_or_else(incomplete)
         };
         let messages = proposals.zip(1..).map(with_subject).collect::<Result<_, _>>()?;
         self.atomic.remove(id);
         self.propose_batch(id, messages, now)
     }
 
-    fn refuse_batch(&mut self, id: &Bytes, reply: &Bytes, error: ApiError) -> Step {
+    fn refuse_batch(&mut self, id: &Bytes, reply: &Bytes, error: ApiError) -> CommitStep {
         self.atomic.remove(id);
-        Step::Done(self.refuse(reply, error))
+        CommitStep::Done(self.refuse(reply, error))
     }
 
     /// Starts checking a batch whose staging store is durable.
@@ -525,6 +540,7 @@ impl Stream {
             self.refuse(reply, ErrorKind::StreamStoreFailed.with(&error));
             return Err(Published::Failed(error));
         }
+
         let batch = self.atomic.open.get_mut(id);
         let last = batch.and_then(|batch| batch.store.sync().is_ok().then_some(batch.last));
         let Some(last) = last else {
@@ -554,12 +570,14 @@ impl Stream {
             return Err(ErrorKind::AtomicPublishUnsupportedHeaderBatch
                 .with(headers::EXPECTED_LAST_MESSAGE_ID));
         }
+
         if !staged.knows_last(&fields) && self.must_look_for_last(&fields) {
             return Ok(None);
         }
         if self.must_load(self.access_of(message.subject(), &header, &payload)) {
             return Ok(None);
         }
+
         let subject = self.try_transform(message.subject_bytes())?;
         let reply = Bytes::new();
         let proposal = Proposal { subject, reply, header: header.clone(), payload, trusted: false };
@@ -583,7 +601,8 @@ impl Stream {
     ) -> Result<Phase, ApiError> {
         // Check the account's limit once for the whole batch, so that the limit cannot cut it
         // short.
-        let (storage, replicas) = (self.config.storage, self.config.num_replicas);
+        let storage = self.config.storage;
+        let replicas = self.config.num_replicas;
         self.context.resources.account_allows(storage, replicas, staged.bytes())?;
         if let Some(last) = proposals.last_mut() {
             last.reply = reply.clone();
@@ -631,6 +650,7 @@ impl Stream {
             _ => return Err(StoreError::Other("batch without its end".to_owned())),
         };
         let last = if without_message { end.previous() } else { end };
+
         let mut recovered = 0;
         for sequence in stored.saturating_add(1)..=last.get() {
             let message = stage.load(sequence.into())?.ok_or(StoreError::MessageNotFound)?;
@@ -643,7 +663,7 @@ impl Stream {
             let reply = Bytes::new();
             let mut proposal = Proposal { subject, reply, header, payload, trusted: false };
             self.complete(&mut proposal, now)?;
-            match self.apply_as(&proposal, Place::Next, Member::No, now) {
+            match self.apply_as(&proposal, StorePosition::Next, BatchMember::No, now) {
                 Published::Failed(error) => return Err(error),
                 Published::Refused(_) => {
                     if let Some((error, _)) = self.failure.refusal() {
@@ -654,6 +674,7 @@ impl Stream {
             }
             recovered += 1;
         }
+
         self.settle(now);
         self.sync()?;
         Ok(recovered)

@@ -8,7 +8,7 @@ use crate::api::level;
 use crate::headers;
 use crate::stream::Stream;
 use crate::stream::ack::{Tail, flow_ack, flow_error, flow_gap};
-use crate::stream::apply::{Member, Place};
+use crate::stream::apply::{BatchMember, StorePosition};
 use crate::stream::check::{Proposal, Refusal};
 use crate::stream::context::BatchPermit;
 use crate::stream::message::{Inbound, Outbound, Published};
@@ -40,7 +40,7 @@ struct FastBatch {
     /// The largest interval the publisher takes.
     max_interval: u16,
     gap_ok: bool,
-    /// It ended, and the final acknowledgement waits for pending messages.
+    /// The batch has ended, and the final acknowledgement waits for pending messages.
     committing: bool,
     /// On a follower: the reply subject for resuming the batch if this server becomes leader.
     reply: Bytes,
@@ -82,7 +82,9 @@ impl FastBatches {
     /// Drops uncommitted progress after leadership is lost.
     pub(in crate::stream) fn forget_pending(&mut self) {
         for batch in self.open.values_mut() {
-            (batch.last, batch.pending, batch.committing) = (batch.persisted, 0, false);
+            batch.last = batch.persisted;
+            batch.pending = 0;
+            batch.committing = false;
         }
     }
 
@@ -143,6 +145,7 @@ impl Stream {
             Ok(subject) => subject,
             Err(error) => return self.refuse(&message.reply, error),
         };
+
         let fast = match self.admit_fast(&message, fast, now) {
             Ok(fast) => fast,
             Err(error) => return self.refuse(&message.reply, error),
@@ -151,6 +154,7 @@ impl Stream {
             self.fast.remove(&fast.id);
             return self.refuse(&message.reply, error);
         }
+
         let Some(batch) = self.fast.open.get_mut(&fast.id) else { return Published::Handled };
         if !batch.committing {
             batch.deadline = now.saturating_add(self.context.batches.timeout);
@@ -206,6 +210,7 @@ impl Stream {
         }
         let _permit = BatchPermit::take(&self.context.batch_count.fast, limits.fast_total)
             .ok_or(ErrorKind::BatchPublishTooManyInflight)?;
+
         let deadline = now.saturating_add(limits.timeout);
         // A batch beside others has to work its way up.
         let interval = if self.fast.open.is_empty() { fast.flow.min(MAX_INTERVAL) } else { 1 };
@@ -245,7 +250,8 @@ impl Stream {
         }
         let Some(batch) = self.fast.open.get_mut(&fast.id) else { return };
         batch.deadline = now.saturating_add(self.context.batches.timeout);
-        (batch.last, batch.persisted) = (fast.sequence, fast.sequence);
+        batch.last = fast.sequence;
+        batch.persisted = fast.sequence;
         batch.stream_sequence = self.last_sequence;
         batch.reply = reply.clone();
     }
@@ -267,6 +273,7 @@ impl Stream {
     fn ping_fast(&mut self, message: &Inbound, fast: &FastReply) {
         let open = self.fast.open.len();
         let Some(batch) = self.fast.open.get_mut(&fast.id) else { return };
+
         let mut responses = Vec::new();
         let mut ended = false;
         if fast.sequence > batch.last {
@@ -281,6 +288,7 @@ impl Stream {
         } else {
             responses.push(batch.ack());
         }
+
         for response in responses {
             self.send_flow(&message.reply, response);
         }
@@ -301,6 +309,7 @@ impl Stream {
             // It ended for an error; the publisher waits for the final acknowledgement.
             return false;
         }
+
         let expected = batch.last + 1;
         let mut gap = None;
         let mut ended = false;
@@ -313,6 +322,7 @@ impl Stream {
         if !ended {
             batch.last = fast.sequence;
         }
+
         if let Some(gap) = gap {
             self.send_flow(&message.reply, gap);
         }
@@ -320,6 +330,7 @@ impl Stream {
             self.commit_fast(&fast.id, &message.reply);
             return false;
         }
+
         if fast.operation == Operation::CommitWithout {
             if let Some(batch) = self.fast.open.get_mut(&fast.id) {
                 batch.last = batch.last.saturating_sub(1);
@@ -328,12 +339,13 @@ impl Stream {
             self.commit_fast(&fast.id, &message.reply);
             return false;
         }
+
         if fast.operation == Operation::Commit {
             if let Some(batch) = self.fast.open.get_mut(&fast.id) {
                 batch.committing = true;
             }
         } else if fast.sequence == 1
-            && self.responses(&message.reply)
+            && self.should_reply(&message.reply)
             && let Some(interval) = self.fast.open.get(&fast.id).map(|batch| batch.interval)
         {
             self.send_flow(&message.reply, flow_ack(0, interval));
@@ -348,13 +360,14 @@ impl Stream {
         if batch.last != batch.persisted {
             return false;
         }
-        let (sequence, count) = (batch.stream_sequence, batch.last);
+        let sequence = batch.stream_sequence;
+        let count = batch.last;
         self.fast.remove(id);
-        self.final_ack(id, reply, sequence, count);
+        self.send_final_ack(id, reply, sequence, count);
         true
     }
 
-    fn final_ack(&mut self, id: &Bytes, reply: &Bytes, sequence: StreamSequence, count: u64) {
+    fn send_final_ack(&mut self, id: &Bytes, reply: &Bytes, sequence: StreamSequence, count: u64) {
         // Sent even with `no_ack`, because it ends the batch.
         let ack = self.ack.ack(sequence, Tail::Batch { id, count });
         self.send_flow(reply, ack);
@@ -380,11 +393,18 @@ impl Stream {
             Ok(proposal) => proposal,
             Err(refusal) => return self.refuse_fast(&reply, fast, refusal),
         };
+
         if let Some(batch) = self.fast.open.get_mut(&fast.id) {
             batch.pending = batch.pending.saturating_add(1);
         }
-        let published =
-            self.store_or_propose(proposal, original, Place::Next, Member::Fast(fast), now);
+        let published = self.store_or_propose(
+            proposal,
+            original,
+            StorePosition::Next,
+            BatchMember::Fast(fast),
+            now,
+        );
+
         if published.sequence().is_none()
             && published != Published::Staged
             && let Some(batch) = self.fast.open.get_mut(&fast.id)
@@ -412,10 +432,11 @@ impl Stream {
             Some(sequence) => Published::Duplicate(sequence),
             None => Published::Refused(error.clone()),
         };
+
         let commits = fast.operation == Operation::Commit;
         let Some(batch) = self.fast.open.get_mut(&fast.id) else { return published };
         if duplicate.is_some() {
-            // It counts as stored.
+            // A duplicate counts as stored.
             let due = if batch.pending == 0 {
                 batch.persisted = fast.sequence;
                 batch.due(open)
@@ -429,6 +450,7 @@ impl Stream {
                 return published;
             }
         }
+
         let Some(batch) = self.fast.open.get_mut(&fast.id) else { return published };
         if !fast.gap_ok && batch.last == 1 {
             // A batch that fails with its first message is answered like a message of its own.
@@ -443,12 +465,14 @@ impl Stream {
             self.send_flow(reply, response);
             return published;
         }
+
         if duplicate.is_none() {
             self.send_flow(reply, flow_error(fast.sequence, &error));
         }
         if fast.gap_ok && !commits {
             return published;
         }
+
         if duplicate.is_none()
             && let Some(batch) = self.fast.open.get_mut(&fast.id)
         {
@@ -475,10 +499,11 @@ impl Stream {
         batch.pending = batch.pending.saturating_sub(1);
         batch.stream_sequence = sequence;
         batch.persisted = if batch.pending == 0 { batch.last } else { fast.sequence };
+
         if batch.committing && batch.last == batch.persisted {
             let count = batch.last;
             self.fast.remove(&fast.id);
-            self.final_ack(&fast.id, reply, sequence, count);
+            self.send_final_ack(&fast.id, reply, sequence, count);
         } else if let Some(ack) = batch.due(open) {
             self.send_flow(reply, ack);
         }

@@ -15,20 +15,20 @@ const DEFAULT_FLOW: u16 = 10;
 /// What is done with a message of a fast batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Operation {
-    /// Store it.
+    /// Store the message.
     Append,
-    /// Store it and end the batch.
+    /// Store the message and end the batch.
     Commit,
-    /// End the batch.
+    /// End the batch without storing the message.
     CommitWithout,
-    /// Say how far the batch is.
+    /// Report the progress of the batch.
     Ping,
 }
 
 /// The place of a message in a fast batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct FastReply {
-    /// The batch.
+    /// The id of the batch.
     pub(crate) id: Bytes,
     /// The largest interval of acknowledgements the publisher takes.
     pub(crate) flow: u16,
@@ -36,7 +36,7 @@ pub(crate) struct FastReply {
     pub(crate) gap_ok: bool,
     /// The message's number, from 1.
     pub(crate) sequence: u64,
-    /// What to do with it.
+    /// What to do with the message.
     pub(crate) operation: Operation,
 }
 
@@ -71,6 +71,7 @@ impl FastReply {
         let id = tokens.next()?;
         // Something must precede the id.
         tokens.next()?;
+
         // The highest number is left out so that counting on from it is safe.
         let sequence = number(sequence).filter(|number| !matches!(*number, 0 | u64::MAX))?;
         let operation = match (number(operation)?, sequence) {
@@ -81,6 +82,7 @@ impl FastReply {
             (4, _) => Operation::Ping,
             _ => return None,
         };
+
         let gap_ok = match gap {
             b"ok" => true,
             b"fail" => false,

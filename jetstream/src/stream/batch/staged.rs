@@ -67,6 +67,7 @@ impl Stream {
         check_ttl(&fields, &self.config)?;
         self.check_staged_id(staged, &fields, now)?;
         rules::check_stream_source(&fields, proposal.trusted)?;
+
         if self.config.allow_msg_counter {
             let Some(increment) = increment else {
                 return Err(ErrorKind::MessageIncrMissing.into());
@@ -82,15 +83,18 @@ impl Stream {
             self.advance(&mut counter, &mut proposal, increment, max_len)?;
             staged.counters.insert(proposal.subject.clone(), counter);
         }
+
         self.check_staged_expectations(staged, &fields, &proposal.subject)?;
         let mut is_schedule = false;
         if !proposal.trusted && !header.is_empty() {
-            let (store, subjects) = (&mut self.store, &staged.subjects);
+            let store = &mut self.store;
+            let subjects = &staged.subjects;
             let is_other = |scheduler: &[u8]| match subjects.get(scheduler) {
                 Some(subject) => Ok(!subject.is_schedule),
                 None => is_no_schedule(&mut **store, scheduler),
             };
-            let (subject, config) = (&proposal.subject, &self.config);
+            let subject = &proposal.subject;
+            let config = &self.config;
             match rules::check_schedule(&fields, &header, subject, config, now, is_other)? {
                 Scheduling::None => {}
                 Scheduling::Schedule { add_rollup } => {
@@ -101,6 +105,7 @@ impl Stream {
                 }
             }
         }
+
         self.check_staged_rollup(staged, &fields, &proposal)?;
         let has_rollup = headers::value(&proposal.header, headers::ROLLUP).is_some();
         self.stage(staged, &proposal, is_schedule, has_rollup)?;
@@ -185,6 +190,7 @@ impl Stream {
         let subject = staged.subjects.entry(proposal.subject.clone()).or_default();
         subject.messages += 1;
         subject.is_schedule = is_schedule;
+
         if self.config.discard != DiscardPolicy::New {
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! Checking and completing stream configurations.
 //!
 //! [`validate`] turns a requested configuration into the one that is stored; [`check_update`] does
-//! the same for a stream that exists. Both give the reference's errors in the reference's order.
+//! the same for a stream that exists. Both give the Go server's errors in the Go server's order.
 //! Limits on what an account or server can reserve are not looked at here.
 
 mod sourcing;
@@ -29,7 +29,7 @@ pub const MAX_NAME_LEN: usize = 255;
 pub const MAX_DESCRIPTION_LEN: usize = 4 * 1024;
 /// Bytes of keys and values that metadata may have together.
 pub const MAX_METADATA_LEN: usize = 128 * 1024;
-/// Most subjects of a stream. The reference has no such limit, but takes minutes for more: it
+/// Most subjects of a stream. The Go server has no such limit, but takes minutes for more: it
 /// compares each with all others.
 pub const MAX_SUBJECTS: usize = 10_000;
 /// The maximum number of sources of a stream. Bounds the work of one turn.
@@ -74,7 +74,7 @@ pub struct ConfigContext<'a> {
     pub max_bytes_required: bool,
     /// The most `max_bytes` the account allows a stream in memory; 0 or less for any.
     pub memory_max_stream_bytes: i64,
-    /// The same for a stream in files.
+    /// The most `max_bytes` the account allows a stream in files; 0 or less for any.
     pub file_max_stream_bytes: i64,
     /// How many subjects the stream has already: it may keep as many.
     pub subjects: usize,
@@ -122,13 +122,14 @@ pub fn is_valid_asset_name(name: &str) -> bool {
 /// The configuration as it is stored: checked, and with its defaults.
 ///
 /// # Errors
-/// The first rule that is broken, in the reference's order.
+/// The first rule that is broken, in the Go server's order.
 pub fn validate(
     requested: &StreamConfig,
     context: &ConfigContext<'_>,
 ) -> Result<StreamConfig, ApiError> {
     check_texts(requested)?;
     check_lengths(requested, context.subjects)?;
+
     let mut config = requested.clone();
     if config.num_replicas == 0 {
         config.num_replicas = 1;
@@ -139,6 +140,7 @@ pub fn validate(
     if config.num_replicas < 0 {
         return Err(ErrorKind::ReplicasCountCannotBeNegative.into());
     }
+
     normalize_limits(&mut config, context)?;
     check_age(&config)?;
     check_duplicate_window(&mut config, context)?;
@@ -176,6 +178,7 @@ fn check_texts(config: &StreamConfig) -> Checked {
             "stream description is too long, maximum allowed is {MAX_DESCRIPTION_LEN}"
         )));
     }
+
     let metadata: usize = config.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
     if metadata > MAX_METADATA_LEN {
         return Err(invalid(format_args!(
@@ -206,6 +209,7 @@ pub fn check_lengths(config: &StreamConfig, subjects: usize) -> Checked {
         .fold(0, usize::max);
     let externals = origins().filter_map(|origin| origin.external.as_ref());
     let longest_prefix = externals.map(|to| to.deliver_prefix.len()).fold(0, usize::max);
+
     for (what, count, limit) in [
         ("subjects", config.subjects.len(), MAX_SUBJECTS.max(subjects)),
         ("sources", config.sources.len(), MAX_SOURCES),
@@ -265,6 +269,7 @@ fn check_duplicate_window(config: &mut StreamConfig, context: &ConfigContext<'_>
         }
         config.duplicate_window = window;
     }
+
     let window = config.duplicate_window;
     require(window >= 0, "duplicates window can not be negative")?;
     require(
@@ -460,6 +465,7 @@ fn check_republish(config: &mut StreamConfig, context: &ConfigContext<'_>) -> Ch
         context.pedantic("republish source can not be empty")?;
         ">".clone_into(&mut republish.source);
     }
+
     if let Some(transform) = &config.subject_transform
         && republish.source == ">"
         && republish.destination == ">"
@@ -469,6 +475,7 @@ fn check_republish(config: &mut StreamConfig, context: &ConfigContext<'_>) -> Ch
         republish.source.clone_from(&transform.destination);
         republish.destination.clone_from(&transform.destination);
     }
+
     require(
         !config.subjects.iter().any(|subject| collide(&republish.destination, subject)),
         "stream configuration for republish destination forms a cycle",

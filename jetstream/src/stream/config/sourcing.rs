@@ -122,6 +122,7 @@ fn check_mirror<'a>(
         // Markers would take up sequences that are the origin's to give.
         return Err(invalid("subject delete markers forbidden on mirrors"));
     }
+
     let overlapping = sources_of(&mirror.subject_transforms).first_collision().map_err(invalid)?;
     for (index, transform) in mirror.subject_transforms.iter().enumerate() {
         check_mapping(
@@ -134,6 +135,7 @@ fn check_mirror<'a>(
             return Err(ErrorKind::MirrorOverlappingSubjectFilters.into());
         }
     }
+
     if !is_valid_asset_name(&mirror.name) {
         return Err(ErrorKind::MirrorInvalidStreamName.into());
     }
@@ -142,6 +144,7 @@ fn check_mirror<'a>(
         seen.external(external);
         return Ok(());
     }
+
     let Some(origin) = context.streams.config(&mirror.name) else { return Ok(()) };
     seen.origin_subjects.extend(origin.subjects.iter().map(String::as_str));
     if is_too_small(config, origin) {
@@ -159,7 +162,8 @@ fn check_sources<'a>(
     context: &ConfigContext<'a>,
     seen: &mut Seen<'a>,
 ) -> Checked {
-    let (mut names, mut consumers) = (HashSet::new(), HashSet::new());
+    let mut names = HashSet::new();
+    let mut consumers = HashSet::new();
     for source in &config.sources {
         if !is_valid_asset_name(&source.name) {
             return Err(ErrorKind::SourceInvalidStreamName.into());
@@ -167,6 +171,7 @@ fn check_sources<'a>(
         if !names.insert(index_name(source)) {
             return Err(ErrorKind::SourceDuplicateDetected.into());
         }
+
         let transforms = &source.subject_transforms;
         if !source.filter_subject.is_empty() && !transforms.is_empty() {
             return Err(ErrorKind::SourceMultipleFiltersNotAllowed.into());
@@ -182,6 +187,7 @@ fn check_sources<'a>(
         if sources_of(transforms).first_covered().map_err(invalid)?.is_some() {
             return Err(ErrorKind::SourceOverlappingSubjectFilters.into());
         }
+
         if let Some(consumer) = &source.consumer {
             if is_unusable(consumer, source) {
                 return Err(ErrorKind::SourceDurableConsumerCfgInvalid.into());
@@ -190,6 +196,7 @@ fn check_sources<'a>(
                 return Err(ErrorKind::SourceDurableConsumerDuplicateDetected.into());
             }
         }
+
         if let Some(external) = &source.external {
             seen.external(external);
         } else if let Some(origin) = context.streams.config(&source.name) {
@@ -208,6 +215,7 @@ fn check_prefixes(seen: &Seen<'_>) -> Checked {
         seen.origin_subjects.iter().copied().filter(|subject| subject.ends_with('>')).collect();
     let mut left = MAX_PREFIXED;
     let mut compared = HashSet::new();
+
     for prefix in &seen.deliver_prefixes {
         if !compared.insert(prefix) {
             continue;
@@ -215,6 +223,7 @@ fn check_prefixes(seen: &Seen<'_>) -> Checked {
         if !is_valid_publish_subject(prefix.as_bytes()) {
             return Err(ErrorKind::StreamInvalidExternalDeliverySubj.with(prefix));
         }
+
         // Long subjects count as several comparisons.
         let cost = open_ended.iter().map(|subject| 1 + (prefix.len() + subject.len()) / 128).sum();
         work_counter::count(cost);
@@ -227,6 +236,7 @@ fn check_prefixes(seen: &Seen<'_>) -> Checked {
             }
         }
     }
+
     for prefix in &seen.api_prefixes {
         if !is_valid_publish_subject(prefix.as_bytes()) {
             return Err(invalid(format_args!(
@@ -257,6 +267,7 @@ fn check_cycles(config: &StreamConfig, context: &ConfigContext<'_>) -> Checked {
                 to_visit.push_back(origin);
             }
         };
+
         let mut filters = Vec::new();
         for source in stream.sources.iter().filter(|source| source.external.is_none()) {
             if !visited.contains(source.name.as_str()) {
@@ -267,12 +278,14 @@ fn check_cycles(config: &StreamConfig, context: &ConfigContext<'_>) -> Checked {
                 filters.push(source.filter_subject.as_bytes());
             }
         }
+
         if !filters.is_empty() {
             let own = stream.subjects.iter().map(String::as_bytes);
             if have_collision(own, filters).map_err(invalid)? {
                 return Err(invalid("detected cycle"));
             }
         }
+
         if let Some(mirror) = stream.mirror.as_ref().filter(|mirror| mirror.external.is_none()) {
             if visited.contains(mirror.name.as_str()) {
                 return Err(invalid("detected cycle"));

@@ -17,6 +17,7 @@ pub fn check_update(
 ) -> Result<StreamConfig, ApiError> {
     let context = ConfigContext { subjects: old.subjects.len(), ..*context };
     let mut new = validate(requested, &context)?;
+
     require(new.name == old.name, "stream configuration name must match original")?;
     require(new.storage == old.storage, "stream configuration update can not change storage type")?;
     require(
@@ -36,6 +37,7 @@ pub fn check_update(
         new.deny_purge || !old.deny_purge,
         "stream configuration update can not cancel deny purge",
     )?;
+
     // Removing the mirror is allowed, and makes it a regular stream.
     if new.mirror.is_some() && new.mirror != old.mirror {
         return Err(ErrorKind::StreamMirrorNotUpdatable.into());
@@ -53,6 +55,7 @@ pub fn check_update(
         new.persist_mode == old.persist_mode,
         "stream configuration update can not change persist mode",
     )?;
+
     if new.sealed {
         new.max_age = 0;
         new.discard = DiscardPolicy::New;
@@ -80,6 +83,7 @@ pub fn check_consumer_limits<'a>(
     {
         return Ok(());
     }
+
     let exceeds = |value: i64, limit: i64| limit > 0 && value > limit;
     let violated: Vec<&str> = consumers
         .into_iter()

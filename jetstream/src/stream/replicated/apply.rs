@@ -15,7 +15,7 @@ use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::source_positions::ExportedPositions;
 use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest, Restored, Store};
-use crate::stream::apply::Member;
+use crate::stream::apply::BatchMember;
 use crate::stream::batch::{FastReply, PART_BYTES, part_cost};
 use crate::stream::check::{PostStoreActions, Proposal};
 use crate::stream::dedupe::IdRecovery;
@@ -41,7 +41,8 @@ pub(super) struct OpenBatch {
 struct Storing {
     /// The index of the next message.
     next: usize,
-    responses: bool,
+    /// Whether the publisher is answered and the messages are republished.
+    should_reply: bool,
 }
 
 /// A slow truncation that an entry waits for.
@@ -57,7 +58,7 @@ pub(super) enum Truncation {
     Tried,
 }
 
-/// A reference leader sends the flow control of its mirror or sources through the log.
+/// A Go leader sends the flow control of its mirror or sources through the log.
 fn is_flow_control(committed: &ReplicatedMessage) -> bool {
     !committed.reply.is_empty() && is_control(&committed.header, &committed.payload)
 }
@@ -65,11 +66,11 @@ fn is_flow_control(committed: &ReplicatedMessage) -> bool {
 /// What a peer has sent in place of messages that a replica has lost, or has never seen.
 #[derive(Debug, Default)]
 pub struct Repairs {
-    /// The messages that it has; `after` is their sequence.
+    /// The messages that the peer has; `after` is their sequence.
     pub messages: Vec<ReplicatedMessage>,
     /// The runs (first sequence, length) that count as deleted.
     pub gone: Vec<(u64, u64)>,
-    /// Its positions in the sources, for [`Store::import_source_positions`].
+    /// The peer's positions in the sources, for [`Store::import_source_positions`].
     pub positions: Option<Option<ExportedPositions>>,
 }
 
@@ -86,14 +87,16 @@ impl Repairs {
             store.import_source_positions(positions.clone());
             store.sync()?;
         }
+
         let mut restored = Vec::new();
         for ReplicatedMessage { after, timestamp, subject, header, payload, .. } in &self.messages {
             let ttl = rules::ttl(&PublishHeaders::parse(header)).unwrap_or_default();
-            let (sequence, message) =
-                (StreamSequence::new(*after), NewMessage { subject, header, payload, ttl });
+            let sequence = StreamSequence::new(*after);
+            let message = NewMessage { subject, header, payload, ttl };
             restored.push(Restored { sequence, timestamp: *timestamp, message });
         }
         let count = store.restore(&restored)?;
+
         for joined in
             self.gone.chunk_by(|(first, count), (next, _)| first.saturating_add(*count) == *next)
         {
@@ -130,7 +133,7 @@ impl Stream {
         }
     }
 
-    /// Applies a committed message. With `responses` its publisher is answered and the message
+    /// Applies a committed message. With `should_reply` its publisher is answered and the message
     /// republished.
     ///
     /// # Errors
@@ -138,11 +141,11 @@ impl Stream {
     pub fn apply_committed(
         &mut self,
         committed: &ReplicatedMessage,
-        responses: bool,
+        should_reply: bool,
         now: Timestamp,
     ) -> Result<(), NotApplied> {
         self.abandon_batch();
-        self.apply_message(committed, false, responses, now)
+        self.apply_message(committed, false, should_reply, now)
     }
 
     /// Applies a committed message of an atomic batch: all of the batch is stored with its last
@@ -154,13 +157,14 @@ impl Stream {
         &mut self,
         place: &BatchPlace,
         committed: &ReplicatedMessage,
-        responses: bool,
+        should_reply: bool,
         now: Timestamp,
     ) -> Result<(), NotApplied> {
         let open = self.replica.as_ref().and_then(|replica| replica.batch.as_ref());
         if place.sequence == 1 || open.is_some_and(|batch| batch.id != place.id) {
             self.abandon_batch();
         }
+
         let is_applied = self.is_applied(committed);
         let Some(replica) = &mut self.replica else { return Ok(()) };
         if replica.batch.is_none() && place.sequence > 1 && is_applied {
@@ -168,6 +172,7 @@ impl Stream {
             // end.
             return Ok(());
         }
+
         let new = || OpenBatch { id: place.id.clone(), messages: Vec::new(), storing: None };
         let batch = replica.batch.get_or_insert_with(new);
         batch.messages.push(committed.clone());
@@ -178,7 +183,8 @@ impl Stream {
         if !place.commits {
             return Ok(());
         }
-        batch.storing = Some(Storing { next: 0, responses });
+
+        batch.storing = Some(Storing { next: 0, should_reply });
         self.store_batch_step(true, now)
     }
 
@@ -188,6 +194,7 @@ impl Stream {
         let batch = self.replica.as_mut().and_then(|replica| replica.batch.take());
         let Some(mut batch) = batch else { return Ok(()) };
         let Some(mut storing) = batch.storing.take() else { return Ok(()) };
+
         let mut left = PART_BYTES;
         let stopped = loop {
             let Some(message) = batch.messages.get(storing.next) else { return Ok(()) };
@@ -201,13 +208,15 @@ impl Stream {
                 {
                     break NotApplied::Busy;
                 }
-                if let Err(why) = self.apply_message(message, true, storing.responses, now) {
+                if let Err(why) = self.apply_message(message, true, storing.should_reply, now) {
                     break why;
                 }
-                (left, is_first) = (left.saturating_sub(part_cost(header, payload)), false);
+                left = left.saturating_sub(part_cost(header, payload));
+                is_first = false;
             }
             storing.next += 1;
         };
+
         if stopped == NotApplied::Busy {
             batch.storing = Some(storing);
         } else {
@@ -285,7 +294,7 @@ impl Stream {
         &mut self,
         committed: &ReplicatedMessage,
         in_batch: bool,
-        responses: bool,
+        should_reply: bool,
         now: Timestamp,
     ) -> Result<(), NotApplied> {
         if self.is_applied(committed) {
@@ -298,25 +307,32 @@ impl Stream {
         if sequence > self.last_sequence.next() {
             return Err(NotApplied::Missing(sequence.previous()));
         }
-        let is_from_reference = committed.verdict == Verdict::Open;
+
+        let is_from_go_leader = committed.verdict == Verdict::Open;
         if let Some(replica) = &mut self.replica
-            && replica.follows_reference != is_from_reference
+            && replica.follows_go_leader != is_from_go_leader
         {
-            replica.follows_reference = is_from_reference;
+            replica.follows_go_leader = is_from_go_leader;
             self.choose_expiry();
         }
+
         let fields = PublishHeaders::parse(&committed.header);
         if sequence <= self.last_sequence && self.has_stored(committed, &fields, sequence)? {
-            self.remember(fields.message_id.unwrap_or_default(), sequence, committed.timestamp);
+            self.record_message_id(
+                fields.message_id.unwrap_or_default(),
+                sequence,
+                committed.timestamp,
+            );
             self.advance_to(sequence, 0);
             return Ok(());
         }
+
         self.cut_to(sequence.previous(), now)?;
         if let Some(limits) = self.limits_needed_for(committed) {
             return Err(NotApplied::Limits(limits));
         }
-        let member = if in_batch { Stream::atomic_member(&fields) } else { Member::No };
-        match self.store_committed(committed, &fields, member, responses, now) {
+        let member = if in_batch { Stream::atomic_member(&fields) } else { BatchMember::No };
+        match self.store_committed(committed, &fields, member, should_reply, now) {
             Ok(true) => self.advance_to(sequence, 0),
             Ok(false) => self.advance_to(sequence.previous(), 1),
             Err(error) => {
@@ -370,6 +386,7 @@ impl Stream {
         } else if !was_tried {
             return Ok(());
         }
+
         if self.last_sequence == last {
             Ok(())
         } else {
@@ -393,8 +410,8 @@ impl Stream {
         &mut self,
         committed: &ReplicatedMessage,
         fields: &PublishHeaders<'_>,
-        member: Member<'_>,
-        responses: bool,
+        member: BatchMember<'_>,
+        should_reply: bool,
         now: Timestamp,
     ) -> StoreResult<bool> {
         let sequence = self.last_sequence.next();
@@ -403,6 +420,7 @@ impl Stream {
             self.drain_store();
             return Ok(true);
         }
+
         let (subject, allows_rollup) = match &committed.rules {
             Some(rules) if rules.subject.is_empty() => {
                 (committed.subject.clone(), rules.allows_rollup)
@@ -412,11 +430,12 @@ impl Stream {
         };
         let proposal = Proposal {
             subject,
-            reply: if responses { committed.reply.clone() } else { Bytes::new() },
+            reply: if should_reply { committed.reply.clone() } else { Bytes::new() },
             header: committed.header.clone(),
             payload: committed.payload.clone(),
             trusted: true,
         };
+
         if committed.verdict == Verdict::Open && given(fields.expected_last_message_id).is_some() {
             // A read error is no refusal: the other replicas may store the message.
             self.recover_ids(now)?;
@@ -424,17 +443,18 @@ impl Stream {
                 return Ok(self.refuse_committed(&proposal, error));
             }
         }
-        let what_follows = PostStoreActions::of(fields);
+
+        let actions = PostStoreActions::of(fields);
         if committed.verdict == Verdict::NoInterest {
             self.last_sequence = self.store.skip_no_interest(sequence, committed.timestamp)?;
             self.record_source_position(&proposal.header);
-            self.remember(what_follows.message_id, sequence, committed.timestamp);
+            self.record_message_id(actions.message_id, sequence, committed.timestamp);
             self.drain_store();
             if allows_rollup {
-                self.remove_replaced(&proposal.subject, &what_follows, 0)?;
+                self.remove_replaced(&proposal.subject, &actions, 0)?;
             }
         } else {
-            let republish = responses.then(|| self.republish_destination(&proposal.subject));
+            let republish = should_reply.then(|| self.republish_destination(&proposal.subject));
             // The leader has refused a time to live that cannot be read.
             let timed = match committed.rules {
                 Some(_) => rules::ttl(fields).map(|ttl| (ttl, proposal.header.clone())),
@@ -442,10 +462,12 @@ impl Stream {
             };
             let (ttl, header) =
                 timed.unwrap_or_else(|_| (MessageTtl::Unset, proposal.header.clone()));
+
             let (subject, payload) = (&proposal.subject, &proposal.payload);
             let message = NewMessage { subject, header: &header, payload, ttl };
             // The leader has looked at the limits.
-            let (time, check) = (committed.timestamp, DiscardNewCheck::Skip);
+            let time = committed.timestamp;
+            let check = DiscardNewCheck::Skip;
             let stored = match self.store.store_raw_message(message, sequence, time, check, now) {
                 Ok(stored) => stored,
                 Err(
@@ -460,24 +482,27 @@ impl Stream {
                 }
                 Err(error) => return Err(error),
             };
+
             self.last_sequence = sequence;
             if fields.stream_source.is_some() && self.config.sources.is_empty() {
                 self.record_source_position(&header);
             }
-            self.remember(what_follows.message_id, sequence, stored.timestamp);
+            self.record_message_id(actions.message_id, sequence, stored.timestamp);
             self.drain_store();
             self.outbox.stored(sequence, proposal.subject.clone());
             if self.lacks_interest(&proposal.subject) {
                 self.request_review(sequence, sequence);
             }
+
             if allows_rollup {
-                self.remove_replaced(&proposal.subject, &what_follows, 1)?;
+                self.remove_replaced(&proposal.subject, &actions, 1)?;
             }
             if let Some(Ok(Some((destination, last)))) = republish {
                 let message = self.republished(destination, last, &proposal, &header, &stored);
                 self.outbox.hold(sequence, message, OnFailure::Drop);
             }
         }
+
         if self.config.allow_batched && self.register_committed_fast(committed, now) {
             return Ok(true);
         }
@@ -560,7 +585,9 @@ impl Stream {
         now: Timestamp,
     ) -> StoreResult<u64> {
         let purged = self.store_purged(request, purged);
-        let purged = purged.inspect_err(|error| drop(self.store_failed(error.clone())))?;
+        let purged = purged.inspect_err(|error| {
+            self.store_failed(error.clone());
+        })?;
         self.advance_to(self.last_sequence, 0);
         if let Some(leader) = self.leader_mut() {
             leader.purge_applied();
@@ -607,13 +634,16 @@ impl Stream {
     /// leader ([`Stream::fill`]).
     pub fn follow_snapshot(&mut self, state: &ReplicatedState, now: Timestamp) {
         if let Some(replica) = &mut self.replica {
-            (replica.batch, replica.truncation) = (None, Truncation::No);
-            // A snapshot inside the log of a reference leader may be older than the entries before
+            replica.batch = None;
+            replica.truncation = Truncation::No;
+            // A snapshot inside the log of a Go leader may be older than the entries before
             // it.
             if state.last >= replica.position {
-                (replica.position, replica.failed) = (state.last, state.failed);
+                replica.position = state.last;
+                replica.failed = state.failed;
             }
         }
+
         self.drain_store();
         self.last_sequence = self.store.fast_state().last_seq;
         if let Some(replica) = &mut self.replica {
@@ -650,15 +680,20 @@ impl Stream {
         if sequence != self.last_sequence.next() {
             return Err(StoreError::SequenceMismatch);
         }
+
         let fields = PublishHeaders::parse(&committed.header);
         let ttl = rules::ttl(&fields).unwrap_or_default();
         let ReplicatedMessage { subject, header, payload, timestamp, .. } = committed;
         let message = NewMessage { subject, header, payload, ttl };
         let check = DiscardNewCheck::Skip;
-        let stored = self.store.store_raw_message(message, sequence, *timestamp, check, now);
-        stored.inspect_err(|error| self.replica_write_failed(committed, error))?;
+        if let Err(error) = self.store.store_raw_message(message, sequence, *timestamp, check, now)
+        {
+            self.replica_write_failed(committed, &error);
+            return Err(error);
+        }
+
         self.last_sequence = sequence;
-        self.remember(given(fields.message_id).unwrap_or_default(), sequence, *timestamp);
+        self.record_message_id(given(fields.message_id).unwrap_or_default(), sequence, *timestamp);
         self.drain_store();
         self.outbox.stored(sequence, subject.clone());
         self.adopt_sources();
@@ -704,8 +739,10 @@ impl Stream {
         if first > next.get() {
             return Err(StoreError::SequenceMismatch);
         }
-        let skipped = self.store.skip_many(next, end - next.get(), now);
-        skipped.inspect_err(|error| drop(self.store_failed(error.clone())))?;
+        if let Err(error) = self.store.skip_many(next, end - next.get(), now) {
+            self.store_failed(error.clone());
+            return Err(error);
+        }
         self.last_sequence = StreamSequence::new(end - 1);
         self.drain_store();
         self.adopt_sources();

@@ -58,7 +58,7 @@ pub struct ReplicatedMessage {
     pub from_mirror: bool,
     /// What the leader has decided.
     pub verdict: Verdict,
-    /// `None` from a reference server: the replica's own configuration decides.
+    /// `None` from a Go server: the replica's own configuration decides.
     pub rules: Option<StoreRules>,
 }
 
@@ -80,11 +80,11 @@ impl ReplicatedMessage {
     }
 }
 
-/// What the leader has decided about a message. The reference ignores this, and decides on each
+/// What the leader has decided about a message. The Go server ignores this, and decides on each
 /// replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Verdict {
-    /// The leader is a reference server: each replica checks `Nats-Expected-Last-Msg-Id` and
+    /// The leader is a Go server: each replica checks `Nats-Expected-Last-Msg-Id` and
     /// interest itself.
     #[default]
     Open,
@@ -122,9 +122,9 @@ pub enum Change {
     Limits(Limits, StreamSequence),
     /// Use up sequences that the origin of a mirror has no messages for.
     Gap {
-        /// The first of them.
+        /// The first sequence of the gap.
         first: u64,
-        /// How many.
+        /// The number of sequences in the gap.
         count: u64,
     },
 }
@@ -180,9 +180,9 @@ pub(super) struct Replica {
     /// The first and the last sequence of messages that consumers may not need any more.
     review: Option<(StreamSequence, StreamSequence)>,
     finished_jobs: FinishedJobs,
-    /// The last message came from a reference server, which proposes no removals for lack of
+    /// The last message came from a Go server, which proposes no removals for lack of
     /// interest.
-    follows_reference: bool,
+    follows_go_leader: bool,
     /// This server unsubscribed before it stepped down, so no successor has got the publishes that
     /// still wait for it.
     has_handed_over: bool,
@@ -212,7 +212,7 @@ impl Stream {
     /// With strong reads, messages expire through the log: by its own clock, a replica would show a
     /// key that another has reported as gone. A Go leader proposes no such removals.
     pub(super) fn choose_expiry(&mut self) {
-        let follows_log = self.replica.as_ref().is_some_and(|replica| !replica.follows_reference);
+        let follows_log = self.replica.as_ref().is_some_and(|replica| !replica.follows_go_leader);
         let is_strong = self.guarantees.reads == ReadConsistency::Strong;
         self.store.set_proposes_expiry(follows_log && is_strong);
 
@@ -236,12 +236,13 @@ impl Stream {
         let former = replica.leader.take();
         if leads {
             replica.position = self.last_sequence;
-            replica.follows_reference = false;
+            replica.follows_go_leader = false;
             replica.has_handed_over = false;
-            let (latest, limits) =
-                (self.store.fast_state().last_time, Limits::of(self.store.config()));
+            let latest = self.store.fast_state().last_time;
+            let limits = Limits::of(self.store.config());
             let charge = self.context.overhead.proposed(&self.config).charge(0);
             replica.leader = Some(Box::new(Leader::new(latest, limits, charge)));
+
             self.choose_expiry();
             // The store asks for these again.
             self.internal.clear();
@@ -252,8 +253,11 @@ impl Stream {
             self.stop_sourcing();
             self.atomic.clear();
             self.fast.forget_pending();
-            (self.suspended, self.last_of) = (None, None);
-            former.into_iter().for_each(|leader| self.turn_away(*leader));
+            self.suspended = None;
+            self.last_of = None;
+            if let Some(leader) = former {
+                self.refuse_queued(*leader);
+            }
         }
         self.settle(now);
     }

@@ -2,7 +2,7 @@
 //!
 //! A check reads the store. A message whose check depends on a proposal in flight waits in a queue
 //! until that proposal is applied, and so do the messages behind it. Most messages depend on none.
-//! The reference refuses such messages (10158, 10164); here the publisher gets the reply that an
+//! The Go server refuses such messages (10158, 10164); here the publisher gets the reply that an
 //! unreplicated stream would give.
 
 use super::{BatchPlace, Change, ReplicatedMessage, StoreRules, Verdict};
@@ -12,7 +12,7 @@ use crate::store::error::StoreError;
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::limits::{Limits, limit};
 use crate::store::{Access, Cause};
-use crate::stream::apply::{Member, Place};
+use crate::stream::apply::{BatchMember, StorePosition};
 use crate::stream::batch::FastReply;
 use crate::stream::check::Proposal;
 use crate::stream::message::{Inbound, Published, SubscriptionId};
@@ -42,9 +42,9 @@ const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 /// How much may wait for the leader of a stream. Publishers of further messages get status 429.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QueueLimits {
-    /// Messages.
+    /// The maximum number of queued messages.
     pub messages: u64,
-    /// Bytes.
+    /// The maximum size of the queued messages, in bytes.
     pub bytes: u64,
 }
 
@@ -138,6 +138,7 @@ impl Leader {
             if !applied.id.is_empty() {
                 self.ids.remove(&applied.id);
             }
+
             if self.indexed == 0 {
                 continue;
             }
@@ -186,6 +187,7 @@ impl Leader {
         assert!(self.ids.iter().all(is_in_flight), "an id stays after its proposal");
     }
 
+    /// Indexes the proposals that are not indexed yet, and returns what is in flight on `subject`.
     fn subject(&mut self, subject: &[u8]) -> Option<&SubjectInFlight> {
         for proposal in self.in_flight.range_mut(self.indexed..) {
             let entry = self.subjects.entry(proposal.subject.clone()).or_default();
@@ -214,10 +216,12 @@ impl Stream {
         self.replica.as_ref()?.leader.as_deref()
     }
 
-    /// Checks a leader's overlay while it is small: this runs after every entry of a shard.
-    pub(in crate::stream) fn check_overlay(&self) {
+    /// Checks a leader's invariants while it holds little: this runs after every entry of a shard.
+    pub(in crate::stream) fn check_leader_invariants(&self) {
         let is_small = |leader: &&Leader| leader.in_flight.len() + leader.queue.len() <= 64;
-        self.leader().filter(is_small).inspect(|leader| leader.check_invariants());
+        if let Some(leader) = self.leader().filter(is_small) {
+            leader.check_invariants();
+        }
     }
 
     pub(super) fn leader_mut(&mut self) -> Option<&mut Leader> {
@@ -279,6 +283,7 @@ impl Stream {
         if leader.queue.is_empty() && !self.must_wait(&queued) {
             return self.take_in_queued(queued, now);
         }
+
         let limits = self.replica.as_ref().map(|replica| replica.limits).unwrap_or_default();
         let Some(leader) = self.leader_mut() else { return Published::OutOfSequence };
         let is_full = leader.queue.len() as u64 >= limits.messages
@@ -291,6 +296,7 @@ impl Stream {
             }
             return Published::Handled;
         }
+
         leader.queued_bytes += queued.size();
         leader.queue.push_back(queued);
         Published::Staged
@@ -310,7 +316,10 @@ impl Stream {
     /// Takes in the queued messages that need not wait any more, or a part of them.
     pub(in crate::stream) fn drain_queue(&mut self, now: Timestamp) {
         let mut left = MAX_DRAINED_PER_TURN;
-        self.leader_mut().into_iter().for_each(|leader| leader.is_unblocked = false);
+        if let Some(leader) = self.leader_mut() {
+            leader.is_unblocked = false;
+        }
+
         while !self.has_rollup()
             && self.suspended.is_none()
             && !self.atomic.is_committing()
@@ -320,8 +329,10 @@ impl Stream {
             let Some(leader) = self.leader_mut() else { return };
             if waits || left == 0 {
                 leader.is_unblocked = !waits;
-                return leader.queue.push_front(queued);
+                leader.queue.push_front(queued);
+                return;
             }
+
             left -= 1;
             leader.queued_bytes -= queued.size();
             if leader.queue.is_empty() {
@@ -346,7 +357,7 @@ impl Stream {
 
     /// Tells the publishers of queued messages that this server does not lead any more. Those
     /// messages were never proposed, so publishing them again is safe.
-    pub(super) fn turn_away(&mut self, leader: Leader) {
+    pub(super) fn refuse_queued(&mut self, leader: Leader) {
         for queued in leader.queue.into_iter().filter(|queued| queued.link.is_none()) {
             self.refuse(&queued.message.reply, ErrorKind::ClusterNotAvail.into());
         }
@@ -360,6 +371,7 @@ impl Stream {
         {
             return true;
         }
+
         let Some(leader) = self.leader() else { return false };
         if leader.purges > 0 || leader.removes_expected(&queued.message.header) {
             return true;
@@ -370,11 +382,13 @@ impl Stream {
         if leader.in_flight.len() >= WINDOW_MESSAGES || leader.bytes_in_flight >= WINDOW_BYTES {
             return true;
         }
+
         let message = &queued.message;
         if queued.link.is_some_and(|link| !self.is_delivery(link, message)) {
             // A reply to flow control acknowledges all earlier deliveries to the origin.
             return true;
         }
+
         let may_change_subject = self.transform.is_some() || queued.link.is_some();
         let has_rollups = leader.rollups > 0;
         if self.config.discard == DiscardPolicy::New {
@@ -385,6 +399,7 @@ impl Stream {
                 return true;
             }
         }
+
         if message.header.is_empty() {
             return false;
         }
@@ -395,6 +410,7 @@ impl Stream {
                 return true;
             }
         }
+
         let is_repeated = |id: &[u8]| self.leader().is_some_and(|leader| leader.ids.contains(id));
         given(fields.message_id).is_some_and(is_repeated)
             || given(fields.expected_last_message_id).is_some()
@@ -433,12 +449,12 @@ impl Stream {
         &mut self,
         proposal: Proposal,
         subject: Bytes,
-        place: Place,
-        member: Member<'_>,
+        place: StorePosition,
+        member: BatchMember<'_>,
         now: Timestamp,
     ) -> Published {
         // The messages of batches are checked when they arrive.
-        if matches!(member, Member::No)
+        if matches!(member, BatchMember::No)
             && let Err(error) = self.check_disk_space()
         {
             return self.refuse(&proposal.reply, error);
@@ -446,7 +462,8 @@ impl Stream {
         if self.replica.is_none() {
             return self.apply_as(&proposal, place, member, now);
         }
-        if let Place::At { sequence, .. } = place
+
+        if let StorePosition::At { sequence, .. } = place
             && sequence.previous().get() != self.expected_last()
         {
             return Published::OutOfSequence;
@@ -454,12 +471,13 @@ impl Stream {
         if let Err(error) = self.check_proposal(&proposal, &subject) {
             return self.refuse(&proposal.reply, error);
         }
+
         let (timestamp, from_mirror) = match place {
-            Place::At { timestamp, .. } => (timestamp, true),
-            Place::Next => (self.next_timestamp(now), false),
+            StorePosition::At { timestamp, .. } => (timestamp, true),
+            StorePosition::Next => (self.next_timestamp(now), false),
         };
         let (mut in_flight, committed) = self.prepare(proposal, subject, timestamp);
-        if let Member::Fast(fast) = member {
+        if let BatchMember::Fast(fast) = member {
             in_flight.fast = Some(Box::new(fast.clone()));
         }
         let Some(leader) = self.leader_mut() else { return Published::OutOfSequence };
@@ -482,7 +500,9 @@ impl Stream {
         if self.leader().is_some_and(|leader| leader.purges > 0) {
             return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
         }
-        let (timestamp, count) = (self.next_timestamp(now), messages.len() as u64);
+
+        let timestamp = self.next_timestamp(now);
+        let count = messages.len() as u64;
         for (sequence, (proposal, subject)) in (1..).zip(messages) {
             let (in_flight, committed) = self.prepare(proposal, subject, timestamp);
             let place = BatchPlace { id: id.clone(), sequence, commits: sequence == count };
@@ -500,7 +520,8 @@ impl Stream {
         let ahead = leader.latest.saturating_since(now);
         leader.latest = leader.latest.max(now);
         let timestamp = leader.latest;
-        if ahead >= CLOCK_TOLERANCE && !std::mem::replace(&mut leader.has_warned_of_clock, true) {
+        if ahead >= CLOCK_TOLERANCE && !leader.has_warned_of_clock {
+            leader.has_warned_of_clock = true;
             self.warn(format!(
                 "JetStream stream '{} > {}' has a message {} ms ahead of this server's clock: \
                  the clocks of the servers differ",
@@ -512,6 +533,7 @@ impl Stream {
         timestamp
     }
 
+    /// Builds the log entry of a checked message, and the record that tracks it while in flight.
     fn prepare(
         &mut self,
         proposal: Proposal,
@@ -523,12 +545,14 @@ impl Stream {
         let is_unwanted =
             self.replica_status().knows_consumers && self.lacks_interest(&proposal.subject);
         let bytes = self.stored_size(&proposal);
+
         let Proposal { subject: stored_subject, reply, mut header, payload, .. } = proposal;
         if self.config.subject_delete_marker_ttl > 0
             && let Ok((_, raised)) = self.time_to_live(&PublishHeaders::parse(&header), &header)
         {
             header = raised;
         }
+
         let configured = Limits::of(&self.config);
         let rules = Some(StoreRules {
             // Either may be out of date at a new leader, and a removal cannot be undone.
@@ -536,6 +560,7 @@ impl Stream {
             allows_rollup: self.allows_rollup(),
             subject: if stored_subject == subject { Bytes::new() } else { stored_subject.clone() },
         });
+
         let fields = PublishHeaders::parse(&header);
         let counts = self.config.allow_msg_counter;
         let in_flight = InFlight {
@@ -547,6 +572,7 @@ impl Stream {
             counter: counts.then(|| Box::new((header.clone(), payload.clone()))),
             fast: None,
         };
+
         let verdict = if is_unwanted { Verdict::NoInterest } else { Verdict::Store };
         let from_mirror = false;
         let committed = ReplicatedMessage {
@@ -579,7 +605,9 @@ impl Stream {
             // The checks may have missed a message. Another replica takes over.
             return Err(ErrorKind::ClusterNotAvail.into());
         }
-        let (storage, replicas) = (self.config.storage, self.config.num_replicas);
+
+        let storage = self.config.storage;
+        let replicas = self.config.num_replicas;
         if self.context.resources.server_exhausted(storage) {
             self.warn(format!("JetStream {storage} resource limits exceeded for server"));
             return Err(ErrorKind::InsufficientResources.into());
@@ -590,6 +618,7 @@ impl Stream {
         self.context.resources.account_allows(storage, replicas, size + in_flight)?;
         let fields = PublishHeaders::parse(&proposal.header);
         rules::ttl(&fields)?;
+
         if self.config.discard != DiscardPolicy::New {
             return Ok(());
         }
@@ -605,6 +634,7 @@ impl Stream {
                 return if is_refused { full(StoreError::MaxMessagesPerSubject) } else { Ok(()) };
             }
         }
+
         let state = self.store.fast_state();
         if limit(self.config.max_msgs).is_some_and(|max| state.messages >= max) {
             return full(StoreError::MaxMessages);
@@ -647,9 +677,11 @@ impl Stream {
         let limits = Limits::of(&self.config);
         let Some(replica) = self.replica.as_deref_mut() else { return false };
         let Some(leader) = &mut replica.leader else { return false };
-        if !std::mem::take(&mut replica.has_new_limits) && leader.limits == limits {
+        let has_new_limits = std::mem::take(&mut replica.has_new_limits);
+        if !has_new_limits && leader.limits == limits {
             return false;
         }
+
         // Other replicas must keep what this one has only lost.
         let first = self.store.fast_state().first_seq;
         let first = self.store.lost().map_or(first, |(lost, _)| lost.min(first));

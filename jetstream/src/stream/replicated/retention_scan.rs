@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// Messages that one part of a review looks at.
 const MAX_SCANNED_PER_TURN: usize = 250;
-/// How long a follower of a reference server keeps a message that no consumer takes: the leader may
+/// How long a follower of a Go server keeps a message that no consumer takes: the leader may
 /// know of a consumer that this server has not heard of yet.
 const GRACE: Duration = Duration::from_secs(5);
 /// The most [`FinishedJobs`]; beyond that the oldest are forgotten.
@@ -26,9 +26,9 @@ const MAX_FINISHED_JOBS: usize = 16_384;
 /// The consumers' interest in one message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Demand {
-    /// The filter of a consumer matches it.
+    /// The filter of a consumer matches the message.
     pub is_taken: bool,
-    /// Such a consumer has not acknowledged it.
+    /// A consumer whose filter matches has not acknowledged the message.
     pub is_needed: bool,
 }
 
@@ -81,7 +81,7 @@ impl Stream {
             replica.review.is_some_and(|(first, _)| first <= self.last_sequence)
                 && replica.replica_status.knows_consumers
                 && replica.replica_status.is_consistent
-                && (replica.leader.is_some() || replica.follows_reference)
+                && (replica.leader.is_some() || replica.follows_go_leader)
         })
     }
 
@@ -104,14 +104,16 @@ impl Stream {
         let Some((mut next, last)) = review.filter(|_| self.removes_acknowledged()) else {
             return false;
         };
-        let (leads, is_interest) =
-            (self.leads(), self.config.retention == RetentionPolicy::Interest);
+
+        let leads = self.leads();
+        let is_interest = self.config.retention == RetentionPolicy::Interest;
         if leads && is_interest && !has_consumers && last <= self.last_sequence {
             if self.store.fast_state().messages > 0 {
                 self.propose_purge();
             }
             return false;
         }
+
         let mut goes_on = true;
         let mut allowance = ALLOWANCE;
         for round in 0..MAX_SCANNED_PER_TURN {
@@ -124,13 +126,14 @@ impl Stream {
             };
             let Some(found) = found else { break };
             let Ok(Lookup::Found(message)) = found else {
-                if found.is_err() {
-                    goes_on = false;
-                    break;
+                // After a read error, the next review starts at the same sequence.
+                if found.is_ok() {
+                    next = next.max(self.last_sequence.next());
                 }
-                (next, goes_on) = (next.max(self.last_sequence.next()), false);
+                goes_on = false;
                 break;
             };
+
             next = message.sequence();
             if next > last {
                 break;
@@ -150,6 +153,7 @@ impl Stream {
             }
             next = next.next();
         }
+
         if next <= last {
             self.request_review(next, last);
         }

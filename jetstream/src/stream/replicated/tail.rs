@@ -28,7 +28,8 @@ impl StoreTail {
     /// A block cannot be read. Messages that have not reached the disk are no error.
     pub fn read(store: &mut dyn Store, position: u64, max_bytes: usize) -> StoreResult<StoreTail> {
         let is_mirror = store.config().mirror.is_some();
-        let (mut messages, mut bytes) = (Vec::<ReplicatedMessage>::new(), 0);
+        let mut messages = Vec::<ReplicatedMessage>::new();
+        let mut bytes = 0;
         for sequence in (position.saturating_add(1)..=store.fast_state().last_seq.get()).rev() {
             let stored = match store.load(sequence.into()) {
                 Ok(Some(stored)) => stored,

@@ -39,6 +39,7 @@ impl<'a> Delivery<'a> {
         if tokens[..2] != [&b"$JS"[..], b"ACK"] {
             return None;
         }
+
         let [stream, consumer, deliveries, stream_sequence, consumer_sequence, time, pending, ..] =
             tokens.get(skip..)?
         else {

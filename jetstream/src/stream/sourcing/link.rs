@@ -17,7 +17,7 @@ use sublist::transform::SubjectTransform;
 
 /// How long the reply to a request for a consumer may take. The next attempt follows at once.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same for a consumer that is there already.
+/// How long the reply to a request that resets an existing consumer may take.
 pub(super) const RESET_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a request for a consumer is repeated meanwhile. Nobody reports a request that was lost
 /// in an election, or while the origin was unreachable.
@@ -33,7 +33,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(120);
 const FLOW_STALLED_AFTER: Duration = Duration::from_secs(3);
 /// Least time between two requests.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
-/// How much longer it takes with each failure.
+/// How much longer the wait for the next attempt gets with each failure.
 const BACKOFF: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(120);
 /// Each attempt is delayed by this much, plus a random part of it, to spread the requests of many
@@ -84,11 +84,11 @@ pub(super) struct SilentConsumer {
 /// asked again with a lower level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Level {
-    /// It supports stream identities, which reveal a recreated origin.
+    /// The server supports stream identities, which reveal a recreated origin.
     Identity,
-    /// It knows consumers for mirrors and sources.
+    /// The server supports consumers for mirrors and sources.
     Sourcing,
-    /// Nothing in particular.
+    /// No API level is required.
     Any,
 }
 
@@ -249,8 +249,11 @@ impl Link {
         self.stall = None;
         match &self.unanswered {
             Some((reply, since)) if Some(reply) == wanted => {
-                now.saturating_since(*since) >= FLOW_STALLED_AFTER
-                    && self.error.replace(ErrorKind::SourceFlowControlStalled.into()).is_none()
+                if now.saturating_since(*since) < FLOW_STALLED_AFTER {
+                    return false;
+                }
+                let earlier = self.error.replace(ErrorKind::SourceFlowControlStalled.into());
+                earlier.is_none()
             }
             _ => {
                 self.unanswered = wanted.map(|reply| (reply.clone(), now));
@@ -261,7 +264,7 @@ impl Link {
     }
 
     /// Records that a request is being made.
-    pub(super) fn asks(&mut self, now: Timestamp) {
+    pub(super) fn record_request(&mut self, now: Timestamp) {
         self.last_request = Some(now);
         self.error = None;
     }
@@ -280,7 +283,7 @@ impl Link {
     }
 
     /// Resets the backoff, because the origin's consumer is back.
-    pub(super) fn is_known_of(&mut self) {
+    pub(super) fn reset_backoff(&mut self) {
         self.failures = 0;
     }
 
@@ -302,7 +305,7 @@ impl Link {
         self.error = None;
     }
 
-    /// The wall clock was set.
+    /// Shifts the link's times after a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.last_seen.iter_mut().chain(&mut self.last_request));
         step.shift(self.unanswered.iter_mut().map(|(_, since)| since));
@@ -361,7 +364,7 @@ mod tests {
             until.saturating_since(now).as_millis()
         };
         assert_eq!(waits(&mut link, now), 150);
-        link.asks(now);
+        link.record_request(now);
         assert_eq!(waits(&mut link, now), 2150);
         assert_eq!(waits(&mut link, now.saturating_add(Duration::from_secs(1))), 1150);
         assert_eq!(waits(&mut link, now.saturating_add(Duration::from_secs(9))), 150);

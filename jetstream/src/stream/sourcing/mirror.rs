@@ -4,7 +4,7 @@ use super::delivery::Delivery;
 use crate::headers;
 use crate::store::error::StoreResult;
 use crate::stream::Stream;
-use crate::stream::apply::Place;
+use crate::stream::apply::StorePosition;
 use crate::stream::message::{Inbound, Origin, Published, StreamEffect};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -33,7 +33,10 @@ impl Stream {
         if link.consumer != delivery.consumer || delivery.deliveries > 1 {
             return;
         }
-        let (lag, origin_sequence, delivered) = (link.lag, link.origin_sequence, link.delivered);
+
+        let lag = link.lag;
+        let origin_sequence = link.origin_sequence;
+        let delivered = link.delivered;
         if delivery.stream_sequence <= origin_sequence {
             if delivery.consumer_sequence == delivered.saturating_add(1) {
                 link.delivered = delivery.consumer_sequence;
@@ -51,6 +54,7 @@ impl Stream {
                 return self.retry(number, now);
             }
         }
+
         let Some(link) = self.sourcing.link_mut(number) else { return };
         link.delivered = delivery.consumer_sequence;
         link.origin_sequence = delivery.stream_sequence;
@@ -59,6 +63,7 @@ impl Stream {
             link.has_caught_up = true;
             self.outbox.push(StreamEffect::MirrorCaughtUp);
         }
+
         let Some(link) = self.sourcing.link(number) else { return };
         let random = &mut self.random;
         let inbound = Inbound {
@@ -68,10 +73,11 @@ impl Stream {
             payload: message.payload,
             from: Origin::Mirror,
         };
-        let place = Place::At {
+        let place = StorePosition::At {
             sequence: StreamSequence::new(delivery.stream_sequence),
             timestamp: delivery.timestamp,
         };
+
         match self.store_delivered(inbound, place, now) {
             Published::Refused(error) => {
                 self.warn(format!(
@@ -80,7 +86,8 @@ impl Stream {
                 ));
                 // Flow control must not acknowledge the message, and no later gap may cover it.
                 if let Some(link) = self.sourcing.link_mut(number) {
-                    (link.delivered, link.origin_sequence) = (delivered, origin_sequence);
+                    link.delivered = delivered;
+                    link.origin_sequence = origin_sequence;
                 }
             }
             Published::OutOfSequence => {

@@ -21,7 +21,7 @@ pub use info::StreamSourceInfo;
 pub use restore_point::RestorePoint;
 
 use super::Stream;
-use super::apply::{Member, Place};
+use super::apply::{BatchMember, StorePosition};
 use super::check::Refusal;
 use super::message::{Inbound, Outbound, Published, StreamEffect, SubscriptionId};
 use super::replicated::Queued;
@@ -152,6 +152,7 @@ impl Stream {
         {
             return;
         }
+
         let before = self.own_consumers(old);
         let after = self.own_consumers(&self.config);
         for (source, name) in before {
@@ -162,6 +163,7 @@ impl Stream {
                 self.send_now(Outbound::plain(request::delete_subject(&source, &name), ""));
             }
         }
+
         let mut existing = std::mem::take(&mut self.sourcing.links);
         let mut added = Vec::new();
         for (number, source) in self.config.sources.clone().iter().enumerate() {
@@ -176,12 +178,14 @@ impl Stream {
             };
             self.sourcing.links.push(link);
         }
+
         for link in existing {
             let silent = link.silent.as_ref().map(|silent| silent.deliveries);
             for id in link.subscription().into_iter().chain(silent) {
                 self.outbox.push(StreamEffect::Unsubscribe { id });
             }
         }
+
         self.recover_positions(added.clone());
         for number in added {
             self.retry(number, now);
@@ -249,8 +253,11 @@ impl Stream {
                 continue;
             }
             // The others are still due.
-            let Some(less) = left.checked_sub(1) else { break };
-            left = less;
+            if left == 0 {
+                break;
+            }
+            left -= 1;
+
             match link.phase {
                 Phase::Idle => {}
                 Phase::Waiting { .. } if link.is_position_unread => {
@@ -306,7 +313,7 @@ impl Stream {
         match links[number].phase {
             Phase::Receiving { .. } => self.delivered(number, message, now),
             Phase::Waiting { .. } => {
-                links[number].is_known_of();
+                links[number].reset_backoff();
                 self.retry(number, now);
             }
             _ => self.replied(number, &message, now),
@@ -328,10 +335,15 @@ impl Stream {
     }
 
     /// Checks and stores a message of an origin. Nobody waits for a reply to a refusal.
-    fn store_delivered(&mut self, message: Inbound, place: Place, now: Timestamp) -> Published {
+    fn store_delivered(
+        &mut self,
+        message: Inbound,
+        place: StorePosition,
+        now: Timestamp,
+    ) -> Published {
         let subject = message.subject.clone();
         match self.check(message, now) {
-            Ok(proposal) => self.store_or_propose(proposal, subject, place, Member::No, now),
+            Ok(proposal) => self.store_or_propose(proposal, subject, place, BatchMember::No, now),
             Err(Refusal::Error(error)) => Published::Refused(error),
             // It was sourced, or published here, before.
             Err(Refusal::Duplicate(sequence)) => Published::Duplicate(sequence),
@@ -359,6 +371,7 @@ impl Stream {
         let is_unheard = link.heartbeat(wanted.as_ref(), now);
         let delivered = headers::value(&message.header, headers::LAST_CONSUMER);
         let delivered = delivered.and_then(super::publish_headers::number).unwrap_or(0);
+
         // A consumer that was provided may have been made anew, under the same name and subject.
         let starts_anew = delivered == 0 && link.source.consumer.is_some();
         let has_ended = message.header == headers::ORIGIN_STEPS_DOWN;

@@ -12,7 +12,7 @@ pub(crate) fn digit(number: u64) -> char {
     char::from(DIGITS[usize::try_from(number % 62).unwrap_or(0)])
 }
 
-/// The short hash the reference makes names from: bytes of SHA-256 in base 62.
+/// The short hash the Go server makes names from: bytes of SHA-256 in base 62.
 pub fn short_hash(text: &str) -> String {
     Sha256::digest(text.as_bytes())
         .iter()
@@ -71,7 +71,8 @@ pub fn mirror_hash(stream: &str, account: &str, domain: Option<&str>) -> String 
     }
 }
 
-/// The same for a source: longer names are hashed when an origin is among `sources` twice.
+/// The part of a source's consumer name that stays the same over restarts and servers. It includes
+/// the source's index name if its origin is among `sources` twice.
 pub fn source_hash(
     stream: &str,
     account: &str,

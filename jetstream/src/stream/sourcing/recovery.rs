@@ -33,17 +33,17 @@ impl Stream {
         if wanted.is_empty() {
             return;
         }
+
         let known = self.store.source_positions();
         wanted.retain(|number| {
             let Some(link) = self.sourcing.link_mut(*number) else { return false };
             link.is_position_unread = false;
             link.is_position_lost = known.is_lost(&link.index_name);
-            let position = known.get(&link.index_name);
-            position.is_none_or(|position| {
-                link.resume_after(position.clone());
-                false
-            })
+            let Some(position) = known.get(&link.index_name) else { return true };
+            link.resume_after(position.clone());
+            false
         });
+
         let mut next = self.last_sequence;
         let mut filter = self.filter_for(&wanted);
         while !wanted.is_empty() && !next.is_zero() {
@@ -58,6 +58,7 @@ impl Stream {
             else {
                 continue;
             };
+
             let before = wanted.len();
             wanted.retain(|number| {
                 let Some(link) = self.sourcing.link_mut(*number) else { return false };

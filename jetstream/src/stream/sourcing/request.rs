@@ -19,7 +19,7 @@ pub(super) const INACTIVE_THRESHOLD: i64 = 10_000_000_000;
 const ACK_WAIT: i64 = 22 * 3_600_000_000_000;
 const API_PREFIX: &str = "$JS.API";
 
-/// Whether it is for a mirror or a source.
+/// Whether a link serves a mirror or a source.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
     Mirror,
@@ -104,6 +104,7 @@ pub(super) fn consumer_config(
     if let Some(domain) = domain {
         metadata.insert(format!("{prefix}.domain"), domain.to_owned());
     }
+
     ConsumerConfig {
         name,
         deliver_subject,

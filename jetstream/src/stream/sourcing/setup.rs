@@ -32,13 +32,15 @@ impl Stream {
             self.drop_silent(number);
             return;
         }
+
         let last = self.last_sequence.get();
         self.disconnect(number);
         let Some(link) = self.sourcing.link_mut(number) else { return };
-        link.asks(now);
+        link.record_request(now);
         if link.kind == Kind::Mirror {
             link.origin_sequence = last;
         }
+
         let is_provided = link.source.consumer.is_some();
         let level = match link.kind {
             Kind::Source => Level::Identity,
@@ -65,7 +67,8 @@ impl Stream {
         let reply = Bytes::from(self.random.inbox(&prefix));
         self.outbox.push(StreamEffect::Subscribe { id: responses, subject: reply.clone() });
         let wait = if requested.is_some() { REPLY_TIMEOUT } else { RESET_TIMEOUT };
-        let (until, interval) = (now.saturating_add(wait), REPEAT_INTERVAL);
+        let until = now.saturating_add(wait);
+        let interval = REPEAT_INTERVAL;
         link.phase = Phase::Asking { responses, reply, until, interval, requested, level };
         self.publish_request(number);
     }
@@ -75,7 +78,7 @@ impl Stream {
     /// consumer.
     pub(super) fn repeat_request(&mut self, number: usize, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
-        link.asks(now);
+        link.record_request(now);
         if let Phase::Asking { requested: Some(config), .. } = &mut link.phase {
             config.deliver_subject =
                 request::deliver_subject(link.kind, &link.source, &mut self.random);
@@ -96,6 +99,7 @@ impl Stream {
             }
             (None, None) => return,
         };
+
         let mut header = Vec::new();
         match level {
             Level::Identity => {
@@ -120,7 +124,9 @@ impl Stream {
         let mut config =
             request::consumer_config(link.kind, name, deliver_subject, stream, account, domain);
         request::set_filters(&mut config, source);
-        let (mut start_sequence, mut start_time) = (0, None);
+
+        let mut start_sequence = 0;
+        let mut start_time = None;
         match link.kind {
             // An existing mirror resumes; a configured start applies only to a new one.
             Kind::Mirror if state.messages > 0 || !state.first_seq.is_zero() => {
@@ -143,6 +149,7 @@ impl Stream {
             }
             Kind::Source => start_time = source.opt_start_time,
         }
+
         if start_sequence > 0 {
             config.deliver_policy = DeliverPolicy::ByStartSequence;
             config.opt_start_seq = start_sequence;
@@ -173,6 +180,7 @@ impl Stream {
             self.warn(format!("JetStream bad {kind} consumer create response: {text}"));
             return;
         };
+
         if let Some((config, latest)) = response.config.as_ref().zip(requested.as_ref())
             && config.is_durable()
             && config.deliver_subject != latest.deliver_subject
@@ -181,10 +189,14 @@ impl Stream {
             *interval = interval.saturating_mul(2);
             return;
         }
-        let (responses, requested, level) = (*responses, requested.take(), *level);
+
+        let responses = *responses;
+        let requested = requested.take();
+        let level = *level;
         link.phase = Phase::Idle;
         self.outbox.push(StreamEffect::Unsubscribe { id: responses });
         self.drop_silent(number);
+
         match (response.error, response.config) {
             (None, Some(config)) => {
                 if self.recognize_origin(number, &message.header, now) {
@@ -250,6 +262,7 @@ impl Stream {
             }
             return self.retry(number, now);
         }
+
         if is(ErrorKind::RequiredApiLevel) || is(ErrorKind::InvalidJson) {
             match (level, requested) {
                 (Level::Identity, Some(requested)) => {
@@ -268,8 +281,10 @@ impl Stream {
                 _ => {}
             }
         }
+
         let Some(link) = self.sourcing.link_mut(number) else { return };
-        let (kind, origin) = (link.kind, link.source.name.clone());
+        let kind = link.kind;
+        let origin = link.source.name.clone();
         let error = error.unwrap_or_else(|| {
             let kind = match kind {
                 Kind::Mirror => ErrorKind::MirrorConsumerSetupFailed,
@@ -319,12 +334,14 @@ impl Stream {
             Some(consumer) => consumer.deliver_subject.clone(),
             None => config.deliver_subject.clone(),
         };
+
         let last = self.last_sequence.get();
         if kind == Kind::Mirror
             && let Err(error) = self.start_mirror_at(start, now)
         {
             return self.fail(number, ErrorKind::MirrorConsumerSetupFailed.with(error), now);
         }
+
         let deliveries = self.sourcing.subscription();
         let subject = Bytes::from(deliver_subject);
         self.outbox.push(StreamEffect::Subscribe { id: deliveries, subject });

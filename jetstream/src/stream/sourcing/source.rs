@@ -5,7 +5,7 @@ use super::mirror::stripped;
 use crate::api::error::ErrorKind;
 use crate::headers;
 use crate::stream::Stream;
-use crate::stream::apply::Place;
+use crate::stream::apply::StorePosition;
 use crate::stream::message::{Inbound, Origin, Published};
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -18,8 +18,10 @@ impl Stream {
         if link.consumer != delivery.consumer || delivery.deliveries > 1 {
             return;
         }
-        let (origin_sequence, taken, delivered) =
-            (link.origin_sequence, link.taken, link.delivered);
+
+        let origin_sequence = link.origin_sequence;
+        let taken = link.taken;
+        let delivered = link.delivered;
         let is_next = delivery.consumer_sequence == delivered.saturating_add(1);
         if delivery.stream_sequence <= origin_sequence {
             if is_next {
@@ -38,11 +40,13 @@ impl Stream {
             link.next_sequence = origin_sequence.saturating_add(1);
             return self.retry(number, now);
         }
+
         link.delivered = delivery.consumer_sequence;
         link.origin_sequence = delivery.stream_sequence;
         link.taken = delivery.stream_sequence;
         link.taken_time = Some(delivery.timestamp);
         link.set_pending(delivery.pending);
+
         let mut header = stripped(&message.header).to_vec();
         headers::remove(&mut header, headers::STREAM_SOURCE);
         let (name, identity) = (&link.index_name, &link.identity);
@@ -57,7 +61,8 @@ impl Stream {
             payload: message.payload,
             from: Origin::Source,
         };
-        match self.store_delivered(inbound, Place::Next, now) {
+
+        match self.store_delivered(inbound, StorePosition::Next, now) {
             Published::Refused(error) => {
                 // A full stream is no error: its source waits until there is room.
                 if !error.is(ErrorKind::StreamStoreFailed) {

@@ -63,7 +63,12 @@ impl Stream {
 
     /// Stores a message that [`check`](Stream::check) let through, answers its publisher, and
     /// carries out what its header asks for.
-    pub(crate) fn apply(&mut self, proposal: &Proposal, place: Place, now: Timestamp) -> Published {
+    pub(crate) fn apply(
+        &mut self,
+        proposal: &Proposal,
+        place: StorePosition,
+        now: Timestamp,
+    ) -> Published {
         let fields = PublishHeaders::parse(&proposal.header);
         let published = self.apply_as(proposal, place, Self::atomic_member(&fields), now);
         self.settle(now);

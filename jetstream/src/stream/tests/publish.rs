@@ -459,7 +459,7 @@ fn counter_whose_value_cannot_be_read_is_broken() {
         payload: Bytes::from_static(b"?"),
         ..Proposal::default()
     };
-    bench.stream.apply(&broken, Place::Next, START);
+    bench.stream.apply(&broken, StorePosition::Next, START);
     bench.effects();
     assert_eq!(bench.code("c", &[("Nats-Incr", "1")]), 10172);
 }
@@ -509,7 +509,7 @@ fn time_to_live_needs_permission_and_sense() {
 fn applying_at_a_place_needs_the_next_sequence() {
     let mut bench = Bench::new(config(&["foo"]));
     let proposal = Proposal { subject: Bytes::from_static(b"foo"), ..Proposal::default() };
-    let at = |number| Place::At { sequence: sequence(number), timestamp: START };
+    let at = |number| StorePosition::At { sequence: sequence(number), timestamp: START };
     // A stream without any state may start anywhere.
     assert_eq!(bench.stream.apply(&proposal, at(5), START), Published::Stored(sequence(5)));
     assert_eq!(bench.stream.apply(&proposal, at(7), START), Published::OutOfSequence);
