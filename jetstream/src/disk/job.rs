@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// One operation of a job.
 #[derive(Debug)]
-enum Step {
+enum DiskStep {
     SyncFile(Arc<dyn DiskFile>, PathBuf),
     SyncNamed(SharedDisk, PathBuf),
     SyncWritten(SharedDisk, PathBuf, Option<Arc<dyn DiskFile>>, Range<u64>),
@@ -53,41 +53,42 @@ impl std::fmt::Debug for Content {
     }
 }
 
-impl Step {
+impl DiskStep {
     fn run(&self, gate: &Gate) -> Result<(), JobError> {
         let (path, done) = match self {
-            Step::SyncFile(file, path) | Step::SyncWritten(_, path, Some(file), _) => {
+            DiskStep::SyncFile(file, path) | DiskStep::SyncWritten(_, path, Some(file), _) => {
                 (path, file.sync_data())
             }
-            Step::SyncNamed(disk, path) | Step::SyncWritten(disk, path, None, _) => {
+            DiskStep::SyncNamed(disk, path) | DiskStep::SyncWritten(disk, path, None, _) => {
                 let file = gate.on(disk).open(path, OpenMode::ReadWrite);
                 (path, file.and_then(|file| file.sync_data()))
             }
-            Step::SyncDir(disk, path) | Step::SyncAdded(disk, path, _) => {
+            DiskStep::SyncDir(disk, path) | DiskStep::SyncAdded(disk, path, _) => {
                 (path, disk.sync_dir(path))
             }
-            Step::Replace(disk, path, content, durability) => {
+            DiskStep::Replace(disk, path, content, durability) => {
                 (path, gate.on(disk).write_atomic(path, content, *durability))
             }
-            Step::ReplaceIfRoom(disk, path, content) => {
+            DiskStep::ReplaceIfRoom(disk, path, content) => {
                 let written = gate.on(disk).write_atomic(path, content, Durability::Synced);
                 (path, written.or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) }))
             }
-            Step::ReplaceWith(disk, path, content, durability) => {
+            DiskStep::ReplaceWith(disk, path, content, durability) => {
                 (path, gate.on(disk).write_atomic(path, &(content.make)(), *durability))
             }
-            Step::ReplaceTogether(disk, dir, files) => {
+            DiskStep::ReplaceTogether(disk, dir, files) => {
                 (dir, replace_together(&gate.on(disk), dir, files))
             }
-            Step::Rename(disk, from, to) => (from, gate.on(disk).rename(from, to)),
-            Step::RemoveFile(disk, path) => {
+            DiskStep::Rename(disk, from, to) => (from, gate.on(disk).rename(from, to)),
+            DiskStep::RemoveFile(disk, path) => {
                 (path, remove_file_if_exists(&gate.on(disk), path).map(drop))
             }
-            Step::RemoveDir(disk, path) => {
+            DiskStep::RemoveDir(disk, path) => {
                 (path, remove_dir_if_exists(&gate.on(disk), path).map(|_| ()))
             }
-            Step::After(job) => return job.run(),
+            DiskStep::After(job) => return job.run(),
         };
+
         done.map_err(|error| JobError {
             path: path.clone(),
             kind: error.kind(),
@@ -101,11 +102,11 @@ impl Step {
     fn can_be_repeated(&self, error: &io::Error) -> bool {
         match self {
             // A descriptor error comes from the open, so the sync itself has not failed.
-            Step::SyncFile(..)
-            | Step::SyncNamed(..)
-            | Step::SyncWritten(..)
-            | Step::SyncDir(..)
-            | Step::SyncAdded(..) => lacks_descriptor(error),
+            DiskStep::SyncFile(..)
+            | DiskStep::SyncNamed(..)
+            | DiskStep::SyncWritten(..)
+            | DiskStep::SyncDir(..)
+            | DiskStep::SyncAdded(..) => lacks_descriptor(error),
             _ => is_full(error) || is_exhausted(error),
         }
     }
@@ -115,44 +116,44 @@ impl Step {
     fn journal_bytes(&self, new_dir: Option<&Path>) -> Option<(&SharedDisk, u64)> {
         let is_new = |path: &Path| new_dir.is_some_and(|dir| path.starts_with(dir));
         match self {
-            Step::SyncWritten(disk, _, _, range) => {
+            DiskStep::SyncWritten(disk, _, _, range) => {
                 Some((disk, range.end.checked_sub(range.start)?))
             }
-            Step::SyncAdded(disk, ..) => Some((disk, 0)),
-            Step::ReplaceWith(disk, _, content, _) => Some((disk, content.estimated_len)),
-            Step::ReplaceTogether(disk, _, files) => {
+            DiskStep::SyncAdded(disk, ..) => Some((disk, 0)),
+            DiskStep::ReplaceWith(disk, _, content, _) => Some((disk, content.estimated_len)),
+            DiskStep::ReplaceTogether(disk, _, files) => {
                 Some((disk, files.iter().map(|(_, content)| content.len() as u64).sum()))
             }
-            Step::SyncNamed(disk, path) if is_new(path) => Some((disk, 0)),
-            Step::SyncDir(disk, dir) if new_dir?.starts_with(dir) => Some((disk, 0)),
-            Step::Rename(disk, from, to) if is_new(to) && *from == staging_path(to) => {
+            DiskStep::SyncNamed(disk, path) if is_new(path) => Some((disk, 0)),
+            DiskStep::SyncDir(disk, dir) if new_dir?.starts_with(dir) => Some((disk, 0)),
+            DiskStep::Rename(disk, from, to) if is_new(to) && *from == staging_path(to) => {
                 Some((disk, 0))
             }
             _ => None,
         }
     }
 
-    /// Adds the records of a step that has [`Step::journal_bytes`], and the files that it has
+    /// Adds the records of a step that has [`DiskStep::journal_bytes`], and the files that it has
     /// staged.
     fn add_records(&self, commit: &mut Commit<'_>, staged: &mut Vec<PathBuf>) -> io::Result<()> {
         match self {
-            Step::SyncWritten(_, path, file, range) => {
+            DiskStep::SyncWritten(_, path, file, range) => {
                 commit.add_written(path, file.as_deref(), range.clone())?;
             }
-            Step::SyncAdded(_, _, files) => {
+            DiskStep::SyncAdded(_, _, files) => {
                 files.iter().try_for_each(|it| commit.add_new_file(it))?
             }
-            Step::ReplaceWith(_, path, content, _) => {
+            DiskStep::ReplaceWith(_, path, content, _) => {
                 commit.add_replacement(path, &(content.make)())?;
                 staged.push(path.clone());
             }
-            Step::ReplaceTogether(_, _, files) => {
+            DiskStep::ReplaceTogether(_, _, files) => {
                 for (path, content) in files {
                     commit.add_replacement(path, content)?;
                     staged.push(path.clone());
                 }
             }
-            Step::Rename(_, _, path) => {
+            DiskStep::Rename(_, _, path) => {
                 commit.add_staged(path)?;
                 staged.push(path.clone());
             }
@@ -187,10 +188,10 @@ impl JobError {
 
 #[derive(Debug)]
 enum State {
-    Waiting(Vec<Step>),
+    Waiting(Vec<DiskStep>),
     Done(Result<(), JobError>),
     /// The first of these steps failed and may be retried.
-    Stuck(Vec<Step>, JobError),
+    Stuck(Vec<DiskStep>, JobError),
 }
 
 impl Default for State {
@@ -205,14 +206,14 @@ pub struct DiskJob {
     state: Mutex<State>,
     /// Closed when the job is abandoned.
     gate: Gate,
-    /// The jobs of its [`Step::After`] steps, which are abandoned with it.
+    /// The jobs of its [`DiskStep::After`] steps, which are abandoned with it.
     earlier: Vec<Weak<DiskJob>>,
     /// See [`DiskJob::creates`].
     new_dir: Option<PathBuf>,
 }
 
 impl DiskJob {
-    fn add(&mut self, step: Step) {
+    fn add(&mut self, step: DiskStep) {
         if let State::Waiting(steps) = self.state.get_mut().unwrap_or_else(PoisonError::into_inner)
         {
             steps.push(step);
@@ -221,12 +222,12 @@ impl DiskJob {
 
     /// Adds a sync of a file; the path is for the error.
     pub fn sync_file(&mut self, file: Arc<dyn DiskFile>, path: PathBuf) {
-        self.add(Step::SyncFile(file, path));
+        self.add(DiskStep::SyncFile(file, path));
     }
 
     /// Adds a sync of a file by path, so that the file need not stay open until the job runs.
     pub fn sync_named(&mut self, disk: SharedDisk, path: PathBuf) {
-        self.add(Step::SyncNamed(disk, path));
+        self.add(DiskStep::SyncNamed(disk, path));
     }
 
     /// Adds a sync of a file that is durable except for `range`, at its end. Without `file` it is
@@ -238,12 +239,12 @@ impl DiskJob {
         file: Option<Arc<dyn DiskFile>>,
         range: Range<u64>,
     ) {
-        self.add(Step::SyncWritten(disk, path, file, range));
+        self.add(DiskStep::SyncWritten(disk, path, file, range));
     }
 
     /// Adds a sync of a directory whose only unsynced changes are the new `files`.
     pub fn sync_added(&mut self, disk: SharedDisk, dir: PathBuf, files: Vec<PathBuf>) {
-        self.add(Step::SyncAdded(disk, dir, files));
+        self.add(DiskStep::SyncAdded(disk, dir, files));
     }
 
     /// Declares that the job is the first to make anything of the new directory `dir` durable. The
@@ -254,7 +255,7 @@ impl DiskJob {
 
     /// Adds a sync of a directory.
     pub fn sync_dir(&mut self, disk: SharedDisk, path: PathBuf) {
-        self.add(Step::SyncDir(disk, path));
+        self.add(DiskStep::SyncDir(disk, path));
     }
 
     /// Adds the replacement of a small file, as [`super::Disk::write_atomic`] does it.
@@ -265,13 +266,13 @@ impl DiskJob {
         content: Vec<u8>,
         durability: Durability,
     ) {
-        self.add(Step::Replace(disk, path, content, durability));
+        self.add(DiskStep::Replace(disk, path, content, durability));
     }
 
     /// Like a synced [`DiskJob::replace`], but on a full disk the old file stays and the job goes
     /// on: its later steps may be what makes room.
     pub fn replace_if_room(&mut self, disk: SharedDisk, path: PathBuf, content: Vec<u8>) {
-        self.add(Step::ReplaceIfRoom(disk, path, content));
+        self.add(DiskStep::ReplaceIfRoom(disk, path, content));
     }
 
     /// Like [`DiskJob::replace`], for content of about `estimated_len` bytes that is made when the
@@ -285,7 +286,7 @@ impl DiskJob {
         durability: Durability,
     ) {
         let content = Content { make: Box::new(content), estimated_len };
-        self.add(Step::ReplaceWith(disk, path, content, durability));
+        self.add(DiskStep::ReplaceWith(disk, path, content, durability));
     }
 
     /// Adds the replacement of small files of one directory, as [`replace_together`] does it.
@@ -295,7 +296,7 @@ impl DiskJob {
         dir: PathBuf,
         files: Vec<(PathBuf, Vec<u8>)>,
     ) {
-        self.add(Step::ReplaceTogether(disk, dir, files));
+        self.add(DiskStep::ReplaceTogether(disk, dir, files));
     }
 
     /// Adds the syncs and renames that put files written by [`super::stage_together`] in place.
@@ -311,23 +312,23 @@ impl DiskJob {
 
     /// Adds a rename of a file or directory.
     pub fn rename(&mut self, disk: SharedDisk, from: PathBuf, to: PathBuf) {
-        self.add(Step::Rename(disk, from, to));
+        self.add(DiskStep::Rename(disk, from, to));
     }
 
     /// Adds the removal of a file, if it exists.
     pub fn remove_file(&mut self, disk: SharedDisk, path: PathBuf) {
-        self.add(Step::RemoveFile(disk, path));
+        self.add(DiskStep::RemoveFile(disk, path));
     }
 
     /// Adds the recursive removal of a directory, if it exists.
     pub fn remove_dir(&mut self, disk: SharedDisk, path: PathBuf) {
-        self.add(Step::RemoveDir(disk, path));
+        self.add(DiskStep::RemoveDir(disk, path));
     }
 
     /// Adds a step that runs `job`, unless it has already run.
     pub fn after(&mut self, job: Arc<DiskJob>) {
         self.earlier.push(Arc::downgrade(&job));
-        self.add(Step::After(job));
+        self.add(DiskStep::After(job));
     }
 
     /// Takes the removals of directories off the end of a job that has not started, and returns
@@ -337,7 +338,8 @@ impl DiskJob {
         if let State::Waiting(steps) =
             &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner)
         {
-            let last_other = steps.iter().rposition(|step| !matches!(step, Step::RemoveDir(..)));
+            let last_other =
+                steps.iter().rposition(|step| !matches!(step, DiskStep::RemoveDir(..)));
             steps.drain(last_other.map_or(0, |at| at + 1)..).for_each(|step| removals.add(step));
         }
         removals
@@ -387,6 +389,7 @@ impl DiskJob {
             &mut locked.iter_mut().map(|(job, state)| (*job, &mut **state)).collect::<Vec<_>>(),
         );
         locked.into_iter().for_each(|(job, mut state)| _ = job.run_steps(&mut state));
+        // This waits for the jobs that other threads are running.
         jobs.iter().for_each(|job| _ = job.run());
     }
 
@@ -401,28 +404,31 @@ impl DiskJob {
 
     /// The disk whose journal can do all steps but the removals of files at the end, and how many
     /// that are.
-    fn journal_steps<'a>(&self, steps: &'a [Step]) -> Option<(&'a SharedDisk, usize)> {
-        let count = steps.iter().rposition(|step| !matches!(step, Step::RemoveFile(..)))? + 1;
-        let (mut journaled, mut total) = (None, 0_u64);
+    fn journal_steps<'a>(&self, steps: &'a [DiskStep]) -> Option<(&'a SharedDisk, usize)> {
+        let count = steps.iter().rposition(|step| !matches!(step, DiskStep::RemoveFile(..)))? + 1;
+        let mut journaled = None;
+        let mut total = 0_u64;
         for step in steps.iter().take(count) {
             let (disk, bytes) = step.journal_bytes(self.new_dir.as_deref())?;
-            (journaled, total) = (disk.journal().map(|_| disk), total.saturating_add(bytes));
+            journaled = disk.journal().map(|_| disk);
+            total = total.saturating_add(bytes);
         }
         Some((journaled.filter(|_| total <= MAX_JOB_BYTES)?, count))
     }
 
     /// Syncs the directories that were created on the way to a new one. They are shared with
     /// others, so the journal does not take them.
-    fn sync_outer_dirs(&self, steps: &[Step]) -> bool {
-        let is_outer = |step: &&Step| {
+    fn sync_outer_dirs(&self, steps: &[DiskStep]) -> bool {
+        let is_outer = |step: &&DiskStep| {
             let outermost = self.new_dir.as_deref().and_then(Path::parent).and_then(Path::parent);
-            matches!(step, Step::SyncDir(_, dir) if outermost.is_some_and(|it| it.starts_with(dir)))
+            matches!(step, DiskStep::SyncDir(_, dir)
+                if outermost.is_some_and(|it| it.starts_with(dir)))
         };
         steps.iter().filter(is_outer).all(|step| step.run(&self.gate).is_ok())
     }
 
     /// Adds the records of steps. Returns the files that they have staged.
-    fn add_records(&self, steps: &[Step], commit: &mut Commit<'_>) -> io::Result<Vec<PathBuf>> {
+    fn add_records(&self, steps: &[DiskStep], commit: &mut Commit<'_>) -> io::Result<Vec<PathBuf>> {
         let mut staged = Vec::new();
         self.gate.pass(|| {
             self.new_dir.iter().try_for_each(|dir| commit.add_new_dir(dir))?;
@@ -440,6 +446,7 @@ impl DiskJob {
             State::Stuck(_, error) => return Err(error.clone()),
             State::Waiting(steps) => steps,
         };
+
         let mut result = Ok(());
         let mut done = 0;
         for step in &*steps {
@@ -453,6 +460,7 @@ impl DiskJob {
             }
             done += 1;
         }
+
         *state = match &result {
             Err(error) if error.can_be_repeated => {
                 State::Stuck(steps.split_off(done), error.clone())
@@ -468,7 +476,7 @@ impl DiskJob {
         if let State::Stuck(steps, _) = &mut *state {
             let steps = std::mem::take(steps);
             for step in &steps {
-                if let Step::After(job) = step {
+                if let DiskStep::After(job) = step {
                     job.try_again();
                 }
             }
@@ -479,7 +487,8 @@ impl DiskJob {
 
 /// Does with one commit the steps that the journal can do, and takes them off their jobs.
 fn commit_to_journal(jobs: &mut [(&DiskJob, &mut State)]) {
-    let (mut shared, mut taken): (Option<SharedDisk>, _) = (None, Vec::new());
+    let mut shared: Option<SharedDisk> = None;
+    let mut taken = Vec::new();
     for (job, state) in jobs {
         if let State::Waiting(steps) = &mut **state
             && let Some((disk, count)) = job.journal_steps(steps)
@@ -489,13 +498,16 @@ fn commit_to_journal(jobs: &mut [(&DiskJob, &mut State)]) {
             taken.push((*job, steps, count, None));
         }
     }
+
     let Some(mut commit) = shared.as_ref().and_then(|disk| disk.journal()?.begin()) else { return };
     for (job, steps, count, staged) in &mut taken {
         *staged = commit.all_or_none(|commit| job.add_records(&steps[..*count], commit));
     }
     if !commit.sync() {
+        // The jobs keep their steps, and run them one by one.
         return;
     }
+
     for (job, steps, count, staged) in taken {
         let Some(staged) = staged else { continue };
         if job.gate.pass(|| staged.iter().try_for_each(|path| commit.rename_staged(path))).is_ok() {

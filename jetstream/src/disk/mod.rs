@@ -395,17 +395,20 @@ pub(crate) fn hide_dir_in(
     let mut removal = DiskJob::default();
     let parent = dir.parent().unwrap_or(dir);
     let first = format!(".{}", label.to_string_lossy());
-    let (mut hidden, mut number) = (place.join(FileName::of(&first)), 0_u64);
+    let mut hidden = place.join(FileName::of(&first));
+    let mut number = 0_u64;
     while disk.try_exists(&hidden)? {
         number += 1;
         hidden = place.join(FileName::of(&format!("{first}.{number}")));
     }
+
     let has_place = place == parent || disk.create_dir_all(place).is_ok();
     let is_hidden = has_place && disk.discard(dir, &hidden).is_ok();
     if !is_hidden {
         // A job could remove the files of a successor with the same name.
         remove_dir_if_exists(disk.as_ref(), dir)?;
     }
+
     if is_hidden && place != parent {
         removal.sync_dir(disk.clone(), place.to_path_buf());
     }

@@ -299,6 +299,7 @@ impl State {
         if self.failing {
             return Err(io_error("simulated input/output error"));
         }
+
         let call = self.calls;
         self.calls += 1;
         work_counter::count(STEPS_OF_A_CHANGE);
@@ -505,6 +506,7 @@ impl SimDisk {
     pub fn power_loss(&self) {
         let mut state = locked(&self.state);
         let state = &mut *state;
+
         for index in 0..state.inodes.len() {
             let pending = std::mem::take(&mut state.inodes[index].pending);
             let mut content = std::mem::take(&mut state.inodes[index].durable);
@@ -530,6 +532,8 @@ impl SimDisk {
             state.inodes[index].current.clone_from(&content);
             state.inodes[index].durable = content;
         }
+
+        // Each directory keeps a prefix of its unsynced changes.
         let journal = std::mem::take(&mut state.journal);
         let mut kept_of_dir: BTreeMap<PathBuf, usize> = BTreeMap::new();
         for change in &journal {
@@ -548,6 +552,7 @@ impl SimDisk {
                 lost_dirs.push(path);
             }
         }
+
         // Entries below a directory that did not survive are unreachable.
         let dirs: Vec<PathBuf> = state
             .durable_names
@@ -560,6 +565,7 @@ impl SimDisk {
                 above.parent().is_none() || dirs.binary_search(&above.to_path_buf()).is_ok()
             })
         });
+
         state.names = state.durable_names.clone();
         state.power_losses += 1;
         state.crashed = false;
@@ -572,7 +578,9 @@ impl SimDisk {
     /// in the page cache: the next process reads them, and a later power loss can still undo them.
     pub fn kill_process(&self) {
         let mut state = locked(&self.state);
-        (state.crashed, state.failing, state.fault) = (false, false, None);
+        state.crashed = false;
+        state.failing = false;
+        state.fault = None;
         state.generation += 1;
     }
 
@@ -672,6 +680,7 @@ impl DiskFile for SimFile {
         if !self.writable {
             return Err(io::Error::from(io::ErrorKind::PermissionDenied));
         }
+
         let permit = state.change()?;
         state.counts.writes += 1;
         let offset = usize::try_from(offset).map_err(|_| io_error("offset out of range"))?;
@@ -679,6 +688,7 @@ impl DiskFile for SimFile {
             Permit::Whole => (data.len(), None),
             Permit::Part(part, error) => ((data.len() as u64 * part / 256) as usize, Some(error)),
         };
+
         if let Some(capacity) = state.capacity {
             let held = state.inodes[self.inode].room();
             let grown = (offset + count).saturating_sub(held) as u64;
@@ -688,6 +698,7 @@ impl DiskFile for SimFile {
                 error = Some(io::Error::from(io::ErrorKind::StorageFull));
             }
         }
+
         if count > 0 {
             state.bytes_written += count as u64;
             let change = Pending::Write { offset, data: data[..count].to_vec() };
@@ -767,6 +778,7 @@ impl Disk for SimDisk {
         state.outage.access(path)?;
         state.read_call()?;
         state.may_open()?;
+
         let inode = match state.names.get(path).copied() {
             Some(Node::File(inode)) => {
                 if mode == OpenMode::CreateTruncate && !state.inodes[inode].current.is_empty() {
@@ -796,6 +808,7 @@ impl Disk for SimDisk {
                 inode
             }
         };
+
         let (generation, number) = (state.generation, state.open);
         state.open += 1;
         drop(state);
@@ -823,6 +836,7 @@ impl Disk for SimDisk {
                 None => missing.push(above.to_path_buf()),
             }
         }
+
         if !missing.is_empty() {
             state.may_add_name()?;
         }
@@ -929,9 +943,11 @@ impl Disk for SimDisk {
             state.read_call()?;
             return Err(not_found());
         }
+
         state.may_open()?;
         let late = state.change_atomic()?;
         state.counts.directories += 1;
+
         // The model knows a directory only by its path. If that was removed and made again, the
         // pending removal must not take along what is synced in the new one: it becomes durable
         // first, as in a journalling file system.

@@ -48,7 +48,7 @@ struct OutOfSpace<'a> {
 pub(super) struct DroppedRequests {
     /// The queue that was full.
     pub queue: &'static str,
-    /// How many.
+    /// The number of dropped requests.
     pub count: u64,
 }
 
@@ -119,11 +119,14 @@ impl ShardContext<'_> {
                 ("restore_complete", None, Some(start), Some(bytes), None)
             }
         };
+
         let subject = format!("$JS.EVENT.ADVISORY.STREAM.{}.{stream}", kind.to_uppercase());
         if !self.out.has_interest(account, subject.as_bytes()) {
             return;
         }
-        let (end, domain) = (start.map(|_| self.now), self.settings.domain.as_deref());
+
+        let end = start.map(|_| self.now);
+        let domain = self.settings.domain.as_deref();
         let json = self
             .advisory(kind, Transfer { stream, state, start, end, bytes, client, domain, error });
         self.out.send(account, ClientId::API, Outgoing::plain(subject.as_bytes(), &json));

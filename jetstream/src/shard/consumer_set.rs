@@ -23,9 +23,9 @@ use thin_vec::ThinVec;
 pub struct ConsumerEntry {
     pub(super) id: ConsumerId,
     pub(super) consumer: Consumer,
-    /// It waits for its turn to deliver, or for a sync of its stream.
+    /// The consumer waits for its turn to deliver, or for a sync of its stream.
     pub(super) queued: bool,
-    /// API answers that wait for its state to be written.
+    /// API replies that wait for the consumer's state to be written.
     pub(super) responses: ThinVec<PendingReply>,
     /// The reply to its creation has not been sent, so it delivers nothing yet: the client may not
     /// read before it has the reply, and messages that are not acknowledged in time are
@@ -47,11 +47,11 @@ pub(crate) enum Handover {
     /// A job has created it. It delivers nothing until
     /// [`StreamEntry::host_consumer`](crate::shard::StreamEntry::host_consumer) has returned it.
     Created,
-    /// It is elected, and sleeps until a job has found its start.
+    /// The consumer is elected, and sleeps until a job has found its start.
     Elected,
-    /// It is a replica whose state is in no log and no file yet, so it must not join its group.
+    /// The replica's state is in no log and no file yet, so it must not join its group.
     Unsaved,
-    /// It leads only until its proposals are committed, and takes no further work.
+    /// The consumer leads only until its proposals are committed, and takes no further work.
     Draining,
 }
 
@@ -103,21 +103,21 @@ pub struct ConsumerSet {
     /// Boxed: a consumer is large, and a growing map has room for twice as many as there are.
     by_id: ById<ConsumerId, Box<ConsumerEntry>>,
     by_name: BTreeMap<String, ConsumerId>,
-    /// Those that serve mirrors and sources.
+    /// The consumers that serve mirrors and sources.
     direct: BTreeSet<ConsumerId>,
     filters: FilterIndex<ConsumerId>,
-    /// Those that may hold deliveries which their filters do not match any more.
+    /// The consumers that may hold deliveries which their filters do not match any more.
     refiltered: BTreeSet<ConsumerId>,
-    /// The one that last still needed a message which another one had acknowledged. It is checked
-    /// first next time, because consumers mostly follow each other.
+    /// The consumer that last still needed a message which another one had acknowledged. It is
+    /// checked first next time, because consumers mostly follow each other.
     last_needed_by: ConsumerId,
-    /// Those whose pending messages must be counted or indexed, which takes long.
+    /// The consumers whose pending messages must be counted or indexed, which takes long.
     uncounted: BTreeSet<ConsumerId>,
     /// New replicas that lead once a job has found their start.
     elected: VecDeque<ConsumerId>,
-    /// Those on other servers, for the next backups.
+    /// The consumers on other servers, for the next backups.
     remote: Vec<ConsumerBackup>,
-    /// Those that exist and could not be opened, by name. They are in no index.
+    /// The consumers that could not be opened, by name. They are in no index.
     offline: BTreeMap<String, Unusable>,
 }
 
@@ -126,9 +126,12 @@ pub(crate) struct Counts(Vec<(ConsumerId, Counted)>, Vec<(ConsumerId, Index)>);
 
 impl ConsumerSet {
     pub(crate) fn insert(&mut self, entry: ConsumerEntry) {
-        let (id, config) = (entry.id, entry.consumer.config());
+        let id = entry.id;
+        let config = entry.consumer.config();
         self.by_name.insert(entry.consumer.name().to_owned(), id);
-        self.direct.extend(config.direct.then_some(id));
+        if config.direct {
+            self.direct.insert(id);
+        }
         self.filters.insert(id, config);
         self.by_id.insert(id, Box::new(entry));
     }
@@ -172,7 +175,7 @@ impl ConsumerSet {
         &self.by_name
     }
 
-    /// In the order of their names.
+    /// The ids of all consumers, in the order of their names.
     pub fn ids(&self) -> impl Iterator<Item = ConsumerId> {
         self.by_name.values().copied()
     }
@@ -193,7 +196,7 @@ impl ConsumerSet {
         self.by_id.is_empty()
     }
 
-    /// In random order.
+    /// All consumers, in random order.
     pub(crate) fn values(&self) -> impl Iterator<Item = &ConsumerEntry> {
         self.by_id.values().map(Box::as_ref)
     }
@@ -205,13 +208,13 @@ impl ConsumerSet {
             .filter_map(|(name, id)| Some((name.as_str(), self.get(*id)?.consumer.config())))
     }
 
-    /// All except those of mirrors and sources, by name.
+    /// All consumers except those of mirrors and sources, by name.
     pub fn public(&self) -> impl Iterator<Item = &Consumer> {
         let all = self.ids().filter_map(|id| self.get(id));
         all.map(|entry| &entry.consumer).filter(|consumer| !consumer.config().direct)
     }
 
-    /// How many those are.
+    /// The number of consumers, without those of mirrors and sources.
     pub fn public_count(&self) -> usize {
         self.len().saturating_sub(self.direct.len())
     }
@@ -254,7 +257,8 @@ impl ConsumerSet {
         self.uncounted.insert(id)
     }
 
-    /// The work that counts and indexes the pending messages of those consumers, if there is any.
+    /// Takes the work that counts and indexes the pending messages of the uncounted consumers, if
+    /// there is any.
     pub(crate) fn take_counting(
         &mut self,
     ) -> Option<impl FnOnce(&mut dyn Store) -> Counts + use<>> {
@@ -264,6 +268,7 @@ impl ConsumerSet {
             counts.extend(found.consumer.wanted_count().map(|count| (id, count)));
             indexes.extend(found.consumer.take_indexing().map(|indexing| (id, indexing)));
         }
+
         (!counts.is_empty() || !indexes.is_empty()).then_some(move |store: &mut dyn Store| {
             let counted = Count::all(counts, store);
             Counts(counted, indexes.into_iter().map(|(id, index)| (id, index.run(store))).collect())
@@ -291,12 +296,12 @@ impl ConsumerSet {
         }
     }
 
-    /// Whether such a replica still waits for its start.
+    /// Whether a consumer is an elected replica that still waits for its start.
     pub(crate) fn is_elected(&self, id: ConsumerId) -> bool {
         self.get(id).is_some_and(|it| it.handover == Handover::Elected && !it.consumer.is_closed())
     }
 
-    /// The next one that does.
+    /// Takes the next elected replica that still waits for its start.
     pub(crate) fn pop_elected(&mut self) -> Option<ConsumerId> {
         loop {
             let id = self.elected.pop_front()?;
@@ -324,7 +329,7 @@ impl ConsumerSet {
         &self.remote
     }
 
-    /// Visits those whose filters match a subject.
+    /// Visits the consumers whose filters match a subject.
     pub(crate) fn matching(&mut self, subject: &[u8], mut visit: impl FnMut(&mut ConsumerEntry)) {
         self.filters.matching(subject, |id| {
             if let Some(entry) = self.by_id.get_mut(&id) {
@@ -333,7 +338,8 @@ impl ConsumerSet {
         });
     }
 
-    /// Visits the others that may hold a delivery with that subject. Returns how many it checked.
+    /// Visits the consumers that may hold a delivery with a subject which their filters no longer
+    /// match. Returns how many it checked.
     pub(crate) fn formerly_matching(
         &mut self,
         subject: &[u8],
@@ -360,7 +366,8 @@ impl ConsumerSet {
         self.filters.matching(subject, |id| {
             demand.is_taken = true;
             if needs(id) {
-                (demand.is_needed, self.last_needed_by) = (true, id);
+                demand.is_needed = true;
+                self.last_needed_by = id;
             }
         });
         demand

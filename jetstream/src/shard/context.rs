@@ -96,7 +96,8 @@ impl ShardContext<'_> {
     /// Starts a job that decodes a consumer's snapshot; [`ShardEvent::Decoded`] follows with the id
     /// that it returns.
     pub fn spawn_decode(&mut self, account: &str, encoded: Bytes) -> JobId {
-        let (id, decode) = (self.ids.next(JobId::new), move || DecodedState::of(&encoded));
+        let id = self.ids.next(JobId::new);
+        let decode = move || DecodedState::of(&encoded);
         self.jobs.spawn(JobClass::Long, account, decode, move |shard, decoded, _, _| {
             shard.for_cluster.push(ShardEvent::Decoded(id, decoded));
         });

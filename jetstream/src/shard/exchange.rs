@@ -27,7 +27,7 @@ const MAX_WAITING_BYTES: usize = 64 << 20;
 /// The position of a shard among those of its server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardId {
-    /// Its number, from 0.
+    /// The shard's number, from 0.
     pub index: usize,
     /// How many shards the server has; at least 1.
     pub count: usize,
@@ -86,7 +86,8 @@ pub(super) fn stream_of_request(subject: &[u8]) -> Option<&str> {
     if let Some((stream, _)) = reset_consumer(subject) {
         return Some(stream);
     }
-    Some(Call::parse(std::str::from_utf8(subject).ok()?)?.stream()).filter(|name| !name.is_empty())
+    let call = Call::parse(std::str::from_utf8(subject).ok()?)?;
+    Some(call.stream()).filter(|name| !name.is_empty())
 }
 
 /// Adds a shard's part to the results of a gathering, which its completion shares.
@@ -158,7 +159,7 @@ impl Exchange {
         self.waiting_bytes += bytes;
     }
 
-    /// That request is answered.
+    /// Stops counting the memory of a request that no longer waits for the other shards.
     pub(super) fn remove_waiting(&mut self, bytes: usize) {
         self.waiting_bytes -= bytes;
     }
@@ -219,12 +220,14 @@ impl Exchange {
         if let Some(call) = self.inbox.pop_front() {
             return Some(call);
         }
+
         if self.gatherings.front()?.parts == count {
             let complete = self.gatherings.pop_front()?;
             self.active -= 1;
             self.remove_waiting(complete.bytes);
             return Some(complete.completion);
         }
+
         let next = self.gatherings.get(self.active).filter(|_| self.active < MAX_ACTIVE)?;
         let (number, query) = (next.number, next.query.clone());
         self.active += 1;

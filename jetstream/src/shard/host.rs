@@ -32,7 +32,7 @@ pub enum Target {
     Publish(StreamId),
     /// Requests for messages of a stream.
     DirectGet(StreamId),
-    /// The same, with the subject of the message at the end of the request's.
+    /// Direct gets for the last message on the subject that ends the request's subject.
     DirectGetLast(StreamId),
     /// Messages and answers for a stream's source: the stream's id and the source's number.
     Source(StreamId, SubscriptionId),

@@ -18,7 +18,7 @@ macro_rules! ids {
                 $name(number)
             }
 
-            /// Its number.
+            /// The id as a number.
             pub const fn get(self) -> u64 {
                 self.0
             }
@@ -148,9 +148,9 @@ impl GlobalStreamId {
 /// The name of a stream in a server, whether it runs or not.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct StreamKey {
-    /// Its account.
+    /// The stream's account.
     pub account: String,
-    /// Its name in that account.
+    /// The stream's name in its account.
     pub name: String,
 }
 

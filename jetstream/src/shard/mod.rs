@@ -276,7 +276,7 @@ impl Shard {
         self.streams.get(id)
     }
 
-    /// The same, for changes that need no [`ShardContext`].
+    /// The entry of a stream, or of a consumer's stream, for changes that need no [`ShardContext`].
     pub fn entry_mut(&mut self, id: impl Into<AssetId>) -> Option<&mut StreamEntry> {
         self.streams.get_mut(id)
     }
@@ -301,7 +301,7 @@ impl Shard {
         self.entry(id)?.consumers.get(id)
     }
 
-    /// The same, for changes.
+    /// The entry of a consumer, for changes.
     pub fn consumer_mut(&mut self, id: ConsumerId) -> Option<&mut ConsumerEntry> {
         self.entry_mut(id)?.consumers.get_mut(id)
     }
@@ -381,6 +381,7 @@ impl Shard {
             let is_assigned = self.catalog.is_assigned(account, name);
             assert!(is_assigned, "'{account} > {name}' has no assignment");
         }
+
         self.streams.check_invariants();
         let busy = self.streams.values().filter(|entry| entry.queue.is_open()).count();
         assert_eq!(self.backlog.queue_count(), busy as u64, "streams whose messages have to wait");

@@ -29,13 +29,13 @@ const STEPS_OF_A_DETAIL: usize = 100;
 pub struct Totals {
     /// Accounts that may use JetStream.
     pub accounts: usize,
-    /// Their streams.
+    /// The number of streams.
     pub streams: usize,
-    /// Their consumers.
+    /// The number of consumers, without those of mirrors and sources.
     pub consumers: usize,
-    /// Their messages.
+    /// The number of stored messages.
     pub messages: u64,
-    /// The bytes of their messages.
+    /// The bytes of the stored messages.
     pub bytes: u64,
 }
 
@@ -44,18 +44,18 @@ pub struct Totals {
 pub struct AccountsInUse {
     /// How many have JetStream enabled.
     pub enabled: usize,
-    /// Those that have streams.
+    /// The accounts that have streams.
     pub with_streams: BTreeSet<String>,
 }
 
 /// Which account details to show.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DetailOptions {
-    /// One account alone.
+    /// Show only this account.
     pub account: Option<String>,
     /// All accounts.
     pub accounts: bool,
-    /// Their streams.
+    /// Show the accounts' streams.
     pub streams: bool,
     /// The streams' consumers.
     pub consumers: bool,
@@ -79,7 +79,7 @@ pub struct ApiDetail {
     level: u32,
     /// Requests that were answered.
     pub total: u64,
-    /// Those of them that failed.
+    /// Requests that were answered with an error.
     pub errors: u64,
 }
 
@@ -88,7 +88,7 @@ pub struct ApiDetail {
 pub struct AccountDetail {
     /// The name that is shown.
     pub name: String,
-    /// Its account name.
+    /// The account's name.
     pub id: String,
     memory: u64,
     storage: u64,
@@ -96,9 +96,9 @@ pub struct AccountDetail {
     reserved_storage: u64,
     accounts: usize,
     ha_assets: usize,
-    /// Its requests to the API.
+    /// The account's requests to the API.
     pub api: ApiDetail,
-    /// Its streams by name, if they were asked for.
+    /// The account's streams by name, if they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stream_detail: Vec<StreamDetail>,
     /// Where the next part begins, if this one is cut short.
@@ -135,18 +135,18 @@ pub struct DetailCursor {
 /// A stream.
 #[derive(Debug, Serialize)]
 pub struct StreamDetail {
-    /// Its name.
+    /// The stream's name.
     pub name: String,
     created: Timestamp,
-    /// Its peers.
+    /// The stream's leader and replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterInfo>,
-    /// Its configuration, if that was asked for.
+    /// The stream's configuration, if that was asked for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config: Option<StreamConfig>,
-    /// What it holds.
+    /// The stream's state.
     pub state: StreamState,
-    /// Its consumers, if they were asked for.
+    /// The stream's consumers, if they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub consumer_detail: Vec<ConsumerInfo>,
     /// The consumers of mirrors and sources, if they were asked for.
@@ -159,7 +159,7 @@ pub struct StreamDetail {
     /// In a cluster, the name of its RAFT group, if that was asked for.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stream_raft_group: String,
-    /// The same for the consumers that are shown.
+    /// In a cluster, the RAFT groups of the consumers that are shown, if they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub consumer_raft_groups: Vec<ConsumerRaftGroup>,
 }
@@ -281,6 +281,7 @@ impl Shard {
             // No limit shows as the largest number.
             limits.map_or(0, |limits| usage::storage_limit(limits, storage)).cast_unsigned()
         };
+
         let (total, errors) = account.api_counts();
         let mut detail = AccountDetail {
             name: name.to_owned(),
@@ -295,6 +296,7 @@ impl Shard {
             stream_detail: Vec::new(),
             rest: None,
         };
+
         if wanted.streams {
             let (page, rest) = self.page_of_details(&account.streams, wanted, from);
             let details = page.into_iter().filter_map(|(id, consumers)| {
@@ -302,7 +304,8 @@ impl Shard {
                     StreamDetail::new(it, &consumers, wanted, cx)
                 })
             });
-            (detail.stream_detail, detail.rest) = (details.collect(), rest);
+            detail.stream_detail = details.collect();
+            detail.rest = rest;
         }
         Some(detail)
     }
@@ -315,7 +318,8 @@ impl Shard {
         wanted: &DetailOptions,
         from: &DetailCursor,
     ) -> (Vec<(StreamId, Vec<ConsumerId>)>, Option<DetailCursor>) {
-        let (mut page, mut room) = (Vec::new(), MAX_SHOWN_PER_TURN);
+        let mut page = Vec::new();
+        let mut room = MAX_SHOWN_PER_TURN;
         for (name, id) in
             streams.range::<str, _>((Bound::Included(&*from.stream), Bound::Unbounded))
         {
@@ -326,6 +330,7 @@ impl Shard {
             if room == 0 {
                 return (page, Some(rest("")));
             }
+
             let first = if *name == from.stream { &*from.consumer } else { "" };
             let entry = self.entry(*id).filter(|_| wanted.consumers);
             let mut consumers = entry.into_iter().flat_map(|entry| {
@@ -358,6 +363,7 @@ impl Shard {
         if !account.is_empty() && !self.accounts.is_enabled(account) {
             return Err(vec![Unhealthy::not_found([account, "", ""])]);
         }
+
         for (name, state) in self.accounts.iter() {
             if !state.enabled || (!account.is_empty() && name != account) {
                 continue;
@@ -365,6 +371,7 @@ impl Shard {
             if !stream.is_empty() && !self.shard.holds(name, stream) {
                 continue;
             }
+
             if let Some(reason) = self.offline.unlisted(name) {
                 let text = format!("JetStream account '{name}' could not be recovered: {reason}");
                 wrong.push(Unhealthy::new(false, [name, "", ""], text));
@@ -376,12 +383,14 @@ impl Shard {
                 wrong.push(Unhealthy::not_found([name, stream, ""]));
                 continue;
             }
+
             let failed = self.offline.of_account(name).filter(|offline| offline.has_failed);
             for lost in failed.map(|offline| &offline.config.name) {
                 if stream.is_empty() || lost == stream {
                     wrong.push(not_recovered(name, lost));
                 }
             }
+
             for lost in stored.of(name) {
                 let is_wanted =
                     (stream.is_empty() || lost == stream) && self.shard.holds(name, lost);
@@ -393,6 +402,7 @@ impl Shard {
                     wrong.push(not_recovered(name, lost));
                 }
             }
+
             for (known, id) in &state.streams {
                 if !stream.is_empty() && known != stream {
                     continue;
@@ -439,6 +449,7 @@ impl StreamDetail {
         // The info of a clustered stream counts the consumers of all servers.
         let public = entry.consumers.public_count();
         let state = StreamState { consumers: public as u64, ..info.state };
+
         let (mut shown, mut direct) = (Vec::new(), Vec::new());
         work_counter::count((1 + consumers.len()) * STEPS_OF_A_DETAIL);
         for &consumer in consumers {
@@ -450,6 +461,7 @@ impl StreamDetail {
             }
             if is_direct { direct.push(info) } else { shown.push(info) }
         }
+
         StreamDetail {
             name,
             created: info.created,

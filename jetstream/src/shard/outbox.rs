@@ -34,7 +34,8 @@ pub enum ShardEvent {
     Saved(GroupId, bool),
     /// A job has ended that a change of the assignments of this account's stream waits for.
     Ready(StreamKey),
-    /// Such a job has failed, for the stream or for the consumer of that name.
+    /// A job for a change of assignments has failed, for the stream or for the consumer of that
+    /// name.
     Failed(StreamKey, Option<String>, ApiError),
     /// See [`StreamEffect::SendAfterRead`](crate::stream::StreamEffect::SendAfterRead).
     Refused(StreamId, Outbound),

@@ -68,11 +68,11 @@ pub struct Settings {
     pub default_max_consumers: i64,
     /// Messages of one stream that may wait to be taken in; 0 for any number.
     pub max_buffered_messages: u64,
-    /// Their bytes; 0 for any number.
+    /// Bytes of one stream's messages that may wait to be taken in; 0 for any number.
     pub max_buffered_bytes: u64,
     /// Requests that change something and may wait to be served; 0 for any number.
     pub request_queue_limit: u64,
-    /// The same for info and list requests.
+    /// Info and list requests that may wait to be served; 0 for any number.
     pub info_queue_limit: u64,
     /// Bounds on batches.
     pub batches: BatchLimits,

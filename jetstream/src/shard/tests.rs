@@ -481,7 +481,7 @@ fn pull_requests_to_a_push_consumer_are_refused() {
 }
 
 /// The subscriptions of a stream ended when it was sealed: publishers found no responders, where
-/// the reference tells them why.
+/// the Go server tells them why.
 #[test]
 fn publishers_to_a_sealed_stream_are_told() {
     let mut bench = Bench::new();

@@ -65,7 +65,7 @@ impl Tracer {
         self.report(stream);
     }
 
-    /// Reports on that message, if the stream has handled it.
+    /// Reports on the traced message, if the stream has handled it.
     pub(super) fn report(&mut self, stream: &mut Stream) {
         if let Some(traced) = stream.take_traced()
             && let Some(mut trace) = self.0.take()

@@ -191,6 +191,7 @@ impl Shard {
         for dropped in self.requests.take_dropped() {
             self.context(now, out).advise_dropped(dropped);
         }
+
         // Collect first, so that deadlines armed during this call wait for the next one.
         let due: Vec<_> =
             std::iter::from_fn(|| self.schedule.take_due(now)).take(MAX_DUE).collect();
@@ -304,6 +305,7 @@ impl Shard {
             self.with_stream(id, now, out, StreamEntry::catch_up);
             self.commit(now, out);
         }
+
         let mut jobs = Vec::new();
         for id in self.accounts.stream_ids() {
             self.with_stream(id, now, out, |it, cx| it.start_stop(&mut jobs, cx));
@@ -315,6 +317,7 @@ impl Shard {
                 out.log(Level::Warn, &format!("Could not stop {label}: {}", failure.error()));
             }
         }
+
         if let Some(Err(error)) = self.files.disk().journal().map(Journal::close) {
             out.log(Level::Warn, &format!("Could not close the journal: {error}"));
         }

@@ -109,7 +109,7 @@ impl<'a> Commit<'a> {
         write_new(&*self.journal.disk, &staging_path(path), content)
     }
 
-    /// The same for content that is staged already.
+    /// Adds the new content of a file that is staged already for [`Commit::rename_staged`].
     pub(crate) fn add_staged(&mut self, path: &Path) -> io::Result<()> {
         let content = self.read(&staging_path(path))?;
         self.add_whole(path, &content)

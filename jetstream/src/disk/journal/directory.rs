@@ -99,7 +99,8 @@ impl Directory {
     }
 
     pub(super) fn read(&self, segments: &Segments) -> io::Result<Contents> {
-        let (mut records, mut is_intact) = (Vec::new(), true);
+        let mut records = Vec::new();
+        let mut is_intact = true;
         for (number, path) in segments {
             is_intact &= read_segment(&self.disk.read(path)?.into(), *number, &mut records)?;
         }

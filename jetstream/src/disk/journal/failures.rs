@@ -62,7 +62,7 @@ pub(super) struct Failures {
     unreported: BTreeSet<PathBuf>,
     /// What the last checkpoint could not sync.
     unsynced: BTreeSet<PathBuf>,
-    /// The paths whose records it has kept for that reason.
+    /// The paths whose records the last checkpoint has kept, because a sync failed.
     held: Subtrees,
 }
 

@@ -41,19 +41,19 @@ pub(super) const ANCHOR_LEN: u64 = 8;
 /// What a record says about its path.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Kind {
-    /// It is a directory.
+    /// The path is a directory.
     Dir = 1,
-    /// It is a file that begins with the data.
+    /// The path is a file that begins with the data.
     Create,
     /// If the file exists, it has the data at the offset. The data begins with the anchor.
     Append,
-    /// It is a file with exactly the data.
+    /// The path is a file with exactly the data.
     Put,
     /// If the file exists, it has exactly the data.
     Replace,
     /// The records of this path and all below it are void, up to and including the epoch.
     Forget,
-    /// The same for this path alone.
+    /// The records of this path alone are void, up to and including the epoch.
     ForgetOne,
 }
 
@@ -90,14 +90,19 @@ fn take_record(body: &mut Bytes, segment: u64) -> Option<Record> {
     if body.len() < RECORD_HEADER_LEN {
         return None;
     }
-    let (kind, epoch, offset) = (body.get_u8(), body.get_u64_le(), body.get_u64_le());
+
+    let kind = body.get_u8();
+    let epoch = body.get_u64_le();
+    let offset = body.get_u64_le();
     let kind = [Dir, Create, Append, Put, Replace, Forget, ForgetOne]
         .into_iter()
         .find(|it| *it as u8 == kind)?;
-    let (path_len, data_len) = (body.get_u32_le() as usize, body.get_u32_le() as usize);
+    let path_len = body.get_u32_le() as usize;
+    let data_len = body.get_u32_le() as usize;
     if body.len() < path_len.checked_add(data_len)? {
         return None;
     }
+
     let path = PathBuf::from(OsStr::from_bytes(&body.split_to(path_len)));
     let is_inside = path.components().all(|part| matches!(part, Component::Normal(_)));
     is_inside.then(|| Record { segment, kind, epoch, offset, path, data: body.split_to(data_len) })
@@ -134,7 +139,8 @@ pub(super) fn frame(records: &[u8], offset: u64, segment: u64) -> Vec<u8> {
 /// Length and checksum of the body, if a valid header is at `offset`.
 fn header_at(content: &[u8], offset: usize, segment: u64) -> Option<(usize, u64)> {
     let mut header = content.get(offset..)?.get(..FRAME_HEADER_LEN)?;
-    let (len, checksum) = (header.get_u32_le(), header.get_u32_le());
+    let len = header.get_u32_le();
+    let checksum = header.get_u32_le();
     (len > 0 && checksum == header_checksum(len, offset as u64, segment))
         .then(|| (len as usize, header.get_u64_le()))
 }
@@ -166,9 +172,11 @@ pub(super) fn read_segment(
     records: &mut Vec<Record>,
 ) -> io::Result<bool> {
     let from = |offset: usize| content.get(offset..).unwrap_or_default();
-    let (mut offset, mut is_intact) = (0, true);
+    let mut offset = 0;
+    let mut is_intact = true;
     loop {
-        let (header, start) = (header_at(content, offset, segment), offset + FRAME_HEADER_LEN);
+        let header = header_at(content, offset, segment);
+        let start = offset + FRAME_HEADER_LEN;
         let verified = header.filter(|(len, checksum)| {
             from(start).get(..*len).is_some_and(|body| xxh64(body, segment) == *checksum)
         });
@@ -181,6 +189,7 @@ pub(super) fn read_segment(
             }
             offset = (start + len).next_multiple_of(FRAME_HEADER_LEN);
         } else if let Some((len, _)) = header {
+            // The header is valid and the body is not: a torn last frame, or damage.
             let Some(body) = from(start).get(..len) else { return Ok(is_intact) };
             offset = (start + len).next_multiple_of(FRAME_HEADER_LEN);
             let sectors = body.get(start.next_multiple_of(SECTOR_LEN) - start..);

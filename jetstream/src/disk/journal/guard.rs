@@ -69,7 +69,8 @@ impl Disk for JournaledDisk {
                 self.0.settle_if(path, |live| live.covers(path))?;
             }
         }
-        let (file, journal) = (self.0.disk.open(path, mode)?, self.0.clone());
+        let file = self.0.disk.open(path, mode)?;
+        let journal = self.0.clone();
         let id = journal.open_files().open(path);
         Ok(Box::new(GuardedFile { file, journal, id, end: u64::MAX.into() }))
     }

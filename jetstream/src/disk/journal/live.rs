@@ -17,7 +17,7 @@ struct Live {
     /// Where its recorded bytes end.
     len: u64,
     is_dir: bool,
-    /// It is the outermost directory of one creation.
+    /// The path is the outermost directory of one creation.
     is_root: bool,
     /// Another file was renamed over it.
     is_replaced: bool,
@@ -85,7 +85,8 @@ impl LivePaths {
             Some(live) => live,
             None => self.paths.entry(path.to_owned()).or_default(),
         };
-        (live.epoch, live.len) = (self.epoch, live.len.max(len));
+        live.epoch = self.epoch;
+        live.len = live.len.max(len);
         live.is_dir = kind == Kind::Dir;
         live.is_replaced |= matches!(kind, Kind::Put | Kind::Replace);
         if matches!(kind, Kind::Dir | Kind::Create | Kind::Put) {
@@ -96,7 +97,9 @@ impl LivePaths {
 
     /// Marks a directory that was just added as the outermost of its creation.
     pub(super) fn set_root(&mut self, dir: &Path) {
-        self.paths.get_mut(dir).into_iter().for_each(|live| live.is_root = true);
+        if let Some(live) = self.paths.get_mut(dir) {
+            live.is_root = true;
+        }
     }
 
     /// Whether anything at or below `path` is live.
@@ -132,7 +135,8 @@ impl LivePaths {
     /// from its records alone, so no part can be forgotten before the whole. Other creations in it,
     /// such as a stream's consumers, stand on their own.
     pub(super) fn add_creation(&self, root: &Path, unsynced: &mut Unsynced) -> Vec<PathBuf> {
-        let (mut paths, mut nested) = (Vec::new(), None);
+        let mut paths = Vec::new();
+        let mut nested = None;
         for (path, live) in below(&self.paths, root) {
             if nested.is_some_and(|nested| path.starts_with(nested)) {
                 continue;
@@ -217,7 +221,7 @@ impl LivePaths {
         self.failures.settled(path);
     }
 
-    /// The same for `path` alone.
+    /// Records that the records of `path` alone are gone, up to and including `epoch`.
     pub(super) fn forget_one(&mut self, path: &Path, epoch: u64) {
         if let Some(live) = self.paths.get_mut(path).filter(|live| live.epoch > epoch) {
             live.created.take_if(|created| *created <= epoch);

@@ -56,7 +56,7 @@ const MAX_CHECKPOINT_LAG: u64 = 2;
 /// The most files and directories that a checkpoint syncs one after the other, which leaves the
 /// disk to others. With more, it syncs the file system.
 const MAX_SINGLE_SYNCS: usize = 1_024;
-/// The same for a checkpoint that a client waits for.
+/// Replaces [`MAX_SINGLE_SYNCS`] in a checkpoint that a client waits for.
 const MAX_AWAITED_SYNCS: usize = 64;
 
 /// How soon the journal needs a [`Journal::checkpoint`].
@@ -70,15 +70,15 @@ pub(crate) enum CheckpointNeed {
 /// How a checkpoint deals with errors.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Attempt {
-    /// It expects none, and drops no record if it meets one. With more than `max_single` paths, it
+    /// Expects no error, and drops no record if there is one. With more than `max_single` paths, it
     /// syncs their file systems.
     Plain { max_single: usize },
-    /// It writes suspect files again, syncs each path on its own, and holds what still fails.
+    /// Writes suspect files again, syncs each path on its own, and holds what still fails.
     Repair,
 }
 
-/// See the module. Any thread may call it; all calls but those that say otherwise may wait for the
-/// disk.
+/// The redo log of a store directory; see the module. Any thread may call it, and a call may wait
+/// for the disk unless it says otherwise.
 #[derive(Debug)]
 pub struct Journal {
     /// The disk below the journal.
@@ -210,7 +210,7 @@ impl Journal {
         self.checkpoint_with(MAX_AWAITED_SYNCS).map(drop)
     }
 
-    /// Returns what could not be synced.
+    /// Runs a checkpoint, and returns what could not be synced.
     fn checkpoint_with(&self, max_single: usize) -> io::Result<PathErrors> {
         let _only = self.checkpointing.lock().unwrap_or_else(PoisonError::into_inner);
         let is_failing = self.live().failures.any();
@@ -418,7 +418,8 @@ impl Journal {
             return lasting.map_or(Ok(false), |(_, error)| Err(error));
         }
 
-        let (mut records, mut is_inside) = (Vec::new(), true);
+        let mut records = Vec::new();
+        let mut is_inside = true;
         let voided = paths.iter().map(|path| (Kind::Forget, *path));
         for (kind, path) in voided.chain(around.iter().map(|it| (Kind::ForgetOne, it.as_path()))) {
             match path.strip_prefix(&self.root) {
@@ -458,7 +459,8 @@ impl Journal {
             };
         }
 
-        let (Unsynced { mut files, mut dirs }, mut errors) = (unsynced, PathErrors::new());
+        let Unsynced { mut files, mut dirs } = unsynced;
+        let mut errors = PathErrors::new();
         loop {
             let (synced, path) = if let Some(file) = files.pop_first() {
                 (self.sync_file(&file), file)

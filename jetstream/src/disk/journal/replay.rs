@@ -38,7 +38,9 @@ pub(super) struct Change {
 /// Replays the records, and syncs the file systems other than that of `root` which they are for.
 pub(super) fn replay(disk: &dyn Disk, root: &Path, contents: &Contents) -> io::Result<Replayed> {
     let mut replay = Replay { disk, is_intact: contents.is_intact, has_mismatch: false };
-    let (mut restored, mut done, mut errors) = (0, Vec::new(), PathErrors::new());
+    let mut restored = 0;
+    let mut done = Vec::new();
+    let mut errors = PathErrors::new();
     for (path, changes) in fold(&contents.records) {
         let path = root.join(path);
         if path.ancestors().any(|above| errors.contains_key(above)) {
@@ -103,7 +105,8 @@ pub(super) fn retain_in_force(records: &mut Vec<Record>) {
 pub(super) fn fold(records: &[Record]) -> BTreeMap<&Path, Vec<Change>> {
     let mut folded: BTreeMap<&Path, Vec<Change>> = BTreeMap::new();
     for Record { kind, offset, path, data, .. } in records {
-        let (changes, mut kind) = (folded.entry(path).or_default(), *kind);
+        let changes = folded.entry(path).or_default();
+        let mut kind = *kind;
         if kind != Kind::Append {
             let is_created = |change: &Change| matches!(change.kind, Kind::Create | Kind::Put);
             if kind == Kind::Replace && changes.iter().any(is_created) {
@@ -149,11 +152,13 @@ impl Replay<'_> {
         } else if kind == Kind::Dir || !(exists || creates) {
             return Ok(false);
         }
+
         let is_whole = matches!(kind, Kind::Put | Kind::Replace);
         if is_whole {
             // On a full disk, its room is what the content needs.
             remove_file_if_exists(disk, &staging_path(path))?;
         }
+
         let file = disk.open(path, OpenMode::Create)?;
         let (anchor, bytes) = change.split();
         let mut found = vec![0; change.data.len() + usize::from(is_whole)];
@@ -166,6 +171,7 @@ impl Replay<'_> {
             self.has_mismatch = true;
             return Ok(false);
         };
+
         let has_other_bytes = || {
             let mut recorded = bytes.iter().chain(std::iter::repeat(&0));
             found.iter().any(|byte| recorded.next() != Some(byte) && *byte != 0)
@@ -178,6 +184,7 @@ impl Replay<'_> {
                 _ => Ok(!exists),
             };
         }
+
         if !self.is_intact && has_other_bytes() {
             return Ok(!exists);
         }

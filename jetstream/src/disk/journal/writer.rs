@@ -48,6 +48,7 @@ impl Segment {
             let from = 2 * self.file_len;
             self.file.reserve(from, with_replay - from)?;
         }
+
         self.file.write_at(&frame, self.len)?;
         self.file.sync_data()?;
         self.file_len = self.file_len.max(self.len + frame.len() as u64);
@@ -102,6 +103,7 @@ impl Writer {
         state.pending.extend_from_slice(records);
         state.len += records.len() as u64;
         let own = state.begun + 1;
+
         while state.synced < own {
             if state.is_writing {
                 state.waiting += 1;
@@ -109,15 +111,20 @@ impl Writer {
                 state.waiting -= 1;
                 continue;
             }
+
             let records = std::mem::take(&mut state.pending);
             let Some(mut segment) = state.segment.take() else { return false };
-            (state.is_writing, state.begun) = (true, own);
+            state.is_writing = true;
+            state.begun = own;
+            // Other threads add the records of the next frame during the write.
             drop(state);
             let written = segment.write(&records);
+
             state = self.lock();
             state.is_writing = false;
             if written.is_ok() {
-                (state.segment, state.synced) = (Some(segment), own);
+                state.segment = Some(segment);
+                state.synced = own;
             }
             if state.waiting > 0 {
                 self.written.notify_all();

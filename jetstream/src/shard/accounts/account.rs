@@ -19,14 +19,14 @@ use std::sync::atomic::Ordering;
 /// The properties of an account, as the driver supplies them.
 #[derive(Clone, Debug)]
 pub struct AccountSpec {
-    /// Its name.
+    /// The account's name.
     pub name: String,
-    /// Its limits; `None` if it may not use JetStream.
+    /// The account's limits; `None` if it may not use JetStream.
     pub limits: Option<Tiers>,
-    /// It is the system account.
+    /// Whether this is the system account.
     pub is_system: bool,
-    /// It imports another account's API, or has a `default_js_domain`. Unless it may use JetStream
-    /// itself, this server offers it no API.
+    /// The account imports another account's API, or has a `default_js_domain`. Unless it may use
+    /// JetStream itself, this server offers it no API.
     pub asks_elsewhere: bool,
     /// `cluster_traffic: owner`: its streams and consumers replicate in this account, not in the
     /// system account.
@@ -35,7 +35,7 @@ pub struct AccountSpec {
 
 /// An account of the server, with the streams that this shard holds.
 pub(crate) struct Account {
-    /// As the catalog has them.
+    /// The account's limits, shared with the catalog.
     pub limits: Arc<Tiers>,
     pub enabled: bool,
     pub is_system: bool,
@@ -46,7 +46,7 @@ pub(crate) struct Account {
     pub usage: Arc<AccountUsage>,
     pub context: Arc<ConsumerContext>,
     pub counters: Arc<AccountCounters>,
-    /// Its stored streams do not all run yet, so its requests are refused.
+    /// Set until all stored streams of the account run. Requests are refused meanwhile.
     recovery: Option<Box<Recovery>>,
 }
 
@@ -115,7 +115,9 @@ impl Accounts {
 
     /// Adds or updates an admitted account. Returns whether its tiers have changed.
     pub(crate) fn set(&mut self, spec: &AccountSpec, out: &mut dyn Host) -> bool {
-        let (name, settings, enabled) = (&spec.name, &self.settings, spec.limits.is_some());
+        let name = &spec.name;
+        let settings = &self.settings;
+        let enabled = spec.limits.is_some();
         let account = self.by_name.entry(name.clone()).or_insert_with(|| Account {
             usage: Arc::default(),
             limits: Arc::default(),
@@ -133,12 +135,15 @@ impl Accounts {
             counters: self.catalog.counters(name),
             recovery: None,
         });
+
         let limits =
             self.catalog.set_account(name, spec.limits.clone().unwrap_or_default(), self.shard);
         let changes_tiers = !account.limits.keys().eq(limits.keys());
         account.usage.set_limits(&limits, |tier| account.counters.tier(tier, self.shard.count));
-        (account.limits, account.enabled) = (limits, enabled);
+        account.limits = limits;
+        account.enabled = enabled;
         account.owns_cluster_traffic = spec.owns_cluster_traffic;
+
         self.is_changed = true;
         self.set_api(name, enabled || !spec.asks_elsewhere, out);
         changes_tiers
@@ -292,6 +297,7 @@ impl Accounts {
             limits: AccountLimits::ZERO,
             used: Arc::default(),
         });
+
         for Tier { name, limits, used } in state.usage.tiers().into_iter().chain(removed) {
             let mut tier = TierUsage {
                 memory: positive(used.everywhere(StorageType::Memory)),
@@ -302,6 +308,7 @@ impl Accounts {
                 consumers: 0,
                 limits,
             };
+
             for (replicas, sum) in streams.iter().flat_map(|sums| &sums.0) {
                 if name != usage::UNTIERED && usage::tier_name(*replicas) != name {
                     continue;
@@ -313,6 +320,7 @@ impl Accounts {
             }
             tiers.insert(name, tier);
         }
+
         let mut total = TierUsage {
             memory: 0,
             storage: 0,
@@ -333,6 +341,7 @@ impl Accounts {
         if let Some(flat) = tiers.remove(usage::UNTIERED) {
             total.limits = flat.limits;
         }
+
         let (api_total, api_errors) = state.api_counts();
         Some(AccountInfo {
             total,

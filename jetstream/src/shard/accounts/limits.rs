@@ -108,11 +108,13 @@ impl Shard {
             self.end_creation(StreamKey::new(name, &stream), now, out);
             return Some(closing);
         }
+
         while let Some(&stream) = self.accounts.get(name)?.streams.values().next() {
             if !self.unload_step(stream, &mut closing, now, out) || closing.is_full() {
                 return Some(closing);
             }
         }
+
         // Another shard may keep the counters alive until the account is added again.
         self.count_usage(name);
         self.offline.remove_account(name, &self.catalog);
@@ -120,7 +122,7 @@ impl Shard {
         Some(closing)
     }
 
-    /// Whether this makes a single server bring back the account's stored streams.
+    /// Whether applying `spec` makes a single server recover the account's stored streams.
     fn recovers(&self, spec: &AccountSpec) -> bool {
         let is_running = self.accounts.get(&spec.name).is_some_and(|known| known.enabled)
             || self.has_streams(&spec.name);
@@ -142,12 +144,15 @@ impl Shard {
             || self.creations.of_account(account).next().is_some()
     }
 
-    /// What opens this shard's streams of an account, if this would make it bring them back. In a
-    /// cluster the assignments decide that instead.
+    /// Returns the opener of this shard's streams of an account, if applying `spec` would recover
+    /// them. In a cluster the assignments decide that instead.
     pub fn account_opener(&self, spec: &AccountSpec) -> Option<AccountOpener> {
         let (name, limits) = (&spec.name, spec.limits.as_ref()?);
         let opens = self.recovers(spec) && self.catalog.check_promise(name, limits).is_ok();
-        opens.then(|| AccountOpener::new(&self.catalog, &self.files, name, self.shard))?
+        if !opens {
+            return None;
+        }
+        AccountOpener::new(&self.catalog, &self.files, name, self.shard)
     }
 }
 

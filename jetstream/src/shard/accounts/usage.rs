@@ -99,11 +99,11 @@ pub struct TierBytes {
 /// What an account uses on one server of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalUsage {
-    /// Its tiers; at least one.
+    /// The usage of each tier; there is at least one.
     pub tiers: Vec<TierBytes>,
     /// Replies of the API.
     pub api_total: u64,
-    /// Those that were errors.
+    /// Replies of the API that were errors.
     pub api_errors: u64,
 }
 
@@ -249,11 +249,11 @@ pub struct AccountUsage {
 /// A tier of an account.
 #[derive(Debug)]
 pub struct Tier {
-    /// Its name, [`UNTIERED`] for that of accounts without tiers.
+    /// The tier's name; [`UNTIERED`] in an account without tiers.
     pub name: String,
-    /// Its limits.
+    /// The tier's limits.
     pub limits: AccountLimits,
-    /// Its usage.
+    /// The tier's usage.
     pub used: Arc<Bytes>,
 }
 
@@ -279,8 +279,8 @@ impl AccountUsage {
         })
     }
 
-    /// Borrows that tier on the message path, where a clone would write to a reference count that
-    /// shards share.
+    /// Calls `look` with the tier for this replica count. This is for the message path, where a
+    /// clone would write to a reference count that shards share.
     pub(crate) fn with_tier<T>(
         &self,
         replicas: i64,

@@ -42,7 +42,8 @@ fn gather_names(
     exchange: &mut Exchange,
     then: impl FnOnce(&mut Shard, PendingRequest, Listed, Timestamp, &mut dyn Host) + Send + 'static,
 ) -> Served {
-    let (pending, account) = (PendingRequest::new(request), request.account.to_owned());
+    let pending = PendingRequest::new(request);
+    let account = request.account.to_owned();
     let names =
         move |shard: &mut Shard, _, _: &mut dyn Host| shard.streams_with(&account, &subject);
     exchange.gather(pending.bytes(), names, move |shard, parts, now, out| {
@@ -54,7 +55,8 @@ fn gather_names(
 }
 
 pub(super) fn info(request: &Request<'_>, exchange: &mut Exchange) -> Served {
-    let (pending, account) = (PendingRequest::new(request), request.account.to_owned());
+    let pending = PendingRequest::new(request);
+    let account = request.account.to_owned();
     let sums = move |shard: &mut Shard, _, _: &mut dyn Host| {
         let online =
             shard.accounts.get(&account).into_iter().flat_map(|it| shard.streams.of_account(it));
@@ -101,6 +103,7 @@ fn list_page(pending: PendingRequest, page: MixedPage<String>, exchange: &mut Ex
     let MixedPage { mut page, online, missing, offline } = page;
     let account = pending.account().to_owned();
     let bytes = pending.bytes() + online.iter().map(|name| name.len() + 24).sum::<usize>();
+
     let infos = move |shard: &mut Shard, now, out: &mut dyn Host| {
         let info = |name: &String| {
             let id = shard.hosted(&account, name)?;
@@ -108,6 +111,7 @@ fn list_page(pending: PendingRequest, page: MixedPage<String>, exchange: &mut Ex
         };
         online.iter().filter_map(info).collect::<Vec<_>>()
     };
+
     exchange.gather(bytes, infos, move |shard, parts, now, out| {
         let mut infos: Vec<_> = parts.into_iter().flatten().collect();
         infos.sort_by(|a, b| a.config.name.cmp(&b.config.name));
@@ -147,9 +151,11 @@ impl Shard {
             "Purge request for account {account} (streams: {count}, hasAccount: {has_account})"
         );
         out.log(Level::Info, &text);
+
         let requester = PendingRequest::new(request);
         self.exchange.add_waiting(requester.bytes());
-        let (account, origin) = (account.to_owned(), self.shard.index);
+        let account = account.to_owned();
+        let origin = self.shard.index;
         let purge = Purge { account, requester, origin, outcome: Ok(()) };
         self.exchange.send(0, |shard, now, out| shard.purge_shard(purge, now, out));
         Ok(None)
@@ -190,6 +196,7 @@ impl Shard {
             }
             return self.run_exchange(now, out);
         };
+
         self.end_creation(StreamKey::new(&purge.account, &name), now, out);
         self.delete_by_name(&purge.account.clone(), &name, now, out, |shard, deleted, _, _| {
             // Another request may have deleted it first.

@@ -68,13 +68,16 @@ impl<'a> ReplyTo<'a> {
                         ..*first
                     };
                 }
+
                 let call = Call::ConsumerCreate { stream: "" };
                 let awaited =
                     if is_new { SyncTarget::Creation(id) } else { SyncTarget::Consumer(id) };
                 (call, success(&call, info), awaited)
             }
         };
-        let ((subject, requester), account) = (request, entry.account.as_str());
+
+        let (subject, requester) = request;
+        let account = entry.account.as_str();
         let replied = CompletedRequest {
             account,
             subject,
@@ -84,6 +87,7 @@ impl<'a> ReplyTo<'a> {
             requester,
         };
         cx.record_response(&replied);
+
         // A source learns which stream of this name it reads.
         let is_sourcing = id
             .consumer()
@@ -102,11 +106,11 @@ impl<'a> ReplyTo<'a> {
 /// What the reply to a request for a stream or consumer says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Announcement {
-    /// It was created.
+    /// The asset was created.
     Created,
-    /// It already existed as requested.
+    /// The asset already existed as requested.
     Exists,
-    /// It was updated.
+    /// The asset was updated.
     Updated,
 }
 
@@ -131,7 +135,8 @@ impl RemovalReply {
         out: &mut dyn Host,
     ) {
         let Some((account, reply)) = self.to else { return };
-        let (error, body) = (removed.as_ref().err().cloned(), Success { success: removed.is_ok() });
+        let error = removed.as_ref().err().cloned();
+        let body = Success { success: removed.is_ok() };
         let json = Response { kind: self.call.response_type(), error, body }.to_json();
         let reply = ReplyTo::new(&account, &reply).respond(&self.call, json);
         replies.hold(removed.ok().flatten(), reply, out);

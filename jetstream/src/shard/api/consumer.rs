@@ -66,6 +66,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             check_identity(&entry.stream.identity(), request.header)?;
             header = entry.stream.origin_header();
         }
+
         let mut config = match entry.plan_requested_consumer(&requested, cx)? {
             ConsumerPlan::Create(config) => config,
             ConsumerPlan::Update(id, config) => {
@@ -88,6 +89,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                 );
             }
         };
+
         let mut name = config.given_name().to_owned();
         if name.is_empty() {
             name = admission::generated_name(cx.random.next());
@@ -99,11 +101,13 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         if let Some(reason @ Unusable::Unreadable(_)) = entry.consumers.offline().get(&name) {
             return Err(ErrorKind::ConsumerOfflineReason.with(reason));
         }
+
         let waits = has_files(entry.stream.config().storage, &config);
         let cost = if waits { Cost::Waits } else { Cost::Trivial };
         let cost =
             if Consumer::searches_at_start(&config) { entry.cost_of_scan(cost) } else { cost };
-        let (new, disk) = ((name.as_str(), cx.now.to_date_time()), cx.files.disk().clone());
+        let new = (name.as_str(), cx.now.to_date_time());
+        let disk = cx.files.disk().clone();
         let files = entry.consumer_files(new, config, cx);
         let builder = ConsumerBuilder::new(&entry.account, &entry.stream, new, cx);
         let builder = builder.map_err(|_| ErrorKind::NotEnabledForAccount)?;
@@ -116,6 +120,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             }
             builder.build(messages, files.open()?, None)
         };
+
         request.on_store(entry, cost, create, cx, move |entry, request, mut made, cx| {
             // Limits may have changed while a job created the files.
             if cost != Cost::Trivial
@@ -129,6 +134,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                 }
                 return Err(refusal);
             }
+
             let made = made.map_err(|error| {
                 not_created(&format!("{} > {} > {name}", entry.account, entry.name), &error, cx.out)
             })?;
@@ -156,7 +162,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             .is_some_and(|it| it.consumer.config().is_durable() && it.consumer.store().is_synced());
         entry.remove_consumer(id, cx);
         let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
-        let awaited = outlives.then(|| cx.keep_removed(&entry.account, dir));
+        let awaited = outlives.then(|| cx.sync_removal(&entry.account, dir));
         Ok(Some(request.response(Success { success: true }).once_durable(awaited)))
     }
 
@@ -167,7 +173,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         remove_dir_if_exists(cx.files.disk().as_ref(), &dir.join(FileName::of(name)))
             .map_err(|error| ErrorKind::StreamGeneral.with(error))?;
         entry.set_consumer_offline(name, None, cx);
-        let awaited = cx.keep_removed(&entry.account, dir);
+        let awaited = cx.sync_removal(&entry.account, dir);
         Ok(Some(request.response(Success { success: true }).once_durable(Some(awaited))))
     }
 
@@ -186,7 +192,11 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         let ConsumerApi { entry, request, cx } = self;
         let unpinned = entry.with_consumer(named(entry, request)?, cx, |it, turn| {
             let is_known = it.consumer.config().priority_groups.contains(&body.group);
-            is_known.then(|| it.consumer.unpin(&body.group, turn.now))
+            if !is_known {
+                return None;
+            }
+            it.consumer.unpin(&body.group, turn.now);
+            Some(())
         });
         unpinned.flatten().ok_or(ErrorKind::ConsumerInvalidPriorityGroup)?;
         Ok(Some(request.response(EmptyBody {})))
@@ -244,16 +254,19 @@ pub(super) fn reset(
     // Only the consumer's leader replies.
     let consumer = entry.consumers.get(id).map(|it| &it.consumer);
     let Some(consumer) = consumer.filter(|it| !it.is_asleep()) else { return };
+
     let sequence = sequence_of(&message.payload).ok();
     let work =
         sequence.map(|it| (consumer.count_of_reset(it), it.and(consumer.time_of_reset_check())));
-    let (is_large, cost) = (entry.is_large(), entry.cost_by_size());
+    let is_large = entry.is_large();
+    let cost = entry.cost_by_size();
     let StoreState::Free(mut store) = entry.store_state() else {
         return end_reset(entry, id, &message, None, cx);
     };
     let slow =
         work.filter(|(count, time)| count.takes_long(store.get()) || (time.is_some() && is_large));
     let Some((count, time)) = slow else { return end_reset(entry, id, &message, None, cx) };
+
     let prepare = move |store: &mut dyn Store| {
         let counted = count.of(store);
         // The reset repeats this lookup, and finds its block loaded or meets the error.
@@ -285,6 +298,7 @@ fn end_reset(
         it.consumer.with_count(counted, |it| it.reply_to_reset(turn, header, payload))
     });
     let Some((json, is_done)) = response.filter(|_| !reply.is_empty()) else { return };
+
     // A mirror does not ask for the identity, but must learn of a restore.
     let is_wanted = headers::value(header, headers::STREAM_IDENTITY).is_some()
         || entry.stream.restore_point().is_some();

@@ -40,6 +40,7 @@ impl Shard {
             self.with_stream(id, now, out, |it, cx| consumer::reset(it, id, message.clone(), cx));
             return;
         }
+
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
         let is_system = self.accounts.get(account).is_some_and(|account| account.is_system);
         let Some(call) = call_of(subject, is_system) else { return };
@@ -54,6 +55,7 @@ impl Shard {
         if !self.takes_request(account, &call, now) || is_ignored {
             return;
         }
+
         let request = Request::new(account, subject, call, message, requester);
         let admission =
             Admission { is_enabled: self.accounts.is_enabled(account), is_clustered: false };
@@ -61,6 +63,7 @@ impl Shard {
         if !(LONG_BODY + 1..=MAX_REQUEST_BYTES).contains(&message.payload.len()) || is_system {
             return self.serve(&request, request.parse(admission, is_strict), now, out);
         }
+
         let pending = PendingRequest::new(&request);
         let charge = self.backlog.charge(pending.bytes());
         let parse = move || (pending.request().parse(admission, is_strict), pending);
@@ -131,7 +134,9 @@ impl Shard {
         if let Some(reason) = self.offline.unlisted(owner) {
             return Err(ErrorKind::StreamOfflineReason.with(reason));
         }
-        let (id, offline) = (self.hosted(owner, name), self.offline.get(owner, name));
+
+        let id = self.hosted(owner, name);
+        let offline = self.offline.get(owner, name);
         match (command, offline) {
             (Command::AccountInfo, _) => account::info(request, &mut self.exchange),
             (Command::StreamNames(page), _) => {
@@ -146,8 +151,8 @@ impl Shard {
             }
             (Command::Restore(config), _) => self.restore_request(request, &config, now, out),
             (Command::UpdateStream(body), offline) if id.is_none() || body.config.name != name => {
-                let (planner, assignments) =
-                    (self.catalog.planner(owner), self.catalog.assignments());
+                let planner = self.catalog.planner(owner);
+                let assignments = self.catalog.assignments();
                 planner.validate_update(
                     Scope::Server(&assignments),
                     name,
@@ -170,7 +175,7 @@ impl Shard {
                     &request.call,
                     self.files.disk().as_ref(),
                 )?;
-                let awaited = self.context(now, out).keep_removed(owner, dir);
+                let awaited = self.context(now, out).sync_removal(owner, dir);
                 Ok(Some(request.response(Success { success: true }).once_durable(Some(awaited))))
             }
             (command, Some(offline)) => offline.serve(request, command),

@@ -61,13 +61,16 @@ impl InfoOptions {
         });
         let consumers = found.map_or(consumers as u64, |view| view.consumers);
         let alternates = found.map(|view| view.alternates.clone()).unwrap_or_default();
+
         let mut config = stream.config().clone();
         if let Some(view) = found {
-            (config.placement, config.retention) = (view.placement.clone(), view.retention);
+            config.placement = view.placement.clone();
+            config.retention = view.retention;
         }
         if self.versions {
             level::add_dynamic(&mut config.metadata);
         }
+
         let obstacle = || match found {
             Some(view) => view.stale_reads.clone(),
             None => {
@@ -94,15 +97,15 @@ impl InfoOptions {
 /// The parts of a stream's info that only the cluster knows.
 #[derive(Clone, Debug)]
 pub struct StreamView {
-    /// Its peers.
+    /// The stream's leader and replicas.
     pub cluster: ClusterInfo,
-    /// Its consumers on all servers.
+    /// The number of the stream's consumers on all servers.
     pub consumers: u64,
     /// The stream and its mirrors.
     pub alternates: Vec<Alternate>,
     /// The placement that was requested; the stream runs with the old one while it moves.
     pub placement: Option<Placement>,
-    /// The same for the retention.
+    /// The retention policy that was requested, which may not be in force yet.
     pub retention: RetentionPolicy,
     /// Why reads could be stale, if the stream asks for strong ones.
     pub stale_reads: Option<String>,

@@ -4,7 +4,7 @@
 //! one backlog ([`Shard::set_backlog`](crate::shard::Shard::set_backlog)). A stream has limits only
 //! where the operator set them, because the shard's inbox is bounded already: it pauses clients,
 //! and refuses what routes and gateways bring. Requests always have limits; here those within the
-//! limit are served, where the reference drops these too.
+//! limit are served, where the Go server drops these too.
 
 use crate::api::subjects::{Call, ConsumerCall, StreamCall};
 use crate::shard::advisory::DroppedRequests;
@@ -51,7 +51,8 @@ impl Burst {
         if !within(count, max.count) || !within(bytes, max.bytes) {
             return false;
         }
-        (self.count, self.bytes) = (count, bytes);
+        self.count = count;
+        self.bytes = bytes;
         true
     }
 }
@@ -60,7 +61,7 @@ impl Burst {
 #[derive(Debug, Default)]
 struct RequestBurst {
     all: Burst,
-    /// How many of them each account has sent.
+    /// The number of requests that each account has sent.
     by_account: BTreeMap<String, u64>,
 }
 
@@ -88,15 +89,15 @@ pub(crate) struct Requests {
     /// When the driver took the messages that it is handing in, if it needs several turns for them.
     backlog: Option<Timestamp>,
     changes: RequestBurst,
-    questions: RequestBurst,
+    infos: RequestBurst,
     dropped_changes: u64,
-    dropped_questions: u64,
+    dropped_infos: u64,
 }
 
 impl Requests {
     /// Follows a step of the wall clock.
     pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift([&mut self.changes.all.at, &mut self.questions.all.at]);
+        step.shift([&mut self.changes.all.at, &mut self.infos.all.at]);
         step.shift(self.backlog.iter_mut());
     }
 
@@ -120,11 +121,12 @@ impl Requests {
         now: Timestamp,
     ) -> bool {
         let now = self.arrival(now);
-        let (burst, max, dropped) = if is_question(call) {
-            (&mut self.questions, settings.info_queue_limit, &mut self.dropped_questions)
+        let (burst, max, dropped) = if is_info_request(call) {
+            (&mut self.infos, settings.info_queue_limit, &mut self.dropped_infos)
         } else {
             (&mut self.changes, settings.request_queue_limit, &mut self.dropped_changes)
         };
+
         let spans_shards = matches!(call, Call::AccountInfo | Call::StreamNames | Call::StreamList);
         let takes = burst.takes(account, max, now) && (can_gather || !spans_shards);
         *dropped += u64::from(!takes);
@@ -134,9 +136,9 @@ impl Requests {
     /// When dropped requests must be reported.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
         let changes = (self.dropped_changes > 0).then_some(self.changes.all.at);
-        let questions = (self.dropped_questions > 0).then_some(self.questions.all.at);
+        let infos = (self.dropped_infos > 0).then_some(self.infos.all.at);
         // One advisory reports a whole backlog.
-        changes.into_iter().chain(questions).min().filter(|_| self.backlog.is_none())
+        changes.into_iter().chain(infos).min().filter(|_| self.backlog.is_none())
     }
 
     pub(in crate::shard) fn take_dropped(
@@ -144,7 +146,7 @@ impl Requests {
     ) -> impl Iterator<Item = DroppedRequests> + use<> {
         let dropped = [
             ("JetStream API queue", std::mem::take(&mut self.dropped_changes)),
-            ("JetStream API info queue", std::mem::take(&mut self.dropped_questions)),
+            ("JetStream API info queue", std::mem::take(&mut self.dropped_infos)),
         ];
         let dropped = dropped.into_iter().filter(|(_, count)| *count > 0);
         dropped.map(|(queue, count)| DroppedRequests { queue, count })
@@ -152,7 +154,7 @@ impl Requests {
 }
 
 /// Whether a request is an info or list request.
-fn is_question(call: &Call<'_>) -> bool {
+fn is_info_request(call: &Call<'_>) -> bool {
     match call {
         Call::AccountInfo | Call::StreamNames | Call::StreamList => true,
         Call::Stream { call, .. } => {

@@ -47,7 +47,7 @@ pub struct CompletedRequest<'a> {
     pub account: &'a str,
     /// The subject of the request.
     pub subject: &'a str,
-    /// Its body.
+    /// The body of the request.
     pub request: &'a [u8],
     /// The body of the reply.
     pub response: &'a [u8],
@@ -71,13 +71,13 @@ pub(crate) struct ApiResponse {
     /// The header block; usually empty.
     pub header: Vec<u8>,
     pub json: Vec<u8>,
-    /// It counts as an error.
+    /// The reply counts as an error.
     pub is_error: bool,
-    /// It is counted and audited.
+    /// The reply is counted and audited.
     pub is_counted: bool,
-    /// It is sent after half a second.
+    /// The reply is sent after half a second.
     pub is_delayed: bool,
-    /// It is sent once this change is durable.
+    /// The reply is sent once this change is durable.
     pub awaits: Option<SyncTarget>,
 }
 
@@ -94,7 +94,7 @@ impl ApiResponse {
         }
     }
 
-    /// The answer with this header block.
+    /// Returns the reply with this header block.
     pub(crate) fn with_header(mut self, header: Vec<u8>) -> ApiResponse {
         self.header = header;
         self
@@ -129,7 +129,8 @@ impl<'a> Request<'a> {
         let is_create = matches!(self.call, Call::Stream { call: StreamCall::Info, .. })
             && headers::value(self.header, headers::RESPONSE_TYPE) == Some(b"create");
         let create = Call::Stream { stream: "", call: StreamCall::Create };
-        if is_create { create } else { self.call }.response_type()
+        let call = if is_create { create } else { self.call };
+        call.response_type()
     }
 
     /// A successful reply.
@@ -145,7 +146,7 @@ impl<'a> Request<'a> {
         ApiResponse { is_error: true, is_delayed, ..ApiResponse::new(json) }
     }
 
-    /// The reply to a valid removal that has failed. The reference does not count it as an error.
+    /// The reply to a valid removal that has failed. The Go server does not count it as an error.
     pub(crate) fn failure(&self, error: ApiError) -> ApiResponse {
         ApiResponse { is_error: false, ..self.refusal(error) }
     }
@@ -158,10 +159,10 @@ impl<'a> Request<'a> {
 
     /// Fails if the account has lost JetStream while the request waited.
     pub(crate) fn check_enabled(&self, accounts: &Accounts) -> ApiResult<()> {
-        accounts
-            .is_enabled(self.account)
-            .then_some(())
-            .ok_or_else(|| ErrorKind::NotEnabledForAccount.into())
+        if !accounts.is_enabled(self.account) {
+            return Err(ErrorKind::NotEnabledForAccount.into());
+        }
+        Ok(())
     }
 
     /// Sends, delays or holds the reply, if there is one, and counts it. `entry` is the request's
@@ -177,6 +178,7 @@ impl<'a> Request<'a> {
         };
         let Request { account, subject, message, requester, .. } = *self;
         let ApiResponse { header, json, is_error, .. } = response;
+
         let replies_in = cx.settings.replies_in(account);
         let is_delayed =
             response.is_delayed && cx.replies.delay(replies_in, &message.reply, &json, cx.now);
@@ -193,6 +195,7 @@ impl<'a> Request<'a> {
                 cx.out.send(replies_in, ClientId::API, Outgoing { header: &header, ..plain });
             }
         }
+
         if response.is_counted {
             let (request, response) = (&message.payload, &json);
             cx.record_response(&CompletedRequest {
@@ -225,6 +228,7 @@ impl<'a> Request<'a> {
             let result = work(store.get());
             return finish(entry, self, result, cx);
         }
+
         let pending = PendingRequest::new(self);
         let charge = cx.backlog.charge(pending.bytes());
         let StoreState::Free(store) = entry.store_state() else {
@@ -234,6 +238,7 @@ impl<'a> Request<'a> {
             });
             return Ok(None);
         };
+
         let (class, moment) = (cost.class(), Moment::AfterFirstRound);
         let job = store.into_job(class, moment, cx.backlog, work, |entry, result, cx| {
             pending.resume(entry, cx, move |entry, request, cx| {

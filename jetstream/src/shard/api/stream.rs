@@ -61,6 +61,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         if requested.subjects_filter.is_empty() && !requested.deleted_details {
             return Ok(Some(response(Page::default(), info)));
         }
+
         let add_details = move |store: &mut dyn Store| {
             if requested.deleted_details {
                 let consumers = info.state.consumers;
@@ -79,13 +80,16 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
             }
             response(page, info)
         };
+
         let cost = entry.cost_of_scan(Cost::Trivial);
         request.on_store(entry, cost, add_details, cx, |_, _, response, _| Ok(Some(response)))
     }
 
     pub(super) fn update(self, body: &StreamConfigRequest) -> Served {
         let StreamApi { entry, request, cx } = self;
-        let (old, consumers, now) = (entry.stream.config(), entry.consumers.configs(), cx.now);
+        let old = entry.stream.config();
+        let consumers = entry.consumers.configs();
+        let now = cx.now;
         let planner = cx.catalog.planner(request.account);
         let config = planner.assign_update(old, consumers, &body.config, body.pedantic)?;
         let update = StreamUpdate::new(&entry.stream, config, false);
@@ -100,7 +104,8 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
 
     pub(super) fn purge(self, body: &PurgeRequest) -> Served {
         let StreamApi { entry, request, cx } = self;
-        let (filter, below) = (filter_of(&body.filter), StreamSequence::new(body.sequence));
+        let filter = filter_of(&body.filter);
+        let below = StreamSequence::new(body.sequence);
         let purge = store::PurgeRequest { filter, below, keep: body.keep };
         entry.stream.check_purge(&purge)?;
         let remove = move |store: &mut dyn Store| (PurgedStore::of(store, &purge), purge);
@@ -114,7 +119,8 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
     pub(super) fn delete_message(self, body: MessageDeleteRequest) -> Served {
         let StreamApi { entry, request, cx } = self;
         entry.stream.check_delete()?;
-        let (sequence, mut random) = (StreamSequence::new(body.sequence), cx.files.secrets()());
+        let sequence = StreamSequence::new(body.sequence);
+        let mut random = cx.files.secrets()();
         let remove = move |store: &mut dyn Store| match body.no_erase {
             true => store.remove(sequence),
             false => store.erase(sequence, &mut *random),
@@ -178,7 +184,8 @@ fn get_response(
         time: found.timestamp(),
     });
     let response = ApiResponse { is_counted: false, ..request.response(MessageGet { message }) };
-    Ok(Some(response.once_durable(entry.stream.reads_await_sync().then_some(SyncTarget::Stream))))
+    let awaited = entry.stream.reads_await_sync().then_some(SyncTarget::Stream);
+    Ok(Some(response.once_durable(awaited)))
 }
 
 #[cfg(test)]

@@ -44,6 +44,7 @@ impl Shard {
         if self.open_ahead(account, &config, created, is_replica, now, out) {
             return Poll::Pending;
         }
+
         let at = created.to_timestamp();
         let new = |config| NewStream { account, config, created: at, is_replica };
         let key = StreamKey::new(account, &config.name);
@@ -53,6 +54,7 @@ impl Shard {
             let store = store.unwrap_or(Err(StoreError::Closed));
             return Poll::Ready(Ok((self.add_new_stream(new(config), store, now, out)?, true)));
         }
+
         let dir = self.files.stream_dir(account, &config.name);
         let failed = |error| ErrorKind::StreamCreate.with(error);
         let stored = match self.stored_stream(account, &config.name) {
@@ -82,6 +84,7 @@ impl Shard {
             let store = self.store_creator(&new, now)();
             return Poll::Ready(Ok((self.add_new_stream(new, store, now, out)?, true)));
         };
+
         let mut opened = self.openings.take(&key).unwrap_or_default();
         let store = opened.take_stream(account, &config);
         let store =
@@ -91,6 +94,7 @@ impl Shard {
             out.log(Level::Error, &text);
             ErrorKind::StreamCreate.with(error)
         })?;
+
         let ids = opened.take_ids(account, &config.name);
         let id = self.add_stream(new(config), (store, ids), now, out, |entry, cx| {
             if !is_replica {
@@ -141,7 +145,7 @@ impl Shard {
             // A replica may have files from the time when it was unreplicated.
             cx.files.remove_stored_consumer(&entry.account, &entry.name, &name, cx.out);
             let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
-            Some(cx.keep_removed(&entry.account, dir))
+            Some(cx.sync_removal(&entry.account, dir))
         });
         let call = crate::api::subjects::ConsumerCall::Delete;
         let call = Call::Consumer { stream: "", consumer: "", call };
@@ -172,11 +176,14 @@ impl Shard {
         if config.storage == StorageType::Memory {
             return false;
         }
-        let (owner, wanted) = (account.to_owned(), config.clone());
+
+        let owner = account.to_owned();
+        let wanted = config.clone();
         if self.files.exists(&dir) == Ok(false) {
             self.catalog.assignments().assign(account, config);
             let meta = StreamMeta { created, config: config.clone() };
-            let (config, created) = (config.clone(), created.to_timestamp());
+            let config = config.clone();
+            let created = created.to_timestamp();
             let create =
                 self.store_creator(&NewStream { account, config, created, is_replica }, now);
             self.openings.open(key, Some(meta), &mut self.jobs, move || {
@@ -184,6 +191,7 @@ impl Shard {
             });
             return true;
         }
+
         let files = self.files.while_serving();
         self.openings.open(key, None, &mut self.jobs, move || {
             let store = match files.find_stream(&owner, &dir) {
@@ -272,7 +280,8 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> io::Result<()> {
-        let (disk, parent) = (self.files.disk().clone(), to.parent().unwrap_or(to).to_owned());
+        let disk = self.files.disk().clone();
+        let parent = to.parent().unwrap_or(to).to_owned();
         disk.create_dir_all(&parent)?;
         disk.rename(&self.files.stream_dir(account, stream), to)?;
         self.close_opened(account, stream, now, out);

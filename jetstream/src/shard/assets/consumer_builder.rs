@@ -23,7 +23,7 @@ use std::sync::Arc;
 /// What opens a consumer's own store, on any thread.
 pub(crate) struct ConsumerFiles {
     pub directory: Arc<ConsumerDirectory>,
-    /// That of its stream.
+    /// The storage type of the consumer's stream.
     pub storage: StorageType,
     pub name: String,
     pub created: DateTime,
@@ -36,7 +36,7 @@ impl ConsumerFiles {
         open_consumer(&self.directory, self.storage, &self.name, self.created, self.config.clone())
     }
 
-    /// The same, and stores the configuration in place of an earlier one.
+    /// Opens or creates the store, and replaces its stored configuration.
     pub(crate) fn open_updated(&self) -> StoreResult<ConsumerStore> {
         let mut store = self.open()?;
         store.update_config(self.config.clone())?;
@@ -96,11 +96,13 @@ impl ConsumerBuilder {
             store.force_update(state, self.now)?;
         }
         let mut consumer = self.build_with(messages, store, &AlwaysInterested)?;
-        committed.map_or(Ok(()), |state| consumer.restore_committed(state))?;
+        if let Some(state) = committed {
+            consumer.restore_committed(state)?;
+        }
         Ok(consumer)
     }
 
-    /// The same with the store's own state, and for the real `interest`.
+    /// Makes a consumer with the state in its `store`, and with the real `interest`.
     pub(crate) fn build_with(
         self,
         messages: &mut dyn Store,

@@ -92,6 +92,7 @@ impl Shard {
             self.backlog.push_by_name(name, self.backlog.admit(input));
             return Ok(None);
         }
+
         let replaced = self.offline.take_for_creation(account, requested, &self.catalog);
         let running = self.hosted(account, &requested.name);
         let existing = match running.and_then(|id| self.stream(id)) {
@@ -117,6 +118,7 @@ impl Shard {
             let id = self.add_new_stream(new, create(), now, out)?;
             return self.creation_response(request, Some(id), now, out);
         }
+
         let store = Arc::new(PendingStore::new(Box::new(|| Mutex::new(Some(create())))));
         let requester = PendingRequest::new(request);
         let _charge = self.backlog.charge(requester.bytes());
@@ -130,6 +132,7 @@ impl Shard {
         };
         self.creations.0.insert(name.clone(), creation);
         self.backlog.block_name(name.clone(), Default::default());
+
         let create = move || _ = LazyLock::force(&store);
         self.jobs.spawn(JobClass::Short, account, create, |shard, (), now, out| {
             shard.end_creation(name, now, out)
@@ -153,7 +156,8 @@ impl Shard {
             self.offline.insert(&name.account, replaced, &self.catalog);
         }
 
-        let (request, id) = (requester.request(), added.as_ref().ok().copied());
+        let request = requester.request();
+        let id = added.as_ref().ok().copied();
         let served = added.and_then(|_| self.creation_response(&request, id, now, out));
         let (entry, mut cx) = self.split(id, now, out);
         request.reply(served, entry, &mut cx);
@@ -188,9 +192,11 @@ impl Shard {
             self.accounts.get(account).into_iter().flat_map(|it| self.streams.of_account(it));
         let has_durable_sibling = siblings
             .any(|entry| !entry.is_new && entry.stream.config().storage == StorageType::File);
-        let (files, catalog) = (self.files.while_serving(), self.catalog.clone());
+        let files = self.files.while_serving();
+        let catalog = self.catalog.clone();
         let (account, config, created) =
             (account.to_owned(), config.clone(), created.to_date_time());
+
         move || {
             let dir = files.stream_dir(&account, &config.name);
             let has_leftovers = config.storage == StorageType::File && {
@@ -234,6 +240,7 @@ impl Shard {
             self.catalog.assignments().unassign(account, name);
             ErrorKind::StreamCreate.with("error creating store for stream")
         })?;
+
         Ok(self.add_stream(new, (store, None), now, out, |entry, cx| {
             for name in consumers {
                 let reason = Unusable::Unreadable("it is opened at the next start".to_owned());
@@ -259,7 +266,8 @@ impl Shard {
         out: &mut dyn Host,
         start: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>),
     ) -> StreamId {
-        let (id, settings) = (self.ids.next(StreamId::new), self.files.settings());
+        let id = self.ids.next(StreamId::new);
+        let settings = self.files.settings();
         let staging: Box<dyn StagingArea> = match config.storage {
             StorageType::Memory => Box::new(MemoryStaging),
             StorageType::File => {
@@ -267,6 +275,7 @@ impl Shard {
                 Box::new(FileStaging::new(&self.files, account, &dir, now))
             }
         };
+
         let state = self.accounts.get(account);
         let usage = state.map(|state| state.usage.clone()).unwrap_or_default();
         let context = StreamContext {
@@ -284,6 +293,7 @@ impl Shard {
             is_encrypted: settings.keys.is_some(),
             seed: self.random.next(),
         };
+
         self.catalog.assignments().start(account, &config, GlobalStreamId::new(self.shard, id));
         self.accounts.set_stream(account, &config.name, Some(id));
         let mut stream = Stream::new(config, created, store, context);

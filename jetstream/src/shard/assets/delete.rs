@@ -65,6 +65,7 @@ impl Shard {
                 .with_stream(id, now, out, StreamEntry::dismiss_consumers)
                 .unwrap_or(Progress::Done(()))
         };
+
         let end = move |shard: &mut Shard, (), now, out: &mut dyn Host| {
             // In a cluster the requests that wait are dropped: the stream may go on elsewhere.
             let is_alone = shard.settings().clustered.is_none();
@@ -95,12 +96,15 @@ impl Shard {
             started
         });
         let (is_large, deleted) = started.ok_or(ErrorKind::StreamNotFound)?;
+
         let Some(mut entry) = self.take_stream(id, now, out) else { return Ok(None) };
-        let (responses, mut cx) = (std::mem::take(&mut entry.responses), self.context(now, out));
+        let responses = std::mem::take(&mut entry.responses);
+        let mut cx = self.context(now, out);
         entry.release(responses, None, &mut cx);
         if is_large {
             cx.jobs.spawn_free(&entry.account, entry.stream);
         }
+
         match deleted {
             Ok(removal) => Ok(removal.map(|disk| cx.start_removal(&entry.account, disk))),
             Err(StoreError::Closed) => Ok(None),
@@ -150,6 +154,7 @@ impl Shard {
             }
             Progress::More
         };
+
         let close = move |shard: &mut Shard, closing: Closing, now, _: &mut dyn Host| {
             let parallel_for = shard.files.parallel_for().clone();
             shard.openings.close(key, &mut shard.jobs, move || closing.run(&parallel_for, now));

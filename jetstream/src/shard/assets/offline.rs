@@ -32,11 +32,12 @@ pub(crate) struct OfflineStream {
     /// Why it is offline.
     pub reason: String,
     pub dir: PathBuf,
-    /// Its consumers, each with its own offline reason, if it has one.
+    /// The stream's consumers, each with its own offline reason, if it has one.
     pub consumers: BTreeMap<String, Option<String>>,
-    /// Its files could not be read, so its consumers are unknown and the server is not healthy.
+    /// The stream's files could not be read, so its consumers are unknown and the server is not
+    /// healthy.
     pub has_failed: bool,
-    /// Its metadata is damaged or missing. Creating it again finds its messages.
+    /// The stream's metadata is damaged or missing. Creating the stream again finds its messages.
     pub lacks_metadata: bool,
 }
 
@@ -105,6 +106,7 @@ impl OfflineStream {
             .consumers
             .iter()
             .filter_map(|(name, why)| Some((name.clone(), Err::<(), _>(why.clone()?))));
+
         match command {
             Command::PurgeStream(_) => failure(ErrorKind::StreamGeneral),
             Command::DeleteMessage(_) => failure(ErrorKind::StreamMsgDeleteFailed),
@@ -168,13 +170,13 @@ impl OfflineStreams {
         self.streams.keys()
     }
 
-    /// By name.
+    /// The offline streams of an account, in the order of their names.
     pub(crate) fn of_account(&self, account: &str) -> impl Iterator<Item = &OfflineStream> {
         let later = self.streams.range(StreamKey::new(account, "")..);
         later.map_while(move |(key, stream)| (key.account == account).then_some(stream))
     }
 
-    /// The caller unassigns the stream, once its directory is hidden.
+    /// Removes an offline stream. The caller unassigns it, once its directory is hidden.
     pub(crate) fn remove(&mut self, account: &str, name: &str) -> Option<OfflineStream> {
         self.streams.remove(&StreamKey::new(account, name))
     }

@@ -29,7 +29,7 @@ pub struct SavedTail {
 }
 
 impl SavedTail {
-    /// Touches no file.
+    /// Locates the saved tail of a stream, without touching a file.
     pub fn of(files: &Files, account: &str, stream: &str, now: Timestamp) -> SavedTail {
         let dir = files.stream_dir(account, stream);
         let staging = FileStaging::new(files, account, &dir, now);

@@ -55,9 +55,11 @@ impl FileStaging {
 
 impl StagingArea for FileStaging {
     fn open(&mut self, hash: &str) -> StoreResult<Box<dyn Store>> {
-        let (name, storage) = (hash.to_owned(), StorageType::File);
+        let name = hash.to_owned();
+        let storage = StorageType::File;
         let config = StreamConfig { name, storage, ..StreamConfig::default() };
-        let (disk, random) = (self.files.disk().clone(), self.files.secrets()());
+        let disk = self.files.disk().clone();
+        let random = self.files.secrets()();
         let mut options = FileStoreOptions::new(disk, self.dir.join(hash), DateTime::ZERO, random);
         options.block_size = MAX_BLOCK_SIZE;
         options.encryption = self.files.settings().encryption(&self.account);

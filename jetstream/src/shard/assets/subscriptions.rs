@@ -75,7 +75,8 @@ impl Subscriptions {
     /// Applies a bounded number of the changes of subjects.
     pub(crate) fn apply_changes(&mut self, cx: &mut ShardContext<'_>) {
         let Some(changes) = &mut self.changes else { return };
-        let (owner, target) = (&self.stream.account, Target::Publish(self.id));
+        let owner = &self.stream.account;
+        let target = Target::Publish(self.id);
         let key = GlobalStreamId::new(cx.shard, self.id);
         for _ in 0..MAX_SUBSCRIBED_PER_TURN {
             work_counter::count(STEPS_OF_A_SUBSCRIPTION);
@@ -96,13 +97,15 @@ impl Subscriptions {
     /// Subscribes to direct gets as the configuration says. A replica serves them only while it is
     /// current.
     pub(crate) fn update_direct(&mut self, stream: &Stream, out: &mut dyn Host) {
-        let (config, status) = (stream.config(), stream.replica_status());
+        let config = stream.config();
+        let status = stream.replica_status();
         let serves = status.is_current && (stream.leads() || !status.is_new);
         let own = config.allow_direct.then_some(self.stream.name.as_str());
         // The leader of a mirror waits until it has caught up with the origin.
         let origin = origin_of(config).filter(|_| !stream.leads());
         let names = own.into_iter().chain(origin).filter(|_| serves);
         let wanted: Vec<_> = names.flat_map(|name| direct_subjects(name, self.id)).collect();
+
         for (subject, target) in self.direct.extract_if(.., |present| !wanted.contains(present)) {
             out.unsubscribe(&self.stream.account, &subject, target);
         }
@@ -212,11 +215,13 @@ impl Subscriptions {
 
     /// The steps that remove the subjects of a deleted stream from the catalog's index.
     pub(crate) fn forget_subjects(&self) -> NextStep {
-        let (id, account) = (self.id, self.stream.account.clone());
+        let id = self.id;
+        let account = self.stream.account.clone();
         let subjects = self.subjects.clone();
         let mut left = subjects.len();
         Box::new(move |shard, _, _| {
-            let (end, key) = (left, GlobalStreamId::new(shard.shard, id));
+            let end = left;
+            let key = GlobalStreamId::new(shard.shard, id);
             left = left.saturating_sub(MAX_SUBSCRIBED_PER_TURN);
             let gone = subjects.get(left..end).unwrap_or_default();
             work_counter::count(gone.len());
@@ -238,8 +243,8 @@ impl SubjectChanges {
         if Arc::ptr_eq(before, after) {
             return;
         }
-        let (had, has): (HashSet<&String>, HashSet<&String>) =
-            (before.iter().collect(), after.iter().filter(|_| !before.is_empty()).collect());
+        let had: HashSet<&String> = before.iter().collect();
+        let has: HashSet<&String> = after.iter().filter(|_| !before.is_empty()).collect();
         // Drop the newest first, so that each is found at once.
         self.dropped.extend(before.iter().rev().filter(|s| !has.contains(s)).cloned());
         self.added.extend(after.iter().filter(|s| !had.contains(s)).cloned());

@@ -28,7 +28,7 @@ impl StreamUpdate {
         StreamUpdate { config, limits, follows_log, expires_first }
     }
 
-    /// Stores it, on any thread.
+    /// Gives the configuration to `store`, on any thread.
     pub(crate) fn store(self, store: &mut dyn Store, now: Timestamp) -> Updated {
         let mut update = || {
             if self.expires_first {

@@ -59,7 +59,7 @@ pub(super) struct Plan {
     pub files: Files,
     pub account: String,
     pub config: StreamConfig,
-    /// Its directory until it is complete.
+    /// The directory in which the stream is built.
     pub dir: PathBuf,
     pub consumer_limits: ConsumerLimits,
 }
@@ -306,6 +306,7 @@ impl StreamBuilder {
         if !level::supports(&config.metadata) {
             return Err(ErrorKind::RequiredApiLevel.into());
         }
+
         let (stream, limits) = (&plan.config, &plan.consumer_limits);
         name.clone_into(&mut config.name);
         let level = config.required_api_level();
@@ -332,6 +333,7 @@ impl StreamBuilder {
                 "message sequence {sequence} exceeds maximum payload size"
             )));
         }
+
         let ttl = match plan.config.allow_msg_ttl.then(|| MessageTtl::of_header(header)) {
             Some(Ok(ttl)) => ttl,
             Some(Err(error)) if self.checks_ttls => {
@@ -357,7 +359,8 @@ impl StreamBuilder {
         timestamp: Timestamp,
         now: Timestamp,
     ) -> StoreResult<()> {
-        let (store, check) = (self.filled.store(), DiscardNewCheck::Skip);
+        let store = self.filled.store();
+        let check = DiscardNewCheck::Skip;
         let stored = store.store_raw_message(message, self.next, timestamp, check, now)?;
         self.filled.drop_effects();
         self.stored_bytes += stored.bytes;
@@ -411,6 +414,7 @@ impl StreamBuilder {
             }
             Filled::Memory(store) => Some(*store),
         };
+
         let StreamBuilder { created, is_updated, consumers, consumers_in_memory, .. } = self;
         let warnings = removals.map_or_else(Vec::new, |it| it.warnings);
         let contents = Contents {

@@ -48,7 +48,7 @@ const MAX_RESTORES: usize = 64;
 /// for a few together.
 const MAX_WAITING: usize = 32 << 20;
 /// The placeholder for a chunk that is discarded after a failure.
-const PASSED_OVER: &[u8] = b"-";
+const DISCARDED_CHUNK: &[u8] = b"-";
 
 /// The restores of a shard.
 ///
@@ -133,9 +133,13 @@ impl Restoring {
             self.chunks.push_back((Bytes::new(), Bytes::new()));
             return self.fail(failed(text), cx);
         }
-        let is_passed_over = self.failed.is_some() && !message.payload.is_empty();
-        let chunk =
-            if is_passed_over { Bytes::from_static(PASSED_OVER) } else { message.payload.clone() };
+
+        let is_discarded = self.failed.is_some() && !message.payload.is_empty();
+        let chunk = if is_discarded {
+            Bytes::from_static(DISCARDED_CHUNK)
+        } else {
+            message.payload.clone()
+        };
         self.waiting_bytes += chunk.len();
         self.chunks.push_back((message.reply.clone(), chunk));
         if self.waiting_bytes > MAX_WAITING && self.failed.is_none() {
@@ -149,7 +153,7 @@ impl Restoring {
     fn fail(&mut self, error: ApiError, cx: &mut ShardContext<'_>) {
         self.failed.get_or_insert(error);
         for (_, chunk) in self.chunks.iter_mut().filter(|(_, chunk)| !chunk.is_empty()) {
-            *chunk = Bytes::from_static(PASSED_OVER);
+            *chunk = Bytes::from_static(DISCARDED_CHUNK);
         }
         self.waiting_bytes = self.chunks.iter().map(|(_, chunk)| chunk.len()).sum();
         if !self.has_job {
@@ -175,20 +179,25 @@ impl Restoring {
             }
             return;
         }
+
         let Some((_, chunk)) = self.chunks.front().cloned() else { return };
         let Some(mut unpacker) = self.unpacker.take() else { return };
         let now = cx.now;
         self.spawn(cx, move || {
             if chunk.is_empty() {
-                return Step::Complete(unpacker.finish(now).map(Box::new));
+                return RestoreProgress::Complete(unpacker.finish(now).map(Box::new));
             }
             unpacker.feed(&chunk);
             let more = unpacker.unpack(now);
-            Step::Unpacked(Box::new(unpacker), more)
+            RestoreProgress::Unpacked(Box::new(unpacker), more)
         });
     }
 
-    fn spawn(&mut self, cx: &mut ShardContext<'_>, work: impl FnOnce() -> Step + Send + 'static) {
+    fn spawn(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        work: impl FnOnce() -> RestoreProgress + Send + 'static,
+    ) {
         self.has_job = true;
         let id = self.id;
         cx.jobs.spawn(JobClass::Long, &self.account, work, move |shard, step, now, out| {
@@ -197,23 +206,31 @@ impl Restoring {
     }
 
     /// Handles the result of a job. Returns it if the next step needs the shard.
-    fn end_job(&mut self, step: Step, cx: &mut ShardContext<'_>) -> Option<Step> {
+    fn end_job(
+        &mut self,
+        step: RestoreProgress,
+        cx: &mut ShardContext<'_>,
+    ) -> Option<RestoreProgress> {
         let now = cx.now;
-        (self.has_job, self.deadline) = (false, now.saturating_add(CHUNK_WAIT));
+        self.has_job = false;
+        self.deadline = now.saturating_add(CHUNK_WAIT);
         if let Some(error) = self.failed.clone() {
             match step {
-                Step::Placed(Ok((placed, _))) => cx.discard_store(&self.account, placed.store),
+                RestoreProgress::Placed(Ok((placed, _))) => {
+                    cx.discard_store(&self.account, placed.store)
+                }
                 other => cx.jobs.spawn_free(&self.account, other),
             }
             self.fail(error, cx);
             return None;
         }
+
         match step {
-            Step::Unpacked(mut unpacker, Ok(true)) => self.spawn(cx, move || {
+            RestoreProgress::Unpacked(mut unpacker, Ok(true)) => self.spawn(cx, move || {
                 let more = unpacker.unpack(now);
-                Step::Unpacked(unpacker, more)
+                RestoreProgress::Unpacked(unpacker, more)
             }),
-            Step::Unpacked(unpacker, Ok(false)) => {
+            RestoreProgress::Unpacked(unpacker, Ok(false)) => {
                 self.unpacker = Some(*unpacker);
                 if let Some((reply, chunk)) = self.chunks.pop_front() {
                     self.waiting_bytes -= chunk.len();
@@ -221,11 +238,11 @@ impl Restoring {
                 }
                 self.resume(cx);
             }
-            Step::Unpacked(unpacker, Err(error)) => {
+            RestoreProgress::Unpacked(unpacker, Err(error)) => {
                 self.unpacker = Some(*unpacker);
                 self.fail(error, cx);
             }
-            Step::Complete(_) | Step::Placed(_) => return Some(step),
+            RestoreProgress::Complete(_) | RestoreProgress::Placed(_) => return Some(step),
         }
         None
     }
@@ -253,10 +270,12 @@ impl Restoring {
         let Restoring { account, config, received_bytes, client, started, .. } = &*self;
         let event = TransferEvent::RestoreComplete(*started, *received_bytes);
         cx.advise_transfer(account, &config.name, event, client);
+
         let call = Call::Stream { stream: &config.name, call: StreamCall::Create };
         let kind = call.response_type();
         let size = friendly_bytes(i64::try_from(*received_bytes).unwrap_or(i64::MAX));
-        let (label, took) = (self.label(), crate::shard::elapsed(*started, cx.now));
+        let label = self.label();
+        let took = crate::shard::elapsed(*started, cx.now);
         let is_held = info.is_ok() && self.created.is_some();
         let json = match info {
             Ok(body) => {
@@ -271,6 +290,7 @@ impl Restoring {
                 Response { kind, error: Some(error), body: EmptyBody {} }.to_json()
             }
         };
+
         if is_held {
             self.held_reply = Some((Bytes::copy_from_slice(reply), json));
         } else if !reply.is_empty() {
@@ -296,12 +316,12 @@ impl Restoring {
 }
 
 /// The result of a restore job.
-enum Step {
+enum RestoreProgress {
     /// A part was unpacked; `true` if more received data remains.
     Unpacked(Box<Unpacker>, Result<bool, ApiError>),
     /// The whole archive was unpacked.
     Complete(Result<Box<Complete>, ApiError>),
-    /// It is in its place, and open.
+    /// The stream is in its final directory, and open.
     Placed(Result<(Box<Placed>, Option<Box<RecentIds>>), ApiError>),
 }
 
@@ -352,12 +372,14 @@ impl Shard {
             TransferEvent::RestoreCreate,
             &client,
         );
+
         let id = self.next_id(RestoreId::new);
         let unique = self.random.id();
         let dir = self.settings().paths().snapshots(account).join(format!("snap-{unique}"));
         let is_taken = self.restores.of(account).any(|other| other.free_memory == FREE_MEMORY);
         let free_memory = if is_taken { FREE_MEMORY_OF_OTHERS } else { FREE_MEMORY };
         let unpacker = Some(self.context(now, out).unpacker(account, &config, &dir, free_memory));
+
         let deliver_subject = format!("$JS.SNAPSHOT.RESTORE.{name}.{unique}");
         out.subscribe(account, ClientId::API, &deliver_subject, None, Target::Restore(id));
         let deadline = now.saturating_add(CHUNK_WAIT);
@@ -413,12 +435,22 @@ impl Shard {
         Some(result)
     }
 
-    fn end_restore_job(&mut self, id: RestoreId, step: Step, now: Timestamp, out: &mut dyn Host) {
+    fn end_restore_job(
+        &mut self,
+        id: RestoreId,
+        step: RestoreProgress,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
         let outcome = match self.with_restore(id, now, out, |it, cx| it.end_job(step, cx)).flatten()
         {
-            Some(Step::Complete(it)) => it.and_then(|it| self.place_restored(id, it, now, out)),
-            Some(Step::Placed(it)) => it.and_then(|(it, ids)| self.take_in(id, *it, ids, now, out)),
-            Some(Step::Unpacked(..)) | None => Ok(()),
+            Some(RestoreProgress::Complete(it)) => {
+                it.and_then(|it| self.place_restored(id, it, now, out))
+            }
+            Some(RestoreProgress::Placed(it)) => {
+                it.and_then(|(it, ids)| self.add_restored_stream(id, *it, ids, now, out))
+            }
+            Some(RestoreProgress::Unpacked(..)) | None => Ok(()),
         };
         if let Err(error) = outcome {
             self.with_restore(id, now, out, |it, cx| it.fail(error, cx));
@@ -442,15 +474,18 @@ impl Shard {
             &restoring.account,
             &restoring.config,
         )?;
-        let (created, checked) = (restoring.created, config.clone());
+
+        let created = restoring.created;
+        let checked = config.clone();
         let task = move || {
-            Step::Placed(complete.place(&config, created, now).map(|mut placed| {
+            RestoreProgress::Placed(complete.place(&config, created, now).map(|mut placed| {
                 let ids = RecentIds::of(&mut *placed.store, now);
                 (Box::new(placed), ids)
             }))
         };
         self.with_restore(id, now, out, |restoring, cx| {
-            (restoring.is_placed, restoring.config) = (true, checked);
+            restoring.is_placed = true;
+            restoring.config = checked;
             restoring.spawn(cx, task);
         });
         Ok(())
@@ -476,7 +511,7 @@ impl Shard {
     }
 
     /// Adds a placed stream to the engine, then its consumers in steps, and ends the restore.
-    fn take_in(
+    fn add_restored_stream(
         &mut self,
         restore: RestoreId,
         placed: Placed,
@@ -501,8 +536,10 @@ impl Shard {
         for warning in warnings {
             out.log(Level::Warn, &format!("Backup of stream {}: {warning}", restoring.label()));
         }
+
         let created = restoring.created.unwrap_or(created).to_timestamp();
-        let (account, config) = (restoring.account.clone(), restoring.config.clone());
+        let account = restoring.account.clone();
+        let config = restoring.config.clone();
         let account = account.as_str();
         // Other streams may have been created meanwhile.
         let assigned = {
@@ -514,6 +551,8 @@ impl Shard {
             self.context(now, out).discard_store(account, store);
             return Err(error);
         }
+
+        // From here on, the stream counts its own bytes.
         drop(claim);
         let new = NewStream { account, config: config.clone(), created, is_replica: false };
         let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {
@@ -521,6 +560,7 @@ impl Shard {
             entry.stream.advise(Action::Create, now);
             entry.suspend(cx);
         });
+
         let mut opened = Opened::consumers(account, &config, consumers_in_memory);
         let mut consumers = consumers.into_iter();
         let part = move |shard: &mut Shard, now, out: &mut dyn Host| {
@@ -539,6 +579,7 @@ impl Shard {
                 recovered.map_err(|error| failed(format!("error restoring consumer: {error}"))),
             )
         };
+
         let end = move |shard: &mut Shard, recovered: ApiResult<()>, now, out: &mut dyn Host| {
             let is_updated = recovered.is_ok() && is_updated;
             if let Some(entry) = shard.streams.get_mut(id).filter(|_| is_updated) {
@@ -571,6 +612,7 @@ impl Shard {
             self.with_restore(restore, now, out, |it, cx| it.end(&reply, Ok(info), cx));
             return;
         }
+
         // Report only the first error.
         let fail = move |shard: &mut Shard, _, now, out: &mut dyn Host| {
             let error = outcome.err().unwrap_or_default();

@@ -99,14 +99,14 @@ struct Taken {
 
 /// What a snapshot waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
-    /// Its first turn, in which it is announced.
+enum SnapshotPhase {
+    /// The snapshot's first turn, in which it is announced.
     Start,
     /// The receiver's subscription, or the end of the wait for it.
     Interest,
-    /// Slots.
+    /// A free slot for the next chunk.
     Sending,
-    /// Nothing.
+    /// The snapshot has ended, and waits for nothing.
     Ended,
 }
 
@@ -189,7 +189,7 @@ pub(crate) struct Snapshot {
     free_slots: usize,
     /// Chunks sent with a reply subject.
     chunks: u64,
-    phase: Phase,
+    phase: SnapshotPhase,
     /// When waiting ends.
     deadline: Option<Timestamp>,
     queued: bool,
@@ -202,9 +202,9 @@ impl Snapshot {
     pub(crate) fn step(&mut self, cx: &mut ShardContext<'_>) {
         self.queued = false;
         match self.phase {
-            Phase::Start => self.announce(cx),
-            Phase::Interest | Phase::Ended => {}
-            Phase::Sending => self.read_chunks(cx),
+            SnapshotPhase::Start => self.announce(cx),
+            SnapshotPhase::Interest | SnapshotPhase::Ended => {}
+            SnapshotPhase::Sending => self.read_chunks(cx),
         }
     }
 
@@ -218,13 +218,13 @@ impl Snapshot {
         if cx.out.watch(&self.account, Some(to), Watcher::Snapshot(self.id)) {
             self.start_sending(cx);
         } else {
-            self.phase = Phase::Interest;
+            self.phase = SnapshotPhase::Interest;
             self.wait(INTEREST_WAIT, cx);
         }
     }
 
     fn start_sending(&mut self, cx: &mut ShardContext<'_>) {
-        self.phase = Phase::Sending;
+        self.phase = SnapshotPhase::Sending;
         self.wait(ACK_WAIT, cx);
         self.queue(cx);
     }
@@ -235,7 +235,7 @@ impl Snapshot {
     }
 
     fn queue(&mut self, cx: &mut ShardContext<'_>) {
-        if self.phase == Phase::Sending
+        if self.phase == SnapshotPhase::Sending
             && self.free_slots > 0
             && !self.queued
             && self.archive.is_some()
@@ -248,7 +248,8 @@ impl Snapshot {
     /// Queues a job that reads chunks for the free slots.
     fn read_chunks(&mut self, cx: &mut ShardContext<'_>) {
         let Some(mut archive) = self.archive.take() else { return };
-        let (id, bytes) = (self.id, self.chunk_bytes);
+        let id = self.id;
+        let bytes = self.chunk_bytes;
         let wanted = self.free_slots.min((TURN_BYTES / bytes).max(1));
         let read = move || (read_archive(&mut archive, wanted, bytes), archive);
         cx.jobs.spawn(JobClass::ArchiveRead, "", read, move |shard, (chunks, rest), now, out| {
@@ -278,6 +279,7 @@ impl Snapshot {
             let reply = format!("{}.{}.{}", self.ack_prefix, chunk.len(), self.chunks);
             cx.out.send(&self.account, from, Outgoing { reply: reply.as_bytes(), ..message });
         }
+
         if let Some(error) = error {
             return self.end(End::Failed(&error.to_string()), cx);
         }
@@ -297,8 +299,8 @@ impl Snapshot {
     /// Handles a change of interest in the deliver subject.
     pub(crate) fn interest_changed(&mut self, active: bool, cx: &mut ShardContext<'_>) {
         match self.phase {
-            Phase::Interest if active => self.start_sending(cx),
-            Phase::Sending if !active => {
+            SnapshotPhase::Interest if active => self.start_sending(cx),
+            SnapshotPhase::Sending if !active => {
                 let subject = self.deliver_subject.as_bytes();
                 if !cx.out.has_interest(&self.account, subject) {
                     self.end(End::NoInterest, cx);
@@ -314,34 +316,37 @@ impl Snapshot {
             return cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
         }
         match self.phase {
-            Phase::Start | Phase::Ended => {}
-            Phase::Interest => self.start_sending(cx),
-            Phase::Sending if self.free_slots == 0 => {
+            SnapshotPhase::Start | SnapshotPhase::Ended => {}
+            SnapshotPhase::Interest => self.start_sending(cx),
+            SnapshotPhase::Sending if self.free_slots == 0 => {
                 self.end(End::NoFlowResponse, cx);
             }
             // Slots are free, so the delay is this server's.
-            Phase::Sending => self.wait(ACK_WAIT, cx),
+            SnapshotPhase::Sending => self.wait(ACK_WAIT, cx),
         }
     }
 
     /// Ends a snapshot with an empty message that carries the status.
     fn end(&mut self, end: End<'_>, cx: &mut ShardContext<'_>) {
-        self.phase = Phase::Ended;
+        self.phase = SnapshotPhase::Ended;
         cx.schedule.forget(Asset::Snapshot(self.id));
         cx.out.unsubscribe_all(Target::SnapshotAck(self.id));
         cx.out.watch(&self.account, None, Watcher::Snapshot(self.id));
+
         // A receiver that got no whole chunk expects no status.
         let is_small = matches!(end, End::Complete) && self.chunks == 0;
         let header = if is_small { String::new() } else { end.header() };
         let to = self.deliver_subject.as_bytes();
         let message = Outgoing { header: header.as_bytes(), ..Outgoing::plain(to, b"") };
         cx.out.send(&self.account, self.stream.client(), message);
+
         let Snapshot { ref account, ref name, bytes, started, .. } = *self;
         if let Some(dir) = self.dir.take() {
             cx.remove_temporary(account, dir);
         }
         let event = TransferEvent::SnapshotComplete(started, end.error());
         cx.advise_transfer(&self.account, &self.name, event, &self.client);
+
         let size = friendly_bytes(i64::try_from(bytes).unwrap_or(i64::MAX));
         let took = crate::shard::elapsed(started, cx.now);
         let label = format!("'{account} > {name}'");
@@ -391,7 +396,8 @@ impl Captured {
             Captured::Backup(backups) => backups.push(consumer.store().state().map(|own| {
                 // A follower has only the state that its group has committed.
                 let state = consumer.committed_state().unwrap_or(own).clone();
-                let (name, created) = (consumer.name().to_owned(), Some(consumer.created()));
+                let name = consumer.name().to_owned();
+                let created = Some(consumer.created());
                 ConsumerBackup { name, created, config: consumer.config().clone(), state }
             })),
         }
@@ -461,7 +467,7 @@ impl ShardContext<'_> {
     ) {
         let Some(mut snapshot) = self.snapshots.by_id.remove(&id) else { return };
         f(&mut snapshot, self);
-        if snapshot.phase != Phase::Ended {
+        if snapshot.phase != SnapshotPhase::Ended {
             self.snapshots.by_id.insert(id, snapshot);
         }
     }
@@ -492,6 +498,7 @@ impl ShardContext<'_> {
             (snapshot.allowance.kept_bytes, snapshot.id)
         });
         let Some((1.., id)) = kept.max() else { return };
+
         let Some(state) = self.accounts.get(&entry.account) else { return };
         let config = entry.stream.config();
         let server = self.catalog.usage.max(config.storage);
@@ -518,18 +525,18 @@ pub(crate) fn start(
     let account = cx.accounts.get(request.account).ok_or(ErrorKind::NotEnabledForAccount)?;
     let too_many = || ErrorKind::StreamSnapshot.with("too many snapshots in progress");
     let allowance = Allowance::take(&account.counters).ok_or_else(too_many)?;
+
     // The form of servers before 2.15 cannot hold a stream in memory.
     let in_files = entry.stream.config().storage == StorageType::File;
     let mut captured =
         Captured::new(cx.settings.tar_backups || (cx.snapshots.has_old_peers && in_files));
     if requested.no_consumers || entry.consumers.len() <= MAX_CAPTURED_PER_TURN {
-        entry
-            .consumers
-            .public()
-            .filter(|_| !requested.no_consumers)
-            .for_each(|it| captured.add(it));
+        if !requested.no_consumers {
+            entry.consumers.public().for_each(|it| captured.add(it));
+        }
         return take_archive(entry, request, requested, (allowance, captured), cx);
     }
+
     let mut left = entry.consumers.ids().collect::<Vec<_>>().into_iter();
     let mut captured = Some(captured);
     entry.suspend(cx);
@@ -540,7 +547,9 @@ pub(crate) fn start(
         }
         captured.take_if(|_| left.len() == 0).map_or(Progress::More, Progress::Done)
     };
-    let (id, pending) = (entry.id, PendingRequest::new(request));
+
+    let id = entry.id;
+    let pending = PendingRequest::new(request);
     cx.ready.push(Runnable::Step(steps(step, move |shard, captured, now, out| {
         shard.with_stream(id, now, out, |it, cx| it.queue.resume(cx.ready));
         let (entry, mut cx) = shard.split(Some(id), now, out);
@@ -563,10 +572,12 @@ fn take_archive(
     if !requested.no_consumers {
         consumers.add_remote(entry.consumers.remote());
     }
-    let (config, created) = (entry.stream.config().clone(), entry.stream.created());
+    let config = entry.stream.config().clone();
+    let created = entry.stream.created();
     let dir =
         cx.settings.paths().snapshots(request.account).join(format!("backup-{}", cx.random.id()));
     let check_messages = requested.check_messages;
+
     let take = move |store: &mut dyn Store| match consumers {
         Captured::Tar(entries) => {
             let consumers = entries.into_iter().map(|entry| entry.encode(now)).collect();
@@ -585,6 +596,7 @@ fn take_archive(
             Taken { allowance, config, dir: Some(dir), archive }
         }
     };
+
     let cost = entry.cost_of_change();
     request.on_store(entry, cost, take, cx, |entry, request, taken, cx| {
         Ok(Some(request.response(add_snapshot(entry, request, requested, taken, cx)?)))
@@ -599,9 +611,11 @@ fn add_snapshot(
     taken: Taken,
     cx: &mut ShardContext<'_>,
 ) -> ApiResult<SnapshotStarted> {
-    let (Taken { allowance, config, dir, archive: taken }, name) = (taken, request.call.stream());
+    let Taken { allowance, config, dir, archive: taken } = taken;
+    let name = request.call.stream();
     let label = format!("'{} > {name}'", request.account);
     cx.out.log(Level::Info, &format!("Starting snapshot for stream {label}"));
+
     // The check may have found damaged messages, which the stream has to account for.
     entry.mark_dirty(cx);
     entry.pump_stream(cx);
@@ -612,6 +626,7 @@ fn add_snapshot(
         cx.out.log(Level::Warn, &format!("Snapshot of stream {label} failed: {error}"));
         ErrorKind::StreamSnapshot.with(error)
     })?;
+
     let id = cx.ids.next(SnapshotId::new);
     let (chunk_bytes, free_slots) = sizes(&requested);
     let ack_prefix = format!("$JS.SNAPSHOT.ACK.{name}.{}", cx.random.id());
@@ -633,12 +648,13 @@ fn add_snapshot(
         chunk_bytes,
         free_slots,
         chunks: 0,
-        phase: Phase::Start,
+        phase: SnapshotPhase::Start,
         deadline: None,
         queued: true,
         client: request.requester.info(),
         started: cx.now,
     };
+
     cx.snapshots.by_id.insert(id, Box::new(snapshot));
     cx.ready.push(Runnable::Snapshot(id));
     Ok(SnapshotStarted { config, state: taken.state })

@@ -116,7 +116,8 @@ impl Reader {
 
 impl Unpacker {
     pub(super) fn new(plan: Plan, budget: Budget) -> Unpacker {
-        let (decoder, reader) = (StreamDecoder::default(), Reader::Unknown(Vec::new()));
+        let decoder = StreamDecoder::default();
+        let reader = Reader::Unknown(Vec::new());
         Unpacker { plan, budget, decoder, largest_chunk: 0, reader, builder: None }
     }
 

@@ -65,6 +65,7 @@ impl Catalog {
             accounts.remove(account);
         }
         drop(accounts);
+
         let mut counters = lock(&self.counters);
         if counters.get(account).is_some_and(|found| found.strong_count() == 0) {
             counters.remove(account);

@@ -92,7 +92,7 @@ struct AccountStreams {
 
 struct Assignment {
     config: StreamConfig,
-    /// Its key in the subject index, once it runs.
+    /// The stream's key in the subject index, once it runs.
     key: Option<GlobalStreamId>,
     /// The stream is offline, and reserves no bytes on the server.
     is_offline: bool,
@@ -174,7 +174,7 @@ impl Catalog {
             return None;
         }
         let _removing = lock(&self.directories);
-        (!is_used()).then(remove)
+        if is_used() { None } else { Some(remove()) }
     }
 
     /// Records that an account's streams are being opened for a shard. False if they are already.
@@ -324,6 +324,7 @@ impl Assignments {
         };
         let found = config.subjects.iter().map(is_free).find(|free| *free != Some(true));
         work_counter::count(MAX_EXAMINED - left);
+
         match found {
             Some(Some(_)) => Err(ErrorKind::StreamSubjectOverlap.into()),
             // Too many to visit one by one: compare all at once.

@@ -32,7 +32,7 @@ pub(in crate::shard) enum Scope<'a> {
 pub(in crate::shard) enum Existing<'a> {
     Nothing,
     Running(&'a StreamConfig),
-    /// It is offline, or a restored stream is being moved into place.
+    /// The stream is offline, or a restored stream is being moved into place.
     Unavailable,
 }
 
@@ -117,7 +117,7 @@ impl Planner<'_> {
     }
 
     /// Plans a create request: returns the configuration of a new stream, or that of an identical
-    /// existing one. The checks come in the reference's order.
+    /// existing one. The checks come in the Go server's order.
     pub(crate) fn create(
         &self,
         scope: Scope<'_>,
@@ -136,6 +136,7 @@ impl Planner<'_> {
         self.with_context(scope, requested, pedantic, |context| {
             check_lengths(requested, context.subjects)
         })?;
+
         let mut requested = with_level(requested);
         // Check the limits before the configuration, as far as possible.
         if !matches!(existing, Existing::Running(_)) {
@@ -144,6 +145,7 @@ impl Planner<'_> {
             self.check_limits(scope, &requested, requested.max_bytes.max(0), true)?;
             requested.num_replicas = replicas;
         }
+
         let mut config = self.validate(scope, &requested, pedantic)?;
         if matches!(scope, Scope::Server(_)) {
             check_replicas(&config)?;
@@ -153,10 +155,13 @@ impl Planner<'_> {
             Existing::Unavailable => return Err(ErrorKind::StreamNameExist.into()),
             Existing::Running(stored) => {
                 level::copy_required(&stored.metadata, &mut config.metadata);
-                let same = (*stored == config).then_some(Planned::There(config));
-                return same.ok_or_else(|| ErrorKind::StreamNameExist.into());
+                if *stored != config {
+                    return Err(ErrorKind::StreamNameExist.into());
+                }
+                return Ok(Planned::There(config));
             }
         }
+
         // Check again: the defaults may have added or removed a limit.
         self.check_limits(scope, &config, config.max_bytes.max(0), true)?;
         self.check_subjects(scope, &config)?;
@@ -182,6 +187,7 @@ impl Planner<'_> {
             // it.
             check_replicas(&config)?;
         }
+
         // A request that is handled a second time has reserved its bytes the first time.
         let streams = Visible { scope, account: self.account };
         let reserved = streams.config(&old.name).unwrap_or(old).max_bytes;
@@ -190,6 +196,7 @@ impl Planner<'_> {
         let is_new = config.num_replicas > old.num_replicas
             || (self.is_tiered() && config.num_replicas < old.num_replicas);
         self.check_limits(scope, &config, added, is_new)?;
+
         let limits =
             consumers.map(|(name, own)| (name, own.inactive_threshold, own.max_ack_pending));
         check_consumer_limits(old, &config, limits)?;
@@ -275,7 +282,8 @@ impl Planner<'_> {
         pedantic: bool,
         f: impl FnOnce(&ConfigContext<'_>) -> T,
     ) -> T {
-        let (streams, limits) = (Visible { scope, account: self.account }, self.tier(requested));
+        let streams = Visible { scope, account: self.account };
+        let limits = self.tier(requested);
         f(&ConfigContext {
             pedantic,
             max_duplicate_window: self.catalog.max_duplicate_window,
@@ -303,7 +311,8 @@ impl Planner<'_> {
         scope: Scope<'s>,
         config: &'s StreamConfig,
     ) -> impl Iterator<Item = &'s StreamConfig> {
-        let (is_tiered, replicas) = (self.is_tiered(), config.num_replicas.max(1));
+        let is_tiered = self.is_tiered();
+        let replicas = config.num_replicas.max(1);
         Visible { scope, account: self.account }.all().filter(move |other| {
             other.name != config.name && (!is_tiered || other.num_replicas.max(1) == replicas)
         })
@@ -331,6 +340,7 @@ impl Planner<'_> {
             return Err(ErrorKind::NotEnabledForAccount.into());
         }
         let limits = self.tier(config).ok_or(ErrorKind::NoLimits)?;
+
         if is_new && limits.max_streams > 0 {
             let streams = self.others_in_tier(scope, config).count();
             if i64::try_from(streams).unwrap_or(i64::MAX) >= limits.max_streams {
@@ -340,7 +350,9 @@ impl Planner<'_> {
         if limits.max_consumers > 0 && config.max_consumers > limits.max_consumers {
             return Err(ErrorKind::MaximumConsumersLimit.into());
         }
-        let (storage, server) = (config.storage, &self.catalog.usage);
+
+        let storage = config.storage;
+        let server = &self.catalog.usage;
         let limit = usage::storage_limit(limits, storage);
         let exceeds_account = limit >= 0
             && usage::account_reservation(config, self.is_tiered())
@@ -396,7 +408,7 @@ mod tests {
     }
 
     /// A stream that was told by an update to have three replicas could not be opened by the
-    /// reference.
+    /// Go server.
     #[test]
     fn only_a_stream_of_a_cluster_has_several_replicas() {
         let mut server = TestServer::new();

@@ -73,7 +73,7 @@ pub(crate) fn complete_consumer(
 ///
 /// # Errors
 /// When it does not, and the request allows only creation.
-pub(crate) fn is_wanted_as_it_is(
+pub(crate) fn matches_existing(
     config: &mut ConsumerConfig,
     current: &ConsumerConfig,
     action: ConsumerAction,
@@ -92,7 +92,7 @@ impl ShardContext<'_> {
     /// Plans a request to create a clustered stream.
     ///
     /// # Errors
-    /// The first check that fails, in the reference's order.
+    /// The first check that fails, in the Go server's order.
     pub fn plan_stream(
         &self,
         view: &dyn CatalogView,
@@ -108,7 +108,7 @@ impl ShardContext<'_> {
     /// Plans an update of a clustered stream, and returns the new configuration.
     ///
     /// # Errors
-    /// The first check that fails, in the reference's order.
+    /// The first check that fails, in the Go server's order.
     pub fn plan_stream_update(
         &self,
         view: &dyn CatalogView,
@@ -117,7 +117,8 @@ impl ShardContext<'_> {
         requested: &StreamConfig,
         pedantic: bool,
     ) -> Result<StreamConfig, ApiError> {
-        let (planner, scope) = (self.catalog.planner(account), Scope::Cluster(view));
+        let planner = self.catalog.planner(account);
+        let scope = Scope::Cluster(view);
         let Some(old) = view.stream(account, name).filter(|_| name == requested.name) else {
             planner.validate_update(scope, name, requested, pedantic)?;
             return Err(ErrorKind::StreamNotFound.into());
@@ -128,7 +129,7 @@ impl ShardContext<'_> {
     /// Plans a request for a consumer of a clustered stream.
     ///
     /// # Errors
-    /// The first check that fails, in the reference's order.
+    /// The first check that fails, in the Go server's order.
     pub fn plan_consumer(
         &mut self,
         view: &dyn CatalogView,
@@ -146,6 +147,7 @@ impl ShardContext<'_> {
         }
         let is_tiered = usage.is_some_and(|usage| usage.is_tiered());
         let mut limits = self.accounts.consumer_limits(account, replicas);
+
         let new_name = admission::generated_name(self.random.next());
         let others: Vec<_> = view.consumers(account, &stream_name).collect();
         let others = others.iter().copied();
@@ -153,6 +155,7 @@ impl ShardContext<'_> {
         let current = others.clone().find(|(name, _)| !given.is_empty() && *name == given);
         let current = current.map(|(_, config)| config);
         complete_consumer(&mut config, current, stream, &limits, &new_name, pedantic)?;
+
         let tier_limit = usize::try_from(limits.account_max_consumers).ok();
         let tier_limit = tier_limit.filter(|limit| is_tiered && *limit > 0);
         let check_tier = || {
@@ -164,11 +167,12 @@ impl ShardContext<'_> {
             }
             Ok(())
         };
+
         if let Some(current) = current {
             // An update gives a consumer from before API levels its level.
             let gets_level = action != ConsumerAction::Create
                 && current.metadata.get(level::REQUIRED_LEVEL).is_none();
-            if is_wanted_as_it_is(&mut config, current, action)? && !gets_level {
+            if matches_existing(&mut config, current, action)? && !gets_level {
                 return Ok(PlannedConsumer::There(given));
             }
             if !config.is_internal() && current.replicas(stream) != replicas {
@@ -181,15 +185,19 @@ impl ShardContext<'_> {
             update::check(current, &config, false)?;
             return Ok(PlannedConsumer::Wanted(given, Box::new(config)));
         }
+
         if action == ConsumerAction::Update {
             return Err(ErrorKind::ConsumerDoesNotExist.into());
         }
         if tier_limit.is_some() {
             check_tier()?;
             admission::check_internal(&config, &limits, others.clone())?;
-            (limits.account_max_consumers, limits.server_max_consumers) = (0, 0);
+            // The tier's limit, checked above, takes the place of these two.
+            limits.account_max_consumers = 0;
+            limits.server_max_consumers = 0;
         }
         admission::check_new(&config, stream, &limits, others)?;
+
         let name = match config.given_name() {
             "" => admission::generated_name(self.random.next()),
             given => given.to_owned(),

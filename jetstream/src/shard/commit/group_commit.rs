@@ -101,7 +101,8 @@ impl GroupCommit {
     /// Records the end of a stream's job. `is_behind` means that another sync is needed.
     fn end_sync(&mut self, id: StreamId, state: &mut SyncState, is_behind: bool) {
         let was_listed = state.is_dirty && state.job != SyncJob::Awaited;
-        (state.job, state.is_dirty) = (SyncJob::None, state.is_dirty || is_behind);
+        state.job = SyncJob::None;
+        state.is_dirty |= is_behind;
         if state.is_dirty && !was_listed {
             self.dirty.push(id);
         }
@@ -128,7 +129,7 @@ impl GroupCommit {
         }
     }
 
-    /// Takes those streams whose time has come.
+    /// Takes the streams whose periodic sync is due.
     pub(crate) fn take_late(&mut self, now: Timestamp) -> Vec<StreamId> {
         let pop_due = || {
             self.unsynced.first().filter(|(at, _)| *at <= now)?;
@@ -165,6 +166,7 @@ impl StreamEntry {
         // A stream whose store is leased rejoins the list when the store returns.
         let StoreState::Free(_) = self.store_state() else { return };
         self.sync.is_dirty = false;
+
         let config = self.stream.config();
         let in_files = config.storage == StorageType::File;
         let is_async = config.persist_mode == PersistMode::Async;
@@ -173,9 +175,11 @@ impl StreamEntry {
         let commit = self.stream.guarantees().commit;
         let is_durable = commit == Commit::Durable && !is_async && !is_replicated;
         let syncs = in_files && (is_durable || !self.responses.is_empty());
+
         if syncs && self.sync.job != SyncJob::None {
             // A periodic sync is under way. Its end starts another one if that is needed.
-            (self.sync.is_dirty, self.sync.job) = (true, SyncJob::Awaited);
+            self.sync.is_dirty = true;
+            self.sync.job = SyncJob::Awaited;
             return;
         }
         if (syncs || !is_replicated)
@@ -184,6 +188,7 @@ impl StreamEntry {
         {
             return store.commit_on_full_disk(cx);
         }
+
         if syncs {
             if let Some(disk) = self.stream.start_sync() {
                 self.sync.job = SyncJob::Awaited;
@@ -200,13 +205,15 @@ impl StreamEntry {
             }
             self.stream.flush();
         }
+
         self.release_of_stream(false, cx);
         self.wake_waiting(cx);
         self.pump_stream(cx);
     }
 
     fn needs_reservation(&self) -> bool {
-        let (stream, last) = (&self.stream, self.stream.last_sequence());
+        let stream = &self.stream;
+        let last = self.stream.last_sequence();
         // A mirror gets the same messages again, under the same sequences.
         !self.sync.reservation.covers(last)
             && last > stream.committed_sequence()
@@ -225,6 +232,7 @@ impl StreamEntry {
             Ok(None) => (None, store.sync()),
             Err(error) => (None, Err(error)),
         };
+
         let StoreState::Free(store) = self.store_state() else {
             unreachable!("a commit starts only on a free store");
         };
@@ -245,7 +253,8 @@ impl StreamEntry {
     /// Leaves out the sequences whose messages a power loss may have taken. Call this when a stored,
     /// unreplicated stream has begun and has completed its last batch.
     pub fn skip_lost_sequences(&mut self, cx: &mut ShardContext<'_>) {
-        let (disk, dir) = (cx.files.disk(), cx.files.stream_dir(&self.account, &self.name));
+        let disk = cx.files.disk();
+        let dir = cx.files.stream_dir(&self.account, &self.name);
         match self.sync.reservation.recover(&**disk, &dir, self.stream.last_sequence()) {
             Ok(last) => self.stream.skip_lost(last, cx.now),
             Err(error) => drop(self.stream.store_failed(error.into_lasting())),
@@ -352,12 +361,14 @@ impl StreamEntry {
         if entry.responses.is_empty() {
             return;
         }
+
         let is_behind = failed.is_none() && !entry.consumer.store().is_written();
         let due = take_due(&mut entry.responses, is_behind);
         if !entry.responses.is_empty() {
             entry.consumer.hurry();
             cx.commits.hurry(id);
         }
+
         if failed.is_none() && self.is_new {
             // The new stream is not durable yet, and without it the consumer would be lost.
             for response in due {

@@ -51,7 +51,8 @@ pub(crate) enum SyncTarget {
 /// The number of jobs after which a change is durable: the first may have started before the
 /// change.
 const JOBS_OF_CHANGE: u8 = 2;
-/// The same for messages that are removed: files are unlinked between two syncs.
+/// The number of jobs after which a removal of messages is durable: files are unlinked between two
+/// syncs.
 const JOBS_OF_REMOVAL: u8 = 3;
 
 /// A held reply and its destination.
@@ -124,7 +125,7 @@ impl PendingReply {
         }
     }
 
-    /// The answer with a header block.
+    /// Returns the reply with this header block.
     pub(crate) fn with_header(self, header: Vec<u8>) -> PendingReply {
         PendingReply { header, ..self }
     }
@@ -300,7 +301,8 @@ impl StreamEntry {
             SyncTarget::Stream | SyncTarget::Messages => {
                 let removes = awaited == SyncTarget::Messages;
                 if removes {
-                    (response.jobs, response.removes) = (JOBS_OF_REMOVAL, true);
+                    response.jobs = JOBS_OF_REMOVAL;
+                    response.removes = true;
                 }
                 let needs_sync = self.stream.config().storage == StorageType::File
                     && (!removes || self.stream.guarantees().commit == Commit::Durable);
@@ -314,7 +316,8 @@ impl StreamEntry {
                     && !entry.consumer.store().is_written()
                 {
                     if matches!(awaited, SyncTarget::Creation(_)) {
-                        (entry.unannounced, response.announces) = (true, Some(id));
+                        entry.unannounced = true;
+                        response.announces = Some(id);
                     }
                     entry.consumer.hurry();
                     cx.commits.hurry(id);
@@ -370,7 +373,7 @@ impl ShardContext<'_> {
 
     /// Records a removal from a directory; returns what a reply must wait for. All removals from
     /// one directory until the next commit share a sync.
-    pub(crate) fn keep_removed(&mut self, account: &str, dir: PathBuf) -> SyncTarget {
+    pub(crate) fn sync_removal(&mut self, account: &str, dir: PathBuf) -> SyncTarget {
         let new = || (account.to_owned(), self.replies.begin_removal());
         SyncTarget::Removal(self.commits.vacate(dir, new))
     }
@@ -402,6 +405,7 @@ impl ShardContext<'_> {
             } else if let Some(unlinking) = unlinking {
                 cx.spawn_removal(JobClass::Unlink, (account.clone(), id), unlinking, None);
             }
+
             // Until its last removal the account's directory is not empty, and may take long to
             // list.
             if !cx.jobs.has_unlinks(&account) {
@@ -409,6 +413,7 @@ impl ShardContext<'_> {
                     cx.files.remove_empty_dirs(&account, cx.out)
                 });
             }
+
             for response in cx.replies.removals.remove(&id).unwrap_or_default() {
                 response.send(failed.as_deref(), cx.out);
             }

@@ -26,7 +26,7 @@ const MAX_COUNT: u64 = 1 << 20;
 pub(super) struct Reservation {
     /// The last sequence that this process has reserved durably.
     last: StreamSequence,
-    /// How many it has reserved last.
+    /// The number of sequences in the latest reservation.
     count: u64,
     may_have_file: bool,
 }

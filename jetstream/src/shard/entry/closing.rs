@@ -48,7 +48,7 @@ impl Closing {
             .collect()
     }
 
-    /// Whether one part has done enough.
+    /// Whether this holds as many assets as one step may stop.
     pub(crate) fn is_full(&self) -> bool {
         self.assets.len() >= MAX_CONSUMERS_PER_TURN
     }
@@ -75,6 +75,7 @@ impl StreamEntry {
                 return Progress::AwaitsStore(self.id);
             }
         }
+
         for _ in 0..MAX_CONSUMERS_PER_TURN {
             let Some(consumer) = self.consumers.first() else {
                 return if self.drain_effects(cx) { Progress::Done(()) } else { Progress::More };
@@ -112,7 +113,7 @@ impl StreamEntry {
         self.consumers.is_empty() && self.drain_effects(cx)
     }
 
-    /// Keeps such consumers until the stream follows, or the server stops.
+    /// Keeps unloaded consumers until the stream follows, or the server stops.
     pub(crate) fn keep_closing(&mut self, mut closing: Closing) {
         self.closing.assets.append(&mut closing.assets);
     }
@@ -137,6 +138,7 @@ impl StreamEntry {
                 jobs.push((format!("consumer '{}'", entry.consumer.name()), job));
             }
         }
+
         std::mem::take(&mut self.closing).run_now(cx);
         let label = format!("stream '{}'", self.name);
         match self.stream.start_stop(cx.now) {

@@ -33,7 +33,7 @@ const MAX_UNCOMMITTED: u64 = 16_384;
 /// Acknowledgements that gain nothing by waiting for more: they fill an append entry.
 const FULL_ENTRY: usize = 512;
 
-/// The entries from which a job encodes or decodes a state, and about the bytes of each.
+/// The number of entries above which a job encodes or decodes a consumer's state.
 pub(crate) const LARGE_STATE: usize = 4_096;
 const ENTRY_BYTES: usize = 4;
 
@@ -60,7 +60,7 @@ impl DecodedState {
 pub(crate) struct Unsent {
     /// Proposals that the cluster has not taken yet.
     proposals: Vec<ConsumerOp>,
-    /// Each with the number of the proposal that it waits for.
+    /// The held effects, each with the number of the proposal that it waits for.
     effects: VecDeque<(u64, ConsumerEffect)>,
     responses: VecDeque<(u64, PendingReply)>,
     proposed: u64,
@@ -122,6 +122,7 @@ impl ConsumerEntry {
         // A deleted consumer's last effects do not wait: its group is gone.
         let unsent = self.unsent.as_mut().filter(|_| !self.consumer.is_closed());
         let Some(unsent) = unsent else { return self.consumer.poll_effect() };
+
         let committed = unsent.committed;
         if unsent.effects.front().is_some_and(|(number, _)| *number <= committed) {
             return unsent.effects.pop_front().map(|(_, effect)| effect);
@@ -129,6 +130,7 @@ impl ConsumerEntry {
         if unsent.effects.is_empty() {
             unsent.effects.shrink_to(0);
         }
+
         loop {
             let effect = self.consumer.poll_effect()?;
             let config = self.consumer.config();
@@ -225,12 +227,14 @@ impl StreamEntry {
         if entry.consumer.is_asleep() != leads {
             return Ok(());
         }
+
         let is_new = leads && entry.consumer.committed_state().is_none();
         if is_new && !Consumer::starts_quickly(entry.consumer.config(), self.stream.store()) {
             self.consumers.push_elected(id);
             self.queue.lag(cx.backlog, cx.ready);
             return Ok(());
         }
+
         let start = self.successor_of(id, leads, cx)?;
         let consumer = start(self.stream.store())?;
         self.replace_consumer(id, consumer, cx);
@@ -247,6 +251,7 @@ impl StreamEntry {
             self.consumers.push_elected(id);
             return false;
         };
+
         store.spawn(Cost::Grows, search, cx, move |entry, made, cx| {
             let led = match made {
                 _ if !entry.consumers.is_elected(id) => Ok(()),
@@ -272,7 +277,8 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) -> StoreResult<impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>> {
         let former = &mut self.consumers.get_mut(id).ok_or(StoreError::Closed)?.consumer;
-        let (state, encoded) = (former.committed_state().cloned(), former.replace_encoded(None));
+        let state = former.committed_state().cloned();
+        let encoded = former.replace_encoded(None);
         let mut store = ConsumerStore::in_memory(former.name(), former.config().clone())?;
         let same = (former.name(), former.created());
         let builder = ConsumerBuilder::new(&self.account, &self.stream, same, cx)?
@@ -296,8 +302,10 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) {
         let Some(entry) = self.consumers.get_mut(id) else { return };
-        let (leads, is_new) = (!consumer.is_asleep(), consumer.committed_state().is_none());
+        let leads = !consumer.is_asleep();
+        let is_new = consumer.committed_state().is_none();
         let requests = entry.open_requests();
+
         consumer.inherit_activity(&entry.consumer);
         let former = std::mem::replace(&mut entry.consumer, consumer);
         entry.handover = Handover::None;
@@ -305,9 +313,10 @@ impl StreamEntry {
         if former.store().state().is_ok_and(|state| state.entries() > LARGE_STATE) {
             cx.jobs.spawn_free(&self.account, former);
         }
+
         self.end_requests(id, &requests, cx);
         if leads {
-            let first_info = is_new.then(|| self.consumer_info(id, true, cx)).flatten();
+            let first_info = if is_new { self.consumer_info(id, true, cx) } else { None };
             if let Some(unsent) = self.consumers.get_mut(id).and_then(|entry| entry.unsent.as_mut())
             {
                 unsent.first_info = first_info.map(Box::new);
@@ -358,7 +367,7 @@ impl StreamEntry {
     }
 
     /// Writes a replica's configuration to its directory, if its stream has interest or work-queue
-    /// retention. This server reads the configuration from the meta group. But a reference server
+    /// retention. This server reads the configuration from the meta group. But a Go server
     /// that takes over the directory reads it there before it hears from that group, and would
     /// empty an interest stream that seems to have no consumers.
     pub(crate) fn store_replica_config(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
@@ -368,6 +377,7 @@ impl StreamEntry {
         {
             return;
         }
+
         let Some(files) = self.files_of(id, cx) else { return };
         match files.open_updated().map(|mut store| store.start_stop(cx.now)) {
             Ok(None) => {}
@@ -399,12 +409,14 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) {
         let Some(entry) = self.consumers.get_mut(id) else { return };
-        let (mut acknowledged, mut moved) = (Vec::new(), false);
+
+        let mut acknowledged = Vec::new();
+        let mut moved = false;
         for op in ops {
             acknowledged.extend(entry.consumer.apply_committed(op, cx.now));
             entry.consumer.record_activity(op, cx.now);
             moved |= matches!(op, ConsumerOp::Skip(_) | ConsumerOp::Reset(..));
-            // A follower that runs the reference may forward the end of a pull request.
+            // A follower that runs the Go server may forward the end of a pull request.
             let is_own = !matches!(op, ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_));
             if let Some(unsent) = entry.unsent.as_mut().filter(|_| is_own) {
                 unsent.committed += 1;
@@ -413,6 +425,7 @@ impl StreamEntry {
         if moved {
             self.review_for_consumer(id);
         }
+
         // Every replica applies the acknowledgement; the stream's leader proposes the removal.
         self.stream.record_finished(&acknowledged);
         if self.stream.leads() {
@@ -504,7 +517,9 @@ impl StreamEntry {
         let (class, save) =
             self.saving.begin((id, &mut entry.consumer), files, former, after_write, cx.now);
         let job = Job::for_stream(self.id, class, save, move |mut entry, saved, cx| {
-            entry.iter_mut().for_each(|entry| entry.saving.end(id));
+            if let Some(entry) = &mut entry {
+                entry.saving.end(id);
+            }
             done(entry, saved, cx);
         });
         cx.jobs.push(&self.account, job);
@@ -516,7 +531,8 @@ impl StreamEntry {
         self.saving.is_saving(id)
     }
 
-    /// Drops the files that such a job has reopened, if the assignment has not used them.
+    /// Drops the consumer files that a conversion's job has reopened, if the assignment has not
+    /// used them.
     pub(crate) fn forget_saved(&mut self) {
         self.saving.forget_result();
     }
@@ -538,6 +554,7 @@ impl StreamEntry {
         if self.consumers.get(id).is_some_and(|entry| entry.unsent.is_some()) {
             self.lead_consumer(id, false, cx)?;
         }
+
         let entry = self.consumers.get_mut(id).ok_or(StoreError::Closed)?;
         let is_asleep = entry.consumer.is_asleep();
         if let Some(store) = self.saving.take_result(id).transpose()? {
@@ -553,6 +570,7 @@ impl StreamEntry {
         if is_asleep == is_replica && entry.handover != Handover::Unsaved {
             return Poll::Ready(Ok(()));
         }
+
         let responses = std::mem::take(&mut entry.responses);
         let mut former = None;
         if !is_asleep {
@@ -561,6 +579,7 @@ impl StreamEntry {
             entry.handover = Handover::Unsaved;
             former = Some(self.restart_consumer(id, store, true, cx)?);
         }
+
         self.spawn_save(id, former, after_write, cx, move |entry, saved, cx| {
             let failed = saved.as_ref().err().map(ToString::to_string);
             let Some(entry) = entry else {

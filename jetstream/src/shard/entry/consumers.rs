@@ -13,7 +13,7 @@ use crate::consumer::store::state::ConsumerState;
 use crate::consumer::{Consumer, Counted, Turn};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::assets::offline::StoredConsumer;
-use crate::shard::catalog::validate::{complete_consumer, is_wanted_as_it_is};
+use crate::shard::catalog::validate::{complete_consumer, matches_existing};
 use crate::shard::recovery::opened::Opened;
 use crate::shard::scheduler::store_queue::{Phase, StoreState};
 use crate::shard::timers::Asset;
@@ -52,13 +52,15 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) -> Result<ConsumerPlan, ApiError> {
         let name = admission::generated_name(cx.random.next());
-        let (stream, mut config) = (self.stream.config(), requested.config.clone());
+        let stream = self.stream.config();
+        let mut config = requested.config.clone();
         let limits = cx.accounts.consumer_limits(&self.account, stream.num_replicas);
         let known = self.consumers.id_of(config.given_name());
         let known = known.filter(|_| !config.given_name().is_empty());
         let current = known.and_then(|id| self.consumers.get(id));
         let current = current.map(|current| current.consumer.config());
         complete_consumer(&mut config, current, stream, &limits, &name, requested.pedantic)?;
+
         if let Some(id) = known {
             return Ok(ConsumerPlan::Update(id, config));
         }
@@ -81,7 +83,7 @@ impl StreamEntry {
             return Err(ErrorKind::ConsumerDoesNotExist.into());
         };
         let old = entry.consumer.config().clone();
-        if is_wanted_as_it_is(&mut config, &old, action)? && action == ConsumerAction::Create {
+        if matches_existing(&mut config, &old, action)? && action == ConsumerAction::Create {
             return Ok(());
         }
         if self.stream.config().retention == RetentionPolicy::WorkQueue {
@@ -105,11 +107,13 @@ impl StreamEntry {
             change(&mut entry.consumer, turn).map(|()| old)
         });
         let old = changed.ok_or(ErrorKind::ConsumerDoesNotExist)??;
+
         self.consumers.reindex(id, &old);
         let Some(ConsumerEntry { consumer, .. }) = self.consumers.get(id) else { return Ok(()) };
         let config = consumer.config();
         self.consumers.record_interest(&old, &mut self.stream);
         self.consumers.record_interest(config, &mut self.stream);
+
         if consumer.is_asleep() {
             // A follower does not request this itself, and this server may lead the stream.
             if !old.filters().eq(config.filters()) {
@@ -155,6 +159,7 @@ impl StreamEntry {
             }
             return Poll::Ready(Ok(id));
         }
+
         let is_slow = match self.store_state() {
             StoreState::Free(mut store) => {
                 !is_replica && !Consumer::starts_quickly(&config, store.get())
@@ -162,25 +167,28 @@ impl StreamEntry {
             // A stream that is busy is starting, and its consumers are not asked for again.
             StoreState::Lagging(_) | StoreState::Leased => false,
         };
+
         let (stored, is_damaged) = match cx.files.stored_consumer(&self.account, &self.name, name) {
             Ok(stored) => (stored, false),
             // The assignment has all that the metadata had.
             Err(Unusable::Incomplete(_) | Unusable::Damaged(_)) => (None, true),
             Err(error) => return Poll::Ready(Err(ErrorKind::ConsumerCreate.with(error))),
         };
-        // The reference writes no time for some consumers.
+        // The Go server writes no time for some consumers.
         let is_same = |at: DateTime| at.is_zero() || at.to_timestamp() == created.to_timestamp();
         let is_there = stored.as_ref().is_some_and(|stored| is_same(stored.created));
         if stored.is_some() && !is_there {
             cx.files.remove_stored_consumer(&self.account, &self.name, name, cx.out);
         }
         let has_config = is_there && stored.is_some_and(|stored| stored.config == config);
+
         let files = self.consumer_files((name, created), config, cx);
         let builder = ConsumerBuilder::new(&self.account, &self.stream, (name, created), cx);
         let builder = builder
             .map_err(|_| ErrorKind::StreamNotFound)?
             .with_role(is_there && !is_replica, is_replica);
         let needs_job = is_slow && !is_there && initial.is_none();
+
         // A replica's state is in its log. Any state in its files predates the log.
         let earlier = match (is_replica && is_there).then(|| files.open()) {
             Some(Err(error)) if error.is_io() => {
@@ -193,6 +201,7 @@ impl StreamEntry {
             earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
         // No log has the initial state of a replica, so its files must.
         let is_unsaved = is_replica && earlier.is_none() && initial.is_some();
+
         let create = move |messages: &mut dyn Store| {
             let own = if is_replica {
                 ConsumerStore::in_memory(&files.name, files.config)
@@ -203,6 +212,7 @@ impl StreamEntry {
             };
             builder.build(messages, own?, earlier.or(initial))
         };
+
         if needs_job {
             let cost = self.cost_by_size();
             if self.queue.can_lend_to_reader()
@@ -215,6 +225,7 @@ impl StreamEntry {
             }
             return Poll::Pending;
         }
+
         let made =
             create(self.stream.store()).map_err(|error| not_created(name, &error, cx.out))?;
         let handover = if is_unsaved { Handover::Unsaved } else { Handover::None };
@@ -267,7 +278,7 @@ impl StreamEntry {
         opened: &mut Opened,
         cx: &mut ShardContext<'_>,
     ) -> Result<(), Unusable> {
-        // The reference writes no time for some that have no name of their own.
+        // The Go server writes no time for some that have no name of their own.
         let created = if meta.created.is_zero() { cx.now.to_date_time() } else { meta.created };
         let own = opened.take_consumer(&self.account, &self.name, &name, &meta.config);
         let own =
@@ -308,7 +319,8 @@ impl StreamEntry {
     ) -> ConsumerId {
         let id = cx.ids.next(ConsumerId::new);
         work_counter::count(STEPS_OF_A_CONSUMER);
-        let (is_asleep, config) = (consumer.is_asleep(), consumer.config().clone());
+        let is_asleep = consumer.is_asleep();
+        let config = consumer.config().clone();
         let name = consumer.name().to_owned();
         self.consumers.insert(ConsumerEntry::new(id, consumer, handover));
         cx.parents.insert(id, self.id);
@@ -365,6 +377,7 @@ impl StreamEntry {
                 let floor = state.ack_floor.stream.next();
                 state.redelivered.keys().next().map_or(floor, |given_up| floor.min(*given_up))
             });
+
         if let Err(error) = entry.consumer.delete(cx.now) {
             let name = entry.consumer.name();
             cx.out.log(Level::Warn, &format!("Could not remove consumer '{name}': {error}"));
@@ -372,6 +385,7 @@ impl StreamEntry {
         if !self.drop_consumer(id, cx) {
             return;
         }
+
         // A stream that is starting has consumers that are not open yet.
         let empty = self.consumers.is_empty() && self.queue.phase() == Phase::Running;
         let retention = self.stream.config().retention;
@@ -491,7 +505,7 @@ mod tests {
         assert_eq!(code(&server.create_consumer("MAXC", json!({"deliver_subject": "d"}))), 10026);
     }
 
-    /// In the reference, a consumer's name that was too long deleted the stream called `obs` of the
+    /// In the Go server, a consumer's name that was too long deleted the stream called `obs` of the
     /// same account.
     #[test]
     fn a_consumer_that_is_refused_touches_nothing_else() {

@@ -58,8 +58,10 @@ impl StreamEntry {
         {
             cost += notified * COST_OF_REMOVAL;
         }
+
         let visible = self.stream.committed_sequence();
-        let (mut has_caught_up, mut failed) = (false, None);
+        let mut has_caught_up = false;
+        let mut failed = None;
         // Consumers that may have effects of their own now.
         let mut touched: Vec<ConsumerId> = Vec::new();
         loop {
@@ -78,6 +80,7 @@ impl StreamEntry {
                 }
                 continue;
             }
+
             let Some(effect) = self.stream.poll_effect() else { break };
             let account = &self.account;
             match effect {
@@ -146,6 +149,7 @@ impl StreamEntry {
                 StreamEffect::Warn(text) => cx.out.warn_rate_limited(&text),
             }
         }
+
         if self.stream.proposed_bytes().is_some() {
             cx.for_cluster.add_proposer(self.id);
         }
@@ -155,11 +159,13 @@ impl StreamEntry {
             self.stream.next_deadline()
         };
         cx.schedule.arm(Asset::Stream(self.id), deadline);
+
         let is_behind = self.stream.last_sequence() > self.stream.committed_sequence();
         let must_commit = is_behind && self.stream.write_error().is_none();
         cx.replies.set_publish_acks(&mut self.held, self.stream.pending_acks());
         let replaces = self.stream.has_rollup();
         let lags = self.is_cut_short || self.stream.has_more();
+
         for removal in self.stream.take_removals() {
             // No reply waits for this job.
             let run = move || drop(removal.run());
@@ -169,6 +175,7 @@ impl StreamEntry {
         if must_commit {
             self.mark_dirty(cx);
         }
+
         // First, or a consumer's acknowledgements would come back here and do the next part in the
         // same turn.
         if lags {
@@ -180,6 +187,7 @@ impl StreamEntry {
         for consumer in touched {
             self.pump_consumer(consumer, cx);
         }
+
         if replaces {
             self.spawn_rollup(cx);
         }
@@ -214,8 +222,10 @@ impl StreamEntry {
         let mut review = None;
         let mut delete = false;
         let is_clustered = cx.settings.clustered.is_some();
+
         let Some(entry) = self.consumers.get_mut(id) else { return };
-        let (account, from) = (&self.account, self.id.client());
+        let account = &self.account;
+        let from = self.id.client();
         while let Some(effect) = entry.next_effect() {
             match effect {
                 ConsumerEffect::Deliver(delivery) => {
@@ -280,6 +290,7 @@ impl StreamEntry {
                 ConsumerEffect::Error(text) => cx.out.log(Level::Error, &text),
             }
         }
+
         cx.schedule.arm(Asset::Consumer(id), entry.consumer.next_deadline());
         if entry.consumer.wants_write() {
             cx.commits.hurry(id);
@@ -290,6 +301,7 @@ impl StreamEntry {
                 cx.for_cluster.add_proposer(id);
             }
         }
+
         let needs_task = entry.consumer.needs_task();
         if entry.consumer.is_ready() && !entry.queued && !entry.awaits_quorum() {
             entry.queued = true;
@@ -298,6 +310,7 @@ impl StreamEntry {
         if needs_task && self.consumers.record_uncounted(id) {
             self.queue.lag(cx.backlog, cx.ready);
         }
+
         for (first, last) in acked {
             self.release_acked(first, last, cx);
         }
@@ -323,6 +336,7 @@ impl StreamEntry {
             entry.queued = false;
             return;
         }
+
         let has_slow_read = entry.consumer.has_slow_read();
         let is_consistent = self.stream.replica_status().is_consistent;
         let (true, StoreState::Free(_)) = (is_consistent, self.store_state()) else {
@@ -331,6 +345,7 @@ impl StreamEntry {
         if has_slow_read {
             return self.spawn_lookup(id, cx);
         }
+
         let waits = self.with_consumer(id, cx, |entry, turn| {
             let is_replica = entry.consumer.is_replica();
             let budget = if is_replica { Budget::REPLICATED } else { Budget::default() };

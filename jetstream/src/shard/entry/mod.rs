@@ -70,11 +70,11 @@ pub struct StreamEntry {
     burst: Burst,
     /// The last turn has left notifications or effects.
     is_cut_short: bool,
-    /// Its replies to direct gets that wait for a turn.
+    /// The number of replies to direct gets that wait for a turn.
     unfinished_gets: usize,
     /// The unfinished gets whose receivers are backed up.
     held_gets: VecDeque<DirectGet>,
-    /// What it has added to the usage of its server and its tier.
+    /// The bytes that the stream has added to the usage of its server and its tier.
     pub(super) used_bytes: i64,
     /// The directory of its consumers' files, once the first consumer is created.
     consumer_directory: Option<Arc<ConsumerDirectory>>,
@@ -87,7 +87,7 @@ pub struct StreamEntry {
     pub(super) is_new: bool,
     /// Replies of the API that wait for a sync.
     pub(super) responses: ThinVec<PendingReply>,
-    /// The number of publish answers that wait for a sync.
+    /// The number of publish acknowledgements that wait for a sync.
     pub(super) held: usize,
 }
 
@@ -127,17 +127,17 @@ impl StreamEntry {
         self.id
     }
 
-    /// Its account and name.
+    /// The stream's account and name.
     pub fn key(&self) -> StreamKey {
         StreamKey::new(&self.account, &self.name)
     }
 
-    /// Its consumers.
+    /// The stream's consumers.
     pub fn consumers(&self) -> &ConsumerSet {
         &self.consumers
     }
 
-    /// The same, for changes.
+    /// The stream's consumers, for changes.
     pub fn consumers_mut(&mut self) -> &mut ConsumerSet {
         &mut self.consumers
     }
@@ -156,7 +156,7 @@ impl StreamEntry {
         shown.stream_info(&self.stream, self.consumers.public_count(), self.cluster.as_deref(), cx)
     }
 
-    /// The same as lists show it.
+    /// The stream's info, as a cluster's lists and monitoring show it.
     pub fn listed_stream(&self, cx: &ShardContext<'_>) -> StreamInfo<StreamSourceInfo> {
         self.stream_info(InfoOptions::REPORTED, cx)
     }
@@ -256,7 +256,7 @@ impl StreamEntry {
         self.queue.suspend(Phase::Starting, cx.backlog);
     }
 
-    /// Whether a stream is suspended in that way.
+    /// Whether the stream is [suspended](StreamEntry::suspend), and will run afterwards.
     pub fn is_starting(&self) -> bool {
         self.queue.phase() == Phase::Starting
     }
@@ -279,7 +279,8 @@ impl StreamEntry {
         }
     }
 
-    /// Applies a bounded number of those changes. Returns whether all are done.
+    /// Applies a bounded number of the pending changes of subscriptions. Returns whether all are
+    /// done.
     pub(crate) fn change_subjects(&mut self, cx: &mut ShardContext<'_>) -> bool {
         let delays_replies = self.subscriptions.is_changing() && !self.responses.is_empty();
         self.subscriptions.apply_changes(cx);
@@ -325,10 +326,11 @@ impl StreamEntry {
         trace: Option<Box<Trace>>,
         cx: &mut ShardContext<'_>,
     ) {
-        if self.prefetches_for(&message, cx) {
+        if self.start_prefetch_for(&message, cx) {
             let input = Input::Publish { stream: self.id, message, trace };
             return self.queue.push_front(input, cx.backlog);
         }
+
         if let Some(trace) = trace {
             self.tracer.publish(inbound(message, Origin::Client), trace, &mut self.stream, cx.now);
         } else if self.burst.takes_message(&message, cx.settings, cx.requests.arrival(cx.now)) {
@@ -337,6 +339,7 @@ impl StreamEntry {
             self.stream.dropped(&message.reply);
             return self.pump_stream(cx);
         }
+
         if let Some(job) = self.stream.awaited() {
             if let StoreState::Free(store) = self.store_state() {
                 store.spawn_commit(job, cx);
@@ -354,7 +357,7 @@ impl StreamEntry {
         message: Incoming,
         cx: &mut ShardContext<'_>,
     ) {
-        if self.prefetches_for(&message, cx) {
+        if self.start_prefetch_for(&message, cx) {
             let input = Input::message(Target::Source(self.id, source), "", message, &NoRequester);
             return self.queue.push_front(input, cx.backlog);
         }
@@ -382,6 +385,7 @@ impl StreamEntry {
             cx.accounts.add_usage(&self.account, old, -self.used_bytes);
             cx.accounts.add_usage(&self.account, &config, self.used_bytes);
         }
+
         let commit = self.stream.guarantees().commit;
         self.stream.adopt_config(config, cx.now);
         if self.stream.guarantees().commit != commit {
@@ -389,6 +393,7 @@ impl StreamEntry {
             self.consumers.set_directory(self.consumer_directory.insert(directory));
         }
         self.update_subscriptions(cx);
+
         if changes_retention {
             self.notifications.begin_retention(&mut self.stream, &self.consumers);
             self.pump_stream(cx);
@@ -444,7 +449,7 @@ impl StreamEntries {
         (id.and_then(|id| self.entries.get_mut(&id)).map(Box::as_mut), &mut self.parents)
     }
 
-    /// Those of an account, by name.
+    /// The entries of an account, in the order of their names.
     pub(super) fn of_account(&self, account: &Account) -> impl Iterator<Item = &StreamEntry> {
         account.streams.values().filter_map(|id| self.get(*id))
     }
@@ -457,7 +462,7 @@ impl StreamEntries {
         self.parents.len()
     }
 
-    /// In random order.
+    /// All entries, in random order.
     pub(super) fn values(&self) -> impl Iterator<Item = &StreamEntry> {
         self.entries.values().map(Box::as_ref)
     }

@@ -24,7 +24,7 @@ pub(super) enum Removal {
 /// Invariant: every consumer learns of a removal before the next one begins.
 #[derive(Default)]
 pub(super) struct Notifications {
-    /// With the consumers that have not checked all their messages against it.
+    /// The current removal, with the consumers that have not checked all their messages against it.
     removal: Option<Box<(Removal, Vec<ConsumerId>)>>,
     /// Consumers that do not know of a new retention policy yet.
     unaware: Vec<ConsumerId>,
@@ -57,6 +57,7 @@ impl Notifications {
         let (removal, left) = self.removal.as_deref_mut()?;
         let id = left.pop()?;
         let consumer = &mut consumers.get_mut(id)?.consumer;
+
         let checked = consumer.deliveries_under_way();
         let is_done = match removal {
             Removal::Unknown => consumer.removed_many(turn),
@@ -65,7 +66,9 @@ impl Notifications {
                 consumer.purged(turn, subject, *first)
             }
         };
-        left.extend((!is_done).then_some(id));
+        if !is_done {
+            left.push(id);
+        }
         Some((id, checked))
     }
 
@@ -75,15 +78,16 @@ impl Notifications {
         stream.restart_interest(consumers.is_empty());
     }
 
-    /// Notifies the next consumer of that policy, and the stream of that consumer's filters.
-    /// Returns how many notifications that were; `None` if all consumers know.
+    /// Notifies the next consumer of a new retention policy, and the stream of that consumer's
+    /// filters. Returns the number of notifications; `None` if all consumers know.
     pub(super) fn notify_retention(
         &mut self,
         stream: &mut Stream,
         consumers: &mut ConsumerSet,
     ) -> Option<usize> {
         let id = self.unaware.pop()?;
-        let (retention, mut notified) = (stream.config().retention, 1);
+        let retention = stream.config().retention;
+        let mut notified = 1;
         let count = consumers.public_count() as u64;
         if let Some(entry) = consumers.get_mut(id) {
             entry.consumer.follow_retention(retention);
@@ -94,6 +98,7 @@ impl Notifications {
                 }
             }
         }
+
         if self.unaware.is_empty() {
             self.unaware = Vec::new();
             stream.complete_interest();

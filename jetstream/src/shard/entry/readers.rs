@@ -39,7 +39,11 @@ impl Readers {
     /// so that a block which cannot be loaded, or does not stay, stops nothing for good.
     pub(super) fn needs_prefetch(&mut self, access: &Access<'_>, store: &mut dyn Store) -> bool {
         let known = self.prefetched.iter().position(|known| known == access);
-        known.map(|position| self.prefetched.remove(position)).is_none() && !store.is_cached(access)
+        if let Some(position) = known {
+            self.prefetched.remove(position);
+            return false;
+        }
+        !store.is_cached(access)
     }
 
     pub(super) fn record_prefetch(&mut self, access: Access<'static>) {

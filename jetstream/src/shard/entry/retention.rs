@@ -29,7 +29,7 @@ pub(crate) enum Release {
     Range(Range),
     /// What is left of an acknowledgement of many messages.
     Acknowledged(Box<Acknowledged>),
-    /// Those whose subjects no consumer takes. A job finds them.
+    /// The messages whose subjects no consumer takes. A job finds them.
     Unwanted,
     /// No messages, but a job.
     Preparation(Preparation),
@@ -76,6 +76,7 @@ impl Range {
         if !stream.removes_acknowledged() {
             return Ok(None);
         }
+
         let rest = |first, prepared| Range { first, prepared, ..self };
         let mut sequence = first.max(stream.state().first_seq);
         // A replica only proposes removals here.
@@ -89,6 +90,7 @@ impl Range {
             if !is_loaded && !stream.store().is_cached(&Access::Remove(sequence)) {
                 return Ok(Some(rest(sequence, Some(Preparation::Load(sequence)))));
             }
+
             work_counter::count(1);
             let mut is_put_off = false;
             let stays = |subject: &[u8]| {
@@ -103,6 +105,7 @@ impl Range {
             }
             sequence = sequence.next();
         }
+
         // There may be a wide gap.
         let first = stream.store().next_sequence_from(sequence).filter(|next| *next <= last);
         Ok(first.map(|first| rest(first, None)))
@@ -165,6 +168,7 @@ impl StreamEntry {
         if !stream.removes_acknowledged() || stream.is_replicated() {
             return;
         }
+
         let is_interest = stream.config().retention == RetentionPolicy::Interest;
         let searches = is_interest && self.is_large();
         // A consumer needs every message that it takes and has not delivered yet.
@@ -175,6 +179,7 @@ impl StreamEntry {
         let delivered = states.map(|state| state.delivered.stream.max(state.ack_floor.stream));
         let delivered = delivered.max().unwrap_or_default().min(stream.last_sequence());
         let last = if is_interest && !searches { stream.last_sequence() } else { delivered };
+
         let range = Range {
             first: StreamSequence::ZERO,
             last,
@@ -240,6 +245,7 @@ impl StreamEntry {
             cx.out.log(Level::Warn, &text);
             None
         });
+
         if let Some(rest) = rest {
             if let Some(preparation) = rest.prepared {
                 self.queue.push_release(Release::Preparation(preparation), cx.backlog, cx.ready);

@@ -86,7 +86,11 @@ impl StreamEntry {
 
     /// Starts a job if a message for the stream needs blocks that are not loaded. Returns whether
     /// it did.
-    pub(crate) fn prefetches_for(&mut self, message: &Incoming, cx: &mut ShardContext<'_>) -> bool {
+    pub(crate) fn start_prefetch_for(
+        &mut self,
+        message: &Incoming,
+        cx: &mut ShardContext<'_>,
+    ) -> bool {
         let access = self.stream.access_of(&message.subject, &message.header, &message.payload);
         let access =
             access.filter(|access| self.readers.needs_prefetch(access, self.stream.store()));
@@ -111,10 +115,11 @@ impl StreamEntry {
     pub(crate) fn spawn_lookup(&mut self, consumer: ConsumerId, cx: &mut ShardContext<'_>) {
         let can_lend = self.queue.can_lend_to_reader();
         let Some(entry) = self.consumers.get_mut(consumer) else { return };
-        let read = can_lend.then(|| entry.consumer.take_slow_read()).flatten();
+        let read = if can_lend { entry.consumer.take_slow_read() } else { None };
         let (Some(read), StoreState::Free(store)) = (read, self.store_state()) else {
             return self.readers.push(Runnable::Consumer(consumer), &self.queue, cx.ready);
         };
+
         let search = move |store: &mut dyn Store| (read.run(store), read);
         store.spawn(Cost::Waits, search, cx, move |entry, (next, read), cx| {
             entry.readers.end_lease(Reader::Queued, &mut entry.queue);
@@ -186,7 +191,8 @@ impl StreamEntry {
 
     /// Sends the reply to a direct get, a bounded part at a time.
     fn send_direct(&mut self, mut get: DirectGet, borrower: Reader, cx: &mut ShardContext<'_>) {
-        let (mut sent, mut allowance) = (0, ALLOWANCE);
+        let mut sent = 0;
+        let mut allowance = ALLOWANCE;
         while !get.is_done() && sent <= MAX_SENT_PER_TURN {
             if self.must_wait(&get, cx) {
                 return self.hold_get(get, cx);
@@ -202,6 +208,7 @@ impl StreamEntry {
                 None => break,
             }
         }
+
         if get.has_listed() {
             return self.spawn_get(get, Cost::Waits, borrower, cx);
         }
@@ -233,6 +240,7 @@ impl StreamEntry {
         let StoreState::Free(store) = self.store_state() else {
             return self.queue_direct(get, cx);
         };
+
         let read = move |store: &mut dyn Store| match cost {
             Cost::Grows => (Some(get.read(store)), get),
             _ => (briefly(store, |store| get.read(store)), get),

@@ -66,9 +66,11 @@ impl StateWrites {
         // The state of a consumer that gains its replicas will be the first entry of their log.
         let first_entry = (is_large && former.is_some()).then(|| Arc::new(OnceLock::new()));
         replica.replace_encoded(first_entry.clone());
+
         let writes = self.writes.iter().filter(|(consumer, _)| *consumer == id);
         let writes: Vec<_> = writes.filter_map(|(_, job)| job.upgrade()).collect();
         self.running.push(id);
+
         let save = move || {
             // What fails here is written again below.
             for job in writes.into_iter().chain(former.and_then(|mut it| it.start_stop(now))) {

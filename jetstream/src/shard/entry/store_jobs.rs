@@ -24,9 +24,9 @@ use std::sync::Arc;
 pub(crate) enum Cost {
     /// Next to nothing.
     Trivial,
-    /// It may wait for the disk, but computes little.
+    /// The work may wait for the disk, but computes little.
     Waits,
-    /// It grows with the stream.
+    /// The work grows with the stream.
     Grows,
 }
 
@@ -49,7 +49,7 @@ pub(crate) enum Moment {
 #[derive(Default)]
 pub(crate) struct Maintenance {
     is_queued: bool,
-    /// It was passed over because another job had the store.
+    /// The maintenance was skipped because another job had the store.
     is_overdue: bool,
 }
 
@@ -135,7 +135,8 @@ impl StoreHandle<'_> {
 
     /// Does the next step of a stream's unfinished work, or starts the job that it needs.
     pub(crate) fn run_unfinished(self, cx: &mut ShardContext<'_>) {
-        let (cost, now) = (self.entry.cost_by_size(), cx.now);
+        let cost = self.entry.cost_by_size();
+        let now = cx.now;
         if let Some(filter) = self.entry.stream.wanted_last() {
             let last = move |store: &mut dyn Store| crate::stream::last_sequence_of(store, &filter);
             self.spawn_at(cost, Moment::BeforeConsumers, last, cx, move |entry, last, _| {
@@ -176,6 +177,7 @@ impl StoreHandle<'_> {
                 cx.settings.paths().consumers(&self.entry.account, &self.entry.name),
             )
         });
+
         let remove = move |store: &mut dyn Store| {
             // The purge meets the error too.
             let _ = consumers.map(|(disk, dir)| disk.sync_dir(&dir));
@@ -271,6 +273,7 @@ impl StreamEntry {
         if self.queue.phase() != Phase::Running {
             return self.wake_waiting(cx);
         }
+
         // A stream that lags already does not add itself to the run queue.
         self.queue.keep_lagging(cx.backlog);
         self.pump_stream(cx);
@@ -282,6 +285,7 @@ impl StreamEntry {
         {
             return;
         }
+
         let Some((flushed, due)) = self.queue.end_lag() else { return };
         cx.commits.requeue(self.id, &self.sync);
         for flush in flushed {
@@ -290,6 +294,7 @@ impl StreamEntry {
         self.mark_dirty(cx);
         self.pump_stream(cx);
         self.wake_waiting(cx);
+
         for (position, consumer) in due.into_iter().enumerate() {
             if position < MAX_CONSUMERS_PER_TURN {
                 self.tick_consumer(consumer, cx);
@@ -351,6 +356,7 @@ impl StreamEntry {
             });
             return;
         }
+
         if self.changes_slowly()
             && !self.maintenance.is_queued
             && self.stream.is_maintenance_due(cx.now)
@@ -366,6 +372,7 @@ impl StreamEntry {
             self.maintenance.is_queued = true;
             cx.jobs.push_maintenance(self.id, cx.now);
         }
+
         if self.maintenance.is_queued {
             self.stream.tick_own(cx.now);
         } else {
@@ -388,7 +395,8 @@ impl StreamEntry {
             return None;
         };
         jobs.begin_maintenance();
-        let (class, tick) = (JobClass::Maintenance, move |store: &mut dyn Store| store.tick(due));
+        let class = JobClass::Maintenance;
+        let tick = move |store: &mut dyn Store| store.tick(due);
         Some(store.into_job(class, Moment::BeforeConsumers, backlog, tick, |entry, result, _| {
             if let Some((entry, result)) = entry.zip(result) {
                 entry.stream.end_maintenance(result);

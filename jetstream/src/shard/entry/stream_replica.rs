@@ -30,7 +30,7 @@ use std::task::Poll;
 /// Removes the messages that a snapshot does not have.
 ///
 /// # Errors
-/// Those of the store.
+/// The store fails.
 pub fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreResult<()> {
     let own = store.fast_state();
     // The positions of sources come with a catch-up, so one sequence must be left to fetch.
@@ -62,9 +62,12 @@ impl StreamEntry {
         if *self.stream.config() == config && has_limits {
             return Poll::Ready(Ok(()));
         }
-        let (update, now) = (StreamUpdate::new(&self.stream, config, follows_log), cx.now);
+
+        let update = StreamUpdate::new(&self.stream, config, follows_log);
+        let now = cx.now;
         let update = move |store: &mut dyn Store| update.store(store, now);
-        let (is_slow, cost) = (self.changes_slowly(), self.cost_by_size());
+        let is_slow = self.changes_slowly();
+        let cost = self.cost_by_size();
         let (true, StoreState::Free(store)) = (is_slow, self.store_state()) else {
             let updated = update(self.stream.store());
             return Poll::Ready(self.adopt_config(updated, cx));
@@ -166,7 +169,9 @@ impl StreamEntry {
     ) -> bool {
         let StoreState::Free(store) = self.store_state() else { return false };
         store.spawn(Cost::Waits, work, cx, |_, event, cx| {
-            event.into_iter().for_each(|event| cx.for_cluster.push(event));
+            if let Some(event) = event {
+                cx.for_cluster.push(event);
+            }
         });
         true
     }
@@ -268,6 +273,7 @@ impl StreamEntry {
         if !erase && self.awaits_prefetch(Access::Remove(sequence), cx) {
             return Poll::Ready(Err(NotApplied::Busy));
         }
+
         let in_files = self.stream.config().storage == StorageType::File;
         let waits = in_files && (erase || self.stream.store().removal_waits());
         let is_stored = self.stream.begin_removal(sequence);
@@ -278,6 +284,7 @@ impl StreamEntry {
                 return Poll::Ready(Err(NotApplied::Busy));
             }
         }
+
         let random = erase.then(|| cx.files.secrets()());
         let remove = move |store: &mut dyn Store| match random {
             _ if !is_stored => Err(StoreError::Eof),
@@ -293,6 +300,7 @@ impl StreamEntry {
                 Ok(stream.end_delete(sequence, removed, now).map(|()| 1))
             }
         };
+
         let cost = if erase { self.cost_of_erasure() } else { self.cost_by_size() };
         self.change_store((is_stored && waits, cost), remove, finish, ShardEvent::Removed, cx)
     }
@@ -354,13 +362,15 @@ impl StreamEntry {
     /// The stream's write error, which is how a failure of the job shows.
     pub fn enforce_limits(&mut self, limits: Limits, cx: &mut ShardContext<'_>) -> StoreResult<()> {
         self.end_applying(cx);
-        let (stream, now) = (&self.stream, cx.now);
+        let stream = &self.stream;
+        let now = cx.now;
         if !self.can_apply() {
             return Ok(());
         }
         if let Some(error) = stream.write_error() {
             return Err(error.clone());
         }
+
         let config = limits.applied_to(stream.config());
         // Recovery enforces the limits that it finds, so they must be durable before later
         // messages.
@@ -368,6 +378,7 @@ impl StreamEntry {
             store.update_config(config, now)?;
             store.sync()
         };
+
         let cost = self.cost_by_size();
         let StoreState::Free(store) = self.store_state() else { return Ok(()) };
         store.spawn(cost, update, cx, move |entry, updated, cx| {
@@ -450,6 +461,7 @@ impl StreamEntry {
         if next.is_some_and(|next| self.awaits_prefetch(Access::Read(next), cx)) {
             return true;
         }
+
         let has_consumers = !self.consumers.is_empty();
         let demand = |sequence, subject: &[u8]| {
             let mut demand = Demand::default();

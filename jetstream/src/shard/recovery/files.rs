@@ -37,7 +37,7 @@ const CONSUMER_STATE: &str = "o.dat";
 /// that clients may see.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// Its metadata is not there, as after an interrupted creation or deletion.
+    /// The metadata is missing, as after an interrupted creation or deletion.
     #[error("{0}")]
     Incomplete(String),
     /// A file was read, and its content is wrong.
@@ -89,7 +89,7 @@ pub(crate) struct FoundStream {
     pub meta: StreamMeta,
     /// Why the stream cannot run on this server, if so.
     pub offline: Option<String>,
-    /// Its consumers, or the errors of reading them.
+    /// The stream's consumers, or the errors of reading them.
     pub consumers: Vec<FoundConsumer>,
 }
 
@@ -261,7 +261,7 @@ impl Files {
         self.consumer_directory_in(&dir, account, stream)
     }
 
-    /// The same for a stream in that directory.
+    /// Where the consumers of the stream in `dir` keep their files.
     pub(crate) fn consumer_directory_in(
         &self,
         dir: &Path,
@@ -348,6 +348,7 @@ impl Files {
                 shown_path(&dir.join(META))
             ))
         })?;
+
         let offline = offline::consumer_reason(&content, &meta);
         let name = if meta.name.is_empty() { name } else { meta.name.clone() };
         // The name decides what is deleted.
@@ -370,6 +371,7 @@ impl Files {
             let pair = self.disk.read_if_exists(meta)?.zip(self.disk.read_if_exists(sum)?);
             Ok(pair.is_some_and(|(meta, sum)| sum == expected_sum(dir, &meta).as_bytes()))
         };
+
         if fit(&meta, &sum)? {
             return Ok(());
         }
@@ -382,6 +384,7 @@ impl Files {
         } else {
             return Ok(());
         };
+
         for (from, to) in staged {
             // The killed server may not have synced the file, and a power loss would leave it
             // empty.

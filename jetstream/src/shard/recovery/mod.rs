@@ -31,7 +31,7 @@ const PROGRESS: usize = 1_000;
 
 /// Stored streams of an account that do not run yet.
 pub(crate) struct Recovery {
-    /// Their directories with their contents, the next one last.
+    /// The streams' directories with their contents, the next one last.
     streams: Vec<(PathBuf, Result<FoundStream, Unusable>)>,
     opened: Opened,
     /// The stream whose consumers are being recovered.
@@ -60,6 +60,7 @@ impl Starting {
         if !entry.change_subjects(cx) {
             return false;
         }
+
         for consumer in self.consumers.by_ref().take(MAX_CONSUMERS_PER_TURN) {
             let recovered = consumer.and_then(|consumer| {
                 let name = consumer.name.clone();
@@ -72,12 +73,15 @@ impl Starting {
         if self.consumers.len() > 0 {
             return false;
         }
+
         entry.begin_stream(cx);
         FileStaging::new(cx.files, &entry.account, &self.path, cx.now)
             .recover(&mut entry.stream, cx.out);
         entry.skip_lost_sequences(cx);
         entry.pump_stream(cx);
-        let (messages, label) = (text::comma(self.messages.cast_signed()), entry.label());
+
+        let messages = text::comma(self.messages.cast_signed());
+        let label = entry.label();
         cx.out.log(Level::Info, &format!("  Restored {messages} messages for stream {label}"));
         true
     }
@@ -121,6 +125,7 @@ impl Shard {
             }
             None => (self.files.stream_dirs(account, self.shard), None),
         };
+
         for warning in &dirs.warnings {
             out.log(Level::Warn, warning);
         }
@@ -128,6 +133,7 @@ impl Shard {
             out.log(Level::Warn, &format!("  The streams of '{account}' are offline: {error}"));
             self.offline.insert_unlisted(account, error.to_string());
         }
+
         let total = dirs.paths.len();
         let recovery = |paths: &[PathBuf], found: Vec<_>, opened, done, _claim| {
             let streams = paths.iter().cloned().zip(found).rev().collect();
@@ -138,6 +144,7 @@ impl Shard {
             self.accounts.replace_recovery(account, Some(Box::new(recovery)));
             return;
         }
+
         for (number, paths) in dirs.paths.chunks(OPENED_TOGETHER).enumerate() {
             let (found, opened) = Opened::together(&self.files, account, paths, now);
             let mut recovery = recovery(paths, found, opened, number * OPENED_TOGETHER, None);
@@ -184,15 +191,18 @@ impl Shard {
                 Err(error) => self.give_up_stream(account, path, &error, now, out),
             }
         }
+
         if let Some(starting) = &mut recovery.starting
             && let (Some(entry), mut cx) = self.split(Some(starting.id), now, out)
             && !starting.step(entry, &mut recovery.opened, &mut cx)
         {
             return true;
         }
+
         recovery.starting = None;
         recovery.done += 1;
-        let (Recovery { done, total, .. }, shard) = (&*recovery, self.shard);
+        let Recovery { done, total, .. } = &*recovery;
+        let shard = self.shard;
         if done % PROGRESS == 0 && done < total {
             let (done, total) = (text::comma(*done as i64), text::comma(*total as i64));
             let mut text = format!("  Recovered {done} of {total} streams of '{account}'");
@@ -252,6 +262,7 @@ impl Shard {
             );
             return None;
         }
+
         let unsupported = consumers.iter().flatten().find(|consumer| consumer.offline.is_some());
         let reason = offline.or_else(|| {
             let name = &unsupported?.name;
@@ -271,6 +282,7 @@ impl Shard {
             self.keep_offline(account, stream, out);
             return None;
         }
+
         let config = repaired(meta.config);
         let label = format!("'{account} > {}'", config.name);
         out.log(Level::Info, &format!("  Starting restore for stream {label}"));
@@ -286,7 +298,9 @@ impl Shard {
                 return None;
             }
         };
-        let (messages, ids) = (store.fast_state().messages, opened.take_ids(account, &config.name));
+
+        let messages = store.fast_state().messages;
+        let ids = opened.take_ids(account, &config.name);
         let new =
             NewStream { account, config, created: meta.created.to_timestamp(), is_replica: false };
         let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {

@@ -63,7 +63,7 @@ impl Drop for OpeningClaim {
 pub(crate) struct StreamDirs {
     pub paths: Vec<PathBuf>,
     pub warnings: Vec<String>,
-    /// Why they could not be listed.
+    /// Why the directories could not be listed.
     pub error: Option<Unusable>,
 }
 
@@ -138,7 +138,9 @@ impl Openings {
         open: impl FnOnce() -> Opened + Send + 'static,
     ) {
         let class = if new.is_some() { JobClass::Short } else { JobClass::Long };
-        self.created.extend(new.map(|meta| (key.clone(), meta)));
+        if let Some(meta) = new {
+            self.created.insert(key.clone(), meta);
+        }
         self.stores.insert(key.clone(), None);
         jobs.spawn(class, &key.account.clone(), open, |shard, opened, _, _| {
             shard.for_cluster.push(ShardEvent::Ready(key.clone()));
@@ -181,6 +183,7 @@ impl Openings {
 
     /// Takes what a job has opened.
     pub(crate) fn take(&mut self, key: &StreamKey) -> Option<Opened> {
+        // Nothing is taken while the job runs.
         self.stores.get(key)?.as_ref()?;
         self.created.remove(key);
         self.stores.remove(key)?

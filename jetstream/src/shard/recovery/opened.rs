@@ -49,6 +49,7 @@ impl Opened {
                 Err(error) => *stream = Err(error),
             }
         }
+
         let consumers = all_of(files.parallel_for(), &places, |(at, dir)| match &found[*at] {
             Ok(stream) => Some(files.find_consumer(account, &stream.meta.config.name, dir)),
             Err(_) => None,
@@ -58,6 +59,7 @@ impl Opened {
                 stream.consumers.push(consumer.map_err(|error| (name_of(dir), error)));
             }
         }
+
         let runnable: Vec<&FoundStream> = found
             .iter()
             .zip(dirs)
@@ -69,6 +71,7 @@ impl Opened {
             let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
             (config, store, ids)
         });
+
         let mut opened = BTreeMap::new();
         let mut consumers = Vec::new();
         for (stream, (config, store, ids)) in runnable.into_iter().zip(stores) {
@@ -87,6 +90,7 @@ impl Opened {
             };
             opened.insert(stream.config.name.clone(), stream);
         }
+
         let stores = all_of(files.parallel_for(), &consumers, |(directory, storage, meta)| {
             let ConsumerMeta { created, name, config } = meta;
             open_consumer(directory, *storage, name, *created, config.clone()).ok()
@@ -124,7 +128,8 @@ impl Opened {
         now: Timestamp,
     ) -> Opened {
         let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
-        let (name, account) = (config.name.clone(), account.to_owned());
+        let name = config.name.clone();
+        let account = account.to_owned();
         let stream =
             OpenedStream { account, config, store: Some(store), ids, consumers: HashMap::new() };
         Opened(BTreeMap::from([(name, stream)]))

@@ -65,7 +65,7 @@ pub(crate) fn is_entry_of_stream(name: &str) -> bool {
     files.contains(&name) || records.contains(&name) || dirs.contains(&name)
 }
 
-/// The directory of its unfinished batches.
+/// The directory of a stream's unfinished batches.
 pub(crate) fn batches(stream: &Path) -> PathBuf {
     stream.join("batches")
 }

@@ -301,7 +301,7 @@ fn consumers_that_start_behind_everything_are_there_again() {
     assert_eq!(server.info("S")["state"]["consumer_count"], 2);
 }
 
-/// The reference writes year 1 for some consumers that have no name of their own.
+/// The Go server writes year 1 for some consumers that have no name of their own.
 #[test]
 fn consumers_without_a_time_are_as_old_as_the_start() {
     let mut server = TestServer::new();

@@ -74,6 +74,7 @@ impl Shard {
             if dispatched > 0 && out.is_turn_over() {
                 break;
             }
+
             let Some(entry) = self.streams.get_mut(id) else { return false };
             let queue = &mut entry.queue;
             if !queue.is_open() || queue.state() == StoreState::Leased {
@@ -84,6 +85,7 @@ impl Shard {
                 // The last input has started work that must finish first.
                 break;
             }
+
             let Some(waiting) = queue.pop() else {
                 self.with_stream(id, now, out, StreamEntry::spawn_rollup);
                 return false;
@@ -131,6 +133,7 @@ impl Shard {
                     });
                     return Progress::Done(());
                 }
+
                 if dispatched == MAX_DISPATCHED_PER_TURN || (dispatched > 0 && out.is_turn_over()) {
                     break;
                 }
@@ -139,6 +142,7 @@ impl Shard {
                     shard.dispatch(waiting, now, out);
                 }
             }
+
             shard.backlog.block_name(name.clone(), queue);
             Progress::More
         };

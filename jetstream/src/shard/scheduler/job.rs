@@ -56,7 +56,7 @@ enum Work {
 enum State {
     Waiting(Box<dyn FnOnce() -> Continuation + Send>),
     Done(Continuation),
-    /// It is running, or has been finished.
+    /// The job is running, or has been finished.
     Empty,
 }
 

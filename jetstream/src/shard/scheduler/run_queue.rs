@@ -57,7 +57,9 @@ impl RunQueue {
     }
 
     pub(crate) fn pop(&mut self) -> Option<Runnable> {
-        self.ready.pop_front().inspect(|_| self.served += 1)
+        let next = self.ready.pop_front()?;
+        self.served += 1;
+        Some(next)
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -127,7 +127,10 @@ impl Backlog {
 
     /// The name that a request must wait for, if any.
     pub(crate) fn blocked_name(&self, account: &str, subject: &[u8]) -> Option<StreamKey> {
-        let name = self.has_names().then(|| stream_of_request(subject))??;
+        if !self.has_names() {
+            return None;
+        }
+        let name = stream_of_request(subject)?;
         Some(StreamKey::new(account, name)).filter(|name| self.by_name.contains_key(name))
     }
 }
@@ -135,10 +138,10 @@ impl Backlog {
 /// Whether a stream runs. One that does not is suspended: it stores, delivers and removes nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Its consumers are being opened, or copied for an archive.
+    /// The stream's consumers are being opened, or copied for an archive.
     Starting,
     Running,
-    /// It is being deleted or unloaded.
+    /// The stream is being deleted or unloaded.
     Ending,
 }
 
@@ -173,7 +176,7 @@ struct Open {
     /// The stream has unfinished work, or its consumers have not been notified of all changes.
     lags: bool,
     waiting: VecDeque<Waiting>,
-    /// How many of those, and a turn more, come before the next reader may lease the store.
+    /// How many waiting inputs, and a turn more, come before the next reader may lease the store.
     owed: usize,
     /// Writes that have finished.
     flushed: Vec<AssetId>,
@@ -242,7 +245,8 @@ impl StoreQueue {
     /// Suspends the stream while consumers come or go.
     pub(crate) fn suspend(&mut self, phase: Phase, backlog: &Backlog) {
         let open = self.open(backlog);
-        (open.phase, open.lags) = (phase, true);
+        open.phase = phase;
+        open.lags = true;
     }
 
     /// Lets a stream run that was starting.
@@ -261,7 +265,9 @@ impl StoreQueue {
     }
 
     pub(crate) fn end_lease(&mut self) {
-        self.open.iter_mut().for_each(|open| open.is_leased = false);
+        if let Some(open) = &mut self.open {
+            open.is_leased = false;
+        }
     }
 
     /// Marks a stream whose work or consumer notifications exceed one turn, and queues the next
@@ -273,7 +279,7 @@ impl StoreQueue {
         self.keep_lagging(backlog);
     }
 
-    /// The same for a caller that queues the turn itself.
+    /// Marks a stream as lagging, for a caller that queues the next turn itself.
     pub(crate) fn keep_lagging(&mut self, backlog: &Backlog) {
         self.open(backlog).lags = true;
     }
@@ -288,12 +294,17 @@ impl StoreQueue {
 
     /// Keeps a finished write for [`StoreQueue::end_lag`]. False if the stream is not busy.
     pub(crate) fn defer_flush(&mut self, flush: AssetId) -> bool {
-        self.busy().map(|open| open.flushed.push(flush)).is_some()
+        let Some(open) = self.busy() else { return false };
+        open.flushed.push(flush);
+        true
     }
 
-    /// The same for a consumer whose deadline has passed.
+    /// Keeps a consumer whose deadline has passed for [`StoreQueue::end_lag`]. False if the stream
+    /// is not busy.
     pub(crate) fn defer_tick(&mut self, consumer: ConsumerId) -> bool {
-        self.busy().map(|open| open.due.push(consumer)).is_some()
+        let Some(open) = self.busy() else { return false };
+        open.due.push(consumer);
+        true
     }
 
     /// Queues an input. The queue must be open, so that the stream gets a turn for it.
@@ -302,7 +313,7 @@ impl StoreQueue {
         self.open(backlog).waiting.push_back(backlog.admit(input));
     }
 
-    /// The same for an input whose turn had come already.
+    /// Queues an input whose turn had come already, ahead of all others. The queue must be open.
     pub(crate) fn push_front(&mut self, input: Input, backlog: &Backlog) {
         debug_assert!(self.is_open());
         self.open(backlog).waiting.push_front(backlog.admit(input));
@@ -326,7 +337,9 @@ impl StoreQueue {
         let open = self.open.as_mut()?;
         open.owed = open.owed.saturating_sub(1);
         let next = open.waiting.pop_front();
-        self.open.take_if(|_| next.is_none());
+        if next.is_none() {
+            self.open = None;
+        }
         next
     }
 
@@ -350,7 +363,9 @@ impl StoreQueue {
 
     /// Lets everything that has waited for a reader's job go before the next such job.
     pub(crate) fn owe_turn(&mut self) {
-        self.open.iter_mut().for_each(|open| open.owed = open.waiting.len() + 1);
+        if let Some(open) = &mut self.open {
+            open.owed = open.waiting.len() + 1;
+        }
     }
 
     /// Whether a reader may lease the store now.

@@ -49,7 +49,7 @@ pub(crate) fn noise(number: u64, len: usize) -> String {
     text
 }
 
-/// In the reference, a key that is put anew while the backup is taken is missing from it.
+/// In the Go server, a key that is put anew while the backup is taken is missing from it.
 #[test]
 fn what_changes_meanwhile_is_in_the_backup_as_it_was() {
     for (storage, keys) in [("file", 100), ("file", 1_200), ("memory", 100), ("memory", 1_200)] {
@@ -203,7 +203,7 @@ fn sequences_without_messages_stay_used() {
     }
 }
 
-/// Nor does the reference restore its own backup then.
+/// Nor does the Go server restore its own backup then.
 #[test]
 fn a_first_sequence_that_was_configured_later_changes_nothing() {
     let mut bench = Bench::new();

@@ -773,7 +773,7 @@ fn sources_are_checked_the_same_with_an_empty_external() {
     }
 }
 
-/// The time of the first restart took its place in the reference. Who sources the stream takes it
+/// The time of the first restart took its place in the Go server. Who sources the stream takes it
 /// for another one then.
 #[test]
 fn a_stream_stays_as_old_as_it_is() {

@@ -125,7 +125,7 @@ fn a_stream_tells_who_sources_it_which_one_it_is() {
     server.stream(json!({"name": "O", "subjects": ["foo"]}));
     let created = server.info("O")["created"].as_str().expect("a time").to_owned();
     let identity = crate::stream::sourcing::names::short_hash(&created);
-    // As the reference makes it of that time.
+    // As the Go server makes it of that time.
     let known = crate::stream::sourcing::names::short_hash("2026-08-21T10:00:00.123456789Z");
     assert_eq!(known, "b8CXINeR");
     let ask = |server: &mut TestServer, call: &str, config: Value, fields: &[(&str, &str)]| {
@@ -158,7 +158,7 @@ fn a_stream_tells_who_sources_it_which_one_it_is() {
     }
 }
 
-/// Before 2.15 the reference did not answer, because a direct consumer has no store.
+/// Before 2.15 the Go server did not answer, because a direct consumer has no store.
 #[test]
 fn a_direct_consumer_can_be_reset() {
     let mut server = TestServer::new();

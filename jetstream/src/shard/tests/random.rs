@@ -1,4 +1,4 @@
-//! Random requests and messages: every reply is one of the reference's, nothing is created in
+//! Random requests and messages: every reply is one of the Go server's, nothing is created in
 //! part, and what is stored comes back.
 
 use super::requests::Choices;

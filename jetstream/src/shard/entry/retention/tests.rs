@@ -497,7 +497,7 @@ fn messages_are_still_there_when_they_left_the_cache() {
     }
 }
 
-/// A stream that sourced one subject of a work queue emptied the others in the reference: it
+/// A stream that sourced one subject of a work queue emptied the others in the Go server: it
 /// acknowledges all up to a message.
 #[test]
 fn a_source_takes_only_its_subjects_off_a_work_queue() {
