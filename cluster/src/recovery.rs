@@ -23,19 +23,23 @@ pub fn recover_store(logs: &StoredLogs) -> io::Result<Vec<(Level, String)>> {
     let Replayed { restored, is_damaged, was_stale, unrestored } =
         journal.recover(|| logs.mark_damaged().map_err(io::Error::other))?;
 
-    let restoration = format!("Restored {restored} files and directories from the journal");
-    let kept = logs.store_dir.join(DAMAGED_JOURNAL_DIR);
-    let damage = format!(
-        "The journal is damaged: unreplicated streams and consumers may lack their last \
-                  changes, and each RAFT group needs its peers to repair it. It is kept in {kept:?}"
-    );
-    let staleness = "Discarded the journal, because another server has used the store since";
-    let lines = [
-        (restored > 0).then_some((Level::Info, restoration)),
-        is_damaged.then_some((Level::Warn, damage)),
-        was_stale.then(|| (Level::Info, staleness.to_owned())),
-    ];
-    let mut lines = Vec::from_iter(lines.into_iter().flatten());
+    let mut lines = Vec::new();
+    if restored > 0 {
+        let text = format!("Restored {restored} files and directories from the journal");
+        lines.push((Level::Info, text));
+    }
+    if is_damaged {
+        let kept = logs.store_dir.join(DAMAGED_JOURNAL_DIR);
+        let text = format!(
+            "The journal is damaged: unreplicated streams and consumers may lack their last \
+             changes, and each RAFT group needs its peers to repair it. It is kept in {kept:?}"
+        );
+        lines.push((Level::Warn, text));
+    }
+    if was_stale {
+        let text = "Discarded the journal, because another server has used the store since";
+        lines.push((Level::Info, text.to_owned()));
+    }
     for (path, error) in unrestored {
         let text = format!(
             "Could not restore {path:?} from the journal, so it is unusable until a restart: {error}"
@@ -55,7 +59,8 @@ pub fn recover_store(logs: &StoredLogs) -> io::Result<Vec<(Level, String)>> {
 /// Moves a directory that earlier versions keep among the accounts, where a single Go server would
 /// take it for one.
 fn move_beside_logs(logs: &StoredLogs, name: &str) -> io::Result<()> {
-    let (disk, old) = (&*logs.disk, logs.store_dir.join(name));
+    let disk = &*logs.disk;
+    let old = logs.store_dir.join(name);
     let entries = match disk.list(&old) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,

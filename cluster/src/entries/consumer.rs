@@ -25,14 +25,19 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
     let mut number = || take_uvarint(&mut rest).ok_or_else(bad);
     Ok(match operation {
         DELIVERED => {
-            let (consumer, stream, count) = (number()?, number()?, number()?);
+            let consumer = number()?;
+            let stream = number()?;
+            let count = number()?;
             let timestamp = Timestamp::from_nanos(take_varint(&mut rest).ok_or_else(bad)?);
-            let (consumer, stream) = (ConsumerSequence::new(consumer), StreamSequence::new(stream));
+            let consumer = ConsumerSequence::new(consumer);
+            let stream = StreamSequence::new(stream);
             ConsumerOp::Delivered { consumer, stream, count, timestamp }
         }
         ACKED => {
-            let (consumer, stream) = (number()?, number()?);
-            let (consumer, stream) = (ConsumerSequence::new(consumer), StreamSequence::new(stream));
+            let consumer = number()?;
+            let stream = number()?;
+            let consumer = ConsumerSequence::new(consumer);
+            let stream = StreamSequence::new(stream);
             ConsumerOp::Acked { consumer, stream }
         }
         SKIP | RESET if body.len() < 8 => return Err(bad()),

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! In a log, the place is the number of messages proposed before; in a catch-up it is the sequence
-//! itself. The part in brackets is ours, and a flag announces it; the reference reads nothing after
+//! itself. The part in brackets is ours, and a flag announces it; the Go server reads nothing after
 //! the flags. A long message is compressed as an S2 block.
 
 use crate::meta::Malformed;
@@ -28,7 +28,7 @@ const SAMPLE_BYTES: usize = 1 << 10;
 /// The longest message that is unpacked: payloads have at most 64 MiB.
 const MAX_UNPACKED: usize = 80 << 20;
 const FROM_MIRROR: u64 = 1;
-/// Flags of our own, far from the reference's: it ignores them.
+/// Flags of our own, far from the Go server's: it ignores them.
 const VERDICT_STORE: u64 = 1 << 5;
 const VERDICT_NO_INTEREST: u64 = 1 << 6;
 const HAS_RULES: u64 = 1 << 12;
@@ -53,6 +53,7 @@ pub(crate) fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(
     let long = || Malformed("a part of the message is too long".to_owned());
     let size = subject.len() + reply.len() + header.len() + payload.len();
     let start = out.len();
+
     out.reserve(size + 40);
     out.push(MESSAGE);
     out.put_u64_le(*after);
@@ -63,6 +64,7 @@ pub(crate) fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(
     }
     out.put_u32_le(u32::try_from(payload.len()).map_err(|_| long())?);
     out.extend_from_slice(payload);
+
     let verdict = match verdict {
         Verdict::Open => 0,
         Verdict::Store => VERDICT_STORE,
@@ -79,6 +81,7 @@ pub(crate) fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(
     } else {
         put_uvarint(out, flags);
     }
+
     if size > COMPRESS_ABOVE && is_compressible(payload) {
         let body = out.get(start + 1..).unwrap_or_default();
         let packed = minlz::encode(body);
@@ -111,11 +114,13 @@ pub(crate) fn decode(operation: u8, body: Bytes) -> Result<ReplicatedMessage, Ma
         let unpacked = minlz::decode(&body).map_err(|_| bad())?;
         return decode(MESSAGE, Bytes::from(unpacked));
     }
+
     let mut rest = body;
     if rest.len() < 26 {
         return Err(bad());
     }
-    let (after, timestamp) = (rest.get_u64_le(), Timestamp::from_nanos(rest.get_i64_le()));
+    let after = rest.get_u64_le();
+    let timestamp = Timestamp::from_nanos(rest.get_i64_le());
     let subject = take_short(&mut rest).ok_or_else(bad)?;
     let reply = take_short(&mut rest).ok_or_else(bad)?;
     let header = take_short(&mut rest).ok_or_else(bad)?;
@@ -125,16 +130,20 @@ pub(crate) fn decode(operation: u8, body: Bytes) -> Result<ReplicatedMessage, Ma
         return Err(bad());
     }
     let payload = rest.split_to(length);
+
     let flags = take_number(&mut rest).unwrap_or(0);
-    let rules = (flags & HAS_RULES != 0)
-        .then(|| take_rules(&mut rest, flags).ok_or_else(bad))
-        .transpose()?;
+    let rules = if flags & HAS_RULES != 0 {
+        Some(take_rules(&mut rest, flags).ok_or_else(bad)?)
+    } else {
+        None
+    };
     let from_mirror = flags & FROM_MIRROR != 0;
     let verdict = match flags & (VERDICT_STORE | VERDICT_NO_INTEREST) {
         VERDICT_STORE => Verdict::Store,
         VERDICT_NO_INTEREST => Verdict::NoInterest,
         _ => Verdict::Open,
     };
+
     Ok(ReplicatedMessage {
         after,
         timestamp,
@@ -149,9 +158,11 @@ pub(crate) fn decode(operation: u8, body: Bytes) -> Result<ReplicatedMessage, Ma
 }
 
 fn take_rules(rest: &mut Bytes, flags: u64) -> Option<StoreRules> {
-    let (messages, bytes) = (take_number(rest)?, take_number(rest)?);
+    let messages = take_number(rest)?;
+    let bytes = take_number(rest)?;
     let limits = Limits { messages, bytes, per_subject: take_number(rest)? };
-    let (subject, allows_rollup) = (take_short(rest)?, flags & ALLOWS_ROLLUP != 0);
+    let subject = take_short(rest)?;
+    let allows_rollup = flags & ALLOWS_ROLLUP != 0;
     limits.is_valid().then_some(StoreRules { limits, allows_rollup, subject })
 }
 
@@ -165,5 +176,8 @@ fn take_number(rest: &mut Bytes) -> Option<u64> {
 
 fn take_short(rest: &mut Bytes) -> Option<Bytes> {
     let length = usize::from(rest.try_get_u16_le().ok()?);
-    (rest.len() >= length).then(|| rest.split_to(length))
+    if rest.len() < length {
+        return None;
+    }
+    Some(rest.split_to(length))
 }

@@ -13,5 +13,10 @@ use bytes::Bytes;
 fn split(buffer: Vec<u8>, ends: &[usize]) -> Vec<Bytes> {
     let buffer = Bytes::from(buffer);
     let mut start = 0;
-    ends.iter().map(|end| buffer.slice(std::mem::replace(&mut start, *end)..*end)).collect()
+    let entries = ends.iter().map(|&end| {
+        let entry = buffer.slice(start..end);
+        start = end;
+        entry
+    });
+    entries.collect()
 }

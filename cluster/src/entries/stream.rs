@@ -34,7 +34,7 @@ pub enum StreamOp {
     Purge(Purge),
     /// One message is removed.
     Delete(Delete),
-    /// An operation that the reference does not have.
+    /// An operation that the Go server does not have.
     Marker(Marker),
     /// Committed entries before this one may be lost on all replicas.
     LossNotice,
@@ -43,15 +43,15 @@ pub enum StreamOp {
     Expiry(u64),
     /// A range of sequences is skipped.
     Gap {
-        /// The first of them.
+        /// The first skipped sequence.
         first: u64,
-        /// How many.
+        /// The number of skipped sequences.
         count: u64,
     },
 }
 
 /// An operation of our own. It is written as the field `marker` in the deletion of sequence 0,
-/// which changes nothing on a reference server; an unknown operation code would stop that server's
+/// which changes nothing on a Go server; an unknown operation code would stop that server's
 /// replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -198,7 +198,11 @@ impl ClientRequest {
 /// Reads `u16 length, id · uvarint sequence · operation`. The message follows.
 fn take_place(operation: u8, mut body: Bytes) -> Option<(BatchPlace, u8, Bytes)> {
     let length = usize::from(body.try_get_u16_le().ok()?);
-    let id = (body.len() >= length).then(|| body.split_to(length))?;
+    if body.len() < length {
+        return None;
+    }
+    let id = body.split_to(length);
+
     let mut rest = &*body;
     let sequence = take_uvarint(&mut rest)?;
     let (inner, rest) = rest.split_first()?;
@@ -211,7 +215,8 @@ fn take_place(operation: u8, mut body: Bytes) -> Option<(BatchPlace, u8, Bytes)>
 /// # Errors
 /// When a part of a message is too long.
 pub fn encode_all(ops: impl Iterator<Item = StreamOp>) -> Result<Vec<Bytes>, Malformed> {
-    let (mut buffer, mut ends) = (Vec::new(), Vec::with_capacity(ops.size_hint().0));
+    let mut buffer = Vec::new();
+    let mut ends = Vec::with_capacity(ops.size_hint().0);
     for op in ops {
         op.encode_into(&mut buffer)?;
         ends.push(buffer.len());

@@ -19,7 +19,7 @@ pub(super) struct ConsumerSources<'a> {
     pub files: &'a StreamFiles,
     pub assigned: Option<&'a ConsumerAssignment>,
     pub name: &'a str,
-    /// Its name in findings.
+    /// The consumer's name in findings.
     pub label: String,
 }
 
@@ -47,7 +47,8 @@ impl ConsumerSources<'_> {
             findings.note(&self.label, "its position is not here, so it starts at the beginning");
         }
 
-        let (name, state) = (self.name.to_owned(), state.unwrap_or_default());
+        let name = self.name.to_owned();
+        let state = state.unwrap_or_default();
         Some(ConsumerBackup { name, created: Some(created), config, state })
     }
 
@@ -81,7 +82,8 @@ impl ConsumerSources<'_> {
             store.force_update(state, Timestamp::ZERO)?;
         }
 
-        let (committed, is_damaged) = (log.committed(), log.is_damaged());
+        let committed = log.committed();
+        let is_damaged = log.is_damaged();
         let mut uncommitted = 0;
         for record in log {
             let record = record?;

@@ -14,11 +14,11 @@ const MAX_ACCOUNT_DEPTH: usize = 8;
 /// A stream of a store directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamPlace {
-    /// The name of its account.
+    /// The name of the stream's account.
     pub account: String,
     /// The name of the stream.
     pub name: String,
-    /// Its directory, if a cluster has set it aside as an orphan or a conflict.
+    /// The stream's directory, if a cluster has set it aside as an orphan or a conflict.
     pub set_aside: Option<PathBuf>,
 }
 
@@ -110,7 +110,8 @@ fn subdirectories(disk: &dyn Disk, dir: &Path, findings: &mut Findings) -> Vec<(
 
 /// The lengths of all files below `dir` together.
 pub(super) fn bytes_below(disk: &dyn Disk, dir: &Path) -> io::Result<u64> {
-    let (mut bytes, mut dirs) = (0_u64, vec![dir.to_owned()]);
+    let mut bytes = 0_u64;
+    let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in disk.list_if_exists(&dir)? {
             let path = dir.join(entry.name);

@@ -41,9 +41,9 @@ pub type Failure = Box<dyn std::error::Error>;
 /// Which entries of the RAFT logs count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entries {
-    /// All of them. The last ones may have been acknowledged, though no file says so.
+    /// All entries. The last ones may have been acknowledged, though no file says so.
     All,
-    /// Only those that are known to be committed.
+    /// Only the entries that are known to be committed.
     Committed,
 }
 
@@ -146,11 +146,12 @@ impl Inspector {
     /// The files of a stream, without its log.
     ///
     /// # Errors
-    /// Its directory cannot be read.
+    /// The stream's directory cannot be read.
     pub fn files(&self, place: &StreamPlace) -> io::Result<StreamFiles> {
         let mut settings = Settings::new(&self.stored.store_dir, 0, 0);
         settings.keys.clone_from(&self.stored.keys);
-        let (secrets, set_aside) = (self.stored.secrets.clone(), place.set_aside.as_deref());
+        let secrets = self.stored.secrets.clone();
+        let set_aside = place.set_aside.as_deref();
         StreamFiles::new(&self.disk, settings, secrets, (&place.account, &place.name), set_aside)
     }
 
@@ -165,7 +166,8 @@ impl Inspector {
         findings: &mut Findings,
     ) -> Result<LogReader, Failure> {
         let mut log = LogReader::open(self.log_options(group)?, self.now)?;
-        let (committed, last) = (log.committed().0, log.last_index().0);
+        let committed = log.committed().0;
+        let last = log.last_index().0;
         if log.is_damaged() {
             let text = format!("the log {group} may lack votes, or confirmed entries after {last}");
             findings.damage(&asset, text);

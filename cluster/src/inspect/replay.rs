@@ -137,7 +137,8 @@ impl Replay<'_> {
     }
 
     fn attempt(&mut self, op: &StreamOp) -> Result<(), NotApplied> {
-        let (stream, now) = (&mut *self.stream, self.now);
+        let stream = &mut *self.stream;
+        let now = self.now;
         match op {
             StreamOp::Message(message) => stream.apply_committed(message, false, now),
             StreamOp::Batched(place, message) => stream.apply_batched(place, message, false, now),

@@ -18,7 +18,7 @@ use jetstream::util::time::Timestamp;
 use std::collections::BTreeSet;
 use std::io;
 
-/// Is told how many bytes of how many have been verified.
+/// A callback that gets the verified bytes and the total bytes.
 pub type Progress<'a> = &'a dyn Fn(u64, u64);
 
 /// A recovered stream. Reading may find more damage, so [`InspectedStream::close`] reports losses.
@@ -43,7 +43,7 @@ impl<'a> InspectedStream<'a> {
     /// interrupted creation.
     ///
     /// # Errors
-    /// Its files cannot be read or decrypted.
+    /// The stream's files cannot be read or decrypted.
     pub fn open(
         inspector: &'a Inspector,
         place: &'a StreamPlace,
@@ -75,6 +75,7 @@ impl<'a> InspectedStream<'a> {
             lost_bytes: 0,
             logged: None,
         };
+
         if let Some(progress) = verify {
             opened.verify(progress, findings)?;
         }
@@ -106,7 +107,7 @@ impl<'a> InspectedStream<'a> {
     /// The messages for a backup.
     ///
     /// # Errors
-    /// Those of the store.
+    /// The store cannot be frozen.
     pub fn freeze(&mut self) -> StoreResult<Frozen> {
         self.stream.store().freeze(&self.files.dir().join("export"))
     }
@@ -191,7 +192,8 @@ impl<'a> InspectedStream<'a> {
 
         // The store checks each block right after the audit, while it is in the page cache.
         let (total, _) = store.utilization()?;
-        let (mut audit, mut scrub) = (self.files.audit()?, Scrub::default());
+        let mut audit = self.files.audit()?;
+        let mut scrub = Scrub::default();
         while let Some(block) = audit.next_block()? {
             report_block(&block, self.place, findings);
             scrub.advance(store, block.last.into())?;
@@ -313,7 +315,8 @@ fn stored_meta(
         Err(error) => findings.damage(place, format!("it gets a default configuration: {error}")),
     }
 
-    let (name, storage) = (place.name.clone(), StorageType::File);
+    let name = place.name.clone();
+    let storage = StorageType::File;
     Ok(Some(match assigned {
         Some(it) => StreamMeta { created: it.created, config: it.stream.config.clone() },
         None => StreamMeta {

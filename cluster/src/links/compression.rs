@@ -68,6 +68,7 @@ impl Mode {
         if announced.is_empty() {
             return Ok(Mode::NotSupported);
         }
+
         let Some(theirs) = Mode::named(announced) else {
             return Err(format!("unsupported route compression mode \"{announced}\""));
         };
@@ -135,7 +136,8 @@ impl AutoLevel {
         }
         self.next = (self.next + 1) % Self::REMEMBERED;
         let level = level(self.shortest(), &self.thresholds);
-        (std::mem::replace(&mut self.level, level) != level).then_some(level)
+        let previous = std::mem::replace(&mut self.level, level);
+        (previous != level).then_some(level)
     }
 
     fn shortest(&self) -> Duration {
@@ -148,16 +150,17 @@ impl AutoLevel {
 pub enum AfterReload {
     /// Nothing.
     Keep,
-    /// It goes on with the level of the new mode.
+    /// The connection goes on with the level of the new mode.
     ChangeLevel,
     /// Both sides have to agree again.
     Reconnect,
 }
 
-/// The action for a connection that `committed` on one mode when a reload has `configured` another.
+/// The action for a connection that has `negotiated` one mode when a reload has `configured`
+/// another.
 #[must_use]
-pub fn after_reload(committed: Mode, configured: Mode) -> AfterReload {
-    match (committed, configured) {
+pub fn after_reload(negotiated: Mode, configured: Mode) -> AfterReload {
+    match (negotiated, configured) {
         (Mode::NotSupported, _) | (Mode::Off, Mode::Off) => AfterReload::Keep,
         (Mode::Off, _) | (_, Mode::Off | Mode::Accept | Mode::NotSupported) => {
             AfterReload::Reconnect

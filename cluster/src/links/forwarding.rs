@@ -110,6 +110,7 @@ pub fn validate_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
         let from_here = source.is_local_or_leaf() || source.any_route;
         return if from_here { Verdict::LastResort } else { Verdict::Skip };
     }
+
     if source.side == Side::Route {
         // The sending server chose this server: prefer local members, then a leafnode, then another
         // route.
@@ -119,6 +120,7 @@ pub fn validate_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
             false => Verdict::Fallback,
         };
     }
+
     if !leaf && source.is_spoke() {
         // Every server of a leaf cluster has its own connection to the hub.
         return Verdict::Skip;
@@ -155,7 +157,7 @@ pub enum Served<M> {
 ///
 /// If a routed message finds that the local members have left, it is forwarded to another server,
 /// but not to one with plain subscriptions (`has_plain`): those already got it from the origin. The
-/// reference delivers a duplicate here.
+/// Go server delivers a duplicate here.
 #[inline]
 pub fn serve_group<'m, M>(
     source: &Source<'_>,
@@ -181,6 +183,7 @@ pub fn serve_group<'m, M>(
         Side::Local => deliver(member).then_some(Served::Here),
         _ => Some(Served::There(member)),
     };
+
     let mut best: Option<(Rank, usize, &'m M)> = None;
     let mut has_redrawn = false;
     let (before, after) = members.split_at(start.min(members.len()));
@@ -206,6 +209,7 @@ pub fn serve_group<'m, M>(
             _ => {}
         }
     }
+
     let is_other_route = |member: &&'m M| {
         validate_member(source, &describe(member)) == Verdict::Fallback && !has_plain(member)
     };

@@ -69,7 +69,7 @@ impl Heartbeat {
         Beat::Ping
     }
 
-    /// A PING was sent, for whatever reason.
+    /// Records that a PING was sent, for whatever reason.
     pub fn pinged(&mut self, now: Time) {
         self.outstanding += 1;
         self.timed.get_or_insert((now, self.unanswered));
@@ -87,7 +87,7 @@ impl Heartbeat {
         self.unanswered
     }
 
-    /// Something was received.
+    /// Records that input has arrived, which shows that the peer is alive.
     pub fn on_message(&mut self) {
         self.outstanding = 0;
     }

@@ -5,7 +5,7 @@
 
 use super::leafnodes::UNNAMED_ORIGIN;
 use super::permissions::Permissions;
-use super::routes::{Place, Registration};
+use super::routes::{Registration, RouteSlot};
 use parser::link::encode::InterestLine;
 use std::collections::HashMap;
 
@@ -30,8 +30,9 @@ fn key(what: &Subscribed<'_>) -> Key {
     }
 }
 
+/// The interest of all origins in one subject or queue group.
 #[derive(Clone, Debug, Default)]
-struct One {
+struct MergedEntry {
     /// The number of origins with this interest.
     parts: u32,
     /// Members of the queue group.
@@ -42,7 +43,7 @@ struct One {
 /// origin are merged.
 #[derive(Clone, Debug, Default)]
 pub struct Merged {
-    told: HashMap<Key, One>,
+    told: HashMap<Key, MergedEntry>,
     /// What each origin adds to a queue group.
     weights: HashMap<(Key, Box<[u8]>), u32>,
 }
@@ -72,6 +73,7 @@ impl Merged {
         if count == 0 && !known {
             return InterestUpdate::None;
         }
+
         let key = key(what);
         let before = if what.queue.is_some() {
             let place = (key.clone(), what.origin.into());
@@ -79,6 +81,7 @@ impl Merged {
         } else {
             None
         };
+
         let one = self.told.entry(key.clone()).or_default();
         let is_new = one.parts == 0;
         one.parts = (one.parts + u32::from(count > 0)).saturating_sub(u32::from(known));
@@ -86,6 +89,7 @@ impl Merged {
         if what.queue.is_some() {
             one.weight = weight.saturating_sub(before.unwrap_or(0)).saturating_add(count);
         }
+
         let now = one.weight;
         if one.parts == 0 {
             self.told.remove(&key);
@@ -113,11 +117,11 @@ pub struct RouteInterestEncoder {
 }
 
 impl RouteInterestEncoder {
-    /// For a connection that was registered.
+    /// Creates the encoder for a route that was registered.
     #[must_use]
     pub fn new(registration: &Registration, permissions: Permissions) -> RouteInterestEncoder {
         RouteInterestEncoder {
-            names_account: !matches!(registration.place, Place::Account(_)),
+            names_account: !matches!(registration.place, RouteSlot::Account(_)),
             takes_origins: registration.takes_origins,
             takes_origins_at_the_end: registration.takes_origins_at_the_end,
             merged: (!registration.takes_unnamed_origin).then(HashMap::new),
@@ -177,6 +181,7 @@ impl RouteInterestEncoder {
             (None, 1.., true) if what.queue.is_some() => InterestUpdate::Weighs(count),
             (None, ..) => InterestUpdate::None,
         };
+
         match update {
             InterestUpdate::None => {}
             InterestUpdate::Begins(weight) | InterestUpdate::Weighs(weight) => {

@@ -43,9 +43,9 @@ pub enum Reason {
     ClusterNameConflict,
     /// The peer violated the protocol.
     ProtocolViolation,
-    /// Its credentials are wrong.
+    /// The peer's credentials are wrong.
     AuthenticationViolation,
-    /// It has the name of this server.
+    /// The peer has the name of this server.
     DuplicateServerName,
     /// The configuration has changed.
     RouteRemoved,

@@ -83,7 +83,7 @@ impl Requester {
 /// How much of an assignment is written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Detail {
-    /// All of it.
+    /// The whole assignment.
     Proposal,
     /// Without what is only needed to answer the request.
     Snapshot,
@@ -92,7 +92,7 @@ pub(super) enum Detail {
 /// A configuration, as it was proposed and as this server understands it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposed<T> {
-    /// As far as this server understands it.
+    /// The configuration, as far as this server understands it.
     pub config: T,
     /// The JSON as proposed, kept so that fields of newer servers survive.
     json: Arc<[u8]>,
@@ -104,7 +104,7 @@ const NULL: &[u8] = b"null";
 
 /// A stream or consumer configuration.
 pub trait Config: serde::Serialize + serde::de::DeserializeOwned + Default {
-    /// Its fields.
+    /// The fields of the configuration's JSON.
     const SHAPE: &'static Shape;
     /// Free keys and values.
     fn metadata(&self) -> &Metadata;
@@ -149,6 +149,7 @@ impl<T: Config> Proposed<T> {
                 Some("unsupported - config error: the configuration is missing".into());
             return Proposed { config: T::default(), json: json.into(), unsupported };
         }
+
         let (mut config, unknown) = match decode::<T>(json, T::SHAPE, true) {
             Ok(config) => (config, None),
             Err(error) => {
@@ -159,6 +160,7 @@ impl<T: Config> Proposed<T> {
             }
         };
         config.settle();
+
         let unsupported = unknown.or_else(|| {
             let metadata = config.metadata();
             let level = metadata.get(REQUIRED_LEVEL).unwrap_or_default();
@@ -196,9 +198,9 @@ pub struct StreamAssignment {
     pub client: Requester,
     /// The creation time.
     pub created: DateTime,
-    /// Its configuration.
+    /// The stream's configuration.
     pub stream: Proposed<StreamConfig>,
-    /// Its RAFT group and peers.
+    /// The stream's RAFT group and peers.
     pub group: Group,
     /// The subject on which replicas send catch-up requests to the leader.
     pub sync: String,
@@ -220,13 +222,13 @@ pub struct ConsumerAssignment {
     pub client: Requester,
     /// The creation time.
     pub created: DateTime,
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
-    /// Its stream's name.
+    /// The name of the consumer's stream.
     pub stream: String,
-    /// Its configuration.
+    /// The consumer's configuration.
     pub consumer: Proposed<ConsumerConfig>,
-    /// Its RAFT group and peers.
+    /// The consumer's RAFT group and peers.
     pub group: Group,
     /// The subject of the request.
     pub subject: String,
@@ -278,7 +280,7 @@ impl StreamAssignment {
         self.client.owner()
     }
 
-    /// Its name.
+    /// The stream's name.
     pub fn name(&self) -> &str {
         &self.stream.config.name
     }

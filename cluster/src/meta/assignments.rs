@@ -23,7 +23,7 @@ use std::sync::Arc;
 pub struct Stream {
     /// The stream.
     pub assignment: Arc<StreamAssignment>,
-    /// Its consumers by name.
+    /// The stream's consumers, by name.
     pub consumers: BTreeMap<String, Arc<ConsumerAssignment>>,
 }
 
@@ -38,7 +38,7 @@ impl Stream {
         Some(format!("stopped - unsupported consumer {:?}", consumer.name))
     }
 
-    /// The same for one of its consumers.
+    /// Why a consumer of this stream cannot run on this server version, if it cannot.
     pub fn consumer_offline_reason(&self, consumer: &ConsumerAssignment) -> Option<String> {
         let reason = consumer.consumer.unsupported().or(self.assignment.stream.unsupported());
         reason.map(str::to_owned)
@@ -175,15 +175,21 @@ impl Assignments {
     pub fn loads(&self, with_consumers: bool) -> Loads {
         let mut loads = Loads::new();
         for stream in self.all().filter(|s| s.assignment.stream.unsupported().is_none()) {
-            let (config, group) = (&stream.assignment.stream.config, &stream.assignment.group);
+            let config = &stream.assignment.stream.config;
+            let group = &stream.assignment.group;
             let joining = group.target(0).iter().filter(|peer| !group.has(**peer));
             for peer in group.peers.iter().chain(joining) {
                 loads.entry(*peer).or_default().add_stream(config, group.is_replicated());
             }
+
+            if !with_consumers {
+                continue;
+            }
             let groups = stream.consumers.values().map(|consumer| &consumer.group);
-            for group in groups.take_while(|_| with_consumers).filter(|group| group.is_replicated())
-            {
-                group.peers.iter().for_each(|peer| loads.entry(*peer).or_default().groups += 1);
+            for group in groups.filter(|group| group.is_replicated()) {
+                for peer in &group.peers {
+                    loads.entry(*peer).or_default().groups += 1;
+                }
             }
         }
         loads
@@ -270,6 +276,7 @@ impl Assignments {
             // This server may have it on its disk all the same.
             None => removal,
         };
+
         if let Some(removed) = &mut self.recovering {
             removed.insert(key, gone.clone());
         }
@@ -318,6 +325,8 @@ impl Assignments {
             let key = (stream.account().to_owned(), stream.name().to_owned());
             wanted.insert(key, (stream, consumers));
         }
+
+        // A stream with another creation time and another group only shares the name.
         let mut changes = Vec::new();
         let present: Vec<Arc<StreamAssignment>> =
             self.all().map(|stream| stream.assignment.clone()).collect();
@@ -330,6 +339,7 @@ impl Assignments {
                 self.remove_stream(stream, String::new(), &mut changes);
             }
         }
+
         for (stream, consumers) in wanted.into_values() {
             let (account, name) = (stream.account().to_owned(), stream.name().to_owned());
             let by_name: BTreeMap<&str, &ConsumerAssignment> =
@@ -386,7 +396,8 @@ fn settle_stream(stream: &mut StreamAssignment) {
     stream.group.scale_up &= stream.group.desired.is_some();
 }
 
-/// The initial state stays: only a server that has no state of the consumer uses it.
+/// Clears the fields of a consumer that only matter at creation. The initial state stays: only a
+/// server that has no state of the consumer uses it.
 fn settle_consumer(consumer: &mut ConsumerAssignment) {
     consumer.reply.clear();
     consumer.group.preferred = None;

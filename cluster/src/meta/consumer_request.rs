@@ -21,7 +21,7 @@ const COMPRESSED: u8 = 1;
 pub(crate) struct ConsumerRequest {
     /// The consumer.
     pub asset: Asset,
-    /// Its creation time, which tells it from a later one of the same name.
+    /// The consumer's creation time, which tells it from a later one of the same name.
     pub created: DateTime,
     config: Option<Box<[u8]>>,
     state: Option<Box<[u8]>>,
@@ -31,7 +31,7 @@ impl ConsumerRequest {
     /// Decodes a payload. Unknown fields are ignored.
     ///
     /// # Errors
-    /// It is not a JSON object, a field has the wrong type, or it names no consumer.
+    /// The payload is not a JSON object, a field has the wrong type, or it names no consumer.
     pub(crate) fn decode(payload: &[u8]) -> Result<ConsumerRequest, Malformed> {
         let json = match payload.split_first() {
             Some((&COMPRESSED, rest)) => decompress(rest)?,
@@ -43,7 +43,8 @@ impl ConsumerRequest {
         if name.is_empty() {
             return Err(Malformed("consumer is missing".to_owned()));
         }
-        let (account, stream) = (fields.take("account")?, fields.take("stream")?);
+        let account = fields.take("account")?;
+        let stream = fields.take("stream")?;
         Ok(ConsumerRequest {
             asset: Asset { account, stream, consumer: Some(name) },
             created: fields.time("created")?,

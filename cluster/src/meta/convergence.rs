@@ -18,7 +18,7 @@ const HEARD: Duration = Duration::from_secs(3);
 pub struct Reconcile {
     /// The desired state that the leader has seen; empty if there was none.
     pub id: String,
-    /// Its term.
+    /// The term of the group's leader.
     pub term: u64,
     /// The servers that stay, where some are to go.
     pub scale_down_peers: Option<Vec<PeerId>>,
@@ -81,7 +81,7 @@ impl Reconcile {
         Ok((asset, request))
     }
 
-    /// The payload.
+    /// Encodes the request for `asset` as JSON.
     pub fn encode(&self, asset: &Asset) -> Vec<u8> {
         let texts = |peers: &Vec<PeerId>| peers.iter().copied().map(peer_text).collect::<Vec<_>>();
         let mut object = Object::new();
@@ -128,17 +128,22 @@ pub fn reconcile(
     let mut next = group.clone();
     let Some(desired) = &mut next.desired else {
         // A request with an id refers to a desired state that was already reached or cancelled.
-        return request.id.is_empty().then(|| begin(group, replicas, request.term, new_id()));
+        if !request.id.is_empty() {
+            return None;
+        }
+        return Some(begin(group, replicas, request.term, new_id()));
     };
     if request.term < desired.term || desired.id.is_empty() || request.id != desired.id {
         return None;
     }
+
     if desired.term < request.term {
         // Record the new term first. Only requests made after the leader has seen it count.
         desired.id = new_id();
         desired.term = request.term;
         return Some(next);
     }
+
     if desired.scale_down {
         let stays = request.scale_down_peers.as_ref().filter(|peers| !peers.is_empty())?;
         if !stays.iter().all(|peer| desired.peers.contains(peer)) {
@@ -149,6 +154,7 @@ pub fn reconcile(
         desired.peers.clone_from(stays);
         return Some(next);
     }
+
     let peers = request.meta_peers.as_ref().filter(|peers| !peers.is_empty())?;
     if is_same_set(peers, &desired.peers) && request.matches && settled {
         let desired = next.desired.take()?;
@@ -160,6 +166,7 @@ pub fn reconcile(
         }
         return Some(next);
     }
+
     if is_same_set(peers, &group.peers) {
         return None;
     }
@@ -197,7 +204,7 @@ fn begin(group: &Group, replicas: usize, term: u64, id: String) -> Group {
 /// A member of the group, as its leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
+    /// The member's id.
     pub peer: PeerId,
     /// Whether its server is online.
     pub online: bool,
@@ -211,7 +218,7 @@ pub struct Member {
 pub struct View<'a> {
     /// The leader itself.
     pub own: PeerId,
-    /// Its term.
+    /// The leader's term.
     pub term: u64,
     /// The assignment.
     pub group: &'a Group,
@@ -320,12 +327,14 @@ pub fn next(view: &View<'_>) -> Step {
     if desired.term != view.term {
         return Step::Ask(view.ask(desired));
     }
+
     if !view.has_snapshot {
         return Step::Snapshot;
     }
     if view.is_changing {
         return Step::Wait("membership", "waiting for membership change to commit".to_owned());
     }
+
     let is_gone = |peer: PeerId| !view.group.has(peer) || !view.servers.contains(&peer);
     let gone: Vec<PeerId> = view.member_peers().into_iter().filter(|peer| is_gone(*peer)).collect();
     if let Some(step) = drop_one(view, &gone, &desired.peers) {
@@ -334,6 +343,7 @@ pub fn next(view: &View<'_>) -> Step {
     if let Some(step) = add_one(view, desired) {
         return step;
     }
+
     if desired.scale_down {
         let mut stays = desired.peers.clone();
         stays.sort_by_key(|peer| match view.member(*peer) {
@@ -343,6 +353,7 @@ pub fn next(view: &View<'_>) -> Step {
         stays.truncate(view.replicas);
         return Step::Ask(Reconcile { scale_down_peers: Some(stays), ..view.ask(desired) });
     }
+
     let missing: Vec<PeerId> =
         desired.peers.iter().copied().filter(|peer| !view.group.has(*peer)).collect();
     if !missing.is_empty() {
@@ -354,6 +365,7 @@ pub fn next(view: &View<'_>) -> Step {
         let peers = view.group.peers.iter().copied().chain(missing).collect();
         return Step::Ask(view.ask_for(peers, desired));
     }
+
     let members = view.member_peers();
     let matches = is_same_set(&members, &view.group.peers);
     let unwanted: Vec<PeerId> =
@@ -367,7 +379,8 @@ pub fn next(view: &View<'_>) -> Step {
 /// The next step where a server of version 2.14 takes part, which knows no desired state. The
 /// members follow the assignment; if that lists more peers than replicas, the last ones stay.
 pub fn next_without_desired_state(view: &View<'_>) -> Step {
-    let (peers, members) = (&view.group.peers, view.member_peers());
+    let peers = &view.group.peers;
+    let members = view.member_peers();
     if is_same_set(peers, &members) && peers.len() <= view.replicas {
         return Step::Done;
     }
@@ -377,12 +390,14 @@ pub fn next_without_desired_state(view: &View<'_>) -> Step {
     if view.is_changing {
         return Step::Wait("membership", "waiting for membership change to commit".to_owned());
     }
+
     let target = view.group.target(view.replicas);
     let gone: Vec<PeerId> = members.iter().copied().filter(|peer| !peers.contains(peer)).collect();
     let wanted = Desired { peers: target.to_vec(), ..Desired::default() };
     if let Some(step) = drop_one(view, &gone, target).or_else(|| add_one(view, &wanted)) {
         return step;
     }
+
     if !view.majority_is_current(target) {
         return Step::Wait("catchup", "waiting for desired peers to catch up".to_owned());
     }
@@ -395,6 +410,7 @@ pub fn next_without_desired_state(view: &View<'_>) -> Step {
     {
         return Step::Wait("blocked", format!("waiting for consumer '{name}' to migrate"));
     }
+
     // The peers that leave delete their logs with the final assignment, so the quorum must not need
     // them then.
     let leaving: Vec<PeerId> = members.into_iter().filter(|peer| !target.contains(peer)).collect();
@@ -450,6 +466,7 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Step
             let text = "waiting for desired peers to catch up".to_owned();
             return Step::Wait("catchup", text);
         }
+
         if unwanted.contains(&view.own) {
             // The lead goes with the replica, so that new servers get their share of leaders.
             let newcomer = newcomer.filter(|peer| view.is_current(*peer));

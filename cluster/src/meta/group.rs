@@ -10,13 +10,13 @@ use serde_json::Value;
 /// The RAFT group of a stream or consumer, also of one with a single copy.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Group {
-    /// Its name.
+    /// The group's name.
     pub name: String,
     /// The servers that have to run the asset now.
     pub peers: Vec<PeerId>,
-    /// Where its log is.
+    /// Where the group's log is stored.
     pub storage: StorageType,
-    /// The cluster they are in.
+    /// The cluster of the peers.
     pub cluster: String,
     /// The preferred first leader.
     pub preferred: Option<PeerId>,
@@ -79,7 +79,7 @@ pub struct Desired {
 pub struct Origin {
     /// The servers that it had.
     pub peers: Vec<PeerId>,
-    /// Their cluster.
+    /// The cluster that the asset was in.
     pub cluster: String,
     /// `num_replicas` of its configuration.
     pub replicas: i64,

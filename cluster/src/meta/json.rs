@@ -114,7 +114,7 @@ impl Object {
     }
 }
 
-/// Types here always serialise: they are plain and have texts for keys.
+/// Encodes a value as JSON. The types here always serialise: they are plain, with string keys.
 pub(crate) fn json_of(value: &(impl Serialize + ?Sized)) -> Vec<u8> {
     gojson::to_vec(value).unwrap_or_default()
 }

@@ -56,35 +56,35 @@ pub struct Usage {
 /// A server.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Node {
-    /// Its name.
+    /// The server's name.
     pub name: String,
-    /// Its id, which changes with every start.
+    /// The server's id, which changes with every start.
     pub server_id: String,
-    /// Its version.
+    /// The server's version.
     pub version: String,
     /// The cluster it is in.
     pub cluster: String,
-    /// Its tags, in lower case.
+    /// The server's tags, in lower case.
     pub tags: Vec<String>,
     /// Whether JetStream runs there.
     pub jetstream: bool,
-    /// Its statistics say that it cannot follow `cluster_traffic: owner`.
+    /// The server's statistics say that it cannot follow `cluster_traffic: owner`.
     pub needs_system_account: bool,
-    /// Its statistics show that it lacks our extensions of RAFT, as a Go server does.
+    /// The server's statistics show that it lacks our extensions of RAFT, as a Go server does.
     pub is_reference: bool,
-    /// Its capacity and usage, once it has reported them.
+    /// The server's capacity and usage, once it has reported them.
     pub room: Option<(Capacity, Usage)>,
     /// Whether it is online.
     pub online: bool,
     /// When it was heard of last.
     pub seen: Time,
-    /// Its JetStream domain.
+    /// The server's JetStream domain.
     pub domain: String,
     /// When its process started.
     pub started: Timestamp,
     /// How often this process has published its statistics.
     pub reports: u32,
-    /// It has announced its shutdown or lame duck mode.
+    /// The server has announced its shutdown or lame duck mode.
     pub has_left: bool,
     /// When it was last reported as [impaired](Nodes::is_impaired), if that was a moment ago.
     pub impaired_at: Option<Time>,
@@ -209,7 +209,7 @@ impl Nodes {
         self.get(peer).is_some_and(|node| !node.is_at_least((2, 15)))
     }
 
-    /// Whether such a server has or will get a replica of the group.
+    /// Whether a server before version 2.15 has or will get a replica of the group.
     pub(crate) fn has_old_peer(&self, group: &Group) -> bool {
         group.peers.iter().chain(group.target(0)).any(|peer| self.is_old(*peer))
     }
@@ -278,7 +278,8 @@ impl Nodes {
             if known.server_id == node.server_id {
                 node.impaired_at = known.impaired_at;
                 node.reports = known.reports.saturating_add(1);
-                (node.has_left, node.online) = (known.has_left, !known.has_left);
+                node.has_left = known.has_left;
+                node.online = !known.has_left;
             } else if known.online
                 && known.jetstream
                 && (!node.jetstream || node.cluster != known.cluster)
@@ -294,7 +295,7 @@ impl Nodes {
     ///
     /// # Errors
     /// The JSON is malformed.
-    pub fn gone_by(&mut self, event: &[u8]) -> Result<(), Malformed> {
+    pub fn on_shutdown_event(&mut self, event: &[u8]) -> Result<(), Malformed> {
         let server: Server =
             serde_json::from_slice(event).map_err(|error| Malformed(error.to_string()))?;
         if self.get(peer_id(&server.name)).is_some_and(|node| node.server_id == server.id) {
@@ -306,7 +307,8 @@ impl Nodes {
     /// Marks a server as offline until it restarts.
     pub fn gone(&mut self, server_name: &str) {
         if let Some(node) = self.nodes.get_mut(&peer_id(server_name)) {
-            (node.online, node.has_left) = (false, true);
+            node.online = false;
+            node.has_left = true;
         }
     }
 
@@ -368,7 +370,7 @@ mod tests {
         assert!(!nodes.is_online(peer));
         nodes.update(at(SILENT));
         assert!(nodes.is_online(peer));
-        nodes.gone_by(br#"{"name":"a","id":"I"}"#).expect("an event");
+        nodes.on_shutdown_event(br#"{"name":"a","id":"I"}"#).expect("an event");
         // A server in lame duck mode goes on publishing statistics.
         nodes.update(at(SILENT));
         assert!(!nodes.is_online(peer));

@@ -88,7 +88,12 @@ impl Op {
     /// Whether it is about a stream whose name cannot be read. There is no asset to take offline
     /// then, and none that an operator could delete, so it must be skipped.
     pub fn is_nameless(&self) -> bool {
-        matches!(self, Op::AssignStream(it) | Op::UpdateStream(it) | Op::RemoveStream(it) if it.name().is_empty())
+        match self {
+            Op::AssignStream(it) | Op::UpdateStream(it) | Op::RemoveStream(it) => {
+                it.name().is_empty()
+            }
+            Op::AssignConsumer(_) | Op::RemoveConsumer(_) => false,
+        }
     }
 
     fn unsupported(&self) -> Option<&str> {
@@ -118,7 +123,7 @@ impl Op {
             Op::AssignConsumer(consumer) => (ASSIGN_CONSUMER, consumer.encode()),
             Op::RemoveConsumer(consumer) => (REMOVE_CONSUMER, consumer.encode()),
         };
-        // The reference ends its JSON with a newline.
+        // The Go server ends its JSON with a newline.
         [&[code], &*json, b"\n"].concat()
     }
 }

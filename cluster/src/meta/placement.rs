@@ -41,15 +41,15 @@ pub struct Rules {
 /// What is assigned to one server. Unlike its statistics, this is never out of date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Its streams.
+    /// The number of streams on the server.
     pub streams: usize,
-    /// Those of them that are replicated.
+    /// The number of replicated streams on the server.
     pub replicated: usize,
-    /// Its RAFT groups, without the meta group.
+    /// The number of the server's RAFT groups, without the meta group.
     pub groups: usize,
-    /// The sum of `max_bytes` of its streams in memory.
+    /// The sum of `max_bytes` of the server's streams in memory.
     pub reserved_memory: u64,
-    /// The same in files.
+    /// The sum of `max_bytes` of the server's streams in files.
     pub reserved_storage: u64,
 }
 
@@ -71,7 +71,7 @@ impl Load {
 
 /// Why placement failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NoPlace {
+pub struct PlacementError {
     offline: bool,
     excluded: bool,
     storage: bool,
@@ -82,10 +82,10 @@ pub struct NoPlace {
     excluded_tags: Vec<String>,
 }
 
-impl NoPlace {
+impl PlacementError {
     /// Merges the reasons of two attempts.
     #[must_use]
-    pub fn and(mut self, other: NoPlace) -> NoPlace {
+    pub fn and(mut self, other: PlacementError) -> PlacementError {
         self.offline |= other.offline;
         self.excluded |= other.excluded;
         self.storage |= other.storage;
@@ -104,7 +104,7 @@ impl NoPlace {
     }
 }
 
-impl fmt::Display for NoPlace {
+impl fmt::Display for PlacementError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("no suitable peers for placement")?;
         for (holds, text) in [
@@ -131,14 +131,14 @@ impl fmt::Display for NoPlace {
     }
 }
 
-impl std::error::Error for NoPlace {}
+impl std::error::Error for PlacementError {}
 
 /// The servers that were chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct ChosenPeers {
     /// The peers, existing ones first.
     pub peers: Vec<PeerId>,
-    /// The cluster they are in.
+    /// The cluster of the peers.
     pub cluster: String,
     /// The preferred first leader.
     pub preferred: Option<PeerId>,
@@ -162,12 +162,16 @@ impl Choice<'_> {
     /// # Errors
     /// No cluster has enough suitable servers. The error lists every reason for which a server was
     /// rejected.
-    pub fn place(&self, wanted: &Wanted<'_>, random: &mut Random) -> Result<Place, NoPlace> {
-        let mut reasons = NoPlace::default();
+    pub fn place(
+        &self,
+        wanted: &Wanted<'_>,
+        random: &mut Random,
+    ) -> Result<ChosenPeers, PlacementError> {
+        let mut reasons = PlacementError::default();
         for cluster in wanted.clusters {
             if let Some(peers) = self.within(cluster, wanted, random, &mut reasons) {
                 let preferred = self.preferred(&peers, random);
-                return Ok(Place { peers, cluster: cluster.clone(), preferred });
+                return Ok(ChosenPeers { peers, cluster: cluster.clone(), preferred });
             }
         }
         Err(reasons)
@@ -178,7 +182,7 @@ impl Choice<'_> {
         cluster: &str,
         wanted: &Wanted<'_>,
         random: &mut Random,
-        reasons: &mut NoPlace,
+        reasons: &mut PlacementError,
     ) -> Option<Vec<PeerId>> {
         let mut members = self.members.to_vec();
         shuffle(&mut members, random);
@@ -198,6 +202,7 @@ impl Choice<'_> {
                 found.push((peer, node));
             }
         }
+
         let room = |(peer, node): &(PeerId, &Node)| self.available(*peer, node, wanted.storage);
         // Servers whose room differs by a few percent count as equal, or one of them would get
         // every stream.
@@ -205,11 +210,13 @@ impl Choice<'_> {
         found.sort_by_key(|found @ (peer, node)| {
             (!node.online, (max - room(found)) / (max / 32).max(1), self.load(*peer).streams)
         });
+        // The sorts are stable, so each takes precedence over those before it.
         if wanted.replicas > 1 {
             found.sort_by_key(|(peer, node)| (!node.online, self.load(*peer).replicated));
         }
         found.sort_by_key(|(_, node)| (!node.online, node.impaired_at.is_some()));
         self.keep_unique(&mut found, wanted, reasons);
+
         let missing = wanted.replicas.saturating_sub(wanted.present.len());
         let online = found.iter().filter(|(_, node)| node.online).count() + wanted.present.len();
         let lacks_quorum = online < wanted.replicas / 2 + 1;
@@ -221,6 +228,7 @@ impl Choice<'_> {
             reasons.offline |= found.len() >= missing;
             return None;
         }
+
         let new = found.into_iter().map(|(peer, _)| peer).take(missing);
         Some(wanted.present.iter().copied().chain(new).collect())
     }
@@ -228,7 +236,7 @@ impl Choice<'_> {
     /// Whether a server is online and may join the present peers of a stream.
     pub(super) fn accepts(&self, peer: PeerId, wanted: &Wanted<'_>) -> bool {
         let Some(node) = self.nodes.get(peer).filter(|node| node.online) else { return false };
-        let reasons = &mut NoPlace::default();
+        let reasons = &mut PlacementError::default();
         let is_near = self.members.contains(&peer) && wanted.clusters.contains(&node.cluster);
         if !is_near || !self.fits((peer, node), wanted, reasons) {
             return false;
@@ -271,7 +279,7 @@ impl Choice<'_> {
         &self,
         found: &mut Vec<(PeerId, &Node)>,
         wanted: &Wanted<'_>,
-        reasons: &mut NoPlace,
+        reasons: &mut PlacementError,
     ) {
         let Some(prefix) = self.unique_prefix(wanted) else { return };
         let present = wanted.present.iter().filter_map(|peer| self.nodes.get(*peer));
@@ -287,7 +295,7 @@ impl Choice<'_> {
         &self,
         (peer, node): (PeerId, &Node),
         wanted: &Wanted<'_>,
-        reasons: &mut NoPlace,
+        reasons: &mut PlacementError,
     ) -> bool {
         if node.room.is_none() {
             reasons.offline = true;
@@ -297,6 +305,7 @@ impl Choice<'_> {
             reasons.excluded = true;
             return false;
         }
+
         for tag in wanted.tags {
             let (name, excludes) = tag.strip_prefix('!').map_or((&**tag, false), |t| (t, true));
             let has = node.tags.contains(&name.to_lowercase());
@@ -310,6 +319,7 @@ impl Choice<'_> {
             }
             return false;
         }
+
         if wanted.max_bytes > self.available(peer, node, wanted.storage) {
             reasons.storage = true;
             return false;

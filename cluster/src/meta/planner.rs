@@ -8,7 +8,7 @@ use super::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
 use super::assignments::Stream;
 use super::group::{Desired, Group, Origin};
 use super::op::Op;
-use super::placement::{Choice, NoPlace, Place, Wanted, shuffle};
+use super::placement::{Choice, ChosenPeers, PlacementError, Wanted, shuffle};
 use crate::raft::types::PeerId;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
@@ -129,7 +129,7 @@ impl Planner<'_> {
         replicas: usize,
         clusters: &[String],
         (present, ignored): (&[PeerId], &[PeerId]),
-    ) -> Result<Place, NoPlace> {
+    ) -> Result<ChosenPeers, PlacementError> {
         let wanted = Wanted {
             replicas,
             clusters,
@@ -144,7 +144,11 @@ impl Planner<'_> {
 
     /// Peers for a whole stream, in the cluster that its placement names or else in the first of
     /// `nearest` that has room.
-    fn place_anew(&mut self, config: &StreamConfig, nearest: &[String]) -> Result<Place, ApiError> {
+    fn place_anew(
+        &mut self,
+        config: &StreamConfig,
+        nearest: &[String],
+    ) -> Result<ChosenPeers, ApiError> {
         let named = config.placement.as_ref().map(|placement| &placement.cluster);
         let named = named.filter(|cluster| !cluster.is_empty()).map(std::slice::from_ref);
         let replicas = count(config.num_replicas);
@@ -160,7 +164,7 @@ impl Planner<'_> {
         config: &StreamConfig,
         nearest: &[String],
     ) -> Result<Group, ApiError> {
-        let Place { peers, cluster, preferred } = self.place_anew(config, nearest)?;
+        let ChosenPeers { peers, cluster, preferred } = self.place_anew(config, nearest)?;
         let name = group_name('S', peers.len(), config.storage, self.random);
         Ok(Group { name, peers, storage: config.storage, cluster, preferred, ..Group::default() })
     }
@@ -204,11 +208,13 @@ impl Planner<'_> {
         let leaves = |peer: &PeerId| !stream.target_peers().contains(peer);
         peers.sort_by_key(|peer| (!self.choice.nodes.is_online(*peer), is_new(peer), leaves(peer)));
         peers.truncate(replicas);
+
         let online = peers.iter().filter(|peer| self.choice.nodes.is_online(**peer)).count();
         let is_full = peers.len() > 1 && peers.iter().any(|peer| self.choice.is_full(*peer));
         if online <= peers.len() / 2 || is_full {
             return Err(ErrorKind::InsufficientResources.into());
         }
+
         let storage = if config.mem_storage { StorageType::Memory } else { stream.group.storage };
         Ok(Group {
             name: group_name('C', peers.len(), storage, self.random),
@@ -233,6 +239,7 @@ impl Planner<'_> {
                 next.name = group_name(kind, peers.len(), group.storage, self.random);
             }
         }
+
         let mut desired = before.unwrap_or_default();
         desired.id = self.random.id();
         desired.created = None;
@@ -256,7 +263,7 @@ impl Planner<'_> {
         old: &StreamAssignment,
         config: &StreamConfig,
         nearest: &[String],
-        destination: Option<Place>,
+        destination: Option<ChosenPeers>,
     ) -> Result<Group, ApiError> {
         let before = &old.stream.config;
         let moves = destination.is_some()
@@ -271,7 +278,9 @@ impl Planner<'_> {
         if moves && old.group.desired.is_some() {
             return Err(ErrorKind::StreamReconfigureInProgress.into());
         }
-        let (target, cluster) = (old.target_peers(), &*self.cluster_of(&old.group));
+
+        let target = old.target_peers();
+        let cluster = &*self.cluster_of(&old.group);
         let replicas = count(config.num_replicas);
         let changes_retention = config.retention != before.retention;
         let mut group = if moves {
@@ -288,6 +297,7 @@ impl Planner<'_> {
         } else {
             return Ok(Group { preferred: None, ..old.group.clone() });
         };
+
         if let Some(desired) = &mut group.desired {
             desired.is_move = moves || old.is_moving();
             desired.scale_down = desired.peers.len() > replicas;
@@ -313,14 +323,16 @@ impl Planner<'_> {
         stream: &StreamAssignment,
         source: Option<PeerId>,
         tags: Vec<String>,
-    ) -> Result<Place, ApiError> {
+    ) -> Result<ChosenPeers, ApiError> {
         let mut config = stream.stream.config.clone();
         config.placement.get_or_insert_default().tags.extend(tags);
-        let (peers, cluster) = (stream.target_peers(), &*self.cluster_of(&stream.group));
+        let peers = stream.target_peers();
+        let cluster = &*self.cluster_of(&stream.group);
         let source = source.or(peers.first().copied()).filter(|source| peers.contains(source));
         let source = source.ok_or(ErrorKind::ClusterPeerNotMember)?;
         let kept: Vec<PeerId> = peers.iter().copied().filter(|peer| *peer != source).collect();
         let replicas = stream.replicas();
+
         let nearby = self.place(&config, replicas, &[cluster.to_owned()], (&kept, &[source]));
         let mut others = self.choice.nodes.clusters();
         others.retain(|other| other != cluster);
@@ -337,8 +349,10 @@ impl Planner<'_> {
     pub(crate) fn cancel(&mut self, old: &StreamAssignment) -> Option<StreamAssignment> {
         let origin = match &old.group.desired {
             Some(desired) => desired.origin.clone()?,
-            None => old.is_moving().then(|| old.as_origin())?,
+            None if old.is_moving() => old.as_origin(),
+            None => return None,
         };
+
         let mut config = old.stream.config.clone();
         config.num_replicas = origin.replicas;
         config.placement.clone_from(&origin.placement);
@@ -349,6 +363,7 @@ impl Planner<'_> {
         if peers.is_empty() {
             return None;
         }
+
         let mut group = self.retarget('S', &old.group, peers, &origin.cluster);
         if let Some(desired) = &mut group.desired {
             desired.is_move = old.is_moving();
@@ -367,20 +382,24 @@ impl Planner<'_> {
         departure: Departure,
         ignored: &[PeerId],
     ) -> Option<Group> {
-        let (target, cluster) = (old.target_peers(), &*self.cluster_of(&old.group));
+        let target = old.target_peers();
+        let cluster = &*self.cluster_of(&old.group);
         let kept: Vec<PeerId> = target.iter().copied().filter(|p| !leaving.contains(p)).collect();
         let mut excluded = old.group.excluded.clone();
         excluded.retain(|peer| self.choice.members.contains(peer));
         let skipped = [leaving, ignored, &excluded].concat();
-        let (clusters, replicas) = ([cluster.to_owned()], old.replicas());
+        let clusters = [cluster.to_owned()];
+        let replicas = old.replicas();
         let placed = (kept.len() + 1..=replicas).rev().find_map(|size| {
             self.place(&old.stream.config, size, &clusters, (&kept, &skipped)).ok()
         });
         let peers = placed.map_or(kept, |place| place.peers);
+
         let drops = departure == Departure::Remove && leaving.iter().any(|p| old.group.has(*p));
         if peers.is_empty() || (peers == target && !drops) {
             return None;
         }
+
         let mut group = self.retarget('S', &old.group, peers, cluster);
         if let Some(desired) = &mut group.desired {
             desired.is_move = old.is_moving();
@@ -466,7 +485,9 @@ impl Planner<'_> {
         if old.consumer.unsupported().is_some() {
             return None;
         }
-        let (group, hosts) = (&old.group, stream.target_peers());
+
+        let group = &old.group;
+        let hosts = stream.target_peers();
         let wanted = consumer_replicas(&old.consumer.config, &stream.stream.config);
         let current = group.target(group.peers.len());
         let dropped: Vec<PeerId> =
@@ -478,6 +499,7 @@ impl Planner<'_> {
         if dropped.is_empty() && (fits || is_choosing(&stream.group)) {
             return None;
         }
+
         let mut peers = self.online_first(hosts);
         peers.sort_by_key(|peer| !current.contains(peer));
         peers.truncate(wanted);
@@ -486,6 +508,7 @@ impl Planner<'_> {
         if dropped.len() == group.peers.len() && !config.is_durable() {
             return Some(Op::RemoveConsumer(next));
         }
+
         next.group = self.retarget('C', group, peers, stream.group.target_cluster());
         self.drop_peers('C', &mut next.group, &dropped);
         let replicas = i64::try_from(wanted).unwrap_or(i64::MAX);
@@ -509,7 +532,8 @@ impl Planner<'_> {
         stream: &Stream,
         group: &mut Group,
     ) -> Result<(), ApiError> {
-        let (nodes, before) = (self.choice.nodes, &stream.assignment.group);
+        let nodes = self.choice.nodes;
+        let before = &stream.assignment.group;
         let can_do_without = |group: &Group| {
             let others = group.peers.iter().filter(|peer| !nodes.is_old(**peer));
             let online = others.clone().filter(|peer| nodes.is_online(**peer)).count();
@@ -520,6 +544,7 @@ impl Planner<'_> {
                 "scaling to a single replica needs version 2.15 on half of the peers of {what}, all of them online"
             )))
         };
+
         if !can_do_without(before) {
             return refuse("the stream");
         }
@@ -527,6 +552,7 @@ impl Planner<'_> {
         if let Some(consumer) = durables.find(|consumer| !can_do_without(&consumer.group)) {
             return refuse(&format!("consumer {:?}", consumer.name));
         }
+
         let old: Vec<PeerId> = before.peers.iter().copied().filter(|p| nodes.is_old(*p)).collect();
         if let Some(desired) = &mut group.desired {
             desired.peers.retain(|peer| !old.contains(peer));
@@ -558,7 +584,7 @@ impl Planner<'_> {
     }
 }
 
-fn no_peers(reasons: NoPlace) -> ApiError {
+fn no_peers(reasons: PlacementError) -> ApiError {
     ErrorKind::ClusterNoPeers.with(reasons)
 }
 

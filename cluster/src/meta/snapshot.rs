@@ -32,6 +32,7 @@ pub(super) fn decode(snapshot: &[u8]) -> Result<Vec<Assigned>, Malformed> {
     if snapshot.is_empty() {
         return Ok(Vec::new());
     }
+
     let corrupt = |error: &dyn std::fmt::Display| Malformed(format!("meta snapshot: {error}"));
     let (length, _) = minlz::decode_len(snapshot).map_err(|error| corrupt(&error))?;
     let (length, given) = (length as u64, snapshot.len() as u64);
@@ -40,12 +41,14 @@ pub(super) fn decode(snapshot: &[u8]) -> Result<Vec<Assigned>, Malformed> {
     }
     let json = minlz::decode(snapshot).map_err(|error| corrupt(&error))?;
     check_next(&json, 0).map_err(|error| corrupt(&error))?;
+
     let mut reader = Reader::new(&json, 0);
     match reader.peek_type() {
         "array" => {}
         "null" => return Ok(Vec::new()),
         _ => return Err(corrupt(&"no array")),
     }
+
     let mut streams = Vec::new();
     reader.elements(&mut |reader| streams.push(reader.raw()));
     let mut streams = streams.into_iter().map(stream).collect::<Result<Vec<_>, _>>()?;

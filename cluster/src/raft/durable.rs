@@ -11,7 +11,7 @@ use super::types::{AppendEntryResponse, HardState, PeerId, Position, Term, VoteR
 pub(super) struct Durable<T>(T);
 
 impl<T: Copy> Durable<T> {
-    /// Only `LogView` may call this.
+    /// Wraps a value that the log has reported as synced. Only `LogView` may call this.
     pub(super) fn reported(value: T) -> Durable<T> {
         Durable(value)
     }

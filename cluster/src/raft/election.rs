@@ -1,6 +1,6 @@
 //! Elections: campaigning, voting, rescue.
 //!
-//! Unlike in the reference, a candidate repeats its request within the term, and a term that can no
+//! Unlike in the Go server, a candidate repeats its request within the term, and a term that can no
 //! longer be won is given up at once, so that a lost message or a split vote costs less than a
 //! second.
 //!
@@ -104,6 +104,7 @@ impl Raft {
         if self.log.last() == Position::START {
             return Err(RaftError::EmptyLog);
         }
+
         self.rescue = Some((quorum, now + self.parameters.rescue));
         self.campaign(now);
         Ok((before, quorum))
@@ -138,6 +139,7 @@ impl Raft {
         if voters.iter().filter(others).count() > voters.len() / 2 {
             return Err(RaftError::QuorumPossible);
         }
+
         let before = self.members.current().clone();
         let evicted: Vec<PeerId> = peers
             .iter()
@@ -181,8 +183,8 @@ impl Raft {
         }
     }
 
-    /// Go servers would not reply. A successor is meant to depose its leader, and the first term
-    /// deposes none.
+    /// Whether a campaign begins with a pre-vote. Go servers would not reply to one, a successor is
+    /// meant to depose its leader, and the first term deposes none.
     fn needs_pre_vote(&self) -> bool {
         self.has_extensions
             && !self.transfer
@@ -228,7 +230,7 @@ impl Raft {
         }
     }
 
-    /// Changes neither term nor vote.
+    /// Answers a request for a pre-vote. Changes neither term nor vote.
     pub(super) fn on_pre_vote(
         &mut self,
         from: PeerId,
@@ -247,7 +249,7 @@ impl Raft {
     pub(super) fn on_pre_vote_grant(&mut self, grant: Extension, now: Time, effects: &mut Effects) {
         let Role::Follower(follower) = &mut self.role else { return };
         let Some(pre_vote) = follower.pre_vote.take() else { return };
-        if grant.term > self.hard_state.term && self.plausible(grant.term, effects) {
+        if grant.term > self.hard_state.term && self.is_plausible(grant.term, effects) {
             self.adopt_term(grant.term, now, effects);
         }
         if let Role::Follower(follower) = &mut self.role {
@@ -257,7 +259,8 @@ impl Raft {
     }
 
     fn count_pre_vote(&mut self, voter: PeerId, now: Time, effects: &mut Effects) {
-        let (counts, quorum) = (self.may_vote(voter), self.quorum());
+        let counts = self.may_vote(voter);
+        let quorum = self.quorum();
         let Role::Follower(Follower { pre_vote: Some(pre_vote), .. }) = &mut self.role else {
             return;
         };
@@ -279,7 +282,7 @@ impl Raft {
     fn is_needed_as_candidate(&self) -> bool {
         // A member that is being removed may be the only one with the removal entry. Then no other
         // member can be elected, and the removal completes only if this member leads once more. The
-        // reference waits forever.
+        // Go server waits forever.
         let is_member =
             self.members.contains(self.id) || self.members.at(self.commit).peers.contains(&self.id);
         // The commit index is forgotten in a restart, so the server may not know that others still
@@ -298,6 +301,7 @@ impl Raft {
         // A client waits for a new group's first leader, so its voters sync at the same time as the
         // candidate.
         let repeat_due = if self.initializing { now } else { Time::MAX };
+
         self.role =
             Role::Candidate(Candidate { votes: Tally::default(), is_saved: false, repeat_due });
         self.election_due = now + self.random.between(self.parameters.election_timeout);
@@ -347,7 +351,8 @@ impl Raft {
     }
 
     pub(super) fn request_votes(&mut self, now: Time, effects: &mut Effects) {
-        let (last, reply) = (self.log.last(), self.vote_inbox.clone());
+        let last = self.log.last();
+        let reply = self.vote_inbox.clone();
         if let Role::Candidate(candidate) = &mut self.role
             && candidate.repeat_due <= now
         {
@@ -378,13 +383,15 @@ impl Raft {
         if request.candidate == self.id {
             return effects.notice(Notice::SameId);
         }
-        if !self.plausible(request.term, effects) {
+        if !self.is_plausible(request.term, effects) {
             return;
         }
+
         if request.term > self.hard_state.term {
             self.adopt_term(request.term, now, effects);
         }
         self.wake_as_leader(now);
+
         if !self.may_vote_for(&request) {
             if self.is_new_meta_group() && request.last == Position::START && self.has_extensions {
                 // The candidate has heard from all servers, so they can answer this one now.
@@ -393,6 +400,7 @@ impl Raft {
             // The candidate asks again.
             return;
         }
+
         let vote = self.hard_state.vote;
         let free = vote.is_none_or(|vote| vote == request.candidate);
         let good = request.last >= self.log.last() || !self.guards(Safeguard::BetterLogsWin);
@@ -406,6 +414,7 @@ impl Raft {
             self.waiting_candidate = Some(reply);
             return self.vote_saved(now, effects);
         }
+
         if request.term == self.hard_state.term && vote.is_none() {
             // This member's log is more up to date. Unless it campaigns, candidates with worse logs
             // keep trying.
@@ -422,7 +431,7 @@ impl Raft {
         now: Time,
         effects: &mut Effects,
     ) {
-        if !self.plausible(response.term, effects) {
+        if !self.is_plausible(response.term, effects) {
             return;
         }
         if response.term > self.hard_state.term {
@@ -456,6 +465,7 @@ impl Raft {
         let Role::Candidate(candidate @ Candidate { is_saved: true, .. }) = &self.role else {
             return;
         };
+
         let members = self.members.current().cluster_size as usize;
         // The rescue quorum counts empty votes too, provided that this member has a log to save.
         let rescued = self.rescue.is_some_and(|(quorum, _)| {
@@ -464,6 +474,7 @@ impl Raft {
         let majority = self.rescue.map_or_else(|| self.members.majority(), |(quorum, _)| quorum);
         let mut dropped = self.dropped.clone();
         dropped.retain(|peer| self.members.contains(*peer));
+
         match candidate.votes.outcome(majority, members, &dropped) {
             Outcome::Won => {
                 if candidate.votes.outcome(majority, members, &[]) != Outcome::Won {

@@ -126,8 +126,9 @@ impl Raft {
     /// restore it before the first step.
     pub fn new(config: Config, recovered: &Recovered, now: Time, effects: &mut Effects) -> Raft {
         let mut random = Random::new(config.seed);
-        let (vote_inbox, append_inbox) =
-            (inbox("$NRG.R.", &mut random), inbox("$NRG.R.", &mut random));
+        let vote_inbox = inbox("$NRG.R.", &mut random);
+        let append_inbox = inbox("$NRG.R.", &mut random);
+
         let damage = match recovered.condition {
             Condition::Sound => None,
             Condition::Damaged(damage) => Some(damage),
@@ -139,6 +140,7 @@ impl Raft {
             Recovery::new(damage, recovered.hard_state.term, config.assigned, lost)
         });
         let is_empty = recovered.log.last() == Position::START;
+
         let mut raft = Raft {
             id: config.id,
             group: config.group,
@@ -181,6 +183,7 @@ impl Raft {
         if !raft.guards(Safeguard::TruncationVoidsSyncs) {
             raft.log.keep_truncated();
         }
+
         effects.events.push(Event::Subscribe(raft.vote_inbox.clone()));
         effects.events.push(Event::Subscribe(raft.append_inbox.clone()));
         if is_empty && raft.hard_state == HardState::default() {
@@ -191,6 +194,7 @@ impl Raft {
             raft.inquire(now, effects);
             raft.check_recovery(now, effects);
         }
+
         raft.election_due = now + raft.first_election();
         raft.call_leader(effects);
         raft.check_in_debug_builds();
@@ -207,14 +211,14 @@ impl Raft {
             Input::Message(message) => self.on_message(message, now, effects),
             Input::Log(LogEvent::Synced(write)) => {
                 self.fitness.record_sync(now);
-                let landed = self.log.synced(write);
-                for (inbox, last) in landed.responses {
+                let synced = self.log.synced(write);
+                for (inbox, last) in synced.responses {
                     self.confirm(inbox, last, now, effects);
                 }
-                if landed.hard_state {
+                if synced.hard_state {
                     self.vote_saved(now, effects);
                 }
-                if landed.entries {
+                if synced.entries {
                     self.try_commit(now, effects);
                     self.check_recovery(now, effects);
                 }
@@ -486,7 +490,7 @@ impl Raft {
             }
             Incoming::Proposal { data, reply } => self.on_proposal(data, reply, now, effects),
             Incoming::Removal(peer) => {
-                // The reference also ignores a refused removal silently.
+                // The Go server also ignores a refused removal silently.
                 let _refused = self.remove_peer(peer, now, effects);
             }
             Incoming::Extension { message, reply, shard } => {
@@ -506,12 +510,13 @@ impl Raft {
         if message.from == self.id {
             return effects.notice(Notice::SameId);
         }
-        // It may have opened its log, or got its route, after the last inquiry.
+        // The sender may have opened its log, or got its route, after the last inquiry.
         if matches!(message.kind, ExtensionKind::Wake | ExtensionKind::PreVote)
             && self.waits_for().contains(&message.from)
         {
             self.inquire(now, effects);
         }
+
         match message.kind {
             ExtensionKind::PreVote => self.on_pre_vote(message.from, reply, now, effects),
             ExtensionKind::PreVoteGrant => self.on_pre_vote_grant(message, now, effects),
@@ -564,13 +569,13 @@ impl Raft {
     }
 
     /// Whether a term that a message claims can be true.
-    pub(super) fn plausible(&self, term: Term, effects: &mut Effects) -> bool {
-        let plausible = term.0 <= self.hard_state.term.0.saturating_add(TERMS_AHEAD)
+    pub(super) fn is_plausible(&self, term: Term, effects: &mut Effects) -> bool {
+        let is_plausible = term.0 <= self.hard_state.term.0.saturating_add(TERMS_AHEAD)
             && term.0 < u64::MAX - TERMS_AHEAD;
-        if !plausible {
+        if !is_plausible {
             effects.notice(Notice::ImpossibleTerm(term));
         }
-        plausible
+        is_plausible
     }
 
     /// Moves to a later term, as a follower without a leader.
@@ -589,7 +594,8 @@ impl Raft {
 
     /// Becomes a follower without a leader.
     pub(super) fn become_follower(&mut self, now: Time, effects: &mut Effects) {
-        let (known, had_timer) = (self.leader(), !self.is_quiescent());
+        let known = self.leader();
+        let had_timer = !self.is_quiescent();
         match &mut self.role {
             Role::Follower(follower) => follower.stop_catch_up(effects),
             Role::Leader(Leader { announced: true, .. }) => {
@@ -598,6 +604,7 @@ impl Raft {
             Role::Leader(_) | Role::Candidate(_) => {}
             Role::Closed => return,
         }
+
         if !(matches!(self.role, Role::Follower(_)) && had_timer) {
             self.election_due = now + self.random.between(self.parameters.election_timeout);
         }
@@ -629,7 +636,7 @@ impl Raft {
     }
 
     /// Records that the log is no longer empty.
-    pub(super) fn has_entries(&mut self, now: Time) {
+    pub(super) fn mark_log_started(&mut self, now: Time) {
         self.initializing = false;
         if self.joining {
             self.set_observer(false, now);

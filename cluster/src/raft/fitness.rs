@@ -14,15 +14,16 @@ use super::types::{Extension, ExtensionKind, Index, PeerId, Term};
 
 /// Heartbeats without a finished write, while a quorum is ahead, after which a disk is stalled.
 const STALLED_AFTER: u32 = 5;
-/// That time grows by a multiple of what writes take, up to so many heartbeats. Among slow disks,
-/// chance alone puts one seconds behind the others.
+/// [`STALLED_AFTER`] grows by this multiple of what writes take. Among slow disks, chance alone
+/// puts one seconds behind the others.
 const WRITE_TIME_FACTOR: u32 = 10;
+/// The most heartbeats to which [`STALLED_AFTER`] grows.
 const MAX_STALLED_AFTER: u32 = 30;
 /// Heartbeats for which a leader that did not reach a member makes no offers itself. Otherwise a
 /// member that nobody reaches would keep the leadership moving.
 const NO_OFFERS_FOR: u32 = 300;
-/// Heartbeats without a request for a pre-vote that end this time early. The member has found its
-/// leader then, and its next request is about another fault.
+/// Heartbeats without a request for a pre-vote that end [`NO_OFFERS_FOR`] early. The member has
+/// found its leader then, and its next request is about another fault.
 const SETTLED_AFTER: u32 = 10;
 
 /// What a member knows of its fitness to lead.
@@ -108,7 +109,8 @@ impl Raft {
     /// routes of a server that returns do not all come up at once.
     pub(super) fn on_offer(&mut self, offer: Extension, now: Time, effects: &mut Effects) {
         let Role::Leader(leader) = &self.role else { return };
-        let (peer, silence) = (PeerId(offer.id.to_le_bytes()), self.parameters.silence());
+        let peer = PeerId(offer.id.to_le_bytes());
+        let silence = self.parameters.silence();
         if offer.term != self.hard_state.term
             || !self.members.contains(peer)
             || !self.members.contains(offer.from)

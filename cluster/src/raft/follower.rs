@@ -2,7 +2,7 @@
 //!
 //! The log changes only after an entry that follower and leader share. A reordered, duplicate or
 //! stale message either does not connect or finds its entry already there, and changes nothing. The
-//! reference truncates in such cases and asks again seconds later.
+//! Go server truncates in such cases and asks again seconds later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::types::{
     AppendEntry, EntryKind, Inbox, Index, PeerId, PeerState, Position, Record, Snapshot, Term,
 };
 
-/// No log gets this far; a corrupt message may claim it.
+/// An index that no log reaches; a corrupt message may claim it.
 const INDEX_END: Index = Index(1 << 62);
 
 /// The state of a follower. Without a leader, the other fields but `pre_vote` are empty.
@@ -168,14 +168,18 @@ impl Raft {
         {
             return;
         }
+
         // Old versions do not name their term when they send older entries. Only the leader of this
         // term was asked for them.
         let unnamed = caught_up && entry.sender_term == Term(0);
         let term = entry.leader_term().max(if unnamed { self.hard_state.term } else { Term(0) });
-        if !self.plausible(term, effects) || entry.term > term || entry.previous.index >= INDEX_END
+        if !self.is_plausible(term, effects)
+            || entry.term > term
+            || entry.previous.index >= INDEX_END
         {
             return;
         }
+
         if term < self.hard_state.term || term == Term(0) {
             self.wake_as_leader(now);
             // Also the reply to a damaged member's inquiry.
@@ -187,6 +191,7 @@ impl Raft {
             }
             return;
         }
+
         if term > self.hard_state.term {
             self.adopt_term(term, now, effects);
             if caught_up {
@@ -197,18 +202,22 @@ impl Raft {
         if !caught_up && !self.follow(entry.leader, reply.as_ref(), now, effects) {
             return;
         }
+
         if self.overrun_by_commits(effects) {
             return;
         }
         if caught_up && let Some(snapshot) = snapshot_of(entry) {
             return self.take_snapshot(snapshot, now, effects);
         }
+
+        // This entry may be the predecessor of entries that arrived early.
         self.take(record, reply, caught_up, now, effects);
         while let Role::Follower(follower) = &mut self.role
             && let Some(next) = follower.next_ahead(self.log.last().index)
         {
             self.take(next.record, next.reply, next.caught_up, now, effects);
         }
+
         let last = self.log.last().index;
         if let Role::Follower(follower) = &mut self.role
             && follower.gap.is_some_and(|(missing, _)| missing <= last)
@@ -233,14 +242,18 @@ impl Raft {
             self.become_follower(now, effects);
         }
         let Role::Follower(follower) = &mut self.role else { return false };
+
         if follower.leader() != Some(id) {
             follower.stop_catch_up(effects);
             *follower = Follower::default();
             self.campaigns_unapplied = false;
             self.refusing_since = None;
             effects.events.push(Event::Leader(Some(id)));
-            self.reads.iter_mut().for_each(|reads| reads.retry_now());
+            if let Some(reads) = &mut self.reads {
+                reads.retry_now();
+            }
         }
+
         follower.leader =
             Some(KnownLeader { id, reply: reply.clone(), last_seen: now, shard: None });
         if !self.transfer {
@@ -272,12 +285,14 @@ impl Raft {
             }
             Some(_) => {}
         }
+
         if let Role::Follower(Follower { catch_up: Some(catch_up), .. }) = &mut self.role
             && caught_up
         {
             catch_up.progress = now;
             catch_up.received += size(entry);
         }
+
         let mut end = previous.index;
         if !entry.entries.is_empty() {
             let position = entry.position();
@@ -296,11 +311,14 @@ impl Raft {
                 self.append_as_follower(&record, reply.clone(), caught_up, now, effects);
             }
         }
+
+        // The log is known to match the leader's only up to `end`.
         let commit = record.entry.commit.min(end);
         self.commit_to(commit, effects);
         if caught_up {
             return;
         }
+
         self.record_match(end);
         if let Role::Follower(follower) = &mut self.role
             && follower.catch_up.as_ref().is_some_and(|catch_up| catch_up.target <= end)
@@ -308,6 +326,7 @@ impl Raft {
             follower.stop_catch_up(effects);
             effects.notice(Notice::CaughtUp(end));
         }
+
         if record.entry.entries.is_empty()
             && !self.has_just_confirmed(now)
             && let Some(reply) = reply
@@ -341,12 +360,14 @@ impl Raft {
             self.confirm(reply, Durable::reported(position), now, effects);
         }
         self.log.append(record.clone(), reply.filter(|_| !unsaved), effects);
+
         if record.entry.entries.iter().any(|entry| entry.kind.is_membership()) {
             let before = self.members.current().clone();
             self.members.stored(position.index, &record.entry.entries);
             self.record_removed(&before, now);
         }
-        self.has_entries(now);
+        self.mark_log_started(now);
+
         let chosen = record.entry.entries.iter().any(|entry| {
             entry.kind == EntryKind::LeaderTransfer && peer_of(entry) == Some(self.id)
         });
@@ -392,6 +413,7 @@ impl Raft {
         if let Some(reply) = reply.clone().filter(|_| heartbeat && !caught_up) {
             self.confirm(reply, last, now, effects);
         }
+
         let Role::Follower(follower) = &mut self.role else { return };
         let gap = (previous, now + self.parameters.reorder_wait);
         match &mut follower.catch_up {
@@ -448,13 +470,15 @@ impl Raft {
         let Role::Follower(follower) = &mut self.role else { return };
         let Some(leader) = &follower.leader else { return };
         let to = leader.reply.clone();
+
         follower.stop_catch_up(effects);
         let inbox = inbox("$NRG.CR.", &mut self.random);
         effects.events.push(Event::Subscribe(inbox.clone()));
         follower.catch_up =
             Some(CatchUp { inbox: inbox.clone(), target, received: 0, progress: now });
         follower.gap = None;
-        let (response, reply) = (decline(last, self.id), Some(inbox));
+        let response = decline(last, self.id);
+        let reply = Some(inbox);
         effects.messages.push(Outgoing::AppendEntryResponse { to, response, reply });
     }
 
@@ -491,19 +515,21 @@ impl Raft {
             catch_up.progress = now;
             catch_up.received += snapshot.data.len();
         }
+
         if self.log.contains(last) {
             return self.commit_to(last.index, effects);
         }
         if last.index <= self.commit || last.term > self.hard_state.term {
             return;
         }
+
         let before = self.members.current().clone();
         let snapshot = Arc::new(snapshot);
         self.members.replace(snapshot.peers.clone());
         self.record_removed(&before, now);
         self.log.install(snapshot.clone(), effects);
         self.commit = last.index;
-        self.has_entries(now);
+        self.mark_log_started(now);
         effects.events.push(Event::Restore(snapshot));
         self.check_recovery(now, effects);
     }

@@ -64,22 +64,20 @@ pub struct Replica {
 
 impl Leader {
     pub(super) fn deadline(&self) -> Time {
-        match () {
-            () if self.quiescence.is_complete() => Time::MAX,
-            () if self.commit_unannounced => Time::ZERO,
-            () => self.heartbeat_due.min(self.quorum_due),
+        if self.quiescence.is_complete() {
+            Time::MAX
+        } else if self.commit_unannounced {
+            Time::ZERO
+        } else {
+            self.heartbeat_due.min(self.quorum_due)
         }
     }
 
     /// When a peer was last heard from, or else its shard while it is quiescent.
     fn last_seen(&self, peer: PeerId) -> Option<Time> {
         let last_seen = self.peers.get(&peer)?.last_seen;
-        Some(
-            self.quiescence
-                .shard_of(peer)
-                .and_then(Liveness::last_seen)
-                .map_or(last_seen, |it| it.max(last_seen)),
-        )
+        let shard_seen = self.quiescence.shard_of(peer).and_then(Liveness::last_seen);
+        Some(shard_seen.map_or(last_seen, |seen| seen.max(last_seen)))
     }
 
     pub(super) fn is_live(&self, peer: PeerId, silence: Time, now: Time) -> bool {
@@ -96,10 +94,11 @@ impl Leader {
         live.map(|(peer, progress)| (*peer, progress.matched))
     }
 
-    /// Counts on its own heartbeats again. Their next one is due at once if they had ended.
+    /// Relies on the group's own heartbeats again. If they had stopped, the next is due at once.
     pub(super) fn end_quiescence(&mut self, quorum_check: Time, now: Time) {
         if self.quiescence.is_complete() {
-            (self.heartbeat_due, self.quorum_due) = (now, now + quorum_check);
+            self.heartbeat_due = now;
+            self.quorum_due = now + quorum_check;
         }
         for (peer, shard) in self.quiescence.end() {
             if let Some(progress) = self.peers.get_mut(&peer) {
@@ -133,15 +132,20 @@ impl Raft {
             Role::Closed => return Err(RaftError::Closed),
             _ => return Err(RaftError::NotLeader),
         }
+
         let bound = self.parameters.overrun;
-        let (last, commit, applied) = (self.log.last().index.0, self.commit.0, self.applied.0);
+        let last = self.log.last().index.0;
+        let commit = self.commit.0;
+        let applied = self.applied.0;
         if last - commit > bound || commit.saturating_sub(applied) > bound {
             effects.notice(Notice::Overrun);
             self.become_follower(now, effects);
             return Err(RaftError::NotLeader);
         }
+
         let (max_bytes, max_entries) = self.parameters.batch;
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         for operation in operations {
             bytes += operation.data.len() + 1;
             batch.push(operation);
@@ -166,7 +170,7 @@ impl Raft {
     ) -> Result<(), RaftError> {
         self.may_change_members()?;
         if !self.members.contains(peer) {
-            self.append(vec![about(EntryKind::AddPeer, peer)], now, effects);
+            self.append(vec![peer_entry(EntryKind::AddPeer, peer)], now, effects);
         }
         Ok(())
     }
@@ -189,7 +193,7 @@ impl Raft {
         if !self.managed && self.rescue.is_none() && !self.has_quorum_without(peer) {
             return Err(RaftError::MembershipChange);
         }
-        self.append(vec![about(EntryKind::RemovePeer, peer)], now, effects);
+        self.append(vec![peer_entry(EntryKind::RemovePeer, peer)], now, effects);
         Ok(())
     }
 
@@ -220,7 +224,7 @@ impl Raft {
             .max_by_key(|(peer, matched)| (Some(*peer) == preferred, *matched))
             .map(|(peer, _)| peer);
         if let Some(successor) = successor {
-            self.append(vec![about(EntryKind::LeaderTransfer, successor)], now, effects);
+            self.append(vec![peer_entry(EntryKind::LeaderTransfer, successor)], now, effects);
             self.handed_over_in = Some(self.hard_state.term);
         }
         self.become_follower(now, effects);
@@ -272,6 +276,7 @@ impl Raft {
             commit_unannounced: false,
             quiescence: Quiescence::new(now),
         };
+
         let mut members = self.members.current().clone();
         for peer in &members.peers {
             leader.progress(*peer, now);
@@ -283,9 +288,13 @@ impl Raft {
                 members.peers.push(*voter);
             }
         }
+
         self.role = Role::Leader(leader);
         self.initializing = false;
-        self.reads.iter_mut().for_each(|reads| reads.retry_now());
+        if let Some(reads) = &mut self.reads {
+            reads.retry_now();
+        }
+
         let mut entries = vec![Entry { kind: EntryKind::PeerState, data: members.encode().into() }];
         if let Some(notice) = self.loss_notice.filter(|_| may_lack_entries && self.has_extensions) {
             entries.push(Entry { kind: EntryKind::Normal, data: notice.into() });
@@ -352,6 +361,7 @@ impl Raft {
                 return self.become_follower(now, effects);
             }
         }
+
         let Role::Leader(leader) = &self.role else { return };
         if leader.commit_unannounced || leader.heartbeat_due <= now {
             self.broadcast(Vec::new(), now, effects);
@@ -384,9 +394,11 @@ impl Raft {
         if peer == self.id {
             return effects.notice(Notice::SameId);
         }
-        if !self.plausible(position.term, effects) {
+        if !self.is_plausible(position.term, effects) {
             return;
         }
+
+        // `AS_FOLLOWER` only marks the reply to an inquiry. Any other inbox asks for a catch-up.
         let as_follower = reply == Some(AS_FOLLOWER);
         let reply = reply.filter(|_| !as_follower);
         if !success && reply.is_none() {
@@ -398,6 +410,7 @@ impl Raft {
         if !success {
             self.wake_as_leader(now);
         }
+
         let last = self.log.last();
         let own_term = position.term == self.hard_state.term;
         let counts = own_term
@@ -417,6 +430,7 @@ impl Raft {
             progress.sending = Some(Sending { inbox, next });
             self.read_for(peer, effects);
         }
+
         // A late confirmation of an earlier term does not show that its sender still exists. Adding
         // a server that was removed and switched off would raise the quorum for nothing.
         if own_term || !success {
@@ -441,7 +455,8 @@ impl Raft {
     /// is committed with the first one of this term: until then a later leader may still replace
     /// it.
     pub(super) fn try_commit(&mut self, now: Time, effects: &mut Effects) {
-        let (quorum, votes_lost) = (self.quorum(), self.votes_lost());
+        let quorum = self.quorum();
+        let votes_lost = self.votes_lost();
         let only_own_term = self.guards(Safeguard::OnlyOwnTermCommits);
         let own = if self.guards(Safeguard::EntriesAreSaved) {
             self.log.durable_last().get()
@@ -449,6 +464,7 @@ impl Raft {
             self.log.last()
         };
         let Role::Leader(leader) = &self.role else { return };
+
         let mut matched: smallvec::SmallVec<[Index; 8]> = self
             .members
             .current()
@@ -466,11 +482,14 @@ impl Raft {
         if common <= self.commit || (only_own_term && term != Some(self.hard_state.term)) {
             return;
         }
+
         self.commit_to(common, effects);
         if let Role::Leader(leader) = &mut self.role {
             leader.commit_unannounced = true;
         }
         self.check_recovery(now, effects);
+
+        // A leader that is no member hands over once its removal is committed.
         if !self.members.contains(self.id) && !self.members.at(common).peers.contains(&self.id) {
             let _refused = self.step_down(None, now, effects);
         }
@@ -507,6 +526,7 @@ impl Raft {
         let Some(sending) = progress.sending.as_mut().filter(|to| to.next == read.from) else {
             return;
         };
+
         let to = sending.inbox.clone();
         let records = match found {
             Found::Entries(records) => {
@@ -524,6 +544,7 @@ impl Raft {
                 return;
             }
         };
+
         effects.messages.extend(records.into_iter().map(|entry| Outgoing::AppendEntry {
             to: Some(to.clone()),
             record: Arc::new(Record::new(entry)),
@@ -533,7 +554,7 @@ impl Raft {
     }
 
     fn as_old_entry(&self, entry: &AppendEntry) -> AppendEntry {
-        // The reference treats a commit index beyond the entry itself as a damaged log.
+        // The Go server treats a commit index beyond the entry itself as a damaged log.
         let commit = self.commit.min(entry.position().index);
         AppendEntry { sender_term: self.hard_state.term, commit, ..entry.clone() }
     }
@@ -552,9 +573,9 @@ impl Raft {
         }
     }
 
-    /// One change at a time, and none before the leader has committed an entry of its own term: a
-    /// change that an earlier leader left behind could otherwise have a majority that does not
-    /// overlap.
+    /// Allows one change of members at a time, and none before the leader has committed an entry of
+    /// its own term: a change that an earlier leader left behind could otherwise have a majority
+    /// that does not overlap.
     fn may_change_members(&self) -> Result<(), RaftError> {
         let Role::Leader(leader) = &self.role else { return Err(RaftError::NotLeader) };
         let settled = leader.first <= self.commit && !self.members.changed_after(self.commit);
@@ -572,7 +593,7 @@ impl Raft {
     }
 }
 
-fn about(kind: EntryKind, peer: PeerId) -> Entry {
+fn peer_entry(kind: EntryKind, peer: PeerId) -> Entry {
     Entry { kind, data: Bytes::copy_from_slice(&peer.0) }
 }
 

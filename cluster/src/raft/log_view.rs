@@ -116,9 +116,8 @@ impl LogView {
         if position.index < self.start.index {
             return position;
         }
-        let end = self.last.index.min(position.index);
+        let mut end = self.last.index.min(position.index);
         let mut run = self.terms.partition_point(|run| run.index <= end);
-        let mut end = end;
         while let Some(begin) = run.checked_sub(1).and_then(|run| self.terms.get(run)) {
             if begin.term <= position.term {
                 return Position { term: begin.term, index: end };
@@ -186,7 +185,8 @@ impl LogView {
 
     /// Replaces the whole log with the leader's snapshot.
     pub(super) fn install(&mut self, snapshot: Arc<Snapshot>, effects: &mut Effects) {
-        (self.start, self.last) = (snapshot.last, snapshot.last);
+        self.start = snapshot.last;
+        self.last = snapshot.last;
         self.terms.clear();
         self.durable_last = Position::START;
         self.in_flight.retain(|(_, write)| matches!(write, InFlight::HardState(_)));
@@ -211,12 +211,12 @@ impl LogView {
 
     /// Records that all writes up to `id` are durable.
     pub(super) fn synced(&mut self, id: WriteId) -> SyncResult {
-        let mut landed = SyncResult::default();
+        let mut synced = SyncResult::default();
         while self.in_flight.front().is_some_and(|(write, _)| *write <= id) {
             match self.in_flight.pop_front() {
                 Some((_, InFlight::HardState(hard_state))) => {
                     self.durable_hard_state = hard_state;
-                    landed.hard_state = true;
+                    synced.hard_state = true;
                 }
                 Some((_, InFlight::Entry { mut position, response })) => {
                     if self.keeps_truncated {
@@ -224,19 +224,19 @@ impl LogView {
                         position.term = term;
                     }
                     self.durable_last = position;
-                    landed.entries = true;
+                    synced.entries = true;
                     if let Some(response) = response {
-                        landed.responses.push((response, self.durable_last()));
+                        synced.responses.push((response, self.durable_last()));
                     }
                 }
                 Some((_, InFlight::Snapshot(last))) => {
                     self.durable_last = last;
-                    landed.entries = true;
+                    synced.entries = true;
                 }
                 None => {}
             }
         }
-        landed
+        synced
     }
 
     /// Drops the pending confirmations, because the leader has changed.
@@ -337,7 +337,7 @@ mod tests {
         log.append(entry(2, log.last()), Some(inbox), &mut Effects::default());
         assert!(log.synced(WriteId(3)).responses.is_empty());
         assert_eq!(log.durable_last().get(), Position::new(1, 2));
-        let landed = log.synced(WriteId(5));
-        assert_eq!(landed.responses.first().map(|(_, last)| last.get()), Some(Position::new(2, 3)));
+        let synced = log.synced(WriteId(5));
+        assert_eq!(synced.responses.first().map(|(_, last)| last.get()), Some(Position::new(2, 3)));
     }
 }

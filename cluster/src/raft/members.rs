@@ -103,7 +103,8 @@ impl Members {
 
     pub(super) fn replace(&mut self, state: PeerState) {
         self.changes.clear();
-        (self.base, self.current) = (state.clone(), state);
+        self.base = state.clone();
+        self.current = state;
     }
 
     /// Removes `peers` without a log entry, and drops every change after `committed` that concerns

@@ -1,4 +1,4 @@
-//! RAFT, compatible with the reference: the engine of a group member, its wire format and its
+//! RAFT, compatible with the Go server: the engine of a group member, its wire format and its
 //! storage.
 //!
 //! [`Raft`] is one member. Its driver owns the log ([`storage`]), the transport and the replicated
@@ -35,7 +35,7 @@
 //! second member may need a rescue, because the newcomer waits for servers that are gone: keep two
 //! members at least.
 //!
-//! # Beyond the reference
+//! # Beyond the Go server
 //!
 //! A group without Go members also has a pre-vote (`election`), linearizable reads (`reads`), and
 //! no heartbeats while it is idle (`quiescence`). None of them changes what is committed.

@@ -59,7 +59,7 @@ impl Config {
     }
 }
 
-/// Timers and thresholds. The defaults are the reference's, unless a comment says otherwise; the
+/// Timers and thresholds. The defaults are the Go server's, unless a comment says otherwise; the
 /// simulator uses smaller ones so that rare things happen often.
 #[derive(Clone, Debug)]
 pub struct Parameters {
@@ -72,18 +72,18 @@ pub struct Parameters {
     pub transfer_timeout: Duration,
     /// How long a member waits that must not campaign yet.
     pub campaign_retry: Duration,
-    /// How often a candidate repeats its request within a term. The reference asks once.
+    /// How often a candidate repeats its request within a term. The Go server asks once.
     pub vote_repeat: Duration,
     /// The longest interval between a leader's messages.
     pub heartbeat: Duration,
     /// How often a leader checks whether it hears from a quorum; also how long a reply counts.
     pub quorum_check: Duration,
-    /// How long an entry ahead of the log waits for the ones before it. The reference does not
+    /// How long an entry ahead of the log waits for the ones before it. The Go server does not
     /// wait.
     pub reorder_wait: Duration,
     /// How long a catch-up may make no progress.
     pub catch_up_stall: Duration,
-    /// How much the reference sends for one catch-up request.
+    /// How much the Go server sends for one catch-up request.
     pub catch_up_window: usize,
     /// How much is read at once to be sent to a member that catches up.
     pub catch_up_chunk: usize,
@@ -177,7 +177,7 @@ pub enum Safeguard {
 }
 
 impl Safeguard {
-    /// All of them.
+    /// All safeguards.
     pub const ALL: [Safeguard; 15] = [
         Safeguard::VotesAreSaved,
         Safeguard::EntriesAreSaved,

@@ -43,7 +43,7 @@ impl Liveness {
         self.0.id
     }
 
-    /// `None` while its server cannot be reached.
+    /// When the shard was last heard from; `None` while its server cannot be reached.
     pub fn last_seen(&self) -> Option<Time> {
         let micros = self.0.last_seen.load(Ordering::Relaxed);
         (micros != u64::MAX).then(|| Time::from_micros(micros))
@@ -55,7 +55,7 @@ impl Liveness {
         self.0.last_seen.store(micros.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Whether it is connected, and was heard from less than `silence` ago.
+    /// Whether the shard is connected, and was heard from less than `silence` ago.
     pub fn is_live(&self, silence: Time, now: Time) -> bool {
         self.last_seen().is_some_and(|seen| now < seen + silence)
     }
@@ -68,11 +68,11 @@ impl Liveness {
 
 /// How far a leader has got in making its group quiescent.
 pub(super) struct Quiescence {
-    /// When it last appended an entry or was woken.
+    /// When the leader last appended an entry or was woken.
     active_at: Time,
     /// `Quiesce` has followed the last heartbeat.
     is_proposed: bool,
-    /// The peers that have replied to that.
+    /// The peers that have replied with `Quiesced`.
     peers: Vec<(PeerId, Liveness)>,
     is_complete: bool,
 }
@@ -92,7 +92,8 @@ impl Quiescence {
 
     /// Returns the peers that were quiescent.
     pub(super) fn end(&mut self) -> Vec<(PeerId, Liveness)> {
-        (self.is_proposed, self.is_complete) = (false, false);
+        self.is_proposed = false;
+        self.is_complete = false;
         std::mem::take(&mut self.peers)
     }
 }
@@ -212,7 +213,8 @@ impl Raft {
 
     /// Follows a heartbeat with `Quiesce`, if the group is idle.
     pub(super) fn propose_quiescence(&mut self, now: Time, effects: &mut Effects) {
-        let (silence, last) = (self.parameters.silence(), self.log.last().index);
+        let silence = self.parameters.silence();
+        let last = self.log.last().index;
         let Role::Leader(leader) = &self.role else { return };
         let has_log = |(peer, matched)| peer == self.id || matched == last;
         if now < leader.quiescence.active_at + silence
@@ -221,6 +223,7 @@ impl Raft {
         {
             return;
         }
+
         if let Role::Leader(leader) = &mut self.role {
             leader.quiescence.is_proposed = true;
         }

@@ -38,7 +38,9 @@ impl Tally {
     /// majority does.
     pub(super) fn outcome(&self, majority: usize, members: usize, dropped: &[PeerId]) -> Outcome {
         let count = |vote| self.0.values().filter(|cast| **cast == vote).count();
-        let (full, empty, refused) = (count(Vote::Full), count(Vote::Empty), count(Vote::Refused));
+        let full = count(Vote::Full);
+        let empty = count(Vote::Empty);
+        let refused = count(Vote::Refused);
         let silent = dropped.iter().filter(|peer| !self.0.contains_key(peer)).count();
         let needed = members.saturating_sub(silent).max(majority).min(members);
         if full >= majority || full + empty >= needed {

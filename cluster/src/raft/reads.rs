@@ -70,14 +70,16 @@ impl Reads {
     }
 
     fn due(&self) -> Time {
-        match () {
-            () if self.wanted <= self.confirmed => Time::MAX,
-            () if self.started == self.confirmed => Time::ZERO,
-            () => self.retry_due,
+        if self.wanted <= self.confirmed {
+            Time::MAX
+        } else if self.started == self.confirmed {
+            Time::ZERO
+        } else {
+            self.retry_due
         }
     }
 
-    /// For a new leader: the last round has asked the old one.
+    /// Makes a retry due at once, because the last round has asked an earlier leader.
     pub(super) fn retry_now(&mut self) {
         self.retry_due = Time::ZERO;
     }
@@ -109,7 +111,10 @@ impl Raft {
         if self.is_orphaned(now) {
             self.wake(now, effects);
         }
-        self.has_extensions.then(|| ReadTicket(self.want_round(now)))
+        if !self.has_extensions {
+            return None;
+        }
+        Some(ReadTicket(self.want_round(now)))
     }
 
     /// Whether this member has applied everything that was committed anywhere before that read
@@ -137,6 +142,7 @@ impl Raft {
             reads.wanted = reads.confirmed;
             return;
         }
+
         reads.started += 1;
         reads.retry_due = now + self.parameters.vote_repeat;
         let round = (reads.started, Index(0));
@@ -148,7 +154,8 @@ impl Raft {
         }
     }
 
-    /// A member that has lost its votes may have helped to elect a later leader.
+    /// Whether this member can vouch for its term. If it has lost its votes, it may have helped to
+    /// elect a later leader.
     fn knows_its_term(&self) -> bool {
         !(self.votes_lost() && self.guards(Safeguard::LostVotesConfirmNoReads))
     }
@@ -202,6 +209,7 @@ impl Raft {
         };
         let rounds = reads.replies.values().map(|(_, round)| *round).chain([reads.started]);
         let Some(round) = rounds.filter(is_confirmed).max() else { return };
+
         self.confirm_reads(round, index);
         let Some(reads) = &mut self.reads else { return };
         let (due, later): (BTreeMap<_, _>, _) = std::mem::take(&mut reads.requests)
@@ -230,6 +238,7 @@ impl Raft {
                 effects,
             );
         }
+
         let round = self.want_round(now);
         if let Some(reads) = &mut self.reads {
             reads.requests.insert(from, (reply, id, round));
@@ -237,12 +246,16 @@ impl Raft {
     }
 
     pub(super) fn confirm_reads(&mut self, round: u64, index: Index) {
-        self.reads.iter_mut().for_each(|reads| reads.confirm(round, index));
+        if let Some(reads) = &mut self.reads {
+            reads.confirm(round, index);
+        }
         self.release_reads();
     }
 
     pub(super) fn release_reads(&mut self) {
-        self.reads.iter_mut().for_each(|reads| reads.release(self.applied));
+        if let Some(reads) = &mut self.reads {
+            reads.release(self.applied);
+        }
     }
 }
 

@@ -76,7 +76,7 @@ pub(super) struct Recovery {
 struct PeerReport {
     /// The first reply to an inquiry: the member's term and last index.
     first: Position,
-    /// The latest one.
+    /// The latest reply to an inquiry.
     latest: Position,
     /// The member's last log position, from a later vote request.
     last: Option<Position>,
@@ -135,7 +135,8 @@ impl Recovery {
     pub(super) fn forget(&mut self, removed: &[PeerId]) {
         self.assigned.retain(|peer| !removed.contains(peer));
         for (_, last_seen) in self.last_seen.iter_mut().filter(|(peer, _)| removed.contains(peer)) {
-            (last_seen.latest.index, last_seen.last) = (Index(0), None);
+            last_seen.latest.index = Index(0);
+            last_seen.last = None;
         }
     }
 
@@ -200,7 +201,7 @@ impl Raft {
     }
 
     /// Repeats a damaged member's inquiry because another server has connected.
-    pub fn peer_came(&mut self, now: Time, effects: &mut Effects) {
+    pub fn on_peer_connected(&mut self, now: Time, effects: &mut Effects) {
         if self.recovery.is_some() {
             self.inquire(now, effects);
         }
@@ -239,7 +240,10 @@ impl Raft {
         let first = PeerReport { first: position, latest: position, last: None, followed_in: None };
         let last_seen = recovery.last_seen.entry(peer).or_insert(first);
         last_seen.latest = position;
-        last_seen.followed_in = last_seen.followed_in.max(as_follower.then_some(position.term));
+        if as_follower {
+            last_seen.followed_in = last_seen.followed_in.max(Some(position.term));
+        }
+
         self.check_recovery(now, effects);
         self.count_own_vote(now, effects);
     }
@@ -247,12 +251,13 @@ impl Raft {
     /// Whether this member may respond to `leader`. A member that may be new must get a reply to
     /// its inquiry first, because a response would make the leader add it.
     pub(super) fn may_reply(&mut self, leader: PeerId, now: Time, effects: &mut Effects) -> bool {
-        let (term, votes_lost) = (self.hard_state.term, self.votes_lost());
+        let term = self.hard_state.term;
+        let votes_lost = self.votes_lost();
         let Some(recovery) = &mut self.recovery else { return true };
-        let last_seen =
-            recovery.last_seen.get(&leader).is_some_and(|last_seen| last_seen.latest.term == term);
+        let has_replied_in_term =
+            recovery.last_seen.get(&leader).is_some_and(|report| report.latest.term == term);
         if (votes_lost || term <= recovery.lost_term)
-            && !last_seen
+            && !has_replied_in_term
             && recovery.requested != Some((leader, term))
         {
             recovery.requested = Some((leader, term));
@@ -303,6 +308,7 @@ impl Raft {
         if recovery.damage.votes_lost {
             return;
         }
+
         let durable = self.log.durable_last().get();
         let sound = match &self.role {
             Role::Leader(leader) => leader.first <= self.commit,
@@ -320,6 +326,7 @@ impl Raft {
             }
             Role::Candidate(_) | Role::Closed => false,
         };
+
         if sound || recovery.nothing_written {
             if recovery.nothing_written && !self.managed {
                 // The first timeout leaves time for a leader's heartbeat, but there is no leader.
@@ -341,6 +348,7 @@ impl Raft {
         if !everyone && !self.joined_after_inquiry(recovery, furthest.term) {
             return;
         }
+
         let mark = furthest.max(recovery.damage.mark);
         let damage = Damage { mark, votes_lost: false };
         let lost_term = furthest.term;
@@ -351,8 +359,10 @@ impl Raft {
             // The forgotten vote may have been given in this term.
             self.set_hard_state(HardState { vote: Some(self.id), ..self.hard_state }, effects);
         }
+
         if let Some(recovery) = &mut self.recovery {
-            (recovery.damage, recovery.lost_term) = (damage, lost_term);
+            recovery.damage = damage;
+            recovery.lost_term = lost_term;
             recovery.nothing_written = everyone && furthest.index == Index(0);
         }
         self.log.write(LogWrite::Condition(Condition::Damaged(damage)), effects);

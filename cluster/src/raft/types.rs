@@ -73,11 +73,11 @@ pub struct VoteResponse {
     pub empty: bool,
 }
 
-/// A message that the reference does not have. None is sent in a group that is known to have a Go
+/// A message that the Go server does not have. None is sent in a group that is known to have a Go
 /// member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extension {
-    /// What it says.
+    /// The kind of message.
     pub kind: ExtensionKind,
     /// The sender.
     pub from: PeerId,
@@ -94,11 +94,11 @@ pub struct Extension {
 pub enum ExtensionKind {
     /// Asks who else has no leader. Only those reply.
     PreVote = 1,
-    /// The reply to that.
+    /// The reply to `PreVote` from a member that has no leader.
     PreVoteGrant,
     /// The leader asks who is still in its term, for the round `id`.
     Probe,
-    /// The reply of a member that is.
+    /// The reply to `Probe` from a member that is in the leader's term.
     ProbeReply,
     /// A follower asks for the read index of its round `id`.
     ReadRequest,
@@ -106,7 +106,7 @@ pub enum ExtensionKind {
     ReadReply,
     /// The leader, on the shard `id`, proposes to end heartbeats. Its log ends at `index`.
     Quiesce,
-    /// A follower on the shard `id` has applied that entry, and expects no more heartbeats.
+    /// A follower on the shard `id` has applied the entry `index`, and expects no more heartbeats.
     Quiesced,
     /// The sender wants to hear from the leader, or from a candidate. If `id` is that of a member,
     /// that member does, and the sender offers to lead because it hears both.
@@ -130,7 +130,7 @@ pub enum EntryKind {
     LeaderTransfer,
     /// The replicated state as a whole.
     Snapshot,
-    /// A kind of a later version, or 7, which the reference never writes. Preserved but ignored.
+    /// A kind of a later version, or 7, which the Go server never writes. Preserved but ignored.
     Unknown(u8),
 }
 
@@ -211,7 +211,7 @@ pub struct Snapshot {
 pub struct Record {
     /// The entry.
     pub entry: AppendEntry,
-    /// Its encoded form, once there is one.
+    /// The entry's encoded form, once there is one.
     pub(super) encoded: OnceLock<Bytes>,
 }
 
@@ -302,7 +302,7 @@ pub enum Found {
     Entries(Vec<Arc<Record>>),
     /// The log begins after `from`: this comes first.
     Snapshot(Arc<Snapshot>),
-    /// Neither can be read, or the entries are not there. A leader steps down then.
+    /// Neither the entries nor a snapshot that covers them can be read. A leader steps down then.
     Nothing,
 }
 

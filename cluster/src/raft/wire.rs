@@ -1,4 +1,4 @@
-//! RAFT's messages, entries, members and snapshots as bytes, exactly as the reference writes them.
+//! RAFT's messages, entries, members and snapshots as bytes, exactly as the Go server writes them.
 //! All numbers are little-endian.
 //!
 //! ```text
@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Decoders accept arbitrary input: malformed input is an error, and allocations are bounded by the
-//! input's length. They are lenient where the reference is: trailing bytes, a missing sender's
+//! input's length. They are lenient where the Go server is: trailing bytes, a missing sender's
 //! term, a missing extension.
 
 use bytes::{BufMut, Bytes};
@@ -36,14 +36,14 @@ pub(crate) const APPEND_ENTRY_RESPONSE_LEN: usize = 25;
 pub(crate) const EXTENSION_LEN: usize = 33;
 /// Bytes of an append entry before its entries.
 pub(crate) const APPEND_ENTRY_BASE_LEN: usize = 42;
-/// The longest data of one entry: the reference refuses more.
+/// The longest data of one entry: the Go server refuses more.
 pub(crate) const MAX_ENTRY_DATA: usize = i32::MAX as usize;
 
 const GRANTED: u8 = 1;
 const EMPTY: u8 = 2;
 const NO_PEER: [u8; 8] = [0; 8];
 
-/// An encoding or decoding error. The texts are the reference's.
+/// An encoding or decoding error. The texts are the Go server's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// A fixed-length message has the wrong length.
@@ -144,9 +144,11 @@ impl VoteResponse {
     pub fn decode(message: &[u8]) -> Result<VoteResponse, WireError> {
         let mut fields = Fields(exactly::<VOTE_RESPONSE_LEN>(message)?);
         let read = |fields: &mut Fields<'_>| {
-            let (term, voter) = (Term(fields.u64()?), PeerId(fields.take()?));
+            let term = Term(fields.u64()?);
+            let voter = PeerId(fields.take()?);
             let [flags] = fields.take()?;
-            let (granted, empty) = (flags & GRANTED != 0, flags & EMPTY != 0);
+            let granted = flags & GRANTED != 0;
+            let empty = flags & EMPTY != 0;
             Some(VoteResponse { term, voter, granted, empty })
         };
         read(&mut fields).ok_or(WireError::WrongLength(message.len()))
@@ -172,7 +174,8 @@ impl AppendEntryResponse {
     pub fn decode(message: &[u8]) -> Result<AppendEntryResponse, WireError> {
         let mut fields = Fields(exactly::<APPEND_ENTRY_RESPONSE_LEN>(message)?);
         let read = |fields: &mut Fields<'_>| {
-            let (position, peer) = (fields.position()?, PeerId(fields.take()?));
+            let position = fields.position()?;
+            let peer = PeerId(fields.take()?);
             Some(AppendEntryResponse { position, peer, success: fields.take()? == [1] })
         };
         read(&mut fields).ok_or(WireError::WrongLength(message.len()))
@@ -186,7 +189,9 @@ impl Extension {
         let mut rest = &mut out[..];
         rest.put_u8(self.kind as u8);
         rest.put_slice(&self.from.0);
-        [self.term.0, self.id, self.index.0].into_iter().for_each(|it| rest.put_u64_le(it));
+        rest.put_u64_le(self.term.0);
+        rest.put_u64_le(self.id);
+        rest.put_u64_le(self.index.0);
         out
     }
 
@@ -211,7 +216,8 @@ impl Extension {
         let kind = KINDS.into_iter().find(|kind| *kind as u8 == *byte);
         let kind = kind.ok_or(WireError::UnknownExtension(*byte))?;
         let read = |fields: &mut Fields<'_>| {
-            let (from, term) = (PeerId(fields.take()?), Term(fields.u64()?));
+            let from = PeerId(fields.take()?);
+            let term = Term(fields.u64()?);
             Some(Extension { kind, from, term, id: fields.u64()?, index: Index(fields.u64()?) })
         };
         read(&mut Fields(rest)).ok_or(WireError::WrongLength(message.len()))
@@ -228,6 +234,7 @@ impl AppendEntry {
         if self.entries.iter().any(|entry| entry.data.len() > MAX_ENTRY_DATA) {
             return Err(WireError::CorruptAppendEntry);
         }
+
         let data: usize = self.entries.iter().map(|entry| 5 + entry.data.len()).sum();
         let len = APPEND_ENTRY_BASE_LEN + data + uvarint_len(self.sender_term.0);
         let mut out = Vec::with_capacity(len);
@@ -237,6 +244,7 @@ impl AppendEntry {
         out.put_u64_le(self.previous.term.0);
         out.put_u64_le(self.previous.index.0);
         out.put_u16_le(count);
+
         for entry in &self.entries {
             out.put_u32_le(entry.data.len() as u32 + 1);
             out.put_u8(entry.kind.to_byte());
@@ -254,13 +262,16 @@ impl AppendEntry {
         let mut fields = Fields(message);
         let head = |fields: &mut Fields<'_>| {
             let leader = Some(fields.take()?).filter(|leader| *leader != NO_PEER).map(PeerId);
-            let (term, commit) = (Term(fields.u64()?), Index(fields.u64()?));
-            let (previous, count) = (fields.position()?, u16::from_le_bytes(fields.take()?));
+            let term = Term(fields.u64()?);
+            let commit = Index(fields.u64()?);
+            let previous = fields.position()?;
+            let count = u16::from_le_bytes(fields.take()?);
             let sender_term = Term(0);
             let entries = Vec::new();
             Some((AppendEntry { leader, term, commit, previous, entries, sender_term }, count))
         };
         let (mut read, count) = head(&mut fields).ok_or(WireError::CorruptAppendEntry)?;
+
         // An entry takes five bytes at least, so that a wrong count allocates no more than there
         // is.
         read.entries.reserve_exact(usize::from(count).min(fields.0.len() / 5));

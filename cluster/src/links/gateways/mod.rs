@@ -67,7 +67,7 @@ pub struct Dial {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Waits(Time),
-    /// It is being dialed, or connected.
+    /// The cluster is being dialed, or is connected.
     Busy,
 }
 
@@ -83,7 +83,8 @@ struct Remote {
     was_connected: bool,
     /// The number of inbound connections from the cluster.
     inbound: u32,
-    /// It was announced during this round, so the round's failures may be from before it came back.
+    /// The cluster was announced during this round, so the round's failures may be from before it
+    /// came back.
     is_announced: bool,
 }
 
@@ -149,10 +150,12 @@ impl Gateways {
         if self.stopped {
             return due;
         }
+
         for (name, remote) in &mut self.remotes {
             if !matches!(remote.state, State::Waits(until) if until <= now) {
                 continue;
             }
+
             if remote.round.is_empty() {
                 remote.is_announced = false;
                 let user = remote.configured.iter().find_map(|endpoint| endpoint.user.clone());
@@ -168,10 +171,12 @@ impl Gateways {
                 remote.state = State::Waits(now + BETWEEN_ROUNDS_MAX);
                 continue;
             }
+
             let at = self.random.below(remote.round.len() as u64) as usize;
             let endpoint = remote.round.swap_remove(at);
             remote.state = State::Busy;
-            let (explicit, attempt) = (remote.explicit, remote.failures + 1);
+            let explicit = remote.explicit;
+            let attempt = remote.failures + 1;
             due.push(Dial {
                 name: name.clone(),
                 endpoint,
@@ -192,6 +197,7 @@ impl Gateways {
             remote.state = State::Waits(now);
             return;
         }
+
         remote.failures += 1;
         let doublings = if settings.connect_backoff { (remote.failures - 1).min(5) } else { 0 };
         let pause = (BETWEEN_ROUNDS * (1 << doublings)).min(BETWEEN_ROUNDS_MAX);
@@ -203,7 +209,7 @@ impl Gateways {
         }
     }
 
-    /// The connection is in use.
+    /// Records that the outbound connection to a cluster is established.
     pub fn connected(&mut self, name: &str) {
         if let Some(remote) = self.remotes.get_mut(name) {
             remote.failures = 0;
@@ -212,7 +218,7 @@ impl Gateways {
         }
     }
 
-    /// The connection has ended.
+    /// Records that the outbound connection to a cluster has ended, and schedules the next dial.
     pub fn ended(&mut self, name: &str, now: Time) {
         let jitter = self.random.between((Duration::ZERO, AFTER_LOSS));
         if let Some(remote) = self.remotes.get_mut(name) {
@@ -233,15 +239,17 @@ impl Gateways {
         if name.is_empty() || name == self.settings.name || urls.is_empty() || !self.admits(name) {
             return false;
         }
-        let learned = self.remotes.len() < MAX_REPORTED;
+
+        let has_room = self.remotes.len() < MAX_REPORTED;
         if !self.remotes.contains_key(name) {
-            if !learned {
+            if !has_room {
                 return false;
             }
             let remote =
                 Remote { explicit: false, state: State::Waits(now), ..explicit(Vec::new()) };
             self.remotes.insert(name.to_owned(), remote);
         }
+
         let Some(remote) = self.remotes.get_mut(name) else { return false };
         remote.is_announced = true;
         let mut told = if all { BTreeSet::new() } else { remote.told.clone() };
@@ -249,6 +257,7 @@ impl Gateways {
         if told == remote.told || told.len() > 2 * MAX_REPORTED {
             return false;
         }
+
         remote.told = told;
         if let State::Waits(until) = remote.state {
             remote.state = State::Waits(until.min(now));

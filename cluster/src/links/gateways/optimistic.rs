@@ -15,7 +15,7 @@ const MAX_SUBJECTS: usize = 16 * 1024;
 enum Mode {
     /// The peer has refused the whole account.
     Refused,
-    /// It has refused these subjects.
+    /// The peer has refused these subjects.
     Optimistic(HashSet<Box<[u8]>>),
     /// The peer sends its full interest, or is about to.
     InterestOnly,
@@ -57,7 +57,7 @@ impl Refusals {
     }
 
     /// Records that the peer announced a queue group, so the account is in use there.
-    pub fn has_queue_group(&mut self, account: &[u8]) {
+    pub fn record_queue_group(&mut self, account: &[u8]) {
         if matches!(self.0.get(account), Some(Mode::Refused)) {
             self.0.remove(account);
         }
@@ -70,7 +70,9 @@ impl Refusals {
         match self.0.entry(account.into()).or_insert_with(optimistic) {
             Mode::InterestOnly => return false,
             Mode::Optimistic(all) if !refused => all.retain(|one| !match_literal(one, subject)),
-            Mode::Optimistic(all) if all.len() < MAX_SUBJECTS => drop(all.insert(subject.into())),
+            Mode::Optimistic(all) if all.len() < MAX_SUBJECTS => {
+                all.insert(subject.into());
+            }
             Mode::Optimistic(_) | Mode::Refused => {}
         }
         true

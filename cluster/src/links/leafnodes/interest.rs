@@ -58,6 +58,7 @@ impl LeafInterestEncoder {
         if same || !self.rules.allow_interest(what.subject, what.queue) {
             return 0;
         }
+
         let leafs = if self.hub { counts.leafs.saturating_sub(own) } else { counts.leafs };
         let above = if self.hub { counts.above } else { counts.above.saturating_sub(own) };
         let mut all = counts.own;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// A configured remote: one connection to any of several servers.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Place {
+pub struct RemoteSettings {
     /// The servers.
     pub urls: Vec<Endpoint>,
     /// Try the servers in this order, not in random order.
@@ -41,7 +41,7 @@ enum State {
 
 #[derive(Debug)]
 struct Remote {
-    place: Place,
+    place: RemoteSettings,
     /// Where to try next, in this order.
     urls: Vec<Endpoint>,
     state: State,
@@ -59,9 +59,9 @@ pub struct Remotes {
 }
 
 impl Remotes {
-    /// For these places. `reconnect` is the time between two attempts.
+    /// Schedules the first dial of each remote. `reconnect` is the time between two attempts.
     #[must_use]
-    pub fn new(places: Vec<Place>, reconnect: Duration, seed: u64) -> Remotes {
+    pub fn new(places: Vec<RemoteSettings>, reconnect: Duration, seed: u64) -> Remotes {
         let random = Random::new(seed);
         let mut remotes = Remotes { remotes: Vec::new(), reconnect, random, stopped: false };
         for (number, place) in places.into_iter().enumerate() {
@@ -72,14 +72,16 @@ impl Remotes {
 
     /// Adds or replaces the remote at index `number`. An existing connection stays; the caller
     /// closes it if needed.
-    pub fn set(&mut self, number: usize, place: Place, now: Time) {
+    pub fn set(&mut self, number: usize, place: RemoteSettings, now: Time) {
         let mut urls = place.urls.clone();
         if !place.keeps_order {
             shuffle(&mut urls, &mut self.random);
         }
         match self.remotes.get_mut(number) {
             Some(remote) => {
-                (remote.urls, remote.place, remote.failures) = (urls, place, 0);
+                remote.urls = urls;
+                remote.place = place;
+                remote.failures = 0;
                 if matches!(remote.state, State::Waits(_)) {
                     remote.state = State::Waits(now);
                 }
@@ -111,7 +113,7 @@ impl Remotes {
     /// Disables a remote. It keeps its index.
     pub fn remove(&mut self, number: usize) {
         if let Some(remote) = self.remotes.get_mut(number) {
-            remote.place = Place { disabled: true, ..Place::default() };
+            remote.place = RemoteSettings { disabled: true, ..RemoteSettings::default() };
             remote.urls = Vec::new();
         }
     }
@@ -167,7 +169,7 @@ impl Remotes {
         }
     }
 
-    /// The connection is in use.
+    /// Records that the connection to a remote is established.
     pub fn connected(&mut self, place: usize) {
         if let Some(remote) = self.remotes.get_mut(place) {
             remote.failures = 0;
@@ -217,10 +219,10 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn place(urls: &[&str]) -> Place {
+    fn place(urls: &[&str]) -> RemoteSettings {
         let endpoint = |url: &&str| Endpoint { address: (*url).to_owned(), user: None };
         let urls = urls.iter().map(endpoint).collect();
-        Place { urls, keeps_order: true, discovers: true, disabled: false }
+        RemoteSettings { urls, keeps_order: true, discovers: true, disabled: false }
     }
 
     fn dialed(remotes: &mut Remotes, now: Time) -> Vec<(String, u32)> {
@@ -229,7 +231,7 @@ mod tests {
 
     #[test]
     fn servers_take_turns_and_attempts_never_end() {
-        let off = Place { disabled: true, ..place(&["x:1"]) };
+        let off = RemoteSettings { disabled: true, ..place(&["x:1"]) };
         let mut remotes = Remotes::new(vec![place(&["a:1", "b:1"]), off], SECOND, 1);
         assert_eq!(remotes.deadline(), Some(Time::ZERO));
         let mut now = Time::ZERO;

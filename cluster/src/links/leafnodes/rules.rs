@@ -10,7 +10,7 @@ use sublist::subject::{is_subset_match, match_literal, subject_has_wildcard, sub
 
 /// The subjects of JetStream, KV and the object store. Each side has its own.
 const JETSTREAM: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
-/// The same for the system account.
+/// The subjects of JetStream in the system account, which include those of replication.
 const JETSTREAM_OF_SYSTEM: [&str; 5] = ["$JSC.>", "$NRG.>", "$JS.API.>", "$KV.>", "$OBJ.>"];
 /// The subjects between MQTT sessions and their JetStream, without the copies of messages.
 const MQTT_SESSIONS: [&str; 6] = [
@@ -25,7 +25,7 @@ const MQTT_SESSIONS: [&str; 6] = [
 /// Subjects that are allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subjects {
-    /// All, if there are none.
+    /// The allow list. An empty one allows all subjects.
     allow: Vec<Entry>,
     deny: Vec<Entry>,
     /// Denied by this server, whatever the lists of the user are.
@@ -92,7 +92,7 @@ impl Subjects {
         subject.strip_prefix(b"$MQTT.msgs.").or_else(|| subject.strip_prefix(b"$MQTT.rmsgs."))
     }
 
-    /// From the lists of a user, or of an INFO.
+    /// Creates the rules from the lists of a user, or of an INFO.
     #[must_use]
     pub fn new(lists: Option<&SubjectLists>) -> Subjects {
         let entries = |list: &[String]| list.iter().map(|text| Entry::new(text)).collect();
@@ -106,14 +106,15 @@ impl Subjects {
     /// Replaces the lists of the user; what [`Subjects::deny`] has added stays.
     pub fn set_lists(&mut self, lists: Option<&SubjectLists>) {
         let Subjects { allow, deny, .. } = Subjects::new(lists);
-        (self.allow, self.deny) = (allow, deny);
+        self.allow = allow;
+        self.deny = deny;
     }
 
     fn denied(&self) -> impl Iterator<Item = &Entry> {
         self.deny.iter().chain(&self.own_deny)
     }
 
-    /// Denies more.
+    /// Denies these subjects, whatever the lists of the user are.
     pub fn deny<'a>(&mut self, subjects: impl IntoIterator<Item = &'a str>) {
         self.own_deny.extend(subjects.into_iter().map(Entry::new));
     }
@@ -155,12 +156,14 @@ impl Subjects {
         if is_exempt(subject) {
             return true;
         }
+
         let wild = subject_has_wildcard(subject);
         let denied =
             |entry: &Entry| entry.is_about(queue) && is_subset_match(subject, &entry.subject);
         if self.denied().any(denied) {
             return false;
         }
+
         let allowed = |entry: &Entry| {
             if wild {
                 subjects_collide(subject, &entry.subject)

@@ -3,7 +3,7 @@
 //! A [`Target`] is a configured or discovered address. It is dialed until a connection to its
 //! server exists. A host name can resolve to several servers, so further connections go to the
 //! address at which the server was found ([`Reach`]). When the server is lost, that address becomes
-//! a target, because no gossip reconnects two servers that have lost only each other. The reference
+//! a target, because no gossip reconnects two servers that have lost only each other. The Go server
 //! tries once and leaves the mesh incomplete.
 
 use super::gossip::OVERRIDE;
@@ -23,7 +23,7 @@ const AFTER_LOSS: Duration = Duration::from_millis(100);
 
 /// How long a lost server that is not configured is redialed.
 const LOOKED_FOR: Duration = Duration::from_secs(600);
-/// The longest pause between those attempts.
+/// The longest pause between the attempts to redial a lost server.
 const BETWEEN_LOOKS: Duration = Duration::from_secs(8);
 
 /// How long a starting server waits for routes that are still missing.
@@ -56,9 +56,9 @@ pub(super) struct Target {
 /// How a server can be reached that there is a connection to.
 #[derive(Debug)]
 pub(super) struct Reach {
-    /// The address at which it was found.
+    /// The address at which the server was found.
     endpoint: Endpoint,
-    /// The configuration led to it.
+    /// A configured route led to the server.
     pub(super) explicit: bool,
     pub(super) gossip_mode: u8,
     pool: Attempt,
@@ -80,7 +80,7 @@ impl Reach {
 /// The state of dialing one goal.
 #[derive(Debug, Default)]
 struct Attempt {
-    /// One is being dialed, or was not confirmed by the peer yet.
+    /// A connection is being dialed, or was not confirmed by the peer yet.
     busy: bool,
     not_before: Time,
     failures: u32,
@@ -96,7 +96,7 @@ impl Routes {
     }
 
     /// Dials every missing connection that is due and not being dialed already.
-    pub(super) fn pursue(&mut self, now: Time) {
+    pub(super) fn dial_missing(&mut self, now: Time) {
         if self.stopped {
             return;
         }
@@ -112,7 +112,8 @@ impl Routes {
                 continue;
             }
             attempt.busy = true;
-            let (attempt, endpoint) = (attempt.failures + 1, endpoint.clone());
+            let attempt = attempt.failures + 1;
+            let endpoint = endpoint.clone();
             self.effects.push(Effect::Dial(Dial { goal, explicit, attempt, again }, endpoint));
         }
     }
@@ -198,7 +199,7 @@ impl Routes {
         }
     }
 
-    /// A connection that was dialed leads to that server, at that address.
+    /// Records which server a dial has reached, and at which address.
     pub(super) fn reached(&mut self, dial: &Dial, server_id: &str, address: &str) {
         let Goal::Target(number) = dial.goal else { return };
         let Some(target) = self.targets.get_mut(&number) else { return };
@@ -214,17 +215,19 @@ impl Routes {
     /// Records that a dial could not connect.
     pub fn dial_failed(&mut self, dial: &Dial, now: Time) {
         self.attempt_failed(dial, now);
-        self.pursue(now);
+        self.dial_missing(now);
     }
 
     /// Records a failed attempt and schedules the next.
     pub(super) fn attempt_failed(&mut self, dial: &Dial, now: Time) {
-        let (backoff, retries) = (self.settings.connect_backoff, self.settings.connect_retries);
+        let backoff = self.settings.connect_backoff;
+        let retries = self.settings.connect_retries;
         let Some((attempt, ..)) = self.attempt_at(&dial.goal) else { return };
         attempt.busy = false;
         attempt.failures += 1;
         attempt.not_before = now + pause(if backoff { attempt.failures } else { 1 });
         let failures = attempt.failures;
+
         let Goal::Target(number) = dial.goal else { return };
         let Some(target) = self.targets.get_mut(&number).filter(|t| !t.explicit) else { return };
         let gives_up = match target.looked_for {
@@ -240,7 +243,7 @@ impl Routes {
         }
     }
 
-    /// There is no connection to a server any more.
+    /// Schedules the redialing of a server to which no connection is left.
     pub(super) fn lost(&mut self, server_id: &str, reach: Option<Reach>, now: Time) {
         let mut lost = Vec::new();
         for (number, target) in &mut self.targets {
@@ -251,6 +254,7 @@ impl Routes {
                 lost.push(Goal::Target(*number));
             }
         }
+
         if let Some(Reach { endpoint, .. }) = reach
             && !self.targets.values().any(|target| target.endpoint.is_at(&endpoint.address))
         {
@@ -325,6 +329,7 @@ impl Routes {
                 self.unregister(connection, now);
             }
         }
+
         // Close pending handshakes with removed targets too.
         let aimless = self.connections.iter().filter(|(_, connection)| {
             let dial = connection.dial.as_ref();
@@ -333,6 +338,7 @@ impl Routes {
         for connection in aimless.map(|(id, _)| *id).collect::<Vec<ConnectionId>>() {
             self.command(connection, Command::Close(Reason::RouteRemoved));
         }
+
         for endpoint in &routes {
             let known = |target: &Target| target.explicit && target.endpoint == *endpoint;
             if !self.targets.values().any(known) {
@@ -340,7 +346,7 @@ impl Routes {
             }
         }
         self.settings.routes = routes;
-        self.pursue(now);
+        self.dial_missing(now);
         self.check_invariants();
     }
 }

@@ -23,6 +23,7 @@ impl Routes {
         if mode.is_some_and(|mode| mode != OVERRIDE) || info.gossip_mode == DISABLED {
             return;
         }
+
         let explicitly = dial.is_some_and(|dial| dial.explicit);
         let account = &info.route_account;
         let mut receivers = Vec::new();
@@ -41,6 +42,7 @@ impl Routes {
             };
             receivers.push((*connection, mode));
         }
+
         for (connection, gossip_mode) in receivers {
             let told = Info { nonce: String::new(), gossip_mode, ..info.clone() };
             let mut line = Vec::new();
@@ -50,7 +52,7 @@ impl Routes {
     }
 
     /// Announces all other servers to one that may have missed gossip. A server is announced once,
-    /// on one connection, so the announcement can be lost with it. The reference does not repeat
+    /// on one connection, so the announcement can be lost with it. The Go server does not repeat
     /// it.
     pub(super) fn resend(&mut self, server_id: &str, on: ConnectionId) {
         let Some(remote) = self.remotes.get_mut(server_id) else { return };
@@ -80,6 +82,7 @@ impl Routes {
         if !info.route_acc_add_reqid.is_empty() {
             return self.move_account(id, info);
         }
+
         if !info.gateway.is_empty() {
             self.effects.push(Effect::Gateway(Box::new(info)));
         } else if info.server_id != server_id {
@@ -94,7 +97,8 @@ impl Routes {
             }
         } else {
             if let Some(remote) = self.remotes.get_mut(&server_id) {
-                (remote.info.import, remote.info.export) = (info.import, info.export);
+                remote.info.import = info.import;
+                remote.info.export = info.export;
             }
             // The peer may accept what it has refused before.
             self.command(id, Command::Resend);
@@ -129,6 +133,7 @@ impl Routes {
                     })
             }
         };
+
         let address = address(info);
         let host = address.rsplit_once(':').map_or("", |(host, _)| host);
         if known || host.is_empty() {
@@ -139,6 +144,7 @@ impl Routes {
         if self.targets.values().any(|target| is_known(&target.endpoint)) {
             return;
         }
+
         let user = self.settings.user.clone().filter(|_| info.auth_required);
         let endpoint = Endpoint { address: address.to_owned(), user };
         self.add_target(endpoint, false, info.gossip_mode);

@@ -24,7 +24,7 @@ impl Routes {
         self.connections.insert(id, connection);
     }
 
-    /// Another server has connected, from that address.
+    /// Begins the handshake with a server that has connected from `address`.
     pub fn accepted(&mut self, id: ConnectionId, address: &str, now: Time) {
         self.add_connection(id, address, None, now);
         let mode = self.settings.compression.name();
@@ -32,12 +32,13 @@ impl Routes {
         self.command(id, Command::Send(spaced_info_line(&info)));
     }
 
-    /// What [`Effect::Dial`] asked for is connected.
+    /// Begins the handshake on the connection that [`Effect::Dial`] asked for.
     pub fn dialed(&mut self, id: ConnectionId, dial: Dial, address: &str, now: Time) {
         let Some((endpoint, gossip_mode)) = self.terms(&dial) else {
             self.add_connection(id, address, None, now);
             return self.command(id, Command::Close(Reason::RouteRemoved));
         };
+
         let (user, pass) = endpoint.user.clone().unwrap_or_default();
         let own = &self.settings.info;
         let connect = PeerConnect {
@@ -54,6 +55,7 @@ impl Routes {
         };
         let mut line = Vec::new();
         encode::connect_line(&mut line, &connect.encode());
+
         let account = dial.account().cloned();
         self.add_connection(id, address, Some(dial), now);
         self.command(id, Command::Send(line));
@@ -93,7 +95,7 @@ impl Routes {
         (0..15).map(|_| letter()).collect()
     }
 
-    /// An accepted connection has said CONNECT. `authorized` says whether its credentials are
+    /// Handles the CONNECT of an accepted connection. `authorized` says whether its credentials are
     /// right.
     pub fn connect(
         &mut self,
@@ -107,6 +109,7 @@ impl Routes {
             return;
         }
         connection.takes_headers = connect.headers;
+
         if !authorized || connect.new_account || !connect.account.is_empty() {
             let text = "Authorization Violation".to_owned();
             return self.fail(id, text, Reason::AuthenticationViolation);
@@ -120,6 +123,7 @@ impl Routes {
             let text = format!("Rejecting connection from gateway \"{name}\" on the Route port");
             return self.fail(id, text, Reason::WrongGateway);
         }
+
         let own = &self.settings.info.cluster;
         if connect.cluster != *own {
             if !self.yields_name(&connect.cluster, connect.cluster_dynamic) {
@@ -133,6 +137,7 @@ impl Routes {
             // An adopted name that the peer has configured counts as configured here too.
             self.settings.info.cluster_dynamic = connect.cluster_dynamic;
         }
+
         if let Some(connection) = self.connections.get_mut(&id)
             && connection.phase == Phase::AwaitsConnect
         {
@@ -162,10 +167,10 @@ impl Routes {
         }
     }
 
-    /// An INFO was received.
+    /// Handles an INFO that a connection has received.
     pub fn info(&mut self, id: ConnectionId, info: Info, now: Time) {
         self.process_info(id, info, now);
-        self.pursue(now);
+        self.dial_missing(now);
         self.check_invariants();
     }
 
@@ -176,6 +181,7 @@ impl Routes {
             Phase::AwaitsInfo => true,
             Phase::Registered(_) => false,
         };
+
         let dial = connection.dial.clone();
         if info.server_id == self.settings.info.server_id {
             if let Some(dial) = &dial {
@@ -187,12 +193,14 @@ impl Routes {
             }
             return self.command(id, Command::Close(Reason::DuplicateRoute));
         }
+
         if !info.cluster.is_empty() && info.cluster != self.settings.info.cluster {
             if !self.yields_name(&info.cluster, info.cluster_dynamic) {
                 return self.command(id, Command::Close(Reason::ClusterNameConflict));
             }
             self.take_name(&info.cluster, &info.server_id, now);
         }
+
         if !first {
             return self.update(id, info);
         }
@@ -218,12 +226,14 @@ impl Routes {
                 return false;
             }
         };
+
         let round_trip = now.saturating_sub(connection.opened);
         let mode = resolve(mode, round_trip, &self.settings.thresholds);
         connection.compression = Some(mode);
         if !mode.compresses() {
             return true;
         }
+
         let dialed = connection.dial.clone();
         let account = dialed.as_ref().and_then(|dial| dial.account().cloned());
         let line = spaced_info_line(&self.own_info(mode.name(), account.as_ref(), 0, 0));

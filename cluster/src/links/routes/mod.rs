@@ -20,7 +20,7 @@
 //! When two servers dial each other at once, each would refuse the other's connection. The one
 //! dialed by the server with the lower id stays; a Go server always refuses ours, so its own stays.
 //! If a peer redials a connection that it has given up, the new one replaces the old, whereas the
-//! reference refuses it until it notices that the old one is dead.
+//! Go server refuses it until it notices that the old one is dead.
 
 mod dial;
 mod gossip;
@@ -73,11 +73,11 @@ impl Settings {
 
     /// Whether the interest of `account` is sent on the connection at `place`.
     #[must_use]
-    pub fn tells(&self, account: &str, place: &Place) -> bool {
+    pub fn tells(&self, account: &str, place: &RouteSlot) -> bool {
         match place {
-            Place::Everything => true,
-            Place::Account(own) => own == account,
-            Place::Pool(index) => {
+            RouteSlot::Everything => true,
+            RouteSlot::Account(own) => own == account,
+            RouteSlot::Pool(index) => {
                 *index == pool_index(account, self.pool_size)
                     && !self.pinned_accounts.iter().any(|pinned| pinned == account)
             }
@@ -87,7 +87,7 @@ impl Settings {
 
 /// Which accounts a connection is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum RouteSlot {
     /// All: the peer has one connection.
     Everything,
     /// The accounts that [`pool_index`] maps to this index.
@@ -112,10 +112,10 @@ pub fn pool_index(account: &str, pool_size: i64) -> u32 {
 pub struct Registration {
     /// The peer's id.
     pub server_id: String,
-    /// Its name.
+    /// The peer's name.
     pub server_name: String,
     /// The accounts whose interest the route carries.
-    pub place: Place,
+    pub place: RouteSlot,
     /// Both sides take headers.
     pub headers: bool,
     /// See [`Info::lnoc`].
@@ -132,14 +132,14 @@ pub struct Registration {
     pub dedicated: Vec<String>,
 }
 
-/// An instruction to the owner of a connection. Orders must be followed in sequence.
+/// An instruction to the owner of a connection. Commands must be followed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Send these bytes.
     Send(Vec<u8>),
     /// Send a PING.
     Ping,
-    /// Compress all further output, and decompress all input after the INFO that caused this order.
+    /// Compress all further output, and decompress all input after the INFO that caused this.
     Compress(Mode),
     /// Send the peer all interest, and every later change.
     Register(Box<Registration>),
@@ -178,13 +178,13 @@ pub type Peer = Info;
 /// What the driver is to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// The connection has orders.
+    /// The connection has commands.
     Wake(ConnectionId),
     /// Connect to a server, and call [`Routes::dialed`] or [`Routes::dial_failed`].
     Dial(Dial, Endpoint),
     /// A server belongs to the cluster now.
     Joined(Box<Peer>),
-    /// The last connection to it has ended.
+    /// The last pooled connection to a server has ended.
     Left(Box<Peer>),
     /// The server is in lame duck mode: stop advertising it to clients.
     Leaving(Box<Peer>),
@@ -223,19 +223,19 @@ struct Connection {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Phase {
-    /// It was accepted, and has said nothing yet.
+    /// The connection was accepted, and has sent nothing yet.
     AwaitsConnect,
-    /// The INFO that registers it is still to come.
+    /// The INFO that registers the connection is still to come.
     AwaitsInfo,
     Registered(Registered),
-    /// The driver has been told to close it.
+    /// The driver has been told to close the connection.
     Closing,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Registered {
     server_id: String,
-    place: Place,
+    place: RouteSlot,
     /// The peer has sent a PONG since registration, so it has the connection in the same slot.
     confirmed: bool,
 }
@@ -244,9 +244,9 @@ struct Registered {
 #[derive(Debug)]
 struct Remote {
     info: Info,
-    /// The size of its pool.
+    /// The size of the pool that is shared with the server.
     pool_size: u32,
-    /// It has one connection for everything.
+    /// One connection carries all accounts.
     all_in_one: bool,
     pool: BTreeMap<u32, ConnectionId>,
     accounts: BTreeMap<String, ConnectionId>,
@@ -314,7 +314,7 @@ impl Routes {
         std::mem::take(&mut self.effects)
     }
 
-    /// Takes the orders for a connection.
+    /// Takes the commands for a connection.
     pub fn take_commands(&mut self, id: ConnectionId) -> Vec<Command> {
         let Some(connection) = self.connections.get_mut(&id) else { return Vec::new() };
         connection.woken = false;
@@ -323,7 +323,7 @@ impl Routes {
 
     /// Starts the connection attempts that are due.
     pub fn tick(&mut self, now: Time) {
-        self.pursue(now);
+        self.dial_missing(now);
         self.check_invariants();
     }
 
@@ -398,10 +398,12 @@ impl Routes {
         }
         for (server_id, remote) in &self.remotes {
             let places = remote.pool.iter().map(|(at, id)| {
-                let place = if remote.all_in_one { Place::Everything } else { Place::Pool(*at) };
+                let place =
+                    if remote.all_in_one { RouteSlot::Everything } else { RouteSlot::Pool(*at) };
                 (place, id)
             });
-            let accounts = remote.accounts.iter().map(|(a, id)| (Place::Account(a.clone()), id));
+            let accounts =
+                remote.accounts.iter().map(|(a, id)| (RouteSlot::Account(a.clone()), id));
             let mut any = false;
             for (place, id) in places.chain(accounts) {
                 any = true;

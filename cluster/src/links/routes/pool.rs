@@ -2,8 +2,8 @@
 
 use super::dial::Goal;
 use super::{
-    Command, ConnectionId, Effect, Level, Phase, Place, Reason, Registered, Registration, Remote,
-    Routes, spaced_info_line,
+    Command, ConnectionId, Effect, Level, Phase, Reason, Registered, Registration, Remote,
+    RouteSlot, Routes, spaced_info_line,
 };
 use crate::links::compression::Mode;
 use crate::raft::Time;
@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 
 /// What to do with a connection whose peer has identified itself.
 enum Verdict {
-    Take(Place),
-    /// It takes the slot from another connection.
-    Replace(Place, ConnectionId),
+    Take(RouteSlot),
+    /// The new connection takes the slot from another one.
+    Replace(RouteSlot, ConnectionId),
     /// The pool is full.
     Surplus,
     /// Another connection has the slot, and is pinged to check that it is alive.
@@ -25,7 +25,8 @@ enum Verdict {
 impl Routes {
     pub(super) fn register(&mut self, id: ConnectionId, mut info: Info, now: Time) {
         let Some(connection) = self.connections.get(&id) else { return };
-        let (dial, address) = (connection.dial.clone(), connection.address.clone());
+        let dial = connection.dial.clone();
+        let address = connection.address.clone();
         if info.ip.is_empty() {
             let host = address.rsplit_once(':').map_or("", |(host, _)| host);
             info.ip = format!("nats-route://{host}:{}/", info.port);
@@ -33,6 +34,7 @@ impl Routes {
         if let Some(account) = dial.as_ref().and_then(|dial| dial.account()) {
             info.route_account.clone_from(account);
         }
+
         let verdict = self.place(id, &info);
         let server_id = info.server_id.clone();
         let (place, replaced) = match verdict {
@@ -54,17 +56,18 @@ impl Routes {
                 return self.fail(id, text, Reason::ProtocolViolation);
             }
         };
+
         if let Some(other) = replaced {
             self.command(other, Command::Close(Reason::DuplicateRoute));
             self.unregister(other, now);
         }
         let account = match &place {
-            Place::Account(account) => format!(" for account \"{account}\""),
+            RouteSlot::Account(account) => format!(" for account \"{account}\""),
             _ => String::new(),
         };
         let text = format!("Registering remote route \"{server_id}\"{account}");
         self.log(id, Level::Debug, text);
-        self.take_place(id, info, place);
+        self.take_slot(id, info, place);
     }
 
     /// Closes a redundant connection, but records which server the dial reached.
@@ -90,9 +93,10 @@ impl Routes {
             }
             return match remote.and_then(|remote| remote.pool.values().next()) {
                 Some(other) => Verdict::Duplicate(*other),
-                None => Verdict::Take(Place::Everything),
+                None => Verdict::Take(RouteSlot::Everything),
             };
         }
+
         if !account.is_empty() {
             let pinned = self.settings.pinned_accounts.contains(account);
             // A reload may have unpinned the account while this server dialed for it.
@@ -101,11 +105,13 @@ impl Routes {
             }
             return match remote.and_then(|remote| remote.accounts.get(account)) {
                 Some(other) => {
-                    self.choose(Place::Account(account.clone()), *other, dialed, info, false)
+                    self.choose(RouteSlot::Account(account.clone()), *other, dialed, info, false)
                 }
-                None => Verdict::Take(Place::Account(account.clone())),
+                None => Verdict::Take(RouteSlot::Account(account.clone())),
             };
         }
+
+        // The side that dials chooses the pool index, and announces it in its INFO.
         let pool_size = self.effective_pool_size(info);
         if dialed {
             if info.route_pool_idx != 0 {
@@ -116,10 +122,11 @@ impl Routes {
             }
             let taken = |at: &u32| remote.is_some_and(|remote| remote.pool.contains_key(at));
             return match (0..pool_size).find(|at| !taken(at)) {
-                Some(free) => Verdict::Take(Place::Pool(free)),
+                Some(free) => Verdict::Take(RouteSlot::Pool(free)),
                 None => Verdict::Surplus,
             };
         }
+
         let index = u32::try_from(info.route_pool_idx).ok().filter(|index| *index < pool_size);
         let Some(index) = index else {
             return Verdict::Refuse(format!(
@@ -128,8 +135,8 @@ impl Routes {
             ));
         };
         match remote.and_then(|remote| remote.pool.get(&index)) {
-            Some(other) => self.choose(Place::Pool(index), *other, dialed, info, true),
-            None => Verdict::Take(Place::Pool(index)),
+            Some(other) => self.choose(RouteSlot::Pool(index), *other, dialed, info, true),
+            None => Verdict::Take(RouteSlot::Pool(index)),
         }
     }
 
@@ -137,7 +144,7 @@ impl Routes {
     /// peer's side when it announced it.
     fn choose(
         &self,
-        place: Place,
+        place: RouteSlot,
         other: ConnectionId,
         dialed: bool,
         info: &Info,
@@ -148,6 +155,7 @@ impl Routes {
         let confirmed = present.is_some_and(
             |c| matches!(&c.phase, Phase::Registered(registered) if registered.confirmed),
         );
+
         if dialed == was_dialed {
             // Both were made by the same side. If it says that the place is free, the other one is
             // dead.
@@ -156,6 +164,7 @@ impl Routes {
         if free && confirmed {
             return Verdict::Replace(place, other);
         }
+
         // Both sides have dialed at once.
         let is_go = info.go.starts_with("go");
         let theirs_stays = is_go || info.server_id < self.settings.info.server_id;
@@ -173,52 +182,55 @@ impl Routes {
         u32::try_from(size).unwrap_or(1).max(1)
     }
 
-    fn take_place(&mut self, id: ConnectionId, info: Info, place: Place) {
+    fn take_slot(&mut self, id: ConnectionId, info: Info, place: RouteSlot) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let server_id = info.server_id.clone();
         let compression = connection.compression.unwrap_or_default();
         let takes_headers = connection.takes_headers;
-        let (dial, address) = (connection.dial.clone(), connection.address.clone());
+        let dial = connection.dial.clone();
+        let address = connection.address.clone();
         connection.phase = Phase::Registered(Registered {
             server_id: server_id.clone(),
             place: place.clone(),
             confirmed: false,
         });
+
         let pool_size = self.effective_pool_size(&info);
         let others = self.remotes.values().filter(|remote| !remote.pool.is_empty()).count();
         let remote = self.remotes.entry(server_id.clone()).or_insert_with(|| Remote {
             info: info.clone(),
             pool_size,
-            all_in_one: place == Place::Everything,
+            all_in_one: place == RouteSlot::Everything,
             pool: BTreeMap::new(),
             accounts: BTreeMap::new(),
             reach: None,
             missed_events: false,
         });
-        let joins = !matches!(place, Place::Account(_)) && remote.pool.is_empty();
+        let joins = !matches!(place, RouteSlot::Account(_)) && remote.pool.is_empty();
         match &place {
-            Place::Everything => remote.pool.insert(0, id),
-            Place::Pool(at) => remote.pool.insert(*at, id),
-            Place::Account(account) => remote.accounts.insert(account.clone(), id),
+            RouteSlot::Everything => remote.pool.insert(0, id),
+            RouteSlot::Pool(at) => remote.pool.insert(*at, id),
+            RouteSlot::Account(account) => remote.accounts.insert(account.clone(), id),
         };
-        if matches!(place, Place::Pool(_)) {
+        if matches!(place, RouteSlot::Pool(_)) {
             // A reload on either side may have changed it, while pinned accounts stayed connected.
             remote.pool_size = pool_size;
         }
         let dedicated = remote.accounts.keys().cloned().collect();
         if joins {
             remote.info = info.clone();
-            remote.all_in_one = place == Place::Everything;
+            remote.all_in_one = place == RouteSlot::Everything;
         }
+
         if let Some(dial) = &dial {
             self.reached(dial, &server_id, &address);
             if self.settings.compression.compresses()
-                || (self.pools() && !matches!(place, Place::Account(_)))
+                || (self.pools() && !matches!(place, RouteSlot::Account(_)))
             {
                 let (account, index) = match &place {
-                    Place::Account(account) => (Some(account), 0),
-                    Place::Pool(index) => (None, *index),
-                    Place::Everything => (None, 0),
+                    RouteSlot::Account(account) => (Some(account), 0),
+                    RouteSlot::Pool(index) => (None, *index),
+                    RouteSlot::Everything => (None, 0),
                 };
                 let gossip_mode = self.terms(dial).map_or(0, |(_, mode)| mode);
                 let name = if compression == Mode::NotSupported { "" } else { compression.name() };
@@ -226,6 +238,7 @@ impl Routes {
                 self.command(id, Command::Send(spaced_info_line(&own)));
             }
         }
+
         let registration = Registration {
             server_id,
             server_name: info.server_name.clone(),
@@ -239,26 +252,28 @@ impl Routes {
             dedicated,
         };
         self.command(id, Command::Register(Box::new(registration)));
-        if let Place::Account(account) = &place {
+
+        if let RouteSlot::Account(account) = &place {
             // Interest on two connections would deliver every message twice.
-            self.order_pool(&info.server_id, &Command::ForgetAccount(account.clone()));
+            self.command_pool(&info.server_id, &Command::ForgetAccount(account.clone()));
             self.follow_dedicated(&info.server_id);
         }
         if dial.is_some() {
             // The reply says that the other side has the connection too.
             self.command(id, Command::Ping);
         }
+
         if joins {
             self.effects.push(Effect::Joined(Box::new(info.clone())));
         } else {
             self.resend(&info.server_id, id);
         }
-        if joins && others > 0 || matches!(place, Place::Account(_)) {
+        if (joins && others > 0) || matches!(place, RouteSlot::Account(_)) {
             self.notify_others(&info, dial.as_ref());
         }
     }
 
-    /// A PONG was received.
+    /// Handles a PONG. The first one after registration confirms the connection.
     pub fn pong(&mut self, id: ConnectionId, now: Time) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if let Phase::Registered(registered) = &mut connection.phase
@@ -266,11 +281,11 @@ impl Routes {
             && let Some(dial) = connection.dial.clone()
         {
             self.attempt_succeeded(&dial, now);
-            self.pursue(now);
+            self.dial_missing(now);
         }
     }
 
-    /// The connection has ended.
+    /// Forgets a connection that has ended, and dials what is missing.
     pub fn closed(&mut self, id: ConnectionId, now: Time) {
         self.unregister(id, now);
         if let Some(connection) = self.connections.remove(&id)
@@ -279,11 +294,11 @@ impl Routes {
             // The dial counts as failed unless the peer had confirmed the connection.
             self.attempt_failed(&dial, now);
         }
-        self.pursue(now);
+        self.dial_missing(now);
         self.check_invariants();
     }
 
-    /// Takes a connection out of its place.
+    /// Frees the slot of a connection.
     pub(super) fn unregister(&mut self, id: ConnectionId, now: Time) {
         for server_id in self.remotes.keys().cloned().collect::<Vec<_>>() {
             let Some(remote) = self.remotes.get_mut(&server_id) else { continue };
@@ -302,6 +317,7 @@ impl Routes {
             if pool_place.is_none() && account.is_none() {
                 continue;
             }
+
             remote.missed_events = true;
             if remote.pool.is_empty() && remote.accounts.is_empty() {
                 let reach = self.remotes.remove(&server_id).and_then(|remote| remote.reach);
@@ -312,6 +328,7 @@ impl Routes {
                 }
                 self.postpone(&Goal::Server(server_id, account), now);
             }
+
             // A confirmed connection does not count as a failed dial.
             if let Some(connection) = self.connections.get_mut(&id)
                 && matches!(&connection.phase, Phase::Registered(registered) if registered.confirmed)

@@ -1,7 +1,7 @@
 //! What a reload does to routes. Only connections that cannot go on are closed.
 
 use super::{
-    Command, ConnectionId, Effect, Phase, Place, Reason, Registered, Routes, Settings,
+    Command, ConnectionId, Effect, Phase, Reason, Registered, RouteSlot, Routes, Settings,
     spaced_info_line,
 };
 use crate::links::compression::{AfterReload, after_reload};
@@ -21,13 +21,14 @@ impl Routes {
             settings.info.cluster_dynamic = self.settings.info.cluster_dynamic;
         }
         let old = std::mem::replace(&mut self.settings, settings);
+
         if old.info.cluster != self.settings.info.cluster {
             self.effects.push(Effect::Named(self.settings.info.cluster.clone()));
             self.close_where(Reason::ClusterNameConflict, now, |_| true);
         }
         if old.pool_size != self.settings.pool_size {
             let pools = self.pools();
-            let is_pooled = |place: &Place| !pools || !matches!(place, Place::Account(_));
+            let is_pooled = |place: &RouteSlot| !pools || !matches!(place, RouteSlot::Account(_));
             self.close_where(Reason::RouteRemoved, now, is_pooled);
         }
         self.change_pinned_accounts(&old.pinned_accounts, now);
@@ -56,7 +57,7 @@ impl Routes {
         self.command(id, Command::Close(reason));
     }
 
-    fn close_where(&mut self, reason: Reason, now: Time, closes: impl Fn(&Place) -> bool) {
+    fn close_where(&mut self, reason: Reason, now: Time, closes: impl Fn(&RouteSlot) -> bool) {
         for (id, registered) in self.registered() {
             if closes(&registered.place) {
                 self.close(id, reason, now);
@@ -64,8 +65,8 @@ impl Routes {
         }
     }
 
-    /// Gives an order to every pooled connection to a server.
-    pub(super) fn order_pool(&mut self, server_id: &str, command: &Command) {
+    /// Gives a command to every pooled connection to a server.
+    pub(super) fn command_pool(&mut self, server_id: &str, command: &Command) {
         let pool = self.remotes.get(server_id).map(|remote| remote.pool.clone());
         for id in pool.into_iter().flat_map(|pool| pool.into_values()) {
             self.command(id, command.clone());
@@ -75,7 +76,7 @@ impl Routes {
     /// Tells the pooled connections to a server which accounts have their own.
     pub(super) fn follow_dedicated(&mut self, server_id: &str) {
         let Some(remote) = self.remotes.get(server_id) else { return };
-        self.order_pool(server_id, &Command::Follow(remote.accounts.keys().cloned().collect()));
+        self.command_pool(server_id, &Command::Follow(remote.accounts.keys().cloned().collect()));
     }
 
     fn change_pinned_accounts(&mut self, before: &[String], now: Time) {
@@ -86,7 +87,7 @@ impl Routes {
         for account in before.iter().filter(|account| !pinned.contains(account)) {
             // Peers that are reloaded later keep their route for it until then.
             self.moved_accounts.insert(account.clone());
-            let own = Place::Account(account.clone());
+            let own = RouteSlot::Account(account.clone());
             self.close_where(Reason::RouteRemoved, now, |place| *place == own);
         }
         for server_id in self.remotes.keys().cloned().collect::<Vec<_>>() {
@@ -109,15 +110,16 @@ impl Routes {
             route_acc_add_reqid: format!("{:x}", self.random.below(u64::MAX)),
             ..Info::default()
         };
-        self.order_pool(server_id, &Command::Send(spaced_info_line(&request)));
+        self.command_pool(server_id, &Command::Send(spaced_info_line(&request)));
         self.reach_back(server_id);
     }
 
     fn change_compression(&mut self, now: Time) {
         let configured = self.settings.compression;
         for (id, _) in self.registered() {
-            let committed = self.connections.get(&id).and_then(|connection| connection.compression);
-            match after_reload(committed.unwrap_or_default(), configured) {
+            let negotiated =
+                self.connections.get(&id).and_then(|connection| connection.compression);
+            match after_reload(negotiated.unwrap_or_default(), configured) {
                 AfterReload::Keep => {}
                 AfterReload::ChangeLevel => self.command(id, Command::ChangeLevel(configured)),
                 AfterReload::Reconnect => self.close(id, Reason::RouteRemoved, now),

@@ -137,7 +137,7 @@ fn a_server_without_pools_has_one_connection_for_everything() {
         Command::Register(registration) => Some(registration.place.clone()),
         _ => None,
     });
-    assert_eq!(registered, Some(Place::Everything), "{commands:?}");
+    assert_eq!(registered, Some(RouteSlot::Everything), "{commands:?}");
     let second = ConnectionId(2);
     routes.accepted(second, "10.0.0.2:5001", NOW);
     routes.connect(

@@ -3,7 +3,7 @@
 use super::{ConnectionId, Event, World, name};
 use crate::links::forwarding::{Served, Side, Source, Target, serve_group, takes};
 use crate::links::interest::{RouteInterestEncoder, Subscribed};
-use crate::links::routes::Place;
+use crate::links::routes::RouteSlot;
 use parser::link::Op;
 use parser::link::encode::{MAX_LINE_BYTES, MessageLine};
 use std::collections::BTreeMap;
@@ -272,6 +272,7 @@ impl World {
             cluster: b"",
             distance: 0,
         };
+
         for sub in matches.plain() {
             match sub.to {
                 To::Client(client) => self.receive(message, format!("client {client}")),
@@ -282,6 +283,7 @@ impl World {
                 }
             }
         }
+
         for group in matches.queues() {
             let queue = text(group.name());
             if queues.is_some_and(|queues| !queues.contains(&queue)) {
@@ -312,13 +314,16 @@ impl World {
                 routes.entry(id).or_default().push(group.name());
             }
         }
+
         for (id, queues) in routes {
             let Some(end) = self.servers[at].ends.get(&id) else { continue };
             let one_account =
-                end.registration.as_ref().is_some_and(|r| matches!(r.place, Place::Account(_)));
+                end.registration.as_ref().is_some_and(|r| matches!(r.place, RouteSlot::Account(_)));
             let mut line = Vec::new();
             let named = if one_account { "" } else { account };
-            let (account, subject, size) = (named.as_bytes(), subject.as_bytes(), payload.len());
+            let account = named.as_bytes();
+            let subject = subject.as_bytes();
+            let size = payload.len();
             let fields =
                 MessageLine { account, subject, queues: &queues, size, ..Default::default() };
             fields.check(MAX_LINE_BYTES).expect("a valid message").write(&mut line);
@@ -338,11 +343,12 @@ impl World {
         let Some(end) = self.servers[at].ends.get_mut(&id) else { return };
         let place = end.registration.as_ref().map(|registration| registration.place.clone());
         let account = match place {
-            Some(Place::Account(account)) => account,
+            Some(RouteSlot::Account(account)) => account,
             _ => traffic.account.clone(),
         };
         let queue = traffic.queues.first().cloned();
         let key = (account.clone(), traffic.subject.clone(), queue.clone());
+
         match traffic.verb {
             "RMSG" => {
                 let source = Source { side: Side::Route, cluster: b"", any_route: false };

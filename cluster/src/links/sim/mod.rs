@@ -13,7 +13,7 @@ mod messages;
 mod wire;
 
 use crate::links::heartbeat::{Beat, Heartbeat};
-use crate::links::routes::{Command, Dial, Effect, Place, Registration, Routes, Settings};
+use crate::links::routes::{Command, Dial, Effect, Registration, RouteSlot, Routes, Settings};
 use crate::links::{ConnectionId, Endpoint, Reason};
 use crate::raft::Time;
 use jetstream::util::random::Random;
@@ -160,6 +160,7 @@ impl World {
             1 => crate::links::compression::Mode::Fast,
             _ => crate::links::compression::Mode::Off,
         };
+
         let info = Info {
             server_id: id,
             server_name: name(at),
@@ -188,7 +189,8 @@ impl World {
 
     fn start(&mut self, at: usize) {
         self.servers[at].starts += 1;
-        let (settings, seed) = (self.settings(at), self.random.next());
+        let settings = self.settings(at);
+        let seed = self.random.next();
         self.say(|| format!("{} starts", name(at)));
         self.servers[at].routes = Some(Routes::new(settings, seed));
         self.with(at, |routes, now| routes.tick(now));
@@ -234,6 +236,7 @@ impl World {
                 }
             }
         }
+
         let deadline = self.servers[at].routes.as_mut().and_then(Routes::deadline);
         if let Some(deadline) = deadline {
             let deadline = deadline.max(self.now + Duration::from_millis(1));
@@ -265,7 +268,8 @@ impl World {
                     end.inbound.scramble();
                 }
                 Command::Register(registration) => {
-                    end.inbound.rules.one_account = matches!(registration.place, Place::Account(_));
+                    end.inbound.rules.one_account =
+                        matches!(registration.place, RouteSlot::Account(_));
                     end.registration = Some(*registration);
                     self.begin_sending_interest(at, id);
                 }
@@ -346,6 +350,7 @@ impl World {
         if found != server {
             self.last_dial = self.now;
         }
+
         self.next += 1;
         let wire = self.next;
         self.wires.insert(wire, Wire::new(server, found));
@@ -354,6 +359,7 @@ impl World {
         if let Some(line) = self.wires.get_mut(&wire) {
             line.ends = [(server, id), (found, other)];
         }
+
         let address = format!("{}:50000", name(server));
         self.with(found, |routes, now| routes.accepted(other, &address, now));
         let address = format!("{}:6222", name(found));
@@ -366,6 +372,7 @@ impl World {
         let Some(end) = self.servers[at].ends.get_mut(&id) else { return };
         end.heart.on_message();
         end.inbound.add(bytes);
+
         while let Some(end) = self.servers[at].ends.get_mut(&id) {
             let op = end.inbound.next(|op| match op {
                 Op::Connect(json) => Received::Connect(PeerConnect::decode(json).expect("ours")),
@@ -501,6 +508,7 @@ impl World {
         if self.now - self.last_dial < Duration::from_secs(20) {
             return Err("somebody still dials".to_owned());
         }
+
         for (at, server) in self.servers.iter().enumerate() {
             let Some(routes) = &server.routes else { continue };
             let settings = routes.settings();
@@ -519,6 +527,7 @@ impl World {
                     }
                     places.extend(near.map(|r| format!("{:?}", r.place)));
                 }
+
                 places.sort();
                 places.dedup();
                 if places.len() != each {

@@ -48,7 +48,8 @@ fn updated(
 ) -> StreamAssignment {
     let mut config = old.stream.config.clone();
     change(&mut config);
-    let place = to.map(|to| Place { peers: peers(to), cluster: "C2".to_owned(), preferred: None });
+    let place =
+        to.map(|to| ChosenPeers { peers: peers(to), cluster: "C2".to_owned(), preferred: None });
     let group = plan(|planner| planner.update_stream(old, &config, &[], place)).expect("allowed");
     StreamAssignment { stream: Proposed::new(config), group, ..old.clone() }
 }

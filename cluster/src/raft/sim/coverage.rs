@@ -29,7 +29,7 @@ pub enum Seen {
 }
 
 impl Seen {
-    /// All of them.
+    /// All kinds of counted events.
     pub const ALL: [Seen; 19] = [
         Seen::Confirmed,
         Seen::Reads,

@@ -168,6 +168,7 @@ impl Disk {
         if let Some(real) = &mut self.real {
             return real.harm(harm, now, random);
         }
+
         let files = &mut self.durable;
         match harm {
             DiskDamage::Tail => {
@@ -227,6 +228,7 @@ impl Disk {
         for record in &files.entries {
             assert!(log.push(&record.entry));
         }
+
         let last = log.last();
         let votes_lost = files.hard_state.is_none() && (last, self.mark) != Default::default();
         let mut hard_state = files.hard_state.unwrap_or_default();
@@ -242,6 +244,7 @@ impl Disk {
             }
             Condition::Sound => Condition::Sound,
         };
+
         let recovered = Recovered {
             hard_state,
             committed_peers: peers.peers.clone(),

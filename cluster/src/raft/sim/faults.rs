@@ -43,7 +43,7 @@ impl Fault {
         Fault::SlowApply,
     ];
 
-    /// Whether the reference survives this fault without data loss.
+    /// Whether the Go server survives this fault without data loss.
     fn is_harmless(self) -> bool {
         !matches!(
             self,
@@ -62,7 +62,7 @@ impl Fault {
 pub(super) struct Faults(Vec<Fault>);
 
 impl Faults {
-    /// Picks random faults. With `reference`, only those that the reference survives.
+    /// Picks random faults. With `reference`, only those that the Go server survives.
     pub(super) fn some(reference: bool, random: &mut Random) -> Faults {
         let chosen = Fault::ALL.into_iter().filter(|_| random.below(3) == 0);
         Faults(chosen.filter(|fault| !reference || fault.is_harmless()).collect())

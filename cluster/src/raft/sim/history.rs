@@ -73,6 +73,7 @@ impl History {
                 return Err(format!("{} was confirmed at {place} and is not there", response.id));
             }
         }
+
         // A request made after a reply must see a list at least as long as that answer showed.
         let length = |response: &Answer| match response.outcome {
             Outcome::At(place) => (place, place + 1),
@@ -88,6 +89,7 @@ impl History {
                 Some(*longest)
             })
             .collect();
+
         self.responses.iter().try_for_each(|later| {
             let before = by_response.partition_point(|earlier| earlier.replied < later.requested);
             let shown = longest_shown[..before].last().copied();

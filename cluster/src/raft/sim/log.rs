@@ -72,6 +72,7 @@ impl RealLog {
         };
         let (log, recovered) = GroupLog::open(options, moment(now)).expect("the disk works");
         self.log = Some(log);
+
         let (start, last) = (recovered.snapshot.index, recovered.log.last().index);
         let mut opened = Opened { recovered, snapshot: None, entries: VecDeque::new() };
         if start > Index(0) {
@@ -126,7 +127,8 @@ impl RealLog {
     }
 
     pub(crate) fn stop(&mut self, power: bool) {
-        (self.job, self.log) = (None, None);
+        self.job = None;
+        self.log = None;
         if power { self.disk.power_loss() } else { self.disk.sync_all() }
     }
 
@@ -141,6 +143,7 @@ impl RealLog {
             log.finish(job);
         }
         self.stop(false);
+
         match harm {
             DiskDamage::Tail => self.flip("msgs", ".blk", random),
             DiskDamage::Snapshot => self.flip("snapshots", "", random),

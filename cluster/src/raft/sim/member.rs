@@ -1,4 +1,4 @@
-//! The simulator's interface to a member: our engine or the model of the reference.
+//! The simulator's interface to a member: our engine or the model of the Go server.
 
 use bytes::Bytes;
 

@@ -30,7 +30,7 @@ pub struct Options {
     pub steps: u64,
     /// A rule to leave out, to see whether the run notices.
     pub without: Option<Safeguard>,
-    /// Every second server behaves as the reference does.
+    /// Every second server behaves as the Go server does.
     pub reference: bool,
     /// Puts the real log on a simulated disk below each member. Ten times as slow.
     pub real_log: bool,
@@ -41,9 +41,9 @@ pub struct Options {
 /// What a clean run has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Events.
+    /// The number of events.
     pub steps: u64,
-    /// A hash of all of them.
+    /// A hash of all events.
     pub trace: u64,
     /// Rare paths taken.
     pub coverage: Coverage,

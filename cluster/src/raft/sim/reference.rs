@@ -1,10 +1,10 @@
-//! A member that behaves as the reference does: it confirms before it syncs,
+//! A member that behaves as the Go server does: it confirms before it syncs,
 //! counts confirmations index by index, ignores new entries while it catches up, never confirms
 //! what it catches up with, sends a window and waits to be asked again, and truncates what follows
 //! an entry that matches.
 //!
 //! Members are fixed here, and only kills end it: a power loss loses what it had confirmed, and
-//! messages that overtake each other make it truncate. Both are the reference's own.
+//! messages that overtake each other make it truncate. Both are the Go server's own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -139,7 +139,9 @@ impl Reference {
         if let Role::Leader(Leader { announced: true, .. }) = &self.role {
             effects.events.push(Event::NotLeading(self.hard_state.term));
         }
-        (self.role, self.leader, self.transfer) = (Role::Follower, leader, false);
+        self.role = Role::Follower;
+        self.leader = leader;
+        self.transfer = false;
         self.reset_election(now);
     }
 
@@ -195,7 +197,8 @@ impl Reference {
         self.cancel_catch_up(effects);
         let inbox = Inbox(format!("$NRG.CR.{:x}", self.random.next()).into());
         effects.events.push(Event::Subscribe(inbox.clone()));
-        let (target, at) = (entry.previous, self.last.index.0);
+        let target = entry.previous;
+        let at = self.last.index.0;
         self.catch_up = Some(CatchUp { inbox: inbox.clone(), target, at, active: now });
         self.respond(to, self.last, false, Some(inbox), effects);
     }
@@ -211,8 +214,10 @@ impl Reference {
         if !self.transfer {
             self.reset_election(now);
         }
+
         let entry = &record.entry;
-        let (term, new) = (entry.leader_term(), by.is_none());
+        let term = entry.leader_term();
+        let new = by.is_none();
         if !matches!(self.role, Role::Follower) {
             if term >= self.hard_state.term {
                 if term > self.hard_state.term {
@@ -224,6 +229,7 @@ impl Reference {
                 return self.respond(reply, position, false, None, effects);
             }
         }
+
         let current = self.catch_up.as_ref().map(|catch_up| &catch_up.inbox) == by.as_ref();
         let old = entry.sender_term == Term(0) || entry.previous.index < self.last.index;
         if !new && old && !current {
@@ -238,6 +244,7 @@ impl Reference {
             }
             return;
         }
+
         let mut catching_up = false;
         if let Some(catch_up) = &mut self.catch_up {
             let target = catch_up.target;
@@ -249,7 +256,8 @@ impl Reference {
                     let stalled = catch_up.at == self.last.index.0
                         && now > catch_up.active + self.parameters.catch_up_stall;
                     if catch_up.at != self.last.index.0 {
-                        (catch_up.at, catch_up.active) = (self.last.index.0, now);
+                        catch_up.at = self.last.index.0;
+                        catch_up.active = now;
                     }
                     if stalled {
                         self.request_catch_up(entry, reply, now, effects);
@@ -258,10 +266,12 @@ impl Reference {
                 }
             }
         }
+
         if new && self.leader != entry.leader {
             self.leader = entry.leader;
             effects.events.push(Event::Leader(entry.leader));
         }
+
         let previous = entry.previous;
         if previous != self.last {
             if previous.index <= self.last.index {
@@ -284,6 +294,7 @@ impl Reference {
                 return self.request_catch_up(entry, reply, now, effects);
             }
         }
+
         if !entry.entries.is_empty() {
             self.store(record.clone(), effects);
         }
@@ -294,6 +305,7 @@ impl Reference {
             self.transfer = true;
             self.election_due = now + self.parameters.transfer_timeout;
         }
+
         self.commit_to(record.entry.commit.0, effects);
         if new {
             self.respond(reply, self.last, true, None, effects);
@@ -311,7 +323,8 @@ impl Reference {
         let snapshot = Snapshot { last: entry.previous, peers, data: data.data.clone() };
         let snapshot = Arc::new(snapshot);
         self.entries.clear();
-        (self.last, self.commit) = (entry.previous, entry.previous.index.0);
+        self.last = entry.previous;
+        self.commit = entry.previous.index.0;
         self.snapshot = Some(snapshot.clone());
         self.new = false;
         effects.writes.push(LogWrite::Install(snapshot.clone()));
@@ -333,6 +346,7 @@ impl Reference {
             self.cancel_catch_up(effects);
             self.save(HardState { term: request.term, vote: None }, effects);
         }
+
         let vote = self.hard_state.vote;
         let free = vote.is_none_or(|vote| vote == request.candidate);
         let granted = request.term == self.hard_state.term && free && request.last >= self.last;
@@ -343,6 +357,7 @@ impl Reference {
         } else if request.term == self.hard_state.term && vote.is_none() {
             self.election_due = now + self.random.between(self.parameters.campaign_timeout);
         }
+
         let term = self.hard_state.term;
         let response = VoteResponse { term, voter: self.id, granted, empty };
         effects.messages.push(Outgoing::VoteResponse { to, response });
@@ -368,7 +383,8 @@ impl Reference {
             self.save(HardState { term: response.term, vote: None }, effects);
             return self.follow(None, now, effects);
         }
-        let (quorum, size) = (self.quorum(), self.peers.cluster_size as usize);
+        let quorum = self.quorum();
+        let size = self.peers.cluster_size as usize;
         let Role::Candidate { full, empty } = &mut self.role else { return };
         if response.granted && response.term == self.hard_state.term {
             let votes = if response.empty { &mut *empty } else { &mut *full };
@@ -418,6 +434,7 @@ impl Reference {
         let AppendEntryResponse { position, peer, success } = response;
         let quorum = self.quorum();
         let Role::Leader(leader) = &mut self.role else { return };
+
         if success {
             if let Some(sending) = leader.sending.get_mut(&peer) {
                 sending.outstanding.remove(&position.index.0);
@@ -465,17 +482,20 @@ impl Reference {
                 entries,
                 sender_term: Term(0),
             };
-            let (record, reply) = (Arc::new(Record::new(entry)), self.append_inbox.clone());
+            let record = Arc::new(Record::new(entry));
+            let reply = self.append_inbox.clone();
             effects.messages.push(Outgoing::AppendEntry { to: Some(inbox.clone()), record, reply });
             next = snapshot.last.index.0 + 1;
             if next > self.last.index.0 {
                 return;
             }
         }
+
         if next > self.last.index.0 {
             panic!("the reference steps down: {peer} asks for {next} after {:?}", self.last);
         }
-        let (last, due) = (self.last.index.0, now + self.parameters.catch_up_stall);
+        let last = self.last.index.0;
+        let due = now + self.parameters.catch_up_stall;
         if let Role::Leader(leader) = &mut self.role {
             let outstanding = BTreeMap::new();
             leader.sending.insert(peer, Sending { inbox, next, last, outstanding, due });
@@ -484,7 +504,8 @@ impl Reference {
     }
 
     fn send_window(&mut self, peer: PeerId, now: Time, effects: &mut Effects) {
-        let (window, term) = (self.parameters.catch_up_window, self.hard_state.term);
+        let window = self.parameters.catch_up_window;
+        let term = self.hard_state.term;
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(mut sending) = leader.sending.remove(&peer) else { return };
         while sending.outstanding.values().sum::<usize>() <= window && sending.next <= sending.last
@@ -494,7 +515,8 @@ impl Reference {
             let bytes = 52 + entry.entries.iter().map(|entry| entry.data.len() + 5).sum::<usize>();
             sending.outstanding.insert(sending.next, bytes);
             sending.next += 1;
-            let (record, reply) = (Arc::new(Record::new(entry)), self.append_inbox.clone());
+            let record = Arc::new(Record::new(entry));
+            let reply = self.append_inbox.clone();
             let to = Some(sending.inbox.clone());
             effects.messages.push(Outgoing::AppendEntry { to, record, reply });
         }

@@ -49,7 +49,7 @@ fn nothing_confirmed_is_lost_and_groups_recover() {
     }
 }
 
-/// Ours lead members of the reference's kind and follow them.
+/// Ours lead members of the Go server's kind and follow them.
 #[test]
 fn mixed_groups_lose_nothing_and_recover() {
     let mut failures = Vec::new();

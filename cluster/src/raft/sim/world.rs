@@ -65,7 +65,7 @@ struct Server {
     disk: Disk,
     /// The group has run here before.
     was_member: bool,
-    /// It is stopped, with files that are damaged or not yet repaired.
+    /// The server is stopped, with files that are damaged or not yet repaired.
     harmed: bool,
     starts: u64,
     running: Option<Running>,
@@ -151,6 +151,7 @@ impl World {
             stuck_syncs: 0,
             last_seen: VecDeque::new(),
         };
+
         let managed = random.below(3) > 0 || options.reference;
         // `_meta_` expects two servers at least.
         let size = [1, 2, 3, 3, 3, 4, 5, 5][random.below(8) as usize].max(2 - managed as usize);
@@ -158,6 +159,7 @@ impl World {
         let size = if options.reference { size.max(3) } else { size };
         // With three members, each of them matters.
         let size = if has_successions { 3 } else { size };
+
         let servers: Vec<Server> = (0..SERVERS).map(server).collect();
         let faults = Faults::some(options.reference, &mut random);
         let peers: Vec<PeerId> = servers.iter().take(size).map(|server| server.id).collect();
@@ -185,11 +187,11 @@ impl World {
     }
 
     pub(super) fn run(mut self) -> Result<Report, Failure> {
-        self.all_of_it().map_err(|reason| Failure { seed: self.options.seed, reason })?;
+        self.run_and_check().map_err(|reason| Failure { seed: self.options.seed, reason })?;
         Ok(Report { steps: self.steps, trace: self.trace, coverage: self.coverage })
     }
 
-    fn all_of_it(&mut self) -> Result<(), String> {
+    fn run_and_check(&mut self) -> Result<(), String> {
         for server in self.wanted.clone() {
             let delay = Duration::from_micros(self.random.below(30_000));
             self.after(delay, SimEvent::Start(server));
@@ -200,17 +202,21 @@ impl World {
         self.after(Duration::ZERO, SimEvent::Reader);
         self.after(Duration::from_millis(100), SimEvent::Administration);
         self.after(Duration::from_millis(100), SimEvent::Fault);
+
         while self.steps < self.options.steps {
             self.next()?;
         }
+
         self.heal();
-        let (end, confirmed) = (self.now + HEALING, self.history.confirmed());
+        let end = self.now + HEALING;
+        let confirmed = self.history.confirmed();
         while self.history.confirmed() < confirmed + 10 || !self.settled() {
             if self.now > end {
                 return Err(self.describe("the group does not recover"));
             }
             self.next()?;
         }
+
         let list = self.servers.iter().flat_map(|server| &server.running).map(|at| &at.list);
         let longest = list.max_by_key(|list| list.items.len()).expect("a settled group runs");
         self.history.check(longest)
@@ -226,7 +232,8 @@ impl World {
                 !it.raft.damaged() && it.raft.leader().is_some() && it.raft.current(self.local(*at))
             })
         };
-        let (least, max) = (applied.clone().min().flatten(), applied.max().flatten());
+        let least = applied.clone().min().flatten();
+        let max = applied.max().flatten();
         self.members_are_wanted()
             && self.wanted.iter().all(sound)
             && least.is_some_and(|least| max <= Some(least + 20))
@@ -266,12 +273,12 @@ impl World {
         text
     }
 
-    fn after(&mut self, delay: Duration, happening: SimEvent) {
-        self.at(self.now + delay, happening);
+    fn after(&mut self, delay: Duration, event: SimEvent) {
+        self.at(self.now + delay, event);
     }
 
-    fn at(&mut self, time: Time, happening: SimEvent) {
-        self.events.insert((time, self.next_event), happening);
+    fn at(&mut self, time: Time, event: SimEvent) {
+        self.events.insert((time, self.next_event), event);
         self.next_event += 1;
     }
 
@@ -295,12 +302,13 @@ impl World {
     }
 
     fn next(&mut self) -> Result<(), String> {
-        let ((time, order), happening) = self.events.pop_first().expect("clients never rest");
+        let ((time, order), event) = self.events.pop_first().expect("clients never rest");
         self.now = self.now.max(time);
         self.steps += 1;
         self.mix(time.as_micros() as u64);
         self.mix(order);
-        let (server, start) = match &happening {
+
+        let (server, start) = match &event {
             SimEvent::Message(server, _) => (*server, None),
             SimEvent::Synced(server, start, _)
             | SimEvent::Read(server, start, _)
@@ -315,20 +323,22 @@ impl World {
                 self.servers[*server].stuck_syncs = 2;
                 return Ok(());
             }
-            SimEvent::Damage(story) => {
-                self.damage(*story);
+            SimEvent::Damage(pattern) => {
+                self.damage(*pattern);
                 return Ok(());
             }
         };
+
         let current = &self.servers[server];
         if current.running.is_none() || start.is_some_and(|start| start != current.starts) {
             return Ok(());
         }
         if current.paused_until > self.now {
-            self.at(current.paused_until, happening);
+            self.at(current.paused_until, event);
             return Ok(());
         }
-        match happening {
+
+        match event {
             SimEvent::Message(_, message) => {
                 let by = match &message {
                     Incoming::AppendEntry { by, .. } => by.as_ref(),
@@ -379,6 +389,7 @@ impl World {
         if self.servers[at].running.is_some() {
             return Ok(());
         }
+
         let seed = self.random.next();
         let assigned = self.assigned();
         let server = &mut self.servers[at];
@@ -393,6 +404,7 @@ impl World {
         let first = self.members.0 == Index(0);
         config.joining = fresh && !first;
         config.initializing = config.joining || (self.managed && fresh);
+
         let mut peers = self.members.1.clone();
         if !self.managed {
             // A new group expects its members; a server that comes later knows how many there are.
@@ -403,6 +415,7 @@ impl World {
             peers.peers.push(server.id);
         }
         peers.cluster_size = peers.cluster_size.max(peers.peers.len() as u32);
+
         let was_member = server.was_member || !self.managed;
         let (recovered, snapshot) = server.disk.open(peers, was_member, self.now);
         if self.options.log {
@@ -410,6 +423,7 @@ impl World {
         }
         server.was_member = true;
         server.starts += 1;
+
         let mut effects = Effects::default();
         let now = self.local(at);
         let raft: Box<dyn Member> = if self.options.reference && at % 2 == 1 {
@@ -419,6 +433,7 @@ impl World {
         } else {
             Box::new(Raft::new(config, &recovered, now, &mut effects))
         };
+
         let list = snapshot.map_or_else(List::default, |snapshot| List::decode(&snapshot.data));
         self.servers[at].running = Some(Running {
             raft,
@@ -469,6 +484,7 @@ impl World {
         if self.running(at).raft.state() == State::Leader {
             self.record_leader(at);
         }
+
         for read in effects.reads {
             let delay = Duration::from_micros(50 + self.random.below(1000));
             self.after(delay, SimEvent::Read(at, start, read));
@@ -481,6 +497,7 @@ impl World {
                 self.end_succession();
             }
         }
+
         let mut closed = false;
         for event in effects.events {
             self.record(at, event, &mut closed)?;
@@ -490,15 +507,19 @@ impl World {
             self.after(Duration::from_millis(20), SimEvent::Start(at));
             return Ok(());
         }
+
         self.serve_reads(at)?;
         let it = self.running(at);
-        let (state, hard_state, last) = (it.raft.state(), it.raft.hard_state(), it.raft.last());
+        let state = it.raft.state();
+        let hard_state = it.raft.hard_state();
+        let last = it.raft.last();
         let deadline = it.raft.deadline();
         let wake = self.global(at, deadline).max(self.now);
         if wake < self.running(at).wake {
             self.running(at).wake = wake;
             self.at(wake, SimEvent::Wake(at, start));
         }
+
         self.mix(hard_state.term.0 ^ (last.index.0 << 20) ^ (last.term.0 << 40));
         if state == State::Leader {
             self.history.lead(hard_state.term, self.servers[at].id)?;
@@ -568,6 +589,7 @@ impl World {
                 (to, Incoming::Extension { message, reply, shard: None })
             }
         };
+
         for server in 0..SERVERS {
             if server != from && self.listens(server, to.as_ref()) {
                 let arrivals =
@@ -610,7 +632,8 @@ impl World {
             Event::Restore(snapshot) => {
                 let it = self.running(at);
                 it.list = List::decode(&snapshot.data);
-                (it.applied, it.committed) = (snapshot.last.index, snapshot.last.index);
+                it.applied = snapshot.last.index;
+                it.committed = snapshot.last.index;
                 if !std::mem::replace(&mut it.applying, true) {
                     self.apply_soon(at);
                 }
@@ -675,6 +698,7 @@ impl World {
                 }
             }
         }
+
         it.applied = Index(end);
         let covered = end.saturating_sub(it.raft.log_start().index.0);
         let mut effects = Effects::default();
@@ -683,6 +707,7 @@ impl World {
             it.raft.step(Input::Applied(Index(end)), now, &mut effects);
             it.raft.snapshot(Index(end), data, &mut effects).expect("all of it is applied");
         }
+
         if it.applied < it.committed {
             self.apply_soon(at);
         } else {
@@ -699,16 +724,20 @@ impl World {
     fn read(&mut self) -> Result<(), String> {
         let pause = Duration::from_micros(self.random.below(30_000));
         self.after(pause, SimEvent::Reader);
-        let (chosen, now) = (self.random.below(SERVERS as u64) as usize, self.now);
+        let chosen = self.random.below(SERVERS as u64) as usize;
+        let now = self.now;
         for at in 0..SERVERS {
-            let (local, applied) = (self.local(at), self.history.last_applied().unwrap_or(0));
+            let local = self.local(at);
+            let applied = self.history.last_applied().unwrap_or(0);
             let server = &mut self.servers[at];
             let Some(it) = server.running.as_mut().filter(|_| server.paused_until <= now) else {
                 continue;
             };
             if at == chosen || it.raft.state() == State::Leader {
                 let mut effects = Effects::default();
-                it.reads.extend(it.raft.read(local, &mut effects).map(|ticket| (ticket, applied)));
+                if let Some(ticket) = it.raft.read(local, &mut effects) {
+                    it.reads.push_back((ticket, applied));
+                }
                 self.carry_out(at, effects)?;
             }
         }
@@ -735,6 +764,7 @@ impl World {
         let longest = if self.has_successions { 50_000 } else { 8000 };
         let pause = Duration::from_micros(500 + self.random.below(longest));
         self.after(pause, SimEvent::Client(client));
+
         let leads = |at: &usize| self.servers[*at].running.as_ref().is_some_and(|it| it.leading);
         let leaders: Vec<usize> = (0..SERVERS).filter(leads).collect();
         if leaders.is_empty() {
@@ -744,6 +774,7 @@ impl World {
         if self.servers[at].paused_until > self.now {
             return Ok(());
         }
+
         let mut operations = Vec::new();
         for _ in 0..=self.random.below(3) {
             // Some clients retry an operation whose outcome they do not know.
@@ -760,6 +791,7 @@ impl World {
             let data = Operation { id, expected_length }.encode();
             operations.push(Entry { kind: EntryKind::Normal, data });
         }
+
         let now = self.local(at);
         let mut effects = Effects::default();
         let raft = &mut self.running(at).raft;

@@ -9,7 +9,7 @@ use super::location::LogLocation;
 
 const FILE: &str = "cache.idx";
 
-/// The line end keeps what is left of a longer name from counting.
+/// The record of the present cache. Its line end keeps the rest of a longer name from counting.
 fn current(location: &LogLocation) -> Option<String> {
     Some(location.disk.cache_id(&location.dir)? + "\n")
 }

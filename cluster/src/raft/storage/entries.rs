@@ -21,13 +21,13 @@ use jetstream::util::time::Timestamp;
 use super::location::LogLocation;
 use crate::raft::types::{Index, LogSummary, Position, Record};
 
-/// The block sizes of the reference.
+/// The block sizes of the Go server.
 const META_BLOCK: u64 = 1 << 20;
 const BLOCK: u64 = 4 << 20;
 /// Once compacted entries exceed this many bytes, they are removed even if that takes more than
 /// deleting files.
 const MAX_STALE: u64 = 256 << 10;
-/// Sequences have two bits for other uses in the files.
+/// The highest index of a log: the store's files use two bits of a sequence for other purposes.
 const LAST_INDEX: Index = Index((1 << 62) - 2);
 /// Bytes of loaded blocks. A log is read from one end to the other, if at all.
 const CACHE: usize = 1 << 20;
@@ -168,11 +168,14 @@ impl Entries {
             let is_other = held.is_some_and(|held| held.entry.position() != start);
             start.index == last && !is_other
         };
-        while follows
-            && log.last().index < last
-            && let Some(next) = self.read(log.last().index.next(), now)?
-            && log.push(&next.entry)
-        {}
+
+        while follows && log.last().index < last {
+            let Some(next) = self.read(log.last().index.next(), now)? else { break };
+            if !log.push(&next.entry) {
+                break;
+            }
+        }
+
         let end = log.last().index;
         // A crash while a leader's snapshot was installed leaves entries of another history.
         let is_obsolete = !follows && self.read(end.next(), now)?.is_some();
@@ -184,7 +187,8 @@ impl Entries {
 
     /// Removes everything that is not part of the log that was found.
     pub(super) fn cut(&mut self, found: &FoundEntries, now: Timestamp) -> StoreResult<()> {
-        let (end, last) = (found.log.last().index, self.bounds(now)?.1);
+        let end = found.log.last().index;
+        let last = self.bounds(now)?.1;
         if !found.follows {
             return self.begin_after(end, now);
         }
@@ -335,12 +339,16 @@ impl Entries {
 }
 
 fn open_store(location: &LogLocation, metadata: Metadata, now: Timestamp) -> StoreResult<Stored> {
-    let (name, storage) = (location.group.clone(), location.storage);
+    let name = location.group.clone();
+    let storage = location.storage;
     let config = StreamConfig { name, storage, metadata, ..StreamConfig::default() };
     if storage == StorageType::Memory {
         return Ok(Stored::Memory(Box::new(MemoryStore::new(config)?)));
     }
-    let (disk, dir, random) = (location.disk.clone(), location.dir.clone(), (location.secrets)());
+
+    let disk = location.disk.clone();
+    let dir = location.dir.clone();
+    let random = (location.secrets)();
     let mut options = FileStoreOptions::new(disk, dir, now.to_date_time(), random);
     options.block_size = if location.group == "_meta_" { META_BLOCK } else { BLOCK };
     options.cache_bytes = CACHE;

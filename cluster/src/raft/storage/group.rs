@@ -47,7 +47,7 @@ pub(super) struct PendingSync {
 impl PendingSync {
     const SKIPPED: PendingSync = PendingSync { is_skipped: true, entries: None, votes: None };
 
-    /// The entries come first: their first job makes the group's directory durable.
+    /// The jobs to run. That of the entries comes first: it makes a new group's directory durable.
     pub(super) fn jobs(&self) -> impl Iterator<Item = &DiskJob> {
         self.entries.as_deref().into_iter().chain(&self.votes)
     }
@@ -72,11 +72,11 @@ impl GroupFiles {
         options: LogOptions,
         now: Timestamp,
     ) -> StoreResult<(GroupFiles, Recovered)> {
-        let (location, is_kept) =
-            (LogLocation::new(&options), options.storage == StorageType::File);
+        let location = LogLocation::new(&options);
+        let is_in_files = options.storage == StorageType::File;
         let LogOptions { metadata, bootstrap, was_member, .. } = options;
         let mut entries = Entries::open(&location, metadata, now)?;
-        if !is_kept {
+        if !is_in_files {
             prepare_memory_group(&location)
                 .map_err(|error| disk_error("create", &location.dir, &error))?;
         }
@@ -86,12 +86,14 @@ impl GroupFiles {
         let start = snapshots.last();
         let found_entries = entries.find(start, now)?;
         let end = found_entries.log.last();
+
         let mut promised = votes.content().clone();
         let has_voted = promised.hard_state.is_some();
         let mut hard_state = promised.hard_state.unwrap_or_default();
         if hard_state.term < end.term {
             hard_state = HardState { term: end.term, vote: None };
         }
+
         let was_used = was_member || end > Position::START || mark.marked() > Position::START;
         let votes_lost = !has_voted && was_used;
         let mut reached = found_entries.headless.max(found.damaged.unwrap_or_default());
@@ -104,10 +106,11 @@ impl GroupFiles {
         let log_lost = (had_unsynced && !cache::has_survived(&location))
             || found_entries.is_incomplete
             || reached > end
-            || (has_voted && !is_kept);
+            || (has_voted && !is_in_files);
         if votes_lost || log_lost {
             promised.condition = promised.condition.with(Damage { mark: reached, votes_lost });
         }
+
         promised.peers = promised.peers.or(bootstrap);
         let members = found.snapshot.map(|snapshot| snapshot.peers).or(promised.peers.clone());
         let committed_peers = promised.peers.clone().unwrap_or_default().peers;
@@ -121,13 +124,15 @@ impl GroupFiles {
             files.sync(now)?;
             files.entries.rest();
         }
+
         // A log in memory is lost with every restart, and a new member has nothing to lose.
-        if condition != Condition::Sound && hard_state != HardState::default() && is_kept {
+        if condition != Condition::Sound && hard_state != HardState::default() && is_in_files {
             files
                 .entries
                 .warn("the log may lack confirmed entries, and needs a leader to repair it");
         }
-        let (peers, log) = (members.unwrap_or_default(), found_entries.log);
+        let peers = members.unwrap_or_default();
+        let log = found_entries.log;
         Ok((
             files,
             Recovered { hard_state, peers, committed_peers, snapshot: start, log, condition },
@@ -154,18 +159,19 @@ impl GroupFiles {
     ) -> StoreResult<PendingSync> {
         // A new log gets the same members again if it is opened after a crash.
         let known = self.promised.peers.as_ref();
-        if writes
-            .iter()
-            .all(|write| matches!(write, LogWrite::Peers(peers) if Some(peers) == known))
-        {
+        let is_redundant =
+            |write: &LogWrite| matches!(write, LogWrite::Peers(peers) if Some(peers) == known);
+        if writes.iter().all(is_redundant) {
             writes.clear();
             return Ok(PendingSync::SKIPPED);
         }
+
         let lazy = lazy && self.location.storage == StorageType::File;
         if lazy && !self.promised.has_unsynced {
             cache::record(&self.location);
             self.promised.has_unsynced = true;
         }
+
         while let Some(write) = writes.front() {
             match write {
                 LogWrite::HardState(state) => self.promised.hard_state = Some(*state),
@@ -188,6 +194,7 @@ impl GroupFiles {
             }
             writes.pop_front();
         }
+
         if lazy && self.promised == *self.votes.content() {
             self.entries.flush(now)?;
             return Ok(PendingSync::SKIPPED);
@@ -219,6 +226,7 @@ impl GroupFiles {
         if last >= self.end.index {
             return Ok(());
         }
+
         if last == snapshot.index {
             self.end = snapshot;
         } else if last == Index(0) {
@@ -276,11 +284,14 @@ impl GroupFiles {
 
     /// What [`GroupFiles::settle`] has to do, and how soon.
     pub(super) fn rest(&self) -> Rest {
-        match () {
-            () if self.promised.has_unsynced => Rest::Unsynced,
-            () if self.mark.marked() != self.end => Rest::Unsettled,
-            () if !self.entries.is_closed() => Rest::Open,
-            () => Rest::Closed,
+        if self.promised.has_unsynced {
+            Rest::Unsynced
+        } else if self.mark.marked() != self.end {
+            Rest::Unsettled
+        } else if !self.entries.is_closed() {
+            Rest::Open
+        } else {
+            Rest::Closed
         }
     }
 
@@ -288,6 +299,7 @@ impl GroupFiles {
     pub(super) fn settle(&mut self, now: Timestamp) -> StoreResult<()> {
         match self.rest() {
             Rest::Unsynced => {
+                // The entries must be durable before `checked.idx` says that they are.
                 self.sync(now)?;
                 self.promised.has_unsynced = false;
                 self.sync(now)?;
@@ -304,7 +316,8 @@ impl GroupFiles {
     /// Reads for a member that catches up.
     pub(super) fn read(&mut self, read: &LogRead, now: Timestamp) -> Found {
         let mut found = Vec::new();
-        let (mut next, mut bytes) = (read.from, 0);
+        let mut next = read.from;
+        let mut bytes = 0;
         while next <= read.through && (found.is_empty() || bytes < read.max_bytes) {
             let record = match self.entries.read(next, now) {
                 Ok(Some(record)) => record,
@@ -318,6 +331,7 @@ impl GroupFiles {
             found.push(Arc::new(record));
             next = next.next();
         }
+
         if !found.is_empty() {
             return Found::Entries(found);
         }

@@ -1,4 +1,4 @@
-//! `mark.idx`: the last position known to be durable. The reference does not have this file.
+//! `mark.idx`: the last position known to be durable. The Go server does not have this file.
 //!
 //! ```text
 //! two slots of 32 bytes: 0 number · 8 term · 16 index · 24 XXH64 of what is before
@@ -60,6 +60,7 @@ impl MarkFile {
         }
         self.marked = position;
         self.number = self.number.wrapping_add(1);
+
         let mut slot = [0; SLOT_LEN];
         let fields = [self.number, position.term.0, position.index.0];
         for (place, field) in slot.chunks_exact_mut(8).zip(fields) {
@@ -67,6 +68,7 @@ impl MarkFile {
         }
         let sum = xxh64(&slot[..SLOT_LEN - 8], self.location.seed());
         slot[SLOT_LEN - 8..].copy_from_slice(&sum.to_le_bytes());
+
         let file = self.location.disk.open(&self.location.dir.join(FILE), OpenMode::Create)?;
         file.write_at(&slot, self.number % SLOTS * SLOT_LEN as u64)
     }

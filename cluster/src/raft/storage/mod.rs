@@ -17,9 +17,9 @@
 //!
 //! | File | Content | Whose |
 //! |---|---|---|
-//! | `msgs/`, `meta.*`, `obs/` | the entries, in a file store | the reference's |
-//! | `tav.idx`, `peers.idx` | term and vote, members | the reference's |
-//! | `snapshots/snap.<term>.<index>` | the replicated state | the reference's |
+//! | `msgs/`, `meta.*`, `obs/` | the entries, in a file store | the Go server's |
+//! | `tav.idx`, `peers.idx` | term and vote, members | the Go server's |
+//! | `snapshots/snap.<term>.<index>` | the replicated state | the Go server's |
 //! | `checked.idx` | term, vote, members and condition, with a checksum | ours |
 //! | `mark.idx` | up to where the log was synced | ours |
 //! | `cache.idx` | the page cache that holds unsynced entries | ours |
@@ -88,7 +88,7 @@ pub struct LogOptions {
     pub storage: StorageType,
     /// Encryption at rest.
     pub keys: Option<Keys>,
-    /// Labels that tell an operator what the group is for, as the reference writes them.
+    /// Labels that tell an operator what the group is for, as the Go server writes them.
     pub metadata: Metadata,
     /// Randomness for keys and nonces.
     pub secrets: Secrets,
@@ -105,7 +105,7 @@ impl fmt::Debug for LogOptions {
     }
 }
 
-/// The reference always encrypts logs with ChaCha, whatever is configured, and derives their keys
+/// The Go server always encrypts logs with ChaCha, whatever is configured, and derives their keys
 /// from the group's name.
 fn encryption(keys: Option<&Keys>, group: &str) -> Option<EncryptionConfig> {
     let keys = keys?;
@@ -139,7 +139,7 @@ impl Unsynced {
 /// The log of one group. Queues writes and reads, which run in jobs between `begin` and `finish`.
 #[derive(Debug)]
 pub struct GroupLog {
-    /// `None` while a job has them, and after a failure.
+    /// The group's files; `None` while a job has them, and after a failure.
     files: Option<Box<GroupFiles>>,
     writes: Vec<LogWrite>,
     reads: Vec<LogRead>,
@@ -254,17 +254,17 @@ impl GroupLog {
         if self.writes.is_empty() && self.reads.is_empty() && !settles {
             return None;
         }
+
         let mut files = self.files.take()?;
         if std::mem::take(&mut self.has_erased) {
             files.mark_erased();
         }
-        if self
-            .writes
-            .iter()
-            .any(|write| matches!(write, LogWrite::Install(_) | LogWrite::Compact(_)))
-        {
+        let is_snapshot =
+            |write: &LogWrite| matches!(write, LogWrite::Install(_) | LogWrite::Compact(_));
+        if self.writes.iter().any(is_snapshot) {
             self.last_snapshot = now;
         }
+
         let is_unsynced = files.rest() == Rest::Unsynced;
         let is_ordinary = |write: &LogWrite| match write {
             LogWrite::Append(record) => {
@@ -279,6 +279,7 @@ impl GroupLog {
         if is_full || settles {
             self.unsynced = Unsynced::default();
         }
+
         Some(LogJob {
             files,
             lazy: may_wait && !is_full,
@@ -356,23 +357,23 @@ fn settle_at(
 #[derive(Debug)]
 pub struct LogJob {
     files: Box<GroupFiles>,
-    /// Those that are still to be done.
+    /// The writes that are still to be done.
     writes: VecDeque<LogWrite>,
     reads: Vec<LogRead>,
-    /// The last write it includes, if any.
+    /// The job's last write, if it has any.
     through: Option<WriteId>,
     now: Timestamp,
-    /// It also writes the mark, or closes an idle log.
+    /// The job also writes the mark, or closes an idle log.
     settles: bool,
-    /// Its entries need no sync.
+    /// The job's entries need no sync.
     lazy: bool,
     written: StoreResult<()>,
     events: Vec<LogEvent>,
 }
 
 impl LogJob {
-    /// Whether it is better run together with others: it writes little, and so would not hold them
-    /// up.
+    /// Whether the job is better run together with others: it writes little, and so would not hold
+    /// them up.
     pub fn shares_syncs(&self) -> bool {
         let bytes = |write: &LogWrite| match write {
             LogWrite::Append(record) => {
@@ -429,7 +430,10 @@ impl LogJob {
             self.events.push(LogEvent::Failed(error.to_string()));
             return;
         }
-        self.events.extend(self.through.map(LogEvent::Synced));
+
+        if let Some(write) = self.through {
+            self.events.push(LogEvent::Synced(write));
+        }
         for read in std::mem::take(&mut self.reads) {
             let found = self.files.read(&read, self.now);
             self.events.push(LogEvent::Read(LogReadOutcome { read, found }));

@@ -27,7 +27,8 @@ impl LogReader {
     /// Recovers a log, which changes its files as a start does.
     pub(crate) fn open(options: LogOptions, now: Timestamp) -> StoreResult<LogReader> {
         let (files, recovered) = GroupFiles::open(options, now)?;
-        let (start, last) = (recovered.snapshot.index, recovered.log.last().index);
+        let start = recovered.snapshot.index;
+        let last = recovered.log.last().index;
         let mut log =
             LogReader { files, recovered, committed: start, next: start.next(), last, now };
 

@@ -98,7 +98,9 @@ impl StoredLogs {
             let group = log.group.clone();
             let (mut files, recovered) = GroupFiles::open(log, now)?;
             warnings.extend(files.take_warnings());
-            damaged.extend((recovered.condition != Condition::Sound).then_some(group));
+            if recovered.condition != Condition::Sound {
+                damaged.push(group);
+            }
         }
         Ok(damaged)
     }

@@ -36,7 +36,7 @@ pub(super) struct SnapshotFiles {
 pub(super) struct FoundSnapshot {
     /// The latest sound snapshot.
     pub snapshot: Option<Snapshot>,
-    /// The latest damaged one, by its name, if it is later than that.
+    /// The position in the name of the latest damaged snapshot, if it is later than `snapshot`.
     pub damaged: Option<Position>,
 }
 
@@ -56,7 +56,7 @@ impl SnapshotFiles {
                 Err(error) => return Err(disk_error("read", &path, &error)),
             };
             match files.decode(content) {
-                // The reference once wrote snapshots of nothing, and removes them.
+                // The Go server once wrote snapshots of nothing, and removes them.
                 Some(snapshot) if snapshot.last.index.0 > 0 => {
                     files.last = snapshot.last;
                     found.snapshot = Some(snapshot);
@@ -101,8 +101,12 @@ impl SnapshotFiles {
     /// Reads the content of a file; `None` if it is damaged.
     fn decode(&self, content: Bytes) -> Option<Snapshot> {
         let end = content.len().checked_sub(CHECKSUM_LEN)?;
-        let (body, sum) = (content.slice(..end), content.slice(end..));
-        (self.hash().sum(&body) == *sum).then(|| Snapshot::decode(&body).ok())?
+        let body = content.slice(..end);
+        let sum = content.slice(end..);
+        if self.hash().sum(&body) != *sum {
+            return None;
+        }
+        Snapshot::decode(&body).ok()
     }
 
     /// The last entry that the snapshot in force covers; (0, 0) without one.
@@ -123,7 +127,10 @@ impl SnapshotFiles {
         content.extend_from_slice(&head);
         content.extend_from_slice(&snapshot.data);
         content.extend_from_slice(&self.hash().sum(&content));
-        let (disk, dir, mut job) = (&self.location.disk, self.dir(), DiskJob::default());
+
+        let disk = &self.location.disk;
+        let dir = self.dir();
+        let mut job = DiskJob::default();
         if !disk.try_exists(&dir).map_err(|error| disk_error("read", &dir, &error))? {
             disk.create_dir_all(&dir).map_err(|error| disk_error("create", &dir, &error))?;
             job.creates(dir.clone());
@@ -131,6 +138,7 @@ impl SnapshotFiles {
         }
         job.replace_together(disk.clone(), dir, vec![(self.path(snapshot.last), content)]);
         job.run().map_err(|failure| disk_error("write", &failure.path, &failure.error()))?;
+
         self.last = snapshot.last;
         self.remove_all_but(snapshot.last);
         Ok(())
@@ -144,13 +152,15 @@ impl SnapshotFiles {
             remove_file_if_exists(self.location.disk.as_ref(), &path)
                 .map_err(|error| disk_error("remove", &path, &error))?;
         }
-        let (disk, dir) = (&self.location.disk, self.dir());
+        let disk = &self.location.disk;
+        let dir = self.dir();
         if_exists(disk.sync_dir(&dir)).map(drop).map_err(|error| disk_error("sync", &dir, &error))
     }
 
     /// Removes all other snapshot files. Failures are harmless, because the latest snapshot wins.
     fn remove_all_but(&self, kept: Position) {
-        let (disk, dir) = (&self.location.disk, self.dir());
+        let disk = &self.location.disk;
+        let dir = self.dir();
         let Ok(entries) = disk.list(&dir) else { return };
         for entry in entries {
             if position_of(&entry.name) != Some(kept) {

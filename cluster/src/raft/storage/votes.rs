@@ -1,7 +1,7 @@
-//! Term and vote (`tav.idx`) and the members (`peers.idx`), as the reference keeps them, and a copy
+//! Term and vote (`tav.idx`) and the members (`peers.idx`), as the Go server keeps them, and a copy
 //! of both that is ours alone.
 //!
-//! The reference's files have no checksum, and a flipped bit in them lets a member vote twice or
+//! The Go server's files have no checksum, and a flipped bit in them lets a member vote twice or
 //! count with the wrong quorum. `checked.idx` has the same content with a checksum, and the log's
 //! condition:
 //!
@@ -64,6 +64,7 @@ impl VoteFiles {
         let copy = copy.and_then(|copy| decode(&copy, location.seed()));
         let term_and_vote = files.read("tav.idx")?.and_then(|tav| HardState::decode(&tav));
         let peers = files.read("peers.idx")?;
+
         let condition = match &copy {
             Some(copy) => copy.condition,
             // The unreadable copy may have recorded damage.
@@ -77,6 +78,7 @@ impl VoteFiles {
             condition,
             has_unsynced: copy.has_unsynced,
         };
+
         files.content = Content {
             // If the two differ, both are written again.
             hard_state: term_and_vote.filter(|_| !is_copied || term_and_vote == copy.hard_state),
@@ -148,7 +150,7 @@ fn settle_hard_state(plain: Option<HardState>, checked: Option<HardState>) -> Op
     })
 }
 
-/// Reconciles the members from both files. The reference changes several bytes when a member joins
+/// Reconciles the members from both files. The Go server changes several bytes when a member joins
 /// or leaves; a change of the cluster size alone is also in its log or snapshot. So a difference of
 /// one byte is damage.
 fn settle_peers(plain: Option<&[u8]>, checked: Option<PeerState>) -> Option<PeerState> {
@@ -186,12 +188,14 @@ fn decode(copy: &[u8], seed: u64) -> Option<Content> {
     if xxh64(body, seed) != u64::from_le_bytes(*sum) {
         return None;
     }
+
     let (head, mut rest) = body.split_first_chunk::<18>()?;
     let [VERSION, flags, mark @ ..] = head else { return None };
     let (mark, _) = mark.as_chunks::<8>();
     let &[term, index] = mark else { return None };
     let mark = Position::new(u64::from_le_bytes(term), u64::from_le_bytes(index));
     let damage = Damage { mark, votes_lost: flags & VOTES_LOST != 0 };
+
     let mut part = || {
         let (len, behind) = rest.split_first_chunk()?;
         let len = usize::try_from(u32::from_le_bytes(*len)).ok()?;
@@ -199,7 +203,8 @@ fn decode(copy: &[u8], seed: u64) -> Option<Content> {
         rest = behind;
         Some(part)
     };
-    let (hard_state, peers) = (part()?, part()?);
+    let hard_state = part()?;
+    let peers = part()?;
     Some(Content {
         hard_state: HardState::decode(hard_state),
         peers: PeerState::decode(peers).ok(),

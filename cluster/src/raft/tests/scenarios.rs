@@ -473,7 +473,7 @@ fn a_new_server_joins_the_meta_group_while_another_one_is_dead() {
     });
 }
 
-/// The reference elects the two empty servers' choice: everything that was confirmed is lost.
+/// The Go server elects the two empty servers' choice: everything that was confirmed is lost.
 #[test]
 fn a_wiped_member_does_not_vote_away_what_it_had_confirmed() {
     let mut group = Group::new(3);

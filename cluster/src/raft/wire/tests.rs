@@ -1,4 +1,4 @@
-//! The bytes of every message, and inputs that are no messages. What reference servers sent is read
+//! The bytes of every message, and inputs that are no messages. What Go servers sent is read
 //! and written back in `cluster/tests/recorded.rs`.
 
 use super::*;

@@ -8,7 +8,7 @@ use crate::meta::assignment::{Proposed, Requester, StreamAssignment};
 use crate::meta::group::{Group, peer_of};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
-use crate::meta::placement::Place;
+use crate::meta::placement::ChosenPeers;
 use crate::meta::planner::Departure;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
@@ -85,7 +85,7 @@ impl<'a> StreamApi<'a> {
         &mut self,
         old: &StreamAssignment,
         config: StreamConfig,
-        destination: Option<Place>,
+        destination: Option<ChosenPeers>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
         cx.meta.check_available(&asset(old.account(), old.name(), None), cx.nodes)?;

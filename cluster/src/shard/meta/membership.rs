@@ -127,7 +127,7 @@ impl Servers {
         let outcome = if subject.ends_with(".STATSZ") {
             Node::from_statsz(payload, cx.time).map(|node| self.server_seen(node, cx))
         } else {
-            cx.nodes.gone_by(payload).map(|()| None)
+            cx.nodes.on_shutdown_event(payload).map(|()| None)
         };
         outcome.unwrap_or_else(|error| {
             cx.out.log(Level::Warn, &format!("A message on {subject} cannot be read: {error}"));
@@ -154,7 +154,7 @@ impl Servers {
             self.inquire_until = time + INQUIRE_FOR;
             cx.with_raft(cx.meta.id(), |raft, time, effects| {
                 raft.admit(peer);
-                raft.peer_came(time, effects);
+                raft.on_peer_connected(time, effects);
             });
         }
         Some(ServerEvent::Seen { peer, has_started, is_newcomer: self.newcomers.remove(&peer) })
@@ -162,7 +162,7 @@ impl Servers {
 
     pub(crate) fn tick(&mut self, is_observer: bool, cx: &mut ClusterContext<'_>) {
         if cx.time < self.inquire_until {
-            cx.with_raft(cx.meta.id(), |raft, time, effects| raft.peer_came(time, effects));
+            cx.with_raft(cx.meta.id(), |raft, time, effects| raft.on_peer_connected(time, effects));
         }
         if cx.out.has_stalled_disk() {
             report_impaired(cx.own, cx);

@@ -11,7 +11,7 @@ use crate::meta::assignments::Stream;
 use crate::meta::balance::{self, Demand};
 use crate::meta::group::{Group, PacedMove};
 use crate::meta::op::Op;
-use crate::meta::placement::{Loads, Place};
+use crate::meta::placement::{ChosenPeers, Loads};
 use crate::meta::planner::Departure;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
@@ -209,7 +209,7 @@ impl Round {
             let peers =
                 balance::replace(choice, stream, &old.group.peers, (next.from, to), demand)?;
             let cluster = choice.nodes.get(to)?.cluster.clone();
-            let place = Place { peers, cluster, preferred: None };
+            let place = ChosenPeers { peers, cluster, preferred: None };
             planner.update_stream(old, &old.stream.config, &[], Some(place)).ok()
         });
         if let Some(group) = group {

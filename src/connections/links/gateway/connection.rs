@@ -327,7 +327,7 @@ impl Gateway {
         };
         let is_refusal = link.filter.with_refusals(|all| {
             if what.queue.is_some() && !ends {
-                all.has_queue_group(what.account);
+                all.record_queue_group(what.account);
             }
             what.queue.is_none() && all.set_subject(what.account, what.subject, ends)
         });

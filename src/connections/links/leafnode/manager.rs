@@ -19,7 +19,7 @@ use crate::core::account::Account;
 use crate::core::server::{Notice, ServerCore};
 use cluster::links::Endpoint;
 use cluster::links::leafnodes::LOOP_MARK;
-use cluster::links::leafnodes::remotes::{Dial, Place, Remotes};
+use cluster::links::leafnodes::remotes::{Dial, RemoteSettings, Remotes};
 use eventloop::Token;
 use parking_lot::{Condvar, Mutex, RwLock};
 use std::collections::HashMap;
@@ -120,8 +120,8 @@ fn reconnect_interval(options: &Options) -> Duration {
     if configured.is_zero() { Duration::from_secs(1) } else { configured }
 }
 
-fn place(options: &RemoteLeafOptions) -> Place {
-    Place {
+fn place(options: &RemoteLeafOptions) -> RemoteSettings {
+    RemoteSettings {
         urls: options.urls.iter().map(endpoint).collect(),
         keeps_order: options.no_randomize,
         discovers: !options.ignore_discovered_servers,

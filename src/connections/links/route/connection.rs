@@ -30,7 +30,7 @@ use cluster::links::compression::Mode;
 use cluster::links::gateways::replies::HASH_LENGTH;
 use cluster::links::interest::RouteInterestEncoder;
 use cluster::links::permissions::Permissions;
-use cluster::links::routes::{Command, Place, Registration, Routes};
+use cluster::links::routes::{Command, Registration, RouteSlot, Routes};
 use cluster::links::{ConnectionId, Level as Importance};
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, Input, Io, Taken};
@@ -184,7 +184,7 @@ impl Route {
 
     fn register(&mut self, io: &mut Io<'_>, registration: Registration) {
         let permissions = self.cluster.settings().permissions();
-        self.link_state.rules.one_account = matches!(registration.place, Place::Account(_));
+        self.link_state.rules.one_account = matches!(registration.place, RouteSlot::Account(_));
         self.link_state.rules.origin_in_unsubscribe = registration.takes_origins_at_the_end;
         if !registration.takes_origins_at_the_end {
             self.interest.ignore_origins();
@@ -193,7 +193,7 @@ impl Route {
         let link_state = &mut self.link_state;
         let shown = Shown {
             account: match &registration.place {
-                Place::Account(account) => account.clone(),
+                RouteSlot::Account(account) => account.clone(),
                 _ => String::new(),
             },
             tls: link_state.secured.clone(),
@@ -255,7 +255,8 @@ impl Route {
         let settings = self.cluster.settings();
         let Registration { place, dedicated, .. } = registration;
         let wanted = |account: &Account| {
-            let has_moved = matches!(place, Place::Pool(_)) && dedicated.contains(&account.name);
+            let has_moved =
+                matches!(place, RouteSlot::Pool(_)) && dedicated.contains(&account.name);
             !has_moved && settings.tells(&account.name, place)
         };
 
@@ -370,7 +371,7 @@ impl LinkInput for Route {
                     return self.link_state.close(io, ClosedState::ProtocolViolation);
                 };
                 let account = match &established.registration.place {
-                    Place::Account(account) => account.as_bytes(),
+                    RouteSlot::Account(account) => account.as_bytes(),
                     _ => what.account,
                 };
                 if matches!(op, Op::Unsubscribe(_)) {
@@ -433,7 +434,7 @@ impl LinkInput for Route {
         let Some(established) = &self.established else { return };
         self.interest.flush();
         let account = match &established.registration.place {
-            Place::Account(account) => account.as_bytes(),
+            RouteSlot::Account(account) => account.as_bytes(),
             _ => message.account,
         };
         let state = &self.link_state;

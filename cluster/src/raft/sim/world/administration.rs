@@ -25,17 +25,21 @@ impl World {
                 self.stop(at, false);
                 let disk = disk(&self.options, self.random.next());
                 let server = &mut self.servers[at];
-                (server.disk, server.was_member) = (disk, false);
+                server.disk = disk;
+                server.was_member = false;
             }
         }
+
         let assigned = self.assigned();
         for at in 0..SERVERS {
             if self.servers[at].running.is_some() {
-                let (now, mut effects) = (self.local(at), Effects::default());
+                let now = self.local(at);
+                let mut effects = Effects::default();
                 self.running(at).raft.assign(assigned.clone(), now, &mut effects);
                 self.carry_out(at, effects)?;
             }
         }
+
         let leads = |at: &usize| self.servers[*at].running.as_ref().is_some_and(|it| it.leading);
         let Some(leader) = (0..SERVERS).find(leads) else { return Ok(()) };
         let members = self.running(leader).raft.members();

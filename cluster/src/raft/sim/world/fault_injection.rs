@@ -37,6 +37,7 @@ impl World {
             self.begin_succession();
             return Ok(());
         }
+
         let pause = Duration::from_millis(5 + self.random.below(100));
         self.after(pause, SimEvent::Fault);
         let Some(fault) = self.faults.any(&mut self.random) else { return Ok(()) };
@@ -77,7 +78,8 @@ impl World {
             Fault::Damage => self.plan_damage(at),
             Fault::Membership => self.change_wanted(at),
             Fault::Transfers if self.leader() == Some(at) => {
-                let (now, preferred) = (self.local(at), self.servers[other].id);
+                let now = self.local(at);
+                let preferred = self.servers[other].id;
                 let mut effects = Effects::default();
                 self.running(at).raft.step_down(preferred, now, &mut effects);
                 self.coverage.count(Seen::Transfers);
@@ -114,7 +116,7 @@ impl World {
     /// Schedules damage for a time when not all members have every confirmed entry.
     fn plan_damage(&mut self, other: usize) {
         let soon = Duration::from_millis(20 + self.random.below(150));
-        let (story, delay) = match (self.random.below(3), self.leader()) {
+        let (pattern, delay) = match (self.random.below(3), self.leader()) {
             (0, Some(leader)) if leader != other => {
                 self.isolate(other, self.now + soon);
                 (DamagePattern::WithLeader, soon)
@@ -126,7 +128,7 @@ impl World {
             }
             _ => (DamagePattern::Alone, Duration::ZERO),
         };
-        self.after(delay, SimEvent::Damage(story));
+        self.after(delay, SimEvent::Damage(pattern));
     }
 
     /// Whether a majority has sound files even if one more member is damaged.
@@ -157,14 +159,15 @@ impl World {
     }
 
     /// Damages a member, as long as a majority has sound files.
-    pub(super) fn damage(&mut self, story: DamagePattern) {
+    pub(super) fn damage(&mut self, pattern: DamagePattern) {
         let changes = |it: &Running| it.raft.membership_change_in_progress();
         if !self.may_damage() || self.servers.iter().flat_map(|it| &it.running).any(changes) {
             return;
         }
+
         let members = &self.members.1;
         let leader = self.leader();
-        let spared = match story {
+        let spared = match pattern {
             DamagePattern::WithFormerLeader(former) => [leader, Some(former)],
             DamagePattern::WithLateEntries(behind) => [leader, Some(behind)],
             DamagePattern::WithLeader => [leader, None],
@@ -189,16 +192,18 @@ impl World {
             return;
         }
         let at = candidates[self.random.below(candidates.len() as u64) as usize];
+
         let harms =
             [DiskDamage::Tail, DiskDamage::Votes, DiskDamage::Snapshot, DiskDamage::Everything];
-        let harm = match story {
+        let harm = match pattern {
             DamagePattern::WithLateEntries(_) => DiskDamage::Tail,
             _ => harms[self.random.below(4) as usize],
         };
         self.harm(at, harm);
+
         // Some of the entries that are still on their way to it arrive when it runs again.
         let last_seen = std::mem::take(&mut self.servers[at].last_seen);
-        let late = match story {
+        let late = match pattern {
             DamagePattern::WithFormerLeader(_) => 0,
             _ => self.random.below(last_seen.len() as u64 + 1) as usize,
         };
@@ -206,7 +211,8 @@ impl World {
             let delay = Duration::from_millis(20 + self.random.below(30));
             self.after(delay, SimEvent::Message(at, message));
         }
-        match (story, leader) {
+
+        match (pattern, leader) {
             (DamagePattern::WithLeader | DamagePattern::WithLateEntries(_), Some(leader)) => {
                 self.crash(leader, true, 1000)
             }
@@ -233,6 +239,7 @@ impl World {
             }
             return;
         };
+
         let members = &self.members.1.peers;
         let is_member = |at: &usize| members.contains(&self.servers[*at].id);
         let (old, new): (Vec<usize>, Vec<usize>) = (0..SERVERS).partition(is_member);
@@ -244,9 +251,10 @@ impl World {
             let delay = Duration::from_millis(250);
             self.wanted.insert(*newcomer);
             self.isolate(if *first == leader { *second } else { *first }, self.now + delay);
-            let story = DamagePattern::WithUnknownMember { leader, newcomer: *newcomer };
-            return self.after(delay, SimEvent::Damage(story));
+            let pattern = DamagePattern::WithUnknownMember { leader, newcomer: *newcomer };
+            return self.after(delay, SimEvent::Damage(pattern));
         }
+
         self.wanted.extend(new.iter().take(2));
         let end = self.now + Duration::from_millis(900);
         for old in old.into_iter().filter(|old| *old != leader) {
@@ -260,7 +268,8 @@ impl World {
     /// Ends all faults and starts everything that is down.
     pub(super) fn heal(&mut self) {
         self.faults = Faults::none();
-        (self.has_successions, self.succession) = (false, None);
+        self.has_successions = false;
+        self.succession = None;
         self.network.heal();
         for at in 0..SERVERS {
             self.servers[at].paused_until = Time::ZERO;

@@ -21,7 +21,7 @@ enum Scenario {
 }
 
 pub(super) struct Succession {
-    plot: Scenario,
+    scenario: Scenario,
     former: usize,
     successor: Option<usize>,
 }
@@ -31,18 +31,18 @@ impl World {
     pub(super) fn begin_succession(&mut self) {
         self.succession = None;
         let Some(former) = self.leader() else { return };
-        let plot = match self.random.below(4) {
+        let scenario = match self.random.below(4) {
             0 => Scenario::LateSync,
             1 => Scenario::OldTerms,
             2 => Scenario::ForgottenVote,
             _ => return self.plan_late_entries(former),
         };
-        if plot == Scenario::LateSync {
+        if scenario == Scenario::LateSync {
             // By then it syncs entries that nobody else has.
             self.after(Duration::from_millis(50), SimEvent::SlowDisk(former));
         }
         self.isolate(former, self.now + Duration::from_secs(1));
-        self.succession = Some(Succession { plot, former, successor: None });
+        self.succession = Some(Succession { scenario, former, successor: None });
     }
 
     /// A member lags behind, another one loses the end of its log and hears old messages, and the
@@ -68,16 +68,18 @@ impl World {
             return;
         }
         succession.successor = Some(at);
-        let (plot, former) = (succession.plot, succession.former);
+        let scenario = succession.scenario;
+        let former = succession.former;
         self.network.heal();
-        if plot != Scenario::LateSync {
+        if scenario != Scenario::LateSync {
             self.isolate(at, self.now + Duration::from_secs(1));
         }
         let members = &self.members.1.peers;
         let voter = (0..SERVERS).find(|other| {
             ![at, former].contains(other) && members.contains(&self.servers[*other].id)
         });
-        if let Some(voter) = voter.filter(|_| plot == Scenario::ForgottenVote && self.may_damage())
+        if let Some(voter) =
+            voter.filter(|_| scenario == Scenario::ForgottenVote && self.may_damage())
         {
             let harm = [DiskDamage::Votes, DiskDamage::Everything][self.random.below(2) as usize];
             self.harm(voter, harm);
@@ -87,7 +89,7 @@ impl World {
     /// Whether a member confirms an entry of an earlier term to the former leader, which leads
     /// again.
     pub(super) fn confirms_old_entry(&self, at: usize, message: &Outgoing) -> bool {
-        let Some(Succession { plot: Scenario::OldTerms, former, successor: Some(_) }) =
+        let Some(Succession { scenario: Scenario::OldTerms, former, successor: Some(_) }) =
             self.succession
         else {
             return false;

@@ -102,7 +102,7 @@ fn a_member_without_term_and_vote_says_how_far_its_log_had_come() {
     assert_eq!(found.condition, Condition::Damaged(lost));
 }
 
-/// The reference once wrote such snapshots.
+/// The Go server once wrote such snapshots.
 #[test]
 fn a_snapshot_of_nothing_is_removed_and_does_no_harm() {
     let disk = SimDisk::new(1);
