@@ -610,7 +610,10 @@ impl FileStore {
 
     /// Removes everything and forgets the sequences: numbering starts again.
     fn reset(&mut self, now: Timestamp) -> StoreResult<()> {
-        self.discard_summaries(&Vec::from_iter(self.maintenance.summaries.blocks()))?;
+        // After a crash any block may be the last, even a dropped one, and must then have no summary.
+        let numbers = self.find_blocks_and_summaries().map_err(|error| self.fail(error))?;
+        self.discard_summaries(&numbers)?;
+
         self.cache.forget_windows();
         self.syncs.forget_all_blocks();
         self.drop_index_file()?;
@@ -624,9 +627,6 @@ impl FileStore {
         // Blocks that were dropped before must not come back either.
         let entries = self.list_files(&self.paths.msgs).map_err(|error| self.fail(error))?;
         for entry in entries.into_iter().rev() {
-            if let Some(index) = super::files::numbered(&entry.name, ".blk") {
-                files.push(self.paths.summary(index));
-            }
             if super::files::numbered(&entry.name, ".blk").is_some()
                 || super::files::numbered(&entry.name, ".key").is_some()
             {

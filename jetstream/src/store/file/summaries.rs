@@ -116,7 +116,7 @@ impl Source<'_> {
 }
 
 impl FileStore {
-    /// Notes the summary files of a store that is being opened, and returns its blocks' numbers.
+    /// Notes the summary files in the message directory, and returns the numbers of its blocks.
     pub(super) fn find_blocks_and_summaries(&mut self) -> StoreResult<Vec<u32>> {
         let entries = self.list_files(&self.paths.msgs)?;
         self.maintenance.summaries.on_disk.extend(numbers_of(&entries, SUMMARY_SUFFIX));
