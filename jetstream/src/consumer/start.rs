@@ -132,7 +132,7 @@ fn chosen_start(
             let mut first = state.last_seq;
             for part in filter.parts() {
                 let of_part = store.filtered_state(state.first_seq, part)?.first;
-                if of_part >= from && of_part < first {
+                if !of_part.is_zero() && of_part < first {
                     first = of_part;
                 }
             }

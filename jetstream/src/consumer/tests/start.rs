@@ -166,3 +166,21 @@ fn start_time_with_several_filters_begins_at_the_first_message_of_any() {
         assert_eq!((info.num_pending, info.delivered.sequence.stream.get()), (pending, position));
     }
 }
+
+#[test]
+fn start_time_skips_nothing_of_a_filter_that_also_has_older_messages() {
+    let mut store = memory(stream(|_| {}));
+    let at = |seconds: u64| START.saturating_add(Duration::from_secs(seconds));
+    for (seconds, subject) in (0..).zip(["a", "a", "b", "a"]) {
+        let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
+        store.store_message(message, at(seconds)).expect("stored");
+    }
+    while store.poll_effect().is_some() {}
+
+    let by_time = |config: &mut ConsumerConfig| {
+        config.deliver_policy = DeliverPolicy::ByStartTime;
+        config.opt_start_time = Some(at(1).to_date_time());
+        config.filter_subjects = vec!["a".to_owned(), "b".to_owned()].into();
+    };
+    assert_eq!(started(store, by_time), (1, vec![2, 3, 4]));
+}
