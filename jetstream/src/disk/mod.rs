@@ -305,6 +305,28 @@ pub fn replace_together(
     name_together(disk, dir, &paths)
 }
 
+/// Durably replaces a key file, and then the files that are sealed with the new key. These are
+/// durable under their [staging names](staging_path) first, where recovery finds them.
+pub fn replace_with_key(
+    disk: &dyn Disk,
+    dir: &Path,
+    key_path: &Path,
+    key: &[u8],
+    files: &[(PathBuf, Vec<u8>)],
+) -> io::Result<()> {
+    stage_together(disk, files)?;
+    for (path, _) in files {
+        disk.open(&staging_path(path), OpenMode::ReadWrite)?.sync_data()?;
+    }
+    disk.sync_dir(dir)?;
+
+    disk.write_atomic(key_path, key, Durability::Synced)?;
+    for (path, _) in files {
+        disk.rename(&staging_path(path), path)?;
+    }
+    disk.sync_dir(dir)
+}
+
 /// The first phase of [`replace_together`]: writes the files under their staging names, without
 /// syncing.
 pub fn stage_together(disk: &dyn Disk, files: &[(PathBuf, Vec<u8>)]) -> io::Result<()> {

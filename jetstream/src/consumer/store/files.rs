@@ -182,8 +182,13 @@ impl ConsumerFiles {
             let sealed = self.seal(plain.clone());
             self.replace(STATE_SIDE, &sealed)?;
         }
-        self.replace(META_KEY, &file)?;
-        self.write_meta(config)?;
+
+        let dir = self.path();
+        let meta = self.meta_files(config)?.map(|(name, content)| (dir.join(name), content));
+        let key_path = dir.join(META_KEY);
+        disk::replace_with_key(self.directory.disk.as_ref(), &dir, &key_path, &file, &meta)
+            .map_err(|error| self.error(META_KEY, &error))?;
+
         if let Some(plain) = plain {
             self.write_state(&plain)?;
             let side = self.path().join(STATE_SIDE);
@@ -231,10 +236,15 @@ impl ConsumerFiles {
         let Some(key) = &self.key else { return Ok(Some(stored)) };
         key.open(&stored).map(Some).or_else(|error| {
             // A change of keys may have been interrupted after the key was replaced.
-            match self.read(STATE_SIDE)?.and_then(|side| key.open(&side).ok()) {
-                Some(plain) => Ok(Some(plain)),
-                None => Err(StoreError::Other(error.to_string())),
-            }
+            let side = self.read(STATE_SIDE)?.and_then(|side| key.open(&side).ok());
+            let plain = side.ok_or_else(|| StoreError::Other(error.to_string()))?;
+
+            // Complete it, because the next change overwrites the side file.
+            let (disk, dir) = (&self.directory.disk, self.path());
+            disk.rename(&dir.join(STATE_SIDE), &dir.join(STATE))
+                .and_then(|()| disk.sync_dir(&dir))
+                .map_err(|error| self.error(STATE, &error))?;
+            Ok(Some(plain))
         })
     }
 

@@ -16,7 +16,7 @@ use crate::shard::{Host, Level, Secrets, Settings};
 use crate::store::Store;
 use crate::store::age::AgeRule;
 use crate::store::error::{StoreError, StoreResult};
-use crate::store::file::encryption::EncryptionError;
+use crate::store::file::encryption::{AssetKey, EncryptionError};
 use crate::store::file::record::NamedHash;
 use crate::store::file::{FileStore, FileStoreOptions, disk_error};
 use crate::store::limits::{Limits, raises_age};
@@ -394,6 +394,23 @@ impl Files {
         self.disk.sync_dir(dir)
     }
 
+    /// Completes a change of keys that was interrupted after `meta.key` was replaced, and returns
+    /// the metadata in the clear. Does nothing unless `key` opens a staged `meta.inf`.
+    fn finish_key_change(&self, dir: &Path, key: &AssetKey) -> io::Result<Option<Vec<u8>>> {
+        let (meta, sum) = (dir.join(META), dir.join(META_SUM));
+        let staged = self.disk.read_if_exists(&staging_path(&meta))?;
+        let Some(plain) = staged.and_then(|sealed| key.open(&sealed).ok()) else { return Ok(None) };
+
+        // The killed server may not have made the key's name durable.
+        self.disk.sync_dir(dir)?;
+        if self.disk.try_exists(&staging_path(&sum))? {
+            self.disk.rename(&staging_path(&sum), &sum)?;
+        }
+        self.disk.rename(&staging_path(&meta), &meta)?;
+        self.disk.sync_dir(dir)?;
+        Ok(Some(plain))
+    }
+
     /// The verified content of an asset's `meta.inf`; its key is derived from `name`. A consumer's
     /// checksum file must exist, but is not compared.
     pub(crate) fn read_meta(
@@ -448,7 +465,11 @@ impl Files {
         };
         let text = |error| format!("Error decrypting our {kind} metafile: {error}");
         match encryption.open_key_file(name, &key) {
-            Ok((key, _)) => key.open(&content).map_err(|error| Unusable::Damaged(text(error))),
+            Ok((key, _)) => key.open(&content).or_else(|error| {
+                self.finish_key_change(path, &key)
+                    .map_err(|error| Unusable::unreadable(path, &error))?
+                    .ok_or_else(|| Unusable::Damaged(text(error)))
+            }),
             Err(error) if is_blank(&key) => Err(Unusable::Incomplete(text(error))),
             Err(error @ EncryptionError::BadKeySize) => Err(Unusable::Damaged(text(error))),
             // Another key of the operator may open it.

@@ -1,8 +1,14 @@
 //! The server is killed, or the power goes, at every call to the disk that a request makes: what
 //! was confirmed before is there, and so is what the request did, if it was answered.
 
+use super::test_server::TestServer;
 use super::*;
+use crate::consumer::store::ConsumerStore;
 use crate::disk::Fault;
+use crate::store::file::encryption::Cipher;
+use serde_json::json;
+use std::error::Error;
+use std::path::Path;
 
 /// How a run ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -146,4 +152,62 @@ fn a_stream_whose_deletion_is_cut_short_is_whole_or_gone() {
         let is_gone = info["error"]["err_code"] == 10059;
         assert!(is_gone || (is_whole && response.is_none()), "{context}: {info}");
     });
+}
+
+fn sealed_with(cipher: Option<Cipher>) -> Settings {
+    let keys = |cipher| Keys { current: "secret".into(), previous: String::new(), cipher };
+    Settings { keys: cipher.map(keys), ..settings() }
+}
+
+/// Opens the stream `S` and its consumer `c` as a start with AES does, and returns the consumer's
+/// position in the stream.
+fn open_with_aes(disk: &Arc<SimDisk>, now: Timestamp) -> Result<u64, Box<dyn Error>> {
+    let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
+    let files = Files::new(sealed_with(Some(Cipher::Aes)), disk.clone(), secrets);
+    let dir = Path::new("/js/$G/streams/S");
+    let stream = files.find_stream("$G", dir)?.meta;
+    files.open_store("$G", &stream.config, stream.created, now)?;
+
+    let meta = files.find_consumer("$G", "S", &dir.join("obs/c"))?.meta;
+    let directory = files.consumer_directory("$G", &stream.config);
+    let store = ConsumerStore::in_files(directory, "c", meta.created, meta.config)?;
+    Ok(store.state()?.delivered.stream.get())
+}
+
+#[test]
+fn streams_and_consumers_are_there_whenever_a_change_of_keys_is_cut_short() {
+    for from in [None, Some(Cipher::ChaCha)] {
+        let accounts = [("$G", tiers(AccountLimits::UNLIMITED))];
+        let mut server = TestServer::with(sealed_with(from), &accounts);
+        server.stream(json!({"name": "S"}));
+        let config = json!({
+            "durable_name": "c", "ack_policy": "explicit",
+            "deliver_policy": "by_start_sequence", "opt_start_seq": 5
+        });
+        server.consumer("S", config);
+        let mut stopped = SimDisk::new(0);
+        server.down_while(|disk| stopped = disk.fork(0));
+
+        for end in [End::Killed, End::PowerLoss] {
+            for number in 0.. {
+                let disk = Arc::new(stopped.fork(number));
+                disk.set_fault(disk.calls() + number, Fault::Crash);
+                let first = open_with_aes(&disk, server.now);
+                if !disk.is_crashed() {
+                    assert!(number > 0 && first.is_ok(), "{first:?}");
+                    break;
+                }
+                match end {
+                    End::Killed => disk.kill_process(),
+                    End::PowerLoss => disk.power_loss(),
+                }
+
+                // The second start reads what the first has repaired.
+                for _ in 0..2 {
+                    let found = open_with_aes(&disk, server.now).map_err(|it| it.to_string());
+                    assert_eq!(found, Ok(4), "from {from:?}: {end:?} at call {number}");
+                }
+            }
+        }
+    }
 }

@@ -5,7 +5,7 @@ use super::FileStore;
 use super::MAX_BLOCK_SIZE;
 use super::files::disk_error;
 use crate::config::{RetentionPolicy, StreamConfig, StreamMeta};
-use crate::disk::{Durability, remove_file_if_exists, replace_together, stage_together};
+use crate::disk::{remove_file_if_exists, replace_together, replace_with_key, stage_together};
 use crate::store::error::{StoreError, StoreResult};
 use std::path::PathBuf;
 
@@ -135,10 +135,10 @@ impl FileStore {
                 None => encryption.generate(&self.config.name, fill),
             };
             let path = self.paths.meta_key();
-            self.disk
-                .write_atomic(&path, &file, Durability::Synced)
-                .map_err(|error| disk_error("write", &path, &error))?;
             self.key = Some(key);
+            let files = self.meta_files()?;
+            return replace_with_key(self.disk.as_ref(), &self.paths.dir, &path, &file, &files)
+                .map_err(|error| disk_error("write", &path, &error));
         }
         let files = self.meta_files()?;
         replace_together(self.disk.as_ref(), &self.paths.dir, &files)
