@@ -123,8 +123,10 @@ fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
     let redelivered = take_uvarint(input).unwrap_or(0);
     for _ in 0..redelivered {
         let (Some(above), Some(count)) = (take_uvarint(input), take_uvarint(input)) else { break };
-        if above > 0 && count > 0 {
-            state.redelivered.insert(above.wrapping_add(floor_stream).into(), count);
+        // A message past its last delivery keeps its entry, also at or below the floor.
+        let stream = above.wrapping_add(floor_stream);
+        if stream > 0 && count > 0 {
+            state.redelivered.insert(stream.into(), count);
         }
     }
     Some(state)

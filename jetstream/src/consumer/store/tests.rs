@@ -233,7 +233,7 @@ fn known_state_reads() {
     assert_eq!(entry.sequence.get(), 4);
     let base = 1_621_187_852;
     assert_eq!(entry.timestamp, Timestamp::from_seconds(base - 89_731));
-    assert!(state.redelivered.is_empty(), "an entry without a difference is skipped");
+    assert_eq!(state.redelivered, [(1.into(), 1)].into(), "an entry at the floor");
 }
 
 #[test]
@@ -256,6 +256,20 @@ fn entries_below_the_floor_survive() {
         redelivered: [(3.into(), 4)].into(),
     };
     assert_eq!(codec::decode(&codec::encode(&state, NOW)), Ok(state));
+}
+
+#[test]
+fn given_up_message_at_the_floor_survives() {
+    let config = ConsumerConfig { max_deliver: 1, ..config(AckPolicy::Explicit) };
+    let mut store = ConsumerStore::in_memory("dlc", config).expect("named");
+    deliver(&mut store, 1, 1, 1).expect("valid");
+    deliver(&mut store, 2, 2, 1).expect("valid");
+    deliver(&mut store, 2, 2, 2).expect("valid");
+    ack(&mut store, 1, 1).expect("pending");
+
+    let decoded = codec::decode(&codec::encode(state(&store), NOW)).expect("valid");
+    assert_eq!(decoded.ack_floor, pair(2, 2));
+    assert_eq!(decoded.redelivered, [(2.into(), 1)].into());
 }
 
 #[test]
@@ -299,9 +313,8 @@ proptest! {
             let timestamp = Timestamp::from_seconds(seconds);
             state.pending.insert(stream.into(), PendingDelivery { sequence: consumer.into(), timestamp });
         }
-        let above = |(stream, _): &(u64, u64)| *stream != floor.1;
         state.redelivered =
-            redelivered.into_iter().filter(above).map(|(stream, count)| (stream.into(), count)).collect();
+            redelivered.into_iter().map(|(stream, count)| (stream.into(), count)).collect();
         prop_assert_eq!(codec::decode(&codec::encode(&state, NOW)), Ok(state));
     }
 
