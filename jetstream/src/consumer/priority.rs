@@ -168,6 +168,23 @@ impl Consumer {
         self.advise(Event::Pinned { account, group, id }, now);
     }
 
+    /// Applies a changed priority policy to the waiting requests. A pin ends with its policy: it
+    /// would hold back all other clients.
+    pub(super) fn priority_policy_changed(&mut self, now: Timestamp) {
+        let ranked = self.config().priority_policy == PriorityPolicy::Prioritized;
+        let Mode::Pull(pull) = &mut self.mode else { return };
+        pull.waiting.set_ranked(ranked);
+        let pin = pull.pin.take();
+        if self.is_asleep() {
+            return;
+        }
+
+        if let Some(pin) = pin {
+            self.advise_unpinned(pin.group, "admin", now);
+        }
+        self.ready = true;
+    }
+
     fn priority_timeout(&self) -> Duration {
         Duration::from_nanos(u64::try_from(self.config().priority_timeout).unwrap_or(0))
     }

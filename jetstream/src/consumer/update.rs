@@ -82,6 +82,9 @@ impl Consumer {
         self.store.update_config(config)?;
         let new = self.config().clone();
         self.update_committed_config(&new)?;
+        if old.priority_policy != new.priority_policy {
+            self.priority_policy_changed(turn.now);
+        }
         if self.is_asleep() {
             self.filter = SubjectFilter::any(new.filters());
             return Ok(());

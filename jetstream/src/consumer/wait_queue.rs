@@ -106,6 +106,14 @@ impl WaitingQueue {
         WaitingQueue { max, ranked, ..WaitingQueue::default() }
     }
 
+    /// Sets whether requests are ordered by rank, including those that wait already.
+    pub(super) fn set_ranked(&mut self, ranked: bool) {
+        self.ranked = ranked;
+        if ranked {
+            self.requests.make_contiguous().sort_by_key(WaitingRequest::rank);
+        }
+    }
+
     pub(super) fn len(&self) -> usize {
         self.requests.len()
     }

@@ -264,3 +264,34 @@ fn a_request_that_is_never_served_does_not_hide_a_receiver_that_is_backed_up() {
     assert_eq!(fixture.take_got(), []);
     assert_eq!(fixture.info().num_waiting, 2);
 }
+
+fn change_policy(fixture: &mut Fixture, priority_policy: PriorityPolicy) {
+    let config = ConsumerConfig { priority_policy, ..fixture.consumer.config().clone() };
+    fixture.turn(|consumer, turn| consumer.update_config(turn, config)).expect("an update");
+}
+
+#[test]
+fn update_to_prioritized_ranks_requests_and_ends_the_pin() {
+    let mut fixture = grouped(PriorityPolicy::PinnedClient);
+    fixture.pull("pinned", r#"{"batch":1,"group":"A"}"#);
+    fixture.publish_many(1);
+    fixture.pull("c", r#"{"batch":1,"group":"A","priority":3}"#);
+    fixture.pull("a", r#"{"batch":1,"group":"A","priority":1}"#);
+
+    change_policy(&mut fixture, PriorityPolicy::Prioritized);
+    fixture.pull("b", r#"{"batch":1,"group":"A","priority":2}"#);
+    fixture.publish_many(3);
+    let served: Vec<String> = fixture.take_got().into_iter().map(|got| got.to).collect();
+    assert_eq!(served, ["pinned", "a", "b", "c"]);
+}
+
+#[test]
+fn update_from_prioritized_serves_in_order_of_arrival() {
+    let mut fixture = grouped(PriorityPolicy::Prioritized);
+    change_policy(&mut fixture, PriorityPolicy::Overflow);
+    fixture.pull("first", r#"{"batch":1,"group":"A","priority":2}"#);
+    fixture.pull("second", r#"{"batch":1,"group":"A","priority":1}"#);
+    fixture.publish_many(2);
+    let served: Vec<String> = fixture.take_got().into_iter().map(|got| got.to).collect();
+    assert_eq!(served, ["first", "second"]);
+}
