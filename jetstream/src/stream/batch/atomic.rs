@@ -484,6 +484,13 @@ impl Stream {
                     let fields = PublishHeaders::parse(&proposal.header);
                     let member = Stream::atomic_member(&fields);
                     *published = self.apply_as(&proposal, StorePosition::Next, member, now);
+                    // Only the last message has the reply subject, and it must not acknowledge a
+                    // batch with a hole.
+                    if let Published::Refused(error) = published
+                        && !proposals.as_slice().is_empty()
+                    {
+                        return self.refuse_batch(id, reply, error.clone());
+                    }
                     return CommitStep::Next;
                 }
                 _ => {

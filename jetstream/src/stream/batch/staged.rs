@@ -107,8 +107,8 @@ impl Stream {
         }
 
         self.check_staged_rollup(staged, &fields, &proposal)?;
-        let has_rollup = headers::value(&proposal.header, headers::ROLLUP).is_some();
-        self.stage(staged, &proposal, is_schedule, has_rollup)?;
+        let has_rollup = headers::has_value(&proposal.header, headers::ROLLUP);
+        self.stage(staged, &fields, &proposal, is_schedule, has_rollup)?;
         Ok(proposal)
     }
 
@@ -181,12 +181,19 @@ impl Stream {
     fn stage(
         &mut self,
         staged: &mut Staged,
+        fields: &PublishHeaders<'_>,
         proposal: &Proposal,
         is_schedule: bool,
         has_rollup: bool,
     ) -> Result<(), ApiError> {
+        // Storing may raise the TTL, which changes the header's length.
+        let Proposal { subject, header, payload, .. } = proposal;
+        let (_, header) = self.time_to_live(fields, header)?;
+        let size =
+            rules::stored_size(self.config.storage, subject.len(), header.len(), payload.len());
+
         staged.messages += 1;
-        staged.bytes = staged.bytes.saturating_add(self.stored_size(proposal));
+        staged.bytes = staged.bytes.saturating_add(size);
         let subject = staged.subjects.entry(proposal.subject.clone()).or_default();
         subject.messages += 1;
         subject.is_schedule = is_schedule;

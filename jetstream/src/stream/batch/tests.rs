@@ -365,6 +365,59 @@ fn full_stream_counts_the_batch_in() {
     assert!(full(StreamConfig { max_msgs: 3, ..atomic() }).contains(r#""count":2"#));
 }
 
+fn one_per_subject() -> StreamConfig {
+    StreamConfig {
+        discard: DiscardPolicy::New,
+        max_msgs_per_subject: 1,
+        discard_new_per_subject: true,
+        ..atomic()
+    }
+}
+
+#[test]
+fn empty_rollup_makes_no_room_in_a_full_subject() {
+    let empty: &[(&str, &str)] = &[("Nats-Rollup", "")];
+    let mut bench = Bench::new(one_per_subject());
+    bench.put("foo.a");
+    let response = commit(&mut bench, &[("foo.b", &[]), ("foo.a", empty), ("foo.c", &[])]);
+    is_error(&response, ErrorKind::StreamStoreFailed);
+    assert_eq!(bench.held(), [1]);
+
+    bench.stream.replicate(Default::default(), START);
+    bench.stream.set_leads(true, START);
+    let response = bench.ack("foo.a", empty, "");
+    assert!(response.contains("maximum messages per subject exceeded"), "{response}");
+}
+
+#[test]
+fn raised_ttl_counts_towards_the_size_of_a_batch() {
+    let bytes_stored = |max_bytes| {
+        let mut bench = Bench::new(StreamConfig {
+            discard: DiscardPolicy::New,
+            subject_delete_marker_ttl: 60_000_000_000,
+            max_bytes,
+            ..atomic()
+        });
+        commit(&mut bench, &[("foo.a", &[("Nats-TTL", "1")]), ("foo.b", &[])]);
+        i64::try_from(bench.stream.store().fast_state().bytes).expect("small")
+    };
+    let needed = bytes_stored(-1);
+    assert!(needed > 0);
+    assert_eq!(bytes_stored(needed), needed);
+    assert_eq!(bytes_stored(needed - 1), 0);
+}
+
+#[test]
+fn batch_is_not_acknowledged_after_the_store_refused_a_message() {
+    let mut bench = Bench::new(atomic());
+    bench.put("foo.a");
+    // Only the store knows of the limit, so the checks pass.
+    bench.stream.store().update_config(one_per_subject(), START).expect("open");
+    let response = commit(&mut bench, &[("foo.a", &[]), ("foo.b", &[])]);
+    is_error(&response, ErrorKind::StreamStoreFailed);
+    assert_eq!(bench.held(), [1]);
+}
+
 #[test]
 fn counters_in_a_batch_build_on_each_other() {
     let mut bench = Bench::new(StreamConfig { allow_msg_counter: true, ..atomic() });

@@ -629,7 +629,8 @@ impl Stream {
                 .subjects_totals(&proposal.subject)
                 .map_err(|error| ErrorKind::StreamStoreFailed.with(error))?;
             if totals.iter().any(|(_, messages)| *messages >= max) {
-                let is_refused = self.config.discard_new_per_subject && fields.rollup.is_none();
+                let is_refused =
+                    self.config.discard_new_per_subject && given(fields.rollup).is_none();
                 // Otherwise it replaces a message, and needs no room of its own.
                 return if is_refused { full(StoreError::MaxMessagesPerSubject) } else { Ok(()) };
             }
