@@ -90,7 +90,7 @@ impl SourcePositions {
 
     fn record_source(&mut self, header: &[u8]) {
         let Some(value) = headers::value(header, headers::STREAM_SOURCE) else { return };
-        let mut fields = value.split(|byte| *byte == b' ');
+        let mut fields = source_fields(value);
         let (Some(origin), Some(sequence), Some(filters), Some(destinations)) =
             (fields.next(), fields.next(), fields.next(), fields.next())
         else {
@@ -211,6 +211,40 @@ impl SourcePositions {
     }
 }
 
+/// The fields of `Nats-Stream-Source`. Spaces separate them, except within the functions of the
+/// destinations, such as `{{partition(3, 1)}}`.
+pub(crate) fn source_fields(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    const DESTINATIONS: usize = 3;
+
+    let mut rest = Some(value);
+    (0_usize..).map_while(move |field| {
+        let text = rest?;
+        let end = match field {
+            DESTINATIONS => end_of_destinations(text),
+            _ => text.iter().position(|byte| *byte == b' '),
+        };
+        rest = end.and_then(|end| text.get(end + 1..));
+        text.get(..end.unwrap_or(text.len()))
+    })
+}
+
+/// The position of the first space outside a function. The Go server cuts the destinations off at
+/// their first space, so a function that is not closed ends there.
+fn end_of_destinations(text: &[u8]) -> Option<usize> {
+    let mut start = 0;
+    for token in text.split(|byte| matches!(byte, b'.' | b'\x0c')) {
+        let function_end = match token {
+            [b'{', b'{', ..] => token.windows(2).position(|pair| pair == b"}}").unwrap_or(0),
+            _ => 0,
+        };
+        if let Some(space) = token.iter().skip(function_end).position(|byte| *byte == b' ') {
+            return Some(start + function_end + space);
+        }
+        start += token.len() + 1;
+    }
+    None
+}
+
 /// Appends an entry.
 pub fn put_entry(out: &mut Vec<u8>, name: &[u8], position: &SourcePosition) {
     put_uvarint(out, name.len() as u64);
@@ -277,6 +311,15 @@ mod tests {
         positions.follow(&[StreamSource { name: "A".to_owned(), ..StreamSource::default() }]);
         assert_eq!(positions.get("B b.* >"), None, "a source that is removed is forgotten");
         assert_eq!(positions.get("A > >"), Some(&at(5, "other")));
+    }
+
+    #[test]
+    fn functions_in_destinations_may_have_spaces() {
+        let mut positions = positions();
+        for to in ["p.{{partition(3, 1)}}", "p\x0c{{ wildcard(1) }}.q", "p.{{partition(3,"] {
+            record(&mut positions, &format!("A 7 a.* {to} a.1 ident"));
+            assert_eq!(positions.get(&format!("A a.* {to}")), Some(&at(7, "ident")), "{to}");
+        }
     }
 
     #[test]

@@ -2,10 +2,11 @@
 //! a stored message's source.
 
 use crate::store::file::record::MAX_SEQUENCE;
-use crate::store::source_positions::SourcePosition;
+use crate::store::source_positions::{SourcePosition, source_fields};
 use crate::stream::publish_headers::number;
 use crate::util::time::Timestamp;
 use smallvec::SmallVec;
+use std::borrow::Cow;
 
 /// Tokens of the short form of an ack reply: `$JS.ACK.<stream>.<consumer>.…`.
 const SHORT_LEN: usize = 9;
@@ -95,16 +96,16 @@ pub(super) fn read_source_header(value: &[u8]) -> Option<(StoredFrom, SourcePosi
         let origin = String::from_utf8_lossy(delivery.stream).into_owned();
         return Some((StoredFrom::Origin(origin), at(delivery.stream_sequence, "")));
     }
-    let value = String::from_utf8_lossy(value);
-    let fields: SmallVec<[&str; 6]> = value.split(' ').collect();
+    let fields: SmallVec<[Cow<'_, str>; 6]> =
+        source_fields(value).map(String::from_utf8_lossy).collect();
     match fields.as_slice() {
         [origin, sequence] => {
             let sequence = number(sequence.as_bytes())?;
-            Some((StoredFrom::Origin((*origin).to_owned()), at(sequence, "")))
+            Some((StoredFrom::Origin(origin.to_string()), at(sequence, "")))
         }
         [origin, sequence, filters, destinations, rest @ ..] => {
             let source = StoredFrom::Source(format!("{origin} {filters} {destinations}"));
-            let identity = rest.get(1).copied().unwrap_or_default();
+            let identity = rest.get(1).map(|identity| &**identity).unwrap_or_default();
             Some((source, at(number(sequence.as_bytes())?, identity)))
         }
         _ => None,
@@ -157,6 +158,10 @@ mod tests {
         let value = source_header("O a.* >", 42, b"a.1", "b8CXINeR");
         assert_eq!(value, "O 42 a.* > a.1 b8CXINeR");
         assert_eq!(read_source_header(value.as_bytes()), Some((from(), at(42, "b8CXINeR"))));
+        let name = "O a.* p.{{partition(3, 1)}}";
+        let value = source_header(name, 42, b"a.1", "id");
+        let spaced = StoredFrom::Source(name.to_owned());
+        assert_eq!(read_source_header(value.as_bytes()), Some((spaced, at(42, "id"))));
         let origin = || StoredFrom::Origin("O".to_owned());
         assert_eq!(read_source_header(b"O 7"), Some((origin(), at(7, ""))));
         assert_eq!(read_source_header(b"$JS.ACK.O.C.1.7.5.1.3"), Some((origin(), at(7, ""))));

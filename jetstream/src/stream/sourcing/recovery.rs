@@ -19,11 +19,25 @@ fn stored_subjects(source: &StreamSource) -> Vec<Vec<u8>> {
         if transform.destination.is_empty() {
             transform.source.clone().into_bytes()
         } else {
-            // What is filled in can be anything.
-            transform_untokenize(transform.destination.as_bytes()).0
+            destination_filter(&transform.destination)
         }
     });
     subjects.collect()
+}
+
+/// A filter that matches every subject that a transform's destination can yield.
+fn destination_filter(destination: &str) -> Vec<u8> {
+    let (subject, _) = transform_untokenize(destination.as_bytes());
+    let mut filter = Vec::new();
+    for token in subject.split_inclusive(|byte| *byte == b'.') {
+        if token.starts_with(b"{{") {
+            // Functions other than `wildcard` may yield several tokens.
+            filter.push(b'>');
+            break;
+        }
+        filter.extend_from_slice(token);
+    }
+    filter
 }
 
 impl Stream {
@@ -109,5 +123,16 @@ impl Stream {
         }
         let links = wanted.iter().filter_map(|number| self.sourcing.link(*number));
         SubjectFilter::any(links.flat_map(|link| stored_subjects(&link.source)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::destination_filter;
+
+    #[test]
+    fn the_scan_covers_what_functions_yield() {
+        assert_eq!(destination_filter("p.$1.q"), b"p.*.q");
+        assert_eq!(destination_filter("p.$1.{{partition(3, 1)}}.q"), b"p.*.>");
     }
 }
