@@ -127,6 +127,14 @@ impl Stream {
         let Some(mut stage) = self.atomic.take_last_committed() else { return Ok(()) };
         let ended = self.recover_batch(&mut *stage, stored, now);
         self.atomic.keep_until(self.last_sequence, stage);
-        ended.map(|_| ())
+        match ended {
+            // As at a start, a limit that refuses the rest does not stop the stream.
+            Err(StoreError::Other(reason)) if self.write_error().is_none() => {
+                let label = format!("'{} > {}'", self.context.account, self.config.name);
+                self.warn(format!("Error recovering a batch of stream {label}: {reason}"));
+                Ok(())
+            }
+            ended => ended.map(|_| ()),
+        }
     }
 }

@@ -11,7 +11,7 @@ use crate::schedules::next_firing;
 use crate::store::error::StoreError;
 use crate::store::{NewMessage, Store};
 use crate::stream::Stream;
-use crate::stream::apply::{BatchMember, StorePosition};
+use crate::stream::apply::StorePosition;
 use crate::stream::check::{Proposal, Refusal};
 use crate::stream::context::{BatchPermit, MemoryStaging, StagingArea};
 use crate::stream::message::{Inbound, Outbound, Published};
@@ -670,13 +670,13 @@ impl Stream {
             let reply = Bytes::new();
             let mut proposal = Proposal { subject, reply, header, payload, trusted: false };
             self.complete(&mut proposal, now)?;
-            match self.apply_as(&proposal, StorePosition::Next, BatchMember::No, now) {
+
+            // The resource limits were checked for the whole batch before its commit began.
+            let fields = PublishHeaders::parse(&proposal.header);
+            let member = Stream::atomic_member(&fields);
+            match self.apply_as(&proposal, StorePosition::Next, member, now) {
                 Published::Failed(error) => return Err(error),
-                Published::Refused(_) => {
-                    if let Some((error, _)) = self.failure.refusal() {
-                        return Err(error.clone());
-                    }
-                }
+                Published::Refused(error) => return Err(StoreError::Other(error.to_string())),
                 _ => {}
             }
             recovered += 1;

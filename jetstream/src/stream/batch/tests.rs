@@ -1,6 +1,8 @@
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{DiscardPolicy, StreamConfig};
-use crate::stream::context::{BatchCount, BatchLimits, Resources};
+use crate::store::NewMessage;
+use crate::store::error::StoreResult;
+use crate::stream::context::{BatchCount, BatchLimits, MemoryStaging, Resources, StagingArea};
 use crate::stream::tests::{Bench, START, config, seconds, sequence};
 use crate::stream::{Published, StreamContext, StreamEffect};
 use bytes::Bytes;
@@ -416,6 +418,26 @@ fn batch_is_not_acknowledged_after_the_store_refused_a_message() {
     let response = commit(&mut bench, &[("foo.a", &[]), ("foo.b", &[])]);
     is_error(&response, ErrorKind::StreamStoreFailed);
     assert_eq!(bench.held(), [1]);
+}
+
+/// Recovers a batch of one message on `foo.a`.
+fn recover(bench: &mut Bench, fields: &[(&str, &str)]) -> StoreResult<u64> {
+    let mut all = vec![(ID, "b"), (SEQUENCE, "1"), (COMMIT, "1")];
+    all.extend_from_slice(fields);
+    let header = crate::stream::tests::header(&all);
+    let message = NewMessage { subject: b"foo.a", header: &header, ..NewMessage::default() };
+    let mut stage = MemoryStaging.open("b")?;
+    stage.store_message(message, START)?;
+    bench.stream.recover_batch(&mut *stage, 0, START)
+}
+
+#[test]
+fn recovery_ignores_account_limits_and_reports_a_refusal() {
+    let context = StreamContext { resources: Arc::new(Room(0)), ..StreamContext::default() };
+    let mut bench = Bench::with(one_per_subject(), context);
+    recover(&mut bench, &[]).expect("stored");
+    assert_eq!(bench.held(), [1]);
+    recover(&mut bench, &[]).expect_err("the subject is full");
 }
 
 #[test]
