@@ -12,7 +12,7 @@ use crate::store::error::StoreError;
 use crate::store::{NewMessage, Store};
 use crate::stream::Stream;
 use crate::stream::apply::StorePosition;
-use crate::stream::check::{Proposal, Refusal};
+use crate::stream::check::{Proposal, Refusal, without_request_info};
 use crate::stream::context::{BatchPermit, MemoryStaging, StagingArea};
 use crate::stream::message::{Inbound, Outbound, Published};
 use crate::stream::publish_headers::{PublishHeaders, given, number};
@@ -661,7 +661,7 @@ impl Stream {
         let mut recovered = 0;
         for sequence in stored.saturating_add(1)..=last.get() {
             let message = stage.load(sequence.into())?.ok_or(StoreError::MessageNotFound)?;
-            let mut header = message.header_bytes();
+            let mut header = without_request_info(message.header_bytes());
             if without_message && sequence == last.get() {
                 header = committed_header(&header);
             }

@@ -441,6 +441,13 @@ fn recovery_ignores_account_limits_and_reports_a_refusal() {
 }
 
 #[test]
+fn recovery_strips_request_info() {
+    let mut bench = Bench::new(atomic());
+    recover(&mut bench, &[("Nats-Request-Info", "{}")]).expect("stored");
+    assert!(!bench.header_of(1).contains("Nats-Request-Info"));
+}
+
+#[test]
 fn counters_in_a_batch_build_on_each_other() {
     let mut bench = Bench::new(StreamConfig { allow_msg_counter: true, ..atomic() });
     bench.put_with("foo.a", &[("Nats-Incr", "10")], "");
