@@ -105,7 +105,9 @@ impl Stream {
         match self.check(message, now) {
             Ok(proposal) => {
                 let subject = proposal.subject.clone();
-                let published = if only {
+                let published = if let Err(error) = self.check_disk_space() {
+                    self.refuse(&reply, error)
+                } else if only {
                     match self.try_out(&proposal) {
                         Ok(no_interest) => {
                             return Traced { subject, no_interest, ..Traced::default() };

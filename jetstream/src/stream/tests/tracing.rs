@@ -141,3 +141,30 @@ fn a_message_of_a_batch_that_is_only_traced_begins_none() {
     assert!(matches!(published, Published::Refused(_)), "{published:?}");
     assert_eq!(trace(&mut bench, "foo", &fields, "x", false).subject, "foo");
 }
+
+#[test]
+fn a_traced_message_does_not_use_the_disk_reserve() {
+    struct FullDisk;
+
+    impl Resources for FullDisk {
+        fn server_exhausted(&self, _: StorageType) -> bool {
+            false
+        }
+
+        fn is_disk_full(&self) -> bool {
+            true
+        }
+
+        fn account_allows(&self, _: StorageType, _: i64, _: u64) -> Result<(), ApiError> {
+            Ok(())
+        }
+    }
+
+    let context = StreamContext { resources: Arc::new(FullDisk), ..StreamContext::default() };
+    let mut bench = Bench::with(config(&["foo"]), context);
+    bench.stream.config.storage = StorageType::File;
+    for only in [true, false] {
+        assert_eq!(trace(&mut bench, "foo", &[], "x", only).error, "no space left on device");
+    }
+    assert_eq!(bench.stream.last_sequence(), sequence(0));
+}
