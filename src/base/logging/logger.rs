@@ -350,6 +350,7 @@ impl Logger {
                 buffer.clear();
                 let _ = buffer.write_fmt(message);
                 self.deliver(level, verbose, about, &buffer);
+                buffer.clear();
                 buffer.shrink_to(MAX_KEPT_BUFFER);
             }
             Err(_) => self.deliver(level, verbose, about, message.to_string().as_bytes()),
@@ -383,6 +384,7 @@ impl Logger {
                 file.write(line, format, now);
             }
         }
+        line.clear();
         line.shrink_to(MAX_KEPT_BUFFER);
     }
 }

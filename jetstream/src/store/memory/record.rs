@@ -54,6 +54,7 @@ pub(super) fn encode(
     scratch.extend_from_slice(message.header);
     scratch.extend_from_slice(message.payload);
     let record = Arc::from(scratch.as_slice());
+    scratch.clear();
     scratch.shrink_to(MAX_SCRATCH);
     Some(record)
 }
@@ -115,5 +116,19 @@ struct SharedRecord(Arc<[u8]>);
 impl AsRef<[u8]> for SharedRecord {
     fn as_ref(&self) -> &[u8] {
         &self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_message_leaves_no_large_scratch_buffer() {
+        let payload = vec![0; 4 * MAX_SCRATCH];
+        let message = NewMessage { payload: &payload, ..NewMessage::default() };
+        let mut scratch = Vec::new();
+        encode(&message, Timestamp::from_nanos(1), &mut scratch).expect("fits");
+        assert!(scratch.capacity() <= MAX_SCRATCH);
     }
 }
