@@ -11,8 +11,8 @@ use crate::schedules::next_firing;
 use crate::store::error::StoreError;
 use crate::store::{NewMessage, Store};
 use crate::stream::Stream;
-use crate::stream::apply::{BatchMember, StorePosition};
-use crate::stream::check::{Proposal, Refusal};
+use crate::stream::apply::StorePosition;
+use crate::stream::check::{Proposal, Refusal, without_request_info};
 use crate::stream::context::{BatchPermit, MemoryStaging, StagingArea};
 use crate::stream::message::{Inbound, Outbound, Published};
 use crate::stream::publish_headers::{PublishHeaders, given, number};
@@ -484,6 +484,13 @@ impl Stream {
                     let fields = PublishHeaders::parse(&proposal.header);
                     let member = Stream::atomic_member(&fields);
                     *published = self.apply_as(&proposal, StorePosition::Next, member, now);
+                    // Only the last message has the reply subject, and it must not acknowledge a
+                    // batch with a hole.
+                    if let Published::Refused(error) = published
+                        && !proposals.as_slice().is_empty()
+                    {
+                        return self.refuse_batch(id, reply, error.clone());
+                    }
                     return CommitStep::Next;
                 }
                 _ => {
@@ -654,7 +661,7 @@ impl Stream {
         let mut recovered = 0;
         for sequence in stored.saturating_add(1)..=last.get() {
             let message = stage.load(sequence.into())?.ok_or(StoreError::MessageNotFound)?;
-            let mut header = message.header_bytes();
+            let mut header = without_request_info(message.header_bytes());
             if without_message && sequence == last.get() {
                 header = committed_header(&header);
             }
@@ -663,13 +670,13 @@ impl Stream {
             let reply = Bytes::new();
             let mut proposal = Proposal { subject, reply, header, payload, trusted: false };
             self.complete(&mut proposal, now)?;
-            match self.apply_as(&proposal, StorePosition::Next, BatchMember::No, now) {
+
+            // The resource limits were checked for the whole batch before its commit began.
+            let fields = PublishHeaders::parse(&proposal.header);
+            let member = Stream::atomic_member(&fields);
+            match self.apply_as(&proposal, StorePosition::Next, member, now) {
                 Published::Failed(error) => return Err(error),
-                Published::Refused(_) => {
-                    if let Some((error, _)) = self.failure.refusal() {
-                        return Err(error.clone());
-                    }
-                }
+                Published::Refused(error) => return Err(StoreError::Other(error.to_string())),
                 _ => {}
             }
             recovered += 1;
