@@ -245,8 +245,13 @@ impl SubjectChanges {
         }
         let had: HashSet<&String> = before.iter().collect();
         let has: HashSet<&String> = after.iter().filter(|_| !before.is_empty()).collect();
+
+        // Drops run first, so one cannot undo an addition that is still pending.
+        let pending: HashSet<&String> = self.added.iter().collect();
+        let must_drop = |subject: &&String| !has.contains(subject) && !pending.contains(subject);
         // Drop the newest first, so that each is found at once.
-        self.dropped.extend(before.iter().rev().filter(|s| !has.contains(s)).cloned());
+        self.dropped.extend(before.iter().rev().filter(must_drop).cloned());
+        self.added.retain(|subject| has.contains(subject));
         self.added.extend(after.iter().filter(|s| !had.contains(s)).cloned());
     }
 }
@@ -278,5 +283,18 @@ mod tests {
         let changes = subscriptions.changes.expect("changes");
         assert_eq!(changes.dropped, ["c", "a"]);
         assert_eq!(changes.added, ["d"]);
+    }
+
+    #[test]
+    fn giving_up_a_subject_cancels_its_pending_subscription() {
+        let subjects = |all: &str| all.split(' ').map(str::to_owned).collect();
+        let mut subscriptions = Subscriptions::new(StreamId::new(1), StreamKey::new("A", "S"));
+        subscriptions.subjects = subjects("a");
+        subscriptions.set_subjects(subjects("a b c"));
+        subscriptions.clear_subjects();
+        subscriptions.set_subjects(subjects("c"));
+        let changes = subscriptions.changes.expect("changes");
+        assert_eq!(changes.dropped, ["a"]);
+        assert_eq!(changes.added, ["c"]);
     }
 }
