@@ -49,6 +49,12 @@ pub(crate) struct SyncState {
     reservation: Reservation,
 }
 
+impl SyncState {
+    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift(&mut self.late_at);
+    }
+}
+
 /// The directory from which entries were removed: its account, and the removal that replies wait
 /// for.
 pub(crate) type Vacated = (String, RemovalId);
@@ -398,6 +404,8 @@ impl StreamEntry {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::tests::Bench;
+    use crate::util::clock::WallClock;
 
     #[test]
     fn a_stream_is_listed_once_and_not_while_replies_wait_for_its_job() {
@@ -439,5 +447,23 @@ mod tests {
         assert_eq!(commits.take_late(at(10)), [StreamId::new(1)]);
         assert_eq!(commits.take_late(at(20)), [StreamId::new(2)]);
         assert_eq!(commits.deadline(), None);
+    }
+
+    #[test]
+    fn an_earlier_sync_replaces_a_later_one_after_the_clock_is_set() {
+        let mut bench = Bench::new();
+        bench.create("S", "");
+        let id = bench.engine.streams.values().next().expect("a stream").id();
+        let at = Timestamp::from_seconds;
+        let sync_at = |bench: &mut Bench, seconds| {
+            let entry = bench.engine.streams.get_mut(id).expect("a stream");
+            bench.engine.commits.sync_later(id, &mut entry.sync, at(seconds));
+        };
+
+        sync_at(&mut bench, 160);
+        let step = WallClock::new(at(100), Duration::ZERO).look(at(1000), Duration::ZERO);
+        bench.engine.clock_stepped(step.expect("a step"));
+        sync_at(&mut bench, 1001);
+        assert_eq!(bench.engine.commits.unsynced, BTreeSet::from([(at(1001), id)]));
     }
 }

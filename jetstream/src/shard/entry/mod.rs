@@ -480,6 +480,7 @@ impl StreamEntries {
         for entry in self.entries.values_mut() {
             entry.stream.clock_stepped(step);
             entry.consumers.clock_stepped(step);
+            entry.sync.clock_stepped(step);
         }
     }
 
