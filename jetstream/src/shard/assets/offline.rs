@@ -217,10 +217,15 @@ impl OfflineStreams {
         if stream.has_failed {
             return Err(stream.error());
         }
-        stream.consumers.remove(call.consumer()).ok_or(ErrorKind::ConsumerNotFound)?;
+        if !stream.consumers.contains_key(call.consumer()) {
+            return Err(ErrorKind::ConsumerNotFound.into());
+        }
+
         let dir = paths::consumers(&stream.dir);
         let removed = remove_dir_if_exists(disk, &dir.join(FileName::of(call.consumer())));
-        removed.map(|_| dir).map_err(|error| ErrorKind::StreamGeneral.with(error))
+        removed.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
+        stream.consumers.remove(call.consumer());
+        Ok(dir)
     }
 }
 

@@ -166,3 +166,19 @@ fn assets_stored_before_there_were_levels_get_theirs_with_an_update() {
     let updated = bench.api("CONSUMER.DURABLE.CREATE.S.c", &create.replace("create", "update"));
     assert_eq!(level(&updated), "0", "{updated}");
 }
+
+/// Deletes the consumer `c` of `S` while its files cannot be removed, and again when they can.
+fn assert_deletion_can_be_repeated(disk: &SimDisk, bench: &mut Bench) {
+    let dir = Path::new("/js/$G/streams/S/obs/c");
+    disk.deny(dir);
+    assert_eq!(code(&bench.api("CONSUMER.DELETE.S.c", "")), 10051);
+    disk.end_outage();
+    assert_eq!(bench.api("CONSUMER.DELETE.S.c", "")["success"], true);
+    assert!(!disk.exists(dir));
+}
+
+#[test]
+fn a_failed_deletion_of_an_offline_streams_consumer_can_be_repeated() {
+    let (disk, mut bench) = stored(|disk| edit(disk, "/js/$G/streams/S/obs/c", "S/c", level));
+    assert_deletion_can_be_repeated(&disk, &mut bench);
+}
