@@ -160,7 +160,13 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             .consumers
             .get(id)
             .is_some_and(|it| it.consumer.config().is_durable() && it.consumer.store().is_synced());
-        entry.remove_consumer(id, cx);
+        if let Err(error) = entry.remove_consumer(id, cx) {
+            // A restart may bring it back, so it stays known and the request can be repeated.
+            let reason = Unusable::Unreadable(format!("its deletion has failed: {error}"));
+            entry.set_consumer_offline(request.call.consumer(), Some(reason), cx);
+            return Err(ErrorKind::StreamGeneral.with(error));
+        }
+
         let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
         let awaited = outlives.then(|| cx.sync_removal(&entry.account, dir));
         Ok(Some(request.response(Success { success: true }).once_durable(awaited)))

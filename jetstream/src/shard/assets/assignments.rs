@@ -141,7 +141,8 @@ impl Shard {
         let (entry, mut cx) = self.split(id, now, out);
         let awaited = entry.zip(id).and_then(|(entry, id)| {
             let name = entry.consumers.get(id)?.consumer.name().to_owned();
-            entry.remove_consumer(id, &mut cx);
+            // Files that stay have no assignment, so they are orphans.
+            let _ = entry.remove_consumer(id, &mut cx);
             // A replica may have files from the time when it was unreplicated.
             cx.files.remove_stored_consumer(&entry.account, &entry.name, &name, cx.out);
             let dir = cx.settings.paths().consumers(&entry.account, &entry.name);

@@ -368,8 +368,15 @@ impl StreamEntry {
     }
 
     /// Deletes a consumer whose stream still exists.
-    pub(crate) fn remove_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
-        let Some(entry) = self.consumers.get_mut(id) else { return };
+    ///
+    /// # Errors
+    /// Its files could not be removed, which is logged. It has stopped regardless.
+    pub(crate) fn remove_consumer(
+        &mut self,
+        id: ConsumerId,
+        cx: &mut ShardContext<'_>,
+    ) -> StoreResult<()> {
+        let Some(entry) = self.consumers.get_mut(id) else { return Ok(()) };
         // The messages that it still needed are above its ack floor, except those that it gave up
         // on.
         let needed_from =
@@ -378,12 +385,13 @@ impl StreamEntry {
                 state.redelivered.keys().next().map_or(floor, |given_up| floor.min(*given_up))
             });
 
-        if let Err(error) = entry.consumer.delete(cx.now) {
+        let deleted = entry.consumer.delete(cx.now);
+        if let Err(error) = &deleted {
             let name = entry.consumer.name();
             cx.out.log(Level::Warn, &format!("Could not remove consumer '{name}': {error}"));
         }
         if !self.drop_consumer(id, cx) {
-            return;
+            return deleted;
         }
 
         // A stream that is starting has consumers that are not open yet.
@@ -401,6 +409,7 @@ impl StreamEntry {
                 self.release_from(needed_from, cx);
             }
         }
+        deleted
     }
 
     /// Carries out the last effects of a deleted consumer, and drops it. False if it has left

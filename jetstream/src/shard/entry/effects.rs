@@ -324,7 +324,8 @@ impl StreamEntry {
             self.release_from(from, cx);
         }
         if delete {
-            self.remove_consumer(id, cx);
+            // A failure is logged, and no request waits for this.
+            let _ = self.remove_consumer(id, cx);
         }
     }
 

@@ -95,7 +95,8 @@ impl StreamEntry {
             // Mirrors and sources ask the next leader for new consumers.
             for consumer in self.consumers.direct().clone() {
                 self.with_consumer(consumer, cx, |entry, _| entry.consumer.announce_step_down());
-                self.remove_consumer(consumer, cx);
+                // A failure is logged, and no request waits for this.
+                let _ = self.remove_consumer(consumer, cx);
             }
         }
         self.update_subscriptions(cx);

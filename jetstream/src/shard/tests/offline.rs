@@ -182,3 +182,9 @@ fn a_failed_deletion_of_an_offline_streams_consumer_can_be_repeated() {
     let (disk, mut bench) = stored(|disk| edit(disk, "/js/$G/streams/S/obs/c", "S/c", level));
     assert_deletion_can_be_repeated(&disk, &mut bench);
 }
+
+#[test]
+fn a_failed_deletion_of_a_running_consumer_can_be_repeated() {
+    let (disk, mut bench) = stored(|_| {});
+    assert_deletion_can_be_repeated(&disk, &mut bench);
+}
