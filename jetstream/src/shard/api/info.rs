@@ -8,6 +8,7 @@ use crate::config::{Placement, RetentionPolicy};
 use crate::guarantees::answering_mirror;
 use crate::shard::ShardContext;
 use crate::store::Store;
+use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
 use crate::stream::Stream;
 use crate::stream::sourcing::StreamSourceInfo;
@@ -112,10 +113,10 @@ pub struct StreamView {
 }
 
 /// The message count of each subject that matches `filter`.
-pub(crate) fn subjects_of(store: &mut dyn Store, filter: &str) -> Vec<(String, u64)> {
-    let totals = store.subjects_totals(filter.as_bytes()).unwrap_or_default();
+pub(crate) fn subjects_of(store: &mut dyn Store, filter: &str) -> StoreResult<Vec<(String, u64)>> {
+    let totals = store.subjects_totals(filter.as_bytes())?;
     let text = |subject: &[u8]| String::from_utf8_lossy(subject).into_owned();
-    totals.iter().map(|(subject, total)| (text(subject), *total)).collect()
+    Ok(totals.iter().map(|(subject, total)| (text(subject), *total)).collect())
 }
 
 /// The subjects of a page with their totals.

@@ -62,14 +62,14 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
             return Ok(Some(response(Page::default(), info)));
         }
 
-        let add_details = move |store: &mut dyn Store| {
+        let add_details = move |store: &mut dyn Store| -> StoreResult<ApiResponse> {
             if requested.deleted_details {
                 let consumers = info.state.consumers;
                 info.state = StreamState { consumers, ..store.state() };
             }
             let mut page = Page::default();
             let filter = &requested.subjects_filter;
-            let all = if filter.is_empty() { Vec::new() } else { subjects_of(store, filter) };
+            let all = if filter.is_empty() { Vec::new() } else { subjects_of(store, filter)? };
             // Without subjects there are no pages.
             if !all.is_empty() {
                 let part;
@@ -78,11 +78,13 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
                 page.offset = usize::try_from(requested.offset).unwrap_or(0);
                 info.state.subjects = page_of_subjects(part);
             }
-            response(page, info)
+            Ok(response(page, info))
         };
 
         let cost = entry.cost_of_scan(Cost::Trivial);
-        request.on_store(entry, cost, add_details, cx, |_, _, response, _| Ok(Some(response)))
+        request.on_store(entry, cost, add_details, cx, |_, _, response, _| {
+            response.map(Some).map_err(|error| ErrorKind::StreamGeneral.with(error))
+        })
     }
 
     pub(super) fn update(self, body: &StreamConfigRequest) -> Served {
