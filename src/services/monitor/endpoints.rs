@@ -89,10 +89,7 @@ fn document(
             match jsz(server, &jsz_options(query)?) {
                 Ok(document) => Ok(indented(&document)),
                 Err(error @ JszError::NotLeader) => Err(error.to_string()),
-                Err(error @ JszError::SilentShard) => {
-                    let body = serde_json::json!({ "error": error.to_string() });
-                    Ok(Response::json(Status::ServiceUnavailable, body.to_string().into_bytes()))
-                }
+                Err(error @ JszError::SilentShard) => Ok(unavailable(error)),
             }
         }
         "/healthz" => {
@@ -107,11 +104,12 @@ fn document(
             Ok(Response::json(Status::Ok, body))
         }
         "/raftz" => Ok(match raftz::raftz(server, query.get("acc"), query.get("group")) {
-            Some(groups) => {
+            Ok(Some(groups)) => {
                 let body = json_write::to_vec_indented(&groups, "   ").unwrap_or_default();
                 Response::json(Status::Ok, body)
             }
-            None => Response::error(Status::NotFound, "No Raft nodes registered"),
+            Ok(None) => Response::error(Status::NotFound, "No Raft nodes registered"),
+            Err(error) => unavailable(error),
         }),
         "/metrics" => {
             let format = metrics::Format::preferred(&request.accept);
@@ -123,6 +121,11 @@ fn document(
         // Any other path is not found.
         _ => Ok(Response::not_found()),
     }
+}
+
+fn unavailable(error: JszError) -> Response {
+    let body = serde_json::json!({ "error": error.to_string() });
+    Response::json(Status::ServiceUnavailable, body.to_string().into_bytes())
 }
 
 fn indented(document: &impl Serialize) -> Response {

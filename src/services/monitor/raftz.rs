@@ -1,6 +1,7 @@
 //! `/raftz`: this server's members of RAFT groups.
 
 use super::jetstream::running;
+use super::jsz::JszError;
 use crate::base::format::is_default;
 use crate::services::server::ServerServices;
 use cluster::raft::State;
@@ -120,24 +121,52 @@ impl From<GroupReport> for Group {
 }
 
 /// The groups of an account, or the one named `group`. An empty account is the system account,
-/// which has the meta group. `None` where JetStream is not clustered or does not answer.
-pub(crate) fn raftz(server: &ServerServices, account: &str, group: &str) -> Option<Raftz> {
+/// which has the meta group. `None` where JetStream is not clustered.
+///
+/// # Errors
+/// A shard does not answer.
+pub(crate) fn raftz(
+    server: &ServerServices,
+    account: &str,
+    group: &str,
+) -> Result<Option<Raftz>, JszError> {
     let account = match account {
-        "" => server.core().system_account()?.name.clone(),
-        name => name.to_owned(),
+        "" => server.core().system_account().map(|system| system.name.clone()),
+        name => Some(name.to_owned()),
     };
+    let (Some(account), Some(handle)) = (account, running(server)) else { return Ok(None) };
+
     let group = group.to_owned();
-    let reports = running(server)?.call_all(move |member, now, _| {
+    let replies = handle.call_all(move |member, now, _| {
         member.group_reports(
             |asset, name| asset.account == account && (group.is_empty() || name == group),
             now,
         )
-    })?;
-    let reports: Vec<_> = reports.into_iter().collect::<Option<_>>()?;
+    });
+    document_of(replies)
+}
+
+/// Joins the replies of all shards. A shard that is not clustered replies with `None`.
+fn document_of(replies: Option<Vec<Option<Vec<GroupReport>>>>) -> Result<Option<Raftz>, JszError> {
     let mut document = Raftz::new();
-    for report in reports.into_iter().flatten() {
-        let groups = document.entry(report.asset.account.clone()).or_default();
-        groups.insert(report.name.clone(), report.into());
+    for reply in replies.ok_or(JszError::SilentShard)? {
+        let Some(reports) = reply else { return Ok(None) };
+        for report in reports {
+            let groups = document.entry(report.asset.account.clone()).or_default();
+            groups.insert(report.name.clone(), report.into());
+        }
     }
-    Some(document)
+    Ok(Some(document))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_shard_is_an_error_and_a_single_server_is_not() {
+        assert!(matches!(document_of(None), Err(JszError::SilentShard)));
+        assert!(matches!(document_of(Some(vec![None])), Ok(None)));
+        assert!(matches!(document_of(Some(vec![Some(Vec::new())])), Ok(Some(_))));
+    }
 }

@@ -503,9 +503,8 @@ impl Request<'_> {
                 data(&queues::queues(server, o.switch("all"), &o.text("filter"), true))
             }),
             Service::Raftz => self.with("RaftzEventOptions", &requests::RAFTZ, |o| {
-                data(
-                    &raftz::raftz(server, &o.text("account"), &o.text("group")).unwrap_or_default(),
-                )
+                let groups = raftz::raftz(server, &o.text("account"), &o.text("group"));
+                result(groups.map(Option::unwrap_or_default).map_err(|error| error.to_string()))
             }),
             Service::Problemz => self.with("ProblemzEventOptions", &requests::PROBLEMZ, |o| {
                 data(&server.monitor.problems.latest().for_operator(&o.text("account")))
