@@ -37,7 +37,7 @@ pub struct Subjects {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
     subject: Box<[u8]>,
-    /// The entry is only about this queue group.
+    /// The entry is only about the queue groups that match this name, which may have wildcards.
     queue: Option<Box<[u8]>>,
 }
 
@@ -56,7 +56,8 @@ impl Entry {
     }
 
     fn is_about(&self, queue: Option<&[u8]>) -> bool {
-        self.queue.is_none() || self.queue.as_deref() == queue
+        let Some(own) = self.queue.as_deref() else { return true };
+        queue.is_some_and(|it| it == own || (subject_has_wildcard(own) && is_subset_match(it, own)))
     }
 }
 
@@ -125,10 +126,18 @@ impl Subjects {
         self.allow.is_empty() && self.denied().next().is_none()
     }
 
-    /// Whether a message may cross.
+    /// Whether a message may cross for plain subscriptions.
     #[must_use]
     pub fn allow_message(&self, subject: &[u8]) -> bool {
         self.allow_for_queue(subject, None)
+    }
+
+    /// Whether a message may cross for plain subscriptions or for one of the queue groups that it
+    /// lists.
+    #[must_use]
+    pub fn allow_for_any(&self, subject: &[u8], queues: &[&[u8]]) -> bool {
+        self.allow_message(subject)
+            || queues.iter().any(|&queue| self.allow_for_queue(subject, Some(queue)))
     }
 
     /// Whether a message may cross for that queue group. The prefix of a routed reply does not
@@ -137,9 +146,11 @@ impl Subjects {
     pub fn allow_for_queue(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         let subject = routed_reply(subject).map_or(subject, |way| way.subject);
         let topic = self.mqtt_topic(subject);
-        let matches =
-            |entry: &Entry| entry.matches(subject) || topic.is_some_and(|it| entry.matches(it));
-        if self.denied().any(|entry| matches(entry) && entry.is_about(queue)) {
+        let matches = |entry: &Entry| {
+            (entry.matches(subject) || topic.is_some_and(|it| entry.matches(it)))
+                && entry.is_about(queue)
+        };
+        if self.denied().any(matches) {
             return false;
         }
         // Service replies and JetStream acks bypass the allow list.
@@ -171,9 +182,10 @@ impl Subjects {
                 match_literal(subject, &entry.subject)
             }
         };
-        let has_topic = |topic| self.allow.iter().any(|it| subjects_collide(topic, &it.subject));
+        let entries = || self.allow.iter().filter(move |entry| entry.is_about(queue));
+        let has_topic = |topic| entries().any(|it| subjects_collide(topic, &it.subject));
         self.allow.is_empty()
-            || self.allow.iter().any(allowed)
+            || entries().any(allowed)
             || (!self.restricts_mqtt && is_mqtt(subject))
             || self.mqtt_topic(subject).is_some_and(has_topic)
     }
@@ -288,6 +300,27 @@ mod tests {
         let group = Subjects::new(Some(&lists(&[], &["c g"])));
         assert!(group.allow_interest(b"c", None) && group.allow_interest(b"c", Some(b"h")));
         assert!(!group.allow_interest(b"c", Some(b"g")) && group.allow_message(b"c"));
+    }
+
+    #[test]
+    fn an_entry_with_a_queue_is_only_about_the_groups_that_match_it() {
+        let rules = Subjects::new(Some(&lists(&["a q1", "b v1.*", "c"], &["c v1.*"])));
+        for (text, allowed) in [
+            ("a", false),
+            ("a q1", true),
+            ("a q2", false),
+            ("b v1.a", true),
+            ("b v2.a", false),
+            ("c", true),
+            ("c v1.a", false),
+            ("c v2.a", true),
+        ] {
+            let Entry { subject, queue } = Entry::new(text);
+            assert_eq!(rules.allow_interest(&subject, queue.as_deref()), allowed, "{text}");
+            assert_eq!(rules.allow_for_queue(&subject, queue.as_deref()), allowed, "{text}");
+        }
+        assert!(rules.allow_for_any(b"a", &[&b"q2"[..], &b"q1"[..]]));
+        assert!(!rules.allow_for_any(b"a", &[&b"q2"[..]]) && rules.allow_for_any(b"c", &[]));
     }
 
     #[test]

@@ -22,6 +22,10 @@ impl Leaf {
         let allowed = subject_has_wildcard(what.subject)
             || established.rules.out.allow_interest(what.subject, what.queue);
         if !allowed {
+            if established.rules.out.allow_interest(what.subject, None) {
+                // Only the queue group is denied. The Go server keeps such a connection too.
+                return;
+            }
             return self.violation(io, "Subscription", what.subject);
         }
 
@@ -122,7 +126,8 @@ impl LinkInput for Leaf {
         // The hub has already checked a routed reply under its original subject.
         let is_trusted = established.link.is_dialed_hub();
         let is_routed_reply = is_trusted && routed_reply(message.subject).is_some();
-        if !is_routed_reply && !established.rules.taken.allow_message(message.subject) {
+        let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
+        if !is_routed_reply && !established.rules.taken.allow_for_any(message.subject, &queues) {
             let responses = established.link.responses.as_ref();
             if !responses.is_some_and(|a| a.lock().takes_reply(message.subject, Instant::now())) {
                 return self.violation(io, "Publish", message.subject);
@@ -133,7 +138,6 @@ impl LinkInput for Leaf {
         let server = &state.server;
         let account = &established.account;
         let from = Some(&established.link);
-        let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let (start, len) = (message.payload_start, message.payload_crlf.len());
         // A remembered route diverts whatever is published on the reply subject, so a spoke needs
         // all rights to it.
