@@ -286,7 +286,10 @@ impl Routes {
     /// Handles a dial that reached this server itself. A host name may also resolve to others, so
     /// it is retried with backoff; an IP address is dropped.
     pub(super) fn reached_itself(&mut self, dial: &Dial, now: Time) {
-        let Goal::Target(number) = dial.goal else { return };
+        let Goal::Target(number) = dial.goal else {
+            // The address has led to another server before, so it may be a load balancer's.
+            return self.attempt_failed(dial, now);
+        };
         let Some(target) = self.targets.get_mut(&number) else { return };
         let host = target.endpoint.address.rsplit_once(':').map_or("", |(host, _)| host);
         if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {

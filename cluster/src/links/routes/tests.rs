@@ -238,3 +238,40 @@ fn a_server_is_joining_until_its_pools_are_full_or_it_has_waited_too_long() {
     routes.closed(ConnectionId(1), NOW);
     assert!(!routes.is_joining(NOW));
 }
+
+/// Lets these servers answer the dials of "A" to a load balancer in turn. The last answer must
+/// lead to another dial, but only after a pause.
+fn assert_redials_after_a_pause(answering: &[&str]) {
+    let take_dial = |routes: &mut Routes| {
+        routes.take_effects().into_iter().find_map(|effect| match effect {
+            Effect::Dial(dial, _) => Some(dial),
+            _ => None,
+        })
+    };
+    let balancer = Endpoint { address: "10.0.0.9:6222".to_owned(), user: None };
+    let mut routes = Routes::new(Settings { routes: vec![balancer], ..settings("A") }, 1);
+    routes.tick(NOW);
+
+    for (number, server) in (1..).zip(answering) {
+        let id = ConnectionId(number);
+        let dial = take_dial(&mut routes).expect("an attempt");
+        routes.dialed(id, dial, "10.0.0.9:6222", NOW);
+        routes.info(id, settings(server).info, NOW);
+        if closed_for(&routes.take_commands(id)).is_some() {
+            routes.closed(id, NOW);
+        } else {
+            routes.pong(id, NOW);
+        }
+    }
+
+    let later = NOW + Duration::from_secs(1);
+    assert!(take_dial(&mut routes).is_none());
+    assert_eq!(routes.deadline(), Some(later));
+    routes.tick(later);
+    assert!(take_dial(&mut routes).is_some());
+}
+
+#[test]
+fn a_pool_dial_that_reaches_this_server_is_repeated() {
+    assert_redials_after_a_pause(&["B", "A"]);
+}
