@@ -149,7 +149,7 @@ impl Routes {
     }
 
     /// Connections that there should be and that this server can make.
-    fn missing(&self) -> Vec<Goal> {
+    pub(super) fn missing(&self) -> Vec<Goal> {
         let is_connected = |target: &Target| {
             target.remote.as_ref().is_some_and(|remote| self.remotes.contains_key(remote))
         };

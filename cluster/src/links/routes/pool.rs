@@ -74,8 +74,13 @@ impl Routes {
     fn dismiss(&mut self, id: ConnectionId, server_id: &str, address: &str, now: Time) {
         let dial = self.connections.get_mut(&id).and_then(|connection| connection.dial.take());
         if let Some(dial) = dial {
-            self.attempt_succeeded(&dial, now);
             self.reached(&dial, server_id, address);
+            // Behind a load balancer, another server than the wanted one may have answered.
+            if self.missing().contains(&dial.goal) {
+                self.attempt_failed(&dial, now);
+            } else {
+                self.attempt_succeeded(&dial, now);
+            }
         }
         self.command(id, Command::Close(Reason::DuplicateRoute));
     }

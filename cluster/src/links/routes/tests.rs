@@ -275,3 +275,8 @@ fn assert_redials_after_a_pause(answering: &[&str]) {
 fn a_pool_dial_that_reaches_this_server_is_repeated() {
     assert_redials_after_a_pause(&["B", "A"]);
 }
+
+#[test]
+fn a_pool_dial_that_reaches_the_full_pool_of_another_server_pauses() {
+    assert_redials_after_a_pause(&["B", "C", "C", "C", "C"]);
+}
