@@ -90,7 +90,7 @@ fn open(dir: &Path, cache_bytes: usize) -> Outcome<FileStore> {
     let mut options =
         FileStoreOptions::new(Arc::new(RealDisk), dir.join("S"), created, Box::new(Zeros));
     options.cache_bytes = cache_bytes;
-    options.spread = Arc::new(with_threads);
+    options.parallel_for = Arc::new(with_threads);
     Ok(FileStore::open(options, config, Timestamp::from_nanos(START))?)
 }
 

@@ -948,15 +948,15 @@ impl Groups {
     }
 
     /// Syncs and settles all logs, for a clean stop. Waits for the disk.
-    pub(crate) fn stop(&mut self, now: Timestamp, spread: &ParallelFor) {
+    pub(crate) fn stop(&mut self, now: Timestamp, parallel_for: &ParallelFor) {
         let begun = self.work.take_lone_jobs();
-        self.run_at_once(begun, spread);
+        self.run_at_once(begun, parallel_for);
         let mut closed = 0..MAX_CLOSED_AT_STOP;
         let groups = self.groups.iter_mut();
         let groups = groups.filter(|(_, it)| !it.log.only_closes() || closed.next().is_some());
         let last = groups.filter_map(|(id, group)| Some((*id, group.log.begin_last(now)?)));
         let last: Vec<_> = last.collect();
-        self.run_at_once(last, spread);
+        self.run_at_once(last, parallel_for);
     }
 
     /// Runs jobs on several threads, and gives the logs their files back. Nobody is told of their
@@ -964,10 +964,12 @@ impl Groups {
     fn run_at_once(
         &mut self,
         jobs: impl IntoIterator<Item = (GroupId, LogJob)>,
-        spread: &ParallelFor,
+        parallel_for: &ParallelFor,
     ) {
         let jobs: Vec<_> = jobs.into_iter().map(|(id, job)| (id, Mutex::new(job))).collect();
-        spread(jobs.len(), &|at| jobs[at].1.lock().unwrap_or_else(PoisonError::into_inner).run());
+        parallel_for(jobs.len(), &|at| {
+            jobs[at].1.lock().unwrap_or_else(PoisonError::into_inner).run()
+        });
         for (id, job) in jobs {
             if let Some(group) = self.groups.get_mut(&id) {
                 group.log.finish(job.into_inner().unwrap_or_else(PoisonError::into_inner));

@@ -246,7 +246,7 @@ impl Files {
         let mut options = FileStoreOptions::new(self.disk.clone(), dir, created, (self.secrets)());
         options.encryption = self.settings.encryption(account);
         options.age_rule = self.age_rule;
-        options.spread =
+        options.parallel_for =
             if self.is_serving { on_half(&self.parallel_for) } else { self.parallel_for.clone() };
         options
     }

@@ -1,7 +1,7 @@
 //! The write path: appending records, rolling blocks, flushing.
 //!
 //! Records are encoded into the last block's tail and handed to its file in large writes, at the
-//! latest when [`FLUSH_THRESHOLD`] bytes wait. `syncing` makes them durable.
+//! latest when [`FLUSH_THRESHOLD`] bytes wait. The `sync` module makes them durable.
 
 use std::sync::Arc;
 
@@ -45,11 +45,13 @@ impl FileStore {
         if seq != self.totals.last.seq + 1 {
             return Err(StoreError::SequenceMismatch);
         }
+
         if !self.maintenance.displaced.is_empty() && self.records_displacements() {
             // Recovery or expiry has removed these, and this message may make room for them.
             self.append_tombstones_of_displaced(None)?;
         }
         self.find_room(len)?;
+
         let record = NewRecord {
             seq,
             timestamp,
@@ -59,6 +61,7 @@ impl FileStore {
             payload: message.payload,
         };
         self.append_record(&record)?;
+
         let held = self.account_message(&record, len, message.ttl);
         self.sources.record(message.header);
         self.effects
@@ -70,6 +73,7 @@ impl FileStore {
             &self.config,
             Timestamp::from_nanos(self.now),
         );
+
         if replaced {
             self.remove_oldest_of(message.subject)?;
         } else {
@@ -81,6 +85,7 @@ impl FileStore {
             let _ = self.record_displacements();
         }
         self.tidy()?;
+
         if self.blocks.back().is_some_and(|block| block.pending() >= FLUSH_THRESHOLD) {
             // The message is stored regardless. A later call reports the write error, at the latest
             // the sync.
@@ -120,6 +125,7 @@ impl FileStore {
         block.last = mark;
         block.messages += 1;
         block.bytes += len;
+
         if matches!(ttl, MessageTtl::Seconds(_)) {
             block.ttls += 1;
         }
@@ -127,12 +133,14 @@ impl FileStore {
             block.schedules += 1;
         }
         let index = block.index;
+
         if self.totals.messages == 0 {
             self.totals.first = mark;
         }
         self.totals.messages += 1;
         self.totals.bytes += len;
         self.totals.last = mark;
+
         if !record.subject.is_empty() {
             let fresh =
                 SubjectInfo { total: 0, first_block: index, last_block: index, last: record.seq };
@@ -180,12 +188,14 @@ impl FileStore {
         if last > MAX_SEQUENCE {
             return Err(StoreError::SequencesExhausted);
         }
+
         let crowded = self.blocks.back().is_some_and(|block| {
             !block.is_empty() && block.deleted.len().saturating_add(count) > MAX_SKIPS_IN_BLOCK
         });
         if crowded {
             self.roll()?;
         }
+
         let tick = now.nanos() - now.nanos().rem_euclid(100_000_000);
         let last_time = self.totals.last.timestamp;
         let timestamp = if last_time == 0 { tick } else { last_time };
@@ -247,6 +257,8 @@ impl FileStore {
         if len > super::record::MAX_RECORD_LEN as u64 || record.subject.len() > 0xffff {
             return Err(StoreError::MessageTooLarge);
         }
+
+        // A dependent tombstone must lie in the same block as the message that it follows.
         let is_dependent =
             record.kind == RecordKind::Tombstone && record.timestamp == DEPENDENT_TIME;
         let stays = is_dependent && self.blocks.back().is_some_and(|block| !block.sealed);
@@ -260,6 +272,7 @@ impl FileStore {
             }
             rolled => rolled?,
         }
+
         let block = self.blocks.back_mut().expect("rolling made one");
         if block.append(record, self.cache.spare_tails()).is_none() {
             return Err(StoreError::MessageTooLarge);
@@ -291,6 +304,7 @@ impl FileStore {
             Some(block) => block.index.checked_add(1).ok_or(StoreError::NoMessageBlock)?,
         };
         let block = self.create_block(index)?;
+
         if let Some(old) = self.blocks.back_mut() {
             self.syncs.close_block(old);
             self.maintenance.summaries.close_block(old.index);
@@ -303,6 +317,7 @@ impl FileStore {
                 self.reclaimer.consider(old);
             }
         }
+
         self.blocks.push_back(block);
         // Keep as many recent blocks loaded as fit, for readers that follow the writer.
         let last = self.blocks.len() - 1;
@@ -388,16 +403,19 @@ impl FileStore {
         self.write_last(true).map(drop)
     }
 
-    /// The same. On a full disk it makes room, which is slow, or returns `false` if it may not.
+    /// Writes the last block's buffered bytes to its file. On a full disk it makes room, which is
+    /// slow, or returns `false` if `makes_room` is not set.
     pub(super) fn write_last(&mut self, makes_room: bool) -> StoreResult<bool> {
         let Some(block) = self.blocks.back() else { return Ok(true) };
         if block.pending() == 0 {
             return Ok(true);
         }
+
         if block.file.is_none() {
             self.settle_purge()?;
             self.record_new_file();
         }
+
         let Some(block) = self.blocks.back_mut() else { return Ok(true) };
         self.cache.record_write(block, self.now);
         let path = self.paths.block(block.index);
@@ -409,10 +427,12 @@ impl FileStore {
             let block = self.blocks.back_mut().expect("the last block is never dropped");
             written = write_pending(self.disk.as_ref(), &path, block);
         }
+
         if written.as_ref().is_err_and(is_full) && self.erase_instead()? {
             return Ok(true);
         }
         written.map_err(|error| self.fail_for_now(disk_error("write", &path, &error)))?;
+
         if let Some(block) = self.blocks.back_mut() {
             block.file.take_if(|file| !file.may_stay_open());
         }
@@ -456,6 +476,7 @@ pub(super) fn write_pending(
     let (Some(file), Some(loaded)) = (&block.file, &mut block.loaded) else {
         return Ok(());
     };
+
     loaded.seal_tail();
     let from = block.written as usize;
     for (start, bytes) in loaded.segments_from(from) {

@@ -63,6 +63,7 @@ impl ArchiveWriter {
         }
         octal(&mut block[329..337], 0);
         octal(&mut block[337..345], 0);
+
         let sum: u64 = block.iter().map(|byte| u64::from(*byte)).sum();
         octal(&mut block[148..155], sum);
         block[155] = b' ';
@@ -90,6 +91,7 @@ impl ArchiveWriter {
         if entry.name.len() > 100 || !entry.name.is_ascii() {
             extended.push_str(&extended_line("path", entry.name));
         }
+
         if !extended.is_empty() {
             let (dir, file) = entry.name.rsplit_once('/').unwrap_or(("", entry.name));
             let slash = if dir.is_empty() { "" } else { "/" };
@@ -97,6 +99,7 @@ impl ArchiveWriter {
             self.header(&ascii_prefix(&name), extended.len() as u64, b'x', out);
             Self::content(extended.as_bytes(), out);
         }
+
         self.header(&ascii_prefix(entry.name), entry.content.len() as u64, b'0', out);
         Self::content(entry.content, out);
     }
@@ -137,16 +140,16 @@ pub enum ArchiveError {
 pub enum ArchiveEvent {
     /// A file starts.
     Start {
-        /// Its path as it stands in the archive.
+        /// The file's path in the archive.
         name: String,
-        /// Its length in bytes.
+        /// The file's length in bytes.
         len: u64,
         /// Whether it is a regular file; anything else has no content.
         regular: bool,
     },
-    /// More of its content.
+    /// The next piece of the current file's content.
     Content(Bytes),
-    /// It is complete.
+    /// The current file is complete.
     End,
     /// The archive is complete.
     Finished,
@@ -275,6 +278,7 @@ impl ArchiveReader {
             self.phase = Phase::Finished;
             return Ok(Some(ArchiveEvent::Finished));
         }
+
         let field = |range: std::ops::Range<usize>| block.get(range).unwrap_or_default();
         let stated = number_field(field(148..156)).ok_or(ArchiveError::Header)?;
         let sum: u64 = block
@@ -285,6 +289,7 @@ impl ArchiveReader {
         if sum != stated {
             return Err(ArchiveError::Header);
         }
+
         let len = number_field(field(124..136)).ok_or(ArchiveError::Header)?;
         let kind = field(156..157).first().copied().unwrap_or_default();
         if kind == b'x' {
@@ -295,6 +300,7 @@ impl ArchiveReader {
                 Phase::Extended { left: len, padding: padding(len), collected: Vec::new() };
             return Ok(None);
         }
+
         let extended = std::mem::take(&mut self.extended);
         let len = extended.size.unwrap_or(len);
         let prefix = text_field(field(345..500));

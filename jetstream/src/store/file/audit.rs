@@ -43,7 +43,7 @@ impl BlockAudit {
     /// Lists the blocks of the store `name` in `dir`.
     ///
     /// # Errors
-    /// They cannot be listed.
+    /// The message directory cannot be listed.
     pub fn new(
         disk: SharedDisk,
         dir: &Path,
@@ -56,7 +56,8 @@ impl BlockAudit {
             Vec::from_iter(entries.iter().filter_map(|it| numbered(&it.name, ".blk")));
         numbers.sort_unstable();
 
-        let (name, left) = (name.to_owned(), numbers.into_iter());
+        let name = name.to_owned();
+        let left = numbers.into_iter();
         // Blocks and sequences both begin with 1.
         let previous = Some((0, 0));
         Ok(BlockAudit { disk, paths, name, encryption, left, previous, gaps: Vec::new() })
@@ -65,7 +66,7 @@ impl BlockAudit {
     /// Checks the next block; `None` after the last.
     ///
     /// # Errors
-    /// Its file cannot be read.
+    /// The block's file cannot be read.
     pub fn next_block(&mut self) -> io::Result<Option<AuditedBlock>> {
         let Some(number) = self.left.next() else { return Ok(None) };
         let mut block = AuditedBlock { number, last: 0, damaged_bytes: 0, key_error: None };

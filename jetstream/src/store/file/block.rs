@@ -87,7 +87,7 @@ pub(super) struct Block {
     pub raw_len: u64,
     /// Live messages.
     pub messages: u64,
-    /// Their bytes.
+    /// The bytes of the live messages.
     pub bytes: u64,
     pub first: Mark,
     pub last: Mark,
@@ -106,7 +106,7 @@ pub(super) struct Block {
     /// The highest sequence known to be in a record of this block, tombstones included: a lower
     /// bound on the stream's last sequence that the file alone proves. May be too low, never too
     /// high.
-    pub told: u64,
+    pub highest_seq: u64,
     pub file: Option<Arc<dyn DiskFile>>,
     /// Bytes handed to the file.
     pub written: u64,
@@ -119,7 +119,7 @@ pub(super) struct Block {
     pub marks: Marks,
     pub loaded: Option<Loaded>,
     pub usage: BlockUse,
-    /// Its subjects as they were last counted.
+    /// The block's messages per subject, as they were last counted.
     pub counted: Option<Counted>,
 }
 
@@ -160,7 +160,7 @@ impl Block {
             is_without_ids: false,
             last_checksum: [0; 8],
             file_first: last.seq + 1,
-            told: 0,
+            highest_seq: 0,
             file: None,
             written: 0,
             unsynced_from: None,
@@ -221,7 +221,9 @@ impl Block {
         let Some(mut loaded) = self.loaded.take() else { return 0 };
         let content = loaded.contiguous();
         self.loaded = Some(loaded);
-        let (mut at, mut previous, mut bytes) = (0usize, 0u64, 0u64);
+        let mut at = 0usize;
+        let mut previous = 0u64;
+        let mut bytes = 0u64;
         while let Some(rest) = content.get(at..)
             && let Ok(raw) = RawRecord::parse(rest)
         {
@@ -313,21 +315,22 @@ impl Block {
         let len = record.encoded_len();
         let start = self.raw_len as usize;
         let loaded = self.loaded.get_or_insert_with(|| Loaded::partial(start, self.last.seq + 1));
-        let offset = loaded.append(record, len, &self.hash, spare)?;
-        self.last_checksum = offset.1;
+        let (offset, checksum) = loaded.append(record, len, &self.hash, spare)?;
+
+        self.last_checksum = checksum;
         self.raw_len += len;
-        self.told = self.told.max(record.seq);
+        self.highest_seq = self.highest_seq.max(record.seq);
         if record.kind == RecordKind::Message {
             self.is_without_ids = false;
-            loaded.put_slot(record.seq, offset.0);
-            self.marks.record(offset.0, record.seq);
+            loaded.put_slot(record.seq, offset);
+            self.marks.record(offset, record.seq);
             let slot = loaded.slot_from(record.seq);
             if let Some(sketches) = &mut loaded.sketches {
                 sketches.resize(loaded.offsets.len(), sketch::UNKNOWN);
             }
             if let Some(index) = &mut loaded.subjects {
-                let places = Places { content: &loaded.content, offsets: &loaded.offsets };
-                index.append(slot, record.subject, offset.0, &places);
+                let places = BlockSlots { content: &loaded.content, offsets: &loaded.offsets };
+                index.append(slot, record.subject, offset, &places);
             }
         }
         Some(len)
@@ -451,12 +454,12 @@ impl<'a> Subjects<'a> {
 }
 
 /// What the subject index needs of a loaded block.
-struct Places<'a> {
+struct BlockSlots<'a> {
     content: &'a Content,
     offsets: &'a [u32],
 }
 
-impl Slots for Places<'_> {
+impl Slots for BlockSlots<'_> {
     fn subject(&self, offset: u32) -> Option<&[u8]> {
         self.content.subject_at(offset as usize)
     }
@@ -609,7 +612,7 @@ impl Loaded {
         if let Some(index) = &mut self.subjects
             && let Some(subject) = self.content.subject_at(offset as usize)
         {
-            index.remove(subject, &Places { content: &self.content, offsets: &self.offsets });
+            index.remove(subject, &BlockSlots { content: &self.content, offsets: &self.offsets });
         }
         self.offsets[slot] = NO_RECORD;
     }
@@ -619,14 +622,14 @@ impl Loaded {
     }
 
     fn record(&self, seq: u64) -> Option<&[u8]> {
-        self.touch_about(seq);
+        self.prefetch_record(seq);
         self.content.bytes_at(self.record_offset(seq)?)
     }
 
     /// Prefetches the record's estimated position, so that a random read waits for the offset and
     /// the record in parallel.
     #[inline]
-    fn touch_about(&self, seq: u64) {
+    fn prefetch_record(&self, seq: u64) {
         if let [(_, content)] = self.content.segments.as_slice()
             && let Some(slot) = self.slot(seq)
         {
@@ -660,8 +663,8 @@ impl Loaded {
     }
 
     /// The index of the block's subjects, made when it is first asked for, with what it needs.
-    fn index(&mut self) -> (&mut SubjectIndex, Places<'_>) {
-        let places = Places { content: &self.content, offsets: &self.offsets };
+    fn index(&mut self) -> (&mut SubjectIndex, BlockSlots<'_>) {
+        let places = BlockSlots { content: &self.content, offsets: &self.offsets };
         let index = self.subjects.get_or_insert_with(|| {
             work_counter::count(places.offsets.len());
             let mut index = SubjectIndex::with_slots(places.offsets.len());
@@ -707,7 +710,8 @@ impl Loaded {
 
     /// The first live sequence of a subject at or after `from`.
     pub(super) fn first_of(&mut self, subject: &[u8], hash: SubjectHash, from: u64) -> Option<u64> {
-        let (base, from) = (self.base, self.slot_from(from));
+        let base = self.base;
+        let from = self.slot_from(from);
         let (index, places) = self.index();
         Some(base + u64::from(index.first_from(subject, hash, from, &places)?))
     }
@@ -753,7 +757,9 @@ impl Loaded {
         let unknown = || vec![sketch::UNKNOWN; self.offsets.len()];
         let sketches = self.sketches.get_or_insert_with(unknown);
         let start = usize::try_from(from.saturating_sub(self.base)).ok()?;
-        let (mut at, mut records) = (start, 0);
+        let mut at = start;
+        let mut records = 0;
+
         let found = loop {
             let Some(sketch) = sketches.get_mut(at) else { break None };
             if !wanted.fits(*sketch) {
@@ -774,6 +780,7 @@ impl Loaded {
             }
             at += 1;
         };
+
         let passed = found.unwrap_or(sketches.len()).saturating_sub(start);
         work_counter::count(records + passed / SKETCHES_FOR_A_RECORD);
         self.looked_at += records + passed / SKETCHES_FOR_A_RECORD;
@@ -845,6 +852,7 @@ impl Block {
         self.reset_slots(loaded);
         work_counter::count(loaded.offsets.len());
         self.marks.clear();
+
         let mut found = 0u64;
         let mut previous = 0u64;
         let mut offsets = std::mem::take(&mut loaded.offsets);
@@ -854,6 +862,7 @@ impl Block {
         let segments = held.segments.iter().map(|(start, bytes)| (*start, &bytes[..]));
         let mut sound = true;
         let mut run = RecordRun::default();
+
         'all: for (start, bytes) in segments.chain(std::iter::once(tail)) {
             if start != expected {
                 sound = false;
@@ -884,6 +893,7 @@ impl Block {
             }
             expected = start + bytes.len();
         }
+
         loaded.offsets = offsets;
         let sound = sound && found == self.messages;
         if !sound {
@@ -898,6 +908,7 @@ impl Block {
         self.reset_slots(loaded);
         let mut missing = MissingRecords::default();
         let mut previous = 0u64;
+
         scan_verified(&content, &self.hash, &mut |item| {
             if let ScanItem::Record(at, record) = item
                 && record.kind == RecordKind::Message
@@ -913,6 +924,7 @@ impl Block {
                 }
             }
         });
+
         let mut seq = self.first.seq;
         while let Some(live) = self.next_live(seq) {
             if !loaded.has_record(live) {

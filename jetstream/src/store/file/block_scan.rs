@@ -63,7 +63,7 @@ impl Findings {
 pub(super) struct BlockScan<'a> {
     data: &'a [u8],
     pub block: Block,
-    /// The subjects of its messages.
+    /// The subjects of the block's messages.
     pub subjects: Vec<&'a [u8]>,
     pub records: u64,
     /// Where the last record ends.
@@ -71,7 +71,7 @@ pub(super) struct BlockScan<'a> {
     pub damaged_bytes: u64,
     /// Highest sequence of the blocks before.
     before: u64,
-    /// The same with this block's records.
+    /// The highest sequence so far, including this block's records.
     previous: u64,
     damage_here: u64,
     /// The first sequence a record has, which is the lowest.
@@ -131,7 +131,7 @@ impl<'a> BlockScan<'a> {
     fn tombstone(&mut self, record: &Record, findings: &mut Findings) {
         let (seq, timestamp, block) = (record.seq, record.timestamp, self.block.index);
         findings.tombstones.push(Tombstone { seq, timestamp, block });
-        self.block.told = self.block.told.max(record.seq);
+        self.block.highest_seq = self.block.highest_seq.max(record.seq);
         findings.record_last(Mark { seq: record.seq, timestamp: record.timestamp });
     }
 
@@ -145,12 +145,14 @@ impl<'a> BlockScan<'a> {
             }
             return;
         }
+
         if !self.block.is_empty() && seq - self.block.first.seq >= MAX_SPAN {
             // No writer makes a block span so many sequences; accepting it would cost unbounded
             // memory.
             self.damaged_bytes += record.len as u64;
             return;
         }
+
         if let Some((before, bytes)) = findings.open_damage.take() {
             self.damage_here += bytes;
             findings.damage_between(before, seq, self.damage_here);
@@ -159,6 +161,7 @@ impl<'a> BlockScan<'a> {
         }
         self.damage_here = 0;
         self.previous = seq;
+
         if self.first_in_file.is_none() {
             self.first_in_file = Some(seq);
             self.depends |= record.timestamp == 0;
@@ -167,7 +170,8 @@ impl<'a> BlockScan<'a> {
             if record.timestamp == 0 { self.block.last.timestamp } else { record.timestamp };
         let mark = Mark { seq, timestamp };
         findings.record_last(mark);
-        self.block.told = self.block.told.max(seq);
+        self.block.highest_seq = self.block.highest_seq.max(seq);
+
         let is_message = record.kind == RecordKind::Message;
         let block = &mut self.block;
         if block.is_empty() {
@@ -183,6 +187,7 @@ impl<'a> BlockScan<'a> {
             }
             block.last = mark;
         }
+
         if is_message {
             block.messages += 1;
             block.bytes += record.len as u64;
@@ -216,7 +221,7 @@ impl<'a> BlockScan<'a> {
 
     /// Whether the block ends in a torn record: the server stopped while writing it, so it was
     /// never acknowledged.
-    pub(super) fn ends_in_a_part(&self) -> bool {
+    pub(super) fn ends_in_torn_record(&self) -> bool {
         let rest = self.data.get(self.end..).unwrap_or_default();
         let is_cut =
             matches!(RawRecord::parse(rest), Err(RecordError::TooShort | RecordError::Overrun));
@@ -229,7 +234,7 @@ impl<'a> BlockScan<'a> {
         self.damage_here = 0;
     }
 
-    /// So many bytes behind the last record could not be decompressed.
+    /// Records that `bytes` after the last record could not be decompressed.
     pub(super) fn cut_off(&mut self, bytes: u64) {
         self.damage_here += bytes;
         self.damaged_bytes += bytes;

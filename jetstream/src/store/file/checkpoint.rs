@@ -59,7 +59,7 @@ impl FrozenMessages for FrozenBlocks {
 }
 
 impl FrozenBlock {
-    /// Its live messages.
+    /// Returns the block's live messages in `content`.
     fn messages(
         &self,
         content: &Bytes,
@@ -83,6 +83,7 @@ impl FrozenBlock {
                 messages.extend(self.message(record, at, content));
             }
         });
+
         let mut expected = self.first;
         for message in &messages {
             self.expect(expected, message.sequence().get(), &erased, must_have_all)?;
@@ -120,14 +121,16 @@ impl FrozenBlock {
 impl FileStore {
     /// Flushes the store and returns a point-in-time view of its messages.
     pub(super) fn freeze_messages(&mut self, place: &Path) -> StoreResult<Frozen> {
-        self.open_check()?;
+        self.check_open()?;
         self.settle_purge()?;
         self.flush_last()?;
+
         let are_kept = self.link_blocks(place).is_ok();
         if !are_kept {
             // Remove the links made so far.
             let _ = crate::disk::remove_dir_if_exists(self.disk.as_ref(), place);
         }
+
         let blocks = self.blocks.iter().filter(|block| !block.is_empty());
         let blocks = blocks.map(|block| FrozenBlock {
             index: block.index,
@@ -138,7 +141,9 @@ impl FileStore {
             last: block.last.seq,
             deleted: block.deleted.clone(),
         });
-        let (disk, messages) = (self.disk.clone(), VecDeque::new());
+
+        let disk = self.disk.clone();
+        let messages = VecDeque::new();
         let frozen = FrozenBlocks { disk, blocks: blocks.collect(), are_kept, messages };
         let sources = self.sources.export();
         Ok(Frozen { state: self.state_without_lists(), sources, messages: Box::new(frozen) })

@@ -169,9 +169,13 @@ impl FileStore {
         let loaded = self.blocks[position].loaded.as_mut();
         let content = loaded.map(Loaded::contiguous).ok_or(StoreError::NoMessageBlock)?;
 
-        let (block, last) = (&self.blocks[position], self.totals.last);
-        let (mut kept, mut tombstones) = (KeptRecords::default(), Tombstones::new());
-        let (mut previous, mut had_last, mut keeps_last) = (0, false, false);
+        let block = &self.blocks[position];
+        let last = self.totals.last;
+        let mut kept = KeptRecords::default();
+        let mut tombstones = Tombstones::new();
+        let mut previous = 0;
+        let mut had_last = false;
+        let mut keeps_last = false;
         each_record(&content, &block.hash, |raw, bytes| {
             work_counter::count(1);
             had_last |= raw.seq == last.seq;

@@ -88,11 +88,13 @@ impl StreamEncoder {
         if self.pending.is_empty() {
             return;
         }
+
         let crc = masked_crc(&self.pending);
         let compressed = minlz::encode(&self.pending);
         // A chunk that shrinks by less than an eighth is kept raw: reading it is then free.
         let worth = compressed.len() + self.pending.len() / 8 < self.pending.len();
         let (kind, body) = if worth { (0u8, &compressed) } else { (1u8, &self.pending) };
+
         let len = (body.len() + 4) as u32;
         let [a, b, c, _] = len.to_le_bytes();
         out.extend_from_slice(&[kind, a, b, c]);
@@ -135,6 +137,7 @@ impl StreamDecoder {
                 0x02..=0x7f => return Err(CompressionError::Corrupt),
                 _ => {}
             }
+
             let Some(body) = self.input.get(4..4 + len) else { return Ok(None) };
             let chunk = match kind {
                 0xff => {
@@ -148,6 +151,7 @@ impl StreamDecoder {
                 0x00 | 0x01 => Some(self.decode_chunk(kind == 0, body)?),
                 _ => None,
             };
+
             self.input.advance(4 + len);
             if let Some(chunk) = chunk.filter(|chunk| !chunk.is_empty()) {
                 return Ok(Some(chunk));
@@ -175,6 +179,7 @@ impl StreamDecoder {
         } else {
             body.to_vec()
         };
+
         if masked_crc(&content) != u32::from_le_bytes(*crc) {
             return Err(CompressionError::Corrupt);
         }
@@ -262,6 +267,7 @@ fn decompress_into(data: &[u8], max_len: usize, out: &mut Vec<u8>) -> Result<(),
     let (&algorithm, mut rest) = rest.split_first().ok_or(CompressionError::MetadataIncomplete)?;
     let len = take_uvarint(&mut rest).ok_or(CompressionError::MetadataIncomplete)?;
     let len = usize::try_from(len).map_err(|_| CompressionError::MetadataIncomplete)?;
+
     match algorithm {
         ALGORITHM_NONE => {
             out.extend_from_slice(rest);
@@ -270,6 +276,7 @@ fn decompress_into(data: &[u8], max_len: usize, out: &mut Vec<u8>) -> Result<(),
         ALGORITHM_S2 => {}
         _ => return Err(CompressionError::UnknownAlgorithm),
     }
+
     let (body, trailer) =
         rest.split_last_chunk::<TRAILER>().ok_or(CompressionError::CompressedTooShort)?;
     out.reserve(len.min(max_len).min(data.len().saturating_mul(64)));
@@ -281,6 +288,7 @@ fn decompress_into(data: &[u8], max_len: usize, out: &mut Vec<u8>) -> Result<(),
         }
         out.extend_from_slice(&chunk);
     }
+
     if !decoder.is_at_boundary() {
         return Err(CompressionError::Corrupt);
     }

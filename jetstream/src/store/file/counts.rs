@@ -25,12 +25,14 @@ impl FileStore {
             first: first.into(),
             last: last.into(),
         };
+
         if start > totals.last.seq {
             return Ok(state(0, totals.first.seq, totals.last.seq));
         }
         if filter.is_all() && start == totals.first.seq {
             return Ok(state(totals.messages, totals.first.seq, totals.last.seq));
         }
+
         let messages = self.count_from(start, filter)?;
         if messages == 0 {
             return Ok(SimpleState::default());
@@ -45,6 +47,7 @@ impl FileStore {
         if filter.is_all() {
             return Ok(self.blocks.iter().map(|block| block.live_from(start)).sum());
         }
+
         let mut candidates = self.candidates(filter)?;
         let total: u64 = candidates.iter().map(|one| one.total).sum();
         if start <= self.totals.first.seq || total == 0 {
@@ -54,10 +57,12 @@ impl FileStore {
             // Everything matches.
             return Ok(self.blocks.iter().map(|block| block.live_from(start)).sum());
         }
+
         let middle = self.position_at_or_after(start);
         let Some(middle_block) = self.blocks.get(middle).map(|block| block.index) else {
             return Ok(0);
         };
+
         // Most subjects lie entirely on one side of the start. For the others, count the blocks on
         // the shorter side.
         let mut count = 0;
@@ -67,11 +72,13 @@ impl FileStore {
             }
             one.may_be_in(middle_block)
         });
+
         let lowest = candidates.iter().map(|one| one.first_block).min();
         let highest = candidates.iter().map(|one| one.last_block).max();
         let (Some(lowest), Some(highest)) = (lowest, highest) else { return Ok(count) };
         let low = self.blocks.partition_point(|block| block.index < lowest);
         let high = self.blocks.partition_point(|block| block.index <= highest);
+
         let here = self.count_in_block(middle, filter, &candidates, start)?;
         if middle - low < high - middle {
             let whole = self.count_in_block(middle, filter, &candidates, 0)?;
@@ -82,6 +89,7 @@ impl FileStore {
             let total: u64 = candidates.iter().map(|one| one.total).sum();
             return Ok(count + total.saturating_sub(before));
         }
+
         count += here;
         for position in middle + 1..high {
             count += self.count_in_block(position, filter, &candidates, 0)?;
@@ -110,6 +118,7 @@ impl FileStore {
         {
             return Ok(count);
         }
+
         let was_loaded = block.is_loaded();
         self.meter.spend(block.raw_len / LOADED_DISCOUNT)?;
         self.load_for_index(position)?;
@@ -119,6 +128,7 @@ impl FileStore {
         }
         block.record_counts();
         let Some(loaded) = &mut block.loaded else { return Ok(0) };
+
         let mut count = 0;
         if candidates.len() > loaded.count_subjects() {
             let prefix = filter.literal_prefix();
@@ -150,15 +160,17 @@ impl FileStore {
         max: u64,
         max_allowed: usize,
     ) -> StoreResult<Vec<StreamSequence>> {
-        self.open_check()?;
+        self.check_open()?;
         let totals = self.totals;
         if totals.messages == 0 || (max != 0 && (max > totals.last.seq || max < totals.first.seq)) {
             return Ok(Vec::new());
         }
+
         let max = if max == 0 { totals.last.seq } else { max };
         // Filters may be many, and match the same subjects.
         let Some(filter) = SubjectFilter::union_of(filters) else { return Ok(Vec::new()) };
         let allowed = if max_allowed == 0 { usize::MAX } else { max_allowed };
+
         self.meter.walk(&filter, &self.subjects)?;
         let mut subjects: Vec<Box<[u8]>> = Vec::new();
         let all = filter.visit(&self.subjects, |subject, _| {
@@ -169,6 +181,7 @@ impl FileStore {
         if !all {
             return Err(StoreError::TooManyResults);
         }
+
         let mut sequences = Vec::new();
         for subject in subjects {
             work_counter::count(1);
@@ -178,6 +191,7 @@ impl FileStore {
                 return Err(StoreError::TooManyResults);
             }
         }
+
         sequences.sort_unstable();
         Ok(sequences)
     }
@@ -188,6 +202,7 @@ impl FileStore {
             return Ok(Some(last));
         }
         let Some(info) = self.subjects.find(subject).copied() else { return Ok(None) };
+
         let mut position = (self.position_at_or_after(max) + 1).min(self.blocks.len());
         while position > 0 {
             position -= 1;
@@ -213,11 +228,12 @@ impl FileStore {
         filter: &SubjectFilter,
         last_per_subject: bool,
     ) -> StoreResult<Pending> {
-        self.open_check()?;
+        self.check_open()?;
         let valid_through = StreamSequence::new(self.totals.last.seq);
         if self.totals.messages == 0 || start > self.totals.last.seq {
             return Ok(Pending { total: 0, valid_through });
         }
+
         let start = start.max(self.totals.first.seq);
         if last_per_subject && start == self.totals.first.seq {
             // Every subject's last message is at or after the first sequence.
@@ -231,6 +247,7 @@ impl FileStore {
         if !last_per_subject {
             return Ok(Pending { total: self.count_from(start, filter)?, valid_through });
         }
+
         let start_block =
             self.blocks.get(self.position_at_or_after(start)).map_or(0, |block| block.index);
         let mut total = 0;
@@ -244,13 +261,14 @@ impl FileStore {
             }
             true
         });
+
         for subject in undecided {
             total += u64::from(self.last_of_subject(&subject)?.is_some_and(|last| last >= start));
         }
         Ok(Pending { total, valid_through })
     }
 
-    /// The state with its lists.
+    /// The stream's state, including the lists of deleted and lost sequences.
     pub(super) fn detailed_state(&self) -> StreamState {
         let mut state = self.state_without_lists();
         if state.num_deleted > 0 {

@@ -122,7 +122,7 @@ impl Expiry {
         }
     }
 
-    /// Everything is gone.
+    /// Forgets all timers and proposals, after all messages were removed.
     pub(super) fn clear(&mut self) {
         if let Some(wheel) = &mut self.ttls {
             wheel.clear();
@@ -162,6 +162,7 @@ impl Expiry {
             self.deadline = None;
             return;
         }
+
         let mut wait = (config.max_age > 0).then_some(config.max_age);
         let mut sooner = |by: i64| wait = Some(wait.map_or(by, |wait| wait.min(by)));
         if let Some(next) = next_ttl {
@@ -170,12 +171,13 @@ impl Expiry {
         if let Some(oldest) = oldest {
             sooner(oldest);
         }
+
         let wait = wait.unwrap_or(PROPOSAL_INTERVAL).max(MIN_INTERVAL);
         let due = now.nanos().saturating_add(wait);
         self.deadline = Some(self.deadline.map_or(due, |armed| armed.min(due)));
     }
 
-    /// The wall clock was set.
+    /// Adjusts the deadlines after a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         let mut deadline = self.deadline.map(Timestamp::from_nanos);
         step.hasten(&mut deadline);
@@ -246,6 +248,7 @@ impl FileStore {
         if self.config.max_age <= 0 {
             return Ok((None, false));
         }
+
         let cutoff = now.nanos().saturating_sub(self.config.max_age);
         let mut start = 0;
         while *left > 0
@@ -256,6 +259,7 @@ impl FileStore {
             if seq == first.seq && first.timestamp != 0 && first.timestamp > cutoff {
                 return Ok((Some(first.timestamp - cutoff), waiting));
             }
+
             let message = match self.read_message(seq, position) {
                 Ok(message) => message,
                 Err(error) if error.is_io() => return Ok((Some(PROPOSAL_INTERVAL), waiting)),
@@ -269,6 +273,7 @@ impl FileStore {
             if never_expires(&message) {
                 continue;
             }
+
             let expiry = Timestamp::from_nanos(now.nanos().saturating_add(age_left));
             if self.leaves_to_stream(expiry, now) {
                 waiting = true;
@@ -331,7 +336,9 @@ impl FileStore {
     fn forget_proposals_of_absent(&mut self) {
         let proposed = self.expiry.proposed.keys().copied();
         let absent: Vec<u64> = proposed.filter(|seq| self.position_of(*seq).is_none()).collect();
-        absent.into_iter().for_each(|seq| self.expiry.forget_proposal(seq));
+        for seq in absent {
+            self.expiry.forget_proposal(seq);
+        }
     }
 
     /// The age and time-to-live pass.
@@ -358,6 +365,7 @@ impl FileStore {
                 }
                 continue;
             };
+
             if !self.leaves_to_stream(expiry, now) {
                 self.remove_message(seq)?;
                 if let Some(wheel) = &mut self.expiry.ttls {
@@ -372,6 +380,7 @@ impl FileStore {
             }
         }
         self.tidy()?;
+
         if left == 0 {
             self.expiry.deadline = Some(now.nanos());
             return Ok(());
@@ -380,6 +389,7 @@ impl FileStore {
             self.expiry.disarm();
             return Ok(());
         }
+
         if waiting {
             oldest = Some(oldest.map_or(PROPOSAL_INTERVAL, |o| o.min(PROPOSAL_INTERVAL)));
         }
@@ -413,6 +423,7 @@ impl FileStore {
                 last
             }
         };
+
         let marker_ttl = self.config.subject_delete_marker_ttl;
         if last && marker_ttl > 0 && !ttl::is_delete_marker(message.header()) {
             self.effects.push_back(marker_for(seq, subject, self.totals.last.seq, marker_ttl));
@@ -488,6 +499,7 @@ impl FileStore {
             if block.is_empty() || block.last.seq < from || !wanted(block) {
                 continue;
             }
+
             self.load_block(position)?;
             let mut seq = from;
             while let Some(live) = self.blocks.get(position).and_then(|b| b.next_live(seq)) {

@@ -4,7 +4,7 @@
 
 use crate::store::error::StoreError;
 
-/// See the module.
+/// The write error that has stopped a store, if any, and whether the writes can be retried.
 #[derive(Debug, Default)]
 pub(super) struct Failure {
     error: Option<StoreError>,

@@ -35,10 +35,10 @@ const UNASKED_NANOS: i64 = 1_000_000_000;
 const ROOM_FOR_NEW_BLOCK: u64 = 64 << 10;
 /// Room that is kept behind each message for tombstones.
 const FOR_TOMBSTONES: u64 = 4 << 10;
-/// The same for compressed stores, even with ample space: compressed records cannot be erased in
-/// place, so every removal needs a tombstone. Enough for about 1,900.
+/// Room for tombstones in compressed stores, kept even with ample space: their records cannot be
+/// erased in place, so every removal needs a tombstone. Enough for about 1,900.
 const FOR_TOMBSTONES_OF_PACKED: u64 = 64 << 10;
-/// Bytes that may be stored there before room is kept again.
+/// Bytes that a compressed store may append before it reserves room again.
 const UNASKED_BYTES_OF_PACKED: u64 = 256 << 10;
 
 /// What may be stored without asking the disk for room.
@@ -102,7 +102,7 @@ impl FileStore {
         let mut flush = || {
             self.writable()?;
             if self.syncs.has_dropped() {
-                self.send_last()?;
+                self.preserve_last_sequence()?;
             }
             self.write_last(false)
         };
@@ -218,6 +218,7 @@ impl FileStore {
         if !waits_alone {
             return Ok(false);
         }
+
         let Some(block) = self.blocks.back_mut() else { return Ok(false) };
         let path = self.paths.block(block.index);
         let content = match read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
@@ -225,14 +226,16 @@ impl FileStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
             Err(error) => return Err(disk_error("read", &path, &error)),
         };
-        let told = std::mem::replace(&mut block.told, highest(&content, &block.hash));
-        let last_is_reported = self.last_is_reported();
-        let Some(block) = self.blocks.back_mut().filter(|_| last_is_reported) else {
+
+        let highest_seq = std::mem::replace(&mut block.highest_seq, highest(&content, &block.hash));
+        let last_is_recorded = self.last_is_recorded();
+        let Some(block) = self.blocks.back_mut().filter(|_| last_is_recorded) else {
             if let Some(block) = self.blocks.back_mut() {
-                block.told = told;
+                block.highest_seq = highest_seq;
             }
             return Ok(false);
         };
+
         block.raw_len = block.written;
         block.last_checksum = trailing_checksum(&content).unwrap_or_default();
         block.loaded = None;
@@ -245,7 +248,8 @@ impl FileStore {
         let written = usize::try_from(block.written).ok()?;
         let loaded = block.loaded.as_mut()?;
         loaded.seal_tail();
-        let (mut sequences, mut waits_alone) = (BTreeSet::new(), true);
+        let mut sequences = BTreeSet::new();
+        let mut waits_alone = true;
         for (start, bytes) in loaded.segments_from(written) {
             let mut rest = bytes.get(written.saturating_sub(start)..)?;
             while !rest.is_empty() {
@@ -274,22 +278,24 @@ impl FileStore {
         // The index file still lists these messages.
         self.drop_index_file()?;
         self.sync_names()?;
+
         let last = self.totals.last;
         let mut others = wanted.clone();
         // Only a durable last sequence must be preserved: a later one was never acknowledged.
         let with_last = last.seq <= self.syncs.durable() && others.remove(&last.seq);
-        let mut word = with_last.then_some(last);
+        let mut to_preserve = with_last.then_some(last);
         for position in 0..self.blocks.len() {
-            if !self.erase_in_block(position, &others, &mut word, filler)? {
+            if !self.erase_in_block(position, &others, &mut to_preserve, filler)? {
                 return Ok(false);
             }
         }
+
         if !with_last {
             return Ok(true);
         }
         // Its own record may be torn while it is overwritten, so a tombstone must preserve the
         // sequence first.
-        let Some(position) = self.position_of_last_file().filter(|_| word.is_none()) else {
+        let Some(position) = self.position_of_last_file().filter(|_| to_preserve.is_none()) else {
             return Ok(false);
         };
         self.erase_in_block(position, &BTreeSet::from([last.seq]), &mut None, filler)
@@ -302,12 +308,12 @@ impl FileStore {
     }
 
     /// As [`FileStore::erase_records`], in one block. The first record becomes a tombstone for
-    /// `word`.
+    /// `to_preserve`.
     fn erase_in_block(
         &mut self,
         position: usize,
         wanted: &BTreeSet<u64>,
-        word: &mut Option<Mark>,
+        to_preserve: &mut Option<Mark>,
         filler: &mut dyn RandomSource,
     ) -> StoreResult<bool> {
         let block = &self.blocks[position];
@@ -315,6 +321,7 @@ impl FileStore {
         if first > last || wanted.range(first..=last).next().is_none() {
             return Ok(true);
         }
+
         self.cache.forget_windows_of(block.index);
         let path = self.paths.block(block.index);
         let content = match read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
@@ -323,6 +330,7 @@ impl FileStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
             Err(error) => return Err(disk_error("read", &path, &error)),
         };
+
         let mut places = Vec::new();
         scan_verified(&content, &block.hash, &mut |item| {
             if let ScanItem::Record(at, record) = item
@@ -335,6 +343,7 @@ impl FileStore {
         if places.is_empty() {
             return Ok(true);
         }
+
         self.discard_summaries(&[block.index])?;
         let block = &self.blocks[position];
         let mut content = content.to_vec();
@@ -342,7 +351,7 @@ impl FileStore {
             let file = self.disk.open(&path, OpenMode::ReadWrite)?;
             for (at, len, seq) in places {
                 let Some(record) = content.get_mut(at..at + len) else { continue };
-                match word.take() {
+                match to_preserve.take() {
                     Some(last) => tombstone_in_place(record, last.seq, last.timestamp, &block.hash),
                     None => {
                         let fill = &mut |bytes: &mut [u8]| filler.fill(bytes);
@@ -360,6 +369,7 @@ impl FileStore {
         if let Err(error) = erased {
             return Err(self.fail(disk_error("write", &path, &error)));
         }
+
         let block = &mut self.blocks[position];
         // A rewrite or a summary of the loaded bytes would bring the messages back.
         block.unload();
@@ -373,10 +383,11 @@ impl FileStore {
     /// Makes room for a purge: removes all blocks before the one that records the last durable
     /// sequence, and cuts that one down to a tombstone.
     pub(super) fn purge_first_blocks(&mut self) -> StoreResult<()> {
-        let Some(reporting) = self.blocks.iter().rposition(|block| self.reports_durable(block))
+        let Some(reporting) = self.blocks.iter().rposition(|block| self.records_durable(block))
         else {
             return Ok(());
         };
+
         let (mut messages, mut bytes) = (0, 0);
         for position in 0..=reporting {
             let (gone, size) = self.empty_block(position, Removal::Request)?;
@@ -384,6 +395,7 @@ impl FileStore {
             bytes += size;
         }
         self.report_many(messages, bytes);
+
         for block in self.blocks.drain(..reporting) {
             self.reclaimer.forget(block.index);
         }
@@ -427,7 +439,7 @@ impl FileStore {
     }
 
     /// Whether the file of a block proves that the last durable sequence was given out.
-    fn reports_durable(&self, block: &Block) -> bool {
+    fn records_durable(&self, block: &Block) -> bool {
         let path = self.paths.block(block.index);
         self.syncs.durable() == 0
             || read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash)
@@ -469,7 +481,7 @@ impl FileStore {
         if !self.syncs.can_unlink_early() {
             return Ok(false);
         }
-        let Some(reporting) = self.blocks.iter().rfind(|block| self.reports_durable(block)) else {
+        let Some(reporting) = self.blocks.iter().rfind(|block| self.records_durable(block)) else {
             return Ok(false);
         };
         let path = self.paths.block(reporting.index);

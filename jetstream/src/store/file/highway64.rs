@@ -289,9 +289,11 @@ mod avx2 {
             }
             update(&mut states[lane], first_packet(pieces.head, body));
             let (whole, last) = more.as_chunks::<PACKET>();
-            (packets[lane], lasts[lane]) = (whole.iter(), last);
+            packets[lane] = whole.iter();
+            lasts[lane] = last;
             common = common.min(whole.len());
         }
+
         for _ in 0..common {
             for (state, packets) in states.iter_mut().zip(&mut packets) {
                 if let Some(packet) = packets.next() {
@@ -299,6 +301,7 @@ mod avx2 {
                 }
             }
         }
+
         for (state, (packets, last)) in states.iter_mut().zip(packets.into_iter().zip(lasts)) {
             for packet in packets {
                 update(state, load(packet));
@@ -307,6 +310,7 @@ mod avx2 {
                 update_remainder(state, last);
             }
         }
+
         for _ in 0..4 {
             for state in &mut states {
                 final_round(state);

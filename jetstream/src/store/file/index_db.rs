@@ -77,11 +77,11 @@ pub enum IndexError {
 pub struct IndexedSubject<'a> {
     /// The subject.
     pub subject: &'a [u8],
-    /// Its messages.
+    /// The number of messages on the subject.
     pub total: u64,
-    /// No lower block holds it.
+    /// No block with a lower number holds the subject.
     pub first_block: u32,
-    /// The block of its last message.
+    /// The block of the subject's last message.
     pub last_block: u32,
 }
 
@@ -89,18 +89,18 @@ pub struct IndexedSubject<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IndexedSubjects {
     count: u64,
-    /// Σ of their messages.
+    /// The number of messages on all subjects.
     messages: u64,
     encoded: Vec<u8>,
 }
 
 impl IndexedSubjects {
-    /// How many there are.
+    /// The number of subjects.
     pub fn len(&self) -> u64 {
         self.count
     }
 
-    /// Whether there are none.
+    /// Whether there are no subjects.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -134,13 +134,13 @@ pub struct IndexedBlock {
     pub bytes: u64,
     /// First live sequence; one past the last when empty.
     pub first_seq: u64,
-    /// Its time.
+    /// The timestamp of the first sequence.
     pub first_time: i64,
     /// Last sequence.
     pub last_seq: u64,
-    /// Its time.
+    /// The timestamp of the last sequence.
     pub last_time: i64,
-    /// Deletes between them.
+    /// The deleted sequences between the first and the last.
     pub deleted: SequenceSet,
     /// Messages with a time to live.
     pub ttls: u64,
@@ -162,15 +162,15 @@ impl IndexedBlock {
 pub struct IndexFile {
     /// Messages of the stream.
     pub messages: u64,
-    /// Their bytes.
+    /// The bytes of the stream's messages.
     pub bytes: u64,
     /// First sequence.
     pub first_seq: u64,
-    /// Its time, 0 for none.
+    /// The timestamp of the first sequence, 0 for none.
     pub first_time: i64,
     /// Last sequence.
     pub last_seq: u64,
-    /// Its time, 0 for none.
+    /// The timestamp of the last sequence, 0 for none.
     pub last_time: i64,
     /// The subjects.
     pub subjects: IndexedSubjects,
@@ -192,8 +192,10 @@ impl IndexFile {
         put_varint(&mut out, self.first_time);
         put_uvarint(&mut out, self.last_seq);
         put_varint(&mut out, self.last_time);
+
         put_uvarint(&mut out, self.subjects.len());
         out.extend_from_slice(&self.subjects.encoded);
+
         put_uvarint(&mut out, self.blocks.len() as u64);
         for block in &self.blocks {
             put_uvarint(&mut out, u64::from(block.index));
@@ -209,6 +211,7 @@ impl IndexFile {
                 block.deleted.encode_into(&mut out);
             }
         }
+
         put_uvarint(&mut out, u64::from(self.last_block));
         out.extend_from_slice(&self.last_checksum);
         out
@@ -229,6 +232,7 @@ impl IndexFile {
         if magic != MAGIC || !(1..=VERSION).contains(&version) {
             return Err(IndexError::Version);
         }
+
         let input = &mut rest;
         let mut index = IndexFile {
             messages: number(input)?,
@@ -239,10 +243,12 @@ impl IndexFile {
             last_time: signed(input)?,
             ..IndexFile::default()
         };
+
         let subjects = number(input)?;
         for _ in 0..subjects {
             index.subjects.push(take_subject(input, version)?);
         }
+
         let blocks = number(input)?;
         if blocks > max_blocks {
             return Err(IndexError::Inconsistent);
@@ -250,6 +256,7 @@ impl IndexFile {
         for _ in 0..blocks {
             index.blocks.push(take_block(input, version, index.first_time)?);
         }
+
         index.last_block = block_number(number(input)?)?;
         let checksum = input.first_chunk::<CHECKSUM_LEN>().ok_or(IndexError::NoChecksum)?;
         index.last_checksum = *checksum;
@@ -288,7 +295,8 @@ impl IndexFile {
     /// # Errors
     /// [`IndexError::LastBlock`] and [`IndexError::Inconsistent`].
     pub fn check(&self) -> Result<(), IndexError> {
-        let (mut messages, mut bytes, mut previous) = (0u64, 0u64, None::<&IndexedBlock>);
+        let (mut messages, mut bytes) = (0u64, 0u64);
+        let mut previous: Option<&IndexedBlock> = None;
         for block in &self.blocks {
             if let Some(previous) = previous
                 && (previous.index >= block.index
@@ -296,20 +304,24 @@ impl IndexFile {
             {
                 return Err(IndexError::Inconsistent);
             }
+
             let (low, high, count) = block.deleted.state();
             let outside = count > 0 && (low < block.first_seq || high > block.last_seq);
             let span = block.last_seq.wrapping_add(1).checked_sub(block.first_seq);
             if outside || span.is_none_or(|span| span < count || span > super::block::MAX_SPAN) {
                 return Err(IndexError::Inconsistent);
             }
+
             let most_bytes = if block.messages() == 0 { 0 } else { MAX_LISTED_BYTES };
             if !(block.messages() * EMPTY_RECORD_LEN as u64..=most_bytes).contains(&block.bytes) {
                 return Err(IndexError::Inconsistent);
             }
+
             messages = messages.checked_add(block.messages()).ok_or(IndexError::Inconsistent)?;
             bytes = bytes.checked_add(block.bytes).ok_or(IndexError::Inconsistent)?;
             previous = Some(block);
         }
+
         let last = self.blocks.iter().map(|block| block.last_seq).max().unwrap_or(0);
         let first = self.blocks.iter().find(|block| block.messages() > 0);
         let first_agrees = self.first_seq <= 1
@@ -326,6 +338,7 @@ impl IndexFile {
         {
             return Err(IndexError::Inconsistent);
         }
+
         // Last, because recovery still believes the messages of an index with only this error.
         if self.blocks.last().map_or(0, |block| block.index) != self.last_block {
             return Err(IndexError::LastBlock);
@@ -421,6 +434,7 @@ impl FileStore {
             }
             durability = Durability::Lazy;
         }
+
         if let Some(content) = self.sources_content() {
             let path = self.paths.sources_db();
             self.disk
@@ -454,6 +468,7 @@ impl FileStore {
         self.bury_displaced()?;
         self.sync_now()?;
         self.pin_last_blocks()?;
+
         let index = self.index_content();
         // Even a write that fails may have put the file in place.
         self.index.add_tail(index.last_checksum);
@@ -467,6 +482,7 @@ impl FileStore {
         };
         let sum = self.name_hash.sum(&file);
         file.extend_from_slice(&sum);
+
         let mut files = vec![(self.paths.index_db(), file)];
         let high = self.totals.last.seq + 1;
         if let Some(wheel) = &self.expiry.ttls {
@@ -494,6 +510,7 @@ impl FileStore {
             index.last_block = last.index;
             index.last_checksum = last.last_checksum;
         }
+
         // The last block records the stream's last sequence, whatever its own records say.
         if let Some(last) = index.blocks.last_mut()
             && last.last_seq < totals.last.seq
@@ -502,6 +519,7 @@ impl FileStore {
             last.last_seq = totals.last.seq;
             last.first_seq = totals.last.seq + 1;
         }
+
         self.subjects.iter_ordered(|subject, info| {
             index.subjects.push(IndexedSubject {
                 subject,

@@ -6,7 +6,7 @@
 
 use super::record::Checksum;
 
-/// See the module.
+/// Whether a store's index file exists and is current, and which records index files end with.
 #[derive(Debug, Default)]
 pub(super) struct IndexState {
     is_on_disk: bool,
@@ -44,7 +44,8 @@ impl IndexState {
     }
 
     pub(super) fn written(&mut self) {
-        (self.is_on_disk, self.is_stale) = (true, false);
+        self.is_on_disk = true;
+        self.is_stale = false;
     }
 
     pub(super) fn removed(&mut self) {

@@ -17,7 +17,7 @@ use crate::store::{DiscardNewCheck, NewMessage, StoreEffect};
 
 /// The maximum number of messages that a lowered limit removes one by one; more are removed in one
 /// scan.
-const MAX_BY_ITSELF: u64 = 1_000;
+const MAX_REMOVED_SINGLY: u64 = 1_000;
 
 impl FileStore {
     /// Checks a message against the limits of a stream that discards new messages. Returns true if
@@ -31,6 +31,7 @@ impl FileStore {
         if self.config.discard != DiscardPolicy::New || check == DiscardNewCheck::Skip {
             return Ok(false);
         }
+
         let mut replacing = false;
         if let Some(max) = limit(self.config.max_msgs_per_subject)
             && !message.subject.is_empty()
@@ -45,10 +46,12 @@ impl FileStore {
                 replacing = true;
             }
         }
+
         if limit(self.config.max_msgs).is_some_and(|max| self.totals.messages >= max) && !replacing
         {
             return Err(StoreError::MaxMessages);
         }
+
         if limit(self.config.max_bytes).is_some_and(|max| self.totals.bytes + len > max) {
             if !replacing {
                 return Err(StoreError::MaxBytes);
@@ -82,7 +85,7 @@ impl FileStore {
     /// Writes tombstones for what the last message has displaced, without a sync between the two. A
     /// replica's log has that message. Otherwise a power loss may take it, and must then void them.
     pub(super) fn record_displacements(&mut self) -> StoreResult<()> {
-        if self.lost.come_back {
+        if self.lost.expects_repair {
             return self.append_tombstones_of_displaced(None).map(drop);
         }
         self.syncs.record_displacement(self.totals.last.seq);
@@ -194,7 +197,8 @@ impl FileStore {
             }
             true
         });
-        if excess > MAX_BY_ITSELF {
+
+        if excess > MAX_REMOVED_SINGLY {
             return self.remove_excess(max, excess);
         }
         for subject in over {
@@ -206,7 +210,8 @@ impl FileStore {
     /// Removes the `excess` oldest messages of subjects that have more than `max`. One scan costs
     /// less than a lookup for each.
     fn remove_excess(&mut self, max: u64, excess: u64) -> StoreResult<()> {
-        let (mut messages, mut bytes, mut next) = (0, 0, self.totals.first.seq);
+        let (mut messages, mut bytes) = (0, 0);
+        let mut next = self.totals.first.seq;
         while messages < excess
             && let Some((seq, position)) = self.find_next(&SubjectFilter::All, next)?
         {

@@ -38,7 +38,7 @@ enum Stop {
 impl FileStore {
     /// The message at `seq`; 0 means the first.
     pub(super) fn load_message(&mut self, seq: u64) -> StoreResult<Option<StoredMessage>> {
-        self.open_check()?;
+        self.check_open()?;
         let totals = &self.totals;
         let seq = if seq == 0 { totals.first.seq } else { seq };
         if seq > totals.last.seq {
@@ -102,7 +102,7 @@ impl FileStore {
         start: u64,
         allowance: &mut u64,
     ) -> StoreResult<Search> {
-        self.open_check()?;
+        self.check_open()?;
         let search = self.next_readable(filter, start, allowance)?;
         let reached = match &search {
             Search::Ended(found) => found.sequence(),
@@ -141,7 +141,7 @@ impl FileStore {
         filter: &SubjectFilter,
         start: u64,
     ) -> StoreResult<Lookup> {
-        self.open_check()?;
+        self.check_open()?;
         let mut start = start;
         loop {
             let Some((seq, position)) = self.find_previous(filter, start)? else {
@@ -160,7 +160,7 @@ impl FileStore {
         &mut self,
         filter: &SubjectFilter,
     ) -> StoreResult<Option<StoredMessage>> {
-        self.open_check()?;
+        self.check_open()?;
         let seq = match filter {
             SubjectFilter::All => Some(self.totals.last.seq),
             _ => self.last_matching(filter, u64::MAX)?,
@@ -218,8 +218,10 @@ impl FileStore {
         })
     }
 
-    /// The same, within an allowance of bytes. The subject tree knows only a subject's first and
-    /// last block, so all blocks between them may have to be searched.
+    /// Finds the first live match at or after `start`, within an allowance of bytes.
+    ///
+    /// The subject tree knows only a subject's first and last block, so all blocks between them
+    /// may have to be searched.
     fn find_within(
         &mut self,
         filter: &SubjectFilter,
@@ -230,6 +232,7 @@ impl FileStore {
         if self.totals.messages == 0 || start > self.totals.last.seq {
             return Ok(Stop::End);
         }
+
         let mut position = self.position_at_or_after(start);
         // Subjects that are not indexed need a scan.
         let unindexed = is_unindexed(filter);
@@ -237,6 +240,7 @@ impl FileStore {
             SubjectFilter::Literal(_) if !unindexed => Some(self.candidates(filter)?),
             _ => None,
         };
+
         while position < self.blocks.len() {
             let block = &self.blocks[position];
             if block.is_empty() || block.last.seq < start {
@@ -252,6 +256,8 @@ impl FileStore {
                     }
                 }
             }
+
+            // Skip the blocks that can hold none of the matching subjects.
             if let Some(candidates) = &candidates {
                 let index = block.index;
                 let next = candidates
@@ -268,6 +274,7 @@ impl FileStore {
                     Some(_) => {}
                 }
             }
+
             if *allowance == 0 {
                 return Ok(Stop::Pause(start.max(block.first.seq)));
             }
@@ -275,15 +282,17 @@ impl FileStore {
             if !block.is_loaded() {
                 *allowance = allowance.saturating_sub(len);
             }
+
             self.load_block(position)?;
             let Some(block) = self.blocks.get(position) else { return Ok(Stop::End) };
             let requested =
-                candidates.as_deref().filter(|all| asks_index(block, filter, all.len()));
+                candidates.as_deref().filter(|all| prefers_index(block, filter, all.len()));
             if block.loaded.as_ref().is_some_and(Loaded::deserves_index)
                 || requested.is_some_and(|all| all.len() > 1)
             {
                 self.load_for_index(position)?;
             }
+
             let Some(block) = self.blocks.get_mut(position) else { return Ok(Stop::End) };
             let found = match requested {
                 Some(candidates) => first_of_candidates(block, candidates, start),
@@ -292,6 +301,7 @@ impl FileStore {
             if let Some(seq) = found {
                 return Ok(Stop::Match((seq, position)));
             }
+
             *allowance = allowance.saturating_sub(len / LOADED_DISCOUNT);
             start = start.max(self.blocks[position].last.seq.saturating_add(1));
             position += 1;
@@ -315,11 +325,13 @@ impl FileStore {
         if self.totals.messages == 0 || start < self.totals.first.seq {
             return Ok(None);
         }
+
         let unindexed = is_unindexed(filter);
         let mut candidates: Option<Vec<Candidate>> = match filter {
             SubjectFilter::Literal(_) if !unindexed => Some(self.candidates(filter)?),
             _ => None,
         };
+
         let mut position = self.position_at_or_after(start).min(self.blocks.len() - 1) + 1;
         while position > 0 {
             position -= 1;
@@ -333,10 +345,12 @@ impl FileStore {
                     None => continue,
                 }
             }
+
             let index = block.index;
             if candidates.as_ref().is_some_and(|all| !all.iter().any(|one| one.may_be_in(index))) {
                 continue;
             }
+
             let requested = candidates.as_deref().filter(|all| all.len() <= MAX_REQUESTED);
             self.meter.spend(block.raw_len / LOADED_DISCOUNT)?;
             if requested.is_some() {
@@ -344,6 +358,7 @@ impl FileStore {
             } else {
                 self.load_block(position)?;
             }
+
             let Some(block) = self.blocks.get_mut(position) else { return Ok(None) };
             let found = match requested {
                 Some(candidates) => last_of_candidates(block, candidates, start),
@@ -369,6 +384,7 @@ impl FileStore {
         if info.total == 1 && info.last != 0 && info.last != LAST_BLOCK_IS_BOUND {
             return Ok((info.last >= from).then_some(info.last));
         }
+
         let mut position = self.blocks.partition_point(|block| block.index < info.first_block);
         while let Some(block) = self.blocks.get(position) {
             let index = block.index;
@@ -398,6 +414,7 @@ impl FileStore {
         if info.last != 0 && info.last != LAST_BLOCK_IS_BOUND {
             return Ok(Some(info.last));
         }
+
         // Most often it is in the last block that is known, and that block is indexed.
         let position = self.blocks.binary_search_by_key(&info.last_block, |block| block.index);
         if let Some(block) = position.ok().and_then(|position| self.blocks.get_mut(position))
@@ -408,6 +425,7 @@ impl FileStore {
             info.last = seq;
             return Ok(Some(seq));
         }
+
         let info = *info;
         let mut position = self.blocks.partition_point(|block| block.index <= info.last_block);
         while position > 0 {
@@ -419,11 +437,13 @@ impl FileStore {
             if block.is_empty() {
                 continue;
             }
+
             let was_loaded = block.is_loaded();
             self.load_for_index(position)?;
             if !was_loaded && info.last == 0 && !self.cache.fits(&self.blocks) {
                 self.learn_last(position);
             }
+
             let block = &mut self.blocks[position];
             let index = block.index;
             if let Some(seq) = last_in_block(block, subject, u64::MAX) {
@@ -441,7 +461,8 @@ impl FileStore {
     /// need not be loaded again for each of them.
     fn learn_last(&mut self, position: usize) {
         let block = &mut self.blocks[position];
-        let (index, Some(loaded)) = (block.index, &mut block.loaded) else { return };
+        let index = block.index;
+        let Some(loaded) = &mut block.loaded else { return };
         let subjects = &mut self.subjects;
         loaded.visit_lasts(|subject, last| {
             if let Some(info) = subjects.find_mut(subject)
@@ -465,7 +486,7 @@ impl FileStore {
 
     /// The first sequence stored at or after `time`.
     pub(super) fn first_since(&mut self, time: Timestamp) -> StoreResult<u64> {
-        self.open_check()?;
+        self.check_open()?;
         let nanos = time.nanos();
         let last = self.totals.last.seq;
         let mut position = 0;
@@ -474,6 +495,7 @@ impl FileStore {
                 position += 1;
                 continue;
             }
+
             self.load_block(position)?;
             let block = &self.blocks[position];
             // Times of messages rise with their sequences, apart from steps of the clock.
@@ -521,7 +543,8 @@ pub(super) fn message_of(raw: &RawRecord, buffer: Bytes, seq: u64) -> Option<Sto
         header_len: raw.header.len() as u32,
         payload_start: raw.payload.start as u32,
     };
-    let (sequence, timestamp) = (StreamSequence::new(seq), Timestamp::from_nanos(raw.timestamp));
+    let sequence = StreamSequence::new(seq);
+    let timestamp = Timestamp::from_nanos(raw.timestamp);
     StoredMessage::new(buffer, layout, sequence, timestamp)
 }
 
@@ -555,7 +578,7 @@ pub(super) fn last_in_block(block: &mut Block, subject: &[u8], to: u64) -> Optio
 
 /// Whether to look up the matching subjects one by one in the block's index. Building an index
 /// costs more than many sketch searches, and an existing one pays off only for few subjects.
-fn asks_index(block: &Block, filter: &SubjectFilter, subjects: usize) -> bool {
+fn prefers_index(block: &Block, filter: &SubjectFilter, subjects: usize) -> bool {
     let indexed = block.loaded.as_ref().is_some_and(Loaded::deserves_index);
     match filter {
         SubjectFilter::Literal(_) => true,
@@ -614,13 +637,16 @@ fn next_in_block(block: &mut Block, filter: &SubjectFilter, start: u64) -> Optio
             return names.iter().filter_map(|name| first(name)).min();
         }
     }
+
     let loaded = block.loaded.as_mut()?;
     if loaded.deserves_sketches()
         && let Some(wanted) = Wanted::of(filter)
     {
         return loaded.next_by_sketch(start, &wanted, |subject| filter.matches(subject));
     }
-    let (prefix, mut found) = (filter.literal_prefix(), None);
+
+    let prefix = filter.literal_prefix();
+    let mut found = None;
     loaded.visit_from(start, |seq, subject| {
         if subject.starts_with(prefix) && filter.matches(subject) {
             found = Some(seq);

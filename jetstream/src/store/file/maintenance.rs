@@ -118,18 +118,19 @@ impl FileStore {
     /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones it:
     /// the old files are intact.
     pub(super) fn run_maintenance(&mut self, now: Timestamp) -> StoreResult<()> {
-        match self.look_after_files(now) {
+        match self.maintain_files(now) {
             Err(error) if error.is_passing() && self.failed.is_none() => Ok(()),
             done => done,
         }
     }
 
-    fn look_after_files(&mut self, now: Timestamp) -> StoreResult<()> {
+    fn maintain_files(&mut self, now: Timestamp) -> StoreResult<()> {
         let now = now.nanos();
         self.cache.expire(&mut self.blocks, now);
         if self.failed.is_some() {
             return Ok(());
         }
+
         if let Some(index) = self.wanted_key() {
             self.write_key_ahead(index)?;
         }
@@ -138,6 +139,7 @@ impl FileStore {
             // the disk.
             self.bury_displaced()?;
         }
+
         if self.maintenance.trash {
             self.empty_trash();
         }
@@ -146,11 +148,13 @@ impl FileStore {
             Err(error) if error.is_passing() && self.failed.is_none() => {}
             retired => retired?,
         }
+
         if self.index.is_stale() && self.maintenance.index_deadline.is_some_and(|due| due <= now) {
             // Before the index file is written, because a rewrite removes that.
             self.look_for_garbage();
         }
         self.reclaim(now)?;
+
         if self.maintenance.has_work() {
             // A block's file is replaced only when all that was appended to it is durable.
             self.sync_now()?;
@@ -159,6 +163,7 @@ impl FileStore {
             self.compress_block(index)?;
         }
         self.write_summaries();
+
         if self.index.is_stale() {
             match self.maintenance.index_deadline {
                 None => {
@@ -228,6 +233,7 @@ impl FileStore {
             self.maintenance.trash = false;
             return;
         };
+
         let left = entries.len();
         for entry in entries.into_iter().take(TRASH_BATCH) {
             let path = trash.join(entry.name);
@@ -241,6 +247,7 @@ impl FileStore {
                 return;
             }
         }
+
         if left <= TRASH_BATCH {
             let _ = remove_dir_if_exists(self.disk.as_ref(), &trash);
             self.maintenance.trash = false;
@@ -270,6 +277,7 @@ impl FileStore {
         if position + 1 == self.blocks.len() || self.blocks[position].raw_len < 8 {
             return Ok(());
         }
+
         let was_loaded = self.blocks[position].is_loaded();
         self.load_block(position)?;
         let block = &mut self.blocks[position];
@@ -278,6 +286,7 @@ impl FileStore {
         if packed.len() as u64 >= block.raw_len {
             return Ok(());
         }
+
         self.discard_summaries(&[index])?;
         let path = self.paths.block(index);
         let block = &mut self.blocks[position];
@@ -287,6 +296,7 @@ impl FileStore {
             let error = disk_error("write", &path, &error);
             return Err(if error.is_passing() { error } else { self.fail(error) });
         }
+
         self.syncs.names_changed();
         self.blocks[position].packed = true;
         if !was_loaded {

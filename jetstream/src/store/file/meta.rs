@@ -43,6 +43,7 @@ pub fn block_size_for(config: &StreamConfig, max_payload: u64, encrypted: bool) 
     } else {
         return MEDIUM_BLOCK_SIZE;
     };
+
     match (estimate / 4 + 1).div_ceil(100).saturating_mul(100) {
         size if size <= MIN_BLOCK_SIZE => MIN_BLOCK_SIZE,
         size if size >= MAX_BLOCK_SIZE => MAX_BLOCK_SIZE,
@@ -70,6 +71,7 @@ impl FileStore {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
             Err(error) => return Err(disk_error("read", &path, &error)),
         };
+
         let Some(encryption) = &self.encryption else { return Err(StoreError::NoMainKey) };
         let opened = encryption
             .open_key_file(&self.config.name, &file)
@@ -78,9 +80,11 @@ impl FileStore {
             // Left over from an interrupted creation: `meta.inf` is renamed last.
             return Ok(false);
         }
+
         let (key, convert) = opened?;
         if convert {
-            let (cipher, name) = (encryption.cipher(), &self.config.name);
+            let cipher = encryption.cipher();
+            let name = &self.config.name;
             let text = format!("Converting to {cipher} for stream '{name}'");
             self.warn(text);
         }
@@ -140,6 +144,7 @@ impl FileStore {
             return replace_with_key(self.disk.as_ref(), &self.paths.dir, &path, &file, &files)
                 .map_err(|error| disk_error("write", &path, &error));
         }
+
         let files = self.meta_files()?;
         replace_together(self.disk.as_ref(), &self.paths.dir, &files)
             .map_err(|error| disk_error("write", &self.paths.meta(), &error))

@@ -138,7 +138,7 @@ pub struct FileStoreOptions {
     /// Randomness for keys and nonces.
     pub random: Box<dyn RandomSource + Send>,
     /// The threads that scan the blocks if there is no valid index file.
-    pub spread: ParallelFor,
+    pub parallel_for: ParallelFor,
     /// Closed blocks get summaries, which spare that scan, while the store has this many blocks.
     pub summaries_from: usize,
     /// How many directories above `dir` may exist without being durable. The first sync makes them
@@ -186,7 +186,7 @@ impl FileStoreOptions {
             encryption: None,
             created,
             random,
-            spread: in_turn(),
+            parallel_for: in_turn(),
             summaries_from: DEFAULT_SUMMARIES_FROM,
         }
     }
@@ -218,7 +218,7 @@ struct Lost {
     sequences: BTreeSet<u64>,
     bytes: u64,
     /// The store is a replica, and peers can send these messages again.
-    come_back: bool,
+    expects_repair: bool,
     /// Some were not damaged, but removed by entries that the log has lost.
     may_have_tombstones: bool,
     /// The store was opened with a `lost.db`.
@@ -261,13 +261,13 @@ pub struct FileStore {
     lost: Lost,
     consumers: u64,
     sources: SourcePositions,
-    /// They have changed in a way that no message shows, so the next sync writes them.
+    /// The source positions have changed without a message to show it; the next sync writes them.
     sources_unsaved: bool,
 
     failed: failure::Failure,
     /// Sequences removed since the failure that are not yet erased in place.
     unmarked: BTreeSet<u64>,
-    /// How many of them were left by the last attempt to erase them. The next one waits for another
+    /// How many of `unmarked` the last attempt could not erase. The next one waits for another
     /// removal.
     unmarkable: usize,
     room: full_disk::SpaceReserve,
@@ -298,10 +298,10 @@ impl fmt::Debug for FileStore {
 impl FileStore {
     /// Checks that messages can be removed. That is still possible after a transient write error.
     fn removable(&self) -> StoreResult<()> {
-        if self.failed.can_retry() { self.open_check() } else { self.writable() }
+        if self.failed.can_retry() { self.check_open() } else { self.writable() }
     }
 
-    fn open_check(&self) -> StoreResult<()> {
+    fn check_open(&self) -> StoreResult<()> {
         if self.closed { Err(StoreError::Closed) } else { Ok(()) }
     }
 
@@ -309,7 +309,7 @@ impl FileStore {
         if let Some(error) = self.failed.error() {
             return Err(error.clone());
         }
-        self.open_check()
+        self.check_open()
     }
 
     /// Remembers a failed write: what is on disk is not known any more.
@@ -348,9 +348,10 @@ impl FileStore {
         if is_it(&self.last_position.get()) {
             return self.last_position.get();
         }
+
         // Blocks mostly span similar numbers of sequences, so try the interpolated position before
         // a binary search.
-        let guess = self.even_position(seq);
+        let guess = self.interpolated_position(seq);
         let near = [guess, guess + 1, guess.saturating_sub(1)].into_iter().find(is_it);
         let found =
             near.unwrap_or_else(|| self.blocks.partition_point(|block| block.last.seq < seq));
@@ -359,7 +360,7 @@ impl FileStore {
     }
 
     /// Where a sequence would lie if all blocks spanned as many.
-    fn even_position(&self, seq: u64) -> usize {
+    fn interpolated_position(&self, seq: u64) -> usize {
         let (Some(front), Some(back)) = (self.blocks.front(), self.blocks.back()) else { return 0 };
         let span = back.last.seq.saturating_sub(front.first.seq).saturating_add(1);
         let share = seq.saturating_sub(front.first.seq).checked_mul(self.blocks.len() as u64);
@@ -387,6 +388,7 @@ impl FileStore {
         if block.is_loaded() {
             return Ok(());
         }
+
         self.meter.spend_slowly(block.raw_len)?;
         self.settle_purge()?;
         let block = &mut self.blocks[position];
@@ -401,6 +403,7 @@ impl FileStore {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
                 Err(error) => return Err(self.read_failed(disk_error("read", &path, &error))),
             };
+
         match &mut block.loaded {
             Some(loaded) => {
                 // The newest records are held already; the file gives what is before them.
@@ -409,6 +412,7 @@ impl FileStore {
             }
             None => block.loaded = Some(block::Loaded::whole(content)),
         }
+
         let damage = block.index_and_find_damage();
         let index = block.index;
         self.cache.arm(now);
@@ -443,13 +447,14 @@ impl FileStore {
         let Some(block) = self.blocks.get_mut(position) else { return };
         let count = missing.sequences.len() as u64;
         let bytes = block.bytes.saturating_sub(missing.live_bytes);
+
         for seq in &missing.sequences {
             block.deleted.insert(*seq);
         }
         block.messages = block.messages.saturating_sub(count);
         block.bytes = missing.live_bytes;
         // Its highest record may be one of the damaged ones.
-        block.told = 0;
+        block.highest_seq = 0;
         let index = block.index;
         if block.messages == 0 {
             block.set_empty();
@@ -458,6 +463,7 @@ impl FileStore {
             block.first.timestamp = block.timestamp(first).unwrap_or(block.first.timestamp);
             block.deleted.remove_below(first);
         }
+
         self.totals.messages = self.totals.messages.saturating_sub(count);
         self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
         self.lost.sequences.extend(&missing.sequences);
@@ -465,6 +471,7 @@ impl FileStore {
         self.remember_lost();
         self.select_first();
         self.index.mark_stale();
+
         let (low, high) = (missing.sequences.first(), missing.sequences.last());
         self.warn(format!(
             "Message block {index}.blk is damaged: {count} messages ({bytes} bytes) between \
@@ -474,6 +481,7 @@ impl FileStore {
         ));
         self.report_unreadable();
         self.effects.push_back(StoreEffect::RemovedMany { messages: count, bytes });
+
         if let Err(error) = self.discard_summaries(&[index]) {
             self.warn(format!("The next start may overlook the damage: {error}"));
         }
@@ -613,6 +621,7 @@ impl FileStore {
             );
             last = block.last.seq;
         }
+
         assert_eq!(messages, self.totals.messages);
         assert_eq!(bytes, self.totals.bytes);
         assert!(last <= self.totals.last.seq);
@@ -620,12 +629,14 @@ impl FileStore {
             let first = self.blocks.iter().find(|block| !block.is_empty());
             assert_eq!(first.map(|block| block.first.seq), Some(self.totals.first.seq));
         }
+
         let mut indexed = 0;
         self.subjects.iter_unordered(|_, info| {
             assert!(info.total > 0 && info.first_block <= info.last_block);
             indexed += info.total;
             true
         });
+
         if self.failed.is_none() {
             assert!(indexed <= messages);
             self.reclaimer.check_invariants(|index| self.position_of_block(index).is_some());

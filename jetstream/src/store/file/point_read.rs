@@ -68,7 +68,7 @@ impl Marks {
 /// A verified record that was read without loading its block.
 pub(super) struct ColdRecord {
     pub raw: RawRecord,
-    /// Its bytes up to the end of its payload.
+    /// The record's bytes up to the end of its payload.
     pub bytes: Bytes,
 }
 
@@ -86,16 +86,19 @@ impl FileStore {
         if let Some(record) = self.cache.find(block.index, seq, self.now) {
             return Some(record);
         }
+
         // Blocks that were taken over from an index file have no marks before they are read.
         let begins = block.marks.places.is_empty() && block.next_live(0) == Some(seq);
-        if begins || self.goes_on(block, seq) {
+        if begins || self.is_sequential(block, seq) {
             return self.open_window(position, seq);
         }
+
         let (start, end) = self.span_of(block, seq)?;
         let piece = self.read_piece(block, start, end)?;
         let (raw, at) = find(&piece, block, seq)?;
         let marks = &mut self.blocks.get_mut(position)?.marks;
-        (marks.last_read, marks.reads) = (seq, marks.reads.saturating_add(1));
+        marks.last_read = seq;
+        marks.reads = marks.reads.saturating_add(1);
         let bytes = Bytes::from(piece).slice(at..at + raw.payload.end);
         Some(ColdRecord { raw, bytes })
     }
@@ -106,12 +109,12 @@ impl FileStore {
             return false;
         };
         self.span_of(block, seq).is_some()
-            || self.goes_on(block, seq)
+            || self.is_sequential(block, seq)
             || self.cache.find(block.index, seq, self.now).is_some()
     }
 
     /// Whether reading `seq` continues an earlier read.
-    fn goes_on(&self, block: &Block, seq: u64) -> bool {
+    fn is_sequential(&self, block: &Block, seq: u64) -> bool {
         let last_read = block.marks.last_read;
         self.cache.windows().ends_before(block.index, seq, NEAR)
             || (last_read != 0 && seq.wrapping_sub(last_read) <= NEAR)

@@ -22,6 +22,7 @@ impl FileStore {
                 {
                     self.load_block(position)?;
                 }
+
                 if let Some(index) = self.missing_key()
                     && self.failed.is_none()
                     && !self.last_block_takes(*bytes)
@@ -29,6 +30,7 @@ impl FileStore {
                     self.meter.spend_slowly(0)?;
                     self.write_key_ahead(index)?;
                 }
+
                 if self.finds_room_slowly(*bytes) {
                     self.meter.spend_slowly(0)?;
                     self.sync_now()?;

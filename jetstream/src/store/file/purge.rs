@@ -44,7 +44,7 @@ impl FileStore {
     /// On a full disk, the oldest blocks are removed first to make room, and the purge completes at
     /// once. That also clears the full-disk failure, since the unwritten data is purged.
     pub(super) fn purge_to(&mut self, next: Option<u64>) -> StoreResult<u64> {
-        self.open_check()?;
+        self.check_open()?;
         // A failure shows in `writable` below.
         let _ = self.settle_purge();
         let mut is_full = match self.writable() {
@@ -52,6 +52,7 @@ impl FileStore {
             Err(error) if error.is_passing() => true,
             Err(error) => return Err(error),
         };
+
         let Totals { messages: held, mut last, .. } = self.totals;
         if let Some(next) = next.filter(|next| *next > last.seq + 1) {
             last.seq = next - 1;
@@ -61,11 +62,13 @@ impl FileStore {
             Some(block) => block.index.checked_add(1).ok_or(StoreError::NoMessageBlock)?,
         };
         let before = std::mem::replace(&mut self.totals.last, last);
+
         let mut redo_meta = false;
         if is_full && self.settle_sync().is_err() {
             // Drop the failing sync, which would block the purge.
             redo_meta = self.syncs.give_up();
         }
+
         let mut swapped = self.swap_directory(index, last);
         if swapped.as_ref().is_err_and(StoreError::is_passing) {
             is_full = true;
@@ -83,6 +86,7 @@ impl FileStore {
                 return Err(self.fail(error));
             }
         }
+
         let Totals { messages, bytes, .. } = self.totals;
         self.totals = Totals {
             messages: 0,
@@ -98,6 +102,7 @@ impl FileStore {
         self.index.mark_stale();
         self.clear_failure();
         self.report_many(messages, bytes);
+
         if is_full {
             self.settle_sync()?;
         }
@@ -116,6 +121,7 @@ impl FileStore {
             let path = path.to_path_buf();
             move |error: std::io::Error| disk_error(&action, &path, &error)
         };
+
         remove_dir_if_exists(disk.as_ref(), &staging).map_err(failed("remove", &staging))?;
         disk.create_dir_all(&staging).map_err(failed("create", &staging))?;
         // The block is renamed last, because its final name tells recovery to finish the purge.
@@ -127,6 +133,7 @@ impl FileStore {
         let path = staging.join(format!("{index}.blk.tmp"));
         super::append::write_pending(disk.as_ref(), &path, &mut block)
             .map_err(failed("write", &path))?;
+
         let mut swap = DiskJob::default();
         if let Some(content) = self.sources_content() {
             // The messages that hold the source positions are about to be purged.
@@ -144,6 +151,7 @@ impl FileStore {
         swap.rename(disk.clone(), self.paths.msgs.clone(), old);
         swap.rename(disk.clone(), staging, self.paths.msgs.clone());
         swap.sync_dir(disk, self.paths.dir.clone());
+
         self.syncs.start_purge(swap, last.seq);
         Ok(block)
     }
@@ -172,6 +180,7 @@ impl FileStore {
                 return self.purge_to(None);
             }
         }
+
         let Matches { total, blocks } = self.matches(&request.filter);
         let wanted = match total {
             Some(total) => total.saturating_sub(request.keep),
@@ -187,7 +196,9 @@ impl FileStore {
         {
             return self.compact_to(first_kept);
         }
-        let (mut messages, mut bytes, mut only) = (0u64, 0u64, 0u64);
+
+        let (mut messages, mut bytes) = (0u64, 0u64);
+        let mut last_removed = 0u64;
         let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
         while messages < wanted
             && let Some(block) = self.blocks.get(position).filter(|b| blocks.contains(&b.index))
@@ -197,18 +208,19 @@ impl FileStore {
                 if let Some(removed) = self.take_out(seq, Removal::Request)? {
                     messages += 1;
                     bytes += removed.bytes;
-                    only = seq;
+                    last_removed = seq;
                 }
             }
             // Removals only append blocks, so the position stays valid.
             position += 1;
         }
+
         match messages {
             0 => {}
             1 => {
                 let subject = request.filter.as_subject().unwrap_or_default();
                 self.effects.push_back(StoreEffect::Removed {
-                    sequence: StreamSequence::new(only),
+                    sequence: StreamSequence::new(last_removed),
                     subject: Bytes::copy_from_slice(subject),
                     bytes,
                 });
@@ -241,10 +253,12 @@ impl FileStore {
             // Subjects that are not indexed need a scan.
             return Matches { total: None, blocks: 0..=u32::MAX };
         }
-        let (mut total, mut first, mut last) = (0, u32::MAX, 0);
+        let mut total = 0;
+        let (mut first, mut last) = (u32::MAX, 0);
         filter.visit(&self.subjects, |_, info| {
             total += info.total;
-            (first, last) = (first.min(info.first_block), last.max(info.last_block));
+            first = first.min(info.first_block);
+            last = last.max(info.last_block);
             true
         });
         Matches { total: Some(total), blocks: first..=last }
@@ -263,6 +277,7 @@ impl FileStore {
         if self.blocks[position].is_empty() {
             return Ok(found);
         }
+
         self.load_block(position)?;
         let prefix = filter.literal_prefix();
         let from = self.blocks[position].first.seq;
@@ -297,6 +312,7 @@ impl FileStore {
         if self.totals.messages == 0 || seq <= self.totals.first.seq {
             return Ok(0);
         }
+
         self.bury_displaced()?;
         let (mut messages, mut bytes) = (0, 0);
         let mut position = 0;
@@ -310,6 +326,7 @@ impl FileStore {
             }
             position += 1;
         }
+
         if let Some(block) = self.blocks.get(position)
             && block.first.seq < seq
             && !block.is_empty()
@@ -318,12 +335,14 @@ impl FileStore {
             messages += gone;
             bytes += size;
         }
+
         self.select_first();
         if self.totals.messages > 0 {
             let position = self.position_of(self.totals.first.seq).unwrap_or_default();
             self.refresh_first_time(position)?;
             self.select_first();
         }
+
         self.report_many(messages, bytes);
         self.tidy()?;
         Ok(messages)
@@ -337,6 +356,7 @@ impl FileStore {
         let index = block.index;
         let goes = block.messages - block.live_from(seq);
         let rewrite = block.raw_len > 2 << 20 && goes * 2 > block.messages && self.has_ample_room();
+
         let (mut messages, mut bytes) = (0, 0);
         let mut unburied = Vec::new();
         while let Some(block) = self.blocks.get(position)
@@ -355,6 +375,7 @@ impl FileStore {
                 None => {}
             }
         }
+
         if rewrite {
             // These removals have no tombstones, so the rewrite must be durable before anything
             // relies on it, and the files of dropped blocks must be gone first.
@@ -388,16 +409,19 @@ impl FileStore {
         if seq >= self.totals.last.seq {
             return if seq == self.totals.last.seq { Ok(()) } else { Err(StoreError::Eof) };
         }
+
         self.cache.forget_windows();
         self.bury_displaced()?;
         self.sync_now()?;
         self.drop_index_file()?;
         self.sync_names()?;
+
         let position = self.position_of_cut(seq);
         let changing = Vec::from_iter(self.blocks.range(position..).map(|block| block.index));
         self.discard_summaries(&changing)?;
         let timestamp = self.truncated_time(position, seq)?;
         let absent = self.position_of(seq).is_none();
+
         // The blocks to be removed may hold tombstones, so copy those to new blocks first.
         // Tombstones below the cut are kept; those above it only until their records are gone.
         let (mut kept, above) =
@@ -406,11 +430,13 @@ impl FileStore {
             // No message has the new last sequence, so only this tombstone preserves it.
             kept.push((seq, timestamp));
         }
+
         let end = self.blocks.len();
         self.append_block_of_tombstones(kept)?;
         let kept_end = self.blocks.len();
         self.append_block_of_tombstones(above)?;
         self.sync_now()?;
+
         self.save_sources_for_truncation(seq)?;
         let cut = self.cut_blocks(position, (end, kept_end), Mark { seq, timestamp });
         // Blocks may be gone even if that has failed.
@@ -420,6 +446,7 @@ impl FileStore {
             self.rebuild_subjects();
         }
         synced?;
+
         // Entries of the wheel above `seq` are found stale when they expire.
         self.expiry.forget_proposals();
         self.maintenance.emptied = true;
@@ -453,6 +480,7 @@ impl FileStore {
         let above = self.blocks.split_off(kept_end);
         let spared = self.blocks.split_off(end);
         let behind = self.blocks.split_off(self.blocks.len().min(position + 1));
+
         self.unlink_blocks(behind)?;
         if position < self.blocks.len() {
             self.cut_block(position, seq, timestamp)?;
@@ -463,6 +491,7 @@ impl FileStore {
             }
         }
         self.unlink_blocks(above)?;
+
         for mut block in spared {
             block.last = last;
             block.set_empty();
@@ -540,6 +569,7 @@ impl FileStore {
                 // This block is cut, and its own tombstones are looked at then.
                 continue;
             }
+
             let was_loaded = block.is_loaded();
             self.load_block(at)?;
             let block = &mut self.blocks[at];
@@ -568,6 +598,7 @@ impl FileStore {
                 kept.extend_from_slice(bytes);
             }
         });
+
         let path = self.paths.block(block.index);
         let in_place = content.starts_with(&kept) && !block.sealed && is_raw_file(self, position);
         let block = &mut self.blocks[position];
@@ -581,6 +612,7 @@ impl FileStore {
         if let Err(error) = result {
             return Err(self.fail(disk_error("truncate", &path, &error)));
         }
+
         let block = &mut self.blocks[position];
         block.counted = None;
         block.sealed = false;
@@ -588,7 +620,8 @@ impl FileStore {
         block.unsynced_from = None;
         block.set_written(&kept);
         let kept = Bytes::from(kept);
-        block.told = highest(&kept, &block.hash);
+        block.highest_seq = highest(&kept, &block.hash);
+
         let gone = block.live_from(seq + 1);
         block.messages = block.messages.saturating_sub(gone);
         block.deleted.remove_above(seq);
@@ -599,6 +632,7 @@ impl FileStore {
         if block.messages == 0 {
             block.set_empty();
         }
+
         block.loaded = Some(Loaded::whole(kept));
         block.bytes = block.live_bytes_loaded();
         self.reclaimer.mark_unread(block);
@@ -624,6 +658,7 @@ impl FileStore {
         self.recount_after_truncation();
         self.subjects.clear();
         self.expiry.clear();
+
         // Blocks that were dropped before must not come back either.
         let entries = self.list_files(&self.paths.msgs).map_err(|error| self.fail(error))?;
         for entry in entries.into_iter().rev() {
@@ -633,11 +668,13 @@ impl FileStore {
                 files.push(self.paths.msgs.join(entry.name));
             }
         }
+
         for path in files {
             self.remove_file(&path)?;
         }
         self.syncs.names_changed();
         self.sync_names()?;
+
         self.maintenance.forget_all_blocks(0);
         self.reclaimer = Reclaimer::default();
         self.totals = Totals::default();
@@ -648,6 +685,7 @@ impl FileStore {
         if let Some(block) = self.blocks.back_mut() {
             block.last.timestamp = now.nanos();
         }
+
         self.sync_now()?;
         self.index.mark_stale();
         Ok(())
@@ -664,6 +702,7 @@ impl FileStore {
             if matches!(block, DeleteBlock::Range { .. }) {
                 self.empty_blocks_within(first, last)?;
             }
+
             let mut seq = first.max(self.totals.first.seq);
             while seq <= last
                 && let Some((live, _)) = self.find_next(&SubjectFilter::All, seq)?
@@ -690,7 +729,8 @@ impl FileStore {
     fn empty_blocks_within(&mut self, first: u64, last: u64) -> StoreResult<()> {
         let inside =
             |block: &Block| !block.is_empty() && block.first.seq >= first && block.last.seq <= last;
-        let (mut messages, mut bytes, mut position) = (0, 0, 0);
+        let (mut messages, mut bytes) = (0, 0);
+        let mut position = 0;
         while position + 1 < self.blocks.len() {
             let goes = inside(&self.blocks[position]) && !self.has_needed_tombstones(position);
             if goes {

@@ -23,7 +23,7 @@ impl FileStore {
     /// # Errors
     /// A file cannot be removed.
     pub fn unlink_compacted(&mut self) -> StoreResult<()> {
-        if self.syncs.job().is_some() || !self.last_is_reported() {
+        if self.syncs.job().is_some() || !self.last_is_recorded() {
             return Ok(());
         }
         let dropped = self.syncs.take_compacted();

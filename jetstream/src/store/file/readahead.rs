@@ -28,8 +28,10 @@ impl Window {
     /// Verifies the records in `bytes`, up to the first invalid one. `bytes` must start at a
     /// record.
     pub(super) fn new(block: u32, bytes: Vec<u8>, hash: &NamedHash, now: i64) -> Window {
-        let (mut records, mut run) = (Vec::new(), RecordRun::default());
-        let (mut at, mut previous) = (0, 0);
+        let mut records = Vec::new();
+        let mut run = RecordRun::default();
+        let mut at = 0;
+        let mut previous = 0;
         loop {
             let run_start = at;
             for (offset, record) in run.read(&bytes, at, hash) {

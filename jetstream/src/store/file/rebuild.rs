@@ -109,6 +109,7 @@ impl Source<'_> {
         if !scan.is_ordinary() || content.damage.is_some() {
             return None;
         }
+
         totals.add(&scan.subjects, number);
         let mut block = scan.block;
         describe(&mut block, &content, key);
@@ -134,19 +135,20 @@ impl FileStore {
         }
     }
 
-    /// Reads every block or its summary, with as many threads as `spread` has. Returns the blocks
+    /// Reads every block or its summary, on the threads of `parallel_for`. Returns the blocks
     /// for [`FileStore::discard_unused_summaries`].
     pub(super) fn recover_from_blocks(
         &mut self,
         prior: Option<&IndexFile>,
-        spread: &ParallelFor,
+        parallel_for: &ParallelFor,
     ) -> StoreResult<Vec<u32>> {
         self.drop_index_file()?;
         let numbers = self.block_numbers()?;
+
         let totals = SubjectTotals::default();
         let source = self.source();
         let places: Vec<usize> = (0..numbers.len()).collect();
-        let ordinary = all_computed(spread, &places, |at| {
+        let ordinary = all_computed(parallel_for, &places, |at| {
             if let Some(later) = numbers.get(at + AHEAD).filter(|it| !source.summaries.has(**it)) {
                 self.disk.read_ahead(&self.paths.block(*later));
             }
@@ -155,7 +157,8 @@ impl FileStore {
         let mut unused = BTreeSet::from_iter(source.summaries.blocks());
 
         let mut findings = Findings::default();
-        let (mut before, mut miscounted) = (Mark::default(), false);
+        let mut before = Mark::default();
+        let mut miscounted = false;
         for (number, ordinary) in numbers.iter().zip(ordinary) {
             let is_last = numbers.last() == Some(number);
             match ordinary {
@@ -186,6 +189,7 @@ impl FileStore {
         let mut last = findings.last;
         self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
         self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
+
         let mut restore_last = false;
         let rolls_back =
             self.config.num_replicas > 1 || self.config.persist_mode == PersistMode::Async;
@@ -218,12 +222,14 @@ impl FileStore {
         if restore_last {
             self.append_tombstone(last.seq, last.timestamp)?;
         }
+
         self.record_lost(&findings, prior);
         self.apply_tombstones(&mut findings.tombstones)?;
         self.report_lost(&findings, prior);
         if let Some(last_block) = numbers.last() {
             self.report_missing_end(*last_block, prior);
         }
+
         for repeated in &findings.repeated {
             let block = self.position_of(repeated.seq).and_then(|at| self.blocks.get(at));
             if !block.is_some_and(|block| block.is_live(repeated.seq)) {
@@ -232,6 +238,7 @@ impl FileStore {
                 self.append_tombstone(repeated.seq, repeated.timestamp)?;
             }
         }
+
         self.index.mark_stale();
         Ok(unused)
     }
@@ -349,6 +356,7 @@ impl FileStore {
             }
             previous = block.last;
         }
+
         let Some(block) = self.blocks.back_mut() else { return Ok(()) };
         if block.last.seq >= last.seq {
             return Ok(());
@@ -378,6 +386,7 @@ impl FileStore {
             findings.lost_bytes += self.file_len(&path)?;
             return self.set_aside(number, "its key file cannot be opened");
         };
+
         let hash = self.hash_for_block(number);
         let mut content = read_block(self.disk.as_ref(), &path, key.as_ref(), &hash)
             .map_err(|error| disk_error("read", &path, &error))?;
@@ -388,26 +397,30 @@ impl FileStore {
             content = staged;
             key = staged_key;
         }
+
         // A block whose key file is missing only looks damaged.
         let is_readable = !convert || key.is_some() || has_record(&content.data, &hash);
         if self.keeps_damage_as_gap && is_readable && !content.compressed {
             self.skip_damaged_end(number, key.as_ref(), findings.last.seq, &mut content.data)
                 .map_err(|error| disk_error("write", &path, &error))?;
         }
+
         let mut scan = BlockScan::new(&content.data, number, hash.clone(), before);
         scan_verified(&content.data, &hash, &mut |item| scan.take(item, findings));
         let is_plain = !content.compressed && content.damage.is_none();
         let only_end = is_plain && scan.damaged_bytes > 0 && scan.is_sound_to_its_end();
-        let ends_in_a_part = only_end && is_last && scan.ends_in_a_part();
-        if ends_in_a_part {
+        let ends_in_torn_record = only_end && is_last && scan.ends_in_torn_record();
+        if ends_in_torn_record {
             scan.pass_over_end();
         }
         scan.cut_off(content.missing);
         scan.finish(findings);
+
         let is_unreadable = !content.data.is_empty() || content.missing > 0;
-        if scan.records == 0 && is_unreadable && !ends_in_a_part {
+        if scan.records == 0 && is_unreadable && !ends_in_torn_record {
             return self.set_aside(number, "no record of it can be proved");
         }
+
         totals.add(&scan.subjects, number);
         let BlockScan { mut block, damaged_bytes, end, .. } = scan;
         describe(&mut block, &content, key);
@@ -419,12 +432,14 @@ impl FileStore {
                  record"
             ));
         }
+
         if only_end && !converts {
             self.cut_end(&mut block, &content.data, end);
         } else if damaged || converts {
             let sound = sound_records(&content.data, &block.hash);
             self.replace_recovered(&mut block, sound, converts)?;
         }
+
         if self.has_file(&staging_path(&path))? {
             let _ = remove_file_if_exists(self.disk.as_ref(), &staging_path(&path));
         }
@@ -441,16 +456,20 @@ impl FileStore {
         before: u64,
         data: &mut Bytes,
     ) -> io::Result<()> {
-        let (path, hash) = (self.paths.block(number), self.hash_for_block(number));
+        let path = self.paths.block(number);
+        let hash = self.hash_for_block(number);
         let written = written_len(&self.disk.read(&path)?);
         let Some(last) = last_before_damage(data, written, &hash) else { return Ok(()) };
-        let (mut skip, offset) = (Vec::new(), data.len() as u64);
+
+        let mut skip = Vec::new();
+        let offset = data.len() as u64;
         let seq = last.max(before).saturating_add(1).min(MAX_SEQUENCE);
         NewRecord::skip(seq, self.now).encode(&mut skip, &hash);
         *data = [&data[..], &skip[..]].concat().into();
         if let Some(key) = key {
             key.apply_keystream(&mut skip, offset);
         }
+
         let file = self.disk.open(&path, OpenMode::ReadWrite)?;
         file.write_at(&skip, offset)?;
         file.sync_data()
@@ -515,11 +534,13 @@ impl FileStore {
                 None => encryption.generate(&context, fill),
             });
         }
+
         let result = match &staged_key {
             None => replace_block(self.disk.as_ref(), &path, block.key.as_ref(), content.clone()),
             Some((key, file)) => self.convert_files(block.index, key, file, content.clone()),
         };
         self.syncs.names_changed();
+
         match result {
             Ok(()) => {
                 if let Some((key, _)) = staged_key {

@@ -153,6 +153,7 @@ impl RawRecord {
         let raw_seq = u64::from_le_bytes([*s0, *s1, *s2, *s3, *s4, *s5, *s6, *s7]);
         let timestamp = i64::from_le_bytes([*t0, *t1, *t2, *t3, *t4, *t5, *t6, *t7]);
         let subject_len = usize::from(u16::from_le_bytes([*n0, *n1]));
+
         let has_header = raw_len & HEADER_BIT != 0;
         let len = (raw_len & !HEADER_BIT) as usize;
         if !(EMPTY_RECORD_LEN..=MAX_RECORD_LEN).contains(&len) {
@@ -167,6 +168,7 @@ impl RawRecord {
         if len > data.len() {
             return Err(RecordError::Overrun);
         }
+
         let header_len = if has_header {
             u32_at(data, subject_end).ok_or(RecordError::Sanity)? as usize
         } else {
@@ -176,6 +178,7 @@ impl RawRecord {
             return Err(RecordError::Sanity);
         }
         let header_end = header_start + header_len;
+
         let kind = if raw_seq & TOMBSTONE_BIT != 0 {
             RecordKind::Tombstone
         } else if raw_seq & ERASED_BIT != 0 || raw_seq == 0 {
@@ -183,6 +186,7 @@ impl RawRecord {
         } else {
             RecordKind::Message
         };
+
         Ok(RawRecord {
             seq: raw_seq & !(ERASED_BIT | TOMBSTONE_BIT),
             kind,
@@ -279,6 +283,7 @@ impl RecordRun {
             self.found.push((next, Record { raw, checksum }));
             next += len;
         }
+
         let proved = self.proved(data, hash);
         self.found.truncate(proved);
         self.found.iter()
@@ -304,6 +309,7 @@ impl RecordRun {
                 return group * LANES + right;
             }
         }
+
         let right = last
             .iter()
             .take_while(|found| {
@@ -387,6 +393,7 @@ impl<'a> NewRecord<'a> {
             RecordKind::Erased => ERASED_BIT,
             RecordKind::Tombstone => TOMBSTONE_BIT,
         };
+
         let start = out.len();
         let mut fixed = [0u8; FIXED_LEN];
         fixed[0..4].copy_from_slice(&raw_len.to_le_bytes());
@@ -394,6 +401,7 @@ impl<'a> NewRecord<'a> {
         fixed[12..20].copy_from_slice(&self.timestamp.to_le_bytes());
         fixed[20..22].copy_from_slice(&subject_len.to_le_bytes());
         out.put_slice(&fixed);
+
         out.put_slice(self.subject);
         let subject_end = start + FIXED_LEN + self.subject.len();
         let mut header_start = subject_end;
@@ -403,6 +411,7 @@ impl<'a> NewRecord<'a> {
             header_start += 4;
         }
         out.put_slice(self.payload);
+
         let head = fixed[4..].first_chunk().expect("the checksum covers sixteen bytes of it");
         let written: &[u8] = out;
         // The length of a header is not covered: without one, all is in one piece.
@@ -430,7 +439,7 @@ pub fn erase_in_place(
     overwrite(data, len, seq | ERASED_BIT, 0, hash, filler)
 }
 
-/// The same with a tombstone, which is as long as the record was.
+/// Overwrites `record` with a tombstone of the same length. Returns whether it was long enough.
 pub fn tombstone_in_place(record: &mut [u8], seq: u64, timestamp: i64, hash: &NamedHash) -> bool {
     overwrite(record, record.len(), seq | TOMBSTONE_BIT, timestamp, hash, &mut |_| {})
 }
@@ -444,7 +453,11 @@ fn overwrite(
     filler: &mut dyn FnMut(&mut [u8]),
 ) -> bool {
     let Some(record) = data.get_mut(..len) else { return false };
-    let (Ok(raw_len), true) = (u32::try_from(len), len >= EMPTY_RECORD_LEN) else { return false };
+    let Ok(raw_len) = u32::try_from(len) else { return false };
+    if len < EMPTY_RECORD_LEN {
+        return false;
+    }
+
     record[0..4].copy_from_slice(&raw_len.to_le_bytes());
     record[4..12].copy_from_slice(&marked_seq.to_le_bytes());
     record[12..20].copy_from_slice(&timestamp.to_le_bytes());

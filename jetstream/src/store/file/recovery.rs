@@ -2,7 +2,7 @@
 //!
 //! Whatever mix of stale, truncated, damaged and missing files recovery finds, it keeps every
 //! record with a valid checksum and serves no other. It rewrites damaged blocks without the damage,
-//! so that the reference, which truncates a block at its first bad record, keeps the rest too.
+//! so that the Go server, which truncates a block at its first bad record, keeps the rest too.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -72,6 +72,7 @@ impl FileStore {
             let text = "filestore max block size is 8.00 MB".to_owned();
             return Err(StoreError::Other(text));
         }
+
         let block_size = match options.block_size {
             0 => meta::block_size_for(&config, 0, options.encryption.is_some()),
             size => size,
@@ -114,6 +115,7 @@ impl FileStore {
             expiry: super::expiry::Expiry::new(options.age_rule),
             snapshots: Default::default(),
         };
+
         let is_new = !store.has_file(&store.paths.dir)?;
         let changed = store.prepare_directories(options.unsynced_parents)?;
         if is_new {
@@ -131,6 +133,7 @@ impl FileStore {
                 store.syncs.first_steps().sync_dir(store.disk.clone(), dir);
             }
         }
+
         let key_is_current = store.open_key()?;
         store.finish_purge()?;
         let convert_key = !key_is_current && store.encryption.is_some();
@@ -139,10 +142,12 @@ impl FileStore {
             if !is_new {
                 store.sync_found()?;
             }
-            unused_summaries = store.recover_from_blocks(prior.as_deref(), &options.spread)?;
+            unused_summaries =
+                store.recover_from_blocks(prior.as_deref(), &options.parallel_for)?;
         } else {
             store.set_aside_unlisted()?;
         }
+
         let has_new_losses = !store.lost.sequences.is_empty();
         if !is_new {
             store.recall_lost()?;
@@ -151,8 +156,9 @@ impl FileStore {
             // Recovery has removed the damage, so the lost sequences must be persisted now: the
             // next open could not detect them.
             store.expect_repairs(true);
-            store.lost.come_back = false;
+            store.lost.expects_repair = false;
         }
+
         store.discard_unused_summaries(&unused_summaries)?;
         store.plan_summaries();
         store.after_recovery(now, convert_key)?;
@@ -204,6 +210,7 @@ impl FileStore {
             .filter(|above| above.parent().is_some())
             .map(Path::to_path_buf)
             .collect();
+
         match self.disk.metadata(&dir) {
             Ok(found) if !found.is_dir => {
                 return Err(StoreError::Other("storage directory is not a directory".into()));
@@ -214,6 +221,7 @@ impl FileStore {
                 .create_dir_all(&dir)
                 .map_err(|error| disk_error("create", &dir, &error))?,
         }
+
         let probe = dir.join("_test_");
         let probed =
             self.disk.open(&probe, OpenMode::Create).and_then(|_| self.disk.remove_file(&probe));
@@ -222,6 +230,7 @@ impl FileStore {
             Err(error) if is_full(&error) || is_exhausted(&error) => {}
             Err(error) => return Err(disk_error("write to", &dir, &error)),
         }
+
         let staging = self.paths.new_msgs();
         if !self.has_file(&self.paths.msgs)? && !self.has_file(&staging)? {
             self.disk
@@ -236,6 +245,7 @@ impl FileStore {
                 .create_dir_all(&consumers)
                 .map_err(|error| disk_error("create", &consumers, &error))?;
         }
+
         // Outermost first: a durable entry is still lost if its directory is not durable.
         let parents = missing.iter().rev().filter_map(|made| made.parent());
         let own = (!has_consumers || self.syncs.has_unsynced_names()).then_some(dir.as_path());
@@ -255,6 +265,7 @@ impl FileStore {
             for entry in entries.iter().filter(|entry| numbered(&entry.name, ".blk").is_some()) {
                 complete |= old_moved || self.file_len(&staging.join(&entry.name))? > 0;
             }
+
             if complete {
                 let msgs = self.paths.msgs.clone();
                 remove_dir_if_exists(self.disk.as_ref(), &msgs)
@@ -273,6 +284,7 @@ impl FileStore {
             }
             self.disk.sync_dir(&self.paths.dir).map_err(|error| failed(&self.paths.dir, error))?;
         }
+
         let old = self.paths.purged();
         if !self.has_file(&self.paths.msgs)? {
             if self.has_file(&old)? {
@@ -286,6 +298,7 @@ impl FileStore {
             }
             self.disk.sync_dir(&self.paths.dir).map_err(|error| failed(&self.paths.dir, error))?;
         }
+
         if self.has_file(&old)? {
             self.maintenance.trash = true;
         }
@@ -310,6 +323,7 @@ impl FileStore {
                 return Err(None);
             }
         };
+
         self.index.found();
         let index = match IndexFile::open(&file, &self.name_hash, self.key.as_ref()) {
             Ok(index) => Box::new(index),
@@ -318,6 +332,7 @@ impl FileStore {
                 return Err(None);
             }
         };
+
         self.index.add_tail(index.last_checksum);
         if let Err(error) = index.check() {
             self.warn(error.to_string());
@@ -327,6 +342,7 @@ impl FileStore {
         if index.blocks.is_empty() {
             return Err(Some(index));
         }
+
         match self.adopt_index(&index) {
             Ok(()) => Ok(()),
             Err(reason) => {
@@ -351,6 +367,7 @@ impl FileStore {
                 ));
             }
         }
+
         for listed in &index.blocks {
             let key = self.source().block_key(listed.index).map_err(|error| error.to_string())?;
             let Some(BlockKey { key, convert: false }) = key else {
@@ -375,6 +392,7 @@ impl FileStore {
             block.written = len;
             self.blocks.push_back(block);
         }
+
         let mut previous = 0;
         for block in &mut self.blocks {
             // A block's file holds no message below the end of the previous block.
@@ -385,6 +403,7 @@ impl FileStore {
             }
             previous = block.last.seq;
         }
+
         self.check_last_block(index)?;
         if let Some(short) = self.blocks.iter().find(|block| block.raw_len < block.bytes) {
             let index = short.index;
@@ -393,6 +412,7 @@ impl FileStore {
         for block in &self.blocks {
             self.reclaimer.mark_unread(block);
         }
+
         self.totals = Totals {
             messages: index.messages,
             bytes: index.bytes,
@@ -402,6 +422,7 @@ impl FileStore {
         if self.totals.messages == 0 && self.totals.first.timestamp == 0 {
             self.totals.first.timestamp = Timestamp::ZERO.nanos();
         }
+
         for subject in index.subjects.iter() {
             let info = SubjectInfo {
                 total: subject.total,
@@ -424,6 +445,7 @@ impl FileStore {
         let Some(block) = self.blocks.back_mut() else { return Err(outdated()) };
         let path = self.paths.block(block.index);
         let file = self.disk.open(&path, OpenMode::Read).map_err(|error| error.to_string())?;
+
         let mut checksum = [0u8; 8];
         if block.raw_len > 0 && block.raw_len < checksum.len() as u64 {
             // A previously empty block holds the start of a torn record.
@@ -442,6 +464,7 @@ impl FileStore {
             return Err(outdated());
         }
         block.last_checksum = checksum;
+
         let mut start = [0u8; compression::MAX_HEADER_LEN];
         for block in &mut self.blocks {
             if block.raw_len == 0 {
@@ -488,6 +511,7 @@ impl FileStore {
         }
         self.recover_timers(now)?;
         self.recover_sources()?;
+
         let counted: u64 = self.subjects.values().map(|info| info.total).sum();
         if !self.subjects.is_empty() && counted > self.totals.messages {
             self.warn(format!(
@@ -496,6 +520,7 @@ impl FileStore {
             ));
             self.rebuild_subjects();
         }
+
         // Same order as when storing: messages displaced by the per-subject limit must not count
         // against the stream limits, or older messages would be removed in their place.
         self.enforce_per_subject_everywhere()?;
@@ -503,17 +528,20 @@ impl FileStore {
         self.expire_at_open(now)?;
         self.maintenance.emptied = true;
         self.tidy()?;
+
         // If the stream ever had messages, `first_seq` was configured later and must not remove
         // them.
         if self.config.first_seq > 0 && self.totals.last.seq == 0 {
             self.compact_to(self.config.first_seq)?;
         }
+
         if convert_key || (self.meta_is_missing()? && !self.syncs.has_staged_meta()) {
             self.write_meta(convert_key)?;
             if convert_key {
                 self.drop_index_file()?;
             }
         }
+
         self.remove_leftovers();
         self.look_for_garbage();
         Ok(())
@@ -529,8 +557,10 @@ impl FileStore {
             // A server may have more streams than it may have open files.
             block.file = None;
         }
+
         self.expiry.disarm();
         self.arm_after_open(now);
+
         // The caller gets the total usage, not the individual changes made during recovery.
         self.effects.retain(|effect| {
             matches!(effect, StoreEffect::Warn { .. } | StoreEffect::Unreadable { .. })
@@ -551,6 +581,7 @@ impl FileStore {
                 self.rescan_ttls(from)?;
             }
         }
+
         if self.config.allow_msg_schedules {
             let path = self.paths.schedules_db();
             let (schedules, high) =

@@ -94,11 +94,13 @@ impl FileStore {
         if self.failed.is_some() {
             return self.remove_message(seq);
         }
+
         self.settle_sync()?;
         let Some(position) = self.position_of(seq) else { return Ok(false) };
         if self.encryption.is_some() || self.blocks[position].key.is_some() {
             return self.remove_message(seq);
         }
+
         self.load_block(position)?;
         let Some(position) = self.position_of(seq) else { return Ok(false) };
         let block = &mut self.blocks[position];
@@ -107,6 +109,7 @@ impl FileStore {
             .verified(seq)
             .ok()
             .and_then(|raw| Some((block.loaded.as_ref()?.record_offset(seq)?, raw.len)));
+
         if !self.remove_one(seq, Removal::Request)? {
             return Ok(false);
         }
@@ -123,6 +126,7 @@ impl FileStore {
                 overwritten => overwritten?,
             }
         }
+
         self.tidy()?;
         self.sync_now()?;
         // The journal may have the message too.
@@ -164,6 +168,7 @@ impl FileStore {
         self.cache.forget_windows_of(self.blocks[position].index);
         self.settle_sync()?;
         self.discard_summaries(&[self.blocks[position].index])?;
+
         let compress =
             may_compress && self.compression == StoreCompression::S2 && content.len() >= 8;
         let path = self.paths.block(self.blocks[position].index);
@@ -175,6 +180,7 @@ impl FileStore {
         } else {
             content.clone()
         };
+
         let replaced = replace_block(self.disk.as_ref(), &path, block.key.as_ref(), stored);
         if let Err(error) = replaced {
             let error = disk_error("write", &path, &error);
@@ -182,6 +188,7 @@ impl FileStore {
             return Err(if error.is_passing() { error } else { self.fail(error) });
         }
         self.syncs.names_changed();
+
         let block = &mut self.blocks[position];
         // The open handle refers to the replaced file.
         block.file = None;
@@ -189,7 +196,7 @@ impl FileStore {
         block.packed = compress;
         block.set_written(&content);
         let content = Bytes::from(content);
-        block.told = highest(&content, &block.hash);
+        block.highest_seq = highest(&content, &block.hash);
         block.loaded = Some(super::block::Loaded::whole(content));
         let missing = block.index_loaded();
         if let Some(missing) = missing {
@@ -219,9 +226,11 @@ impl FileStore {
         if self.position_of(seq).is_none() {
             return Ok(None);
         }
+
         if why == Removal::Request {
             self.bury_displaced()?;
         }
+
         let Some(position) = self.position_of(seq) else { return Ok(None) };
         // Removing a block's first message needs the next message's timestamp, so the block must be
         // loaded.
@@ -237,6 +246,7 @@ impl FileStore {
                 None => return Ok(None),
             },
         };
+
         let Some(position) = self.position_of(seq) else { return Ok(None) };
         let subject = record.slice(raw.subject.clone());
         let ttl = match record.get(raw.header.clone()) {
@@ -246,6 +256,7 @@ impl FileStore {
             _ => MessageTtl::Unset,
         };
         let len = raw.len as u64;
+
         if why == Removal::Request {
             // If this rolls the block, the new one is appended, so `position` stays valid.
             match self.append_tombstone(seq, raw.timestamp) {
@@ -260,6 +271,7 @@ impl FileStore {
                 self.unmarked.insert(seq);
             }
         }
+
         let is_last = position + 1 == self.blocks.len();
         let block = &mut self.blocks[position];
         block.forget_slot(seq);
@@ -285,6 +297,7 @@ impl FileStore {
         if !is_last && !block.is_empty() {
             self.reclaimer.consider(block);
         }
+
         let index = block.index;
         self.totals.messages -= 1;
         self.totals.bytes = self.totals.bytes.saturating_sub(len);
@@ -294,6 +307,7 @@ impl FileStore {
         if seq == self.totals.first.seq {
             self.select_first();
         }
+
         self.expiry.on_removed(seq, raw.timestamp, ttl);
         self.index.mark_stale();
         Ok(Some(RemovedMessage { subject, bytes: len }))
@@ -350,6 +364,7 @@ impl FileStore {
             self.load_block(position)?;
         }
         self.forget_ttls(position);
+
         let block = &mut self.blocks[position];
         let (messages, bytes) = (block.messages, block.bytes);
         let index = block.index;
@@ -359,6 +374,7 @@ impl FileStore {
             let subjects = &mut self.subjects;
             loaded.visit_subjects(|subject, count| forget_many(subjects, subject, count, index));
         }
+
         let block = &mut self.blocks[position];
         if messages > 0 && block.schedules > 0 {
             let mut seq = block.first.seq;
@@ -375,6 +391,7 @@ impl FileStore {
             }
             self.maintenance.displaced.insert(index);
         }
+
         block.set_empty();
         if block.pending() == 0 {
             block.loaded = None;
@@ -383,6 +400,7 @@ impl FileStore {
             // live.
             block.index_loaded();
         }
+
         self.maintenance.emptied = true;
         self.totals.messages -= messages;
         self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
@@ -487,15 +505,20 @@ impl FileStore {
     }
 
     /// Whether a record in some block has the stream's last sequence.
-    pub(super) fn last_is_reported(&self) -> bool {
+    pub(super) fn last_is_recorded(&self) -> bool {
         let last = self.totals.last.seq;
-        last == 0 || self.blocks.iter().rev().any(|block| block.told >= last || block.is_live(last))
+        last == 0
+            || self
+                .blocks
+                .iter()
+                .rev()
+                .any(|block| block.highest_seq >= last || block.is_live(last))
     }
 
     /// Writes a tombstone for the stream's last sequence unless a remaining block records it.
     /// Otherwise, unlinking the dropped blocks could cause sequences to be reused after a restart.
-    pub(super) fn send_last(&mut self) -> StoreResult<()> {
-        if self.last_is_reported() {
+    pub(super) fn preserve_last_sequence(&mut self) -> StoreResult<()> {
+        if self.last_is_recorded() {
             return Ok(());
         }
         self.append_tombstone(self.totals.last.seq, self.totals.last.timestamp)

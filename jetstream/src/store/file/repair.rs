@@ -24,7 +24,7 @@ use crate::util::time::Timestamp;
 impl FileStore {
     /// Sets whether lost messages are expected to be repaired from a peer.
     pub(super) fn expect_repairs(&mut self, is_replica: bool) {
-        self.lost.come_back = is_replica;
+        self.lost.expects_repair = is_replica;
         if self.lost.was_on_disk || !self.lost.sequences.is_empty() {
             self.remember_lost();
         }
@@ -70,7 +70,7 @@ impl FileStore {
     /// Persists the lost sequences: once the index lists them as absent, nothing else distinguishes
     /// them from deleted ones.
     pub(super) fn remember_lost(&mut self) {
-        if !self.lost.come_back {
+        if !self.lost.expects_repair {
             return;
         }
         let path = self.paths.lost_db();
@@ -88,13 +88,13 @@ impl FileStore {
 
     /// The first and last sequence that await repair.
     pub(super) fn awaited(&self) -> Option<(u64, u64)> {
-        let lost = Some(&self.lost.sequences).filter(|_| self.lost.come_back)?;
+        let lost = Some(&self.lost.sequences).filter(|_| self.lost.expects_repair)?;
         Some((*lost.first()?, *lost.last()?))
     }
 
     /// Fails if a message in `first..=last` awaits repair.
     pub(super) fn check_not_awaited(&self, first: u64, last: u64) -> StoreResult<()> {
-        if !self.lost.come_back || first > last {
+        if !self.lost.expects_repair || first > last {
             return Ok(());
         }
         match self.lost.sequences.range(first..=last).next() {
@@ -119,6 +119,7 @@ impl FileStore {
     /// Returns the number restored.
     pub(super) fn restore_lost(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
         self.writable()?;
+
         let mut by_block: BTreeMap<u32, BTreeMap<u64, &Restored<'_>>> = BTreeMap::new();
         for restored in messages {
             let seq = restored.sequence.get();
@@ -131,12 +132,14 @@ impl FileStore {
         if by_block.is_empty() {
             return Ok(0);
         }
+
         self.sync_now()?;
         self.drop_index_file()?;
         self.sync_names()?;
         if self.lost.may_have_tombstones {
             self.drop_tombstones(&by_block.values().flat_map(BTreeMap::keys).copied().collect())?;
         }
+
         let mut count = 0;
         for (index, restored) in &by_block {
             let position = self.position_of_block(*index).ok_or(StoreError::NoMessageBlock)?;
@@ -146,6 +149,7 @@ impl FileStore {
         }
         self.sync_names()?;
         self.remember_lost();
+
         // Limits may have kept older messages in the place of the lost ones.
         for restored in by_block.values().flat_map(BTreeMap::values) {
             self.enforce_per_subject(restored.message.subject)?;
@@ -189,17 +193,21 @@ impl FileStore {
         if restored.keys().next().is_some_and(|first| block.last.seq - first >= MAX_SPAN) {
             return Err(StoreError::BlockSizeExceeded);
         }
+
         let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
-        let (mut merged, mut fits) = (Vec::with_capacity(content.len()), true);
+        let mut merged = Vec::with_capacity(content.len());
+        let mut fits = true;
         let mut left = restored.iter().peekable();
         let mut add_below = |end: u64, merged: &mut Vec<u8>| {
             while let Some((seq, restored)) = left.next_if(|(seq, _)| **seq < end) {
                 let NewMessage { subject, header, payload, .. } = restored.message;
-                let (timestamp, kind) = (restored.timestamp.nanos(), RecordKind::Message);
+                let timestamp = restored.timestamp.nanos();
+                let kind = RecordKind::Message;
                 let record = NewRecord { seq: *seq, timestamp, kind, subject, header, payload };
                 fits &= record.encode(merged, &block.hash).is_some();
             }
         };
+
         each_record(&content, &block.hash, |raw, bytes| {
             if raw.kind != RecordKind::Tombstone {
                 add_below(raw.seq, &mut merged);
@@ -210,6 +218,7 @@ impl FileStore {
             }
         });
         add_below(u64::MAX, &mut merged);
+
         if !fits {
             return Err(StoreError::MessageTooLarge);
         }
@@ -226,6 +235,7 @@ impl FileStore {
                 }
                 block.first = mark;
             }
+
             let (subject, header) = (message.subject, message.header);
             let bytes =
                 super::record::stored_len(subject.len(), header.len(), message.payload.len());
@@ -236,24 +246,29 @@ impl FileStore {
             block.bytes += bytes;
             block.ttls += u64::from(matches!(message.ttl, MessageTtl::Seconds(_)));
             block.schedules += u64::from(headers::has_value(header, headers::SCHEDULE));
+
             if self.totals.messages == 0 || seq < self.totals.first.seq {
                 self.totals.first = mark;
             }
             self.totals.messages += 1;
             self.totals.bytes += bytes;
+
             let index = block.index;
             let fresh = SubjectInfo { total: 0, first_block: index, last_block: index, last: 0 };
             if let Some((info, _)) = self.subjects.entry_or_insert_with(subject, || fresh) {
                 info.total += 1;
                 info.first_block = info.first_block.min(index);
-                (info.last_block, info.last) = (info.last_block.max(index), LAST_BLOCK_IS_BOUND);
+                info.last_block = info.last_block.max(index);
+                info.last = LAST_BLOCK_IS_BOUND;
             }
+
             let now = Timestamp::from_nanos(self.now);
             self.expiry.on_stored(seq, *timestamp, message, &self.config, now);
             self.lost.sequences.remove(&seq);
             self.effects
                 .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes });
         }
+
         block.counted = None;
         block.is_without_ids = false;
         self.reclaimer.mark_unread(block);
@@ -269,12 +284,14 @@ impl FileStore {
     /// Rereads the first non-empty block at or after `from` from the disk, and verifies every
     /// record.
     pub(super) fn scrub_block(&mut self, from: u64) -> StoreResult<Option<Scrubbed>> {
-        self.open_check()?;
+        self.check_open()?;
         let mut positions = self.position_at_or_after(from)..self.blocks.len();
         let has_messages = |at: &usize| self.blocks.get(*at).is_some_and(|block| !block.is_empty());
         let Some(position) = positions.find(has_messages) else { return Ok(None) };
         let block = &mut self.blocks[position];
-        let (next, bytes) = (StreamSequence::new(block.last.seq).next(), block.raw_len);
+        let next = StreamSequence::new(block.last.seq).next();
+        let bytes = block.raw_len;
+
         // Drop the cached copy: it says nothing about the bytes on disk.
         let was_loaded = block.is_loaded();
         block.unload();

@@ -1,7 +1,7 @@
 //! Scanning the bytes of a block that may be damaged.
 //!
 //! Every record is verified by its checksum. After an invalid record, the scan searches byte by
-//! byte for the next valid one, so that only the damaged records are lost (the reference truncates
+//! byte for the next valid one, so that only the damaged records are lost (the Go server truncates
 //! the block there).
 
 use std::ops::Range;
@@ -37,6 +37,7 @@ pub(super) fn scan_verified(data: &[u8], hash: &NamedHash, visit: &mut dyn FnMut
         if at > start {
             continue;
         }
+
         // Stale records in reused disk space have lower sequences than those before the damage, so
         // accept only records that continue the block. Dependent tombstones go with the damage.
         let found = find_next(data, at + 1, hash, &|raw| match raw.kind {
@@ -52,7 +53,8 @@ pub(super) fn scan_verified(data: &[u8], hash: &NamedHash, visit: &mut dyn FnMut
 /// If damage other than a torn write follows the last message of a block, returns the highest
 /// sequence in the block, or 0 without one. Only the first `written` bytes have reached the disk.
 pub(super) fn last_before_damage(data: &[u8], written: usize, hash: &NamedHash) -> Option<u64> {
-    let (mut last, mut is_damaged) = (0, false);
+    let mut last = 0;
+    let mut is_damaged = false;
     scan_verified(data, hash, &mut |item| match item {
         ScanItem::Record(_, record) => {
             last = last.max(record.seq);

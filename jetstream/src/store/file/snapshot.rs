@@ -170,10 +170,12 @@ impl FileStore {
             return Err(StoreError::SnapshotInProgress);
         }
         let guard = RunningGuard(self.snapshots.clone());
+
         if request.check_messages {
             self.check_all()?;
         }
         self.sync_now()?;
+
         let mut parts = VecDeque::new();
         self.add_meta(&mut parts);
         for (position, block) in self.blocks.iter().enumerate() {
@@ -191,12 +193,14 @@ impl FileStore {
                 removed,
             });
         }
+
         let index = self.index_content();
         parts
             .push_back(Part::Index { content: index.encode(), last_checksum: index.last_checksum });
         for consumer in &request.consumers {
             add_consumer(&mut parts, &self.config.name, consumer);
         }
+
         let archive = Archive {
             disk: self.disk.clone(),
             name_hash: self.name_hash.clone(),

@@ -68,6 +68,7 @@ impl FileStore {
             let _ = remove_file_if_exists(self.disk.as_ref(), &path);
             return Ok(());
         }
+
         let last = self.totals.last.seq;
         if last == 0 {
             // A replica may be killed long before its first sync, which repeats a failed write.
@@ -76,6 +77,7 @@ impl FileStore {
             self.sources_unsaved = true;
             return Ok(());
         }
+
         self.sources.forget(|_| true);
         let Some(file) = self.read_file(&path)? else { return Ok(()) };
         let stamp = match self.sources.decode(&file) {
@@ -94,6 +96,7 @@ impl FileStore {
                 return Ok(());
             }
         };
+
         if stamp <= last {
             self.warn(format!(
                 "Sourcing state is outdated; attempting to recover using linear scan (seq {stamp} to {last})"

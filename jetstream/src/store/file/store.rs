@@ -131,7 +131,7 @@ impl Store for FileStore {
     }
 
     fn prefetch(&mut self, access: &Access<'_>) {
-        let _ = self.open_check().and_then(|()| self.load_for(access));
+        let _ = self.check_open().and_then(|()| self.load_for(access));
     }
 
     fn load(&mut self, sequence: StreamSequence) -> StoreResult<Option<StoredMessage>> {
@@ -181,7 +181,7 @@ impl Store for FileStore {
     }
 
     fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Option<Bytes>> {
-        self.open_check()?;
+        self.check_open()?;
         let seq = sequence.get();
         let Some(position) = self.position_of(seq) else { return Ok(None) };
         Ok(Some(self.read_message(seq, position)?.subject_bytes()))
@@ -312,14 +312,15 @@ impl Store for FileStore {
     }
 
     fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>> {
-        self.open_check()?;
+        self.check_open()?;
         Ok(self.replicated_state(failed))
     }
 
     fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()> {
         self.record_time(now);
-        self.open_check()?;
+        self.check_open()?;
         let config = checked_config(config)?;
+
         let (max, before) = (config.max_msgs_per_subject, self.config.max_msgs_per_subject);
         let lowers_per_subject = max > 0 && (before <= 0 || max < before);
         if lowers_per_subject && self.exceeds(Limits::of(&config)) {
@@ -327,11 +328,13 @@ impl Store for FileStore {
             let first = StreamConfig { max_msgs_per_subject: before, ..config.clone() };
             self.update_config(first, now)?;
         }
+
         let Limits { messages, bytes, .. } = Limits::of(&self.config);
         if raises_any(&self.config, &config) || (lowers_per_subject && messages.max(bytes) > 0) {
             // Recovery could not derive these removals from the new limits: there is room again.
             self.bury_displaced()?;
         }
+
         self.add_sources(&config.sources)?;
         let old = std::mem::replace(&mut self.config, config);
         if let Err(error) = self.change_meta() {
@@ -340,15 +343,17 @@ impl Store for FileStore {
         }
         self.sources.follow(&self.config.sources);
         self.sources_unsaved |= old.sources != self.config.sources;
+
         self.adopt_timers(now)?;
         self.enforce_stream_limits()?;
         if lowers_per_subject {
             self.enforce_per_subject_everywhere()?;
         }
-        if self.records_displacements() && !self.lost.come_back {
+        if self.records_displacements() && !self.lost.expects_repair {
             // The next message would write these tombstones before their cause is durable.
             self.bury_displaced()?;
         }
+
         if old.max_age != self.config.max_age {
             self.expiry.forget_aged();
         }
@@ -401,7 +406,7 @@ impl Store for FileStore {
 
     fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
         self.record_time(now);
-        self.open_check()?;
+        self.check_open()?;
         if self.failed.is_none() {
             self.run_timers(now)?;
         }
@@ -439,7 +444,7 @@ impl Store for FileStore {
 
     fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         self.record_time(now);
-        self.open_check()?;
+        self.check_open()?;
         let is_current =
             self.index.is_on_disk() && !self.index.is_stale() && !FileStore::has_unsynced(self);
         if self.failed.is_some() || is_current {

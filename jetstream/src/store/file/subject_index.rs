@@ -30,7 +30,7 @@ impl SubjectHash {
     }
 
     /// The table takes its position from the low bits and its tag from the high ones.
-    fn spread(self) -> u64 {
+    fn widened(self) -> u64 {
         u64::from(self.0) << 32 | u64::from(self.0)
     }
 }
@@ -75,12 +75,13 @@ impl SubjectIndex {
         if slot == END {
             return;
         }
+
         self.grow(slot as usize + 1);
         let hash = SubjectHash::of(subject);
         let entry = self.table.entry(
-            hash.spread(),
+            hash.widened(),
             |entry| entry.hash == hash && slots.subject(entry.named_at) == Some(subject),
-            |entry| entry.hash.spread(),
+            |entry| entry.hash.widened(),
         );
         match entry {
             hashbrown::hash_table::Entry::Occupied(mut found) => {
@@ -107,7 +108,7 @@ impl SubjectIndex {
     /// Accounts for the removal of one of a subject's messages.
     pub(super) fn remove(&mut self, subject: &[u8], slots: &impl Slots) {
         let hash = SubjectHash::of(subject);
-        let found = self.table.find_entry(hash.spread(), |entry| {
+        let found = self.table.find_entry(hash.widened(), |entry| {
             entry.hash == hash && slots.subject(entry.named_at) == Some(subject)
         });
         if let Ok(mut found) = found {
@@ -125,7 +126,7 @@ impl SubjectIndex {
         hash: SubjectHash,
         slots: &impl Slots,
     ) -> Option<&'a mut Entry> {
-        table.find_mut(hash.spread(), |entry| {
+        table.find_mut(hash.widened(), |entry| {
             entry.hash == hash && slots.subject(entry.named_at) == Some(subject)
         })
     }
@@ -141,6 +142,7 @@ impl SubjectIndex {
         let entry = Self::entry_mut(&mut self.table, subject, hash, slots)?;
         let next = &self.next;
         let live = |slot: u32| slots.offset(slot).is_some();
+
         // Drop dead slots at the front, so that they are skipped only once.
         while !live(entry.first) {
             entry.first = *next.get(entry.first as usize)?;
@@ -148,6 +150,7 @@ impl SubjectIndex {
                 return None;
             }
         }
+
         let mut slot = entry.first;
         if entry.cursor > slot && entry.cursor <= from {
             slot = entry.cursor;
@@ -158,6 +161,7 @@ impl SubjectIndex {
         if slot == END {
             return None;
         }
+
         entry.cursor = slot;
         Some(slot)
     }
@@ -174,6 +178,7 @@ impl SubjectIndex {
         if entry.last <= to && slots.offset(entry.last).is_some() {
             return Some(entry.last);
         }
+
         let end = entry.last.min(to);
         for slot in (entry.first..=end).rev().take(LOOK_BACK) {
             let here = slots.offset(slot).and_then(|offset| slots.subject(offset));
@@ -181,6 +186,7 @@ impl SubjectIndex {
                 return Some(slot);
             }
         }
+
         let mut found = None;
         let mut slot = entry.first;
         while slot != END && slot <= to {
@@ -189,6 +195,7 @@ impl SubjectIndex {
             }
             slot = self.next.get(slot as usize).copied().unwrap_or(END);
         }
+
         if let Some(found) = found
             && to >= entry.last
         {

@@ -65,20 +65,26 @@ impl SubjectTotals {
     pub(super) fn add_counts<'a>(&self, counts: impl Iterator<Item = (&'a [u8], u64)>, block: u32) {
         let hashed =
             Vec::from_iter(counts.map(|(name, count)| (self.hasher.hash_one(name), name, count)));
+
+        // A counting sort by table, so that each table is locked only once.
         let mut ends = [0usize; TABLES];
         for (hash, ..) in &hashed {
             ends[table_of(*hash)] += 1;
         }
         let mut start = 0;
         for end in &mut ends {
-            (*end, start) = (start, start + *end);
+            let count = *end;
+            *end = start;
+            start += count;
         }
+
         let mut sorted: Vec<(u64, &[u8], u64)> = vec![(0, &[], 0); hashed.len()];
         for (hash, subject, count) in hashed {
             let end = &mut ends[table_of(hash)];
             sorted[*end] = (hash, subject, count);
             *end += 1;
         }
+
         let mut start = 0;
         for (table, end) in self.tables.iter().zip(ends) {
             if end > start {
@@ -103,6 +109,7 @@ impl SubjectTotals {
                 .iter()
                 .flat_map(|table| table.entries.iter().map(|entry| (table.name(entry), entry)))
         };
+
         let common = all().map(|(name, _)| name).reduce(common_start).unwrap_or_default().len();
         let mut entries: Vec<(u64, &[u8], &Entry)> =
             all().map(|(name, entry)| (word_at(name, common), name, entry)).collect();
@@ -110,6 +117,7 @@ impl SubjectTotals {
         // subjects differ in the eight bytes after the common prefix, so the sort rarely compares
         // whole subjects.
         entries.sort_unstable_by_key(|(word, name, _)| (*word, *name));
+
         for (_, name, entry) in entries {
             let info = SubjectInfo {
                 total: entry.total,

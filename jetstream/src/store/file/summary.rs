@@ -142,8 +142,8 @@ impl Summary {
         block.raw_len = take_uvarint(input)?;
         block.written = block.raw_len;
         block.file_first = take_uvarint(input)?;
-        block.told = take_uvarint(input)?;
-        let last = Mark { seq: block.told, timestamp: take_varint(input)? };
+        block.highest_seq = take_uvarint(input)?;
+        let last = Mark { seq: block.highest_seq, timestamp: take_varint(input)? };
 
         let mut findings = Findings { last, ..Findings::default() };
         let mut tombstone = Tombstone { seq: 0, timestamp: 0, block: block.index };
@@ -166,10 +166,10 @@ impl Summary {
         block.last_checksum = index.last_checksum;
 
         let is_possible = (1..=block.first.seq).contains(&block.file_first)
-            && (block.last.seq..=MAX_SEQUENCE).contains(&block.told)
+            && (block.last.seq..=MAX_SEQUENCE).contains(&block.highest_seq)
             && (block.bytes..=MAX_BLOCK_CONTENT).contains(&block.raw_len)
             && !block.deleted.contains(block.first.seq)
-            && findings.tombstones.iter().all(|it| it.seq <= block.told)
+            && findings.tombstones.iter().all(|it| it.seq <= block.highest_seq)
             && index.subjects.iter().all(|it| it.total > 0);
         is_possible.then_some(Summary { file_len, block, findings, subjects: index.subjects })
     }

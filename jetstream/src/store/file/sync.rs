@@ -40,7 +40,7 @@ impl FileStore {
         }
 
         if self.syncs.has_dropped() {
-            self.send_last()?;
+            self.preserve_last_sequence()?;
         }
         self.flush_last()?;
 

@@ -581,7 +581,7 @@ fn blocks_read_by_several_threads_make_the_same_store() {
         (copy.config, copy.block_size) = (rig.config.clone(), rig.block_size);
         copy.disk = rig.disk.fork(1);
         let mut options = copy.options();
-        options.spread = Arc::new(move |count, call: &(dyn Fn(usize) + Sync)| {
+        options.parallel_for = Arc::new(move |count, call: &(dyn Fn(usize) + Sync)| {
             std::thread::scope(|scope| {
                 for thread in 0..threads {
                     scope.spawn(move || (thread..count).step_by(threads).for_each(call));

@@ -20,7 +20,14 @@ impl Rig {
             removed.iter().for_each(|path| copy.disk.remove_file(path).unwrap());
             copy.open();
             let blocks = Vec::from_iter(copy.store().blocks.iter().map(|it| {
-                (it.raw_len, it.written, it.file_first, it.told, it.sealed, it.is_without_ids)
+                (
+                    it.raw_len,
+                    it.written,
+                    it.file_first,
+                    it.highest_seq,
+                    it.sealed,
+                    it.is_without_ids,
+                )
             }));
             (blocks, copy.store().index_content(), copy.state(), copy.all(), copy.opened)
         };
