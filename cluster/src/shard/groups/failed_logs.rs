@@ -13,10 +13,10 @@ const REOPEN_AFTER: Time = Time::from_secs(2);
 /// hear from a leader, and to fail again at its entries.
 const RECOVERED_AFTER: Time = Time::from_secs(3);
 
-/// See the module.
+/// The logs of a shard that have failed, and when to open them again.
 #[derive(Default)]
 pub(super) struct FailedLogs {
-    /// Each with the time since which it is open again.
+    /// The failed logs, each with the time since which it is open again.
     failed: BTreeMap<GroupId, Option<Time>>,
     reopen_at: BTreeMap<GroupId, Time>,
     /// The logs that have worked until the disk failed. A restart opens them again.

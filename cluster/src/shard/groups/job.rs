@@ -122,6 +122,7 @@ fn open(options: LogOptions, now: Timestamp) -> StoreResult<Opened> {
     if start == Index(0) {
         return Ok((log, recovered, None));
     }
+
     log.read(LogRead {
         peer: PeerId([0; 8]),
         from: Index(0),
@@ -139,6 +140,7 @@ fn open(options: LogOptions, now: Timestamp) -> StoreResult<Opened> {
         },
         _ => None,
     });
+
     match snapshot {
         Some(snapshot) => Ok((log, recovered, Some(snapshot))),
         // It was intact a moment ago. If it is damaged now, the next attempt finds that.

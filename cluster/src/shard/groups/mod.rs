@@ -57,13 +57,13 @@ const SELF: PeerId = PeerId([0; 8]);
 pub(crate) enum GroupEvent {
     /// The group can be used: its log was opened. With the last snapshot of its state.
     Opened(Option<Arc<Snapshot>>),
-    /// It cannot be used.
+    /// The group cannot be used.
     Failed(String),
     /// A leader's snapshot takes the place of its state.
     Restore(Arc<Snapshot>),
     /// This server leads the group, in that term.
     Leads(Term),
-    /// It does not lead it any more.
+    /// This server does not lead the group any more.
     Follows,
     /// Another leader is known, or none.
     Leader(Option<PeerId>),
@@ -85,9 +85,9 @@ struct Group {
     unwritten_bytes: usize,
     /// What it takes to open the log again.
     origin: Box<(Config, LogOptions)>,
-    /// The log was asked for those that are missing in between.
+    /// The log was asked for committed entries that are no longer in memory.
     reads: bool,
-    /// It is in the list of those whose logs have something to do.
+    /// The group's log is in the [`WorkQueue`].
     has_work: bool,
     /// Another thread has its files.
     is_out: bool,
@@ -126,7 +126,9 @@ impl Group {
         if let Some(before) = std::mem::replace(&mut self.log_deadline, self.log.next_deadline()) {
             due.remove(&(before, id));
         }
-        due.extend(self.log_deadline.map(|at| (at, id)));
+        if let Some(at) = self.log_deadline {
+            due.insert((at, id));
+        }
     }
 }
 
@@ -138,7 +140,7 @@ struct Unopened {
     options: LogOptions,
 }
 
-/// See the module.
+/// The RAFT groups of one shard, with their engines, logs and transports.
 #[derive(Default)]
 pub(crate) struct Groups {
     /// The system account.
@@ -185,13 +187,14 @@ impl Groups {
     /// Has a group opened under an id that nobody else has. [`GroupEvent::Opened`] tells when that
     /// is done.
     pub(crate) fn open(&mut self, id: GroupId, config: Config, opening: Opening) {
-        let (name, options) = (opening.name().to_owned(), opening.options().clone());
+        let name = opening.name().to_owned();
+        let options = opening.options().clone();
         let account = self.account.clone();
         self.opening.insert(id, Unopened { name, account, config, options });
         self.work.push_opening(opening);
     }
 
-    /// A log was opened.
+    /// Starts the group whose log a job has opened, or records the job's failure.
     fn opened(&mut self, opening: Opening, now: Time, out: &mut dyn Host) {
         let (id, result) = opening.finish();
         let Some(unopened) = self.opening.remove(&id) else { return self.work.returned(id) };
@@ -208,6 +211,7 @@ impl Groups {
                 return self.events.push_back((id, GroupEvent::Failed(error.to_string())));
             }
         };
+
         let Unopened { name, account, mut config, options } = unopened;
         config.shard = self.partners.own();
         config.has_extensions = has_extensions(&self.references, &config, &recovered.peers);
@@ -215,6 +219,7 @@ impl Groups {
             out.log(Level::Warn, &warning);
         }
         self.failed.opened(id, now);
+
         let earlier = self.groups.remove(&id);
         if let Some(earlier) = &earlier {
             earlier.raft.record_losses(&mut recovered);
@@ -222,6 +227,7 @@ impl Groups {
         let transport = Transport::new(id, name, account, out);
         let mut effects = Effects::default();
         let mut raft = Raft::new(config.clone(), &recovered, now, &mut effects);
+
         let unapplied = match earlier {
             // The owner keeps its state, and gets the entries behind it.
             Some(earlier) => {
@@ -238,6 +244,7 @@ impl Groups {
                 Unapplied::after(recovered.snapshot.index)
             }
         };
+
         let group = Group {
             transport,
             raft,
@@ -264,12 +271,13 @@ impl Groups {
         let Some(group) = self.groups.get(&id) else { return };
         let (mut config, mut options) = (*group.origin).clone();
         config.seed = config.seed.wrapping_add(1);
-        (config.initializing, options.was_member) = (false, true);
+        config.initializing = false;
+        options.was_member = true;
         if config.managed {
             config.assigned.clone_from(&group.raft.members().peers);
         }
-        let (name, account) =
-            (group.transport.name().to_owned(), group.transport.account().clone());
+        let name = group.transport.name().to_owned();
+        let account = group.transport.account().clone();
         self.opening.insert(id, Unopened { name, account, config, options });
         out.unsubscribe_all(Target::Group(id));
         self.events.push_back((id, GroupEvent::Leader(None)));
@@ -343,7 +351,8 @@ impl Groups {
 
     /// The groups whose leaders were reachable at the last call, and are not now.
     pub(crate) fn find_lost_leaders(&mut self, out: &dyn Host) -> Vec<(GroupId, PeerId)> {
-        let (mut seen, mut lost) = (BTreeMap::new(), BTreeSet::new());
+        let mut seen = BTreeMap::new();
+        let mut lost = BTreeSet::new();
         self.has_new_leader = false;
         let awake = || self.awake().filter_map(|id| self.groups.get_key_value(&id));
         // A leader whose groups are all quiescent stays known: it may be killed right after one has
@@ -363,6 +372,7 @@ impl Groups {
                 lost.insert(leader);
             }
         }
+
         let mut orphaned = Vec::new();
         for (leader, account) in lost.iter().filter(|leader| !seen.contains_key(leader)) {
             let led = awake().filter(|(_, group)| {
@@ -427,8 +437,13 @@ impl Groups {
             }
             wakes || !raft.has_live_leader(now)
         });
-        let group = self.groups.get_mut(&id).filter(|_| elects == Some(true));
-        group.map(|group| group.elects_until = now + MAX_ELECTION).is_some()
+        if elects != Some(true) {
+            return false;
+        }
+
+        let Some(group) = self.groups.get_mut(&id) else { return false };
+        group.elects_until = now + MAX_ELECTION;
+        true
     }
 
     /// See [`GroupLog::set_sync_interval`].
@@ -472,7 +487,8 @@ impl Groups {
     /// replace some.
     pub(crate) fn compactable(&self, id: GroupId) -> Option<(Index, u64)> {
         let group = self.groups.get(&id)?;
-        let (applied, start) = (group.raft.progress().1, group.raft.log_start().index);
+        let applied = group.raft.progress().1;
+        let start = group.raft.log_start().index;
         let is_exact = applied == group.unapplied.handed_over();
         (is_exact && applied > start).then(|| (applied, applied.0 - start.0))
     }
@@ -535,9 +551,12 @@ impl Groups {
         dir: PathBuf,
         out: &mut dyn Host,
     ) {
-        // The last one may hand the leadership over.
+        // The last held message may hand the leadership over.
         self.send_held(id, out);
-        let is_waiting = self.work.cancel_opening(id) | self.failed.forget(id);
+
+        let was_postponed = self.work.cancel_opening(id);
+        let awaited_retry = self.failed.forget(id);
+        let is_waiting = was_postponed || awaited_retry;
         let is_opening = self.opening.remove(&id).is_some() && !is_waiting;
         let group = self.groups.remove(&id);
         let is_out = group.as_ref().is_some_and(|group| group.is_out) || is_opening;
@@ -548,6 +567,7 @@ impl Groups {
         self.ready.remove(&id);
         self.events.retain(|(other, _)| *other != id);
         out.unsubscribe_all(Target::Group(id));
+
         let is_kept = self.kept.take() == Some(id);
         match (is_kept, is_out) {
             (true, true) => self.work.keep_dir_until_returned(id, dir),
@@ -595,7 +615,7 @@ impl Groups {
         record
     }
 
-    /// Everything that was handed up of a group is applied.
+    /// Tells a group that its owner has applied all entries that were handed over.
     pub(crate) fn applied(&mut self, id: GroupId, now: Time, out: &mut dyn Host) {
         if let Some(group) = self.groups.get(&id) {
             let index = group.unapplied.handed_over();
@@ -655,7 +675,7 @@ impl Groups {
         proposed.unwrap_or(Err(RaftError::Closed))
     }
 
-    /// A message for a group.
+    /// Decodes a message for a group, and passes it to the group's engine.
     pub(crate) fn received(
         &mut self,
         id: GroupId,
@@ -675,17 +695,23 @@ impl Groups {
                 return out.log(Level::Warn, &text);
             }
         };
+
         if let Incoming::Extension { message, shard, .. } = &mut message
             && matches!(message.kind, ExtensionKind::Quiesce | ExtensionKind::Quiesced)
         {
             *shard = self.partners.named(message.id, now);
         }
-        let is_entry = matches!(&message, Incoming::AppendEntry { record, .. } if !record.entry.entries.is_empty());
+
+        let is_entry = match &message {
+            Incoming::AppendEntry { record, .. } => !record.entry.entries.is_empty(),
+            _ => false,
+        };
         let is_vote_request = matches!(message, Incoming::VoteRequest { .. });
         // The member fetches what it has dropped when its disk has caught up.
         if !(is_entry && self.is_congested(id)) {
             self.step(id, Input::Message(message), now, out);
         }
+
         // A candidate whose log is worse keeps trying until this member campaigns, so they share
         // its turn.
         let has_refused = |group: &&mut Group| group.raft.hard_state().vote.is_none();
@@ -713,6 +739,7 @@ impl Groups {
         out: &mut dyn Host,
     ) {
         self.partners.tick(&self.account, parameters, now, out);
+
         let mut served = 0;
         while let Some((at, id)) = self.due.first().copied()
             && at <= now
@@ -725,6 +752,7 @@ impl Groups {
                 self.leaderless.push(id);
                 continue;
             }
+
             self.step(id, Input::Time, now, out);
             if self.due.contains(&(at, id)) {
                 // It wants to be called at once again: others come first.
@@ -736,6 +764,7 @@ impl Groups {
                 }
             }
         }
+
         while let Some((at, id)) = self.logs_due.first().copied()
             && at <= wall
         {
@@ -778,7 +807,8 @@ impl Groups {
             group.has_work = false;
             let job = group.log.begin(now);
             if job.is_some() {
-                (group.is_out, group.unwritten_bytes) = (true, 0);
+                group.is_out = true;
+                group.unwritten_bytes = 0;
             } else if !group.is_out {
                 group.record_log_deadline(id, &mut self.logs_due);
             }
@@ -786,7 +816,7 @@ impl Groups {
         })
     }
 
-    /// Work has been done.
+    /// Takes the results of work that another thread has done.
     pub(crate) fn finish(&mut self, work: GroupWork, now: Time, out: &mut dyn Host) {
         let jobs = match work {
             GroupWork::Open(opening) => return self.opened(*opening, now, out),
@@ -798,18 +828,21 @@ impl Groups {
                 return self.work.push_record(id, next);
             }
         };
+
         self.work.end_log_jobs(jobs.len());
         for (id, job) in jobs {
             let Some(group) = self.groups.get_mut(&id) else {
                 self.work.returned(id);
                 continue;
             };
+
             group.is_out = false;
             let events = group.log.finish(job);
             let fails_again = group.log.failure().is_some() && self.failed.contains(id);
             for warning in group.log.take_warnings().into_iter().filter(|_| !fails_again) {
                 out.log(Level::Warn, &warning);
             }
+
             for event in events {
                 match event {
                     LogEvent::Read(outcome) if outcome.read.peer == SELF => {
@@ -818,6 +851,7 @@ impl Groups {
                     event => self.step(id, Input::Log(event), now, out),
                 }
             }
+
             self.record_log_deadline(id);
             if self.groups.get(&id).is_some_and(|group| group.log.has_work()) {
                 self.record_work(id);
@@ -832,7 +866,7 @@ impl Groups {
         self.work.cancel_records(id);
     }
 
-    /// Entries that were not in memory any more.
+    /// Takes the committed entries that were read from the log because they had left memory.
     fn read_again(&mut self, id: GroupId, found: Found) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         group.reads = false;
@@ -854,6 +888,7 @@ impl Groups {
     fn carry_out(&mut self, id: GroupId, effects: Effects, now: Time, out: &mut dyn Host) {
         let Effects { writes, reads, messages, events } = effects;
         let Some(group) = self.groups.get_mut(&id) else { return };
+
         // A request takes its way back through a gateway only if its inbox is subscribed to
         // already.
         for event in &events {
@@ -861,6 +896,7 @@ impl Groups {
                 group.transport.subscribe(inbox, out);
             }
         }
+
         let has_work = !writes.is_empty() || !reads.is_empty();
         if !writes.is_empty() && group.raft.is_catching_up() {
             // The leader's whole log arrives at once, and must not reach the disk in one burst.
@@ -873,6 +909,7 @@ impl Groups {
         for read in reads {
             group.log.read(read);
         }
+
         let deadline = group.raft.deadline();
         if deadline != group.deadline {
             self.due.remove(&(group.deadline, id));
@@ -881,6 +918,7 @@ impl Groups {
                 self.due.insert((deadline, id));
             }
         }
+
         for message in messages {
             self.work.push_record(id, group.transport.send(message, now, out));
         }
@@ -888,6 +926,7 @@ impl Groups {
         if group.transport.holds_too_much(now) {
             self.send_held(id, out);
         }
+
         if has_work {
             self.record_work(id);
         }
@@ -948,15 +987,16 @@ impl Groups {
     }
 
     /// Syncs and settles all logs, for a clean stop. Waits for the disk.
-    pub(crate) fn stop(&mut self, now: Timestamp, spread: &ParallelFor) {
+    pub(crate) fn stop(&mut self, now: Timestamp, parallel_for: &ParallelFor) {
         let begun = self.work.take_lone_jobs();
-        self.run_at_once(begun, spread);
+        self.run_at_once(begun, parallel_for);
+
         let mut closed = 0..MAX_CLOSED_AT_STOP;
         let groups = self.groups.iter_mut();
         let groups = groups.filter(|(_, it)| !it.log.only_closes() || closed.next().is_some());
         let last = groups.filter_map(|(id, group)| Some((*id, group.log.begin_last(now)?)));
         let last: Vec<_> = last.collect();
-        self.run_at_once(last, spread);
+        self.run_at_once(last, parallel_for);
     }
 
     /// Runs jobs on several threads, and gives the logs their files back. Nobody is told of their
@@ -964,10 +1004,12 @@ impl Groups {
     fn run_at_once(
         &mut self,
         jobs: impl IntoIterator<Item = (GroupId, LogJob)>,
-        spread: &ParallelFor,
+        parallel_for: &ParallelFor,
     ) {
         let jobs: Vec<_> = jobs.into_iter().map(|(id, job)| (id, Mutex::new(job))).collect();
-        spread(jobs.len(), &|at| jobs[at].1.lock().unwrap_or_else(PoisonError::into_inner).run());
+        parallel_for(jobs.len(), &|at| {
+            jobs[at].1.lock().unwrap_or_else(PoisonError::into_inner).run()
+        });
         for (id, job) in jobs {
             if let Some(group) = self.groups.get_mut(&id) {
                 group.log.finish(job.into_inner().unwrap_or_else(PoisonError::into_inner));

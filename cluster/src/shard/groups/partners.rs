@@ -38,12 +38,12 @@ pub(crate) enum Suspicion {
 
 struct Partner {
     liveness: Liveness,
-    /// Each with the hash of its name and last entry.
+    /// The groups shared with this partner, each with the hash of its name and last entry.
     groups: BTreeMap<GroupId, u64>,
     digests: [u32; DIGESTS],
     /// The last difference of each digest, and how often it has come again.
     differences: [(u32, u8); DIGESTS],
-    /// Its silence was reported.
+    /// The partner's silence was reported.
     is_lost: bool,
 }
 
@@ -93,8 +93,13 @@ impl Partners {
         let partner = self.partners.entry(id).or_insert_with(|| {
             let liveness = Liveness::new(id);
             liveness.set_last_seen(Some(now));
-            let (digests, differences) = ([0; DIGESTS], [(0, 0); DIGESTS]);
-            Partner { liveness, groups: BTreeMap::new(), digests, differences, is_lost: false }
+            Partner {
+                liveness,
+                groups: BTreeMap::new(),
+                digests: [0; DIGESTS],
+                differences: [(0, 0); DIGESTS],
+                is_lost: false,
+            }
         });
         (!partner.is_lost).then(|| partner.liveness.clone())
     }
@@ -112,23 +117,25 @@ impl Partners {
     /// Takes a heartbeat. One that is malformed, or not from a partner, is ignored.
     pub(super) fn received(&mut self, payload: &[u8], now: Time) {
         let Some((id, digests)) = payload.split_first_chunk() else { return };
-        let (Some(partner), (digests, [])) =
-            (self.partners.get_mut(&u64::from_le_bytes(*id)), digests.as_chunks::<4>())
-        else {
-            return;
-        };
+        let Some(partner) = self.partners.get_mut(&u64::from_le_bytes(*id)) else { return };
+        let (digests, []) = digests.as_chunks::<4>() else { return };
+
         partner.liveness.set_last_seen(Some(now));
         partner.is_lost = false;
+
         let mut differing = 0_u64;
         let own = partner.digests.iter().zip(&mut partner.differences);
         for (at, ((own, (last, repeats)), other)) in own.zip(digests).enumerate() {
             let difference = own ^ u32::from_le_bytes(*other);
             let is_same = difference != 0 && difference == *last;
-            (*last, *repeats) = (difference, if is_same { *repeats + 1 } else { 0 });
+            *last = difference;
+            *repeats = if is_same { *repeats + 1 } else { 0 };
             if *repeats == REPEATS {
-                (differing, *repeats) = (differing | 1 << at, 0);
+                differing |= 1 << at;
+                *repeats = 0;
             }
         }
+
         if differing != 0 {
             let groups = partner.groups.iter();
             let groups = groups.filter(|(_, hash)| differing >> digest_of(**hash) & 1 == 1);
@@ -153,11 +160,13 @@ impl Partners {
         if self.deadline().is_none_or(|due| now < due) {
             return;
         }
+
         self.check_due = now + parameters.heartbeat / CHECKS_PER_HEARTBEAT;
         let beats = self.heartbeat_due <= now;
         if beats {
             self.heartbeat_due = now + parameters.heartbeat;
         }
+
         self.partners.retain(|_, partner| !partner.groups.is_empty());
         for (id, partner) in &mut self.partners {
             let to = subject(*id);
@@ -168,6 +177,7 @@ impl Partners {
                 partner.digests.iter().for_each(|digest| payload.put_u32_le(*digest));
                 out.send(account, ClientId::API, Outgoing::plain(to.as_bytes(), &payload));
             }
+
             let is_lost = !partner.liveness.is_live(parameters.silence(), now);
             if is_lost && !std::mem::replace(&mut partner.is_lost, true) {
                 self.suspects.extend(partner.groups.keys().map(|id| (*id, Suspicion::Orphaned)));

@@ -24,10 +24,10 @@ const LONGEST_HOLD: Time = Time::from_millis(100);
 const MAX_HELD_RECORDS: usize = 2;
 /// The subjects of every member: vote requests and append entries.
 const MEMBER_KINDS: [&str; 2] = ["V", "AE"];
-/// Those of the leader: proposals and removals of peers.
+/// The subjects of the leader: proposals and removals of peers.
 const LEADER_KINDS: [&str; 2] = ["P", "RP"];
 
-/// See the module.
+/// Sends and decodes the NATS messages of one RAFT group.
 pub(super) struct Transport {
     id: GroupId,
     name: String,
@@ -48,7 +48,8 @@ impl Transport {
         account: Arc<str>,
         out: &mut dyn Host,
     ) -> Transport {
-        let (entries_subject, unsent) = (format!("$NRG.AE.{name}"), VecDeque::new());
+        let entries_subject = format!("$NRG.AE.{name}");
+        let unsent = VecDeque::new();
         let held_until = Time::ZERO;
         let new =
             Transport { id, name, account, leads: false, entries_subject, unsent, held_until };
@@ -94,7 +95,9 @@ impl Transport {
         out.unsubscribe_all(Target::Group(self.id));
         self.account = account.into();
         self.subscribe_to(&MEMBER_KINDS, out);
-        self.subscribe_to(if self.leads { &LEADER_KINDS } else { &[] }, out);
+        if self.leads {
+            self.subscribe_to(&LEADER_KINDS, out);
+        }
     }
 
     /// Sends a message, unless it is large or waits behind a large one. Returns a record that a job
@@ -111,7 +114,8 @@ impl Transport {
                 self.send_now(&message, out);
                 return None;
             };
-            (to_encode, self.held_until) = (Some(record.clone()), now + LONGEST_HOLD);
+            to_encode = Some(record.clone());
+            self.held_until = now + LONGEST_HOLD;
         }
         self.unsent.push_back(message);
         to_encode
@@ -133,6 +137,7 @@ impl Transport {
         if !Arc::ptr_eq(first, record) {
             return None;
         }
+
         if let Some(payload_crlf) = payload_crlf {
             let to = to.as_ref().map_or(self.entries_subject.as_bytes(), |to| &to.0);
             out.send_shared(&self.account, self.id.client(), to, &reply.0, &payload_crlf);
@@ -159,6 +164,7 @@ impl Transport {
             let message = Message { reply, ..Message::plain(to, payload) };
             out.send(&self.account, self.id.client(), message);
         };
+
         match message {
             Outgoing::VoteRequest { request, reply } => {
                 deliver(self.subject("V").as_bytes(), &reply.0, &request.encode());
@@ -199,6 +205,7 @@ impl Transport {
             name.and_then(|rest| rest.strip_prefix(b".")) == Some(self.name.as_bytes())
         };
         let is_inbox = || [raft.vote_inbox(), raft.append_inbox()].iter().any(|it| it.0 == to);
+
         Ok(Some(if payload.len() == EXTENSION_LEN && (is_of("V") || is_inbox()) {
             let Some(reply) = reply else { return Ok(None) };
             Incoming::Extension { message: Extension::decode(payload)?, reply, shard: None }
@@ -217,8 +224,8 @@ impl Transport {
         } else if *to == raft.vote_inbox().0 {
             Incoming::VoteResponse(VoteResponse::decode(payload)?)
         } else if to.starts_with(b"$NRG.CR.") {
-            let (record, by) =
-                (Arc::new(Record::decode(payload.clone())?), Some(Inbox(to.clone())));
+            let record = Arc::new(Record::decode(payload.clone())?);
+            let by = Some(Inbox(to.clone()));
             Incoming::AppendEntry { record, reply, by }
         } else if is_of("P") {
             Incoming::Proposal { data: payload.clone(), reply }

@@ -34,8 +34,13 @@ fn size_of(record: &Record) -> usize {
 impl Unapplied {
     /// The owner has everything up to `index`.
     pub(super) fn after(index: Index) -> Unapplied {
-        let (read, newest) = (VecDeque::new(), VecDeque::new());
-        Unapplied { read, newest, newest_bytes: 0, committed: index, handed_over: index }
+        Unapplied {
+            read: VecDeque::new(),
+            newest: VecDeque::new(),
+            newest_bytes: 0,
+            committed: index,
+            handed_over: index,
+        }
     }
 
     /// The last entry handed to the owner.
@@ -62,7 +67,8 @@ impl Unapplied {
             LogWrite::Append(record) => {
                 if self.newest.back().is_some_and(|last| index_of(last).next() != index_of(record))
                 {
-                    (self.newest, self.newest_bytes) = (VecDeque::new(), 0);
+                    self.newest = VecDeque::new();
+                    self.newest_bytes = 0;
                 }
                 let size = size_of(record);
                 while self.newest_bytes > KEPT_BYTES && self.pop_oldest().is_some() {}
@@ -77,7 +83,10 @@ impl Unapplied {
                     self.newest_bytes -= size_of(&record);
                 }
             }
-            LogWrite::Install(_) => (self.newest, self.newest_bytes) = (VecDeque::new(), 0),
+            LogWrite::Install(_) => {
+                self.newest = VecDeque::new();
+                self.newest_bytes = 0;
+            }
             _ => {}
         }
         0
@@ -98,6 +107,7 @@ impl Unapplied {
         if next > self.committed {
             return None;
         }
+
         let record = match self.read.pop_front() {
             Some(record) => record,
             None if index_of(self.newest.front()?) == next => self.pop_oldest()?,

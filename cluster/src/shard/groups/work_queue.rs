@@ -26,7 +26,7 @@ const MAX_BACKLOG: usize = 128;
 /// Begins the next job of a group's log, if it has one.
 type Begin<'a> = dyn FnMut(GroupId) -> Option<LogJob> + 'a;
 
-/// See the module.
+/// The work of a shard's RAFT groups that waits for another thread.
 #[derive(Default)]
 pub(crate) struct WorkQueue {
     /// Groups whose logs have something to write or read.
@@ -95,7 +95,9 @@ impl WorkQueue {
     }
 
     pub(crate) fn push_record(&mut self, id: GroupId, to_encode: Option<Arc<Record>>) {
-        self.large_records.extend(to_encode.map(|record| (id, record)));
+        if let Some(record) = to_encode {
+            self.large_records.push_back((id, record));
+        }
     }
 
     pub(crate) fn cancel_records(&mut self, id: GroupId) {
@@ -120,7 +122,7 @@ impl WorkQueue {
         self.leaving.insert(id, (disk, dir));
     }
 
-    /// What another thread had of a group that was left has come back.
+    /// Records that another thread has returned the log of a group that was left.
     pub(crate) fn returned(&mut self, id: GroupId) {
         self.kept.remove(&id);
         self.removals.extend(self.leaving.remove(&id));

@@ -103,6 +103,7 @@ impl CatchupSenders {
         let is_repair = subject.starts_with(repair::PREFIX);
         let found = streams.iter().find(|(_, replica)| replica.serves(subject, &request.group));
         let Some((&group, replica)) = found else { return };
+
         let stream = cx.engine.stream(replica.stream());
         let stored = stream.map(|stream| stream.position().min(stream.last_sequence()));
         let applied = cx.groups.raft(group).map_or(0, |raft| raft.progress().1.0);
@@ -113,12 +114,14 @@ impl CatchupSenders {
         {
             return;
         }
+
         let is_earlier =
             |served: &CatchupSender| served.group == group && served.peer == request.peer;
         self.stop(is_earlier, cx);
         if self.senders.len() >= MAX_SERVED {
             return;
         }
+
         let mut acks = "$JSC.ACK.".to_owned();
         cx.random.append_name(8, &mut acks);
         let system = &cx.settings.system_account;
@@ -214,8 +217,8 @@ impl CatchupSenders {
         if self.senders.is_empty() {
             return;
         }
-        let (window, system) =
-            (window(cx.settings, cx.shards.shared()), &cx.settings.system_account);
+        let window = window(cx.settings, cx.shards.shared());
+        let system = &cx.settings.system_account;
         let ready = self.senders.values().filter(|it| it.is_ready(window));
         let rates: Vec<Option<usize>> = ready.map(|it| self.rate_of(it, streams, cx)).collect();
 
@@ -227,6 +230,7 @@ impl CatchupSenders {
             else {
                 continue;
             };
+
             let turn =
                 if served.is_urgent { MAX_REPAIR_BYTES_PER_TURN } else { MAX_BYTES_PER_TURN };
             let until = served.in_flight + (turn / rates.len()).min(window / 2);
@@ -243,6 +247,7 @@ impl CatchupSenders {
                 {
                     break;
                 }
+
                 let Some(stream) = cx.engine.replica(replica.stream()) else { break };
                 let (entry, bytes) = match served.next_entry(stream) {
                     Ok(weighed) => weighed,
@@ -254,6 +259,7 @@ impl CatchupSenders {
                         break;
                     }
                 };
+
                 let size = bytes + OVERHEAD;
                 let reply = format!("{acks}.{size}");
                 let mut header = Vec::new();
@@ -269,6 +275,7 @@ impl CatchupSenders {
                     ..Outgoing::plain(&served.inbox, &entry)
                 };
                 cx.out.send(system, ClientId::API, message);
+
                 served.in_flight += size;
                 sent += 1;
                 if let Some(rate) = rate {
@@ -366,6 +373,7 @@ impl CatchupSender {
             }
             found => found?,
         };
+
         let first = self.next.get();
         let (op, count) = match found {
             Lookup::Found(message) if message.sequence() == self.next => {

@@ -39,7 +39,7 @@ pub(super) struct CheckSchedule {
     check_due: Time,
     /// Replicas that were busy or troubled at the last check.
     watched: BTreeSet<GroupId>,
-    /// Those of them that the current check has not reached yet.
+    /// The watched replicas that the current check has not reached yet.
     unchecked: BTreeSet<GroupId>,
     sweep_due: Time,
     /// Replicas that the current sweep has not reached yet.
@@ -76,10 +76,11 @@ impl CheckSchedule {
     /// If a check is due, schedules the next one and returns whether this one is a sweep of all
     /// replicas.
     fn take_due(&mut self, now: Time) -> Option<bool> {
-        (self.check_due <= now).then(|| {
-            self.check_due = now + INTERVAL;
-            self.sweep_due <= now && self.unswept.is_empty()
-        })
+        if now < self.check_due {
+            return None;
+        }
+        self.check_due = now + INTERVAL;
+        Some(self.sweep_due <= now && self.unswept.is_empty())
     }
 
     /// Begins to check the watched replicas and the `active` ones.
@@ -97,7 +98,8 @@ impl CheckSchedule {
     /// Begins to check `all` replicas, the watched ones and the `active` ones.
     fn begin_sweep(&mut self, active: BTreeSet<GroupId>, mut all: BTreeSet<GroupId>, now: Time) {
         all.extend(self.watched.union(&active));
-        (self.watched, self.unswept) = (active, all.into_iter().collect());
+        self.watched = active;
+        self.unswept = all.into_iter().collect();
         self.sweep_due = now + SWEEP_INTERVAL;
         self.sweeps += 1;
     }
@@ -115,11 +117,14 @@ impl Replicas {
             }
             cx.work.pulls.remove(id);
         }
+
         stream_drains::tick(&self.streams, cx);
         self.wake_suspects(cx);
+
         let Some(is_sweep) = cx.work.checks.take_due(cx.time) else {
             return self.check_step(is_settling, cx);
         };
+
         cx.work.reads.forget_starts(cx.time);
         let is_electing =
             |id| cx.groups.raft(id).is_some_and(|raft| !raft.has_live_leader(cx.time));
@@ -132,16 +137,19 @@ impl Replicas {
                 }
             }
         }
+
         cx.groups.reopen_due(cx.time, cx.now, cx.out);
         for id in cx.work.stalled.clone() {
             if let Some(replica) = self.streams.get_mut(&id) {
                 replica.check_catch_up(cx);
             }
         }
+
         self.senders.stop_finished(&self.streams, cx);
         self.scrub.end(&self.streams, cx);
         self.scrub.start(&self.streams, cx);
         self.digests.step(&self.streams, cx);
+
         let active = cx.groups.take_active();
         if is_sweep {
             let mut all: BTreeSet<_> =
@@ -187,6 +195,7 @@ impl Replicas {
             let Some(id) = cx.work.checks.unswept.pop_front() else { return };
             self.choose_traffic_account(id, cx);
             self.check_one(id, is_settling, cx);
+
             let turn = cx.work.checks.sweeps.wrapping_add(id.get());
             if turn.is_multiple_of(period.max(1)) {
                 self.compact_if_worthwhile(id, cx);

@@ -42,8 +42,8 @@ impl Compaction {
         bytes: usize,
         in_memory: bool,
     ) -> bool {
-        bytes >= self.stream_bytes / if in_memory { 4 } else { 1 }
-            || entries.is_some_and(|entries| entries >= self.stream_entries)
+        let max_bytes = if in_memory { self.stream_bytes / 4 } else { self.stream_bytes };
+        bytes >= max_bytes || entries.is_some_and(|entries| entries >= self.stream_entries)
     }
 }
 

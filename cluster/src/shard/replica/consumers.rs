@@ -59,7 +59,7 @@ pub(crate) struct ConsumerReplica {
     consumer: ConsumerId,
     account: String,
     label: String,
-    /// The name of its group.
+    /// The name of the replica's RAFT group.
     group: String,
     leads: Option<Term>,
 
@@ -118,7 +118,7 @@ impl ConsumerReplica {
         &self.account
     }
 
-    /// The name of its group.
+    /// The name of the replica's RAFT group.
     pub(crate) fn group(&self) -> &str {
         &self.group
     }
@@ -128,12 +128,12 @@ impl ConsumerReplica {
         self.leads.is_some()
     }
 
-    /// Whether it leads, and has started delivering.
+    /// Whether this replica leads, and has started delivering.
     pub(crate) fn delivers(&self) -> bool {
         self.delivers
     }
 
-    /// The error that stopped it from applying entries.
+    /// The error that stopped this replica from applying entries.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
@@ -150,14 +150,15 @@ impl ConsumerReplica {
         self.decoding.is_none()
     }
 
-    /// `stream` is the group of its stream.
+    /// Handles an event of the consumer's group. `stream` is the group of its stream.
     pub(super) fn on_event(
         &mut self,
         event: GroupEvent,
         stream: Option<GroupId>,
         cx: &mut ClusterContext<'_>,
     ) {
-        let (id, time) = (self.consumer, cx.time);
+        let id = self.consumer;
+        let time = cx.time;
         match event {
             GroupEvent::Opened(snapshot) => {
                 self.replays_until = cx.groups.raft(self.id).map_or(Index(0), |it| it.last().index);
@@ -178,7 +179,8 @@ impl ConsumerReplica {
                 self.start_delivering(stream, cx);
             }
             GroupEvent::Follows => {
-                (self.leads, self.delivers) = (None, false);
+                self.leads = None;
+                self.delivers = false;
                 self.draining = None;
                 cx.work.draining.remove(&self.id);
                 if let Err(error) =
@@ -222,6 +224,7 @@ impl ConsumerReplica {
         if self.leads.is_none() || self.delivers || self.failure.is_some() || !is_ready {
             return;
         }
+
         let new = cx.engine.consumer(id).filter(|entry| !entry.has_start());
         if let Some((group, (name, created))) =
             group.zip(new.map(|it| (it.name().to_owned(), it.created())))
@@ -229,6 +232,7 @@ impl ConsumerReplica {
         {
             return;
         }
+
         self.delivers = true;
         let requests = std::mem::take(&mut self.requests);
         if let Err(error) =
@@ -290,6 +294,7 @@ impl ConsumerReplica {
             self.operations += 1;
             return self.restore(data, cx);
         }
+
         let id = self.consumer;
         let mut ops = Vec::with_capacity(record.entry.entries.len());
         let mut failure = None;
@@ -320,6 +325,7 @@ impl ConsumerReplica {
                 return true;
             }
         }
+
         self.operations += record.entry.entries.len();
         if !ops.is_empty() && record.entry.position().index > self.replays_until {
             self.used_at = Some(cx.time);
@@ -363,10 +369,13 @@ impl ConsumerReplica {
         if self.failure.is_some() || self.encoding.is_some() || self.decoding.is_some() {
             return;
         }
-        let (id, consumer) = (self.id, self.consumer);
+
+        let id = self.id;
+        let consumer = self.consumer;
         if let Some(encode) = cx.engine.consumer(consumer).and_then(|it| it.slow_encoding(cx.now)) {
             cx.engine_context().spawn_encode(&self.account, id, encode);
-            (self.operations, self.encoding) = (0, Some(index));
+            self.operations = 0;
+            self.encoding = Some(index);
         } else if let Some(state) =
             cx.engine.consumer_mut(consumer).and_then(|it| it.encode_state(cx.now))
         {
@@ -460,6 +469,7 @@ impl ConsumerReplica {
         if raft.is_quiescent() && self.is_worth_compacting(cx) {
             self.compact(cx);
         }
+
         if !leads {
             return true;
         }
@@ -467,6 +477,7 @@ impl ConsumerReplica {
             self.resume_hand_over(cx);
             return false;
         }
+
         self.start_delivering(stream.map(StreamReplica::id), cx);
         // Deliveries change what is left of the requests, and a follower that has restarted knows
         // none. Both keep the group awake, and so among the checked ones.

@@ -47,7 +47,9 @@ impl Digest {
     fn of(store: &mut dyn Store, first: StreamSequence, since: i64, now: Timestamp) -> Digest {
         let max_age = store.config().max_age;
         let mut is_sure = max_age <= 0 || now.nanos().saturating_sub(max_age) < since;
-        let (mut hasher, mut hashed, mut skipped) = (Xxh64::new(0), 0, 0);
+        let mut hasher = Xxh64::new(0);
+        let mut hashed = 0;
+        let mut skipped = 0;
         let mut last = first.previous();
         while hashed < MAX_PART_BYTES && skipped < MAX_PART_BYTES {
             let found = store.load_next(&SubjectFilter::All, last.next());
@@ -56,6 +58,7 @@ impl Digest {
                 last = store.fast_state().last_seq;
                 break;
             };
+
             last = message.sequence();
             let parts = [message.subject(), message.header(), message.payload()];
             let bytes = MESSAGE_BYTES + parts.iter().map(|part| part.len() as u64).sum::<u64>();
@@ -64,6 +67,7 @@ impl Digest {
                 skipped += bytes;
                 continue;
             }
+
             hashed += bytes;
             hasher.update(&last.get().to_le_bytes());
             hasher.update(&time.to_le_bytes());
@@ -72,6 +76,7 @@ impl Digest {
                 hasher.update(part);
             }
         }
+
         // Where skipped messages end a part, it ends elsewhere on another replica.
         is_sure &= skipped < MAX_PART_BYTES && store.lost().is_none();
         Digest { hash: is_sure.then(|| hasher.digest()), first, last, bytes: hashed + skipped }
@@ -141,11 +146,13 @@ impl DigestPass {
         let mut led = streams.range(first..).filter(|(_, replica)| replica.leads());
         let next = led.find(|(id, _)| cx.groups.peers(**id).iter().any(can_compare));
         let Some((&id, replica)) = next else { return self.finish(pace, cx.time) };
+
         let marker = if self.is_waiting_for(id) {
             let rate = pace.bytes_per_second / cx.shard.stream_shards().len() as u64;
             self.end_part(replica.digest(), rate, cx.time)
         } else {
-            let (stream, part) = (cx.engine.stream(replica.stream()), cx.random.next());
+            let stream = cx.engine.stream(replica.stream());
+            let part = cx.random.next();
             stream.map(|stream| self.begin_part(id, stream, part, cx.time, cx.now))
         };
         if let Some(marker) = marker {
@@ -199,12 +206,14 @@ impl DigestPass {
         if digest.is_none() && now < began + MAX_WAIT {
             return None;
         }
+
         self.pending = None;
         let rest = digest.zip(self.range).map(|(digest, (_, end))| (digest.last.next(), end));
         self.range = rest.filter(|(next, end)| next <= end);
         if self.range.is_none() {
             self.group = self.group.next();
         }
+
         let digest = digest?;
         self.due = Some(began + Time::from_millis(digest.bytes * 1_000 / bytes_per_second.max(1)));
         Some(Marker::Compare { id, hash: digest.hash? })

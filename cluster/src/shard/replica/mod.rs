@@ -63,7 +63,7 @@ use xxhash_rust::xxh64::xxh64;
 pub(crate) struct Worklists {
     /// Replicas of streams that cannot apply their next entry yet.
     stalled: BTreeSet<GroupId>,
-    /// Those of them that wait only because a turn was over.
+    /// The stalled replicas that wait only because a turn was over.
     cut: BTreeSet<GroupId>,
     /// Stream replicas whose review continues in the next turn.
     reviewing: BTreeSet<GroupId>,
@@ -142,7 +142,7 @@ impl Replicas {
         self.groups_of.get(&local.into()).copied()
     }
 
-    /// The same by name.
+    /// The group of the stream or consumer that `asset` names, if it is local and replicated.
     pub(crate) fn group_of(&self, asset: &Asset, engine: &Shard) -> Option<GroupId> {
         self.group_id(local_id(asset, engine)?)
     }
@@ -365,7 +365,7 @@ impl Replicas {
         }
     }
 
-    /// The same, except for a quiescent consumer with a short log.
+    /// Calls [`Replicas::compact`], except for a quiescent consumer with a short log.
     pub(crate) fn compact_if_worthwhile(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         if self.consumer(id).is_none_or(|replica| replica.is_worth_compacting(cx)) {
             self.compact(id, cx);
@@ -513,12 +513,9 @@ impl Replicas {
     pub(crate) fn has_work(&self, services: &Services, engine: &Shard) -> bool {
         let shared = services.shards.shared();
         let awaits_disk = |id| self.stream(id).is_some_and(|it| it.awaits_write_back(shared));
+        let is_ready = |id: &GroupId| self.can_resume(*id, engine) && !awaits_disk(*id);
         self.can_review(&services.work, engine)
-            || services
-                .work
-                .stalled
-                .iter()
-                .any(|id| self.can_resume(*id, engine) && !awaits_disk(*id))
+            || services.work.stalled.iter().any(is_ready)
             || self.senders.can_send(&self.streams, services, engine)
     }
 
@@ -567,6 +564,7 @@ fn open_group(
     for (key, value) in labels {
         metadata.insert(key, value);
     }
+
     let members = u32::try_from(group.peers.len()).unwrap_or(u32::MAX);
     let options = LogOptions {
         disk: cx.engine.disk().clone(),
@@ -579,6 +577,7 @@ fn open_group(
         bootstrap: Some(PeerState::expecting(members, &group.peers)),
         was_member: is_starting,
     };
+
     let hash = xxh64(group.name.as_bytes(), 0);
     let mut config = Config::new(cx.own, hash, cx.random.next());
     config.parameters = cx.settings.raft.clone();
@@ -590,6 +589,7 @@ fn open_group(
     let can_wait = !is_starting || group.preferred.is_some_and(|peer| group.has(peer));
     config.joining = group.scale_up && group.preferred != Some(cx.own) && can_wait;
     config.has_only_state = group.scale_up && group.preferred == Some(cx.own);
+
     cx.groups.open(id, config, Opening::new(id, options, cx.now));
     id
 }

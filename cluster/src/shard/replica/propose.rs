@@ -41,7 +41,7 @@ const LINGER: Time = Time::from_millis(5);
 /// The streams and consumers whose proposals wait.
 #[derive(Default)]
 pub(super) struct Proposers {
-    /// Those that wait for room in their groups.
+    /// The assets that wait for room in their groups.
     held_back: BTreeSet<AssetId>,
     /// Consumers whose acknowledgements wait for more proposals, and until when.
     lingering: BTreeSet<AssetId>,
@@ -49,8 +49,8 @@ pub(super) struct Proposers {
 }
 
 impl Proposers {
-    /// Adds those whose wait is over to the `new` proposers. Also returns whether any may still
-    /// linger.
+    /// Adds the assets whose wait is over to the `new` proposers. Also returns whether any may
+    /// still linger.
     fn take(&mut self, mut new: BTreeSet<AssetId>, now: Time) -> (BTreeSet<AssetId>, bool) {
         new.append(&mut self.held_back);
         let may_linger = self.lingering.is_empty() || now < self.linger_until;
@@ -92,11 +92,11 @@ impl Replicas {
         let (proposers, may_linger) = cx.work.proposers.take(new, cx.time);
         for asset in proposers {
             let Some(id) = self.groups_of.get(&asset).copied() else { continue };
-            if asset.consumer().is_some_and(|it| {
-                cx.engine.consumer_mut(it).is_some_and(ConsumerEntry::take_new_requests)
-            }) {
+            let consumer = asset.consumer().and_then(|it| cx.engine.consumer_mut(it));
+            if consumer.is_some_and(ConsumerEntry::take_new_requests) {
                 cx.work.pulls.record(id, cx.time);
             }
+
             let bytes =
                 asset.stream().and_then(|it| cx.engine.stream(it)?.proposed_bytes()).unwrap_or(0);
             let is_busy = cx.groups.uncommitted(id) >= ENTRIES_IN_FLIGHT;
@@ -104,9 +104,12 @@ impl Replicas {
                 cx.work.proposers.hold_back(asset);
                 continue;
             }
+
             match asset {
                 AssetId::Stream(_) => {
-                    self.streams.get(&id).into_iter().for_each(|it| it.propose(None, cx))
+                    if let Some(replica) = self.streams.get(&id) {
+                        replica.propose(None, cx);
+                    }
                 }
                 AssetId::Consumer(it) if delays_start(it, cx.engine) => {
                     cx.work.proposers.hold_back(asset);
@@ -141,6 +144,7 @@ impl Replicas {
         if !message.subject.starts_with(b"$NRG.P.") {
             return false;
         }
+
         let data = &message.payload;
         let is_sound = if id == cx.meta.id() {
             Op::decode(data).is_ok()
@@ -154,6 +158,7 @@ impl Replicas {
             // answer in the system account, and publish an advisory for the client that it names.
             matches!(StreamOp::decode(data), Ok(StreamOp::Delete(it)) if it.requested.reply.is_empty())
         };
+
         if !is_sound {
             let subject = String::from_utf8_lossy(&message.subject);
             cx.out.log(Level::Warn, &format!("Ignored a bad forwarded proposal on {subject}"));
@@ -182,6 +187,7 @@ impl Replicas {
         {
             return false;
         }
+
         let command = request.parse(call, cx);
         let Some(stream) = cx.engine.replica(id) else { return false };
         let op = match command {
@@ -194,6 +200,7 @@ impl Replicas {
             Ok(_) => return false,
             Err(error) => Err(error),
         };
+
         match op {
             Ok(op) => replica.propose(Some(op), cx),
             Err(error) => request.refuse(call, error, cx),
@@ -224,15 +231,17 @@ fn purge_of(
     let last = stream.expected_last();
     let mut wanted = None;
     if let Some(requests::PurgeRequest { mut sequence, keep, filter }) = body {
-        // A reference server that replays a filtered purge would also purge later messages. And all
+        // A Go server that replays a filtered purge would also purge later messages. And all
         // replicas must continue at the same sequence, which must be one that they can store.
         if (!filter.is_empty() && filter != ">") || sequence > MAX_SEQUENCE {
             sequence = sequence.min(last.saturating_add(1));
         }
         wanted = Some(PurgeRequest { sequence, keep, filter });
     }
+
     let PurgeRequest { sequence, keep, .. } = wanted.clone().unwrap_or_default();
-    let (filter, below) = (SubjectFilter::All, StreamSequence::new(sequence));
+    let filter = SubjectFilter::All;
+    let below = StreamSequence::new(sequence);
     stream.check_purge(&store::PurgeRequest { filter, below, keep })?;
     Ok(Purge { requested, last, request: wanted })
 }
@@ -243,7 +252,7 @@ fn delete_of(
     read: &MessageDeleteRequest,
 ) -> Result<Delete, ApiError> {
     stream.check_delete()?;
-    // A reference server that replays the entry would delete the message that gets this sequence
+    // A Go server that replays the entry would delete the message that gets this sequence
     // later.
     if read.sequence > stream.expected_last() {
         return Err(ErrorKind::StreamMsgDeleteFailed.with(StoreError::Eof));

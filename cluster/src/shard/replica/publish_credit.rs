@@ -20,7 +20,9 @@ const MIN_GRANT_BYTES: u64 = 4 << 20;
 /// While more than this waits for a stream, its publishers get only a trickle of credit.
 const MAX_BACKLOG_BYTES: u64 = 16 << 20;
 /// Keeps publishers from starving behind those who need no credit, and their window from expiring.
-const TRICKLE: (u64, Time) = (256 << 10, Time::from_millis(250));
+const TRICKLE_BYTES: u64 = 256 << 10;
+/// How often a stream with a backlog grants [`TRICKLE_BYTES`].
+const TRICKLE_INTERVAL: Time = Time::from_millis(250);
 /// A stream that has received no large message for this long is forgotten.
 const IDLE_AFTER: Time = Time::from_secs(10);
 
@@ -52,7 +54,8 @@ impl OwedCredit {
     /// Records a large message.
     pub(crate) fn received(&mut self, stream: StreamId, bytes: usize, now: Time) {
         let owed = self.streams.entry(stream).or_default();
-        (owed.bytes, owed.received_at) = (owed.bytes.saturating_add(bytes as u64), now);
+        owed.bytes = owed.bytes.saturating_add(bytes as u64);
+        owed.received_at = now;
         self.is_due |= owed.bytes >= MIN_GRANT_BYTES;
     }
 
@@ -64,7 +67,8 @@ impl OwedCredit {
         };
         for (id, bytes) in self.take_grants(cx.time, backlog) {
             let Some(stream) = cx.engine.stream(id) else { continue };
-            let (account, stream) = (stream.account().to_owned(), stream.config().name.clone());
+            let account = stream.account().to_owned();
+            let stream = stream.config().name.clone();
             let grant = serde_json::json!(Grant { account, stream, bytes }).to_string();
             cx.out.send_system(SUBJECT, grant.as_bytes());
         }
@@ -81,6 +85,7 @@ impl OwedCredit {
         if !std::mem::take(&mut self.is_due) {
             return grants;
         }
+
         for (id, owed) in self.streams.iter_mut().filter(|(_, it)| it.bytes >= MIN_GRANT_BYTES) {
             if backlog(*id) <= MAX_BACKLOG_BYTES {
                 grants.push((*id, std::mem::take(&mut owed.bytes)));
@@ -88,8 +93,8 @@ impl OwedCredit {
             }
             self.is_due = true;
             if owed.next_trickle <= now {
-                owed.next_trickle = now + TRICKLE.1;
-                grants.push((*id, TRICKLE.0));
+                owed.next_trickle = now + TRICKLE_INTERVAL;
+                grants.push((*id, TRICKLE_BYTES));
             }
         }
         grants
@@ -121,11 +126,11 @@ mod tests {
         credit.received(stream, 3 << 20, now);
         assert_eq!(credit.take_grants(now, small), []);
         credit.received(stream, 3 << 20, now);
-        assert_eq!(credit.take_grants(now, large), [(stream, TRICKLE.0)]);
+        assert_eq!(credit.take_grants(now, large), [(stream, TRICKLE_BYTES)]);
         assert_eq!(credit.take_grants(now, large), []);
         let now = now + IDLE_AFTER;
         credit.forget_idle(now);
-        assert_eq!(credit.take_grants(now, large), [(stream, TRICKLE.0)]);
+        assert_eq!(credit.take_grants(now, large), [(stream, TRICKLE_BYTES)]);
         assert_eq!(credit.take_grants(now, small), [(stream, 6 << 20)]);
         credit.forget_idle(now);
         assert!(credit.streams.is_empty());

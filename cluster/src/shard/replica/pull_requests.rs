@@ -53,7 +53,7 @@ pub(crate) fn can_move(cx: &ClusterContext<'_>) -> bool {
 /// The consumers whose followers are to be told of new pull requests, and when.
 #[derive(Default)]
 pub(super) struct NewPulls {
-    /// Each with the time since which it waits.
+    /// The consumers' groups, each with the time since which it waits.
     groups: BTreeMap<GroupId, Time>,
     due: Time,
     /// Until when an account has used up its rate.

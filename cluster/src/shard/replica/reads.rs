@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Long enough for an election after a kill, and short enough for the error to reach most clients.
 const MAX_WAIT: Time = Time::from_secs(2);
-/// How often waiting reads are checked for that.
+/// How often waiting reads are checked against [`MAX_WAIT`].
 const EXPIRY_INTERVAL: Time = Time::from_millis(50);
 /// The bytes of one stream's waiting reads, each counted with [`READ_BYTES`] more.
 const MAX_WAITING_BYTES: usize = 8 << 20;
@@ -105,6 +105,7 @@ impl Reads {
         if !is_strong(stream, cx.engine) {
             return true;
         }
+
         let key = (id, name.to_owned(), created);
         match cx.work.reads.starts.get(&key) {
             Some((ticket, _)) if cx.groups.raft(id).is_some_and(|it| it.can_read(*ticket)) => true,
@@ -115,7 +116,9 @@ impl Reads {
                     cx.work.reads.push(id, ticket, Read::Start(own), cx.time);
                     false
                 }
-                unconfirmed => unconfirmed.is_some(),
+                // A group with a Go member cannot confirm reads.
+                Some(None) => true,
+                None => false,
             },
         }
     }
@@ -147,6 +150,7 @@ impl Reads {
         if !is_ready && now < *until {
             return None;
         }
+
         let (.., read) = queue.reads.pop_front()?;
         queue.bytes -= read.bytes();
         if queue.reads.is_empty() {
@@ -156,7 +160,8 @@ impl Reads {
     }
 }
 
-/// `None` while the group's log is not open; no ticket if it has a Go member.
+/// Asks a group to confirm a read. Returns `None` while the group's log is not open, and no ticket
+/// if the group has a Go member.
 fn begin(id: GroupId, cx: &mut ClusterContext<'_>) -> Option<Option<ReadTicket>> {
     cx.with_raft(id, |raft, now, effects| raft.read(now, effects))
 }
@@ -192,6 +197,7 @@ impl Replicas {
         if cx.work.reads.queues.is_empty() {
             return;
         }
+
         let mut served = 0;
         for id in cx.work.reads.queues.keys().copied().collect::<Vec<_>>() {
             let Some(stream) = self.stream(id).map(|replica| replica.stream()) else {
@@ -200,6 +206,7 @@ impl Replicas {
                 cx.work.reads.queues.remove(&id);
                 continue;
             };
+
             // A store that is being caught up or repaired may lack what the log has applied.
             let is_whole =
                 cx.engine.stream(stream).is_some_and(|it| it.replica_status().is_consistent);
@@ -215,6 +222,7 @@ impl Replicas {
                 }
             }
         }
+
         if cx.work.reads.due <= cx.time {
             cx.work.reads.due = cx.time + EXPIRY_INTERVAL;
         }
@@ -224,7 +232,8 @@ impl Replicas {
 /// Serves a read, or sends the status `error`.
 fn serve(stream: StreamId, read: Read, error: Option<&[u8]>, cx: &mut ClusterContext<'_>) {
     let Some(entry) = cx.engine.entry(stream) else { return };
-    let (key, from) = (entry.key(), stream.client());
+    let key = entry.key();
+    let from = stream.client();
     let account = &key.account;
     match (read, error) {
         (Read::DirectGet(target, message), None) => {

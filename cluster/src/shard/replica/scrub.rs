@@ -26,8 +26,11 @@ pub struct Scrub {
 
 impl Default for Scrub {
     fn default() -> Scrub {
-        let (first_after, pause) = (Time::from_secs(600), Time::from_secs(24 * 3_600));
-        Scrub { first_after, pause, bytes_per_second: 4 << 20 }
+        Scrub {
+            first_after: Time::from_secs(600),
+            pause: Time::from_secs(24 * 3_600),
+            bytes_per_second: 4 << 20,
+        }
     }
 }
 
@@ -49,6 +52,7 @@ impl ScrubCursor {
         if cx.time < *self.due.get_or_insert(settings.first_after) {
             return;
         }
+
         let is_on_disk = |stream: StreamId| {
             cx.engine
                 .stream(stream)
@@ -59,11 +63,14 @@ impl ScrubCursor {
             *self = ScrubCursor { due: Some(cx.time + settings.pause), ..ScrubCursor::default() };
             return;
         };
+
         if group != self.group {
-            (self.group, self.next) = (group, StreamSequence::ZERO);
+            self.group = group;
+            self.next = StreamSequence::ZERO;
         }
         if cx.with_stream(replica.stream(), |it, cx| it.start_scrub(self.next, cx)).unwrap_or(false)
         {
+            // No other block is due until `end` has the result of this job.
             self.due = Some(Time::MAX);
         }
     }
@@ -88,7 +95,8 @@ impl ScrubCursor {
                 cx.out.log(Level::Warn, &text);
             }
         }
-        (self.group, self.next) = (self.group.next(), StreamSequence::ZERO);
+        self.group = self.group.next();
+        self.next = StreamSequence::ZERO;
     }
 
     /// Keeps the result of a job for [`ScrubCursor::end`].

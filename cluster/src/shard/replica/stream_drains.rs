@@ -26,9 +26,9 @@ use std::collections::BTreeMap;
 
 /// The subject prefix of the replies to probes.
 pub(crate) const PREFIX: &str = "$JSC.DRAIN.";
-/// How long a leader waits for those replies.
+/// How long a leader waits for the replies to a probe.
 const MAX_PROBE_WAIT: Time = Time::from_millis(250);
-/// How long after them a publish may still arrive: it takes another connection.
+/// How long after the replies to a probe a publish may still arrive: it takes another connection.
 const TRANSIT: Time = Time::from_millis(25);
 /// How long a leader waits for its queue to empty. What is left then is refused.
 const MAX_DRAIN: Time = Time::from_millis(500);
@@ -109,7 +109,8 @@ pub(super) fn tick(streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
     let replicas: Vec<_> = drains.by_group.keys().filter_map(|id| streams.get(id)).collect();
     for replica in replicas {
         let Some(drain) = cx.work.stream_drains.by_group.get_mut(&replica.id()) else { continue };
-        let (stream, age) = (replica.stream(), cx.time.saturating_sub(drain.since));
+        let stream = replica.stream();
+        let age = cx.time.saturating_sub(drain.since);
         let is_empty = cx.engine.can_apply(stream)
             && cx.engine.stream(stream).is_none_or(|it| it.queued_bytes() == 0);
         match drain.phase {

@@ -30,7 +30,7 @@ struct Queue<const PLACES: usize> {
     waiting: BTreeMap<GroupId, Suspicion>,
     /// The turns go round in the order of the ids, from this one on.
     next: GroupId,
-    /// Each with the start of its turn.
+    /// The groups that hold a place, each with the start of its turn.
     electing: Vec<(GroupId, Time)>,
     has_backlog: bool,
 }
@@ -55,7 +55,7 @@ impl<const PLACES: usize> Queue<PLACES> {
 /// The suspected groups of one shard; see the module.
 #[derive(Default)]
 pub(super) struct Wakeups {
-    /// Not in a queue yet.
+    /// The suspected groups that are not in a queue yet.
     new: BTreeMap<GroupId, Suspicion>,
     urgent: Queue<MAX_URGENT>,
     ordinary: Queue<MAX_ORDINARY>,

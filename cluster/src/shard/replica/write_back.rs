@@ -20,7 +20,7 @@ const STOP_BYTES: usize = 8 << 20;
 #[derive(Default)]
 pub(super) struct WriteBack {
     syncing: BTreeMap<StreamId, Stored>,
-    /// What was stored since those syncs began.
+    /// What was stored and is not covered by a running sync.
     waiting: BTreeMap<StreamId, Stored>,
 }
 

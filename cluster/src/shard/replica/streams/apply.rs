@@ -80,7 +80,7 @@ pub(super) struct Progress {
     pub elected_at: Time,
     /// When the meta leader was last known to have no newer configuration.
     pub confirmed_at: Option<Time>,
-    /// The configuration has changed: under a reference leader, a snapshot is due.
+    /// The configuration has changed: under a Go leader, a snapshot is due.
     pub is_updated: bool,
 }
 
@@ -107,7 +107,7 @@ pub(super) enum StoreJob {
 }
 
 /// The outcome of applying one entry.
-enum Step {
+enum EntryOutcome {
     Done,
     /// The entry is applied, and has started work that the next entry must wait for.
     Began,
@@ -147,7 +147,8 @@ impl StreamReplica {
     fn await_snapshot(&mut self, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
         match ReplicatedState::decode(snapshot) {
             Ok(state) => {
-                (self.progress.snapshot, self.progress.followed) = (Some(state), None);
+                self.progress.snapshot = Some(state);
+                self.progress.followed = None;
                 if let Some(job @ StoreJob::Snapshot) = &mut self.progress.job {
                     *job = StoreJob::Other;
                 }
@@ -203,19 +204,23 @@ impl StreamReplica {
     }
 
     fn resume_step(&mut self, cx: &mut ClusterContext<'_>) {
-        if self.compares_with_snapshot(cx) {
+        if self.start_snapshot_comparison(cx) {
             return;
         }
-        let (stream, progress) = (self.stream, &mut self.progress);
+
+        let stream = self.stream;
+        let progress = &mut self.progress;
         if let Some(state) = progress.snapshot.take() {
             let followed = progress.followed.take().map(Poll::Ready);
             let followed = followed
                 .or_else(|| cx.with_stream(stream, |it, cx| it.follow_snapshot(&state, cx)));
             let Poll::Ready(followed) = followed.unwrap_or(Poll::Ready(Err(StoreError::Closed)))
             else {
-                (progress.snapshot, progress.job) = (Some(state), Some(StoreJob::Snapshot));
+                progress.snapshot = Some(state);
+                progress.job = Some(StoreJob::Snapshot);
                 return;
             };
+
             let Some(replica) = cx.engine.replica(stream) else { return };
             let lacks_messages = replica.last_sequence() < state.last;
             cx.with_stream(stream, StreamEntry::end_applying);
@@ -267,9 +272,9 @@ impl StreamReplica {
                 return Some(at);
             }
             match self.apply_entry(entry, role, &mut message_bytes, cx) {
-                Step::Done => None,
-                Step::Began => Some(at + 1),
-                Step::Stalled => Some(at),
+                EntryOutcome::Done => None,
+                EntryOutcome::Began => Some(at + 1),
+                EntryOutcome::Stalled => Some(at),
             }
         });
         cx.with_stream(stream, StreamEntry::end_applying);
@@ -293,23 +298,25 @@ impl StreamReplica {
         role: Role,
         message_bytes: &mut usize,
         cx: &mut ClusterContext<'_>,
-    ) -> Step {
+    ) -> EntryOutcome {
         if self.awaits_tail(cx) {
-            return Step::Stalled;
+            return EntryOutcome::Stalled;
         }
+
         let now = cx.now;
-        let Some(replica) = cx.engine.replica(self.stream) else { return Step::Done };
+        let Some(replica) = cx.engine.replica(self.stream) else { return EntryOutcome::Done };
         match entry.kind {
             EntryKind::Normal => {}
             EntryKind::Snapshot => {
                 self.await_snapshot(&entry.data, cx);
-                return Step::Began;
+                return EntryOutcome::Began;
             }
             _ => {
                 replica.abandon_batch();
-                return Step::Done;
+                return EntryOutcome::Done;
             }
         }
+
         let replies = |message: &ReplicatedMessage| match role {
             Role::Leader => true,
             Role::Successor => now.saturating_since(message.timestamp) < REPLY_WITHIN,
@@ -325,13 +332,15 @@ impl StreamReplica {
         {
             requested.reply.clear();
         }
+
         if let Ok(StreamOp::Message(message) | StreamOp::Batched(_, message)) = &op {
             if awaits_blocks(self.stream, message, cx) {
-                return Step::Stalled;
+                return EntryOutcome::Stalled;
             }
             *message_bytes += entry.data.len().max(message.header.len() + message.payload.len());
         }
-        let Some(replica) = cx.engine.replica(self.stream) else { return Step::Done };
+
+        let Some(replica) = cx.engine.replica(self.stream) else { return EntryOutcome::Done };
         let applied = match op {
             Ok(StreamOp::Message(message)) => {
                 replica.apply_committed(&message, replies(&message), now)
@@ -342,7 +351,8 @@ impl StreamReplica {
             Ok(StreamOp::LossNotice) => replica.cut_tail(now).map(|()| self.loss.open(cx.time)),
             Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
             Ok(StreamOp::Delete(delete)) => {
-                let (sequence, erase) = (StreamSequence::new(delete.sequence), !delete.no_erase);
+                let sequence = StreamSequence::new(delete.sequence);
+                let erase = !delete.no_erase;
                 if erase {
                     cx.groups.mark_erased(self.id);
                 }
@@ -355,7 +365,7 @@ impl StreamReplica {
                     }
                     Poll::Pending => {
                         self.progress.job = Some(StoreJob::Removal(call, delete.requested));
-                        return Step::Began;
+                        return EntryOutcome::Began;
                     }
                 }
             }
@@ -366,7 +376,7 @@ impl StreamReplica {
                     Some(Poll::Pending) => {
                         let nobody = ClientRequest::default();
                         self.progress.job = Some(StoreJob::Removal(StreamCall::Purge, nobody));
-                        return Step::Began;
+                        return EntryOutcome::Began;
                     }
                 }
             }
@@ -376,26 +386,29 @@ impl StreamReplica {
             Ok(StreamOp::Marker(marker)) => return self.apply_marker(marker, cx),
             Err(error) => {
                 self.fail(error.to_string(), cx);
-                return Step::Stalled;
+                return EntryOutcome::Stalled;
             }
         };
+
         match applied {
             // The next message must find the stream as the roll-up leaves it, wherever this
             // replica's turn ends.
-            Ok(()) if cx.engine.stream(self.stream).is_some_and(Stream::has_rollup) => Step::Began,
-            Ok(()) => Step::Done,
+            Ok(()) if cx.engine.stream(self.stream).is_some_and(Stream::has_rollup) => {
+                EntryOutcome::Began
+            }
+            Ok(()) => EntryOutcome::Done,
             Err(why) => self.not_applied(why, cx),
         }
     }
 
-    fn not_applied(&mut self, why: NotApplied, cx: &mut ClusterContext<'_>) -> Step {
+    fn not_applied(&mut self, why: NotApplied, cx: &mut ClusterContext<'_>) -> EntryOutcome {
         match why {
             NotApplied::Missing(last) => self.start_catch_up(last, cx),
             NotApplied::Failed(error) => self.store_failed(&error, cx),
             NotApplied::Limits(limits) => self.enforce_limits(limits, cx),
             NotApplied::Busy => {}
         }
-        Step::Stalled
+        EntryOutcome::Stalled
     }
 
     /// Starts to give a replica's store other limits.
@@ -407,13 +420,14 @@ impl StreamReplica {
         }
     }
 
-    fn apply_marker(&mut self, marker: Marker, cx: &mut ClusterContext<'_>) -> Step {
+    fn apply_marker(&mut self, marker: Marker, cx: &mut ClusterContext<'_>) -> EntryOutcome {
         cx.with_stream(self.stream, StreamEntry::end_applying);
         if !cx.engine.can_apply(self.stream) {
-            return Step::Stalled;
+            return EntryOutcome::Stalled;
         }
-        let Some(replica) = cx.engine.replica(self.stream) else { return Step::Done };
+        let Some(replica) = cx.engine.replica(self.stream) else { return EntryOutcome::Done };
         replica.abandon_batch();
+
         match marker {
             Marker::Limits { limits, first } => {
                 // Like a purge, lower limits must see the store as it was at this entry.
@@ -425,35 +439,37 @@ impl StreamReplica {
                 }
                 replica.limits_applied();
                 let expired = Purge::of_expired(first, replica);
-                expired.map_or(Step::Done, |purge| self.begin_purge(purge, cx))
+                expired.map_or(EntryOutcome::Done, |purge| self.begin_purge(purge, cx))
             }
             Marker::Digest { id: part, from, since } => {
                 // Replay, catch-up and repair leave out messages that later entries remove.
                 let settled_at = self.progress.whole_since + 2 * cx.settings.raft.heartbeat;
                 let is_settled = replica.replica_status().is_current && settled_at <= cx.time;
                 if !(is_settled || self.leads.is_some()) || !replica.matches_log() {
-                    return Step::Done;
+                    return EntryOutcome::Done;
                 }
+
                 let read = self.progress.digest.begin(part, from, since, cx.now);
                 let read = move |store: &mut dyn store::Store| {
                     read(store);
                     None
                 };
                 cx.with_stream(self.stream, |it, cx| it.spawn_job(read, cx));
-                Step::Began
+                EntryOutcome::Began
             }
             Marker::Compare { id: part, hash } => {
                 self.compare_digest(part, hash, cx);
-                Step::Done
+                EntryOutcome::Done
             }
         }
     }
 
-    fn begin_purge(&mut self, purge: Purge, cx: &mut ClusterContext<'_>) -> Step {
+    fn begin_purge(&mut self, purge: Purge, cx: &mut ClusterContext<'_>) -> EntryOutcome {
         cx.with_stream(self.stream, StreamEntry::end_applying);
         if !cx.engine.can_apply(self.stream) {
-            return Step::Stalled;
+            return EntryOutcome::Stalled;
         }
+
         let request = purge.for_store();
         match cx.with_stream(self.stream, |it, cx| it.purge_committed(request, cx)) {
             Some(Poll::Ready(Ok(purged))) => {
@@ -465,7 +481,7 @@ impl StreamReplica {
                 self.progress.job = Some(StoreJob::Removal(StreamCall::Purge, purge.requested))
             }
         }
-        Step::Began
+        EntryOutcome::Began
     }
 
     /// Takes the result of a job on the store. A purge or deletion that has failed is applied
@@ -503,8 +519,10 @@ impl StreamReplica {
         if requested.reply.is_empty() {
             return;
         }
+
         let kind = Call::Stream { stream: "", call }.response_type();
-        let (success, error) = (removed.is_ok(), removed.clone().err());
+        let success = removed.is_ok();
+        let error = removed.clone().err();
         let json = match (call, removed) {
             (StreamCall::Purge, Ok(purged)) => {
                 Response { kind, error, body: Purged { success, purged } }.to_json()
@@ -519,7 +537,7 @@ impl StreamReplica {
 /// This server's role for the entries that it applies.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// The leader that proposed them.
+    /// The leader that proposed the entries.
     Leader,
     /// A newly elected leader that commits the former leader's last entries, or that former leader.
     Successor,

@@ -34,7 +34,7 @@ use std::collections::VecDeque;
 
 /// How long a replica waits for the next message before it asks again.
 const STALLED_AFTER: Time = Time::from_secs(3);
-/// How long it waits before it asks again when a catch-up has ended early.
+/// How long a replica waits before it asks again when a catch-up has ended early.
 const RETRY_INTERVAL: Time = Time::from_millis(250);
 /// How often the progress of a long catch-up is logged.
 const REPORT_EVERY: Time = Time::from_secs(10);
@@ -44,17 +44,18 @@ pub(crate) const MAX_BYTES_PER_TURN: usize = 64 << 10;
 pub(crate) const MAX_REPAIR_BYTES_PER_TURN: usize = 1 << 20;
 /// Bytes charged per message in addition to its size.
 pub(crate) const OVERHEAD: usize = 256;
-/// Bytes that a replica buffers while its store is busy. A reference leader keeps 64 MiB in flight.
+/// Bytes that a replica buffers while its store is busy. A Go leader keeps 64 MiB in flight.
 const MAX_KEPT_BYTES: usize = 160 << 20;
-/// The most catch-ups that one server requests at a time.
+/// The most catch-ups that one shard requests at a time.
 const MAX_REQUESTED: usize = 32;
 
 /// The header of the last entry in which a leader of ours sends its positions in its sources, as
 /// JSON. The messages that showed them may be removed. They may be ahead of that entry, but cover
 /// only committed messages, which the replica applies before it leads.
 pub(crate) const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
-/// The header of that entry with the sender's commit index. Its store lacks the messages that
-/// entries up to there have replaced, so the replica must not be read before it has applied those.
+/// The header of a catch-up's last entry with the sender's commit index. The sender's store lacks
+/// the messages that entries up to there have replaced, so the replica must not be read before it
+/// has applied those.
 pub(crate) const COMMIT_INDEX: &str = "Nats-Commit-Index";
 
 /// The bytes that an entry counts with in turns, windows, the rate and what is unsynced. A large
@@ -78,7 +79,7 @@ pub(crate) struct CatchUp {
     messages: VecDeque<Incoming>,
     bytes: usize,
     /// A job applies [`Repairs`], or the replica has not resumed since.
-    has_task: bool,
+    has_job: bool,
     /// The [`SOURCE_POSITIONS`] of the open request were given to a job.
     has_positions: bool,
     /// When to ask again.
@@ -89,7 +90,7 @@ pub(crate) struct CatchUp {
 impl CatchUp {
     /// Whether messages were received that do not count as stored yet.
     pub(crate) fn has_messages(&self) -> bool {
-        !self.messages.is_empty() || self.has_task
+        !self.messages.is_empty() || self.has_job
     }
 
     /// The leader's positions in its sources, if the next message, which decodes to `op`, ends the
@@ -146,9 +147,8 @@ impl StreamReplica {
         repair: Option<Repair>,
         cx: &mut ClusterContext<'_>,
     ) {
-        let (due, reported) = (cx.time, cx.time);
         self.progress.catch_up =
-            Some(CatchUp { last, repair, due, reported, ..CatchUp::default() });
+            Some(CatchUp { last, repair, due: cx.time, reported: cx.time, ..CatchUp::default() });
         if self.leads.is_some() {
             cx.step_down(self.id, None);
         }
@@ -179,6 +179,7 @@ impl StreamReplica {
         if self.failure.is_some() || cx.work.inboxes.len() >= MAX_REQUESTED {
             return;
         }
+
         let mut request = SyncRequest {
             peer: cx.own.to_string(),
             first_seq: stream.last_sequence().next().get(),
@@ -189,12 +190,14 @@ impl StreamReplica {
             state_headers: true,
             urgent: catch_up.repair.is_some(),
         };
+
         let mut subject = self.sync.clone();
         if let Some(repair) = &mut catch_up.repair {
             let Some((first, last)) = repair::wanted(stream, !catch_up.last.is_zero()) else {
                 return;
             };
-            (request.first_seq, request.last_seq) = (first.get(), last.get());
+            request.first_seq = first.get();
+            request.last_seq = last.get();
             request.min_applied = cx.groups.handed_over(self.id).0;
             // A Go server answers only while it leads. Each request to a Go follower would wait for
             // its timeout.
@@ -205,21 +208,26 @@ impl StreamReplica {
                     && (Some(*peer) == self.leader
                         || cx.out.has_interest(system, repair::subject(*peer).as_bytes()))
             });
+
+            // The leader is asked first, then the peers in the order of their ids.
             let peers = || peers.iter().copied();
             let next = peers().filter(|peer| Some(*peer) > repair.peer).min().or(peers().min());
             let leader = self.leader.filter(|leader| *leader != cx.own && repair.peer.is_none());
             repair.peer = leader.or(next);
             if let Some(follower) = repair.peer.filter(|peer| Some(*peer) != self.leader) {
-                (subject, request.group) = (repair::subject(follower), self.group.clone());
+                subject = repair::subject(follower);
+                request.group = self.group.clone();
             }
         } else if self.leader.is_none_or(|leader| leader == cx.own) {
             return;
         }
+
         // A Go leader subscribes a moment after its election. One of version 2.14 that moves a
         // single replica leads for only half a second at a time, so the next check must ask again.
         let system = &cx.settings.system_account;
         let is_seen = catch_up.repair.is_some() || cx.out.has_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
+
         catch_up.inbox.push_str("$JSC.R.");
         cx.random.append_name(8, &mut catch_up.inbox);
         cx.work.inboxes.insert(catch_up.inbox.clone(), self.id);
@@ -243,7 +251,9 @@ impl StreamReplica {
     /// Ends the current request of a catch-up; the next one follows soon.
     fn close_inbox(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = &mut self.progress.catch_up else { return };
-        (catch_up.messages, catch_up.bytes, catch_up.has_positions) = (VecDeque::new(), 0, false);
+        catch_up.messages = VecDeque::new();
+        catch_up.bytes = 0;
+        catch_up.has_positions = false;
         catch_up.due = cx.time + RETRY_INTERVAL;
         let inbox = std::mem::take(&mut catch_up.inbox);
         if cx.work.inboxes.remove(&inbox).is_some() {
@@ -288,11 +298,15 @@ impl StreamReplica {
             Some(_) => MAX_REPAIR_BYTES_PER_TURN,
             None => MAX_BYTES_PER_TURN,
         };
-        let (mut is_over, mut failure) = (false, None);
-        let (mut for_repair, mut is_garbled) = (Vec::new(), false);
-        if std::mem::take(&mut catch_up.has_task) {
+
+        let mut is_over = false;
+        let mut failure = None;
+        let mut for_repair = Vec::new();
+        let mut is_garbled = false;
+        if std::mem::take(&mut catch_up.has_job) {
             left = 0;
         }
+
         let waiting = catch_up.messages.len();
         while left > 0
             && !is_over
@@ -314,6 +328,7 @@ impl StreamReplica {
                     break;
                 }
             }
+
             if let Some((op, replica)) = op.as_ref().ok().zip(cx.engine.stream(self.stream))
                 && let Some(positions) = catch_up.positions_to_save(op, replica)
             {
@@ -322,11 +337,13 @@ impl StreamReplica {
                     && cx.with_stream(self.stream, |it, cx| it.spawn_repair(positions, cx))
                         == Some(true)
                 {
-                    (catch_up.has_task, catch_up.has_positions) = (true, true);
+                    catch_up.has_job = true;
+                    catch_up.has_positions = true;
                     self.progress.job = Some(StoreJob::Other);
                 }
                 return;
             }
+
             let Some(Incoming { reply, header, payload, .. }) = catch_up.messages.pop_front()
             else {
                 break;
@@ -335,6 +352,7 @@ impl StreamReplica {
             catch_up.bytes = catch_up.bytes.saturating_sub(payload.len() + OVERHEAD);
             let size = op.as_ref().map_or(payload.len(), |op| weight(op, &payload)) + OVERHEAD;
             left = left.saturating_sub(size);
+
             let stored = match op {
                 _ if payload.is_empty() => {
                     is_over = true;
@@ -354,11 +372,13 @@ impl StreamReplica {
                     Err(StoreError::Other("bad catchup msg".to_owned()))
                 }
             };
+
             if let Some(commit) = headers::value(&header, COMMIT_INDEX)
                 .and_then(|text| serde_json::from_slice(text).ok())
             {
                 self.progress.fetched_at = self.progress.fetched_at.max(Index(commit));
             }
+
             let error = stored.as_ref().err().map(ToString::to_string).unwrap_or_default();
             if !reply.is_empty() {
                 cx.out.send(system, self.id.client(), Outgoing::plain(&reply, error.as_bytes()));
@@ -368,30 +388,33 @@ impl StreamReplica {
             failure =
                 stored.err().filter(|error| *error != StoreError::SequenceMismatch && !is_garbled);
         }
+
         let Some(replica) = cx.engine.replica(self.stream) else { return };
         let mut is_complete = replica.last_sequence() >= catch_up.last;
         if let Some(repair) = &mut catch_up.repair {
             let members =
                 cx.groups.raft(self.id).map_or(usize::MAX, |raft| raft.members().peers.len());
             let repairs = repair.read(replica, &for_repair, members.saturating_sub(1));
-            catch_up.has_task = !repairs.is_empty();
+            catch_up.has_job = !repairs.is_empty();
             is_complete =
-                !catch_up.has_task && repair::wanted(replica, !catch_up.last.is_zero()).is_none();
-            if catch_up.has_task
+                !catch_up.has_job && repair::wanted(replica, !catch_up.last.is_zero()).is_none();
+            if catch_up.has_job
                 && cx.with_stream(self.stream, |it, cx| it.spawn_repair(repairs, cx)) == Some(true)
             {
                 self.progress.job = Some(StoreJob::Other);
             }
         }
         cx.with_stream(self.stream, StreamEntry::end_applying);
+
         if is_complete && failure.is_none() {
             self.progress.fetched = self.progress.fetched.max(catch_up.last);
             cx.with_stream(self.stream, |it, cx| it.sync_through(self.progress.fetched, cx));
             match catch_up.repair.take() {
                 Some(repair) => self.report_repair(&repair, cx),
-                None => cx
-                    .out
-                    .log(Level::Info, &format!("Catchup for stream {} complete", self.label())),
+                None => {
+                    let text = format!("Catchup for stream {} complete", self.label());
+                    cx.out.log(Level::Info, &text);
+                }
             }
             self.end_catch_up(cx);
         } else if is_over {
@@ -401,6 +424,7 @@ impl StreamReplica {
             }
             self.close_inbox(cx);
         }
+
         if let Some(error) = failure {
             self.store_failed(&error, cx);
         }
@@ -415,7 +439,11 @@ impl StreamReplica {
     ) {
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         match restored {
-            Ok(restored) => catch_up.repair.iter_mut().for_each(|it| it.restored += restored),
+            Ok(restored) => {
+                if let Some(repair) = &mut catch_up.repair {
+                    repair.restored += restored;
+                }
+            }
             Err(error) => {
                 catch_up.has_positions = false;
                 self.store_failed(&error, cx);

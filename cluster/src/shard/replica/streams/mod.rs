@@ -53,7 +53,7 @@ pub(crate) struct StreamReplica {
     stream: StreamId,
     account: String,
     name: String,
-    /// The name of its group.
+    /// The name of the replica's RAFT group.
     group: String,
     /// The subject on which replicas ask the leader for a catch-up.
     sync: String,
@@ -91,7 +91,7 @@ impl StreamReplica {
         self.id
     }
 
-    /// The name of its group.
+    /// The name of the replica's RAFT group.
     pub(crate) fn group(&self) -> &str {
         &self.group
     }
@@ -114,27 +114,27 @@ impl StreamReplica {
         &self.progress.digest
     }
 
-    /// Whether it fetches messages from a peer.
+    /// Whether the replica fetches messages from a peer.
     pub(crate) fn is_catching_up(&self) -> bool {
         self.progress.catch_up.is_some()
     }
 
-    /// Whether it has yet to install a snapshot.
+    /// Whether the replica has yet to install a snapshot.
     pub(crate) fn awaits_snapshot(&self) -> bool {
         self.progress.snapshot.is_some()
     }
 
-    /// When it was last seen up to date with a leader.
+    /// When the replica was last seen up to date with a leader.
     pub(crate) fn current_at(&self) -> Option<Time> {
         self.progress.current_at
     }
 
-    /// Whether it has nothing left to resume, or has failed.
+    /// Whether the replica has nothing left to resume, or has failed.
     pub(super) fn is_at_rest(&self) -> bool {
         self.progress.is_idle() || self.failure.is_some()
     }
 
-    /// Whether it serves a request for a catch-up on `subject`, or for a repair of `group`.
+    /// Whether the replica serves a catch-up on `subject`, or a repair of `group`.
     pub(super) fn serves(&self, subject: &str, group: &str) -> bool {
         if subject.starts_with(repair::PREFIX) {
             self.group == group && self.progress.is_open && self.progress.snapshot.is_none()
@@ -158,7 +158,7 @@ impl StreamReplica {
         self.progress.current_at = Some(at);
     }
 
-    /// Whether it could go on while changes of its assignment wait for its store.
+    /// Whether the replica could go on while changes of its assignment wait for its store.
     pub(super) fn delays_changes(&self, cx: &ClusterContext<'_>) -> bool {
         cx.changes.is_blocked(&self.account, &self.name) && self.can_resume(cx.engine)
     }
@@ -181,7 +181,7 @@ impl StreamReplica {
         cx.changes.resume_deferred(&self.account, &self.name);
     }
 
-    /// The error that stopped it from applying entries.
+    /// The error that stopped the replica from applying entries.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
@@ -221,7 +221,8 @@ impl StreamReplica {
                 self.restore(&snapshot.data, cx);
             }
             GroupEvent::Leads(term) => {
-                (self.leads, self.leader) = (Some(term), Some(cx.own));
+                self.leads = Some(term);
+                self.leader = Some(cx.own);
                 self.progress.elected_at = cx.time;
                 // Somebody must answer direct gets if it steps down at once.
                 self.new_until = Time::ZERO;
@@ -287,7 +288,8 @@ impl StreamReplica {
         let error =
             if self.progress.snapshot.is_some() { stream.write_error() } else { stream.trouble() };
         if self.progress.retries && error.is_none() {
-            (self.failure, self.progress.retries) = (None, false);
+            self.failure = None;
+            self.progress.retries = false;
             let text = format!("JetStream stream {} applies its log again", self.label());
             cx.out.log(Level::Info, &text);
         } else if let Some(error) = stream.write_error().filter(|_| self.failure.is_none()) {
@@ -295,6 +297,7 @@ impl StreamReplica {
             self.store_failed(&error.clone(), cx);
             return false;
         }
+
         if stream.has_review() {
             cx.work.reviewing.insert(self.id);
         }
@@ -303,6 +306,7 @@ impl StreamReplica {
         {
             cx.step_down(self.id, Some(successor));
         }
+
         self.check_loss(cx);
         self.repair_if_damaged(cx);
         self.follow_limits(is_settling, cx);
@@ -325,15 +329,17 @@ impl StreamReplica {
             }
             return;
         }
+
         let limits = Limits::of(stream.config());
         let differs = limits != stream.limits_in_force();
-        if !((differs || self.progress.is_updated)
+        let must_follow = (differs || self.progress.is_updated)
             && stream.replica_status().is_current
             && self.can_apply(cx.engine)
-            && self.is_led_by_reference(cx))
-        {
+            && self.is_led_by_go_server(cx);
+        if !must_follow {
             return;
         }
+
         if differs {
             self.enforce_limits(limits, cx);
         } else {
@@ -344,7 +350,7 @@ impl StreamReplica {
     }
 
     /// Whether a group's leader is reachable, and lacks the subscriptions of our servers.
-    fn is_led_by_reference(&self, cx: &ClusterContext<'_>) -> bool {
+    fn is_led_by_go_server(&self, cx: &ClusterContext<'_>) -> bool {
         cx.groups.raft(self.id).and_then(Raft::leader_inbox).is_some_and(|(leader, inbox)| {
             !cx.has_extensions(leader)
                 && cx.out.has_interest(cx.groups.traffic_account(self.id), &inbox.0)
@@ -355,6 +361,7 @@ impl StreamReplica {
     pub(super) fn update_status(&mut self, cx: &mut ClusterContext<'_>) {
         let is_up_to_date = self.is_up_to_date(cx);
         let Some(stream) = cx.engine.stream(self.stream) else { return };
+
         let progress = &mut self.progress;
         if !progress.is_replayed && progress.is_open && progress.is_idle() {
             progress.is_replayed = cx.groups.raft(self.id).is_some_and(|raft| {
@@ -365,6 +372,7 @@ impl StreamReplica {
                     || (is_up_to_date && (self.leads.is_some() || raft.is_of_current_term(applied)))
             });
         }
+
         let has_applied = |raft: &Raft| raft.progress().1 >= progress.fetched_at;
         let is_whole = progress.is_replayed
             && (self.leads.is_some() || cx.groups.raft(self.id).is_none_or(has_applied))
@@ -372,6 +380,7 @@ impl StreamReplica {
             && progress.snapshot.is_none()
             && progress.catch_up.is_none()
             && stream.lost().is_none();
+
         if !is_whole || self.failure.is_some() {
             progress.current_at = None;
             cx.work.checks.watch(self.id);
@@ -381,6 +390,7 @@ impl StreamReplica {
             }
             progress.current_at = progress.current_at.max(Some(cx.time));
         }
+
         let is_current = progress.current_at.is_some_and(|at| cx.time < at + CURRENT_FOR)
             && !cx.groups.is_isolated_leader(self.id, cx.time);
         // After a power loss, the part of the store that replay has not compared yet may have
@@ -393,6 +403,7 @@ impl StreamReplica {
             assigned.is_some_and(|assigned| assigned.consumers.len() <= hosted)
                 && !cx.changes.is_blocked(&self.account, &self.name)
         };
+
         let is_online = |peer| cx.nodes.is_online(peer);
         let lacks_space =
             cx.work.full_servers.are_needed_by(cx.groups.peers(self.id), is_online, cx.time);
@@ -406,6 +417,7 @@ impl StreamReplica {
             lacks_space,
             age_rule,
         };
+
         let before = stream.replica_status();
         cx.with_stream(self.stream, |it, cx| it.set_replica_status(replica_status, cx));
         if (is_consistent && !before.is_consistent) || (is_current && !before.is_current) {
@@ -413,7 +425,8 @@ impl StreamReplica {
         }
     }
 
-    /// What the store may do with messages past `max_age`: nothing while it may have missed an update.
+    /// What the store may do with messages past `max_age`: nothing while it may have missed an
+    /// update.
     fn age_rule(&mut self, is_current: bool, cx: &ClusterContext<'_>) -> AgeRule {
         let is_confirmed = cx.shards.view().leader.is_some()
             && checks::trusts_assignments(false, cx)
@@ -432,14 +445,14 @@ impl StreamReplica {
         }
         if !is_confirmed || self.leader.is_none_or(|leader| leader == cx.own) {
             AgeRule::Keep
-        } else if self.is_led_by_reference(cx) {
+        } else if self.is_led_by_go_server(cx) {
             AgeRule::Remove
         } else {
             AgeRule::Propose
         }
     }
 
-    /// Whether it leads, or has applied all that its leader has committed.
+    /// Whether the replica leads, or has applied all that its leader has committed.
     fn is_up_to_date(&self, cx: &ClusterContext<'_>) -> bool {
         cx.groups.raft(self.id).is_some_and(|raft| match raft.state() {
             State::Leader => self.leads(),
@@ -473,6 +486,7 @@ impl StreamReplica {
             // The stream counts them as in flight until it stops leading.
             return cx.step_down(self.id, None);
         };
+
         // The routes count what goes through the stream's own account.
         if messages > 0 && cx.groups.traffic_account(self.id) == cx.settings.system_account {
             let followers = cx.groups.peers(self.id).len().saturating_sub(1);
@@ -502,6 +516,7 @@ impl StreamReplica {
         {
             return;
         }
+
         self.progress.bytes = 0;
         match cx.try_with_stream(self.stream, |it, cx| it.mark_stream(self.id, cx)) {
             Ok(state) => self.snapshot.begin(index, state.into()),

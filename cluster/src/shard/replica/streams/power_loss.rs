@@ -30,7 +30,7 @@ const MAX_WAIT: Time = Time::from_secs(20);
 /// More than a stream stores between two snapshots, which are synced.
 const MAX_TAIL_BYTES: usize = 48 << 20;
 
-/// One replica's part in the steps of the module.
+/// A replica's progress in recovering from a power loss; see the module.
 #[derive(Default)]
 pub(super) struct LossRecovery {
     phase: Phase,
@@ -113,6 +113,7 @@ impl StreamReplica {
         if !self.loss.wants_tail {
             return false;
         }
+
         let saved = self.loss.is_suspect.then(|| self.saved_tail(cx));
         let has_tail =
             |it: &&Stream| it.is_ahead_of_log() || saved.as_ref().is_some_and(SavedTail::may_exist);
@@ -144,7 +145,7 @@ impl StreamReplica {
 
     /// Starts a job that finds what lost entries have removed from the store, if the snapshot that
     /// waits calls for that. Returns whether it did.
-    pub(super) fn compares_with_snapshot(&mut self, cx: &mut ClusterContext<'_>) -> bool {
+    pub(super) fn start_snapshot_comparison(&mut self, cx: &mut ClusterContext<'_>) -> bool {
         let Some(state) = &self.progress.snapshot else { return false };
         let Some(stream) = cx.engine.stream(self.stream) else { return false };
         if self.loss.is_open() && state.last == stream.position() {
@@ -219,6 +220,7 @@ impl StreamReplica {
         if stream.lost().is_some() {
             return self.repair_if_damaged(cx);
         }
+
         let Phase::Open { skipped_in, .. } = &mut self.loss.phase else {
             self.loss.phase = Phase::Idle;
             self.compact(cx);

@@ -4,7 +4,7 @@
 //! peer answers only when it has applied at least as many: so the peer has no message that this
 //! replica has deleted.
 //!
-//! The replica asks its peers in turn: the leader on the sync subject, which a reference server
+//! The replica asks its peers in turn: the leader on the sync subject, which a Go server
 //! understands too, and the others on `$JSC.REPAIR.<peer id>`. So replicas with damage in different
 //! places repair each other without a leader. The replica gives a message up only when every peer
 //! has reported it lost too.
@@ -45,7 +45,7 @@ pub struct RepairCounts {
     pub scrubbed_bytes: u64,
     /// Parts of streams whose digests a follower has compared with its leader's.
     pub compared: u64,
-    /// Those of them that differed.
+    /// Compared parts whose digests differed from the leader's.
     pub mismatched: u64,
 }
 
@@ -100,7 +100,8 @@ pub(crate) fn wanted(
 impl Repair {
     /// Decodes what the peer has sent. `peers` is the number of other replicas.
     pub(crate) fn read(&mut self, stream: &mut Stream, sent: &[Bytes], peers: usize) -> Repairs {
-        let (mut messages, mut gone) = (Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut gone = Vec::new();
         for payload in sent {
             if let [ALSO_LOST, sequence @ ..] = &**payload
                 && let Ok(sequence) = sequence.try_into().map(u64::from_le_bytes)
@@ -113,6 +114,7 @@ impl Repair {
                 }
                 continue;
             }
+
             match StreamOp::decode(payload) {
                 Ok(StreamOp::Message(committed)) if committed.subject.is_empty() => {
                     gone.push((committed.after, 1))
@@ -139,6 +141,7 @@ impl StreamReplica {
             return;
         };
         let (first, last) = stream.lost().unwrap_or_default();
+
         let text = format!(
             "JetStream stream {} is damaged on this server between sequences {first} and {last}: \
              fetching the messages from other replicas",
@@ -147,15 +150,18 @@ impl StreamReplica {
         cx.out.log(Level::Warn, &text);
         cx.work.repairs.damaged += 1;
         self.advise_repair("REPLICA_DAMAGED", json!({ "first_seq": first, "last_seq": last }), cx);
+
         let end = if is_up_to_date { last } else { StreamSequence::ZERO };
         self.start_fetching(end, Some(Repair::default()), cx);
     }
 
     /// Logs, counts and announces a finished repair.
     pub(super) fn report_repair(&mut self, repair: &Repair, cx: &mut ClusterContext<'_>) {
-        let (label, Repair { restored, unrecoverable, .. }) = (self.label(), repair);
+        let label = self.label();
+        let Repair { restored, unrecoverable, .. } = repair;
         let text = format!("JetStream stream {label} is repaired: {restored} messages restored");
         cx.out.log(Level::Info, &text);
+
         if *unrecoverable > 0 {
             let text = format!(
                 "JetStream stream {label} has lost {unrecoverable} messages on all its replicas"
@@ -164,6 +170,7 @@ impl StreamReplica {
             let cause = format!("Messages that are damaged on all replicas: {unrecoverable}.");
             cx.record_damage(self.stream, Kind::MessagesLost, cause);
         }
+
         cx.work.repairs.restored += restored;
         cx.work.repairs.unrecoverable += unrecoverable;
         let facts = json!({ "restored": restored, "unrecoverable": unrecoverable });
@@ -181,7 +188,9 @@ impl StreamReplica {
         if matches || !self.progress.digest.may_report(cx.time) {
             return;
         }
-        let (label, first, last) = (self.label(), digest.first, digest.last);
+
+        let label = self.label();
+        let (first, last) = (digest.first, digest.last);
         let text = format!(
             "JetStream stream {label} on this server differs from its leader between sequences \
              {first} and {last}"
@@ -210,6 +219,7 @@ impl StreamReplica {
             "stream": self.name, "server": cx.settings.server_name,
         });
         fields.extend(common.as_object().cloned().unwrap_or_default());
+
         let subject = format!("$JS.EVENT.ADVISORY.STREAM.{kind}.{}", self.name);
         let json = advisory.to_string();
         cx.out.send(
