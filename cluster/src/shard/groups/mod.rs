@@ -990,10 +990,7 @@ impl Groups {
     pub(crate) fn stop(&mut self, now: Timestamp, parallel_for: &ParallelFor) {
         let begun = self.work.take_lone_jobs();
         self.run_at_once(begun, parallel_for);
-<<<<<<< HEAD
-=======
 
->>>>>>> r2
         let mut closed = 0..MAX_CLOSED_AT_STOP;
         let groups = self.groups.iter_mut();
         let groups = groups.filter(|(_, it)| !it.log.only_closes() || closed.next().is_some());
