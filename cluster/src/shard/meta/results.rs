@@ -45,6 +45,15 @@ impl Report {
         .any(|kind| code == json!(ApiError::from(kind)).get("err_code"))
     }
 
+    /// Whether the restore of `stream` has failed, and not a later request. With Go servers in the
+    /// cluster, `restore_state` can stay in the assignment after the restore has ended.
+    fn is_about_restore(&self, stream: &StreamAssignment) -> bool {
+        // A report of the Go server, which names no group, may be about a repeated creation.
+        let may_be_later =
+            self.group.is_empty() && !stream.subject.starts_with("$JS.API.STREAM.RESTORE.");
+        stream.restore_state.is_some() && !self.is_update && !may_be_later
+    }
+
     /// Handles a failure report on the meta leader.
     pub(crate) fn handle(self, cx: &mut ClusterContext<'_>) {
         let Some(stream) = cx.meta.planned().stream(&self.account, &self.stream) else {
@@ -69,7 +78,7 @@ impl Report {
                 return;
             }
             // A restore can take any time, and clients cannot use its stream before it ends.
-            let removes = is_new(failed.created) || failed.restore_state.is_some();
+            let removes = is_new(failed.created) || self.is_about_restore(failed);
             let removal = StreamAssignment { reply: String::new(), ..(**failed).clone() };
             (failed.reply.clone(), removes.then_some(Op::RemoveStream(removal)))
         } else {
@@ -112,6 +121,7 @@ fn place_farther(failed: &StreamAssignment, cx: &mut ClusterContext<'_>) -> bool
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::tests::fixtures;
 
     #[test]
     fn only_errors_of_resources_send_a_stream_to_another_cluster() {
@@ -121,6 +131,28 @@ mod tests {
             let report = json!({ "create_response": { "error": ApiError::from(kind) } });
             let report: Report = serde_json::from_value(report).expect("a report");
             assert_eq!(report.lacks_room(), lacks_room);
+        }
+    }
+
+    #[test]
+    fn only_the_failure_of_its_restore_removes_a_restored_stream() {
+        for (last_call, is_update, group, removes) in [
+            ("RESTORE", false, "G", true),
+            ("RESTORE", false, "", true),
+            ("UPDATE", false, "G", true),
+            ("UPDATE", true, "G", false),
+            ("UPDATE", true, "", false),
+            ("CREATE", false, "", false),
+        ] {
+            let mut stream = fixtures::stream("S");
+            stream.subject = format!("$JS.API.STREAM.{last_call}.S");
+            stream.restore_state = Some(b"{}".as_slice().into());
+            let report = Report { is_update, group: group.to_owned(), ..Report::default() };
+            assert_eq!(
+                report.is_about_restore(&stream),
+                removes,
+                "{last_call} {is_update} {group}"
+            );
         }
     }
 }
