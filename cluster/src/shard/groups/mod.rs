@@ -646,6 +646,10 @@ impl Groups {
 
     /// Tells a group which peers its assignment names.
     pub(crate) fn assign(&mut self, id: GroupId, peers: &[PeerId], now: Time, out: &mut dyn Host) {
+        if let Some(unopened) = self.opening.get_mut(&id) {
+            unopened.config.assigned = peers.to_vec();
+        }
+
         let assigned = self.groups.get_mut(&id).map(|group| &mut group.origin.0.assigned);
         let is_change = assigned.is_some_and(|it| std::mem::replace(it, peers.to_vec()) != peers);
         self.call(id, now, out, |raft, effects| {
@@ -1020,8 +1024,10 @@ impl Groups {
 
 #[cfg(test)]
 mod tests {
+    use super::{Config, GroupId, Groups, Opening, PeerId, Time, Timestamp};
     use crate::meta::op::Op;
     use crate::raft::types::EntryKind;
+    use crate::shard::tests::fixtures::{Recorder, log_options};
     use crate::shard::tests::large_streams::CONSUMERS;
     use crate::shard::tests::quiescence::{add_consumers, idle, led_by, quiesce, traffic, unused};
     use crate::shard::tests::test_cluster::TestCluster;
@@ -1118,5 +1124,17 @@ mod tests {
         cluster.start(1);
         cluster
             .wait_until("leaders", |cluster| led_by(cluster, 1, 30) + led_by(cluster, 2, 30) == 30);
+    }
+
+    #[test]
+    fn a_change_of_peers_reaches_a_group_whose_log_is_not_open() {
+        let id = GroupId::new(1);
+        let peers = [PeerId([1; 8]), PeerId([2; 8])];
+        let mut groups = Groups::new("$SYS", 1);
+        let opening = Opening::new(id, log_options("g"), Timestamp::ZERO);
+        groups.open(id, Config::new(peers[0], 1, 1), opening);
+
+        groups.assign(id, &peers, Time::ZERO, &mut Recorder::default());
+        assert_eq!(groups.peers(id), peers);
     }
 }
