@@ -81,6 +81,8 @@ pub(crate) struct Reads {
     /// creation.
     starts: BTreeMap<(GroupId, String, Timestamp), (ReadTicket, Time)>,
     due: Time,
+    /// The group at which the next turn starts, so that a busy one does not starve the others.
+    first: GroupId,
 }
 
 /// Whether a stream asks for strong reads.
@@ -135,6 +137,18 @@ impl Reads {
         let queue = self.queues.entry(id).or_default();
         queue.bytes += read.bytes();
         queue.reads.push_back((ticket, now + MAX_WAIT, read));
+    }
+
+    /// The groups that have reads, in the order in which they are served.
+    fn waiting_groups(&self) -> Vec<GroupId> {
+        let circle = self.queues.range(self.first..).chain(self.queues.range(..self.first));
+        circle.map(|(id, _)| *id).collect()
+    }
+
+    /// Ends a turn that was cut in the group `id`. The next is due at once, and serves it last.
+    fn pause_after(&mut self, id: GroupId, now: Time) {
+        self.first = GroupId::new(id.get().wrapping_add(1));
+        self.due = now;
     }
 
     /// Takes a group's first read if it `is_ready` or has expired, and says which.
@@ -199,7 +213,7 @@ impl Replicas {
         }
 
         let mut served = 0;
-        for id in cx.work.reads.queues.keys().copied().collect::<Vec<_>>() {
+        for id in cx.work.reads.waiting_groups() {
             let Some(stream) = self.stream(id).map(|replica| replica.stream()) else {
                 // The stream has left this server. Its clients time out, as for any request on its
                 // way there.
@@ -217,7 +231,7 @@ impl Replicas {
                 serve(stream, read, fails.then_some(NO_QUORUM), cx);
                 served += 1;
                 if is_over_after(served, cx.out) {
-                    cx.work.reads.due = cx.time;
+                    cx.work.reads.pause_after(id, cx.time);
                     return;
                 }
             }
@@ -307,5 +321,17 @@ mod tests {
         assert_eq!(popped(&mut reads, MAX_WAIT, &[]), [false]);
         assert!(reads.deadline().is_some());
         assert_eq!(popped(&mut reads, MAX_WAIT + Time::from_secs(1), &[]), [false]);
+    }
+
+    #[test]
+    fn the_group_that_has_used_up_a_turn_is_last_in_the_next() {
+        let mut reads = two_reads();
+        let other = GroupId::new(5);
+        reads.push(other, ReadTicket::for_round(1), Read::Start(None), Time::ZERO);
+
+        reads.pause_after(GROUP, Time::ZERO);
+        assert_eq!(reads.waiting_groups(), [other, GROUP]);
+        reads.pause_after(other, Time::ZERO);
+        assert_eq!(reads.waiting_groups(), [GROUP, other]);
     }
 }
