@@ -130,7 +130,7 @@ impl ClusterContext<'_> {
         self.engine.with_stream(id, self.now, self.out, f)
     }
 
-    /// The same for a call that can fail. A stream that is gone counts as closed.
+    /// Runs a fallible call on a stream's entry. A stream that is gone counts as closed.
     pub(crate) fn try_with_stream<T>(
         &mut self,
         id: impl Into<AssetId>,
@@ -150,8 +150,8 @@ impl ClusterContext<'_> {
         self.plan_with(&loads, plan)
     }
 
-    /// The same for consumers, whose placement looks at the load of servers only if `max_ha_assets`
-    /// is set.
+    /// Runs the planner for a consumer, whose placement looks at the load of servers only if
+    /// `max_ha_assets` is set.
     pub(crate) fn plan_without_loads<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>) -> T) -> T {
         if self.settings.rules.max_ha_assets > 0 {
             return self.plan(|planner, _| plan(planner));
@@ -159,7 +159,7 @@ impl ClusterContext<'_> {
         self.plan_with(&Loads::new(), |planner, _| plan(planner))
     }
 
-    /// The same with given loads.
+    /// Runs the planner on the planned assignments, with the given loads of the servers.
     pub(crate) fn plan_with<T>(
         &mut self,
         loads: &Loads,
@@ -200,6 +200,7 @@ impl ClusterContext<'_> {
             Ok(encoded) => encoded,
             Err(error) => return self.refuse_proposal(&ops, &error),
         };
+
         if ops.is_empty() || self.groups.propose(id, term, encoded, self.time, self.out).is_err() {
             return;
         }
@@ -264,7 +265,7 @@ impl ClusterContext<'_> {
         self.shards.meta_members(self.meta, self.groups)
     }
 
-    /// Whether a peer is reachable, and no reference server.
+    /// Whether a peer is reachable and is not a Go server.
     pub(crate) fn has_extensions(&self, peer: PeerId) -> bool {
         self.out.has_interest(&self.settings.system_account, repair::subject(peer).as_bytes())
     }

@@ -32,7 +32,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// `waits`: something waits to be retried.
+    /// Returns when the next check is due. `waits` says that something waits to be retried.
     pub(super) fn deadline(&self, waits: bool) -> Time {
         if waits { self.next_tick.min(self.last_retry + RETRY) } else { self.next_tick }
     }
@@ -143,6 +143,7 @@ impl ClusterState {
             let others = [consumer_barrier::subjects(cx.own), stream_drains::subjects(cx)];
             return [&migrations.subjects(cx.own)[..], &others].concat();
         }
+
         let events =
             ["STATSZ", "SHUTDOWN", "LAMEDUCK"].map(|event| format!("$SYS.SERVER.*.{event}"));
         let others = [
@@ -183,13 +184,17 @@ impl ClusterState {
             self.assets.retry_confirmations(cx);
         }
         self.assets.tick_migrations(cx);
+
         if !self.timers.take_tick(cx.time) {
             return;
         }
+
         if cx.shards.is_meta_shard() {
             cx.groups.notice_lost_leaders(cx.time, cx.out);
             cx.groups.reopen_due(cx.time, cx.now, cx.out);
-            self.disk_reserve.iter_mut().for_each(|reserve| reserve.tick(cx));
+            if let Some(reserve) = &mut self.disk_reserve {
+                reserve.tick(cx);
+            }
             self.tick_membership(cx);
             self.legacy_leaders.tick(self.assets.migrations().inbox(), &mut self.reconciler, cx);
             self.router.tick_balance(&mut self.reconciler, cx);

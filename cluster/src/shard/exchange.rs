@@ -47,7 +47,7 @@ pub struct Shared {
     pub(super) groups: Total,
     /// The catch-ups that this server serves.
     pub(super) catch_ups: Total,
-    /// What the catch-ups of its own replicas have stored and not synced.
+    /// The bytes that the catch-ups of this server's replicas have stored and not synced.
     pub(super) unsynced_bytes: Total,
     pub(super) forwarded: Forwarded,
     /// By shard and peer: how many more of the groups that both servers are in this one leads.
@@ -250,8 +250,9 @@ impl ClusterContext<'_> {
             );
             return self.out.warn_rate_limited(&text);
         }
-        let (to, Incoming { subject, reply, header, payload }) =
-            (self.shards.subject(shard), request.message);
+
+        let to = self.shards.subject(shard);
+        let Incoming { subject, reply, header, payload } = request.message;
         let message = Outgoing { to: to.as_bytes(), subject, reply, header, payload };
         if !self.out.send(&self.settings.system_account, ClientId::API, message) {
             waiting.remove(shard, request);
@@ -267,6 +268,7 @@ impl ClusterContext<'_> {
             self.groups.set_references(nodes.references());
             self.shards.command_all(move |_, cx| cx.take_nodes(nodes));
         }
+
         let is_current = self.groups.raft(self.meta.id()).is_some_and(|raft| {
             raft.leader().is_none()
                 || (raft.current(self.time) && raft.progress().1 == raft.last().index)
@@ -291,6 +293,7 @@ impl ClusterContext<'_> {
         if changes.is_empty() && origin == Origin::Log {
             return;
         }
+
         // Who answers for a change depends on who leads and who is online at that moment.
         self.share_meta_state();
         let mut parts = vec![Vec::new(); self.shard.count];
@@ -303,6 +306,7 @@ impl ClusterContext<'_> {
             };
             receivers.for_each(|shard| parts[shard].push(change.clone()));
         }
+
         for (shard, part) in parts.into_iter().enumerate().skip(self.shard.first) {
             if !part.is_empty() || origin != Origin::Log {
                 self.shards.command(shard, move |_, cx| cx.take_changes(part, origin));
@@ -311,11 +315,11 @@ impl ClusterContext<'_> {
     }
 
     fn take_nodes(&mut self, nodes: Nodes) {
-        let objects = |nodes: &Nodes| {
+        let needing_system_account = |nodes: &Nodes| {
             let all = nodes.iter().filter(|(_, node)| node.needs_system_account);
             all.map(|(peer, _)| peer).collect::<Vec<_>>()
         };
-        if objects(&nodes) != objects(self.nodes) {
+        if needing_system_account(&nodes) != needing_system_account(self.nodes) {
             self.work.review_traffic_accounts();
         }
         self.groups.set_references(nodes.references());

@@ -133,8 +133,8 @@ const MAX_APPLIED_PER_TURN: usize = 2_048;
 /// Whether a loop that has served so many entries or groups must leave the rest for the next turn.
 /// It serves some however late it is, and seldom reads the clock.
 fn is_over_after(served: usize, out: &dyn Host) -> bool {
-    const BETWEEN_LOOKS: usize = if cfg!(test) { 2 } else { 64 };
-    served > 0 && served.is_multiple_of(BETWEEN_LOOKS) && out.is_turn_over()
+    const SERVED_PER_CLOCK_READ: usize = if cfg!(test) { 2 } else { 64 };
+    served > 0 && served.is_multiple_of(SERVED_PER_CLOCK_READ) && out.is_turn_over()
 }
 
 impl ServerShard {
@@ -148,7 +148,7 @@ impl ServerShard {
         &self.engine
     }
 
-    /// The same, for calls that this type does not have. Those that it has also drive the cluster.
+    /// The engine, for calls that this type lacks. The methods of this type also drive the cluster.
     pub fn engine_mut(&mut self) -> &mut Shard {
         &mut self.engine
     }
@@ -283,11 +283,13 @@ impl ServerShard {
         let Some((cluster, mut cx)) = self.split(now, out) else {
             return self.engine.received(target, account, message, requester, now, out);
         };
+
         if let (Target::Publish(stream), bytes @ MIN_CREDITED_BYTES..) =
             (target, message.payload.len())
         {
             cluster.owed_credit.received(stream, bytes, cx.time);
         }
+
         match target {
             Target::Group(id) => {
                 let Incoming { subject, reply, payload, .. } = &message;
@@ -322,6 +324,7 @@ impl ServerShard {
             // Changes caused by these messages are proposed at the end of the turn.
             _ => return cx.engine.received(target, account, message, requester, now, cx.out),
         }
+
         cluster.resume(&mut cx);
     }
 
@@ -398,6 +401,7 @@ impl ServerShard {
         {
             return Some(Work(Kind::Streams(job)));
         }
+
         let groups = self.cluster.as_deref_mut().and_then(|it| it.services.groups.next_work(now));
         let groups = groups.map(|work| Work(Kind::Groups(work)));
         groups.or_else(|| Some(Work(Kind::Streams(self.engine.next_job()?))))
@@ -440,12 +444,15 @@ impl ServerShard {
     /// As [`Shard::stop`].
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
-            cluster.disk_reserve.take().iter_mut().for_each(DiskReserve::release);
+            if let Some(mut reserve) = cluster.disk_reserve.take() {
+                reserve.release();
+            }
             cluster.assets.replicas_mut().resume_cut(&mut cx);
             while cluster.leadership.enter_lame_duck(&mut cluster.assets, &mut cx) {}
             cluster.assets.replicas_mut().end_hand_overs(&mut cx);
             // Former leaders end their pull requests and reject queued work.
             cluster.resume(&mut cx);
+
             // Snapshots spare the next start from replaying entries that the streams' files already
             // hold.
             cluster.compact_all(&mut cx);
@@ -495,6 +502,7 @@ impl ClusterState {
                 replica::streams::repair::subject(cx.own),
             ]);
         }
+
         // A client never receives its own messages, yet this server answers its own clients: use a
         // separate client id.
         let (system, client) = (&cx.settings.system_account, cx.engine.next_id(ClientId));
@@ -503,6 +511,7 @@ impl ClusterState {
         }
         let forwarded = cx.shards.subject(cx.shard.index);
         cx.out.subscribe(system, client, &forwarded, None, Target::Forwarded);
+
         if cx.shards.is_meta_shard() {
             self.disk_reserve = Some(cx.settings.disk_reserve(cx.engine));
             self.start_meta(cx);
@@ -518,6 +527,7 @@ impl ClusterState {
                 self.on_event(id, event, cx);
             }
             self.assets.replicas_mut().resume_cut(cx);
+
             let next = self.next_ready(cx.groups, cx.engine).filter(|_| left > 0);
             let Some(id) = next else { break };
             self.next_to_apply = id.next();
@@ -532,12 +542,14 @@ impl ClusterState {
                     left = 0;
                 }
             }
+
             if is_whole {
                 cx.groups.applied(id, cx.time, cx.out);
                 self.assets.replicas_mut().applied(id, cx);
             }
             self.assets.forget_sent_replies(id, cx);
         }
+
         self.follow_assignments(cx);
     }
 
@@ -562,6 +574,7 @@ impl ClusterState {
         cx.groups.tick(&cx.settings.raft, cx.time, cx.now, cx.out);
         self.resume(cx);
         self.tick_control(cx);
+
         if cx.shards.is_meta_shard() {
             self.tick_meta(cx);
             self.router.tick(cx);
@@ -593,6 +606,7 @@ impl ClusterState {
             }
             return;
         }
+
         if id == cx.meta.id() {
             return self.on_meta_event(event, cx);
         }

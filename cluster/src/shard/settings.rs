@@ -15,9 +15,9 @@ use std::path::PathBuf;
 pub struct Settings {
     /// This server's name, which must be unique.
     pub server_name: String,
-    /// Its id.
+    /// This server's id.
     pub server_id: String,
-    /// Its version.
+    /// This server's version.
     pub version: String,
     /// The cluster's name.
     pub cluster: String,

@@ -41,7 +41,7 @@ fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Serves these requests.
+/// Serves the requests that administer the cluster.
 #[derive(Default)]
 pub(crate) struct Admin {
     /// The removal of a server that this leader has proposed, with its request.
@@ -71,12 +71,14 @@ impl Admin {
         if request.account != cx.settings.system_account && !is_owner {
             return;
         }
+
         if tokens == ["META", "RESCUE"] {
             return rescue(request, cx);
         }
         if !cx.meta.leads() {
             return;
         }
+
         let level = check_level(request);
         let (name, outcome) = match tokens[..] {
             ["META", "LEADER", "STEPDOWN"] => {
@@ -86,7 +88,8 @@ impl Admin {
                 let done = body.and_then(|body| assets.step_down(group, body, cx));
                 let name = "meta_leader_stepdown_response";
                 if done.is_ok() {
-                    let (kind, body) = (response_type(name), Success { success: true });
+                    let kind = response_type(name);
+                    let body = Success { success: true };
                     delayed.hold(cx.meta.id(), Until::Successor, request, kind, body, cx);
                 }
                 (name, done)
@@ -127,12 +130,13 @@ impl Admin {
                 let Err(error) = level else {
                     return purge_account(account, request, reconciler, cx);
                 };
-                let (kind, body) =
-                    (response_type(ACCOUNT_PURGE_RESPONSE), Initiated { initiated: false });
+                let kind = response_type(ACCOUNT_PURGE_RESPONSE);
+                let body = Initiated { initiated: false };
                 return request.respond(kind, Some(error), body, cx);
             }
             _ => return,
         };
+
         // A request that succeeds is answered when its change has been made.
         if let Err(error) = outcome {
             request.respond(response_type(name), Some(error), EmptyBody {}, cx);
@@ -230,6 +234,7 @@ fn move_stream(
         request.read(&shapes::STREAM_MOVE_REQUEST, cx)?;
     check_account(account, cx)?;
     let old = cx.meta.planned_stream(account, stream)?;
+
     let source = (!server.is_empty()).then(|| peer_id(&server));
     if let Some(source) = source {
         let node = cx.nodes.get(source).filter(|_| cx.meta_members().contains(&source));
@@ -239,6 +244,7 @@ fn move_stream(
             return Err(ErrorKind::ClusterServerNotMember.into());
         }
     }
+
     let place = cx.plan(|planner, _| planner.destination(&old, source, tags))?;
     let text = format!(
         "Requested move for stream '{account} > {stream}' R={} from [{}] to [{}]",
@@ -269,6 +275,7 @@ fn purge_account(
         cx.engine.accounts().is_enabled(account)
     );
     cx.out.log(Level::Info, &text);
+
     let streams = cx.meta.planned().streams(account).map(|found| found.assignment.clone());
     reconciler.add_stream_tasks(streams.collect(), |_, stream, cx| {
         let removal = StreamAssignment { reply: String::new(), ..stream.clone() };
@@ -293,6 +300,7 @@ fn rescue(request: &Request<'_>, cx: &mut ClusterContext<'_>) {
         let rescued = cx.with_raft(cx.meta.id(), |raft, time, _| raft.rescue(quorum, time));
         rescued.unwrap_or(Err(RaftError::Closed)).map_err(|e| ErrorKind::ClusterRescue.with(e))
     });
+
     if let Ok((before, after)) = outcome {
         let text = format!(
             "JetStream meta group rescue: quorum lowered from {before} to {after} for 5 minutes; \
@@ -305,6 +313,7 @@ fn rescue(request: &Request<'_>, cx: &mut ClusterContext<'_>) {
         advisory["cluster"] = cx.settings.cluster.clone().into();
         advisories::system("SERVER.META_RESCUE", "meta_rescue", advisory, cx);
     }
+
     request.respond(response_type("meta_rescue_response"), outcome.err(), body, cx);
 }
 

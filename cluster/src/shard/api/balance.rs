@@ -44,7 +44,7 @@ struct Options {
     limit: usize,
 }
 
-/// Serves these requests on the meta leader.
+/// Serves the `META.BALANCE` requests on the meta leader.
 #[derive(Default)]
 pub(crate) struct BalanceApi {
     survey: Option<Survey>,
@@ -230,7 +230,7 @@ pub(super) fn show_progress(request: &Request<'_>, cx: &mut ClusterContext<'_>) 
     Report::new(&[], cx).send(request, cx);
 }
 
-/// The response to all three requests.
+/// The response to `META.BALANCE`, `META.BALANCE.INFO` and `META.BALANCE.CANCEL`.
 #[derive(Serialize)]
 struct Report {
     total: usize,

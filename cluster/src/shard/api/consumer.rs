@@ -49,12 +49,14 @@ impl<'a> ConsumerApi<'a> {
                 &request.message.header,
             )?;
         }
+
         let planned =
             cx.engine.context(cx.now, cx.out).plan_consumer(cx.meta.planned(), account, body);
         let (name, config) = match planned? {
             PlannedConsumer::There(name) => (name, None),
             PlannedConsumer::Wanted(name, config) => (name, Some(*config)),
         };
+
         let assignment = match (cx.meta.planned_consumer(account, stream, &name), config) {
             (Ok(old), config) => {
                 cx.meta.check_available(&asset(account, stream, Some(&name)), cx.nodes)?;
@@ -77,6 +79,7 @@ impl<'a> ConsumerApi<'a> {
             }
             (Err(error), None) => return Err(error),
         };
+
         propose_consumer_change(requested_by(assignment, request), cx);
         Ok(())
     }
@@ -104,12 +107,14 @@ impl<'a> ConsumerApi<'a> {
         if let Some(reason) = old.consumer.unsupported() {
             return Err(ErrorKind::ConsumerOfflineReason.with(reason));
         }
+
         let mut config = old.consumer.config.clone();
         config.pause_until =
             body.pause_until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
         let level = config.required_api_level();
         level::set_required(&mut config.metadata, level);
         let paused = Paused::new(&config, cx.now);
+
         let new = ConsumerAssignment { consumer: Proposed::new(config), ..old };
         cx.propose(Op::AssignConsumer(new));
         Ok(paused)
@@ -132,6 +137,7 @@ impl<'a> ConsumerApi<'a> {
             Call::Consumer { call: ConsumerCall::PeerRemove, .. } => Departure::Remove,
             _ => Departure::Evacuate,
         };
+
         let group =
             cx.plan_without_loads(|p| p.replace_consumer_peer(&parent, &old, peer, departure));
         let group = group.map_err(|_| ErrorKind::PeerRemap)?;

@@ -14,7 +14,7 @@ use serde::Serialize;
 /// A leader has stepped down whether or not another one is elected within this.
 const MAX_ELECTION: Time = Time::from_millis(1_250);
 /// How long a commit, or a successor's subscriptions, may take to reach the other servers.
-const SPREAD: Time = Time::from_millis(20);
+const PROPAGATION_DELAY: Time = Time::from_millis(20);
 /// Further replies, and those to larger requests, are sent at once, as by a Go server.
 const MAX_DELAYED: usize = 1_024;
 const MAX_REQUEST_BYTES: usize = 4_096;
@@ -40,7 +40,8 @@ struct Delayed {
 
 impl Delayed {
     fn has_taken_effect(&self, raft: &Raft) -> bool {
-        let (term, (commit, applied)) = (raft.hard_state().term, raft.progress());
+        let term = raft.hard_state().term;
+        let (commit, applied) = raft.progress();
         match self.until {
             Until::Successor => term > self.last.term && raft.is_of_current_term(commit),
             Until::Applied => term == self.last.term && applied >= self.last.index,
@@ -91,7 +92,7 @@ impl DelayedReplies {
         for mut reply in std::mem::take(&mut self.all) {
             let raft = cx.groups.raft(reply.group);
             if raft.is_some_and(|raft| reply.has_taken_effect(raft)) {
-                reply.due = reply.due.min(cx.time + SPREAD);
+                reply.due = reply.due.min(cx.time + PROPAGATION_DELAY);
             }
             if reply.due <= cx.time {
                 reply.request.resume(|it| it.send_and_record(&reply.json, false, cx));

@@ -29,7 +29,7 @@ pub(crate) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")
 }
 
-/// See the module.
+/// Waits until the servers of this cluster know of the interest in some subjects.
 pub(super) struct InterestBarrier {
     subjects: Vec<String>,
     /// The servers that have yet to confirm; `None` while this one lacks the interest itself.
@@ -69,8 +69,8 @@ impl InterestBarrier {
         let Some(peers) = &self.unconfirmed else { return false };
         if self.ask_at <= cx.time {
             self.ask_at = cx.time + REPEAT;
-            let (question, inbox) =
-                (json!([account, self.subjects]).to_string(), String::from_utf8_lossy(inbox));
+            let question = json!([account, self.subjects]).to_string();
+            let inbox = String::from_utf8_lossy(inbox);
             for peer in peers {
                 cx.send_request(&subject(*peer), &inbox, question.as_bytes());
             }

@@ -42,7 +42,7 @@ const MAX_ACCOUNT_BYTES: usize = 16 << 20;
 const MIN_LIST_BYTES: usize = 4 * MAX_ACCOUNT_BYTES / MAX_LISTS;
 
 /// A list that waits for replies.
-struct Pending {
+struct PendingList {
     request: PendingRequest,
     /// Why assets do not run on servers of this version.
     offline: BTreeMap<String, String>,
@@ -56,7 +56,7 @@ struct Pending {
     found: BTreeMap<String, Option<Bytes>>,
     missing: usize,
     until: Time,
-    /// Its part of [`MAX_ACCOUNT_BYTES`].
+    /// The bytes that this list counts towards [`MAX_ACCOUNT_BYTES`].
     bytes: usize,
     account: String,
 }
@@ -64,7 +64,7 @@ struct Pending {
 /// All lists that wait for replies.
 pub(crate) struct Lists {
     inbox: Inbox,
-    pending: BTreeMap<RequestId, Pending>,
+    pending: BTreeMap<RequestId, PendingList>,
 }
 
 /// The fields of a reply that name its asset.
@@ -151,7 +151,8 @@ impl Lists {
         if part.is_empty() {
             page.total = 0;
         }
-        let (assignments, account) = (cx.meta.assignments(), &request.account);
+        let assignments = cx.meta.assignments();
+        let account = &request.account;
         let bytes = if let Call::Stream { stream, .. } = call {
             let found = part.iter().filter_map(|name| assignments.consumer(account, stream, name));
             page.fit(found.map(|found| &found.consumer.config))
@@ -160,8 +161,9 @@ impl Lists {
             page.fit(found.map(|found| &found.assignment.stream.config))
         };
         let part = part.get(..page.limit).unwrap_or(part);
+
         let (id, inbox) = self.inbox.next();
-        let mut list = Pending {
+        let mut list = PendingList {
             request: PendingRequest::new(request),
             offline: BTreeMap::new(),
             unreachable: Vec::new(),
@@ -182,6 +184,7 @@ impl Lists {
                 list.found.insert(name.clone(), None);
                 continue;
             }
+
             let mut known = None;
             if cx.meta.check_available(&asset, cx.nodes).is_err() {
                 list.unreachable.push(name.clone());
@@ -198,6 +201,7 @@ impl Lists {
             }
             list.found.insert(name.clone(), known);
         }
+
         if list.missing == 0 || self.pending.len() >= MAX_LISTS {
             end_list(list, cx);
         } else {
@@ -319,6 +323,7 @@ fn assigned_info(asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
             (info, &found.group)
         }
     };
+
     info["ts"] = json!(cx.now);
     info["cluster"] = json!(ClusterInfo {
         name: group.cluster.clone(),
@@ -358,6 +363,7 @@ pub(crate) fn info_requested(
         ["$JSC", "CI", account, stream, name] => asset(account, stream, Some(name)),
         _ => return,
     };
+
     let request: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
     if request.get("state") == Some(&Value::Bool(true)) {
         // A Go leader asks all replicas for this before it finishes a change of peers.
@@ -370,8 +376,8 @@ pub(crate) fn info_requested(
     }
 }
 
-fn end_list(list: Pending, cx: &mut ClusterContext<'_>) {
-    let Pending { request, kind, assets, page, found, offline, unreachable, .. } = list;
+fn end_list(list: PendingList, cx: &mut ClusterContext<'_>) {
+    let PendingList { request, kind, assets, page, found, offline, unreachable, .. } = list;
     let is_missing =
         |(name, found): (&String, &Option<Bytes>)| found.is_none().then(|| name.clone());
     let missing: Vec<String> = found.iter().filter_map(is_missing).chain(unreachable).collect();

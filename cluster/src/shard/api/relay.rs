@@ -74,7 +74,7 @@ pub(crate) struct Relay {
     inbox: Inbox,
     waiting: BTreeMap<RequestId, Waiting>,
     held: BTreeMap<RequestId, Held>,
-    next_look: Time,
+    next_check: Time,
     accounts: BTreeMap<String, AccountRequests>,
 }
 
@@ -85,7 +85,7 @@ impl Relay {
             inbox: Inbox::new(format!("_R_.{hash}"), random),
             waiting: BTreeMap::new(),
             held: BTreeMap::new(),
-            next_look: Time::ZERO,
+            next_check: Time::ZERO,
             accounts: BTreeMap::new(),
         }
     }
@@ -100,12 +100,14 @@ impl Relay {
         if request.reply.is_empty() {
             return Bytes::new();
         }
+
         let (id, subject) = self.inbox.next();
         let creates = creates(&request.subject);
         let stream = request.subject.strip_prefix(b"$JS.API.STREAM.LEADER.STEPDOWN.");
         let steps_down = stream
             .filter(|name| name.len() < OVERHEAD)
             .map(|name| String::from_utf8_lossy(name).into_owned());
+
         // A copy, or the reply subject would keep its whole batch in memory.
         let reply = Bytes::copy_from_slice(&request.reply);
         let own = self.accounts.entry(account.to_owned()).or_default();
@@ -115,6 +117,7 @@ impl Relay {
             id,
             Waiting { account: account.to_owned(), reply, creates, steps_down, sent: now },
         );
+
         while let Some(own) = self.accounts.get(account).filter(|own| own.bytes > MAX_ACCOUNT_BYTES)
             && let Some(oldest) = own.numbers.first()
         {
@@ -160,21 +163,21 @@ impl Relay {
 
         if !held.try_deliver(cx) {
             self.held.insert(number, held);
-            self.next_look = cx.time + CHECK_INTERVAL;
+            self.next_check = cx.time + CHECK_INTERVAL;
         }
         true
     }
 
     /// When [`Relay::tick`] must next check the held replies.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        (!self.held.is_empty()).then_some(self.next_look)
+        (!self.held.is_empty()).then_some(self.next_check)
     }
 
     /// Forwards held replies whose interest has arrived or whose wait is over, and drops expired
     /// requests.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         let now = cx.time;
-        self.next_look = now + CHECK_INTERVAL;
+        self.next_check = now + CHECK_INTERVAL;
         self.held.retain(|_, held| !held.try_deliver(cx));
         while let Some((oldest, client)) = self.waiting.first_key_value()
             && client.sent + TIMEOUT < now
@@ -217,7 +220,8 @@ fn creates(subject: &[u8]) -> bool {
     verbs.iter().any(|verb| call.starts_with(verb.as_bytes()))
 }
 
-/// Subjects that the client may publish to as soon as it has the reply to such a request.
+/// The subjects that a client may publish to as soon as it has the reply to a request that
+/// [`creates`] subscriptions.
 fn first_subjects(info: &[u8]) -> Option<Vec<String>> {
     let info: Value = serde_json::from_slice(info).ok()?;
     if let Some(chunks) = info.get("deliver_subject").and_then(Value::as_str) {

@@ -65,7 +65,8 @@ impl RemoteConsumers {
         now: Time,
         out: &mut dyn Host,
     ) -> Result<Vec<ConsumerBackup>, String> {
-        (self.open_requests, self.repeat_at) = (0, now + REPEAT_INTERVAL);
+        self.open_requests = 0;
+        self.repeat_at = now + REPEAT_INTERVAL;
         let missing = wanted.iter().filter(|consumer| !self.states.contains_key(&consumer.name));
         for consumer in missing.take(MAX_REQUESTS) {
             let subject =
@@ -73,8 +74,10 @@ impl RemoteConsumers {
             out.send(system_account, ClientId::API, Outgoing::request(&subject, &self.inbox, b""));
             self.open_requests += 1;
         }
+
         let backup = |consumer: &&ConsumerAssignment| {
-            let (name, config) = (consumer.name.clone(), consumer.consumer.config.clone());
+            let name = consumer.name.clone();
+            let config = consumer.consumer.config.clone();
             let Some(state) = self.states.get(&name).cloned() else { return Err(name) };
             Ok(ConsumerBackup { name, created: Some(consumer.created), config, state })
         };

@@ -84,7 +84,8 @@ impl<'a> Request<'a> {
         call: &Call<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<Command, ApiError> {
-        let (header, admission) = (&self.message.header, self.admission(cx));
+        let header = &self.message.header;
+        let admission = self.admission(cx);
         self.with_body(cx, |body| command::parse(call, self.subject, header, body, admission))
     }
 
@@ -212,7 +213,8 @@ impl<'a> Request<'a> {
 
     /// Hands the request to the engine of this shard, which replies.
     pub(crate) fn serve_locally(&self, cx: &mut ClusterContext<'_>) {
-        let (message, sender) = (self.message.clone(), RequestInfo(&self.info));
+        let message = self.message.clone();
+        let sender = RequestInfo(&self.info);
         cx.engine.received(Target::Api, &self.account, message, &sender, cx.now, cx.out);
     }
 }
@@ -244,7 +246,8 @@ pub(crate) fn audit_logged(
     cx: &mut ClusterContext<'_>,
 ) {
     let info = serde_json::from_slice(&client.encode_whole()).unwrap_or_default();
-    let (account, requester) = (client.owner(), &RequestInfo(&info));
+    let account = client.owner();
+    let requester = &RequestInfo(&info);
     let replied =
         CompletedRequest { account, subject, request: b"", response, is_error, requester };
     cx.engine_context().record_response(&replied);

@@ -179,7 +179,7 @@ pub(crate) struct Router {
     waiting: Vec<WaitingRequest>,
     /// The budgets of accounts for what they send to this meta leader.
     large_requests: LargeRequests,
-    /// The same for what this server's clients ask to see.
+    /// The budgets of accounts for the replies that this server's clients ask for.
     large_replies: LargeRequests,
 }
 
@@ -263,6 +263,7 @@ impl Router {
         if account != cx.settings.system_account {
             return self.relay_request(account, message, sender, to, cx);
         }
+
         let is_administration = std::str::from_utf8(&message.subject).is_ok_and(is_for_cluster);
         match request_info(&message) {
             Some(info) => self.serve(&message, info, true, to, cx),
@@ -300,6 +301,7 @@ impl Router {
             // The client's account imports the API of this one.
             members.insert("svc".to_owned(), account.into());
         }
+
         let own = &cx.settings.cluster;
         members.insert("cluster".to_owned(), own.clone().into());
         let mut alternates = cx.nodes.clusters();
@@ -311,6 +313,7 @@ impl Router {
             alternates.sort_by_key(|cluster| distance(cluster).unwrap_or(usize::MAX));
             members.insert("alts".to_owned(), alternates.into());
         }
+
         let info = Value::Object(members);
         let reply = self.relay.expect(account, &message, cx.time);
         let outbound = relay::outbound(message, reply, &info);
@@ -321,6 +324,7 @@ impl Router {
         {
             return request.refuse(&call, error, cx);
         }
+
         relay::publish(&cx.settings.system_account, &outbound, cx.out);
         self.serve(&outbound, info, true, to, cx);
     }
@@ -394,7 +398,8 @@ impl Router {
     }
 
     fn wait(&mut self, request: &Request<'_>, awaited: Awaited, cx: &ClusterContext<'_>) {
-        let (request, until) = (PendingRequest::new(request), cx.time + REQUEST_WAIT);
+        let request = PendingRequest::new(request);
+        let until = cx.time + REQUEST_WAIT;
         self.waiting.push(WaitingRequest { awaited, request, until });
     }
 
@@ -414,9 +419,11 @@ impl Router {
             let awaited = Awaited::Account(account.clone());
             return self.wait(request, awaited, cx);
         }
+
         if is_for_cluster(request.subject) {
             return self.admin.serve(request, to.assets, to.reconciler, &mut self.delayed, cx);
         }
+
         let call = Call::parse(request.subject);
         let asset = match &call {
             None => consumer_to_reset(request),
@@ -432,6 +439,7 @@ impl Router {
             {
                 return self.serve_unassigned_info(&asset, &call, request, may_wait, cx);
             }
+
             // Decide this now: by the time the stream's shard has looked, a later request may have
             // created the asset.
             let is_known = |assignments: &Assignments| assignments.has(&asset);
@@ -442,6 +450,7 @@ impl Router {
             }
             return cx.forward(cx.shard.holder_of(account, &asset.stream), request);
         }
+
         let Some(call) = call.filter(|_| !is_copy(request.message)) else { return };
         if may_wait && !cx.meta.leads() && cx.meta.leader() == Some(cx.own) {
             // The other servers leave the reply to this one already.
@@ -456,6 +465,7 @@ impl Router {
             let awaited = Awaited::Peers(crate::shard::control::asset(account, stream, None));
             return self.wait(request, awaited, cx);
         }
+
         let may_be_stale = is_read(&call) && cx.groups.is_isolated_leader(cx.meta.id(), cx.time);
         if may_be_stale || cx.meta.is_leaderless(cx.groups, cx.time) {
             request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx);
@@ -484,6 +494,7 @@ impl Router {
                 return self.wait(request, Awaited::Applied(awaited), cx);
             }
         }
+
         if !leads {
             return cx.forward(cx.shard.holder_of(&asset.account, &asset.stream), request);
         }
@@ -514,6 +525,7 @@ impl Router {
             }
             return;
         };
+
         let Some(asset) = asset_of(&call, &request.account) else { return };
         if let Some(error) = failures.offline_error(&asset, cx) {
             return request.refuse(&call, error, cx);
@@ -540,6 +552,7 @@ impl Router {
             // The followers may only be slow. If they have another leader, its reply comes first.
             return self.wait(request, Awaited::Lead(asset), cx);
         }
+
         self.serve_asset_request(&asset, &call, request, assets, cx);
     }
 
@@ -579,7 +592,7 @@ impl Router {
     ) {
         self.delayed.tick(cx);
         for WaitingRequest { awaited, request, until } in std::mem::take(&mut self.waiting) {
-            let is_there = match &awaited {
+            let is_ready = match &awaited {
                 Awaited::Account(account) => cx.engine.accounts().is_enabled(account),
                 Awaited::Applied(index) => {
                     cx.groups.raft(cx.meta.id()).is_none_or(|raft| raft.progress().1 >= *index)
@@ -608,7 +621,8 @@ impl Router {
                 }
                 Awaited::Consumers(_, remote) => remote.is_due(cx.time),
             };
-            if !is_there && cx.time < until {
+
+            if !is_ready && cx.time < until {
                 self.waiting.push(WaitingRequest { awaited, request, until });
             } else if let Awaited::Consumers(stream, remote) = awaited {
                 request.resume(|it| self.back_up(stream, &it, remote, until, to.assets, cx));
@@ -634,6 +648,7 @@ impl Router {
         let Some(id) = id.filter(|_| assets.leads_asset(&stream, cx.engine)) else {
             return request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx);
         };
+
         let has_state = |consumer: ConsumerId| {
             assets.replicas().group_id(consumer).is_none()
                 || cx.engine.consumer(consumer).is_some_and(ConsumerEntry::has_start)
@@ -646,6 +661,7 @@ impl Router {
             let stays = consumer.group.has(cx.own) && consumer.group.desired.is_none();
             !(stays && cx.engine.hosted_consumer(id, &consumer.name).is_some_and(has_state))
         });
+
         match remote.collect(&wanted, &cx.settings.system_account, cx.time, cx.out) {
             Ok(consumers) => {
                 if let Some(entry) = cx.engine.entry_mut(id) {
@@ -654,8 +670,8 @@ impl Router {
                 request.serve_locally(cx);
             }
             Err(_) if cx.time < until && self.waiting.len() < MAX_WAITING => {
-                let (awaited, request) =
-                    (Awaited::Consumers(stream, remote), PendingRequest::new(request));
+                let awaited = Awaited::Consumers(stream, remote);
+                let request = PendingRequest::new(request);
                 self.waiting.push(WaitingRequest { awaited, request, until });
             }
             Err(name) => {
@@ -676,6 +692,7 @@ impl Router {
         if let Err(error) = self.large_requests.admit(&request.account, bytes, cx.time) {
             return request.refuse(call, error, cx);
         }
+
         let (stream, consumer) = (call.stream(), call.consumer());
         let mut streams = StreamApi::new(request, to.reconciler);
         let consumers = ConsumerApi::new(request, stream);
@@ -700,7 +717,8 @@ impl Router {
             Command::CreateConsumer(body) => consumers.create(body, cx),
             Command::DeleteConsumer => consumers.delete(consumer, cx),
             Command::PauseConsumer(body) => consumers.pause(consumer, &body, cx).map(|paused| {
-                let (meta, kind) = (cx.meta.id(), call.response_type());
+                let meta = cx.meta.id();
+                let kind = call.response_type();
                 self.delayed.hold(meta, Until::Applied, request, kind, paused, cx);
             }),
             // These go to an asset's leader (`asset_of`), or to `Admin::serve`.
@@ -714,6 +732,7 @@ impl Router {
             | Command::StepDown(_)
             | Command::PurgeAccount(_) => Ok(()),
         });
+
         if let Err(error) = outcome {
             request.refuse(call, error, cx);
         }
@@ -740,6 +759,7 @@ impl Router {
             }
             return;
         }
+
         if assets.is_leaderless_member(asset, cx) {
             if matches!(call, Call::Stream { call: StreamCall::Info, .. }) {
                 // Operators need to see the peers of a stream that has lost its quorum.
@@ -748,6 +768,7 @@ impl Router {
             }
             return request.refuse(call, ErrorKind::ClusterNotAvail.into(), cx);
         }
+
         if cx.shards.view().is_led_here {
             cx.forward(META_SHARD, request);
         } else if cx.shards.view().is_leaderless {
@@ -832,6 +853,7 @@ fn account_info(
 ) -> Result<(), ApiError> {
     let info = cx.engine.accounts().account_info_of(cx.meta.assignments(), &request.account);
     let mut info = info.ok_or(ErrorKind::NotEnabledForAccount)?;
+
     if !info.tiers.is_empty() {
         // A consumer counts in the tier of its own replicas.
         info.tiers.values_mut().for_each(|tier| tier.consumers = 0);
@@ -844,6 +866,7 @@ fn account_info(
             }
         }
     }
+
     let (total, errors) = usage.remote_api_counts(&request.account);
     info.api.total = info.api.total.saturating_add(total);
     info.api.errors = info.api.errors.saturating_add(errors);
@@ -867,11 +890,13 @@ fn creates_direct_consumer(stream: &str, request: &Request<'_>, cx: &ClusterCont
         direct: bool,
         sourcing: bool,
     }
+
     let body = &request.message.payload;
     // Most consumers are not direct; avoid decoding their requests twice.
     if memchr::memmem::find(body, b"\"direct\"").is_none() {
         return false;
     }
+
     let Body { config } = serde_json::from_slice(body).unwrap_or_default();
     let origin = cx.meta.planned().stream(&request.account, stream);
     let has_retention = origin

@@ -100,6 +100,7 @@ impl<'a> StreamApi<'a> {
                 planner.drop_old_peers(stream.ok_or(ErrorKind::StreamNotFound)?, &mut group)
             })?;
         }
+
         let new = StreamAssignment { stream: Proposed::new(config), group, ..old.clone() };
         self.reconciler.propose_stream_change(requested_by(new, self.request), cx);
         Ok(())
@@ -144,12 +145,14 @@ impl<'a> StreamApi<'a> {
             Call::Stream { call: StreamCall::PeerRemove, .. } => Departure::Remove,
             _ => Departure::Evacuate,
         };
+
         let group = cx.plan(|planner, _| planner.replace_peers(&old, &[peer], departure, &[]));
         let group = group.ok_or(ErrorKind::PeerRemap)?;
         check_single_move(&group, old.replicas(), cx)?;
         if group.target(old.replicas()).len() < old.replicas() {
             return Err(ErrorKind::PeerRemap.into());
         }
+
         self.reconciler.propose_stream_change(old.with_group(group), cx);
         self.request.reply_success(call, Ok(()), cx);
         Ok(())
@@ -166,18 +169,21 @@ impl<'a> StreamApi<'a> {
         if cx.meta.planned().stream(account, stream).is_some() {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
+
         // A backup of a sealed stream is restored as one.
         let sealed = std::mem::take(&mut config.sealed);
         let (Planned::New(mut planned) | Planned::There(mut planned)) =
             cx.engine.context(cx.now, cx.out).plan_stream(catalogue, account, &config, false)?;
         planned.sealed = sealed;
         jetstream::api::level::copy_required(&config.metadata, &mut planned.metadata);
+
         let mut assignment = StreamAssignment {
             subject: self.request.subject.to_owned(),
             reply: self.request.reply(),
             restore_state: Some(Arc::from(&b"{}"[..])),
             ..self.assign_new_stream(planned, cx)?
         };
+
         // The preferred peer unpacks the archive, and version 2.14 cannot read the format of 2.15.
         let group = &mut assignment.group;
         let candidates = group.preferred.iter().chain(&group.peers).copied();
@@ -185,6 +191,7 @@ impl<'a> StreamApi<'a> {
             candidates.filter(|peer| cx.nodes.is_online(*peer) && !cx.nodes.is_old(*peer));
         let reader = readers.next();
         group.preferred = reader.or(group.preferred);
+
         // Go peers would elect one of themselves while a large archive is unpacked.
         group.scale_up = group.peers.len() > 1;
         cx.propose(Op::AssignStream(assignment));

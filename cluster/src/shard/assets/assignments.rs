@@ -143,6 +143,7 @@ impl Hosting {
         {
             self.reopen_consumers(stream, consumers, true, assets, cx);
         }
+
         let mut left = CHANGES_PER_TURN;
         for _ in 0..BLOCKED_PER_TURN {
             let Some((change, origin)) = cx.changes.pop() else { return };
@@ -167,6 +168,7 @@ impl Hosting {
                     // closed.
                     cx.changes.block(stream, change, origin, cx.time);
                 }
+
                 left -= 1;
                 if left == 0 || cx.out.is_turn_over() {
                     return;
@@ -194,6 +196,7 @@ impl Hosting {
                     cx.engine.entry(id).is_some_and(|entry| entry.is_saving(id))
                 });
         }
+
         if cx.engine.openings().is_opening(&stream.account, &stream.stream) {
             return true;
         }
@@ -210,7 +213,7 @@ impl Hosting {
         cx.changes.blocked_streams().into_iter().for_each(|stream| self.unblock(stream, cx));
     }
 
-    /// The same for one stream.
+    /// Queues the blocked changes of one stream again, unless they must still wait.
     pub(crate) fn retry_stream(&mut self, account: &str, name: &str, cx: &mut ClusterContext<'_>) {
         if cx.changes.is_blocked(account, name) {
             self.unblock(asset(account, name, None), cx);
@@ -220,7 +223,8 @@ impl Hosting {
         }
     }
 
-    /// The same after a job for the stream or one of its consumers has failed.
+    /// Records that a job for a stream or one of its consumers has failed, and retries the stream's
+    /// blocked changes.
     pub(crate) fn job_failed(
         &mut self,
         stream: &StreamKey,
@@ -282,6 +286,7 @@ impl Hosting {
                 self.missing_accounts.insert(account, cx.time + ACCOUNT_RETRY);
             }
         }
+
         for (account, mut retry) in std::mem::take(&mut self.missing_accounts) {
             if cx.engine.accounts().is_enabled(&account) {
                 cx.requeue(&account, None);
@@ -307,11 +312,13 @@ impl Hosting {
             let config = matches!(change, Change::Stream(..)).then_some(&stream.stream.config);
             cx.out.limit_rate(stream.account(), stream.name(), config);
         }
+
         self.fallbacks.follow(change, cx);
         let failure = self.forget_failures(change);
-        if defers(change, attempt.origin, assets, cx) {
+        if try_defer(change, attempt.origin, assets, cx) {
             return Poll::Ready(());
         }
+
         match change {
             Change::Stream(new, old) => {
                 let followed = self.follow_stream(new, old.as_deref(), attempt, assets, cx);
@@ -351,6 +358,7 @@ impl Hosting {
     ) -> Poll<()> {
         let (account, name) = (new.account(), new.name());
         let stream = asset(account, name, None);
+
         // The confirmed assignment follows, and reports files that cannot be used.
         if attempt.origin == Origin::Unconfirmed && is_stored_as_assigned(new, cx) != Ok(true) {
             return Poll::Ready(());
@@ -358,6 +366,7 @@ impl Hosting {
         if attempt.origin != Origin::Unconfirmed {
             ready!(self.orphans.set_aside_namesake(new, assets, cx));
         }
+
         if !new.group.has(cx.own) {
             if let Some(id) = cx.engine.hosted(account, name) {
                 cx.with_stream(id, |it, _| it.consumers_mut().set_moved(None));
@@ -368,6 +377,7 @@ impl Hosting {
         if let Some(reason) = assigned.and_then(|found| found.offline_reason()) {
             return assets.take_offline(&stream, &reason, cx);
         }
+
         match self.orphans.awaits_adopted_consumers(account, name, cx) {
             Ok(false) => {}
             Ok(true) => return Poll::Ready(()),
@@ -377,12 +387,14 @@ impl Hosting {
                 return Poll::Ready(());
             }
         }
+
         if new.restore_state.is_some() && attempt.origin == Origin::Log && old.is_none() {
             let Some(waiting) = self.restores.begin(new, &mut self.failures, cx) else {
                 return Poll::Ready(());
             };
             return self.follow_stream(&waiting, None, attempt, assets, cx);
         }
+
         let reply = Reply::of_stream(new, old);
         let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, cx.own));
         let grown = grown.map(|group| new.with_group(group));
@@ -423,10 +435,15 @@ impl Hosting {
         if let Some(group) = unreplayed_log(&stream, &new.group, assets, cx).map_err(failed)? {
             return self.host_stream(&new.with_group(group), attempt, assets, cx);
         }
-        let (account, group, config) = (new.account(), &new.group, new.running_config());
+
+        let account = new.account();
+        let group = &new.group;
+        let config = new.running_config();
         let id = match cx.engine.hosted(account, new.name()) {
             Some(id) => {
-                attempt.failed_job.clone().map_or(Ok(()), Err)?;
+                if let Some(error) = &attempt.failed_job {
+                    return Poll::Ready(Err(error.clone()));
+                }
                 let is_update = cx.engine.stream(id).is_some_and(|it| *it.config() != config);
                 if let Some(replica) = assets.stream_replica_mut(id).filter(|_| is_update) {
                     replica.record_update();
@@ -441,17 +458,20 @@ impl Hosting {
                 return Poll::Ready(Err(ErrorKind::NotEnabledForAccount.into()));
             }
             None => {
-                let (created, is_replica) = (new.created, group.is_replicated());
+                let created = new.created;
+                let is_replica = group.is_replicated();
                 if is_replica && !cx.engine.openings().is_created_ahead(account, new.name()) {
                     if orphans::set_aside_unsynced(account, new.name(), cx).map_err(failed)? {
                         return Poll::Pending;
                     }
                     check_owner(new, cx).map_err(failed)?;
                 }
+
                 cx.engine.set_stale_assignments(cx.meta.assignments().is_recovering());
                 let hosted =
                     cx.engine.host_stream(account, config, created, is_replica, cx.now, cx.out);
                 let (id, is_new) = ready!(hosted)?;
+
                 let is_restart = attempt.is_starting && created.to_timestamp() < cx.since;
                 if is_new && !is_replica && is_restart {
                     ClusterLog::new(cx.nodes, cx.out).recreated(new, &cx.settings.server_name);
@@ -462,6 +482,7 @@ impl Hosting {
                         cx.record_damage(id, problem::Kind::StreamEmptied, cause);
                     }
                 }
+
                 if !is_new && !is_replica {
                     let assigned = cx.meta.assignments().stream(account, new.name());
                     let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();
@@ -471,9 +492,11 @@ impl Hosting {
                 id
             }
         };
+
         if let Some((point, stream)) = new.restore_point.clone().zip(cx.engine.replica(id)) {
             stream.set_restore_point(*point);
         }
+
         ready!(sync_first(id, new, attempt, assets, cx));
         if !group.is_replicated() && assets.replicas().group_id(id).is_some() {
             // The log is about to be deleted.
@@ -482,6 +505,7 @@ impl Hosting {
             cleared.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
             cx.with_stream(id, StreamEntry::release_replica);
         }
+
         let has_left = assets.leave_replaced_group(id.into(), group, cx);
         if (has_left || attempt.keeps_log(group))
             && let Err(error) = ScaleDownMarker::of(&stream, cx.engine).clear()
@@ -497,6 +521,7 @@ impl Hosting {
                 cx.with_stream(id, StreamEntry::restart_replica);
             }
         }
+
         if let Some(running) = assets.replicas().group_id(id) {
             assets.replicas_mut().reassign(running, group, attempt.is_settling, cx);
         } else if group.is_replicated() {
@@ -536,6 +561,7 @@ impl Hosting {
                 let _ = self.follow_consumer(&consumer, None, &attempt, assets, cx);
             }
         }
+
         if consumers.is_empty() {
             cx.with_stream(stream, StreamEntry::begin_stream);
             cx.with_stream(stream, StreamEntry::skip_lost_sequences);
@@ -573,6 +599,7 @@ impl Hosting {
                 file.remove().map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
             }
         }
+
         let Some(log) = retired else { return Poll::Ready(Ok(())) };
         let saved = convert_consumer(id, false, move || file.clear(), cx)?;
         if saved.is_ready() {
@@ -600,6 +627,7 @@ impl Hosting {
             let reason = format!("stopped - unsupported consumer {:?}", new.name);
             return assets.take_offline(&asset(new.account(), &new.stream, None), &reason, cx);
         }
+
         if attempt.origin == Origin::Unconfirmed
             && !(new.group.has(cx.own) && has_log(&new.group, cx) == Ok(true))
         {
@@ -621,6 +649,7 @@ impl Hosting {
                 Ok(_) | Err(_) => {}
             }
         }
+
         if !new.group.has(cx.own) {
             cx.with_stream(stream, |it, _| it.consumers_mut().set_moved(Some(&new.name)));
             assets.remove_local_consumer(&consumer, None, cx);
@@ -631,6 +660,7 @@ impl Hosting {
         if created.is_some_and(|created| created != new.created.to_timestamp()) {
             assets.remove_local_consumer(&consumer, None, cx);
         }
+
         let reply = Reply::of_consumer(new, old);
         let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, cx.own));
         let grown = grown.map(|group| ConsumerAssignment { group, ..new.clone() });
@@ -660,10 +690,15 @@ impl Hosting {
             let new = ConsumerAssignment { group, ..new.clone() };
             return self.host_consumer(stream, &new, attempt, assets, cx);
         }
-        attempt.failed_job.clone().map_or(Ok(()), Err)?;
+
+        if let Some(error) = &attempt.failed_job {
+            return Poll::Ready(Err(error.clone()));
+        }
         let group = &new.group;
-        let (config, is_replica) = (new.consumer.config.clone(), group.is_replicated());
+        let config = new.consumer.config.clone();
+        let is_replica = group.is_replicated();
         let was_running = cx.engine.hosted_consumer(stream, &new.name).is_some();
+
         let initial = new.initial_state().unwrap_or_else(|error| {
             let text =
                 format!("JetStream cluster ignores the assigned state of {consumer}: {error}");
@@ -674,9 +709,11 @@ impl Hosting {
             it.host_consumer(&new.name, config, new.created, is_replica, initial, cx)
         });
         let id = ready!(hosted.ok_or(ErrorKind::StreamNotFound)?)?;
+
         let marker = ScaleDownMarker::of(&consumer, cx.engine);
         ready!(self.retire_consumer_log(id, marker, group, attempt, assets, cx))?;
         assets.leave_replaced_group(id.into(), group, cx);
+
         let running = assets.replicas().group_id(id);
         if running.is_none() {
             if is_replica && was_running && pull_requests::can_move(cx) {
@@ -721,6 +758,7 @@ fn is_stored_as_assigned(
     }
     let (account, name) = (assignment.account(), assignment.name());
     let stored = cx.engine.stored_stream(account, name)?;
+
     // A stream that is opened without one of its consumers would remove the messages that only this
     // one needs.
     let is_assigned =
@@ -756,7 +794,7 @@ fn has_log(group: &Group, cx: &ClusterContext<'_>) -> Result<bool, Unusable> {
 
 /// Defers the start of an unreplicated consumer while its stream's replica cannot be read.
 /// Returns whether it did. Replicated consumers wait in `ConsumerReplica::start_delivering`.
-fn defers(
+fn try_defer(
     change: &Change,
     origin: Origin,
     assets: &mut Assets,
@@ -765,7 +803,8 @@ fn defers(
     let (Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _)) = change else {
         return false;
     };
-    let (stream, name) = (stream_of(change), &consumer.name);
+    let stream = stream_of(change);
+    let name = &consumer.name;
     let was_deferred = cx.changes.drop_deferred(&stream, name);
     if matches!(change, Change::NoConsumer(..)) || !consumer.group.has(cx.own) {
         if was_deferred {
@@ -773,11 +812,13 @@ fn defers(
         }
         return false;
     }
+
     let Some(id) = cx.engine.hosted(&stream.account, &stream.stream) else { return false };
     let Some(group) = assets.replicas().group_id(id) else { return false };
     if consumer.group.is_replicated() || cx.engine.hosted_consumer(id, name).is_some() {
         return false;
     }
+
     assets.replicas_mut().update_status(group, cx);
     let Some(replica) = cx.engine.stream(id) else { return false };
     // A stored consumer has chosen its start, so it can run without a leader, unless it must
@@ -791,6 +832,7 @@ fn defers(
     {
         return false;
     }
+
     let created = consumer.created.to_timestamp();
     if is_current && Reads::may_start((group, id), (name, created), None, cx) {
         return false;
@@ -815,6 +857,7 @@ fn sync_first(
     let is_replaced = attempt.keeps_log(&new.group) || replica.group() != new.group.name;
     let is_needed = (!new.group.is_replicated() || (is_replaced && file.read() != Ok(None)))
         && cx.engine.stream(id).is_some_and(|it| it.config().storage == StorageType::File);
+
     let key = StreamKey::new(new.account(), new.name());
     let sync = move |store: &mut dyn Store| {
         // The change repeats both steps, and so meets their errors.
@@ -848,12 +891,14 @@ fn follow_stream_removal(
     let is_offline = gone.stream.unsupported().is_some();
     let replies = assets.replies_to_removal(&stream, &gone.group, is_offline, cx);
     let reply = Some(reply).filter(|reply| replies && !reply.is_empty());
+
     let hosted = cx.engine.hosted(gone.account(), gone.name());
     let created = hosted.and_then(|id| cx.engine.stream(id).map(Stream::created));
     if created.is_some_and(|created| created != gone.created.to_timestamp()) {
         // The local stream is a newer one with the same name.
         return Poll::Ready(());
     }
+
     if hosted.is_none() && gone.group.has(cx.own) {
         if !keeps_files {
             orphans::remove_stored_stream(gone, cx);

@@ -28,14 +28,14 @@ struct Blocked {
     changes: VecDeque<(Change, Origin)>,
 }
 
-/// See the module.
+/// The changes of assignments that this shard has yet to carry out, in order for each stream.
 #[derive(Default)]
 pub(crate) struct ChangeQueue {
     queued: VecDeque<(Change, Origin)>,
     /// Unreplicated streams that were opened, by their ids, with the consumers that they still wait
     /// for.
     reopening: VecDeque<(StreamId, VecDeque<Change>)>,
-    /// By stream.
+    /// The changes that wait, by stream.
     blocked: BTreeMap<Asset, Blocked>,
     /// By stream and name: the latest change of each consumer that waits for the stream's replica.
     /// These block no other change, because that may be the one that restores the stream's quorum.
@@ -93,7 +93,7 @@ impl ChangeQueue {
         self.deferred.entry(stream).or_default().insert(consumer.to_owned(), (change, origin));
     }
 
-    /// Drops such a change. Returns whether there was one.
+    /// Drops a consumer's deferred change. Returns whether there was one.
     pub(crate) fn drop_deferred(&mut self, stream: &Asset, consumer: &str) -> bool {
         self.deferred.get_mut(stream).and_then(|it| it.remove(consumer)).is_some()
     }

@@ -49,7 +49,7 @@ pub(crate) struct Confirmations(BTreeMap<Key, Waiting>);
 /// A client's reply that waits for the confirmation.
 pub(crate) struct Waiting {
     pub asset: Asset,
-    /// Its id in the engine.
+    /// The asset's id in the engine.
     pub local: AssetId,
     pub reply: Reply,
     until: Time,
@@ -76,6 +76,7 @@ impl Confirmations {
     pub(crate) fn waits(&self) -> bool {
         !self.0.is_empty()
     }
+
     pub(crate) fn keys(&self) -> Vec<Key> {
         self.0.keys().copied().collect()
     }
@@ -112,6 +113,7 @@ impl Confirmations {
         if !may_wait || self.0.len() >= MAX_WAITING {
             return false;
         }
+
         let key = Key(cx.random.next());
         let Some(asked) = query_next(asset, key, None, replicas, cx) else { return false };
         let waiting = Waiting {
@@ -153,6 +155,7 @@ impl Confirmations {
             self.0.insert(key, Waiting { confirmed: Some(waiting.asked), ..waiting });
             return self.retry(key, replicas, cx);
         }
+
         if let Ok(requested) = serde_json::from_slice::<BarrierRequest>(&message.payload)
             && fingerprint(&requested.account, &requested.stream, &requested.consumer, cx)
                 == Some(requested.fingerprint)

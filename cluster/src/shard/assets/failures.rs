@@ -19,11 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// been full.
 const FAILURE_RETRY: (Time, Time) = (Time::from_secs(2), Time::from_secs(300));
 
-/// See the module.
+/// The assignments that this shard could not carry out, with the reasons.
 #[derive(Default)]
 pub(crate) struct Failures {
     reasons: BTreeMap<Asset, String>,
-    /// When they are tried next, and how long that wait is.
+    /// When the failed assignments are tried next, and how long that wait is.
     retry: Option<(Time, Time)>,
 }
 
@@ -69,6 +69,7 @@ impl Failures {
     ) {
         cx.out.log(Level::Warn, &format!("JetStream cluster could not run {asset}: {error}"));
         self.record(asset.clone(), error.to_string());
+
         let Some(reply) = reply else { return };
         let is_update = reply.announcement != Announcement::Created;
         let mut report = json!({ "account": asset.account, "stream": asset.stream });

@@ -37,7 +37,7 @@ struct Held {
 #[derive(Default)]
 pub(crate) struct HeldRequests {
     by_consumer: BTreeMap<Asset, Vec<Held>>,
-    /// The same consumers in the order in which they are checked.
+    /// The consumers with held requests, in the order in which they are checked.
     turns: VecDeque<Asset>,
     bytes_by_account: BTreeMap<String, usize>,
     due: Time,

@@ -30,8 +30,9 @@ const GROUPS_PER_IMBALANCE: i64 = 50;
 /// A shard waits [`COUNT_INTERVAL`] for each so many groups before it counts them again, which
 /// takes milliseconds.
 const GROUPS_PER_COUNT: usize = 2_000;
-/// It hands over one more group after each count for so many groups, up to a limit: the server that
-/// has returned is still opening logs, and a transfer that takes too long ends in an election.
+/// After each count, a shard hands over one more group for each so many groups, up to a limit: the
+/// server that has returned is still opening logs, and a transfer that takes too long ends in an
+/// election.
 const GROUPS_PER_TRANSFER: usize = 100;
 const MAX_BALANCED_PER_COUNT: usize = 32;
 const COUNT_INTERVAL: Time = Time::from_millis(250);
@@ -60,7 +61,7 @@ pub(crate) struct Leadership {
     /// Quiescent groups that this server still leads although it must not, those with clients
     /// first.
     pending: VecDeque<GroupId>,
-    /// How many of them may be transferred now.
+    /// How many of the pending groups may be transferred now.
     allowed_transfers: usize,
     /// This server extends another cluster's domain over a leafnode; the meta leader is in that
     /// cluster.
@@ -245,6 +246,7 @@ impl Leadership {
         };
         let groups = assets.replicas().count();
         balancing.count_due = now + COUNT_INTERVAL * (groups / GROUPS_PER_COUNT) as u32;
+
         // For each peer: how many more of the shared groups this server leads, and those that the
         // peer could take.
         let mut surplus: BTreeMap<PeerId, (i64, Vec<GroupId>)> = BTreeMap::new();
@@ -256,6 +258,7 @@ impl Leadership {
             if let Some(leader) = raft.leader().filter(|leader| *leader != cx.own) {
                 surplus.entry(leader).or_default().0 -= 1;
             }
+
             let is_free = group.leads.is_some()
                 && !balancing.transferred.contains(&id)
                 && assets.migrations().status(id).is_none();
@@ -271,6 +274,7 @@ impl Leadership {
                 }
             }
         }
+
         // The surplus of the whole server counts. Every shard has published its own by the time one
         // may act.
         let shared = cx.shards.shared().clone();
@@ -279,6 +283,7 @@ impl Leadership {
             surplus.iter().map(|(peer, (count, _))| (*peer, *count)).collect();
         by_shard.insert(cx.shard.index, own.clone());
         let total = |peer| by_shard.values().filter_map(|counts| counts.get(&peer)).sum::<i64>();
+
         let offers = surplus
             .into_iter()
             .filter(|(_, (_, ids))| !ids.is_empty())
@@ -286,15 +291,20 @@ impl Leadership {
         let least = IMBALANCE + in_use * by_shard.len() as i64 / GROUPS_PER_IMBALANCE;
         let best = offers.max().filter(|(excess, ..)| *excess >= least && balancing.from <= now);
         let Some((excess, peer, mut ids)) = best else { return };
+
         // Other servers hand over at the same time, so take only a part of the difference.
         let limit = 1 + (groups / GROUPS_PER_TRANSFER).min(excess as usize / 8);
         let ids = ids.split_off(ids.len().saturating_sub(limit.min(MAX_BALANCED_PER_COUNT)));
         let moved = ids.len() as i64;
+
         // Other shards must not hand over for the same surplus.
-        own.iter_mut()
-            .for_each(|(other, count)| *count -= moved * if *other == peer { 2 } else { 1 });
+        for (other, count) in &mut own {
+            // The successor also gains each group that this server loses.
+            *count -= moved * if *other == peer { 2 } else { 1 };
+        }
         by_shard.insert(cx.shard.index, own);
         drop(by_shard);
+
         balancing.transferred.extend(&ids);
         balancing.until = now + BALANCE_FOR;
         ids.into_iter().for_each(|id| assets.transfer(id, Some(peer), cx));
@@ -319,6 +329,7 @@ pub(crate) fn requested_successor(
             Err(refuse(format!("preferred server {name:?} not known")))
         };
     }
+
     shuffle(&mut peers, cx.random);
     let suits = |peer: &PeerId| {
         cx.nodes.get(*peer).is_some_and(|node| {

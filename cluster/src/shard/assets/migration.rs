@@ -53,7 +53,7 @@ struct Migration {
 #[derive(Default)]
 struct Inquiry {
     asked_at: Time,
-    /// When each peer last said that it has them.
+    /// When each peer last said that it has the messages.
     complete: BTreeMap<PeerId, Time>,
 }
 
@@ -72,7 +72,7 @@ enum Preparation {
 pub(crate) struct Migrations {
     groups: BTreeMap<GroupId, Migration>,
     due: BTreeSet<(Time, GroupId)>,
-    /// By the group of the stream.
+    /// The inquiries, by the group of their stream.
     inquiries: BTreeMap<GroupId, Inquiry>,
     /// Groups whose preparation found no job free. The end of a job checks the next one at once.
     unprepared: BTreeSet<GroupId>,
@@ -190,7 +190,8 @@ impl Migrations {
         replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        let (asset, leads) = (&replicated.asset, replicated.leads);
+        let asset = &replicated.asset;
+        let leads = replicated.leads;
         let assigned = cx
             .meta
             .assigned_group(asset, cx.nodes)
@@ -279,6 +280,7 @@ impl Migrations {
         let now = cx.time;
         let stream = cx.meta.assignments().stream(&asset.account, &asset.stream);
         let (Some(raft), Some(stream)) = (cx.groups.raft(id), stream) else { return Step::Done };
+
         let progress = raft.replicas();
         let of = |peer: PeerId| progress.iter().find(|replica| replica.peer == peer);
         let silence = |peer: PeerId| of(peer).map(|replica| now.saturating_sub(replica.last_seen));
@@ -290,12 +292,14 @@ impl Migrations {
             Member { peer, online: is_own || responds, lag, has_messages: has_messages(peer) }
         };
         let members: Vec<Member> = raft.members().peers.iter().map(member).collect();
+
         let is_changing = group.desired.is_some() || group.peers.len() > replicas;
         let mut consumers: Vec<(&str, &[PeerId])> = Vec::new();
         if is_changing && asset.consumer.is_none() {
             let all = stream.consumers.iter();
             consumers.extend(all.map(|(name, found)| (name.as_str(), &*found.group.peers)));
         }
+
         let view = View {
             own: cx.own,
             term: term.0,
@@ -311,6 +315,7 @@ impl Migrations {
                 Some(_) => Kind::Consumer(&stream.assignment.group.peers),
             },
         };
+
         let has_old_server = cx.shards.view().leader.is_some_and(|leader| cx.nodes.is_old(leader))
             || cx.nodes.has_old_peer(&stream.assignment.group);
         if group.desired.is_none() && has_old_server {
@@ -377,11 +382,14 @@ impl Migrations {
         if !ends_alone {
             return true;
         }
+
         let Some(migration) = self.groups.get_mut(&id) else { return false };
         if migration.preparation != Preparation::No {
             return migration.preparation == Preparation::Done;
         }
-        let (file, log) = (ScaleDownMarker::of(&group.asset, cx.engine), group.group.clone());
+
+        let file = ScaleDownMarker::of(&group.asset, cx.engine);
+        let log = group.group.clone();
         let has_task = match group.local {
             AssetId::Consumer(consumer) => cx
                 .with_stream(consumer, |it, cx| {
@@ -394,6 +402,7 @@ impl Migrations {
                 })
                 .unwrap_or(false),
         };
+
         if has_task {
             migration.preparation = Preparation::Running;
             self.unprepared.remove(&id);
@@ -435,6 +444,7 @@ impl Migrations {
             }
             _ => "waiting for peer set to settle",
         };
+
         let Some(migration) = self.groups.get_mut(&id) else { return status };
         if migration
             .requested
@@ -443,6 +453,7 @@ impl Migrations {
         {
             return status;
         }
+
         migration.requested = Some((step.clone(), cx.time));
         match step {
             Step::Ask(request) => {
@@ -458,9 +469,8 @@ impl Migrations {
 
     /// Asks the other members of a stream's group whether they have its messages.
     fn check_peers(&mut self, id: GroupId, asset: &Asset, cx: &mut ClusterContext<'_>) {
-        let (Some(raft), system) = (cx.groups.raft(id), &cx.settings.system_account) else {
-            return;
-        };
+        let Some(raft) = cx.groups.raft(id) else { return };
+        let system = &cx.settings.system_account;
         self.inquiries.entry(id).or_default().asked_at = cx.time;
 
         let (account, stream) = (asset.account.clone(), asset.stream.clone());
@@ -471,8 +481,10 @@ impl Migrations {
         let single = cx.meta.assigned_group(asset, cx.nodes).filter(|(_, replicas)| *replicas == 1);
         let raftz = single
             .map(|(group, _)| json!({ "account": asset.account, "group": group.name }).to_string());
+
         for peer in raft.members().peers.iter().filter(|peer| **peer != cx.own) {
-            let (mut subject, mut body) = (format!("{CHECK_PREFIX}{peer}"), &check);
+            let mut subject = format!("{CHECK_PREFIX}{peer}");
+            let mut body = &check;
             if !cx.out.has_interest(system, subject.as_bytes()) {
                 let Some(node) = cx.nodes.get(*peer) else { continue };
                 let endpoint = if raftz.is_some() { "RAFTZ" } else { "HEALTHZ" };
@@ -521,6 +533,7 @@ fn finish_move(asset: &Asset, peers: Vec<PeerId>, cx: &mut ClusterContext<'_>) {
     let Some(stream) = cx.meta.assignments().stream(&asset.account, &asset.stream) else {
         return;
     };
+
     let op = match asset.consumer.as_ref().and_then(|name| stream.consumers.get(name)) {
         Some(consumer) => Op::AssignConsumer(ConsumerAssignment {
             group,

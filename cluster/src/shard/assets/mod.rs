@@ -185,7 +185,7 @@ impl Assets {
         self.register(id, asset(new.account(), new.name(), None), stream.into(), &new.group, cx);
     }
 
-    /// The same for a consumer.
+    /// Joins a consumer's group. `is_starting`: it was assigned before this server started.
     pub(crate) fn join_consumer(
         &mut self,
         consumer: ConsumerId,
@@ -242,7 +242,8 @@ impl Assets {
         cx: &mut ClusterContext<'_>,
     ) {
         self.replicas.on_event(id, event.clone(), cx);
-        let (Some(group), time) = (self.registry.get(id), cx.time) else { return };
+        let Some(group) = self.registry.get(id) else { return };
+        let time = cx.time;
         match *event {
             GroupEvent::Opened(_) => {
                 if group.is_preferred {
@@ -275,6 +276,7 @@ impl Assets {
             }
             _ => return,
         }
+
         self.migrations.check_soon(id, time);
     }
 

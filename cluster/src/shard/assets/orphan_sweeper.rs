@@ -22,7 +22,7 @@ const SWEEP_INTERVAL: Time = Time::from_secs(600);
 /// Orphaned logs that one check removes. If there are more, another check follows.
 const LOGS_PER_CHECK: usize = 64;
 
-/// See the module.
+/// Starts the checks for orphans, and deletes unused logs and expired orphans on the meta shard.
 #[derive(Default)]
 pub(crate) struct OrphanSweeper {
     /// The server had no meta state when it started.
@@ -73,6 +73,7 @@ impl OrphanSweeper {
         {
             return;
         }
+
         let running: Vec<String> = std::mem::take(checked).into_values().flatten().collect();
         if !cx.meta.assignments().is_recovering() {
             if let Err(error) = self.remove_orphaned_logs(&running, cx) {
@@ -99,6 +100,7 @@ impl OrphanSweeper {
             let groups = consumers.chain([&stream.assignment.group]);
             used.extend(groups.filter(|group| group.has(cx.own)).map(|group| &*group.name));
         }
+
         let dir = cx.logs_dir();
         let mut logs = cx.engine.files().list(&dir)?;
         logs.retain(|entry| {
@@ -108,6 +110,7 @@ impl OrphanSweeper {
             let last_logs = last_logs(cx)?;
             logs.retain(|entry| !last_logs.contains(&entry.name));
         }
+
         let dirs = logs.iter().take(LOGS_PER_CHECK).map(|entry| dir.join(&entry.name)).collect();
         if discard(dirs, cx) && logs.len() > LOGS_PER_CHECK {
             let at = cx.time + ADOPTION_RETRY;
@@ -122,7 +125,9 @@ impl OrphanSweeper {
             return;
         }
         self.next_sweep = Some(cx.time + SWEEP_INTERVAL);
-        let (dir, disk) = (cx.logs_dir().with_file_name(ORPHANS_DIR), cx.engine.disk());
+
+        let dir = cx.logs_dir().with_file_name(ORPHANS_DIR);
+        let disk = cx.engine.disk();
         let is_low = disk.free_bytes(&dir).is_some_and(|free| free < LOW_SPACE_BYTES);
         let entries = match cx.engine.files().list(&dir) {
             Ok(entries) => entries,
@@ -130,6 +135,7 @@ impl OrphanSweeper {
                 return cx.out.warn_rate_limited(&format!("JetStream keeps its orphans: {error}"));
             }
         };
+
         for entry in entries {
             let since = entry.name.split('.').next().and_then(|since| since.parse::<i64>().ok());
             if since.is_some_and(|since| {
@@ -149,7 +155,8 @@ impl OrphanSweeper {
 /// used again before that has happened. If the server stops in between, the next sweep finds
 /// orphans from 1970. Returns whether any was moved.
 fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
-    let (disk, orphans) = (cx.engine.disk(), cx.logs_dir().with_file_name(ORPHANS_DIR));
+    let disk = cx.engine.disk();
+    let orphans = cx.logs_dir().with_file_name(ORPHANS_DIR);
     let mut moved = Vec::new();
     for from in dirs {
         let to = orphans.join(format!("0.{}", cx.random.id()));
@@ -160,6 +167,7 @@ fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
             }
         }
     }
+
     // One sync for all, or a power loss could bring back half a log. If it fails, they wait for the
     // sweep.
     let is_moved = !moved.is_empty() && disk.sync_dir(&orphans).is_ok();

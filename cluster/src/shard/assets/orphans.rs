@@ -33,8 +33,8 @@ use sublist::subject::subjects_collide;
 /// The directory of streams that were set aside, each named
 /// `<seconds since 1970>.<account>.<stream>`.
 pub(crate) const ORPHANS_DIR: &str = ".orphans";
-/// The same for streams that the cluster could not take over. These stay until an operator removes
-/// them.
+/// The directory of streams that the cluster could not take over. They stay until an operator
+/// removes them.
 pub(crate) const CONFLICTS_DIR: &str = ".conflicts";
 /// This file exists while the server still has to propose streams that it stored before joining the
 /// cluster.
@@ -102,9 +102,12 @@ impl Orphans {
                 return self.check_again(cx.time + UNREADABLE_RETRY);
             }
         };
+
         for checked in 0..CHECKED_PER_TURN {
-            let next = (checked == 0 || !cx.out.is_turn_over()).then(|| streams.pop_first());
-            let Some(StreamKey { account, name }) = next.flatten() else { break };
+            if checked > 0 && cx.out.is_turn_over() {
+                break;
+            }
+            let Some(StreamKey { account, name }) = streams.pop_first() else { break };
             match check_stream(&account, &name, is_adopting, assets, cx) {
                 Ok(waits) => is_waiting |= waits,
                 Err(error) => {
@@ -113,6 +116,7 @@ impl Orphans {
                 }
             }
         }
+
         if !streams.is_empty() {
             self.check = Some(Check { streams, is_waiting, has_failed });
             return;
@@ -121,6 +125,7 @@ impl Orphans {
         if is_waiting {
             return;
         }
+
         if is_adopting {
             let stored = stored_streams(cx).inspect_err(|error| report(error, cx));
             has_failed |= stored.is_err();
@@ -131,6 +136,7 @@ impl Orphans {
         if has_failed {
             return self.check_again(cx.time + UNREADABLE_RETRY);
         }
+
         self.has_adopted = true;
         let running = assets.registry().iter().map(|(_, found)| found.group.clone()).collect();
         let shard = cx.shard.index;
@@ -172,6 +178,7 @@ impl Orphans {
                 .flatten()
                 .map(|stored| stored.created.to_timestamp()),
         };
+
         if created.is_none_or(|created| created == assigned.created.to_timestamp()) {
             return Poll::Ready(());
         }
@@ -268,23 +275,30 @@ fn check_consumers(
     let parent = found.assignment.clone();
     let mut names = cx.engine.consumer_names_of(account, stream)?;
     names.retain(|name| found.consumers.get(name).is_none_or(|known| !known.group.has(cx.own)));
-    let stored =
-        (is_adopting && !names.is_empty()).then(|| cx.engine.stored_stream(account, stream));
-    let stored = stored.map_or(Ok(None), if_intact)?.map(|stored| stored.created.to_timestamp());
+
+    let stored = if is_adopting && !names.is_empty() {
+        if_intact(cx.engine.stored_stream(account, stream))?.map(|it| it.created.to_timestamp())
+    } else {
+        None
+    };
     if stored.is_some_and(|created| created != parent.created.to_timestamp()) {
         // They belong to another stream of this name, and are set aside with it.
         return Ok(false);
     }
+
     let adopts = is_adopting && !parent.group.is_replicated();
     let mut is_waiting = false;
     for name in names {
         let is_known = cx.meta.assignments().consumer(account, stream, &name).is_some();
-        let stored = (adopts && !is_known)
-            .then(|| cx.engine.files().stored_consumer(account, stream, &name));
-        let stored = stored.map_or(Ok(None), if_intact)?;
+        let stored = if adopts && !is_known {
+            if_intact(cx.engine.files().stored_consumer(account, stream, &name))?
+        } else {
+            None
+        };
         if let Some(mut stored) = stored.filter(|stored| !stored.config.direct) {
             stored.config.num_replicas = stored.config.num_replicas.min(1);
-            let (client, group) = (parent.client.clone(), own_group('C', cx));
+            let client = parent.client.clone();
+            let group = own_group('C', cx);
             let new = ConsumerAssignment::new(
                 client,
                 stored.created,
@@ -302,11 +316,13 @@ fn check_consumers(
             cx.engine.files().remove_stored_consumer(account, stream, &name, cx.out);
         }
     }
+
     Ok(is_waiting)
 }
 
 fn own_group(kind: char, cx: &mut ClusterContext<'_>) -> Group {
-    let (storage, cluster) = (StorageType::File, cx.settings.cluster.clone());
+    let storage = StorageType::File;
+    let cluster = cx.settings.cluster.clone();
     let name = group_name(kind, 1, storage, cx.random);
     Group { name, peers: vec![cx.own], storage, cluster, ..Group::default() }
 }
@@ -331,6 +347,7 @@ fn adopt_stream(
     else {
         return Ok(set_aside(account, name, true, assets, cx).is_pending());
     };
+
     if cx.meta_members().contains(&cx.own) && cx.shards.view().leader.is_some() {
         cx.out
             .log(Level::Info, &format!("JetStream cluster takes over stream '{account} > {name}'"));
@@ -437,9 +454,11 @@ fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterCont
     if cx.engine.files().exists(&cx.engine.files().stream_dir(account, name)) == Ok(false) {
         return false;
     }
+
     let dir = cx.logs_dir().with_file_name(if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR });
     let to = dir.join(FileName::of(&format!("{}.{account}.{name}", cx.now.seconds())));
     let moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);
+
     let to = to.display();
     let text = match &moved {
         Err(error) => {

@@ -24,7 +24,7 @@ const QUORUM_LOST_REPEAT: Time = Time::from_secs(60);
 /// A stream or consumer with a RAFT group on this server.
 pub(crate) struct Replicated {
     pub asset: Asset,
-    /// Its id in the engine.
+    /// The asset's id in the engine.
     pub local: AssetId,
     /// The name of its group.
     pub group: String,
@@ -32,8 +32,8 @@ pub(crate) struct Replicated {
     pub leads: Option<(Term, Timestamp)>,
     /// This server starts the first election.
     pub is_preferred: bool,
-    /// Another server starts it. A second early candidate would split the votes when the third peer
-    /// is down.
+    /// Another server starts the first election. A second early candidate would split the votes
+    /// when the third peer is down.
     pub prefers_other: bool,
     pub has_had_leader: bool,
     pub led: LedTerm,

@@ -36,13 +36,13 @@ pub(crate) struct Reply {
     pub announcement: Announcement,
     /// The name of the group in the assignment.
     pub group: String,
-    /// It need not wait for the stream's leader any more: see [`super::consumer_barrier`].
+    /// The reply need not wait for the stream's leader any more: see [`super::consumer_barrier`].
     is_confirmed: bool,
     /// Sending it changes nothing: a creation has an advisory, and a source's request resets its
     /// consumer.
     is_repeatable: bool,
-    /// It was left to an earlier leader, which may have logged later updates than this server
-    /// knows.
+    /// The reply was left to an earlier leader, which may have logged later updates than this
+    /// server knows.
     is_inherited: bool,
 }
 
@@ -110,7 +110,9 @@ impl Replies {
         }
         replies.push(reply);
         self.left_to_leader.remove(&id);
-        self.due.extend(leads.then_some(id));
+        if leads {
+            self.due.insert(id);
+        }
     }
 
     fn of(&self, id: GroupId) -> &[Reply] {
@@ -128,13 +130,19 @@ impl Replies {
     /// Records that this server has begun to lead a group.
     pub(super) fn elected(&mut self, id: GroupId, now: Time) {
         for (until, group, reply) in std::mem::take(&mut self.standby) {
-            match group == id {
-                _ if until <= now => {}
-                true => self.add(id, Reply { is_inherited: true, ..reply }, true),
-                false => self.standby.push_back((until, group, reply)),
+            if until <= now {
+                continue;
+            }
+            if group == id {
+                self.add(id, Reply { is_inherited: true, ..reply }, true);
+            } else {
+                self.standby.push_back((until, group, reply));
             }
         }
-        self.due.extend((!self.of(id).is_empty()).then_some(id));
+
+        if !self.of(id).is_empty() {
+            self.due.insert(id);
+        }
     }
 
     /// Records that a group has a leader, and whether that is another server.
@@ -163,9 +171,13 @@ impl Assets {
         cx: &mut ClusterContext<'_>,
     ) {
         let Some(id) = self.replicas.group_id(local) else {
-            return reply.into_iter().for_each(|reply| self.send_reply(&asset, local, &reply, cx));
+            if let Some(reply) = reply {
+                self.send_reply(&asset, local, &reply, cx);
+            }
+            return;
         };
         self.migrations.check_soon(id, cx.time);
+
         // A leader that this assignment removes does not answer; its successor does.
         let assigned = cx.meta.assigned_group(&asset, cx.nodes);
         let stays = |peer: &_| assigned.is_none_or(|(group, _)| group.has(*peer));
@@ -213,6 +225,7 @@ impl Assets {
                     )
                 }
             };
+
             if waits {
                 self.replies.due.insert(id);
                 // A new consumer's confirmations are requested before its start is committed.
@@ -225,6 +238,7 @@ impl Assets {
                 }
                 continue;
             }
+
             let (asset, local) = (group.asset.clone(), group.local);
             for reply in self.replies.take(id) {
                 self.send_reply(&asset, local, &reply, cx);

@@ -158,8 +158,10 @@ impl Restores {
             let group = Group { scale_up: true, ..new.group.clone() };
             return Some(new.with_group(group));
         }
+
         let client = serde_json::from_slice(&new.client.encode_whole()).unwrap_or_default();
-        let (config, created) = (new.running_config(), Some(new.created));
+        let config = new.running_config();
+        let created = Some(new.created);
         let started =
             cx.engine.start_restore(new.account(), config, created, client, cx.now, cx.out);
         let (id, body) = match started {
@@ -221,6 +223,7 @@ fn end_restore(
         failures.report(&asset(account, name, None), error, reply, cx);
         return Vec::new();
     };
+
     if !is_assigned {
         if cx
             .engine
@@ -232,6 +235,7 @@ fn end_restore(
         }
         return Vec::new();
     }
+
     let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();
     if let Some(Change::Stream(first, _)) = changes.first_mut() {
         let first = Arc::make_mut(first);
@@ -241,6 +245,7 @@ fn end_restore(
     }
     // The group is new. After a recovery, its empty log would count as lost.
     cx.changes.extend(changes, Origin::Log);
+
     let mut consumers = Vec::new();
     let running = cx.engine.entry(id).into_iter().flat_map(|entry| entry.consumers().public());
     let running = running.map(|it| (it.name().to_owned(), it.created(), it.config().clone()));
@@ -255,12 +260,15 @@ fn end_restore(
                 continue;
             }
         };
+
         // Only this server has its state.
         if let Some(first) = group.peers.first().copied().filter(|_| !group.has(cx.own)) {
             group.peers.retain(|peer| *peer != first);
             group.peers.push(cx.own);
         }
-        (group.preferred, group.scale_up) = (Some(cx.own), group.peers.len() > 1);
+        group.preferred = Some(cx.own);
+        group.scale_up = group.peers.len() > 1;
+
         consumers.push(ConsumerAssignment::new(
             stream.client.clone(),
             created,

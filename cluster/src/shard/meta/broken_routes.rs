@@ -20,7 +20,7 @@ pub(crate) const SUBJECT: &str = "$JSC.MISSING";
 const INTERVAL: Time = Time::from_secs(1);
 const VALID_FOR: Time = Time::from_millis(1_500);
 
-/// See the module.
+/// Finds pairs of running servers that have no route to each other.
 #[derive(Default)]
 pub(crate) struct BrokenRoutes {
     due: Time,

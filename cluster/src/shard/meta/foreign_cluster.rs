@@ -95,13 +95,16 @@ impl ForeignPeers {
 
         let members = raft.members();
         if members.peers.contains(&peer) || raft.leader() == Some(peer) {
-            self.since = self.since.filter(|_| !leads);
+            if leads {
+                self.since = None;
+            }
             return Verdict::Take;
         }
         // A server that has never been in a whole group follows whoever leads.
         if raft.last().index == Index(0) || members.peers.len() < members.cluster_size as usize {
             return Verdict::Take;
         }
+
         if raft.state() == State::Leader {
             self.since = None;
         }

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 /// A step of the leader's work.
 pub(super) type LeaderTask = Box<dyn FnOnce(&mut Reconciler, &mut ClusterContext<'_>) + Send>;
 
-/// See the module.
+/// The meta leader's queued tasks, paced by the progress of their proposals.
 #[derive(Default)]
 pub(super) struct LeaderQueue {
     queued: VecDeque<LeaderTask>,

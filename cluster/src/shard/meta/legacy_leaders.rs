@@ -68,10 +68,12 @@ impl LegacyLeaders {
             return;
         }
         self.due = cx.time + INTERVAL;
+
         let mut groups = changing_groups_with_old_peers(cx);
         // Groups that take long under a new leader must not keep the others from being asked.
         shuffle(&mut groups, cx.random);
         groups.truncate(MAX_REQUESTED);
+
         for (index, (asset, group)) in groups.iter().enumerate() {
             match group.peers[..] {
                 // Version 2.14 runs no RAFT group for a single peer.
@@ -101,10 +103,12 @@ impl LegacyLeaders {
             Some(name) => stream.consumers.get(name).map(|consumer| &consumer.group),
         };
         let Some(group) = group.filter(|group| group.desired.is_some()) else { return };
+
         let response: Raftz = serde_json::from_slice(response).unwrap_or_default();
         let raft = response.data.values().find_map(|groups| groups.get(&group.name));
         let Some(raft) = raft.filter(|raft| raft.state == "LEADER") else { return };
         let Some(leader) = peer_of(&raft.id).filter(|peer| group.has(*peer)) else { return };
+
         if asset.consumer.is_some() || stream.assignment.replicas() > 1 {
             rewrite_for_legacy_leader(&asset, leader, reconciler, cx);
         } else if raft.applied >= raft.pindex {
@@ -166,7 +170,8 @@ fn rewrite_for_legacy_leader(
         if !desired.peers.iter().all(|peer| stream.group.has(*peer)) {
             return;
         }
-        (consumer.reply, consumer.state) = (String::new(), None);
+        consumer.reply = String::new();
+        consumer.state = None;
         propose_consumer_change(consumer, cx);
     } else {
         let mut group = stream.group.clone();
@@ -175,7 +180,8 @@ fn rewrite_for_legacy_leader(
         let last = stream.group.peers.iter().rev().take(stream.replicas()).rev();
         let can_stay = |peer: &PeerId| desired.peers.contains(peer) && cx.nodes.is_online(*peer);
         if desired.scale_down && last.clone().all(can_stay) {
-            (desired.peers, desired.scale_down) = (last.copied().collect(), false);
+            desired.peers = last.copied().collect();
+            desired.scale_down = false;
         }
         reconciler.propose_stream_change(stream.with_group(group), cx);
     }
@@ -197,7 +203,9 @@ fn leave_stream_to_legacy_leader(
         // It is handing over to the peer that stays.
         return;
     }
-    (desired.peers, desired.scale_down) = (vec![leader], false);
+
+    desired.peers = vec![leader];
+    desired.scale_down = false;
     let mut ops = remap_with_desired_states(&old.with_group(group.clone()), cx);
     for op in &mut ops {
         // Both forms at once: without a desired state, a new leader of a consumer would wait for
@@ -208,13 +216,16 @@ fn leave_stream_to_legacy_leader(
             consumer.group.desired = desired;
         }
     }
+
     let stream = cx.meta.planned().stream(old.account(), old.name());
     let mut consumers = stream.into_iter().flat_map(|stream| stream.consumers.values());
     if ops.is_empty() && consumers.all(|consumer| consumer.group.peers == [leader]) {
         // A new name makes the leader close its RAFT group.
         group.name = group_name('S', 1, group.storage, cx.random);
         old.group.target_cluster().clone_into(&mut group.cluster);
-        (group.peers, group.preferred, group.desired) = (vec![leader], None, None);
+        group.peers = vec![leader];
+        group.preferred = None;
+        group.desired = None;
         ops.push(Op::UpdateStream(old.with_group(group)));
         log_rewrite(&asset(old.account(), old.name(), None), leader, cx);
     }

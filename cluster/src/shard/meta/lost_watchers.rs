@@ -24,7 +24,7 @@ const ORDERED_INACTIVE_THRESHOLD: i64 = 300 * 1_000_000_000;
 /// How long a server that still runs has for moving its watchers itself, with their positions.
 const GRACE: Time = Time::from_secs(3);
 
-/// See the module.
+/// Reassigns the ordered consumers of servers that have died or hang.
 #[derive(Default)]
 pub(super) struct LostWatchers {
     /// When to deal with each server that takes no work; `None` once this meta leader has done so.

@@ -65,8 +65,9 @@ impl Hint {
     /// Starts a job that replaces the file, or removes it.
     fn set(&mut self, path: PathBuf, content: Option<String>, cx: &mut ClusterContext<'_>) {
         self.version += 1;
-        let (version, written, disk) =
-            (self.version, self.written.clone(), cx.engine.disk().clone());
+        let version = self.version;
+        let written = self.written.clone();
+        let disk = cx.engine.disk().clone();
         cx.engine_context().spawn_write(move || {
             let mut written = written.lock().unwrap_or_else(PoisonError::into_inner);
             if *written < version {
@@ -136,19 +137,23 @@ impl Servers {
     }
 
     fn server_seen(&mut self, node: Node, cx: &mut ClusterContext<'_>) -> Option<ServerEvent> {
-        let (peer, domain, time) = (peer_id(&node.name), &cx.settings.domain, cx.time);
+        let peer = peer_id(&node.name);
+        let domain = &cx.settings.domain;
+        let time = cx.time;
         if !domain.is_empty() && !node.domain.is_empty() && node.domain != *domain {
             return None;
         }
         if peer == cx.own && node.server_id != cx.settings.server_id {
             return name_conflict(&node, cx).map(ServerEvent::Namesake);
         }
+
         let before = cx.nodes.get(peer).map(|known| known.server_id.clone());
-        let (has_jetstream, has_started) =
-            (node.jetstream, before.as_ref() != Some(&node.server_id));
+        let has_jetstream = node.jetstream;
+        let has_started = before.as_ref() != Some(&node.server_id);
         if !cx.nodes.update(node) || !has_jetstream {
             return None;
         }
+
         if has_started {
             self.connected.remove(&peer);
             self.inquire_until = time + INQUIRE_FOR;
@@ -191,11 +196,14 @@ impl Servers {
     /// meta leader.
     fn check_presence(&mut self, cx: &mut ClusterContext<'_>) {
         let progress = cx.groups.raft(cx.meta.id()).map(|raft| raft.replicas()).unwrap_or_default();
-        let (system, connected) = (&cx.settings.system_account, &mut self.connected);
+        let system = &cx.settings.system_account;
+        let connected = &mut self.connected;
         cx.nodes.check(cx.own, cx.time, |peer, node| {
             let subject = format!("$SYS.REQ.SERVER.{}.STATSZ", node.server_id);
             let has_interest = cx.out.has_interest(system, subject.as_bytes());
-            connected.extend(has_interest.then_some(peer));
+            if has_interest {
+                connected.insert(peer);
+            }
             let last_seen =
                 progress.iter().find(|found| found.peer == peer).map(|found| found.last_seen);
             (has_interest || !connected.contains(&peer))
@@ -208,7 +216,8 @@ impl Servers {
         let members = cx.meta_members().iter().filter_map(|peer| cx.nodes.get(*peer));
         let names: Vec<String> = members.map(|node| node.name.clone()).collect();
         if cx.meta.leader().is_some() && names != self.saved_names {
-            let (path, content) = (cx.logs_dir().join(NAMES_FILE), json!(names).to_string());
+            let path = cx.logs_dir().join(NAMES_FILE);
+            let content = json!(names).to_string();
             // The names only make messages clearer; without them, peer ids are shown.
             self.names_file.set(path, Some(content), cx);
             self.saved_names = names;
@@ -282,7 +291,9 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
                 set `extension_hint: no_extend` if it is to have its own"
             .to_owned();
     }
-    let (members, expected) = (&raft.members().peers, raft.members().cluster_size as usize);
+
+    let members = &raft.members().peers;
+    let expected = raft.members().cluster_size as usize;
     if members.len() < expected {
         let here = nodes.iter().filter(|(_, node)| node.online && node.jetstream).count();
         // A server that joins a running cluster meets more than its routes name.
@@ -291,9 +302,11 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
             "{here} of {expected} servers here; a new or emptied server waits for all of them"
         );
     }
+
     let missing: Vec<PeerId> =
         members.iter().copied().filter(|peer| !nodes.is_online(*peer)).collect();
-    let (here, needed) = (expected.saturating_sub(missing.len()), raft.quorum());
+    let here = expected.saturating_sub(missing.len());
+    let needed = raft.quorum();
     let mut report = format!("{here} of {expected} servers here, {needed} needed");
     if !missing.is_empty() {
         report += &format!(

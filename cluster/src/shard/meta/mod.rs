@@ -77,11 +77,13 @@ impl ClusterState {
             // An empty directory may be a new server or a lost disk.
             was_member: true,
         };
+
         let mut config = Config::new(cx.own, xxh64(NAME.as_bytes(), 0), cx.random.next());
         config.parameters = cx.settings.raft.clone();
         config.managed = false;
         cx.groups.open(id, config, Opening::new(id, options, cx.now));
-        (*cx.meta, self.meta_snapshots) = (Meta::new(id), MetaSnapshots::default());
+        *cx.meta = Meta::new(id);
+        self.meta_snapshots = MetaSnapshots::default();
     }
 
     pub(super) fn on_meta_event(&mut self, event: GroupEvent, cx: &mut ClusterContext<'_>) {
@@ -164,6 +166,7 @@ impl ClusterState {
         if cx.meta.failure().is_some() {
             return;
         }
+
         let is_own = cx.meta.begin_entry(record.entry.position().index);
         for entry in &record.entry.entries {
             let peer = <[u8; 8]>::try_from(&*entry.data).ok().map(PeerId);
@@ -198,6 +201,7 @@ impl ClusterState {
                 _ => {}
             }
         }
+
         cx.meta.end_entry();
         self.meta_snapshots.record_change(cx.time);
     }
@@ -297,6 +301,7 @@ impl ClusterState {
             return;
         }
         self.servers.remember_extension(observes, cx);
+
         if observes && foreign_cluster::is_local_group(cx) {
             // The members give up their group together, when none of them leads it any more.
             return self.assets.withdraw(cx.meta.id(), cx);
@@ -304,6 +309,7 @@ impl ClusterState {
         if observes {
             return self.reset_meta(cx);
         }
+
         cx.out.log(Level::Info, "Turning JetStream metadata controller Observer Mode off");
         if !self.leadership.must_observe(cx.meta.id(), &self.assets, cx)
             && cx.meta.failure().is_none()
@@ -356,6 +362,7 @@ impl ClusterState {
                 }
             }
         });
+
         self.assets.withdraw(cx.meta.id(), cx);
         self.stop_leading_meta(cx);
         cx.meta.set_leader(None);
@@ -371,13 +378,15 @@ impl ClusterState {
         if cx.shards.is_disabled() {
             return;
         }
+
         let text = "JetStream extends the domain of its leafnode hub: the meta state of this server is reset";
         cx.out.log(Level::Warn, text);
         self.foreign_peers = foreign_cluster::ForeignPeers::default();
         self.stop_all(Files::Delete, cx);
         orphans::begin_adoption(cx);
         cx.shards.command_all(|shard, cx| {
-            (*cx.meta, *cx.changes) = (Meta::new(GroupId::default()), ChangeQueue::default());
+            *cx.meta = Meta::new(GroupId::default());
+            *cx.changes = ChangeQueue::default();
             shard.hosting.reset();
         });
         self.restarts_meta = true;

@@ -137,7 +137,7 @@ fn check_evacuated(
     Some(group)
 }
 
-/// One look at the first queued move of each stream.
+/// A pass over the first queued move of each stream.
 struct Round {
     /// The servers on which no move may start.
     busy: BTreeSet<PeerId>,
@@ -147,11 +147,11 @@ struct Round {
 }
 
 /// What becomes of a queued move.
-enum Verdict {
+enum MoveDecision {
     Wait,
-    /// It is no longer needed, or no longer possible.
+    /// The move is no longer needed, or no longer possible.
     Drop,
-    /// It starts, with this group and this new peer.
+    /// The move starts, with this group and this new peer.
     Start(Box<Group>, Option<PeerId>),
 }
 
@@ -165,17 +165,17 @@ impl Round {
         let old = &*stream.assignment;
         let (next, rest) = old.group.queued_moves.split_first()?;
         let verdict = match next.to {
-            _ if old.is_changing() || old.stream.unsupported().is_some() => Verdict::Wait,
-            _ if !old.group.has(next.from) => Verdict::Drop,
-            _ if self.busy.contains(&next.from) => Verdict::Wait,
+            _ if old.is_changing() || old.stream.unsupported().is_some() => MoveDecision::Wait,
+            _ if !old.group.has(next.from) => MoveDecision::Drop,
+            _ if self.busy.contains(&next.from) => MoveDecision::Wait,
             Some(to) => self.balance(stream, next, to, cx),
             None => self.evacuate(old, next.from, cx),
         };
 
         let group = match verdict {
-            Verdict::Wait => return None,
-            Verdict::Drop => old.group.clone(),
-            Verdict::Start(mut group, to) => {
+            MoveDecision::Wait => return None,
+            MoveDecision::Drop => old.group.clone(),
+            MoveDecision::Start(mut group, to) => {
                 group.desired.as_mut()?.paced_move = Some(PacedMove { to, ..*next });
                 self.busy.insert(next.from);
                 self.busy.extend(to);
@@ -196,13 +196,14 @@ impl Round {
         next: &PacedMove,
         to: PeerId,
         cx: &mut ClusterContext<'_>,
-    ) -> Verdict {
+    ) -> MoveDecision {
         if !self.may_balance || self.busy.contains(&to) {
-            return Verdict::Wait;
+            return MoveDecision::Wait;
         }
 
         // The stream or the server may have changed since the plan was made.
-        let (old, loads) = (&*stream.assignment, self.loads(cx));
+        let old = &*stream.assignment;
+        let loads = self.loads(cx);
         let demand = Demand::default().with(stream, next.bytes);
         let group = cx.plan_with(loads, |planner, _| {
             let choice = &planner.choice;
@@ -213,14 +214,16 @@ impl Round {
             planner.update_stream(old, &old.stream.config, &[], Some(place)).ok()
         });
         if let Some(group) = group {
-            return Verdict::Start(Box::new(group), Some(to));
+            return MoveDecision::Start(Box::new(group), Some(to));
         }
 
-        let (account, name, server) = (old.account(), old.name(), cx.nodes.name(to));
+        let account = old.account();
+        let name = old.name();
+        let server = cx.nodes.name(to);
         let text =
             format!("Balancing skips stream '{account} > {name}': {server} no longer suits it");
         cx.out.log(Level::Warn, &text);
-        Verdict::Drop
+        MoveDecision::Drop
     }
 
     fn evacuate(
@@ -228,13 +231,13 @@ impl Round {
         old: &StreamAssignment,
         from: PeerId,
         cx: &mut ClusterContext<'_>,
-    ) -> Verdict {
+    ) -> MoveDecision {
         // The evacuated server may be down if the others are a quorum. A move without one would
         // hold up all that follow it.
         let peers = &old.group.peers;
         let is_needed = |peer: &&PeerId| **peer != from || peers.len() <= 2;
         if !peers.iter().filter(is_needed).all(|peer| cx.nodes.is_online(*peer)) {
-            return Verdict::Wait;
+            return MoveDecision::Wait;
         }
 
         let evacuated: Vec<PeerId> = old.group.queued_moves.iter().map(|it| it.from).collect();
@@ -247,12 +250,12 @@ impl Round {
         if new.iter().any(|peer| self.busy.contains(peer) || !cx.nodes.is_online(*peer)) {
             // Placing each of the server's other streams in vain would make the round long.
             self.busy.insert(from);
-            return Verdict::Wait;
+            return MoveDecision::Wait;
         }
 
         match check_evacuated(old, from, group, cx) {
-            Some(group) => Verdict::Start(Box::new(group), new.first().copied()),
-            None => Verdict::Drop,
+            Some(group) => MoveDecision::Start(Box::new(group), new.first().copied()),
+            None => MoveDecision::Drop,
         }
     }
 }

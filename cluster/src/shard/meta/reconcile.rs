@@ -149,6 +149,7 @@ impl Reconciler {
                 && stream.stream.config.retention == RetentionPolicy::Interest);
         let limit = if needs_all { usize::MAX } else { MAX_REMAPPED_PER_TURN };
         let (mut ops, next) = remap_step(stream, first, limit, cx);
+
         let key = asset(stream.account(), stream.name(), None);
         if let Some(next) = next
             && self.remapping.insert(key.clone(), next).is_none()
@@ -162,6 +163,7 @@ impl Reconciler {
                 }
             });
         }
+
         for op in &mut ops {
             if let Op::AssignConsumer(consumer) = op {
                 fit_to_old_peers(consumer, stream, cx);
@@ -203,6 +205,7 @@ impl Reconciler {
             let current = stream.and_then(|stream| stream.consumers.get(&new.name));
             !current.is_some_and(|current| cx.meta.follows_in_the_old_way(current, old, cx.nodes))
         });
+
         // A leader of version 2.14 takes the old peers out of the RAFT group without waiting for
         // the consumers. Its successor then asks to unassign those peers, which would delete the
         // consumers' replicas on them.
@@ -213,6 +216,7 @@ impl Reconciler {
             && request.meta_peers.as_ref().is_some_and(|peers| {
                 old.group.peers.iter().any(|peer| !peers.contains(peer) && hosts_consumer(*peer))
             });
+
         let next = next_group('S', &old.group, old.replicas(), request, settled, cx);
         let next = next.filter(|_| !is_early);
         let update = next.map(|group| Op::UpdateStream(old.with_group(group)));
@@ -242,10 +246,14 @@ impl Reconciler {
         let mut gone: Vec<PeerId> = involved.filter(|peer| !members.contains(peer)).collect();
         gone.sort_unstable();
         gone.dedup();
+
         let needs_peers = !gone.is_empty() || old.target_peers().len() < old.replicas();
-        let group = needs_peers
-            .then(|| cx.plan(|p, _| p.replace_peers(old, &gone, Departure::Remove, &ignored)));
-        match group.flatten() {
+        let group = if needs_peers {
+            cx.plan(|p, _| p.replace_peers(old, &gone, Departure::Remove, &ignored))
+        } else {
+            None
+        };
+        match group {
             Some(group) => self.propose_stream_change(old.with_group(group), cx),
             // A leader of version 2.14 is still moving the consumers itself.
             None if old.group.peers.len() > old.replicas() => {}
@@ -327,8 +335,8 @@ pub(crate) fn remap_with_desired_states(
     remap_step(stream, "", usize::MAX, cx).0
 }
 
-/// At most `limit` of those operations, for the consumers from the name `first` on, and the name to
-/// go on with.
+/// Returns at most `limit` operations that remap a stream's consumers, from the name `first` on,
+/// and the name to go on with.
 fn remap_step(
     stream: &StreamAssignment,
     first: &str,
@@ -382,6 +390,7 @@ fn next_group(
         }
         _ => {}
     }
+
     if let Some(desired) = group.desired.as_ref().filter(|_| cx.nodes.has_old_peer(&group)) {
         // A leader of version 2.14 would take the last peers for those that stay.
         let stays = desired.peers.clone();

@@ -29,7 +29,7 @@ pub(crate) struct Report {
     #[serde(alias = "create_response", alias = "restore_response")]
     response: Option<Value>,
     is_update: bool,
-    /// The group of the stream that failed. The reference does not send it.
+    /// The group of the stream that failed. The Go server does not send it.
     group: String,
 }
 
@@ -50,6 +50,7 @@ impl Report {
         let Some(stream) = cx.meta.planned().stream(&self.account, &self.stream) else {
             return;
         };
+
         let now = cx.now;
         let is_new = |created: DateTime| {
             !self.is_update && now.saturating_since(created.to_timestamp()) < NEW_FOR
@@ -68,6 +69,7 @@ impl Report {
             if is_new(failed.created) && self.lacks_room() && place_farther(failed, cx) {
                 return;
             }
+
             // A restore can take any time, and clients cannot use its stream before it ends.
             let removes = is_new(failed.created) || failed.restore_state.is_some();
             let removal = StreamAssignment { reply: String::new(), ..(**failed).clone() };
@@ -78,6 +80,7 @@ impl Report {
             let reply = std::mem::take(&mut removal.reply);
             (reply, is_new(failed.created).then_some(Op::RemoveConsumer(removal)))
         };
+
         if let Some(response) = self.response {
             cx.send_response(reply.as_bytes(), response.to_string().as_bytes());
         }
@@ -87,22 +90,26 @@ impl Report {
 
 /// Places a new stream again, in a cluster farther from its client. Returns whether one was found.
 fn place_farther(failed: &StreamAssignment, cx: &mut ClusterContext<'_>) -> bool {
-    let (config, full) = (&failed.stream.config, &failed.group.cluster);
+    let config = &failed.stream.config;
+    let full = &failed.group.cluster;
     if config.placement.as_ref().is_some_and(|placement| !placement.cluster.is_empty()) {
         return false;
     }
+
     let nearest = cx.settings.nearest_clusters(&failed.client).into_iter();
     let farther: Vec<String> =
         nearest.skip_while(|other| other != full).filter(|other| other != full).collect();
     let Ok(group) = cx.plan(|planner, _| planner.stream_group(config, &farther)) else {
         return false;
     };
+
     let text = format!(
         "Retrying cluster placement for stream '{} > {}' due to insufficient resources in cluster {full:?}",
         failed.account(),
         failed.name(),
     );
     cx.out.log(Level::Warn, &text);
+
     let removal = StreamAssignment { reply: String::new(), ..failed.clone() };
     let retry = StreamAssignment { group, created: cx.now.to_date_time(), ..failed.clone() };
     cx.propose_ops(vec![Op::RemoveStream(removal), Op::AssignStream(retry)]);

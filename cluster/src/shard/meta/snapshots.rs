@@ -31,11 +31,11 @@ impl MetaCompaction {
     }
 }
 
-/// See the module.
+/// Schedules and installs the snapshots of the meta group.
 #[derive(Default)]
 pub(crate) struct MetaSnapshots {
     due: Option<Time>,
-    /// The size of the last one.
+    /// The size of the last snapshot.
     bytes: usize,
     /// The last entry in the snapshot that a task encodes.
     encoding: Option<Index>,
@@ -69,8 +69,9 @@ impl MetaSnapshots {
                 return self.record_change(cx.time);
             }
             self.encoding = Some(applied);
-            let (account, id, all) =
-                (&cx.settings.system_account, cx.meta.id(), cx.meta.assignments().clone());
+            let account = &cx.settings.system_account;
+            let id = cx.meta.id();
+            let all = cx.meta.assignments().clone();
             cx.engine_context().spawn_encode(account, id, move || all.snapshot());
         }
     }

@@ -34,7 +34,7 @@ pub(crate) struct Meta {
     assignments: Assignments,
     /// The assignments with the proposals in flight; only the leader has them.
     proposed: Option<Assignments>,
-    /// The log entries of those proposals.
+    /// The log entries of the proposals in flight.
     in_flight: VecDeque<Index>,
     /// A forwarded proposal was applied to `proposed` out of order.
     is_proposed_stale: bool,
@@ -82,12 +82,12 @@ impl Meta {
         self.leads.is_some()
     }
 
-    /// The term in which it leads.
+    /// The term in which this server leads the meta group.
     pub(crate) fn term(&self) -> Option<Term> {
         self.leads.map(|(term, _)| term)
     }
 
-    /// Since when it leads.
+    /// Since when this server leads the meta group.
     pub(crate) fn leader_since(&self) -> Option<Timestamp> {
         self.leads.map(|(_, since)| since)
     }
@@ -215,11 +215,13 @@ impl Meta {
     }
 
     pub(super) fn start_leading(&mut self, term: Term, own: PeerId, now: Timestamp) {
-        (self.leads, self.leader) = (Some((term, now)), Some(own));
+        self.leads = Some((term, now));
+        self.leader = Some(own);
     }
 
     pub(super) fn stop_leading(&mut self) {
-        (self.leads, self.proposed) = (None, None);
+        self.leads = None;
+        self.proposed = None;
         self.in_flight.clear();
     }
 
@@ -241,7 +243,7 @@ impl Meta {
         is_own
     }
 
-    /// Applies an operation of that entry.
+    /// Applies an operation of the entry that [`Meta::begin_entry`] has begun.
     pub(super) fn apply(&mut self, op: Op, is_own: bool) -> Vec<Change> {
         if let Some(planned) = self.proposed.as_mut().filter(|_| !is_own) {
             planned.apply(op.clone());
@@ -280,7 +282,9 @@ impl Meta {
         if !self.assignments.is_recovering() || self.failure.is_some() {
             return None;
         }
-        let (opened, raft) = (self.opened?, groups.raft(self.id)?);
+
+        let opened = self.opened?;
+        let raft = groups.raft(self.id)?;
         let (term, last) = (raft.hard_state().term, raft.last());
         if self.leader.is_some() && last.term == term && raft.current(now) {
             self.recovered_at = self.recovered_at.filter(|(of, _)| *of == term);
@@ -289,6 +293,7 @@ impl Meta {
                 return Some((self.assignments.recovered(started), Origin::Recovery));
             }
         }
+
         let starts_alone = self.leader.is_none()
             && opened + START_WITHOUT_LEADER <= now
             && !std::mem::replace(&mut self.has_started_alone, true);

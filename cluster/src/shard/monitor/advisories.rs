@@ -16,7 +16,8 @@ struct Advisory<'a> {
 }
 
 impl Advisory<'_> {
-    /// Publishes it in an account if the subject has interest. `fields` is called only then.
+    /// Publishes the advisory in an account if the subject has interest. `fields` is called only
+    /// then.
     fn publish(
         &self,
         account: &str,
@@ -28,6 +29,7 @@ impl Advisory<'_> {
         if !cx.out.has_interest(account, subject.as_bytes()) {
             return;
         }
+
         let Value::Object(mut advisory) = fields(cx) else { return };
         advisory.insert("type".to_owned(), format!("io.nats.jetstream.advisory.v1.{kind}").into());
         advisory.insert("id".to_owned(), cx.random.id().into());
@@ -35,6 +37,7 @@ impl Advisory<'_> {
         if !cx.settings.domain.is_empty() {
             advisory.insert("domain".to_owned(), cx.settings.domain.clone().into());
         }
+
         let json = Value::Object(advisory).to_string();
         cx.out.send(account, ClientId::API, Outgoing::plain(subject.as_bytes(), json.as_bytes()));
     }
@@ -47,7 +50,8 @@ pub(crate) fn system(subject: &str, kind: &str, fields: Value, cx: &mut ClusterC
 
 pub(crate) fn meta_leader_elected(assets: &Assets, cx: &mut ClusterContext<'_>) {
     let replicas = ClusterView::of(assets, cx).replica_infos(cx.meta.id(), cx.meta_members());
-    let (leader, cluster) = (cx.own.to_string(), &cx.settings.cluster);
+    let leader = cx.own.to_string();
+    let cluster = &cx.settings.cluster;
     let fields = json!({ "leader": leader, "replicas": replicas, "cluster": cluster });
     system("DOMAIN.LEADER_ELECTED", "domain_leader_elected", fields, cx);
 }
@@ -72,11 +76,13 @@ fn advise_group(
     let Some(asset) = assets.registry().get(id).map(|group| &group.asset) else {
         return;
     };
-    let (token, stream) = (event.to_uppercase(), &asset.stream);
+    let token = event.to_uppercase();
+    let stream = &asset.stream;
     let (subject, kind) = match &asset.consumer {
         None => (format!("STREAM.{token}.{stream}"), format!("stream_{event}")),
         Some(name) => (format!("CONSUMER.{token}.{stream}.{name}"), format!("consumer_{event}")),
     };
+
     let system = &cx.settings.system_account;
     for account in [&asset.account, system] {
         let fields = |cx: &ClusterContext<'_>| {

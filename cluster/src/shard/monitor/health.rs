@@ -1,9 +1,9 @@
 //! Whether this server's part of the cluster is ready, as `/healthz` reports it.
 //!
-//! The check only reads: it never repairs anything. Its texts are those of the reference. Where
+//! The check only reads: it never repairs anything. Its texts are those of the Go server. Where
 //! servers are missing, their names follow after a colon.
 //!
-//! Unlike the reference, a replica whose group has no leader is not healthy: a rolling restart that
+//! Unlike the Go server, a replica whose group has no leader is not healthy: a rolling restart that
 //! went on at that moment could take the group's quorum away.
 //!
 //! Invariant: a check in several parts visits every asset that exists from its first part to its
@@ -50,7 +50,8 @@ pub struct HealthCheck {
 
 impl HealthCheck {
     fn pause_at(&mut self, next: [&str; 3]) {
-        (self.next, self.is_done) = (next.map(str::to_owned), false);
+        self.next = next.map(str::to_owned);
+        self.is_done = false;
     }
 }
 
@@ -77,7 +78,8 @@ impl ServerShard {
             check.problems = self.engine.check_assets(names, stored).err().unwrap_or_default();
             return;
         };
-        let (failures, since) = (cluster.state.hosting.failures(), cluster.services.since);
+        let failures = cluster.state.hosting.failures();
+        let since = cluster.services.since;
         Check { cluster: cluster.view(&self.engine, now), failures, since, now }
             .assets(names, check);
     }
@@ -94,7 +96,8 @@ struct Check<'a> {
 
 impl Check<'_> {
     fn assets(&self, names: [&str; 3], check: &mut HealthCheck) {
-        let ([account, stream, _], shard) = (names, self.cluster.engine.shard());
+        let [account, stream, _] = names;
+        let shard = self.cluster.engine.shard();
         if self.cluster.shards.is_meta_shard()
             || !(stream.is_empty() || shard.holds(account, stream))
         {
@@ -104,6 +107,7 @@ impl Check<'_> {
             Ok(streams) => streams,
             Err(not_found) => return check.problems.push(not_found),
         };
+
         let [from_account, from_stream, from_consumer] = std::mem::take(&mut check.next);
         let from = (from_account.as_str(), from_stream.as_str());
         let start =
@@ -118,11 +122,13 @@ impl Check<'_> {
             {
                 continue;
             }
+
             let (account, name) = (assignment.account(), assignment.name());
             let Some(rest) = left.checked_sub(1) else {
                 return check.pause_at([account, name, ""]);
             };
             left = rest;
+
             let problems = &mut check.problems;
             if !self.cluster.engine.accounts().is_enabled(account) {
                 if problems.last().is_none_or(|last| last.account != account) {
@@ -147,7 +153,8 @@ impl Check<'_> {
     /// The streams that the request names. What is not assigned to this server counts as not found.
     fn selected_streams(&self, names: [&str; 3]) -> Result<Vec<&Stream>, Unhealthy> {
         let [account, stream, consumer] = names;
-        let (assignments, own) = (self.cluster.meta.assignments(), self.cluster.own);
+        let assignments = self.cluster.meta.assignments();
+        let own = self.cluster.own;
         if account.is_empty() {
             return Ok(assignments.all().collect());
         }
@@ -157,6 +164,7 @@ impl Check<'_> {
         if stream.is_empty() {
             return Ok(assignments.streams(account).collect());
         }
+
         let found = assignments.stream(account, stream);
         let found = found.filter(|found| found.assignment.group.has(own));
         let found = found.ok_or_else(|| Unhealthy::not_found([account, stream, ""]))?;
@@ -210,6 +218,7 @@ impl Check<'_> {
         if let Some(error) = engine.stream(local).and_then(|stream| stream.trouble()) {
             return Some(format!("stream write error: {error}"));
         }
+
         if !assignment.group.is_replicated() {
             return None;
         }
@@ -218,6 +227,7 @@ impl Check<'_> {
             .group_id(local)
             .and_then(|id| Some((id, assets.replicas().stream(id)?)));
         let Some((id, replica)) = found else { return Some("group node missing".to_owned()) };
+
         if let Some(error) = replica.failure() {
             return Some(self.write_error(id, "stream", error));
         }
@@ -226,6 +236,7 @@ impl Check<'_> {
                 "stream awaits the repair of messages between {first} and {last}"
             ));
         }
+
         if replica.is_catching_up() || replica.awaits_snapshot() {
             return Some("stream catching up".to_owned());
         }
@@ -233,6 +244,7 @@ impl Check<'_> {
             let problem = self.group_problem(id, &assignment.group, replica.leads());
             return problem.or_else(|| Some("stream catching up".to_owned()));
         }
+
         let is_stalled = self.cluster.groups.raft(id).is_some_and(|it| it.has_stalled_disk(time));
         if !is_stalled && replica.current_at().is_some_and(|at| time < at + RECENTLY) {
             return None;
@@ -246,6 +258,7 @@ impl Check<'_> {
         if let Some(error) = self.failures.get(&consumer) {
             return Some(format!("consumer assignment error: {error}"));
         }
+
         let id = assets.replicas().group_of(&consumer, engine);
         let found = id.and_then(|id| Some((id, assets.replicas().consumer(id)?)));
         if let Some((id, replica)) = found
@@ -253,6 +266,7 @@ impl Check<'_> {
         {
             return Some(self.write_error(id, "consumer", error));
         }
+
         let created = assignment.created.to_timestamp();
         if created > self.since && self.now.saturating_since(created) < NEW_CONSUMER {
             return None;
@@ -280,6 +294,7 @@ impl Check<'_> {
         if raft.has_stalled_disk(time) {
             return Some(STALLED_DISK.to_owned());
         }
+
         let is_current = match raft.state() {
             State::Leader => leads,
             _ => raft.leader().is_some() && raft.current(time) && !raft.damaged(),
@@ -287,6 +302,7 @@ impl Check<'_> {
         if is_current {
             return None;
         }
+
         let mut details = awaited_peers(cluster, id);
         let offline = cluster.offline_peers(group);
         if details.is_empty() && raft.leader().is_none() && !offline.is_empty() {
@@ -306,6 +322,7 @@ fn meta_problem(view: ClusterView<'_>, is_observer: bool) -> Option<String> {
     if is_closed {
         return Some("JetStream meta layer is not running".to_owned());
     }
+
     let has_leader = raft.is_some_and(|raft| raft.leader().is_some());
     let text = if view.meta.assignments().is_recovering() {
         "JetStream is still recovering meta layer"
@@ -321,6 +338,7 @@ fn meta_problem(view: ClusterView<'_>, is_observer: bool) -> Option<String> {
     } else {
         return None;
     };
+
     Some(if has_leader {
         format!("{text}{}", awaited_peers(view, view.meta.id()))
     } else {

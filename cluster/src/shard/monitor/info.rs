@@ -51,7 +51,7 @@ impl<'a> ClusterView<'a> {
         ClusterView { engine, time, settings, own: *own, groups, nodes, meta, shards, assets }
     }
 
-    /// The view during one.
+    /// The view during a call from the driver.
     pub(crate) fn of(assets: &'a Assets, cx: &'a ClusterContext<'_>) -> ClusterView<'a> {
         let ClusterContext { engine, time, settings, own, groups, nodes, meta, shards, .. } = cx;
         ClusterView {
@@ -86,6 +86,7 @@ impl<'a> ClusterView<'a> {
                 cluster: other.group.cluster.clone(),
             })
             .collect();
+
         let nearest = self.settings.nearest_clusters(client);
         alternates.sort_by_key(|alternate| {
             nearest.iter().position(|cluster| *cluster == alternate.cluster).unwrap_or(usize::MAX)
@@ -110,6 +111,7 @@ impl<'a> ClusterView<'a> {
                 ..ClusterInfo::default()
             };
         };
+
         let leader = self.groups.raft(id).and_then(|raft| raft.leader());
         let leader = leader.filter(|_| !self.groups.is_isolated_leader(id, self.time));
         let mut replicas = self.replica_infos(id, &group.peers);
@@ -152,6 +154,7 @@ impl<'a> ClusterView<'a> {
                 ..info
             }
         };
+
         let mut replicas: Vec<ReplicaInfo> = peers.iter().map(info).collect();
         replicas.sort_by(|a, b| a.name.cmp(&b.name));
         replicas
@@ -199,17 +202,19 @@ pub(crate) fn show_asset(
             return;
         }
     };
+
     let Some(stream) = cx.meta.assignments().stream(&asset.account, &asset.stream) else {
         return;
     };
     let config = &stream.assignment.stream.config;
     let stale_reads = || {
-        let reference = assets.replicas().group_id(local).and_then(|id| cx.groups.reference_in(id));
+        let go_peer = assets.replicas().group_id(local).and_then(|id| cx.groups.reference_in(id));
         let streams = cx.meta.assignments().streams(&asset.account);
-        reference.map(|peer| format!("{} is a Go server", cx.nodes.name(peer))).or_else(|| {
+        go_peer.map(|peer| format!("{} is a Go server", cx.nodes.name(peer))).or_else(|| {
             answering_mirror(&asset.stream, streams.map(|found| &found.assignment.stream.config))
         })
     };
+
     let view = StreamView {
         stale_reads: is_strong(local, cx.engine).then(stale_reads).flatten(),
         cluster,
@@ -227,7 +232,8 @@ pub(crate) fn show_asset(
 
 /// A peer's name and online state, without its replication progress.
 pub(crate) fn peer_info(peer: PeerId, nodes: &Nodes) -> ReplicaInfo {
-    let (name, offline) = (nodes.name(peer), !nodes.is_online(peer));
+    let name = nodes.name(peer);
+    let offline = !nodes.is_online(peer);
     ReplicaInfo { name, offline, peer: peer.to_string(), ..ReplicaInfo::default() }
 }
 

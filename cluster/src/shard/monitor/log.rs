@@ -12,7 +12,7 @@ use crate::raft::types::PeerId;
 use jetstream::config::StorageType;
 use jetstream::shard::{Host, Level};
 
-/// See the module.
+/// Writes the log lines about RAFT groups and about the peers of streams.
 pub(crate) struct ClusterLog<'a> {
     nodes: &'a Nodes,
     out: &'a mut dyn Host,
@@ -40,6 +40,7 @@ impl<'a> ClusterLog<'a> {
                     out.log(Level::Info, &format!("JetStream {stream} {verb} peers: {peers}"));
                 }
             }
+
             if !removed.is_empty() && removed == *before {
                 let text = format!(
                     "JetStream {} is re-created EMPTY on {}: its messages were only on {}",
@@ -125,6 +126,7 @@ impl<'a> ClusterLog<'a> {
                 (Level::Warn, format!("a message claims the impossible term {}", term.0))
             }
         };
+
         let asset = asset.map(|asset| format!("{asset}: ")).unwrap_or_default();
         out.log(level, &format!("RAFT [{group}] {asset}{text}"));
     }

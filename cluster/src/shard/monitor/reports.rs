@@ -45,7 +45,7 @@ pub struct MetaReport {
     pub replicas: Vec<ReplicaInfo>,
     /// The number of members.
     pub cluster_size: u32,
-    /// How many of them must agree.
+    /// How many members must agree.
     pub quorum_needed: usize,
     /// An operator has lowered the quorum.
     #[serde(skip_serializing_if = "Not::not")]
@@ -92,7 +92,7 @@ pub struct GroupReport {
     pub asset: Asset,
     /// The account in which the members talk to each other.
     pub traffic_account: String,
-    /// Whether that is the system account.
+    /// Whether the traffic account is the system account.
     pub in_system_account: bool,
     /// This server's peer id.
     pub id: PeerId,
@@ -100,7 +100,7 @@ pub struct GroupReport {
     pub state: State,
     /// The number of members.
     pub size: u32,
-    /// How many of them must agree.
+    /// How many members must agree.
     pub quorum: usize,
     /// The member never campaigns.
     pub observer: bool,
@@ -139,13 +139,13 @@ pub struct GroupReport {
 /// Another member of a RAFT group.
 #[derive(Clone, Debug)]
 pub struct PeerReport {
-    /// Its peer id.
+    /// The member's peer id.
     pub id: PeerId,
-    /// Its server name.
+    /// The name of the member's server.
     pub name: String,
-    /// Its membership is committed.
+    /// The peer's membership is committed.
     pub known: bool,
-    /// Its server is reachable.
+    /// The member's server is reachable.
     pub online: bool,
     /// The committed entries that it lacks; only a leader knows.
     pub lag: Option<u64>,
@@ -156,15 +156,16 @@ pub struct PeerReport {
 /// A stream with fewer working replicas than it should have.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct DegradedStream {
-    /// Its account.
+    /// The stream's account.
     pub account: String,
-    /// Its name.
+    /// The stream's name.
     pub name: String,
     /// The configured number of replicas.
     pub replicas: usize,
     /// The name of its leader, if this server has a replica and knows one.
     pub leader: String,
-    /// It takes no messages: it has no leader, or too few of its servers are online to have one.
+    /// The stream takes no messages: it has no leader, or too few of its servers are online to have
+    /// one.
     pub unavailable: bool,
     /// The names of its servers that are offline.
     pub offline: Vec<String>,
@@ -263,6 +264,7 @@ impl ClusterView<'_> {
         let mut replicas = self.replica_infos(id, self.meta_members());
         replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
         let pending_entries = raft.map_or(0, |raft| raft.last().index.0 - raft.log_start().index.0);
+
         MetaReport {
             name: self.settings.cluster.clone(),
             leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
@@ -295,6 +297,7 @@ impl ClusterView<'_> {
             let info = self.cluster_info(&asset(account, name, Some(&consumer.name)));
             consumer.cluster = Some(Box::new(info));
         }
+
         let Some(assigned) = self.meta.assignments().stream(account, name) else { return };
         if let Some(config) = &mut stream.config {
             // A stream that moves still runs with its old configuration.
@@ -302,6 +305,7 @@ impl ClusterView<'_> {
             config.placement.clone_from(&requested.placement);
             config.retention = requested.retention;
         }
+
         if raft {
             stream.stream_raft_group.clone_from(&assigned.assignment.group.name);
             let groups = stream.consumer_detail.iter().filter_map(|consumer| {
@@ -319,8 +323,11 @@ impl ClusterView<'_> {
 
     fn group_report(&self, id: GroupId, asset: &Asset, name: &str) -> Option<GroupReport> {
         let (raft, log) = (self.groups.raft(id)?, self.groups.log(id)?);
-        let ((committed, applied), hard_state) = (raft.progress(), raft.hard_state());
-        let (followers, known) = (raft.replicas(), raft.committed_members());
+        let (committed, applied) = raft.progress();
+        let hard_state = raft.hard_state();
+        let followers = raft.replicas();
+        let known = raft.committed_members();
+
         let peer = |peer: &PeerId| {
             let follower = followers.iter().find(|follower| follower.peer == *peer);
             let as_leader = raft.leader_seen().filter(|_| raft.leader() == Some(*peer));
@@ -334,6 +341,7 @@ impl ClusterView<'_> {
                 silence: last_seen.map(|last_seen| self.time.saturating_sub(last_seen)),
             }
         };
+
         let running = self.assets.registry().get(id);
         let leads_meta = self.meta.leader_since().filter(|_| id == self.meta.id());
         Some(GroupReport {
@@ -385,6 +393,7 @@ impl ClusterView<'_> {
         let leader = member.and_then(|(_, raft)| raft.leader());
         let unavailable =
             leader.is_none() && (member.is_some() || offline.len() * 2 >= group.peers.len());
+
         let mut behind = member.map(|(id, raft)| self.peers_behind(id, raft)).unwrap_or_default();
         behind.retain(|peer| !offline.contains(peer));
         // While all old replicas are there, the stream does not lack the one that a move fills.

@@ -53,6 +53,7 @@ impl Usage {
             }
         }
     }
+
     /// Publishes this server's usage where it has changed, and all of it from time to time.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         let repeats = self.repeat_at <= cx.time;
@@ -69,7 +70,7 @@ impl Usage {
         }
     }
 
-    /// `source` is what follows [`PREFIX`] in the subject.
+    /// Records another server's usage. `source` is what follows [`PREFIX`] in the subject.
     pub(crate) fn received(&mut self, source: &str, payload: &[u8], cx: &mut ClusterContext<'_>) {
         let Some((account, peer)) = source.rsplit_once('.') else { return };
         let Some(peer) = peer_of(peer).filter(|peer| *peer != cx.own) else { return };
@@ -106,17 +107,22 @@ fn decode(mut input: &[u8]) -> Option<LocalUsage> {
         let length = usize::try_from(input.try_get_u64_le().ok()?).ok()?;
         String::from_utf8(input.split_off(..length)?.to_vec()).ok()
     };
-    let (memory, storage) = (input.try_get_i64_le().ok()?, input.try_get_i64_le().ok()?);
-    let (api_total, api_errors) = (input.try_get_u64_le().ok()?, input.try_get_u64_le().ok()?);
+
+    let memory = input.try_get_i64_le().ok()?;
+    let storage = input.try_get_i64_le().ok()?;
+    let api_total = input.try_get_u64_le().ok()?;
+    let api_errors = input.try_get_u64_le().ok()?;
     // Messages from servers that predate tiers end here.
     let (further, first) = if input.is_empty() {
         (0, String::new())
     } else {
         (input.try_get_u32_le().ok()?, name(input)?)
     };
+
     let mut tiers = vec![TierBytes { name: first, memory, storage }];
     for _ in 0..further {
-        let (memory, storage) = (input.try_get_i64_le().ok()?, input.try_get_i64_le().ok()?);
+        let memory = input.try_get_i64_le().ok()?;
+        let storage = input.try_get_i64_le().ok()?;
         tiers.push(TierBytes { name: name(input)?, memory, storage });
     }
     Some(LocalUsage { tiers, api_total, api_errors })

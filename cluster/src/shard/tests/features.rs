@@ -399,7 +399,7 @@ pub(crate) fn restore(cluster: &mut TestCluster, config: &Value, chunks: &[bytes
     cluster.ask(server, subject, "").expect("an answer")
 }
 
-/// A reference server that took over a directory without it emptied the interest stream.
+/// A Go server that took over a directory without it emptied the interest stream.
 #[test]
 fn the_consumer_of_an_interest_stream_has_its_configuration_on_every_disk() {
     use jetstream::disk::Disk;
