@@ -43,7 +43,7 @@ struct Entry {
     first: u32,
     last: u32,
     /// Where the last search for this subject ended. Readers move forward, so the next search
-    /// resumes here.
+    /// resumes here. Never above `last`: an unlinked slot does not lead to later appends.
     cursor: u32,
     count: u32,
 }
@@ -201,6 +201,7 @@ impl SubjectIndex {
         {
             // All later slots are dead, so unlink them.
             entry.last = found;
+            entry.cursor = entry.cursor.min(found);
             if let Some(link) = self.next.get_mut(found as usize) {
                 *link = END;
             }
@@ -314,5 +315,23 @@ mod tests {
         let hash = SubjectHash::of(b"a");
         assert_eq!(index.last_to(b"a", hash, 1000, &slots), Some(300));
         assert_eq!(index.first_from(b"a", hash, 199, &slots), Some(300));
+    }
+
+    #[test]
+    fn a_search_does_not_resume_at_an_unlinked_slot() {
+        let mut index = SubjectIndex::with_slots(0);
+        let mut slots = Listed { live: BTreeSet::from([0, 99]) };
+        let hash = SubjectHash::of(b"a");
+        index.append(0, b"a", 0, &slots);
+        index.append(99, b"a", 990, &slots);
+        assert_eq!(index.first_from(b"a", hash, 1, &slots), Some(99));
+
+        slots.live.remove(&99);
+        index.remove(b"a", &slots);
+        assert_eq!(index.last_to(b"a", hash, 99, &slots), Some(0));
+
+        slots.live.insert(102);
+        index.append(102, b"a", 1020, &slots);
+        assert_eq!(index.first_from(b"a", hash, 100, &slots), Some(102));
     }
 }
