@@ -355,7 +355,8 @@ impl SyncOrder {
     /// Records that the job of the sync in progress has succeeded.
     pub(super) fn finish(&mut self, index: &mut IndexState) {
         let sync = self.under_way.take().expect("the caller has run its job");
-        self.durable = self.durable.max(sync.last);
+        // Syncs end in order, so the sequence falls only after a truncation.
+        self.durable = sync.last;
         index.forget(sync.indexes_gone);
         if sync.unlinks {
             index.removed();

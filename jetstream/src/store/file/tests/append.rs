@@ -455,3 +455,17 @@ fn what_is_appended_is_unsynced_until_the_next_sync() {
         assert!(!rig.store().has_unsynced());
     }
 }
+
+#[test]
+fn a_sequence_that_is_reused_after_a_truncation_is_not_durable() {
+    for kept in [0, 2] {
+        let mut rig = Rig::new();
+        rig.put_many("foo", 5);
+        rig.store().sync().unwrap();
+
+        let now = rig.time();
+        rig.store().truncate(seq(kept), now).unwrap();
+        rig.put_many("foo", 1);
+        assert_eq!(rig.store().durable_sequence(), seq(kept));
+    }
+}
