@@ -534,7 +534,7 @@ impl FileStore {
 
     /// Resolves the last block of each subject for which only a bound is known, because the index
     /// file needs the exact one.
-    fn pin_last_blocks(&mut self) -> StoreResult<()> {
+    pub(super) fn pin_last_blocks(&mut self) -> StoreResult<()> {
         let mut vague: Vec<Box<[u8]>> = Vec::new();
         self.subjects.iter_ordered(|subject, info| {
             if info.last == LAST_BLOCK_IS_BOUND && info.first_block < info.last_block {

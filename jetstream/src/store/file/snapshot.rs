@@ -175,6 +175,7 @@ impl FileStore {
             self.check_all()?;
         }
         self.sync_now()?;
+        self.pin_last_blocks()?;
 
         let mut parts = VecDeque::new();
         self.add_meta(&mut parts);

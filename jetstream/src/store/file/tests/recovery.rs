@@ -634,3 +634,16 @@ fn a_power_loss_leaves_the_key_of_a_new_store_whole_or_absent() {
         assert!(rig.disk.read(&path).ok().is_none_or(|found| found == key), "seed {seed}");
     }
 }
+
+#[test]
+fn a_snapshot_resolves_the_last_block_of_each_subject() {
+    let mut rig = Rig::new();
+    rig.put("a", "kept");
+    rig.roll();
+    rig.put("a", "removed");
+    rig.put("b", "kept");
+    rig.remove(2);
+
+    assert!(rig.store().snapshot(crate::store::SnapshotRequest::default()).is_ok());
+    assert_eq!(rig.store().subjects.find(b"a").map(|info| info.last_block), Some(1));
+}
