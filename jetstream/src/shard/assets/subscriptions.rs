@@ -213,11 +213,21 @@ impl Subscriptions {
         }
     }
 
+    /// The subjects that the catalog's index may have: the current ones and those yet to be dropped.
+    fn possibly_indexed(&self) -> Arc<[String]> {
+        match &self.changes {
+            Some(changes) if !changes.dropped.is_empty() => {
+                self.subjects.iter().chain(changes.dropped.iter().rev()).cloned().collect()
+            }
+            _ => self.subjects.clone(),
+        }
+    }
+
     /// The steps that remove the subjects of a deleted stream from the catalog's index.
     pub(crate) fn forget_subjects(&self) -> NextStep {
         let id = self.id;
         let account = self.stream.account.clone();
-        let subjects = self.subjects.clone();
+        let subjects = self.possibly_indexed();
         let mut left = subjects.len();
         Box::new(move |shard, _, _| {
             let end = left;
@@ -296,5 +306,14 @@ mod tests {
         let changes = subscriptions.changes.expect("changes");
         assert_eq!(changes.dropped, ["a"]);
         assert_eq!(changes.added, ["c"]);
+    }
+
+    #[test]
+    fn subjects_that_are_yet_to_be_dropped_count_as_indexed() {
+        let subjects = |all: &str| all.split(' ').map(str::to_owned).collect();
+        let mut subscriptions = Subscriptions::new(StreamId::new(1), StreamKey::new("A", "S"));
+        subscriptions.subjects = subjects("a b c");
+        subscriptions.set_subjects(subjects("b"));
+        assert_eq!(subscriptions.possibly_indexed().to_vec(), ["b", "a", "c"]);
     }
 }
