@@ -312,9 +312,18 @@ impl FileStore {
         let reaches = |held: u64, limit: i64| limit > 0 && held >= limit.unsigned_abs();
         let is_full = reaches(self.totals.messages.saturating_sub(deleted), config.max_msgs)
             || (deleted == 0 && reaches(self.totals.bytes, config.max_bytes));
+
+        // A byte limit leaves less room than the last message it removed, whose size is unknown.
+        let average = |bytes: u64, messages: u64| bytes / messages.max(1);
+        let usual_len = average(self.totals.bytes, self.totals.messages)
+            .min(average(prior.bytes, prior.messages));
+        let is_nearly_full = deleted == 0
+            && reaches(self.totals.bytes + usual_len.saturating_sub(1), config.max_bytes);
         // These removals leave no proof. A replica need not guess: it asks its peers.
         let may_be_consumed = config.num_replicas <= 1
-            && (config.max_msgs_per_subject > 0 || config.retention != RetentionPolicy::Limits);
+            && (is_nearly_full
+                || config.max_msgs_per_subject > 0
+                || config.retention != RetentionPolicy::Limits);
 
         let was_dropped = |listed: &&IndexedBlock| {
             let age = self.now.saturating_sub(listed.last_time);

@@ -647,3 +647,23 @@ fn a_snapshot_resolves_the_last_block_of_each_subject() {
     assert!(rig.store().snapshot(crate::store::SnapshotRequest::default()).is_ok());
     assert_eq!(rig.store().subjects.find(b"a").map(|info| info.last_block), Some(1));
 }
+
+#[test]
+fn a_byte_limit_explains_a_missing_block_only_if_no_further_message_fits() {
+    // Each message has 40 bytes.
+    for (max_bytes, is_lost) in [(150, false), (159, false), (160, true)] {
+        let mut rig = Rig::with(|config| config.max_bytes = max_bytes);
+        rig.put_many("foo", 3);
+        rig.reopen();
+        let outdated = rig.read_file("index.db");
+        rig.roll();
+        rig.put_many("foo", 3);
+        rig.store().sync().unwrap();
+        rig.close_roughly();
+
+        rig.write_file("index.db", &outdated);
+        crate::disk::remove_file_if_exists(&rig.disk, &rig.file("1.blk")).unwrap();
+        rig.open();
+        assert_eq!(rig.state().lost.is_some(), is_lost, "{max_bytes}");
+    }
+}
