@@ -129,13 +129,7 @@ fn chosen_start(
                 return Ok(from);
             }
             // If all matching messages come after the start time, skip ahead to the first of them.
-            let mut first = state.last_seq;
-            for part in filter.parts() {
-                let of_part = store.filtered_state(state.first_seq, part)?.first;
-                if !of_part.is_zero() && of_part < first {
-                    first = of_part;
-                }
-            }
+            let first = store.filtered_state(state.first_seq, filter)?.first;
             if first > from && first < state.last_seq { first } else { from }
         }
         DeliverPolicy::New | DeliverPolicy::ByStartSequence => state.last_seq.next(),
