@@ -1,5 +1,5 @@
 //! Any bytes are a message of RAFT or none, and what is read is written back with the same meaning.
-//! Records, which are stored as they came, are written back to the byte where the reference could
+//! Records, which are stored as they came, are written back to the byte where the Go server could
 //! have written them.
 #![no_main]
 

@@ -104,7 +104,7 @@ fn check_relations(a: &[u8], b: &[u8]) {
     let overlap = meet(&split(a), &split(b));
     assert_eq!(subjects_overlap(a, b), overlap);
     assert!(!overlap || subjects_collide(a, b), "a collision may be a false yes, never a false no");
-    // Tokens that merely start with `*` are the reference's corner.
+    // Tokens that merely start with `*` are the Go server's corner.
     let plain = |subject| split(subject).iter().all(|t| is_wildcard(t) || !t.starts_with(b"*"));
     if plain(a) && plain(b) {
         if subject_is_literal(a) {

@@ -1,4 +1,4 @@
-//! Reads what the reference server wrote (see `data/encodings/README.md`).
+//! Reads what the Go server wrote (see `data/encodings/README.md`).
 
 use jetstream::config::{ConsumerMeta, StreamMeta};
 use jetstream::consumer::store::codec;

@@ -80,7 +80,7 @@ fn a_stream_moves_to_another_server() {
     assert_eq!(request(&mut wire, "S", "x"), r#"{"stream":"S","seq":501}"#);
 }
 
-/// The reference gives a restored stream a new identity, so its sources copy every message again.
+/// The Go server gives a restored stream a new identity, so its sources copy every message again.
 #[test]
 fn a_source_does_not_copy_a_restored_origin_again() {
     let store = tempfile::tempdir().expect("a directory");

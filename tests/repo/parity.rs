@@ -1,13 +1,13 @@
-//! Keeps the ledger `tests/parity.csv` honest: every test of the reference in a started area has
+//! Keeps the ledger `tests/parity.csv` honest: every test of the Go server in a started area has
 //! one row, and every test of ours that a row names exists, is a test, and is not ignored.
 //!
-//! A row is `mapped` if our tests have the layout and the assertions of the reference's, and
+//! A row is `mapped` if our tests have the layout and the assertions of the Go server's, and
 //! `partial` if they have only some; its note then says what is missing.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-/// Started areas, with the number of tests, benchmarks and fuzz targets the reference has there.
+/// Started areas, with the number of tests, benchmarks and fuzz targets the Go server has there.
 const AREAS: [(&str, usize); 20] = [
     ("client", 305),
     ("server", 68),
@@ -177,7 +177,7 @@ fn rows_say_what_they_must() {
 fn missing<'a>(named: impl Iterator<Item = (usize, &'a str)>) -> String {
     let mut files: HashMap<PathBuf, HashSet<String>> = HashMap::new();
     let mut missing = String::new();
-    // Several tests of ours may share the work of one of the reference's.
+    // Several tests of ours may share the work of one of the Go server's.
     for (line, path) in
         named.flat_map(|(line, paths)| paths.split(' ').map(move |path| (line, path)))
     {

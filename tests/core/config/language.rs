@@ -139,7 +139,7 @@ fn key_without_a_value_names_the_map() {
 #[test]
 fn numbers_end_with_their_array() {
     assert_eq!(parse("a = [1, 2 ]"), "{a=[1 2]}");
-    // The reference takes the bracket for a part of the number, and then does not find it.
+    // The Go server takes the bracket for a part of the number, and then does not find it.
     assert_eq!(parse("a = [1, 2]"), "{a=[1 2]}");
     assert_eq!(parse("a = [-1]"), "{a=[-1]}");
     assert_eq!(parse("a = [1.5]"), "{a=[1.5]}");

@@ -1,6 +1,6 @@
 //! Configurations from text to checked options, with every text an operator may see.
 //!
-//! The expected texts were compared with those of the reference server.
+//! The expected texts were compared with those of the Go server.
 
 mod accounts;
 mod blocks;

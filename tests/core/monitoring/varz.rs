@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Every field of a server that has nothing configured, in the order of the reference.
+/// Every field of a server that has nothing configured, in the order of the Go server.
 const FIELDS: [&str; 59] = [
     "server_id",
     "server_name",
@@ -245,7 +245,7 @@ fn configured_parts_are_shown_even_when_they_do_not_run() {
             "pool_size": 3, "write_deadline": 3_000_000_000_u64, "write_timeout": "close",
         })
     );
-    // The deadlines of gateways and leafnodes are those of the cluster, as in the reference.
+    // The deadlines of gateways and leafnodes are those of the cluster, as in the Go server.
     assert_eq!(
         v["gateway"],
         json!({

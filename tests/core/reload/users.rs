@@ -355,7 +355,7 @@ fn proxies_that_are_trusted_no_longer_lose_their_connections() {
     );
     refused(&mut one);
     two.expect_nothing();
-    // The reference crashes when the block goes.
+    // The Go server crashes when the block goes.
     assert_eq!(server.reload(MONITOR), Ok(()));
     refused(&mut two);
     direct.expect_nothing();

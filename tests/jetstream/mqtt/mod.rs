@@ -1,6 +1,6 @@
 //! Clients of MQTT, seen from the sockets.
 //!
-//! What users of the reference met, and the test that shows what happens here:
+//! What users of the Go server met, and the test that shows what happens here:
 //!
 //! | Report | Test |
 //! |---|---|

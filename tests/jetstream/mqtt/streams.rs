@@ -58,7 +58,7 @@ fn a_store_of_the_reference_goes_on_here() {
     let description = |root: &Path, of: &str| {
         let text = fs::read_to_string(streams(root).join(of).join("meta.inf")).expect("a file");
         let (_, rest) = text.split_once("\",").expect("the time of creation first");
-        // The reference writes some characters by number.
+        // The Go server writes some characters by number.
         rest.replace("\\u003e", ">")
     };
     for name in ["$MQTT_msgs", "$MQTT_rmsgs", "$MQTT_sess", "$MQTT_qos2in", "$MQTT_out"] {

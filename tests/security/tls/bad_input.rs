@@ -136,7 +136,7 @@ fn a_peer_that_leaves_in_the_handshake_is_reported() {
     wait_for_failures(&server, 2);
 }
 
-/// The line named neither end of the connection, where the reference names both.
+/// The line named neither end of the connection, where the Go server names both.
 #[test]
 fn a_peer_that_breaks_off_in_the_handshake_is_reported_with_both_ends() {
     let authority = Authority::new();

@@ -81,7 +81,7 @@ fn only_configured_curves_are_agreed_on() {
         setup.groups = Some(vec![kx_group::X25519, &Secp521r1]);
         Secure::client(server.address(), &setup).sync();
     }
-    // The hybrids that the reference prefers are there by default, and can be named.
+    // The hybrids that the Go server prefers are there by default, and can be named.
     let server = start(&authority, "");
     let hybrids: [&'static dyn SupportedKxGroup; 3] =
         [kx_group::X25519MLKEM768, &Secp384r1MlKem1024, kx_group::SECP256R1MLKEM768];

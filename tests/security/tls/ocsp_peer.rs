@@ -52,7 +52,7 @@ impl Realm {
     }
 }
 
-/// The alert that clients of the reference get as well.
+/// The alert that clients of the Go server get as well.
 fn is_refused(outcome: Result<(), String>) -> bool {
     outcome.is_err_and(|e| e.contains("BadCertificate"))
 }

@@ -155,7 +155,7 @@ impl Reference {
         self.entries.truncate((end.index.0 - self.start().index.0) as usize);
         self.last = end;
         effects.writes.push(LogWrite::Truncate(end.index));
-        assert!(self.commit <= end.index.0, "the reference loses what is committed");
+        assert!(self.commit <= end.index.0, "the Go server loses what is committed");
     }
 
     fn store(&mut self, record: Arc<Record>, effects: &mut Effects) {
@@ -167,7 +167,7 @@ impl Reference {
 
     fn commit_to(&mut self, index: u64, effects: &mut Effects) {
         if index > self.commit {
-            assert!(index <= self.last.index.0, "the reference resets a log that lacks an entry");
+            assert!(index <= self.last.index.0, "the Go server resets a log that lacks an entry");
             self.commit = index;
             effects.events.push(Event::Committed(Index(index)));
         }
@@ -286,7 +286,7 @@ impl Reference {
                         self.truncate(before.expect("found above"), effects);
                         return self.cancel_catch_up(effects);
                     }
-                    None => panic!("the reference resets its log: {record:?} on {:?}", self.last),
+                    None => panic!("the Go server resets its log: {record:?} on {:?}", self.last),
                 }
             } else if catching_up {
                 return self.take_snapshot(entry, effects);
@@ -492,7 +492,7 @@ impl Reference {
         }
 
         if next > self.last.index.0 {
-            panic!("the reference steps down: {peer} asks for {next} after {:?}", self.last);
+            panic!("the Go server steps down: {peer} asks for {next} after {:?}", self.last);
         }
         let last = self.last.index.0;
         let due = now + self.parameters.catch_up_stall;
