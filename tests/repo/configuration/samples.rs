@@ -1,11 +1,11 @@
-//! Configurations in which to try each key of the Go server.
+//! Configurations in which to try each key of the reference.
 
 use super::{Row, in_backticks};
 use nkeys::{KeyPair, XKey};
 use support::certificates::Authority;
 use support::realm::{Realm, Tenant};
 
-/// A section of the Go server.
+/// A section of the reference.
 pub struct Block {
     pub heading: &'static str,
     /// The file that reads it, from `src/base/config/options`.
