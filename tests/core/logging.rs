@@ -68,18 +68,18 @@ fn backups(log: &Path) -> Vec<PathBuf> {
 fn every_level_reaches_the_destination_with_its_label() {
     let (logger, out) = captured();
     logger.set_levels(true, true, false);
-    logger.noticef(format_args!("This is a {}", "Notice"));
-    logger.warnf(format_args!("This is a Warning"));
-    logger.errorf(format_args!("This is an Error"));
-    logger.debugf(format_args!("This is a Debug"));
-    logger.tracef(format_args!("This is a Trace"));
-    logger.fatalf(format_args!("This is a Fatal"));
-    let expected = "[INF] This is a Notice\n[WRN] This is a Warning\n[ERR] This is an Error\n\
-                    [DBG] This is a Debug\n[TRC] This is a Trace\n[FTL] This is a Fatal\n";
+    logger.noticef(format_args!("sample {}", "Notice"));
+    logger.warnf(format_args!("sample Warning"));
+    logger.errorf(format_args!("sample Error"));
+    logger.debugf(format_args!("sample Debug"));
+    logger.tracef(format_args!("sample Trace"));
+    logger.fatalf(format_args!("sample Fatal"));
+    let expected = "[INF] sample Notice\n[WRN] sample Warning\n[ERR] sample Error\n\
+                    [DBG] sample Debug\n[TRC] sample Trace\n[FTL] sample Fatal\n";
     assert_eq!(out.take(), expected);
     logger.set_levels(false, false, false);
-    logger.debugf(format_args!("This Debug should not be logged"));
-    logger.tracef(format_args!("This Trace should not be logged"));
+    logger.debugf(format_args!("muted debug"));
+    logger.tracef(format_args!("muted trace"));
     assert_eq!(out.take(), "");
 }
 
@@ -191,7 +191,7 @@ fn a_file_is_rotated_once_it_exceeds_the_limit() {
     let path = dir.path().join("nats.log");
     let logger = configured(&LogOptions { log_size_limit: 1000, logtime: true, ..to_file(&path) });
     for _ in 0..50 {
-        logger.noticef(format_args!("This is a line in the log file"));
+        logger.noticef(format_args!("one more entry to fill the log"));
     }
     let last = backups(&path).pop().expect("the file was rotated");
     let expected = format!("[INF] Rotated log, backup saved as \"{}\"\r\n", last.display());
@@ -246,16 +246,16 @@ fn reopening_follows_a_file_that_was_moved() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("nats.log");
     let logger = configured(&to_file(&path));
-    logger.noticef(format_args!("This is a Notice"));
+    logger.noticef(format_args!("sample Notice"));
     let moved = dir.path().join("nats.log.bak");
     fs::rename(&path, &moved).expect("renamed");
     logger.noticef(format_args!("still to the moved file"));
     logger.reopen().expect("opens");
-    logger.noticef(format_args!("New message"));
+    logger.noticef(format_args!("to the fresh file"));
     let pid = std::process::id();
-    let old = format!("[{pid}] [INF] This is a Notice\n[{pid}] [INF] still to the moved file\n");
+    let old = format!("[{pid}] [INF] sample Notice\n[{pid}] [INF] still to the moved file\n");
     assert_eq!(read(&moved), old);
-    let new = format!("[{pid}] [INF] File log re-opened\n[{pid}] [INF] New message\n");
+    let new = format!("[{pid}] [INF] File log re-opened\n[{pid}] [INF] to the fresh file\n");
     assert_eq!(read(&path), new);
 }
 
@@ -271,7 +271,7 @@ fn limit_count_and_switches_survive_reopening() {
         ..to_file(&path)
     };
     let logger = configured(&options);
-    logger.noticef(format_args!("this is a notice"));
+    logger.noticef(format_args!("before reopening"));
     logger.reopen().expect("opens");
     assert!(read(&path).ends_with("File log re-opened\n"));
     assert!(logger.trace_enabled() && logger.trace_verbose_enabled());

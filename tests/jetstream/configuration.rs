@@ -155,7 +155,7 @@ fn accounts_stored_beside_the_jetstream_directory_are_moved_into_it() {
     let mut wire = client(&server, "");
     create(&mut wire, "TEST", "");
     request(&mut wire, "TEST", "TSS");
-    crate::consumer(&mut wire, "TEST", "dlc", "");
+    crate::consumer(&mut wire, "TEST", "dev", "");
     server.signal("TERM");
     server.wait_for_exit();
     let inner = store.path().join("jetstream");
@@ -167,7 +167,7 @@ fn accounts_stored_beside_the_jetstream_directory_are_moved_into_it() {
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
     assert_eq!(api(&mut wire, "STREAM.NAMES", "")["streams"], serde_json::json!(["TEST"]));
-    assert_eq!(api(&mut wire, "CONSUMER.NAMES.TEST", "")["consumers"], serde_json::json!(["dlc"]));
+    assert_eq!(api(&mut wire, "CONSUMER.NAMES.TEST", "")["consumers"], serde_json::json!(["dev"]));
     assert_eq!(api(&mut wire, "STREAM.INFO.TEST", "")["state"]["messages"], 1);
 }
 

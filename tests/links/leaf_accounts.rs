@@ -106,25 +106,25 @@ fn queue_groups_behind_several_remotes_share_by_weight_also_through_imports() {
 #[test]
 fn a_leafnode_asks_and_answers_services_of_a_super_cluster() {
     run(
-        r#"let rest hub accounts=SYS account=NGS{exports: [{ service: "usage.*", response_type: stream }]} \
-            account=DLC{imports: [{ service: { account: NGS, subject: usage.dlc }, to: usage }]}
+        r#"let rest hub accounts=SYS account=OPS{exports: [{ service: "usage.*", response_type: stream }]} \
+            account=DEV{imports: [{ service: { account: OPS, subject: usage.dev }, to: usage }]}
         start A1 cluster=A gateway=A %rest
         start A2 cluster=A:A1 gateway=A %rest
         start B gateway=B:A1 %rest
-        start USER remote=dlc@B
-        sub a1 A1/ngs usage.* q
-        sub a2 A2/ngs usage.* q
-        ask USER usage => a1+a2:usage.dlc
-        sub b B/ngs usage.* q
+        start USER remote=dev@B
+        sub a1 A1/ops usage.* q
+        sub a2 A2/ops usage.* q
+        ask USER usage => a1+a2:usage.dev
+        sub b B/ops usage.* q
         ask USER usage => b
-        ask A2/dlc usage => a1+a2
+        ask A2/dev usage => a1+a2
         close a1
         close a2
         close b
-        start SERVICE remote=ngs@A2
+        start SERVICE remote=ops@A2
         sub s SERVICE usage.* q
-        ask A2/dlc usage => s:usage.dlc
-        ask A1/dlc usage => s
+        ask A2/dev usage => s:usage.dev
+        ask A1/dev usage => s
         ask USER usage => s"#,
     );
 }

@@ -326,16 +326,16 @@ fn isolated_leafnodes_hear_the_hub_but_not_each_other() {
         ],
         "start S1 S2 %2
         start H %1
-        sub east S1 eastwest
-        interest H eastwest 1
-        sub north H northsouth
-        pub S1 northsouth => north
-        pub S2 northsouth => north
-        interest S2 eastwest %4
-        pub S2 eastwest => %3
-        pub H eastwest => east
+        sub east S1 sideways
+        interest H sideways 1
+        sub north H downstream
+        pub S1 downstream => north
+        pub S2 downstream => north
+        interest S2 sideways %4
+        pub S2 sideways => %3
+        pub H sideways => east
         unsub north
-        interest S2 northsouth 0",
+        interest S2 downstream 0",
     );
 }
 
@@ -348,12 +348,12 @@ fn isolation_holds_across_the_routes_of_the_hubs() {
         start H2 cluster=C:H1 hub{isolate_leafnode_interest: true}
         start S1 remote=H1 %1
         start S2 remote=H2 %1
-        sub east S1 eastwest
-        pub H2 eastwest => east
-        sub north H1 northsouth
-        pub S2 northsouth => north
+        sub east S1 sideways
+        pub H2 sideways => east
+        sub north H1 downstream
+        pub S2 downstream => north
         # Go hubs isolate only the leafnodes of one server.
-        ours H1,H2 interest S2 eastwest 0",
+        ours H1,H2 interest S2 sideways 0",
     );
 }
 

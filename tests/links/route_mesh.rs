@@ -58,11 +58,11 @@ fn a_generated_cluster_name_gives_way_to_a_configured_one() {
 #[test]
 fn a_server_with_our_name_our_id_or_a_second_connection_is_refused() {
     run(
-        r#"start A cluster=C{authorization { user: r, password: top_secret }} {debug: true, trace: true}
-        start B cluster=C:r:top_secret@A name=A
+        r#"start A cluster=C{authorization { user: r, password: low_tide_9 }} {debug: true, trace: true}
+        start B cluster=C:r:low_tide_9@A name=A
         log A Remote server has a duplicate name
         kill B
-        let hello CONNECT {"user":"r","pass":"top_secret","cluster":"C"}~
+        let hello CONNECT {"user":"r","pass":"low_tide_9","cluster":"C"}~
         open x A.route
         x: %hello
         x: INFO {"server_id":"<A.id>"}~
@@ -79,8 +79,8 @@ fn a_server_with_our_name_our_id_or_a_second_connection_is_refused() {
         a> PUB foo 2|ok
         r< RMSG $G foo 2|ok
         r=
-        nolog A top_secret
-        start D cluster=C:r:top_secret@A
+        nolog A low_tide_9
+        start D cluster=C:r:low_tide_9@A
         routes D=4
         signal D TERM
         log A Router connection closed: Client Closed"#,

@@ -253,9 +253,9 @@ fn a_server_without_tls_gets_no_route() {
 #[test]
 fn a_route_is_dialed_again_without_its_password_in_the_log() {
     run(r#"listen P
-        start A cluster=C:r:top_secret@P{pool_size: -1} {debug: true, trace: true}
+        start A cluster=C:r:low_tide_9@P{pool_size: -1} {debug: true, trace: true}
         each 1..2: accept r P {"server_id":"R"}; r~ CONNECT; open r A.client
-        nolog A top_secret"#);
+        nolog A low_tide_9"#);
 }
 
 #[test]

@@ -166,7 +166,7 @@ fn the_service_is_told_of_the_certificate_and_whom_it_goes_back_to() {
     assert_eq!(ders.len(), 2);
     assert_eq!(ders[1], authority.der());
     service.grant(&requested, |claims| {
-        claims.base.name = "dlc".to_owned();
+        claims.base.name = "dev".to_owned();
         claims.base.audience = "FOO".to_owned();
     });
     let mut client = client.join().expect("a thread").expect("is let in");
@@ -179,7 +179,7 @@ fn the_service_is_told_of_the_certificate_and_whom_it_goes_back_to() {
     let response: serde_json::Value = serde_json::from_str(&client.line()).expect("JSON");
     assert_eq!(
         (&response["data"]["user"], &response["data"]["account"]),
-        (&"dlc".into(), &"FOO".into())
+        (&"dev".into(), &"FOO".into())
     );
 }
 

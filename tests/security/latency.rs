@@ -307,7 +307,7 @@ fn measured_by_header(share: bool) {
         ("Other: x\r\n".to_owned(), Value::Null),
     ];
     for (lines, header) in table {
-        let lines = format!("Some-Other: value\r\n{lines}");
+        let lines = format!("Shelf-Mark: value\r\n{lines}");
         let measured = !header.is_null();
         let mut expect = |status: u16| {
             if measured {

@@ -59,7 +59,7 @@ fn users_are_told_what_they_may_do() {
         accounts {
             A { users: [ {user: u, password: p, permissions: {
                 publish: {allow: \"$SYS.REQ.>\", deny: \"$SYS.REQ.ACCOUNT.>\"},
-                subscribe: {allow: [\"_INBOX.>\", \"events.* readers\"], deny: \"admin.secret workers\"},
+                subscribe: {allow: [\"_INBOX.>\", \"events.* readers\"], deny: \"admin.ledger workers\"},
                 allow_responses: true }} ] }
             $SYS { users: [ {user: admin, password: s} ] }
         }",
@@ -75,7 +75,7 @@ fn users_are_told_what_they_may_do() {
         "permissions": {
             "publish": {"allow": ["$SYS.REQ.>"], "deny": ["$SYS.REQ.ACCOUNT.>"]},
             "subscribe": {
-                "allow": ["_INBOX.>", "events.* readers"], "deny": ["admin.secret workers"]
+                "allow": ["_INBOX.>", "events.* readers"], "deny": ["admin.ledger workers"]
             },
             "responses": {"max": 1, "ttl": 120_000_000_000_i64},
         },
@@ -163,18 +163,18 @@ fn wide_subscriptions_do_not_get_denied_messages() {
 #[test]
 fn a_denial_for_a_queue_group_is_about_that_group_only() {
     for (deny, denied, allowed) in [
-        ("admin.secret workers", "workers", "auditors"),
-        ("admin.secret work.*", "work.prod", "audit.prod"),
+        ("admin.ledger workers", "workers", "auditors"),
+        ("admin.ledger work.*", "work.prod", "audit.prod"),
     ] {
         let server = server(&format!("{{subscribe: {{allow: \">\", deny: \"{deny}\"}}}}"));
         let (mut u, mut source) = (user(&server), all(&server));
         u.send(format!("SUB admin.* {denied} 1\r\nSUB admin.* {allowed} 2\r\nSUB admin.* 3\r\n"));
         u.expect_nothing();
-        source.send("PUB admin.secret 6\r\nsecret\r\n");
+        source.send("PUB admin.ledger 6\r\nsecret\r\n");
         source.expect_nothing();
         let mut got = [u.message().0, u.message().0];
         got.sort();
-        assert_eq!(got, ["MSG admin.secret 2 6", "MSG admin.secret 3 6"], "{deny}");
+        assert_eq!(got, ["MSG admin.ledger 2 6", "MSG admin.ledger 3 6"], "{deny}");
         u.expect_nothing();
     }
 }

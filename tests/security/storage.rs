@@ -96,27 +96,27 @@ fn tiers_limit_streams_consumers_and_bytes_and_may_change() {
     let server = Server::start(&config(&realm, &[&a], store.path()));
     let mut admin = realm.admin(&server);
     let mut user = User::of(&a, &server);
-    is_ok(&user.add_stream("testR1-1", &json!({})));
-    is_ok(&user.add_stream("testR1-2", &json!({})));
-    fails(&user.add_stream("testR1-3", &json!({})), STREAMS);
-    is_ok(&user.add_consumer("testR1-1", "dur1", 0));
-    is_ok(&user.add_consumer("testR1-1", "dur3", 0));
-    fails(&user.add_consumer("testR1-1", "dur4", 0), CONSUMERS);
+    is_ok(&user.add_stream("single-1", &json!({})));
+    is_ok(&user.add_stream("single-2", &json!({})));
+    fails(&user.add_stream("single-3", &json!({})), STREAMS);
+    is_ok(&user.add_consumer("single-1", "dur1", 0));
+    is_ok(&user.add_consumer("single-1", "dur3", 0));
+    fails(&user.add_consumer("single-1", "dur4", 0), CONSUMERS);
     let message = [0; 512];
-    is_ok(&user.request("testR1-1", &message));
-    is_ok(&user.request("testR1-2", &message));
+    is_ok(&user.request("single-1", &message));
+    is_ok(&user.request("single-2", &message));
     assert_eq!(user.held("R1"), 1100);
-    fails(&user.request("testR1-1", b"1"), BYTES);
+    fails(&user.request("single-1", b"1"), BYTES);
     assert_eq!(user.held("R1"), 1100);
     a.claims.account.limits.tiers = tier(1650, 1, 3);
     admin.push(&realm, &a);
-    is_ok(&user.add_stream("testR1-3", &json!({})));
-    fails(&user.add_stream("testR1-4", &json!({})), STREAMS);
-    is_ok(&user.add_consumer("testR1-3", "dur6", 0));
-    fails(&user.add_consumer("testR1-3", "dur7", 0), CONSUMERS);
-    is_ok(&user.request("testR1-3", &message));
+    is_ok(&user.add_stream("single-3", &json!({})));
+    fails(&user.add_stream("single-4", &json!({})), STREAMS);
+    is_ok(&user.add_consumer("single-3", "dur6", 0));
+    fails(&user.add_consumer("single-3", "dur7", 0), CONSUMERS);
+    is_ok(&user.request("single-3", &message));
     assert_eq!(user.held("R1"), 1650);
-    fails(&user.request("testR1-3", b"1"), BYTES);
+    fails(&user.request("single-3", b"1"), BYTES);
     assert_eq!(user.held("R1"), 1650);
     // Without tiers, what is held counts on.
     a.claims.account.limits.tiers.clear();
@@ -125,8 +125,8 @@ fn tiers_limit_streams_consumers_and_bytes_and_may_change() {
     let info = user.api("INFO", &json!({}));
     assert_eq!((&info["storage"], &info["limits"]["max_storage"]), (&json!(1650), &json!(1700)));
     assert!(info.get("tiers").is_none(), "{info}");
-    is_ok(&user.request("testR1-3", b"1"));
-    fails(&user.request("testR1-3", &message), BYTES);
+    is_ok(&user.request("single-3", b"1"));
+    fails(&user.request("single-3", &message), BYTES);
 }
 
 #[test]

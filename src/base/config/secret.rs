@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn secret_is_redacted_in_debug_output() {
-        assert_eq!(format!("{:?}", Secret::new("s3cr3t")), "[REDACTED]");
+        assert_eq!(format!("{:?}", Secret::new("w4lnut")), "[REDACTED]");
         assert_eq!(format!("{:?}", Secret::default()), "\"\"");
     }
 

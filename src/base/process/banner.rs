@@ -570,11 +570,11 @@ mod tests {
     #[test]
     fn only_bcrypt_hashes_are_not_plain_text() {
         let table = [
-            ("$2a$11$ooo", true),
+            ("$2a$11$kpz", true),
             ("$2y$04$", true),
-            ("$2c$11$ooo", false),
+            ("$2c$11$kpz", false),
             ("$2a$1$ooo", false),
-            ("s3cr3t", false),
+            ("w4lnut", false),
             ("", false),
         ];
         for (password, expected) in table {

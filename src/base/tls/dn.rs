@@ -473,7 +473,7 @@ pub(crate) mod tests {
         let one =
             |value: &str| vec![vec![Attribute { kind: "CN".to_owned(), value: value.to_owned() }]];
         let table = [
-            (r"CN=Smith\, Jim", "Smith, Jim"),
+            (r"CN=Olsen\, Jim", "Olsen, Jim"),
             (r"CN=  a  ", "a"),
             (r"CN=\ a\ ", " a "),
             (r"CN=L\c3\a9o", "Léo"),

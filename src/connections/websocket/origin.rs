@@ -98,27 +98,27 @@ mod tests {
     fn origins_are_compared_by_scheme_host_and_port() {
         const NOT_SAME: Option<&str> = Some("not same origin");
         const NOT_LISTED: Option<&str> = Some("not in the allowed list");
-        let list: &[&str] = &["https://host1.com", "http://host2.com:8080", "https://HOST3.com:1"];
+        let list: &[&str] = &["https://app.test", "http://wiki.test:8080", "https://MAIL.test:1"];
         let table: [Row<'_>; 19] = [
-            (false, &[], "http://any.com", "host.com:443", true, None),
-            (true, &[], "", "host.com:443", true, None),
-            (true, &[], "https://host.com", "host.com:443", true, None),
-            (true, &[], "https://host.com:443/path", "host.com", true, None),
-            (true, &[], "https://HOST.com", "host.com", true, None),
-            (true, &[], "http://host.com", "host.com:80", false, None),
-            (true, &[], "http://host.com:443", "host.com:443", true, NOT_SAME),
-            (true, &[], "https://host.com", "host.com", false, NOT_SAME),
-            (true, &[], "https://other.com", "host.com", true, NOT_SAME),
-            (true, &[], "https://host.com:8443", "host.com", true, NOT_SAME),
+            (false, &[], "http://any.test", "shop.test:443", true, None),
+            (true, &[], "", "shop.test:443", true, None),
+            (true, &[], "https://shop.test", "shop.test:443", true, None),
+            (true, &[], "https://shop.test:443/path", "shop.test", true, None),
+            (true, &[], "https://SHOP.test", "shop.test", true, None),
+            (true, &[], "http://shop.test", "shop.test:80", false, None),
+            (true, &[], "http://shop.test:443", "shop.test:443", true, NOT_SAME),
+            (true, &[], "https://shop.test", "shop.test", false, NOT_SAME),
+            (true, &[], "https://else.test", "shop.test", true, NOT_SAME),
+            (true, &[], "https://shop.test:8443", "shop.test", true, NOT_SAME),
             (true, &[], "https://[::1]:8443", "[::1]:8443", true, None),
-            (false, list, "https://host1.com:443", "x", true, None),
-            (false, list, "http://host1.com", "x", true, NOT_LISTED),
-            (false, list, "http://host2.com:8080", "x", true, None),
-            (false, list, "http://host2.com", "x", true, NOT_LISTED),
-            (false, list, "https://host3.com:1", "x", true, None),
-            (false, list, "https://other.com", "x", true, NOT_LISTED),
-            (true, list, "https://host1.com", "host1.com", true, None),
-            (true, list, "https://host4.com", "host4.com", true, NOT_LISTED),
+            (false, list, "https://app.test:443", "x", true, None),
+            (false, list, "http://app.test", "x", true, NOT_LISTED),
+            (false, list, "http://wiki.test:8080", "x", true, None),
+            (false, list, "http://wiki.test", "x", true, NOT_LISTED),
+            (false, list, "https://mail.test:1", "x", true, None),
+            (false, list, "https://else.test", "x", true, NOT_LISTED),
+            (true, list, "https://app.test", "app.test", true, None),
+            (true, list, "https://blog.test", "blog.test", true, NOT_LISTED),
         ];
         for (same, allowed, origin, host, secure, refusal) in table {
             let result = origins(same, allowed).check(Some(origin), host, secure);
@@ -130,6 +130,6 @@ mod tests {
     fn origins_that_are_no_urls_are_refused_with_the_reason() {
         let check = |origin| origins(true, &[]).check(Some(origin), "host", true).unwrap_err();
         assert_eq!(check("null"), "parse \"null\": invalid URI for request");
-        assert!(check("http://host.com:a").contains("invalid port"));
+        assert!(check("http://shop.test:a").contains("invalid port"));
     }
 }

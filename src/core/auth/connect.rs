@@ -194,10 +194,10 @@ mod tests {
     fn absent_fields_keep_their_value() {
         let mut o = ConnectOptions::default();
         assert!(o.verbose && o.pedantic && o.echo && !o.headers);
-        o.update(br#"{"verbose":false,"user":"derek","protocol":1}"#).unwrap();
+        o.update(br#"{"verbose":false,"user":"edith","protocol":1}"#).unwrap();
         o.update(br#"{"headers":true}"#).unwrap();
         assert!(!o.verbose && o.headers);
-        assert_eq!((o.user.as_str(), o.protocol), ("derek", 1));
+        assert_eq!((o.user.as_str(), o.protocol), ("edith", 1));
     }
 
     #[test]

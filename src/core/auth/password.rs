@@ -95,18 +95,18 @@ mod tests {
 
     #[test]
     fn hashes_of_every_variant_match_their_password() {
-        let hash = hashed("derek");
+        let hash = hashed("edith");
         for variant in ["2a", "2b", "2x", "2y"] {
             let stored = format!("${variant}${}", &hash[4..]);
-            assert!(matches(&stored, "derek"), "{variant}");
-            assert!(!matches(&stored, "derek2"), "{variant}");
+            assert!(matches(&stored, "edith"), "{variant}");
+            assert!(!matches(&stored, "edith2"), "{variant}");
             assert!(!matches(&stored, ""), "{variant}");
         }
     }
 
     #[test]
     fn a_hash_is_never_its_own_password() {
-        let hash = hashed("derek");
+        let hash = hashed("edith");
         assert!(!matches(&hash, &hash));
     }
 
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn damaged_hashes_match_nothing() {
-        let hash = hashed("derek");
+        let hash = hashed("edith");
         let bad = [
             hash[..58].to_owned(),
             hash[..59].to_owned(),
@@ -131,8 +131,8 @@ mod tests {
             hash[..30].to_owned(),
         ];
         for stored in bad {
-            assert!(!matches(&stored, "derek"), "{stored}");
+            assert!(!matches(&stored, "edith"), "{stored}");
         }
-        assert!(matches(&format!("{hash}trailing"), "derek"));
+        assert!(matches(&format!("{hash}trailing"), "edith"));
     }
 }

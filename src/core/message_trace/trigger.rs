@@ -106,8 +106,8 @@ mod tests {
         for (key, value) in [("Nats-Trace-Dest", "some.dest"), ("traceparent", parent)] {
             assert!(parse(&format!("{key}:{value}\r\n")).is_some());
             for line in [
-                format!("Some-Prefix-{key}: {value}\r\n"),
-                format!("{key}-Some-Suffix: {value}\r\n"),
+                format!("Relayed-Via-{key}: {value}\r\n"),
+                format!("{key}-Of-Last-Hop: {value}\r\n"),
                 format!("{key} : {value}\r\n"),
                 format!("{key}:      \r\n"),
                 format!("Other: {key}: {value}\r\n"),

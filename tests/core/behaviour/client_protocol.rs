@@ -169,7 +169,7 @@ fn verbs_run_into_their_arguments_are_refused() {
         "PUB\r\n",
         "PUBS foo 2\r\nok\r\n",
         "SUB\r\n",
-        "SUBZZZ foo 1\r\n",
+        "SUBWAY foo 1\r\n",
         "UNSUB\r\n",
         "UNSUB_2\r\n",
         "HPUB\r\n",

@@ -48,8 +48,8 @@ fn large_messages_lose_their_headers_too() {
 fn header_blocks_are_not_judged() {
     let server = Server::start("");
     let mut client = server.client("\"headers\":true");
-    client.send("SUB foo 1\r\nHPUB foo 12 14\r\nName:Derek\r\nOK\r\n");
-    client.expect("HMSG foo 1 12 14\r\nName:Derek\r\nOK\r\n");
+    client.send("SUB foo 1\r\nHPUB foo 12 14\r\nName:Edith\r\nOK\r\n");
+    client.expect("HMSG foo 1 12 14\r\nName:Edith\r\nOK\r\n");
     client.send("HPUB foo 3 3\r\n\0\r\n\r\n");
     client.expect("HMSG foo 1 3 3\r\n\0\r\n\r\n");
 }

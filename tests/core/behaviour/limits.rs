@@ -113,7 +113,7 @@ fn payloads_above_the_limit_are_refused_at_their_control_line() {
     server.wait_for_log("maximum payload exceeded: 10001 vs 10000");
     server.wait_for_log("Client connection closed: Maximum Message Payload Exceeded");
     let mut client = server.client("");
-    client.send("PUB foo 199380988\r\n");
+    client.send("PUB foo 170500321\r\n");
     client.expect_error("Maximum Payload Violation");
     client.expect_close();
     // A size that is no size is another error.

@@ -543,7 +543,7 @@ fn a_request_is_traced_into_other_accounts_where_the_export_allows_it() {
     let accounts = |allow: bool| {
         format!(
             "listen: \"127.0.0.1:-1\"\naccounts {{
-                A {{ users: [{{user: a, password: x}}], mappings {{ bar: bozo }},
+                A {{ users: [{{user: a, password: x}}], mappings {{ bar: boat }},
                      exports: [{{service: \">\", allow_trace: {allow}}}] }}
                 B {{ users: [{{user: b, password: x}}],
                      imports: [{{service: {{account: A, subject: \">\"}}}}],
@@ -578,7 +578,7 @@ fn a_request_is_traced_into_other_accounts_where_the_export_allows_it() {
             }
             let trace = next_trace(&mut asks);
             if !only {
-                for (wire, subject) in [(&mut a, "bozo"), (&mut c, "baz")] {
+                for (wire, subject) in [(&mut a, "boat"), (&mut c, "baz")] {
                     let (line, payload) = wire.message();
                     let words: Vec<&str> = line.split(' ').collect();
                     assert_eq!(words[..3], ["HMSG", subject, "1"], "{line}");
@@ -604,7 +604,7 @@ fn a_request_is_traced_into_other_accounts_where_the_export_allows_it() {
                 json!({"type": "si", "acc": "C", "from": "baz", "to": "baz"}),
             ];
             if allow {
-                expected.insert(0, json!({"type": "si", "acc": "A", "from": "bar", "to": "bozo"}));
+                expected.insert(0, json!({"type": "si", "acc": "A", "from": "bar", "to": "boat"}));
             }
             assert_eq!(crossed, expected, "{trace}");
             let mut out = events(&trace, "eg");

@@ -3,12 +3,12 @@
 use support::Server;
 
 const TOKEN: &str = "authorization { token: s3cret }\ndebug: true";
-const USER: &str = "authorization { user: derek, password: foobar }\ndebug: true";
+const USER: &str = "authorization { user: edith, password: fooled }\ndebug: true";
 
 #[test]
 fn the_right_credentials_are_let_in() {
     for (config, right) in
-        [(TOKEN, "\"auth_token\":\"s3cret\""), (USER, "\"user\":\"derek\",\"pass\":\"foobar\"")]
+        [(TOKEN, "\"auth_token\":\"s3cret\""), (USER, "\"user\":\"edith\",\"pass\":\"fooled\"")]
     {
         let server = Server::start(config);
         let mut client = server.connect();
@@ -24,10 +24,10 @@ fn wrong_credentials_are_refused_and_closed() {
         (TOKEN, "\"auth_token\":\"\"", ""),
         (TOKEN, "", ""),
         (TOKEN, "\"user\":\"s3cret\",\"pass\":\"s3cret\"", " - User \"s3cret\""),
-        (USER, "\"user\":\"derek\",\"pass\":\"foo\"", " - User \"derek\""),
-        (USER, "\"user\":\"ivan\",\"pass\":\"foobar\"", " - User \"ivan\""),
-        (USER, "\"user\":\"derek\"", " - User \"derek\""),
-        (USER, "\"auth_token\":\"foobar\"", " - Token \"[REDACTED]\""),
+        (USER, "\"user\":\"edith\",\"pass\":\"foo\"", " - User \"edith\""),
+        (USER, "\"user\":\"joan\",\"pass\":\"fooled\"", " - User \"joan\""),
+        (USER, "\"user\":\"edith\"", " - User \"edith\""),
+        (USER, "\"auth_token\":\"fooled\"", " - Token \"[REDACTED]\""),
     ] {
         let server = Server::start(config);
         let mut client = server.connect();
@@ -38,7 +38,7 @@ fn wrong_credentials_are_refused_and_closed() {
         assert!(line.ends_with(&format!("authentication error{identity}")), "{line}");
         server.wait_for_log("Client connection closed: Authentication Failure");
         let log = server.log_lines().join("\n");
-        assert!(!log.contains("foobar") && !log.contains("wrong"), "{log}");
+        assert!(!log.contains("fooled") && !log.contains("wrong"), "{log}");
     }
 }
 
@@ -62,7 +62,7 @@ fn anything_but_connect_is_refused_on_its_first_byte() {
 fn commands_behind_connect_in_one_write_are_served() {
     let server = Server::start(USER);
     let mut client = server.connect();
-    client.send("connect {\"user\":\"derek\",\"pass\":\"foobar\",\"verbose\":false}\r\nPING\r\n");
+    client.send("connect {\"user\":\"edith\",\"pass\":\"fooled\",\"verbose\":false}\r\nPING\r\n");
     client.expect("PONG\r\n");
 }
 

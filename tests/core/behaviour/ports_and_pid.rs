@@ -112,7 +112,7 @@ fn an_advertised_port_may_be_one_that_the_network_does_not_know() {
 
 #[test]
 fn a_configuration_may_end_in_a_comment() {
-    let text = "{\n  \"listen\": \"127.0.0.1:-1\"\n}\n# wibble\n";
+    let text = "{\n  \"listen\": \"127.0.0.1:-1\"\n}\n# ending\n";
     let server = Server::launch(Some(text), &[]);
     server.wait_for_log("Server is ready");
 }

@@ -17,12 +17,12 @@ fn users_and_their_permissions_are_read() {
            users = [
              {user: alice, password: foo, permissions: $P}
              {user: bob, password: bar, permissions: { pub: [a, b], sub: { allow: x, deny: [y, 'z q'] } }}
-             {user: susan, password: baz}
+             {user: tessa, password: baz}
            ]
            timeout: 0.5
          }",
     );
-    let [alice, bob, susan] = options.users.as_slice() else { panic!() };
+    let [alice, bob, tessa] = options.users.as_slice() else { panic!() };
     let permissions = alice.permissions.as_ref().unwrap();
     let allow = |p: &Option<nats_server::base::config::options::auth::SubjectPermission>| {
         p.as_ref().and_then(|p| p.allow.clone()).unwrap_or_default()
@@ -32,8 +32,8 @@ fn users_and_their_permissions_are_read() {
     let permissions = bob.permissions.as_ref().unwrap();
     assert_eq!(allow(&permissions.publish), ["a", "b"]);
     assert_eq!(permissions.subscribe.as_ref().unwrap().deny, ["y", "z q"]);
-    assert!(susan.permissions.is_none());
-    assert!(bob.password.matches(b"bar") && susan.account.is_none());
+    assert!(tessa.permissions.is_none());
+    assert!(bob.password.matches(b"bar") && tessa.account.is_none());
     assert_eq!(options.auth_timeout, Duration::from_millis(500));
 }
 

@@ -108,13 +108,13 @@ fn permissions_of_the_cluster_win_over_those_of_its_authorization() {
 #[test]
 fn gateways_are_read() {
     let o = load(
-        "gateway { name: A, listen: '127.0.0.1:4444', authorization { user: ivan, password: pwd, timeout: 2 }
+        "gateway { name: A, listen: '127.0.0.1:4444', authorization { user: joan, password: pwd, timeout: 2 }
            advertise: 'me:1', connect_retries: 10, connect_backoff: true, reject_unknown_cluster: true
            gateways: [ {name: B, urls: ['nats://u:p@h:5222', 'nats://h:6222']}, {name: C, url: 'nats://h:7'} ] }",
     );
     let g = &o.gateway;
     assert_eq!((g.name.as_str(), g.host.as_str(), g.port), ("A", "127.0.0.1", Port::new(4444)));
-    assert_eq!((g.username.as_str(), g.auth_timeout, g.connect_retries), ("ivan", 2 * SECOND, 10));
+    assert_eq!((g.username.as_str(), g.auth_timeout, g.connect_retries), ("joan", 2 * SECOND, 10));
     assert!(g.reject_unknown && g.connect_backoff);
     assert_eq!((g.remotes[0].urls.len(), g.remotes[1].urls[0].port()), (2, "7"));
     check_problems(&[

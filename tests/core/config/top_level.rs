@@ -38,7 +38,7 @@ fn defaults_are_those_of_an_unconfigured_server() {
 /// A token of digits, or one that begins like a number, stopped the start.
 #[test]
 fn names_and_secrets_are_the_text_that_is_written() {
-    for text in ["12345", "007", "4k", "1.50", "-3", "yes", "4e2secret", "2016-05-04T18:53:41Z"] {
+    for text in ["12345", "007", "4k", "1.50", "-3", "yes", "4e2secret", "2023-09-17T11:26:38Z"] {
         let o = load(&format!("authorization {{ token: {text} }}\nserver_name: {text}"));
         assert_eq!((o.authorization.expose(), o.server_name.as_str()), (text, text));
         let o = load(&format!("authorization {{ users: [ {{user: {text}, password: {text}}} ] }}"));
@@ -60,7 +60,7 @@ fn random_port_stays_random() {
     options.apply_defaults();
     assert!(options.port.is_random() && options.http_port.is_random());
     assert_eq!((options.port.to_bind(), options.http_host.as_str()), (Some(0), "h"));
-    let options = load("listen: '10.0.1.22:-1'\nhttp: -1\nhttps: ':-1'\n");
+    let options = load("listen: '10.7.3.58:-1'\nhttp: -1\nhttps: ':-1'\n");
     let ports = [options.port, options.http_port, options.https_port];
     assert!(ports.iter().all(|port| port.is_random()));
 }
@@ -145,7 +145,7 @@ fn listen_takes_a_port_or_an_address() {
     for (text, host, port) in [
         ("listen: 4242", "", 4242),
         ("listen: ':4242'", "", 4242),
-        ("listen: 10.0.1.22:4422", "10.0.1.22", 4422),
+        ("listen: 10.7.3.58:4422", "10.7.3.58", 4422),
         ("listen: 'localhost:-1'", "localhost", -1),
         ("listen: '[::1]:5'", "::1", 5),
         ("net: h\nport: 7", "h", 7),
@@ -154,20 +154,20 @@ fn listen_takes_a_port_or_an_address() {
         assert_eq!((options.host.as_str(), options.port.configured()), (host, port), "{text}");
     }
     check_problems(&[
-        ("listen: '10.0.1.22:bad'", ":1:0: could not parse port \"bad\""),
-        ("listen: '10.0.1.22'", ":1:0: could not parse address string \"10.0.1.22\""),
+        ("listen: '10.7.3.58:bad'", ":1:0: could not parse port \"bad\""),
+        ("listen: '10.7.3.58'", ":1:0: could not parse address string \"10.7.3.58\""),
         ("listen: '::1:4'", ":1:0: could not parse address string \"::1:4\""),
         ("listen: true", ":1:0: expected port or host:port, got bool"),
-        ("cluster { listen: '10.0.1.22:bad' }", ":1:10: could not parse port \"bad\""),
+        ("cluster { listen: '10.7.3.58:bad' }", ":1:10: could not parse port \"bad\""),
     ]);
 }
 
 #[test]
 fn monitoring_listens_where_clients_do() {
-    let mut options = load("host: '10.0.1.22'\nhttp_port: 1");
+    let mut options = load("host: '10.7.3.58'\nhttp_port: 1");
     options.apply_defaults();
-    assert_eq!(options.http_host, "10.0.1.22");
-    let mut options = load("host: '10.0.1.22'\nhttp: '127.0.0.1:1'");
+    assert_eq!(options.http_host, "10.7.3.58");
+    let mut options = load("host: '10.7.3.58'\nhttp: '127.0.0.1:1'");
     options.apply_defaults();
     assert_eq!(options.http_host, "127.0.0.1");
 }
@@ -274,7 +274,7 @@ fn wrong_types_name_what_they_are_and_should_be() {
         ),
         ("max_pending: 1.5", ":1:0: interface conversion: interface {} is float64, not int64"),
         (
-            "pid_file: 2016-05-04T18:53:41Z",
+            "pid_file: 2023-09-17T11:26:38Z",
             ":1:0: interface conversion: interface {} is time.Time, not string",
         ),
         (
@@ -385,13 +385,13 @@ fn environment_reaches_options() {
 #[test]
 fn secrets_do_not_appear_in_debug_output() {
     let options = load(
-        "authorization { user: u, password: s3cr3t1 }
-         cluster { authorization { user: r, password: s3cr3t2 }, routes: ['nats://a:s3cr3t3@h:1'] }
-         jetstream { key: s3cr3t4, prev_key: s3cr3t5 }
-         leafnodes { remotes [ { url: 'ws://x:s3cr3t6@h', proxy { url: 'http://q:s3cr3t7@h' } } ] }
-         websocket { authorization { token: s3cr3t8 } }",
+        "authorization { user: u, password: w4lnut1 }
+         cluster { authorization { user: r, password: w4lnut2 }, routes: ['nats://a:w4lnut3@h:1'] }
+         jetstream { key: w4lnut4, prev_key: w4lnut5 }
+         leafnodes { remotes [ { url: 'ws://x:w4lnut6@h', proxy { url: 'http://q:w4lnut7@h' } } ] }
+         websocket { authorization { token: w4lnut8 } }",
     );
-    assert!(!format!("{options:?}").contains("s3cr3t"));
+    assert!(!format!("{options:?}").contains("w4lnut"));
 }
 
 #[test]
@@ -476,7 +476,7 @@ fn what_kubernetes_charts_write_is_read() {
         .file("nats.conf", main)
         .file("extra.conf", "{\n  \"max_connections\": 64K,\n  \"ping_interval\": \"1m\"\n}\n")
         .variable("SERVER_NAME", "nats-0")
-        .variable("SYS_PASSWORD", "'s3cr3t'");
+        .variable("SYS_PASSWORD", "'w4lnut'");
     let o = machine.load("nats.conf").expect("no errors and no warnings");
     assert_eq!(
         (o.server_name.as_str(), o.port, o.http_port),

@@ -202,10 +202,10 @@ fn jetstream_requirements_are_checked() {
             "invalid domain name: derived \"$JS.a b.API.>\" is not a valid subject",
         ),
         ("jetstream { domain: 'a.b' }", "invalid domain name: may not contain ., * or >"),
-        ("jetstream { domain: 'C.ORE' }", "invalid domain name: may not contain ., * or >"),
+        ("jetstream { domain: 'N.ORD' }", "invalid domain name: may not contain ., * or >"),
         (
-            "jetstream { domain: 'HU..B' }",
-            "invalid domain name: derived \"$JS.HU..B.API.>\" is not a valid subject",
+            "jetstream { domain: 'SU..D' }",
+            "invalid domain name: derived \"$JS.SU..D.API.>\" is not a valid subject",
         ),
         (
             "jetstream { domain: ' ' }",

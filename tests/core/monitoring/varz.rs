@@ -275,7 +275,7 @@ fn other_servers_of_the_configuration_are_shown_without_credentials() {
         gateway {
             name: A, listen: "127.0.0.1:7222", advertise: "127.0.0.1", connect_retries: 1
             gateways: [
-                { name: B, urls: ["nats://ivan:pwd@localhost:1234", "nats://localhost:1235"] }
+                { name: B, urls: ["nats://joan:pwd@localhost:1234", "nats://localhost:1235"] }
                 { name: A, urls: ["nats://127.0.0.1:1234", "nats://127.0.0.1:1235"] }
             ]
         }
@@ -355,12 +355,12 @@ fn every_setting_of_mqtt_and_websocket_is_shown() {
         port: Port::RANDOM,
         advertise: "somehost:8080".into(),
         no_auth_user: "someuser".into(),
-        jwt_cookie: "somecookiename".into(),
+        jwt_cookie: "session_ticket".into(),
         auth_timeout: Duration::from_secs(2),
         no_tls: true,
         tls: Some(tls),
         same_origin: true,
-        allowed_origins: vec!["https://origin1".into(), "https://origin2".into()],
+        allowed_origins: vec!["https://a.test".into(), "https://b.test".into()],
         compression: true,
         handshake_timeout: Duration::from_secs(4),
         ..WebsocketOptions::default()
@@ -378,10 +378,10 @@ fn every_setting_of_mqtt_and_websocket_is_shown() {
         v["websocket"],
         json!({
             "host": "127.0.0.1", "port": -1, "advertise": "somehost:8080",
-            "no_auth_user": "someuser", "jwt_cookie": "somecookiename",
+            "no_auth_user": "someuser", "jwt_cookie": "session_ticket",
             "handshake_timeout": 4_000_000_000_u64, "auth_timeout": 2.0, "no_tls": true,
             "tls_map": true, "tls_pinned_certs": [pin], "same_origin": true,
-            "allowed_origins": ["https://origin1", "https://origin2"], "compression": true,
+            "allowed_origins": ["https://a.test", "https://b.test"], "compression": true,
         })
     );
 }

@@ -24,9 +24,9 @@ fn is_refused(server: &Server, members: &str) {
 #[test]
 fn switching_authentication_on_ends_anonymous_connections() {
     for (config, members) in [
-        ("authorization { user: tyler, password: s3cr3t }", user("tyler", "s3cr3t")),
-        ("authorization { token: s3cr3t }", "\"auth_token\":\"s3cr3t\"".to_owned()),
-        ("authorization { users: [{user: tyler, password: s3cr3t}] }", user("tyler", "s3cr3t")),
+        ("authorization { user: ulric, password: w4lnut }", user("ulric", "w4lnut")),
+        ("authorization { token: w4lnut }", "\"auth_token\":\"w4lnut\"".to_owned()),
+        ("authorization { users: [{user: ulric, password: w4lnut}] }", user("ulric", "w4lnut")),
     ] {
         let server = Server::start("");
         let mut anonymous = server.client("");
@@ -41,9 +41,9 @@ fn switching_authentication_on_ends_anonymous_connections() {
 #[test]
 fn switching_authentication_off_keeps_connections() {
     for (config, members) in [
-        ("authorization { user: tyler, password: s3cr3t }", user("tyler", "s3cr3t")),
-        ("authorization { token: s3cr3t }", "\"auth_token\":\"s3cr3t\"".to_owned()),
-        ("authorization { users: [{user: tyler, password: s3cr3t}] }", user("tyler", "s3cr3t")),
+        ("authorization { user: ulric, password: w4lnut }", user("ulric", "w4lnut")),
+        ("authorization { token: w4lnut }", "\"auth_token\":\"w4lnut\"".to_owned()),
+        ("authorization { users: [{user: ulric, password: w4lnut}] }", user("ulric", "w4lnut")),
     ] {
         let server = Server::start(config);
         let mut client = server.client(&members);
@@ -56,18 +56,18 @@ fn switching_authentication_off_keeps_connections() {
 
 #[test]
 fn other_credentials_of_the_single_user_end_its_connections() {
-    let server = Server::start("authorization { user: tyler, password: one }");
-    let mut client = server.client(&user("tyler", "one"));
-    assert_eq!(server.reload("authorization { user: tyler, password: one, timeout: 3 }"), Ok(()));
+    let server = Server::start("authorization { user: ulric, password: one }");
+    let mut client = server.client(&user("ulric", "one"));
+    assert_eq!(server.reload("authorization { user: ulric, password: one, timeout: 3 }"), Ok(()));
     client.expect_nothing();
-    assert_eq!(server.reload("authorization { user: derek, password: two }"), Ok(()));
+    assert_eq!(server.reload("authorization { user: edith, password: two }"), Ok(()));
     let lines = told(&server);
     assert!(lines.contains(&"Reloaded: authorization username".to_owned()));
     assert!(lines.contains(&"Reloaded: authorization password".to_owned()));
     refused(&mut client);
-    is_refused(&server, &user("tyler", "one"));
-    server.client(&user("derek", "two")).expect_nothing();
-    server.wait_for_log("authentication error - User \"tyler\"");
+    is_refused(&server, &user("ulric", "one"));
+    server.client(&user("edith", "two")).expect_nothing();
+    server.wait_for_log("authentication error - User \"ulric\"");
 }
 
 #[test]

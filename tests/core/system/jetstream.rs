@@ -328,8 +328,8 @@ fn accounts_come_in_pages_by_name() {
         ("?accounts=true&limit=-1&offset=1", vec!["A", "B"]),
         ("?acc=B", vec!["B"]),
         ("?acc=B&accounts=true&offset=5", vec!["B"]),
-        ("?acc=DOES_NOT_EXIST", vec![]),
-        ("?acc=DOES_NOT_EXIST&streams=true", vec![]),
+        ("?acc=NEVER_DECLARED", vec![]),
+        ("?acc=NEVER_DECLARED&streams=true", vec![]),
     ] {
         assert_eq!(names(query), expected, "{query}");
     }

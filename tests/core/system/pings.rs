@@ -87,13 +87,13 @@ fn statistics_are_answered_to_parts_of_names_and_to_unknown_options() {
         assert!(response["statsz"]["start"].is_string(), "{body}");
     }
     for body in [
-        r#"{"cluster":"DOESNOTEXIST"}"#,
-        r#"{"host":"DOESNOTEXIST"}"#,
-        r#"{"server_name":"DOESNOTEXIST"}"#,
-        "{\n  \"cluster\": \"DOESNOTEXIST\"\n}",
-        "{\n  \"host\": \"DOESNOTEXIST\"\n}",
-        "{\n  \"server_name\": \"DOESNOTEXIST\"\n}",
-        r#"{"cluster":"TEST","server_name":"DOESNOTEXIST"}"#,
+        r#"{"cluster":"NOBODYATHOME"}"#,
+        r#"{"host":"NOBODYATHOME"}"#,
+        r#"{"server_name":"NOBODYATHOME"}"#,
+        "{\n  \"cluster\": \"NOBODYATHOME\"\n}",
+        "{\n  \"host\": \"NOBODYATHOME\"\n}",
+        "{\n  \"server_name\": \"NOBODYATHOME\"\n}",
+        r#"{"cluster":"TEST","server_name":"NOBODYATHOME"}"#,
     ] {
         requester.is_ignored(PING, body);
     }

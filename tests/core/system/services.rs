@@ -381,7 +381,7 @@ fn the_configuration_is_reloaded_on_request() {
     assert_eq!(refused["error"], json!({"code": 500, "description": text}));
     requester.is_ignored(&reload, r#"{"server_name":"other"}"#);
     assert_eq!(requester.ask(&reload, "{")["error"]["code"], 400);
-    server.rewrite_config("garbage and nonsense");
+    server.rewrite_config("nothing but scribble");
     let refused = requester.ask(&reload, "")["error"]["description"].clone();
     assert!(
         refused.as_str().is_some_and(|text| text.contains("Expected a top-level value to end"))

@@ -54,14 +54,14 @@ fn certificates_name_users_where_the_block_says_so() {
         let (files, ca) = (authority.server_config(), authority.ca_config());
         format!("{files}, {ca}, verify: true, verify_and_map: {map}")
     };
-    let users = "authorization { users: [{user: \"O=Synadia,CN=jim\"}] }\ndebug: true";
+    let users = "authorization { users: [{user: \"O=Sawmill,CN=jim\"}] }\ndebug: true";
     let setup = Setup::new(&authority).with_certificate(&authority.client("jim"));
     let server = Server::start(&format!("{}{users}", block(&tls(true))));
     let mut client = Client::secure(&server, &setup);
     client.greet("");
     // The certificate is the only proof of who it is, also where none is asked for.
     let mut plain = server.connect();
-    plain.send(crate::websocket::connect_line("\"user\":\"O=Synadia,CN=jim\""));
+    plain.send(crate::websocket::connect_line("\"user\":\"O=Sawmill,CN=jim\""));
     plain.expect_error("Authorization Violation");
     server.wait_for_log("requires a client certificate");
     let stranger = Setup::new(&authority).with_certificate(&authority.client("joe"));

@@ -207,9 +207,9 @@ fn a_token_may_stand_for_the_password() {
     };
     assert_eq!(code(None, true), 0);
     assert_eq!(code(Some(&["STANDARD", "mqtt"]), true), 0);
-    assert_eq!(code(Some(&["MQTT", "SomeNewType"]), true), 0);
+    assert_eq!(code(Some(&["MQTT", "CarrierDove"]), true), 0);
     assert_eq!(code(Some(&["STANDARD"]), true), 5);
-    assert_eq!(code(Some(&["SomeNewType"]), true), 5);
+    assert_eq!(code(Some(&["CarrierDove"]), true), 5);
     // There is no challenge that it could sign.
     assert_eq!(code(None, false), 5);
 }

@@ -311,7 +311,7 @@ fn records_of_older_servers_are_taken_over() {
     }
     let hash = nats_server::connections::mqtt::names::IdHash::of("sub");
     let record = json!({"id": "sub", "subs": {"foo": 0}});
-    for (suffix, content) in [(hash.to_string(), record), ("ivan".to_owned(), json!("text"))] {
+    for (suffix, content) in [(hash.to_string(), record), ("joan".to_owned(), json!("text"))] {
         let name = format!("$MQTT_sess_{suffix}");
         let stream = json!({"name": name, "subjects": [name]});
         let made = ask(&mut nats, &format!("$JS.API.STREAM.CREATE.{name}"), &stream);

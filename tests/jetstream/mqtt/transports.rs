@@ -135,7 +135,7 @@ fn certificates_stand_for_users() {
     let server = Server::start(&format!(
         "{JETSTREAM}debug: true\nmqtt {{ listen: \"127.0.0.1:-1\", tls {{ {files}, {ca}, verify_and_map: true }} }}\n\
          websocket {{ listen: \"127.0.0.1:-1\", tls {{ {files}, {ca}, verify: true }} }}\n\
-         authorization {{ users: [{{ user: \"O=Synadia,CN=jim\", permissions: {{ publish: ok }} }}] }}"
+         authorization {{ users: [{{ user: \"O=Sawmill,CN=jim\", permissions: {{ publish: ok }} }}] }}"
     ));
     let setup = Setup::new(&authority).with_certificate(&authority.client("jim"));
     let connect =
@@ -155,7 +155,7 @@ fn certificates_stand_for_users() {
         Device::over(Framed::over(stream))
     };
     assert_eq!(framed(&setup).hello(&Hello::clean("web")), 0);
-    let name = "O=Synadia,CN=jim";
+    let name = "O=Sawmill,CN=jim";
     assert_eq!(framed(&stranger).hello(&Hello::clean("joe").user(name, "")), 5);
 }
 

@@ -307,7 +307,7 @@ fn users_of_the_service_come_and_go_in_their_accounts() {
     events.send("SUB $SYS.ACCOUNT.*.CONNECT 1\r\nSUB $SYS.ACCOUNT.*.DISCONNECT 2\r\n");
     events.send("SUB $SYS.SERVER.ACCOUNT.*.CONNS 3\r\nSUB $SYS.ACCOUNT.*.SERVER.CONNS 4\r\n");
     events.expect_nothing();
-    for (user, account) in [("dlc", "FOO"), ("rip", "BAR")] {
+    for (user, account) in [("dev", "FOO"), ("sam", "BAR")] {
         // The next three events about the account, by the subscription that got them.
         let mut three = || -> BTreeMap<String, serde_json::Value> {
             let mut found = BTreeMap::new();

@@ -69,7 +69,7 @@ fn a_certificate_of_a_stranger_is_refused_and_named_in_the_log() {
          x509: certificate signed by unknown authority",
     );
     let fingerprint = HEXLOWER.encode(&Sha256::digest(stranger.der()));
-    assert!(line.ends_with(&format!(" (CN=mallory,O=Synadia SHA-256: {fingerprint})")), "{line}");
+    assert!(line.ends_with(&format!(" (CN=mallory,O=Sawmill SHA-256: {fingerprint})")), "{line}");
     assert!(line.contains("[ERR]"), "{line}");
 }
 
@@ -163,7 +163,7 @@ fn monitoring_shows_the_session_and_the_certificate() {
     assert_eq!(shown["tls_cipher_suite"], "TLS_AES_128_GCM_SHA256");
     assert!(shown.get("tls_first").is_none());
     let certificate = &shown["tls_peer_certs"][0];
-    assert_eq!(certificate["subject"], "CN=jim,O=Synadia");
+    assert_eq!(certificate["subject"], "CN=jim,O=Sawmill");
     assert_eq!(certificate["spki_sha256"], spki_sha256(&own));
     assert_eq!(certificate["cert_sha256"], HEXLOWER.encode(&Sha256::digest(own.der())));
     assert!(server.monitor("/connz")["connections"][0].get("tls_peer_certs").is_none());
@@ -195,7 +195,7 @@ fn resumed_sessions_keep_the_clients_identity() {
         kinds.push(client.stream.conn.handshake_kind());
         let shown = server.monitor("/connz?auth=1&sort=start");
         let last = shown["connections"].as_array().unwrap().last().unwrap().clone();
-        assert_eq!(last["tls_peer_certs"][0]["subject"], "CN=jim,O=Synadia");
+        assert_eq!(last["tls_peer_certs"][0]["subject"], "CN=jim,O=Sawmill");
     }
     assert_eq!(kinds[1], Some(HandshakeKind::Resumed));
 }
@@ -243,7 +243,7 @@ fn a_client_with_too_many_authorities_of_one_name_is_refused_at_once() {
     let setup = Setup::new(&authority).with_certificate(&pair);
     assert!(Secure::try_client(server.address(), &setup, "").is_err());
     let line = server.wait_for_log("signature check attempts limit reached while verifying");
-    assert!(line.contains(" (CN=jim,O=Synadia SHA-256: "), "{line}");
+    assert!(line.contains(" (CN=jim,O=Sawmill SHA-256: "), "{line}");
 }
 
 /// Instead of an authority, the file may list the clients that may come.
@@ -269,7 +269,7 @@ fn an_ordinary_certificate_in_the_file_of_authorities_is_accepted() {
 fn a_certificate_names_the_user() {
     let authority = Authority::new();
     let users = "authorization { users: [ { user: \"a@example\" }, { user: \"spiffe://x/b\" }, \
-                 { user: \"O=Synadia,CN=jim\", permissions: { publish: foo } }, \
+                 { user: \"O=Sawmill,CN=jim\", permissions: { publish: foo } }, \
                  { user: \"c.example\", password: secret }, { user: \"d.example\" }, \
                  { user: \"w@example\", allowed_connection_types: [WEBSOCKET] } ] }";
     let server = start(&authority, "verify_and_map: true", users);
@@ -288,7 +288,7 @@ fn a_certificate_names_the_user() {
         assert_eq!(outcome(pair, ""), Ok(()));
     }
     assert_eq!(outcome(&authority.client("joe"), ""), Err(refused.clone()));
-    server.wait_for_log("User in cert [\"CN=joe,O=Synadia\"], not found");
+    server.wait_for_log("User in cert [\"CN=joe,O=Sawmill\"], not found");
     assert!(Secure::try_client(server.address(), &Setup::new(&authority), "").is_err());
     // Of several names the first that a user has counts, and the subject is the last of them.
     let unknown = || rcgen::SanType::DnsName("x.example".try_into().unwrap());
@@ -299,7 +299,7 @@ fn a_certificate_names_the_user() {
     assert_eq!(outcome(&second, ""), Ok(()));
     let subject = authority.issue(|params| {
         params.distinguished_name.push(rcgen::DnType::CommonName, "jim");
-        params.distinguished_name.push(rcgen::DnType::OrganizationName, "Synadia");
+        params.distinguished_name.push(rcgen::DnType::OrganizationName, "Sawmill");
         params.subject_alt_names = vec![unknown()];
     });
     // The user's permissions come with the name.

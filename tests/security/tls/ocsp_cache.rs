@@ -72,7 +72,7 @@ fn the_cache_outlives_the_server_in_its_directory() {
     let text = std::fs::read_to_string(store.join("cache.json")).unwrap();
     let saved: Value = serde_json::from_str(&text).unwrap();
     let (key, entry) = saved.as_object().unwrap().iter().next().unwrap();
-    assert_eq!((key.len(), &entry["subject"]), (44, &json!("CN=good,O=Testnats")));
+    assert_eq!((key.len(), &entry["subject"]), (44, &json!("CN=good,O=Tugboats")));
     assert_eq!(entry["resp_status"], "good");
     assert!(entry["cached_at"].as_str().unwrap().ends_with('Z'));
     assert!(

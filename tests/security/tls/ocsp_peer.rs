@@ -33,7 +33,7 @@ impl Realm {
     pub fn client(&self, name: &str, known: Known) -> Pair {
         let pair = self.authority.issue(|params| {
             params.distinguished_name.push(DnType::CommonName, name);
-            params.distinguished_name.push(DnType::OrganizationName, "Testnats");
+            params.distinguished_name.push(DnType::OrganizationName, "Tugboats");
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
             with_responder(params, &self.responder.url());
         });
@@ -72,8 +72,8 @@ fn a_good_client_is_let_in_and_a_revoked_one_hears_why_not() {
         assert!(is_refused(refused.map(|_| ()).map_err(|e| e.to_string())));
     }
     server.wait_for_log("TLS handshake error: client not OCSP valid");
-    server.wait_for_log("OCSP verify fail for [CN=revoked,O=Testnats] with CA status [revoked]");
-    server.wait_for_log("OCSP verify pass for [CN=good,O=Testnats]");
+    server.wait_for_log("OCSP verify fail for [CN=revoked,O=Tugboats] with CA status [revoked]");
+    server.wait_for_log("OCSP verify pass for [CN=good,O=Tugboats]");
     server.wait_for_log("Invalid OCSP response status: revoked");
     assert_eq!(server.monitor("/varz")["tls_ocsp_peer_verify"], true);
     assert_eq!(realm.responder.requested(), ["GET", "GET"]);
@@ -101,7 +101,7 @@ fn warnings_alone_keep_nobody_out() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("{verify: true, warn_only: true}", ""));
     assert_eq!(realm.outcome(&server, &realm.client("a", Known::Revoked)), Ok(()));
-    server.wait_for_log("OCSP verify fail for [CN=a,O=Testnats] but WarnOnly is true so allowing");
+    server.wait_for_log("OCSP verify fail for [CN=a,O=Tugboats] but WarnOnly is true so allowing");
     for manner in [Manner::Http(500), Manner::Garbage, Manner::AboutAnother, Manner::Refusal(6)] {
         realm.responder.responses(manner);
         assert_eq!(realm.outcome(&server, &realm.client("b", Known::Good)), Ok(()));
@@ -121,7 +121,7 @@ fn without_a_usable_response_nobody_is_let_in() {
             "failed: exhausted OCSP responders: bad OCSP responder http status: [500]",
         ),
         (Manner::Http(201), "bad OCSP responder http status: [201]"),
-        (Manner::Garbage, "Could not parse OCSP CA response for [CN=a,O=Testnats]: asn1: "),
+        (Manner::Garbage, "Could not parse OCSP CA response for [CN=a,O=Tugboats]: asn1: "),
         (Manner::Refusal(6), "ocsp: error from server: unauthorized"),
         (Manner::AboutAnother, "no response matching the supplied certificate"),
     ] {
@@ -141,7 +141,7 @@ fn without_a_usable_response_nobody_is_let_in() {
         let outcome = realm.outcome(&server, &realm.client("b", Known::Good));
         assert_eq!(outcome.is_ok(), admitted, "{this} {next:?}");
     }
-    server.wait_for_log("New OCSP CA response obtained for [CN=b,O=Testnats] but not current");
+    server.wait_for_log("New OCSP CA response obtained for [CN=b,O=Tugboats] but not current");
     server.wait_for_log("OCSP response not in effectivity window");
 }
 
@@ -156,7 +156,7 @@ fn an_unreachable_responder_lets_in_whoever_was_never_revoked() {
     realm.responder.responses(Manner::Http(503));
     assert_eq!(realm.outcome(&server, &realm.client("new", Known::Good)), Ok(()));
     server.wait_for_log(
-        "Failed to obtain OCSP CA response for [CN=new,O=Testnats] but AllowWhenCAUnreachable set; \
+        "Failed to obtain OCSP CA response for [CN=new,O=Tugboats] but AllowWhenCAUnreachable set; \
          no cached revocation so allowing",
     );
     // What is known of it does not hold any more, but it was revoked.
@@ -226,7 +226,7 @@ fn a_delegate_signs_for_the_issuer_if_it_was_made_one() {
     assert_eq!(realm.outcome(&server, &client), Ok(()));
     realm.responder.signs_as(delegate(&realm.authority, Vec::new()));
     assert!(is_refused(realm.outcome(&server, &client)));
-    server.wait_for_log("Invalid OCSP response delegation: CN=a,O=Testnats");
+    server.wait_for_log("Invalid OCSP response delegation: CN=a,O=Tugboats");
     let stranger = Authority::new();
     realm.responder.signs_as(delegate(&stranger, signing()));
     assert!(is_refused(realm.outcome(&server, &client)));
@@ -372,7 +372,7 @@ fn refusals_are_told_in_the_system_account() {
     assert_eq!(rejected["type"], "io.nats.server.advisory.v1.ocsp_peer_reject");
     assert_eq!(rejected["kind"], "Client");
     assert_eq!(rejected["reason"], "client not OCSP valid");
-    assert_eq!(rejected["peer"]["subject"], "CN=revoked,O=Testnats");
+    assert_eq!(rejected["peer"]["subject"], "CN=revoked,O=Tugboats");
     let issuer = rejected["peer"]["issuer"].as_str().unwrap();
     assert!(issuer.starts_with("CN=test authority "), "{issuer}");
     let raw = data_encoding::BASE64.encode(&revoked.der());

@@ -134,7 +134,7 @@ impl Authority {
     pub fn client(&self, name: &str) -> Pair {
         self.issue(|params| {
             params.distinguished_name.push(DnType::CommonName, name);
-            params.distinguished_name.push(DnType::OrganizationName, "Synadia");
+            params.distinguished_name.push(DnType::OrganizationName, "Sawmill");
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         })
     }

@@ -112,8 +112,8 @@ fn subscribing_follows_allow_then_deny_with_queue_groups() {
         (&["bar", "foo.>"], &["foo.baz"], "foo.baz", "", false),
         (&["bar", "foo.>"], &["foo.baz"], "foo.*", "", true),
         // Groups on every subject.
-        (&["> bar.>"], &[], "whizz", "bar.bang", true),
-        (&["> bar.>"], &[], "whizz", "", false),
+        (&["> bar.>"], &[], "wharf", "bar.bang", true),
+        (&["> bar.>"], &[], "wharf", "", false),
         (&["> v1.>"], &[], "foo", "v1.prod", true),
         (&["> *.dev", "> *.stg"], &[], "foo", "bar", false),
         (&[], &["> *.dev", "> *.stg"], "foo", "bar", true),
@@ -124,7 +124,7 @@ fn subscribing_follows_allow_then_deny_with_queue_groups() {
         (&[">"], &["foo"], "bar", "", true),
         (&[">"], &[">"], "foo", "bar", false),
         // A denial for one group leaves the others denied.
-        (&[">"], &["admin.>", "> restricted"], "admin.secret", "workers", false),
+        (&[">"], &["admin.>", "> restricted"], "admin.ledger", "workers", false),
     ];
     for &(allow, deny, subject, queue, allowed) in table {
         let p = subscribing(allow, deny);
@@ -197,14 +197,14 @@ fn entries_that_make_no_sense_are_named_and_left_out() {
 
 #[test]
 fn a_publish_denial_with_a_queue_group_denies_all_the_same() {
-    let deny = rule(None, &["admin.secret workers"]);
+    let deny = rule(None, &["admin.ledger workers"]);
     let (p, errors) =
         Permissions::compile(&Configured { publish: Some(deny), ..Configured::default() });
     assert_eq!(
         errors,
-        ["queue qualifier is not valid for publish deny subject \"admin.secret workers\""]
+        ["queue qualifier is not valid for publish deny subject \"admin.ledger workers\""]
     );
-    assert!(!p.may_publish(b"admin.secret") && p.may_publish(b"admin.open"));
+    assert!(!p.may_publish(b"admin.ledger") && p.may_publish(b"admin.open"));
 }
 
 #[test]
