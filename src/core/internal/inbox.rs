@@ -10,7 +10,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Connections that fill an inbox beyond this size are paused.
 pub const INBOX_HOLD_BYTES: usize = 8 * 1024 * 1024;
@@ -91,6 +91,17 @@ pub enum Wake {
     Woken,
     /// The deadline has passed.
     Deadline,
+    /// The inbox is closed, and everything in it was taken.
+    Closed,
+}
+
+/// Why a wait for a turn ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Turn {
+    /// The caller is the attending owner.
+    Taken,
+    /// The caller was not needed for as long as it would wait.
+    Idle,
     /// The inbox is closed, and everything in it was taken.
     Closed,
 }
@@ -238,22 +249,30 @@ impl Inbox {
     }
 
     /// For an inbox with several owners: waits until there is work that no other owner attends to,
-    /// and makes the caller the attending owner. Returns `false` when the inbox is closed and
-    /// empty.
-    pub fn wait_for_turn(&self) -> bool {
+    /// for at most `max_idle`, and makes the caller the attending owner.
+    pub fn wait_for_turn(&self, max_idle: Option<Duration>) -> Turn {
         let wakeup = Arc::new(Condvar::new());
+        let mut timed_out = false;
         let mut state = self.state.lock();
         loop {
             let has_some = state.has_work();
             if std::mem::take(&mut state.called) || (has_some && !state.attended) {
                 state.attended = true;
-                return true;
+                return Turn::Taken;
             }
             if state.closed && !has_some {
-                return false;
+                return Turn::Closed;
             }
+            // Checked last, because the owner may have been called just as its time ran out.
+            if timed_out {
+                return Turn::Idle;
+            }
+
             state.asleep.push(wakeup.clone());
-            wakeup.wait(&mut state);
+            match max_idle {
+                Some(time) => timed_out = wakeup.wait_for(&mut state, time).timed_out(),
+                None => wakeup.wait(&mut state),
+            }
             state.asleep.retain(|other| !Arc::ptr_eq(other, &wakeup));
         }
     }

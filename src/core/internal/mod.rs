@@ -30,7 +30,7 @@ pub use batch::{Batch, Received};
 pub use client::{Client, Endpoint, Interest, Router, SubscribeOptions, Takes};
 pub(crate) use inbox::NotTaken;
 pub use inbox::{
-    INBOX_HOLD_BYTES, INBOX_REFUSE_BYTES, INBOX_REFUSE_LINKS_BYTES, Inbox, Wake, Watch,
+    INBOX_HOLD_BYTES, INBOX_REFUSE_BYTES, INBOX_REFUSE_LINKS_BYTES, Inbox, Turn, Wake, Watch,
 };
 pub use publisher::{Outgoing, Publisher};
 pub use service::{CommandQueue, Context, spawn, spawn_owner};

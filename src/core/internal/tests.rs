@@ -306,7 +306,7 @@ fn owners_who_take_turns_miss_nothing() {
     let mail = CommandQueue::new(inbox.clone());
     let mut batches = VecDeque::new();
     mail.send(1).expect("is taken");
-    assert!(inbox.wait_for_turn());
+    assert_eq!(inbox.wait_for_turn(None), Turn::Taken);
     inbox.take(&mut batches);
     assert_eq!(mail.take(), [1]);
     // What comes during a turn is looked at before it ends.
@@ -317,16 +317,25 @@ fn owners_who_take_turns_miss_nothing() {
     assert!(inbox.leave());
     // Or it is the next one's, as is what is left to do.
     mail.send(3).expect("is taken");
-    assert!(inbox.wait_for_turn());
+    assert_eq!(inbox.wait_for_turn(None), Turn::Taken);
     inbox.end_turn(false);
-    assert!(inbox.wait_for_turn());
+    assert_eq!(inbox.wait_for_turn(None), Turn::Taken);
     inbox.take(&mut batches);
     inbox.end_turn(true);
-    assert!(inbox.wait_for_turn());
+    assert_eq!(inbox.wait_for_turn(None), Turn::Taken);
     inbox.take(&mut batches);
     assert!(inbox.leave());
     inbox.close();
-    assert!(!inbox.wait_for_turn());
+    assert_eq!(inbox.wait_for_turn(None), Turn::Closed);
+}
+
+#[test]
+fn an_idle_owner_stops_waiting_and_leaves_later_work_to_others() {
+    let inbox = Inbox::new();
+    assert_eq!(inbox.wait_for_turn(Some(Duration::ZERO)), Turn::Idle);
+    assert_eq!(inbox.asleep(), 0);
+    inbox.wake();
+    assert_eq!(inbox.wait_for_turn(Some(Duration::ZERO)), Turn::Taken);
 }
 
 /// Owners were woken in the order in which they had fallen asleep, so that what came one at a time
@@ -348,7 +357,7 @@ fn the_owner_who_fell_asleep_last_takes_the_next_turn() {
         for owner in 0..OWNERS {
             let (inbox, told) = (inbox.clone(), told.clone());
             scope.spawn(move || {
-                while inbox.wait_for_turn() {
+                while inbox.wait_for_turn(None) == Turn::Taken {
                     inbox.take(&mut VecDeque::new());
                     told.send(owner).expect("the test listens");
                     while !inbox.leave() {
@@ -374,11 +383,11 @@ fn the_owner_who_fell_asleep_last_takes_the_next_turn() {
 fn who_sleeps_ends_when_the_last_turn_of_a_closed_inbox_is_passed_on() {
     let inbox = Inbox::new();
     inbox.wake();
-    assert!(inbox.wait_for_turn());
+    assert_eq!(inbox.wait_for_turn(None), Turn::Taken);
     inbox.close();
     let sleeper = std::thread::spawn({
         let inbox = inbox.clone();
-        move || inbox.wait_for_turn()
+        move || inbox.wait_for_turn(None) == Turn::Taken
     });
     let until = Instant::now() + Duration::from_secs(60);
     let wait_for = |condition: &dyn Fn() -> bool| {
@@ -403,7 +412,7 @@ fn messages_of_a_turn_arrive_whole() {
     publisher.publish(&client(&server, Kind::System), &outgoing("orders.new", "one"));
     publisher.hand_over();
     let (inbox, mut batches) = (to.inbox(), VecDeque::new());
-    assert!(inbox.wait_for_turn());
+    assert_eq!(inbox.wait_for_turn(None), Turn::Taken);
     inbox.take(&mut batches);
     let batch = batches.pop_front().expect("a batch");
     assert_eq!(

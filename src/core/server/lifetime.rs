@@ -33,7 +33,10 @@ impl Lifetime {
 
     /// Makes shutdown wait for a thread.
     pub fn add_thread(&self, thread: JoinHandle<()>) {
-        self.threads.lock().push(thread);
+        let mut threads = self.threads.lock();
+        // A handle keeps the stack of a thread that has ended.
+        threads.retain(|thread| !thread.is_finished());
+        threads.push(thread);
     }
 
     /// Makes shutdown close an inbox.
@@ -98,10 +101,11 @@ impl Lifetime {
         }
     }
 
-    /// Waits for all threads to end.
+    /// Waits for all threads to end, also for those that they start meanwhile: a shard's last
+    /// thread closes its stores.
     pub fn join_threads(&self) {
-        let threads = std::mem::take(&mut *self.threads.lock());
-        for thread in threads {
+        loop {
+            let Some(thread) = self.threads.lock().pop() else { return };
             // A panic has already been printed; keep joining the other threads.
             let _ = thread.join();
         }

@@ -33,7 +33,7 @@ use super::{Counts, Handle, ShardCall};
 use crate::base::process::banner;
 use crate::base::process::scheduling::in_background;
 use crate::core::delivery::Kind;
-use crate::core::internal::{Client, Inbox, Publisher, Received, spawn_owner};
+use crate::core::internal::{Client, Inbox, Publisher, Received, Turn, spawn_owner};
 use crate::core::message_trace::{self, Tracer};
 use crate::core::server::ServerCore;
 use crate::services::server::ServerServices;
@@ -76,6 +76,11 @@ const HOLD_CHECK: Duration = Duration::from_millis(1);
 /// whenever its last free thread takes a job. The engine runs at most nine jobs other than syncs
 /// and short ones at once.
 const THREADS: usize = 12;
+/// So many of a shard's turn takers never end: one serves while the other syncs.
+const KEPT_THREADS: usize = 2;
+/// The others end after this long without a turn, which frees their stacks and their caches in the
+/// allocator.
+const MAX_IDLE: Duration = Duration::from_secs(5);
 
 /// Randomness of the system.
 pub(super) struct SystemRandom;
@@ -402,15 +407,27 @@ impl WorkerPool {
 
     fn add_turn_taker(self: &Arc<WorkerPool>, worker: &mut Worker) -> io::Result<()> {
         let pool = self.clone();
-        worker.spawn(move || pool.take_turns())?;
+        let max_idle = (worker.turn_takers >= KEPT_THREADS).then_some(MAX_IDLE);
+        worker.spawn(move || pool.take_turns(max_idle))?;
         worker.turn_takers += 1;
         Ok(())
     }
 
     /// A thread that serves and syncs.
-    fn take_turns(self: &Arc<WorkerPool>) {
-        while self.inbox.wait_for_turn() {
-            self.turn(self.worker.lock());
+    fn take_turns(self: &Arc<WorkerPool>, max_idle: Option<Duration>) {
+        loop {
+            match self.inbox.wait_for_turn(max_idle) {
+                Turn::Taken => self.turn(self.worker.lock()),
+                Turn::Idle => {
+                    let mut worker = self.worker.lock();
+                    let is_another_free = worker.turn_takers > worker.in_jobs + 1;
+                    if is_another_free && !self.inbox.is_closed() {
+                        worker.turn_takers -= 1;
+                        break;
+                    }
+                }
+                Turn::Closed => break,
+            }
         }
         self.end();
     }
