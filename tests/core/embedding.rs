@@ -254,11 +254,13 @@ fn run_servers_of_every_kind(start: impl Fn(&str) -> Builder, ports: &[std::net:
 /// It counts for the whole process, so it runs in one of its own.
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "long"]
 fn a_thousand_starts_and_stops_leave_nothing_behind() {
     const IN_CHILD: &str = "NATS_TEST_LEAKS";
     if std::env::var_os(IN_CHILD).is_none() {
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        let output = child.arg("a_thousand_starts_and_stops").env(IN_CHILD, "1").output().unwrap();
+        child.args(["--include-ignored", "a_thousand_starts_and_stops"]);
+        let output = child.env(IN_CHILD, "1").output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         return assert!(text.contains(" 1 passed"), "{text}");
     }

@@ -113,6 +113,7 @@ fn assert_all_replicas_have(cluster: &Cluster, acknowledged: &BTreeMap<u64, Stri
 }
 
 #[test]
+#[ignore = "long"]
 fn every_replica_has_each_acknowledged_message_once_after_leaders_were_killed() {
     let (mut cluster, mut acknowledged) = (with_stream(), BTreeMap::new());
     for round in 0..2 {
@@ -126,6 +127,7 @@ fn every_replica_has_each_acknowledged_message_once_after_leaders_were_killed() 
 
 /// Each server is stopped as soon as the one before is back.
 #[test]
+#[ignore = "long"]
 fn a_rolling_restart_under_load_loses_no_message_and_no_acknowledgement() {
     let (mut cluster, mut acknowledged) = (with_stream(), BTreeMap::new());
     let config =

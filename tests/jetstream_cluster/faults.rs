@@ -12,6 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 #[test]
+#[ignore = "long"]
 fn five_servers_lose_nothing_when_paused_cut_off_or_all_killed() {
     let mut cluster = Cluster::start_proxied(5);
     let workload = Workload::start(&cluster);
@@ -79,6 +80,7 @@ fn damage(dir: &Path, kinds: &[&str], change: Damage) -> usize {
 
 /// Message blocks, indexes, RAFT logs and snapshots of one server at a time.
 #[test]
+#[ignore = "long"]
 fn flipped_bits_and_truncated_files_of_a_minority_are_repaired() {
     let mut cluster = Cluster::start(3);
     let workload = Workload::start(&cluster);

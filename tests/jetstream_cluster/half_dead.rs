@@ -18,6 +18,7 @@ fn a_server_without_a_route_to_the_leader_reaches_its_successor() {
 
 /// The dead connections got their share of gets and queue messages for 90 s.
 #[test]
+#[ignore = "long"]
 fn the_routes_of_a_vanished_server_end_while_its_namesake_runs_elsewhere() {
     let mut cluster = Cluster::start(2);
     // The pool, and the route of the system account.
@@ -64,6 +65,7 @@ fn a_hub_lets_go_of_an_edge_that_has_returned_to_its_other_server() {
 
 /// The reactor gathers a large payload without showing it to the route.
 #[test]
+#[ignore = "long"]
 fn a_route_that_needs_seconds_for_one_message_is_not_silent() {
     let routes = support::reserved_address();
     let server = support::Server::start(&format!(

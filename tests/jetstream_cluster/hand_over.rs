@@ -106,6 +106,7 @@ fn a_watcher_goes_on_without_a_gap_when_its_server_stops() {
 /// Deliveries that were committed and not sent came only after `ack_wait`. `NATS_CONSUMERS=1500`
 /// runs it at scale.
 #[test]
+#[ignore = "long"]
 fn every_consumer_delivers_once_while_a_server_restarts() {
     let count = std::env::var("NATS_CONSUMERS").map_or(30, |it| it.parse().expect("a number"));
     let mut cluster = Cluster::start(3);

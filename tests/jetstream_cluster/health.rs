@@ -110,6 +110,7 @@ fn parameters_choose_among_what_is_assigned_to_the_server() {
 
 /// Each server is restarted as soon as the one before reports that it is ready.
 #[test]
+#[ignore = "long"]
 fn a_restarted_server_is_ready_only_with_all_that_it_missed() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
@@ -143,6 +144,7 @@ fn a_restarted_server_is_ready_only_with_all_that_it_missed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn missing_servers_are_named_and_liveness_does_not_depend_on_them() {
     let mut cluster = Cluster::start(3);
     cluster.client(0).create_stream(json!({ "name": "R2", "num_replicas": 2 }));

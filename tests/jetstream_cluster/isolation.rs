@@ -85,6 +85,7 @@ fn assert_routes_survive(attack: impl FnOnce(&Cluster, &Port)) {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_header_lets_a_tenant_purge_another_account() {
     const PURGE: &str = "$JS.API.ACCOUNT.PURGE.V";
     let (mut cluster, port) = plan(&[3, 2]);

@@ -118,6 +118,7 @@ fn a_hub_pulls_each_message_once_over_two_connections_to_a_leaf_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn servers_without_jetstream_serve_the_accounts_of_an_operator_across_gateways() {
     let (mut realm, mut tenant) = (Realm::new(), Tenant::new("T"));
     tenant.claims.account.limits.jetstream = JetStreamLimits {

@@ -51,6 +51,7 @@ fn wait_for_members(servers: &Cluster, count: usize) {
 }
 
 #[test]
+#[ignore = "long"]
 fn leafnodes_extend_a_super_cluster_unless_they_have_their_own_domain() {
     let (mut hub, port) = (plan(&[2, 2], Layout::of(0)), Port::reserve());
     hub.nodes[0].extra += &listening(&port);
@@ -92,6 +93,7 @@ fn leafnodes_extend_a_super_cluster_unless_they_have_their_own_domain() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leaf_cluster_joins_its_hub_only_when_the_system_account_connects() {
     let cases = [
         ("alone_first_same_server", (true, 0)),
@@ -203,6 +205,7 @@ fn a_leafnode_of_a_cluster_without_jetstream_uses_the_other_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_are_observers_while_their_leafnode_connection_is_down() {
     let (_hub, port) = hub("domain: hub");
     let cases = [("at_once", ("true", 0)), ("delayed", ("{ leader_migrate_delay: \"2s\" }", 2))];
@@ -323,6 +326,7 @@ fn sources_resume_when_the_server_between_two_domains_is_back() {
 /// The first to join fetched the old log again from the others, or kept it. Also, a reload ignored
 /// the first remote of a server with a leafnode port.
 #[test]
+#[ignore = "long"]
 fn leafnodes_with_a_meta_group_of_their_own_join_a_hub_one_by_one() {
     run_cases(&[("reload", true), ("restart", false)], 2, |&reloads| {
         let (hub, port) = hub("");

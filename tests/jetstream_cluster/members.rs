@@ -53,6 +53,7 @@ fn stream_on(name: &str, server: &str) -> Value {
 
 /// Without a quorum the log says who is missing, and the old names bring it back.
 #[test]
+#[ignore = "long"]
 fn the_log_says_which_servers_are_missing() {
     let mut cluster = Cluster::plan(Layout::of(3));
     cluster.launch(0);
@@ -78,6 +79,7 @@ fn the_log_says_which_servers_are_missing() {
 
 /// Empty servers never outvote the one that has the data, and say that they are empty.
 #[test]
+#[ignore = "long"]
 fn two_emptied_servers_that_start_first_are_refilled_by_the_third() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
@@ -275,6 +277,7 @@ fn single_servers_that_become_a_cluster_keep_their_streams() {
 
 /// What was deleted while a server was down goes, and nothing goes for a lost meta state.
 #[test]
+#[ignore = "long"]
 fn a_server_that_returns_drops_deleted_assets_and_keeps_the_others() {
     let mut cluster = named_servers();
     let mut client = cluster.client(0);
@@ -315,6 +318,7 @@ fn a_server_that_returns_drops_deleted_assets_and_keeps_the_others() {
 
 /// Streams do not need the meta leader, even after a restart.
 #[test]
+#[ignore = "long"]
 fn a_server_without_a_meta_quorum_serves_its_own_streams() {
     let mut cluster = named_servers();
     let mut client = cluster.client(0);

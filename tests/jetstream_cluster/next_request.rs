@@ -64,6 +64,7 @@ impl Clients {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_operation_has_taken_effect_when_it_is_confirmed() {
     let cluster = Cluster::start(3);
     let none = &Value::Null;

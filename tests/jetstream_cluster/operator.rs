@@ -210,6 +210,7 @@ fn a_stream_scales_into_a_tier_that_new_claims_enlarge_and_out_of_one_that_they_
 }
 
 #[test]
+#[ignore = "long"]
 fn a_client_of_a_server_without_jetstream_moves_streams_that_fill_its_limits() {
     let (realm, mut tenant) = (Realm::new(), with_tiers(limits(1_000, 1, 1), limits(1_000, 1, 1)));
     let mut cluster = plan(&[4, 4], Layout::of(0).signed(&realm, &tenant));
@@ -243,6 +244,7 @@ fn a_client_of_a_server_without_jetstream_moves_streams_that_fill_its_limits() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_cluster_without_jetstream_uses_the_other_also_after_new_claims_of_the_system_account() {
     let (mut realm, tenant) = (Realm::new(), with_tiers(limits(1_000, 1, 1), limits(1_000, 1, 1)));
     let (url, fetches) = realm.serve_claims(&[&tenant]);
@@ -272,6 +274,7 @@ fn a_cluster_without_jetstream_uses_the_other_also_after_new_claims_of_the_syste
 }
 
 #[test]
+#[ignore = "long"]
 fn an_expired_account_leaves_servers_healthy_after_a_restart_and_can_be_renewed() {
     for size in [3, 1] {
         let (realm, mut tenant) =

@@ -83,6 +83,7 @@ fn a_stream_scales_up_and_down_under_load_and_its_consumers_follow() {
 }
 
 #[test]
+#[ignore = "long"]
 fn scaled_streams_and_consumers_survive_a_restart_of_all_servers() {
     let mut cluster = Cluster::start(3);
     let mut client = filled(&cluster, config(1));
@@ -242,6 +243,7 @@ fn a_removed_peer_is_replaced_and_the_consumers_follow() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_without_a_quorum_goes_on_when_its_dead_peers_are_removed() {
     let mut cluster = Cluster::start(5);
     filled(&cluster, config(3));

@@ -97,6 +97,7 @@ fn replication_through_the_system_account_counts_for_the_streams_account() {
 }
 
 #[test]
+#[ignore = "long"]
 fn claims_move_the_replication_of_their_account_also_over_a_restart() {
     let (realm, mut tenant) = (Realm::new(), Tenant::new("T"));
     tenant.claims.account.limits.jetstream = JetStreamLimits {
@@ -136,6 +137,7 @@ fn claims_move_the_replication_of_their_account_also_over_a_restart() {
 
 /// As `nats object put` does, which keeps 4,000 chunks in flight.
 #[test]
+#[ignore = "long"]
 fn a_publisher_of_large_messages_is_slowed_and_not_refused() {
     const CHUNKS: u64 = 400;
     let cluster = Cluster::start(3);

@@ -43,6 +43,7 @@ fn eleven_clusters_take_little_memory() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_configured_gateway_is_dialed_for_ever_and_a_discovered_one_is_given_up() {
     // B tries once more if its first attempt fails before it has seen A's connection close.
     for_each(

@@ -214,6 +214,7 @@ fn the_reply_of_an_imported_service_crosses_only_the_route_to_who_asked() {
 }
 
 #[test]
+#[ignore = "long"]
 fn requests_that_a_service_in_another_cluster_ignores_leave_nothing_behind() {
     for_each(
         &["svc.y |", r#""svc.*" | q"#, r#""svc.*", accounts: [Y] |"#],

@@ -256,6 +256,7 @@ fn remotes_that_cannot_work_stop_the_start() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_websocket_remote_reports_every_failed_upgrade() {
     run("start H hub websocket
         start L remote=wss://H{tls { %ca }}

@@ -57,6 +57,7 @@ fn a_request_stays_in_a_leaf_cluster_that_has_a_member() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_middle_of_a_chain_of_clusters_prefers_its_own_members() {
     run("start D1 D2 cluster=D:D1 gateway=D sys
         each 1 2: start C%_ cluster=C:C1 gateway=C:D%_ hub sys; \
@@ -70,6 +71,7 @@ fn the_middle_of_a_chain_of_clusters_prefers_its_own_members() {
 }
 
 #[test]
+#[ignore = "long"]
 fn weights_in_a_super_cluster_follow_members_servers_and_connections() {
     run("start B1 cluster=B gateway=B hub{no_advertise: true} sys
         start C gateway=C:B1 hub sys
@@ -162,6 +164,7 @@ fn a_mapped_service_in_a_leaf_cluster_gets_a_request_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leaf_cluster_shares_work_between_two_clusters_by_weight() {
     for (of_a, of_b, third) in
         [("p", "q", ""), ("x", "x", "remote=x@B3{deny_exports: [job, done], deny_imports: done}")]

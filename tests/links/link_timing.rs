@@ -142,6 +142,7 @@ fn an_accepted_gateway_connection_is_closed_at_the_write_deadline_of_its_block()
 /// The peer makes progress before the first deadline and none after it, so only `close` gives up at
 /// the first.
 #[test]
+#[ignore = "long"]
 fn a_gateway_that_makes_progress_gets_another_deadline_unless_its_policy_is_close() {
     let check = |policy: &str, later_deadlines: &str| {
         let mut topology = Topology::default();

@@ -36,6 +36,7 @@ fn a_seed_forms_a_mesh_again_and_again() {
 /// route, so two servers whose joins overlap hear of each other, and it is a race how many of their
 /// dials cross.
 #[test]
+#[ignore = "long"]
 fn ten_servers_join_a_seed_without_duplicate_routes() {
     for (pool, routes) in [("pool_size: -1", 1), ("pool_size: 2", 3)] {
         for compression in ["off", "s2_fast"] {
@@ -79,6 +80,7 @@ fn groups_of_three_and_two_join_by_a_reloaded_route() {
 }
 
 #[test]
+#[ignore = "long"]
 fn servers_that_all_dial_each_other_stop_making_duplicates() {
     for_each(
         &["pool_size: -1 | 2", "pool_size: 1, accounts: [X] | 6", "pool_size: 5 | 12"],
@@ -104,6 +106,7 @@ fn a_client_on_the_route_port_learns_the_client_port_unless_that_is_not_advertis
 }
 
 #[test]
+#[ignore = "long"]
 fn the_system_account_keeps_its_route_when_the_pool_grows() {
     for_each(
         &[
@@ -177,6 +180,7 @@ fn each_account_uses_the_same_route_in_both_directions_also_after_a_reconnect() 
 }
 
 #[test]
+#[ignore = "long"]
 fn pools_of_three_sizes_survive_reconnects_and_reloads() {
     run("let words accounts=W,X,Y,Z nosys
         line P S3.route

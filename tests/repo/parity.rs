@@ -1,5 +1,5 @@
 //! Keeps the ledger `tests/parity.csv` honest: every test of the Go server in a started area has
-//! one row, and every test of ours that a row names exists, is a test, and is not ignored.
+//! one row, and every test of ours that a row names exists, is a test, and is run by `tests/all`.
 //!
 //! A row is `mapped` if our tests have the layout and the assertions of the Go server's, and
 //! `partial` if they have only some; its note then says what is missing.
@@ -110,8 +110,8 @@ fn locate(path: &str) -> Option<(PathBuf, String)> {
     None
 }
 
-/// Names of the tests of a file that are run. In benches every function counts; a fuzz target is
-/// called `fuzz_target`.
+/// Names of the tests of a file that `tests/all` runs. In benches every function counts; a fuzz
+/// target is called `fuzz_target`.
 fn tests_in(file: &Path) -> HashSet<String> {
     let Ok(text) = std::fs::read_to_string(file) else { return HashSet::new() };
     let bench = file.components().any(|c| c.as_os_str() == "benches");
@@ -125,7 +125,7 @@ fn tests_in(file: &Path) -> HashSet<String> {
         if line.starts_with("#[test]") {
             is_test = true;
         } else if line.starts_with("#[ignore") {
-            ignored = true;
+            ignored = line != r#"#[ignore = "long"]"#;
         } else if let Some(rest) = line.trim_start_matches("pub ").strip_prefix("fn ") {
             let name: String =
                 rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
@@ -218,10 +218,14 @@ fn every_clause_of_mqtt_has_its_tests() {
 }
 
 #[test]
-fn ignored_tests_and_plain_functions_do_not_count() {
+fn manual_tests_and_plain_functions_do_not_count() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("x.rs");
-    let text = "#[test]\nfn runs() {}\n#[test]\n#[ignore]\nfn ignored() {}\nfn helper() {}\n";
+    let text = concat!(
+        "#[test]\nfn runs() {}\n#[test]\n#[ignore]\nfn ignored() {}\nfn helper() {}\n",
+        "#[test]\n#[ignore = \"long\"]\nfn long() {}\n",
+        "#[test]\n#[ignore = \"needs root\"]\nfn manual() {}\n",
+    );
     std::fs::write(&file, text).expect("a file");
-    assert_eq!(tests_in(&file), HashSet::from(["runs".to_owned()]));
+    assert_eq!(tests_in(&file), HashSet::from(["runs".to_owned(), "long".to_owned()]));
 }

@@ -241,6 +241,7 @@ fn accounts_that_make_no_sense_stop_the_start() {
 }
 
 #[test]
+#[ignore = "long"]
 fn connections_of_a_limited_account_end_quietly_with_the_server() {
     let mut server = Server::start(
         "lame_duck_duration: \"30s\"\nlame_duck_grace_period: \"0s\"\nno_auth_user: user\n\

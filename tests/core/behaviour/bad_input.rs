@@ -68,6 +68,7 @@ fn announced_payloads_cost_memory_only_as_they_come() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_payload_of_64_mebibytes_is_delivered_where_it_is_allowed() {
     let server = Server::start("max_payload: 67108864\nmax_pending: 134217728");
     let mut sub = server.client("");

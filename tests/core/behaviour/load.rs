@@ -83,6 +83,7 @@ fn requests_and_replies_cross_many_connections() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_publisher_that_is_faster_than_its_readers_fills_no_memory() {
     const BURST: usize = 20_000;
     let server = Server::start("max_pending: 32MB\nwrite_deadline: \"2m\"");

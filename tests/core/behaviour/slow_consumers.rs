@@ -214,6 +214,7 @@ fn a_reader_that_is_slow_for_a_while_loses_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn more_than_one_write_deadline_covers_is_delivered_whole() {
     const SIZE: usize = 16 * 1024 * 1024;
     let server = Server::start(

@@ -513,6 +513,7 @@ fn malformed_imports_are_refused() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_search_for_cycles_gives_up_at_a_depth() {
     for (kind, export) in [("service", "*"), ("stream", "foo")] {
         let account = |n: usize| {

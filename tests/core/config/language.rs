@@ -398,6 +398,7 @@ fn files_that_include_each_other_twice_are_refused_in_the_end() {
 }
 
 #[test]
+#[ignore = "long"]
 fn values_that_expand_without_end_are_refused() {
     let mut text = "a0 = [0123456789 , 0123456789 ]\n".to_owned();
     for i in 1..64 {

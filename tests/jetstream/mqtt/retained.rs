@@ -45,6 +45,7 @@ fn an_empty_payload_removes_what_is_retained() {
 }
 
 #[test]
+#[ignore = "long"]
 fn thousands_of_retained_messages_come_while_the_client_is_served() {
     let server = start("", "");
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));

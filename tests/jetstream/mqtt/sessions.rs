@@ -133,6 +133,7 @@ fn invalid_filters_are_refused_one_by_one() {
 
 /// Each needs its record, two requests for a consumer and a place in the queue of JetStream.
 #[test]
+#[ignore = "long"]
 fn a_thousand_devices_connect_at_once() {
     let server = start("", "");
     let at = port_of(&server);

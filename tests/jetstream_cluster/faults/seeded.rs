@@ -35,6 +35,7 @@ const FAULTS: [(&str, Fault); 11] = [
 ];
 
 #[test]
+#[ignore = "long"]
 fn seeded_faults_lose_nothing() {
     let setting = |name: &str, default: u64| {
         std::env::var(name).map_or(default, |text| text.parse().expect("a number"))

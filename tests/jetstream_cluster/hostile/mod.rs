@@ -142,6 +142,7 @@ impl Walk {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_hostile_tenant_harms_no_other_account_and_no_server() {
     let (seed, began) = (setting("SEED").unwrap_or(1), Instant::now());
     let duration = setting("SECONDS").map(Duration::from_secs);

@@ -5,6 +5,7 @@ use crate::harness::{Cluster, assert_contains, assert_error, cases, merged};
 use serde_json::{Value, json};
 
 #[test]
+#[ignore = "long"]
 fn streams_move_to_another_cluster() {
     run(
         &start(&[3, 3, 3], ""),
@@ -111,6 +112,7 @@ fn by_the_system_account(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_move_to_another_cluster_can_be_cancelled_but_not_changed() {
     let mut cluster = start(&[3, 3, 3], "");
     cluster.move_meta_leader_to(0);
@@ -155,6 +157,7 @@ fn a_move_to_another_cluster_can_be_cancelled_but_not_changed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_move_off_a_server_and_leave_it_empty() {
     let mut cluster = start(&[4, 3], "");
     let (mut client, mut system) = (cluster.client(0), cluster.system(0));

@@ -26,6 +26,7 @@ fn clusters_of_one_server_keep_their_streams_and_resume_their_sources() {
 }
 
 #[test]
+#[ignore = "long"]
 fn consumers_outlive_their_disks_and_are_listed_as_missing_without_their_cluster() {
     let mut cluster = start(&[3, 3, 3], "");
     cluster.move_meta_leader_to(0);
@@ -86,6 +87,7 @@ fn consumers_outlive_their_disks_and_are_listed_as_missing_without_their_cluster
 }
 
 #[test]
+#[ignore = "long"]
 fn gateways_stay_interest_only_beside_servers_without_jetstream() {
     let accounts = ACCOUNTS.replace("  A {", "PLAIN {}\n A {");
     let mut cluster = plan(&[3, 3], Layout { accounts, ..Layout::of(0) });

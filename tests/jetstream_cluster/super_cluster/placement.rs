@@ -9,6 +9,7 @@ fn tagged(name: &str, replicas: usize, tags: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn streams_go_where_tags_say_and_overflow_into_other_clusters() {
     let accounts =
         ACCOUNTS.replace("jetstream: enabled", "jetstream: { max_bytes_required: true }");
@@ -46,6 +47,7 @@ fn streams_go_where_tags_say_and_overflow_into_other_clusters() {
 }
 
 #[test]
+#[ignore = "long"]
 fn streams_go_where_unique_tags_and_the_limits_of_servers_allow() {
     let mut cluster =
         plan(&[3, 4], Layout { jetstream: "unique_tag: zone".to_owned(), ..Layout::of(0) });

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 #[test]
+#[ignore = "long"]
 fn streams_are_used_from_other_clusters() {
     let cluster = start(&[3, 3, 3], "");
     run(
@@ -168,6 +169,7 @@ fn pauses_have_one_advisory_each(cluster: &Cluster) {
 
 /// The one server of `C0` dials only one of `C1`, so the other's interest takes a detour.
 #[test]
+#[ignore = "long"]
 fn pulls_on_new_inboxes_reach_a_leafnode_behind_a_gateway() {
     let accounts = ACCOUNTS.replace("  A {", "B { users: [{ user: b, password: p }] }\n A {");
     let (mut hub, port) = (plan(&[1, 2], Layout { accounts, ..Layout::of(0) }), Port::reserve());

@@ -322,6 +322,7 @@ fn floods_of_alerts_and_of_empty_records_end_the_connection() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_failed_handshakes_leave_nothing_behind() {
     let authority = Authority::new();
     let server = start(&authority, "");

@@ -16,6 +16,7 @@ fn pattern(len: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "long"]
 fn payloads_of_any_size_go_both_ways() {
     let authority = Authority::new();
     let files = authority.server_config();

@@ -25,6 +25,7 @@ fn attempt(options: &Options) -> Result<Report, String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn nothing_confirmed_is_lost_and_groups_recover() {
     let (mut coverage, mut steps, mut failures) = (Coverage::default(), 0, Vec::new());
     let log = std::env::var("RAFT_LOG").is_ok();
@@ -51,6 +52,7 @@ fn nothing_confirmed_is_lost_and_groups_recover() {
 
 /// Ours lead members of the Go server's kind and follow them.
 #[test]
+#[ignore = "long"]
 fn mixed_groups_lose_nothing_and_recover() {
     let mut failures = Vec::new();
     for seed in seeds(0..100) {

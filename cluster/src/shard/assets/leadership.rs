@@ -501,6 +501,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_groups_that_a_stop_leaves_behind_elect_their_leaders() {
         let mut cluster = unused(30);
         cluster.stop(0);

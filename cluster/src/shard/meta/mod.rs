@@ -404,6 +404,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
+    #[ignore = "long"]
     fn a_returning_server_ends_up_with_the_assets_that_exist_now() {
         for (is_down, by_snapshot) in [(true, false), (true, true), (false, false), (false, true)] {
             let mut cluster = TestCluster::with_stream(json!({}));

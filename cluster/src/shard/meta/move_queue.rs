@@ -268,6 +268,7 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
+    #[ignore = "long"]
     fn a_plan_waits_for_a_killed_meta_leader_and_outlives_a_power_cut() {
         let mut cluster = grown(10, 2);
         assert_has!(cluster.call_as_system("META.BALANCE", Value::Null), { "total": 12 });

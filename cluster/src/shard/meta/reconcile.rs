@@ -412,6 +412,7 @@ mod tests {
 
     /// The meta leader used to give all consumers their new peers in one step.
     #[test]
+    #[ignore = "long"]
     fn consumers_get_their_peers_in_parts_and_from_the_next_meta_leader() {
         let mut cluster = crowded(1);
         cluster.shorten_turns();

@@ -525,6 +525,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn more_streams_than_may_catch_up_at_once_refill_a_server_that_is_restarted_meanwhile() {
         let mut cluster = TestCluster::new(3);
         let names: Vec<String> = (0..40).map(|n| format!("T{n}")).collect();

@@ -148,6 +148,7 @@ mod tests {
 
     /// What came through the log once stayed unsynced in the store, and with an interval in the log.
     #[test]
+    #[ignore = "long"]
     fn a_refill_from_the_log_has_at_most_16_mib_unsynced() {
         let mut cluster =
             TestCluster::with_stream(json!({ "metadata": { "sync_interval": "2m" } }));

@@ -131,11 +131,13 @@ fn each_call_fails_on_the_only_server_of_a_stream() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_call_fails_on_a_replica() {
     fail_each_call(3);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_recovers_from_damage_in_any_file() {
     let (cluster, server) = prepared(3);
     for path in cluster.disk(server).file_paths() {

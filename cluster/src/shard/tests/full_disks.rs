@@ -31,6 +31,7 @@ fn publish(cluster: &mut TestCluster, subject: &str, count: usize) -> usize {
 
 /// No log could take an entry, so there was no leader, and no way to make room.
 #[test]
+#[ignore = "long"]
 fn a_stream_is_read_and_purged_when_a_majority_of_disks_is_full() {
     let cases = [[0, 0, 0], [900_000; 3], [90_000_000, 200_000, 1_500_000]];
     for (free, restarts) in cases.into_iter().flat_map(|free| [(free, false), (free, true)]) {

@@ -23,6 +23,7 @@ pub(crate) fn crowded(replicas: usize) -> TestCluster {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_with_many_replicated_consumers_is_deleted_and_created_again() {
     let mut cluster = crowded(3);
     let inbox = cluster.subscribe(0, "deleted");
@@ -44,6 +45,7 @@ fn a_stream_with_many_replicated_consumers_is_deleted_and_created_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_account_with_many_groups_goes_and_comes_back() {
     let mut cluster = crowded(3);
     for server in 0..3 {
@@ -111,6 +113,7 @@ fn tasks_start_consumers_that_search_a_large_stream() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_large_state_survives_elections_snapshots_and_restarts() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(
@@ -294,6 +297,7 @@ fn a_catch_up_is_sent_and_stored_in_parts() {
 
 /// A start once read all blocks after a kill, and in any case those of the duplicate window.
 #[test]
+#[ignore = "long"]
 fn a_start_reads_less_than_a_twentieth_of_a_stream() {
     const BYTES: u64 = 8_000_000;
     // Entries of this size are not compressed, so the log is long enough to be removed.

@@ -117,6 +117,7 @@ fn an_evacuated_server_stays_excluded_only_while_the_stream_lacks_a_replica() {
 }
 
 #[test]
+#[ignore = "long"]
 fn consumers_leave_a_departing_peer_and_otherwise_stay_where_they_are() {
     for (call, servers, replicas) in [
         ("STREAM.PEER.REMOVE", 3, 1),

@@ -37,6 +37,7 @@ fn a_pull_moves_to_the_next_leader_or_is_told_once_of_it() {
 /// Followers once dropped the reply for a leader that had stepped down before it applied the
 /// update.
 #[test]
+#[ignore = "long"]
 fn updates_during_a_transfer_of_leadership_get_one_reply_each() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));

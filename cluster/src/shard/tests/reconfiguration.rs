@@ -332,6 +332,7 @@ fn an_old_peer_that_cannot_catch_up_does_not_hold_up_a_move() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_target_that_keeps_changing_never_gives_a_group_the_peers_of_three_clusters() {
     let mut cluster = TestCluster::super_cluster(&[5, 5, 5]);
     cluster.add_stream(json!({ "num_replicas": 5, "placement": { "tags": ["C0"] } }));

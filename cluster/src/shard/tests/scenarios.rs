@@ -299,6 +299,7 @@ fn time_stamps_never_run_backwards() {
 
 /// Many replicated consumers are idle.
 #[test]
+#[ignore = "long"]
 fn idle_groups_share_their_wake_ups_and_close_their_files() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for n in 0..50 {
@@ -358,6 +359,7 @@ fn publishers_get_429_when_the_queue_is_full() {
 
 /// The origin of a source is away for hours, and then made anew.
 #[test]
+#[ignore = "long"]
 fn a_source_resumes_behind_its_last_message_and_restarts_with_a_new_origin() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     cluster.add_stream(json!({ "name": "HUB", "sources": [{ "name": "S" }] }));

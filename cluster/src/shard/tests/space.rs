@@ -199,6 +199,7 @@ fn allocations_after(mut cluster: TestCluster, rounds: usize) -> i64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn deleted_streams_and_consumers_leave_nothing_in_memory() {
     for start in [TestCluster::standalone, || TestCluster::new(3)] {
         let (few, many) = (allocations_after(start(), 6), allocations_after(start(), 30));

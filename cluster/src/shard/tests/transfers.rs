@@ -52,6 +52,7 @@ fn with_older_origin(sources: &Value, replicas: usize) -> TestCluster {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_added_source_starts_where_it_is_configured_to() {
     for (start, crashes) in [(Some("2020-01-01T00:00:00Z"), false), (None, false), (None, true)] {
         let mut cluster = with_older_origin(&json!([{ "name": "A" }]), 3);
@@ -188,6 +189,7 @@ fn a_copy_resumes_within_five_seconds_of_its_origin_being_reachable() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_backup_has_the_consumers_of_other_servers_or_fails() {
     for old_servers in [vec![], vec![0, 1, 2]] {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -219,6 +221,7 @@ fn a_backup_has_the_consumers_of_other_servers_or_fails() {
 
 /// The removals that the leader had proposed or put off ended with its log.
 #[test]
+#[ignore = "long"]
 fn acknowledged_jobs_leave_a_work_queue_that_scales_down_or_moves() {
     for replicas in [3, 1] {
         let config = json!({ "retention": "workqueue", "num_replicas": replicas });

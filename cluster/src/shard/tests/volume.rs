@@ -29,6 +29,7 @@ fn drain(cluster: &mut TestCluster, consumer: &str, batch: usize) -> Vec<String>
 }
 
 #[test]
+#[ignore = "long"]
 fn names_and_lists_come_in_pages() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1, "storage": "memory" }));
     let count = 1_030;

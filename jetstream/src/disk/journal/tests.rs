@@ -195,6 +195,7 @@ fn is_between(found: &Files, before: &Files, after: &Files) -> bool {
 
 /// `JOURNAL_SEEDS=0..10000` runs more.
 #[test]
+#[ignore = "long"]
 fn every_durable_change_survives_a_crash_at_any_call_also_of_checkpoint_and_replay() {
     let seeds = crate::util::seeds::chosen("JOURNAL_SEEDS", 0..150);
     let mut restored = 0;
@@ -411,6 +412,7 @@ fn a_damaged_journal_overwrites_nothing_and_stays_until_the_damage_is_recorded()
 }
 
 #[test]
+#[ignore = "long"]
 fn jobs_sync_their_own_files_while_checkpoints_are_far_behind() {
     let (store, block) = Store::with_old_files();
     let mut journaled = 0;

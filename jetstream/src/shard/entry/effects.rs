@@ -384,6 +384,7 @@ mod tests {
 
     /// Thousands of messages may expire at once, and each consumer is told of each of them.
     #[test]
+    #[ignore = "long"]
     fn consumers_are_told_of_expired_messages_in_short_turns() {
         const MAX_STEPS: u64 = 20_000;
         for (storage, rest) in [

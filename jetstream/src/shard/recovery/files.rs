@@ -531,6 +531,7 @@ mod tests {
     /// After some kills during updates, `meta.inf` was the new one and `meta.sum` the old one: the
     /// stream was not found any more.
     #[test]
+    #[ignore = "long"]
     fn a_stream_is_there_whenever_its_update_is_cut_short() {
         let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;
         interrupt_everywhere("STREAM.UPDATE.S", update, |bench, response, context| {

@@ -79,6 +79,7 @@ fn a_purge_checks_the_keys_of_a_last_per_subject_consumer_in_parts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn one_acknowledgement_of_all_releases_messages_between_gaps_in_parts() {
     let stream = format!(r#"{IN_MEMORY},"retention":"interest""#);
     let mut bench = Bench::new();

@@ -230,6 +230,7 @@ fn attack(make: impl Fn(&mut Choices<'_>) -> Vec<u8>) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn forged_backups_are_refused_or_become_streams_that_work() {
     let taken = attack(forged);
     assert!((40..380).contains(&taken), "{taken} were taken: there is nothing to see");

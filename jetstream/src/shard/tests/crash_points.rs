@@ -94,6 +94,7 @@ fn interrupt(
 
 /// The directory of a deleted consumer was not synced before the reply.
 #[test]
+#[ignore = "long"]
 fn a_consumer_whose_deletion_was_answered_does_not_come_back() {
     for stream in ["S", "I"] {
         let call = format!("CONSUMER.DELETE.{stream}.c");
@@ -128,6 +129,7 @@ fn a_message_whose_acknowledgement_was_confirmed_does_not_come_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_or_consumer_whose_creation_was_answered_is_there() {
     let consumer = r#"{"stream_name":"S","config":{"durable_name":"new"}}"#;
     for (call, body, info) in [

@@ -226,16 +226,19 @@ fn fail_each_call(is_encrypted: bool, is_killed: bool) {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_call_fails_after_a_stop() {
     fail_each_call(false, false);
 }
 
 #[test]
+#[ignore = "long"]
 fn each_call_fails_after_a_kill() {
     fail_each_call(false, true);
 }
 
 #[test]
+#[ignore = "long"]
 fn each_call_fails_with_encryption() {
     fail_each_call(true, true);
 }

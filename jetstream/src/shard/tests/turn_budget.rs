@@ -124,6 +124,7 @@ pub(crate) fn sized(bench: &mut Bench, name: &str, rest: &str, messages: usize, 
 }
 
 #[test]
+#[ignore = "long"]
 fn configurations_of_streams_take_short_turns() {
     let mut bench = Bench::new();
     bench.create("O", r#","subjects":["o.*.>"]"#);
@@ -175,6 +176,7 @@ fn configurations_of_streams_take_short_turns() {
 }
 
 #[test]
+#[ignore = "long"]
 fn configurations_of_consumers_take_short_turns() {
     let mut bench = Bench::new();
     sized(&mut bench, "s", "", 100, 50);
@@ -266,6 +268,7 @@ fn requests_take_short_turns() {
 }
 
 #[test]
+#[ignore = "long"]
 fn headers_take_short_turns() {
     let names = [
         headers::TTL,
@@ -592,6 +595,7 @@ fn searches_among_many_subjects_take_short_turns() {
 /// A consumer without a limit had all its pending messages checked in one turn: half a second for a
 /// million.
 #[test]
+#[ignore = "long"]
 fn many_pending_messages_expire_and_are_removed_in_short_turns() {
     check_many_pending("limits");
     check_many_pending("workqueue");

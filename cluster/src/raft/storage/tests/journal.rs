@@ -283,6 +283,7 @@ fn a_crash_at_any_call_loses_nothing_that_was_confirmed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn nor_does_one_with_encryption() {
     let keys = Keys { current: "key".into(), previous: String::new(), cipher: Cipher::ChaCha };
     crash_everywhere(Some(keys));

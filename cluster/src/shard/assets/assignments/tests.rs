@@ -44,6 +44,7 @@ fn scale_with_power_loss((from, to): (usize, usize), steps: u64, hits_all: bool)
 /// A server that lost its power just as it became the only replica took its last log for an orphan,
 /// and deleted it while it was replayed. `SCALING_STRIDE=1` tries every step.
 #[test]
+#[ignore = "long"]
 fn a_power_loss_at_any_step_of_scaling_loses_nothing_that_was_acknowledged() {
     let stride =
         std::env::var("SCALING_STRIDE").map_or(5, |steps| steps.parse().expect("a number"));

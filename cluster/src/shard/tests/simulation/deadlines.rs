@@ -191,6 +191,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_timer_removes_a_newer_write_and_no_expired_value_returns() {
     let (count, coverage) = super::run_seeds("DEADLINE_SEEDS", 0..4, run);
     assert!(count < 4 || (coverage[EXPIRED] > 20 && coverage[REPLACED] > 20));

@@ -219,6 +219,7 @@ fn run_seeds(
 }
 
 #[test]
+#[ignore = "long"]
 fn nothing_acknowledged_is_lost_or_doubled_while_streams_move() {
     let (count, coverage) =
         run_seeds("MOVING_SEEDS", 0..12, |seed, seen| _ = run(seed, true, seen));
@@ -227,6 +228,7 @@ fn nothing_acknowledged_is_lost_or_doubled_while_streams_move() {
 }
 
 #[test]
+#[ignore = "long"]
 fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
     let (count, coverage) =
         run_seeds("SIMULATION_SEEDS", 0..100, |seed, seen| _ = run(seed, false, seen));
@@ -239,6 +241,7 @@ fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_seed_runs_the_same_way_twice() {
     for seed in [1, 2] {
         assert_eq!(

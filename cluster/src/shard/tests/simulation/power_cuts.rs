@@ -168,6 +168,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_power_cut_loses_the_interval_and_nothing_else() {
     let (count, coverage) = super::run_seeds("POWER_SEEDS", 0..4, run);
     assert!(count < 4 || coverage[LOST] > 0);

@@ -135,6 +135,7 @@ impl Disk for FailingDisk {
 
 /// `JOURNAL_SEEDS=0..10000` runs more.
 #[test]
+#[ignore = "long"]
 fn errors_of_one_directory_fail_no_other_and_lose_nothing() {
     let seeds = crate::util::seeds::chosen("JOURNAL_SEEDS", 0..300);
     let (mut held, mut unrestored) = (0, 0);

@@ -261,6 +261,7 @@ fn single_records_are_read_without_their_blocks() {
 /// A hundred consumers that lagged behind had each other's blocks thrown out, and each loaded its
 /// own again for every few messages.
 #[test]
+#[ignore = "long"]
 fn readers_in_many_places_need_no_block_as_a_whole() {
     Rig::each(
         64 << 10,

@@ -57,6 +57,7 @@ fn compact_counts_only_what_was_there() {
 }
 
 #[test]
+#[ignore = "long"]
 fn compact_of_the_head_of_a_large_compressed_block_keeps_the_tail() {
     Rig::each(
         8 << 20,

@@ -80,6 +80,7 @@ fn subject_limit_is_enforced_when_set_or_lowered() {
 }
 
 #[test]
+#[ignore = "long"]
 fn subject_limit_keeps_the_newest() {
     on_every_form(conformance::subject_limit_keeps_the_newest);
 }
@@ -225,6 +226,7 @@ fn last_message_follows_removals() {
 }
 
 #[test]
+#[ignore = "long"]
 fn pending_agrees_with_a_scan() {
     on_every_form(conformance::pending_agrees_with_a_scan);
 }

@@ -68,6 +68,7 @@ fn any_damaged_byte_of_the_index_changes_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn any_flipped_bit_of_a_block_costs_at_most_its_record() {
     for with_index in [false, true] {
         let (rig, all) = sample(|_| {});

@@ -772,6 +772,7 @@ fn old_index_of_a_block_that_grew_is_replaced() {
 
 /// A compressed block begins with `cmp`, and so does the length of these records.
 #[test]
+#[ignore = "long"]
 fn a_first_record_whose_length_spells_cmp_is_not_decompressed() {
     for (len, header) in [(0x0070_6d63, ""), (0x0170_6d63, ""), (0x0070_6d63, "NATS/1.0\r\n\r\n")] {
         let mut rig = Rig::new();

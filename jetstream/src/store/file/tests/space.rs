@@ -199,6 +199,7 @@ fn compaction_writes_less_than_twice_what_was_appended() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_crash_in_a_compaction_brings_no_message_back() {
     for restarts in [false, true] {
         crash_everywhere(

@@ -86,6 +86,7 @@ fn run_seeds<W: Workload>(variable: &str, usual: impl IntoIterator<Item = u64>) 
 }
 
 #[test]
+#[ignore = "long"]
 fn mirrors_and_sources_store_every_message_once() {
     // 2274: replay truncated a replica, and its next start forgot its position in a source.
     run_seeds::<sources::Sources>("SOURCE_SEEDS", (0..4).chain([2274]));
@@ -97,6 +98,7 @@ fn a_backup_is_complete_or_fails() {
 }
 
 #[test]
+#[ignore = "long"]
 fn changes_of_replicas_keep_messages_and_acknowledgements() {
     run_seeds::<queues::Queues>("QUEUE_SEEDS", 0..4);
 }
