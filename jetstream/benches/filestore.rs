@@ -258,13 +258,13 @@ fn searching_past_blocks(criterion: &mut Criterion) {
         let large = [b'x'; 9 << 10];
         for _ in 0..BLOCKS {
             let message =
-                NewMessage { subject: b"foo.fill", payload: &large, ..NewMessage::default() };
+                NewMessage { subject: b"cam.clip", payload: &large, ..NewMessage::default() };
             store.store_message(message, NOW).expect("no limit refuses");
         }
         for number in 0..MILLION {
-            put(&mut store, &format!("foo.{}.bar", number % count));
+            put(&mut store, &format!("cam.{}.fps", number % count));
         }
-        let filter = SubjectFilter::any(["foo.*.bar", "zzz.nope"]);
+        let filter = SubjectFilter::any(["cam.*.fps", "mic.gain"]);
         group.bench_function(
             format!("filters/blocks_before={BLOCKS}/subjects={count}"),
             |bencher| {

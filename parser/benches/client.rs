@@ -49,7 +49,7 @@ fn commands(c: &mut Criterion) {
         ),
         (
             "hpub/size=38",
-            format!("HPUB foo 22 38\r\nNATS/1.0\r\nName:Derek\r\n{}\r\n", payload(16)),
+            format!("HPUB foo 22 38\r\nNATS/1.0\r\nUnit:litre\r\n{}\r\n", payload(16)),
         ),
         ("pub_two_blanks/size=16", format!("PUB  foo  16\r\n{}\r\n", payload(16))),
         ("sub", "SUB orders.*.eu.> 17\r\n".to_owned()),

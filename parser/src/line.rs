@@ -315,7 +315,7 @@ mod tests {
             (b"999999999", Some(999_999_999)),
             (b"1000000000", None),
             (b"0000000000", None),
-            (b"12345invalid678", None),
+            (b"4096bytes0", None),
             (b"-1", None),
             (b"+1", None),
             (b" 1", None),

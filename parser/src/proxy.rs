@@ -494,20 +494,20 @@ mod tests {
     }
 
     fn ipv4_body() -> Vec<u8> {
-        vec![192, 168, 1, 50, 10, 0, 0, 1, 0x30, 0x39, 0x10, 0x7e]
+        vec![203, 0, 113, 77, 10, 8, 3, 6, 0xa0, 0x01, 0x10, 0x7e]
     }
 
     fn ipv6_body(source: &str, destination: &str) -> Vec<u8> {
         let octets = |text: &str| text.parse::<Ipv6Addr>().expect("an address").octets();
-        [&octets(source)[..], &octets(destination)[..], &[0xd4, 0x31, 0x10, 0x7e]].concat()
+        [&octets(source)[..], &octets(destination)[..], &[0xc3, 0x52, 0x10, 0x7e]].concat()
     }
 
     #[test]
     fn v1_gives_the_addresses() {
         for (line, ends) in [
-            ("TCP4 192.168.1.50 10.0.0.1 12345 4222", "192.168.1.50:12345 10.0.0.1:4222"),
-            ("TCP6 2001:db8::1 2001:db8::2 54321 4222", "[2001:db8::1]:54321 [2001:db8::2]:4222"),
-            ("TCP6 ::ffff:192.0.2.1 ::ffff:10.0.0.1 1234 4222", "192.0.2.1:1234 10.0.0.1:4222"),
+            ("TCP4 203.0.113.77 10.8.3.6 40961 4222", "203.0.113.77:40961 10.8.3.6:4222"),
+            ("TCP6 2001:db8::c 2001:db8::f 50002 4222", "[2001:db8::c]:50002 [2001:db8::f]:4222"),
+            ("TCP6 ::ffff:192.0.2.8 ::ffff:10.8.3.6 1234 4222", "192.0.2.8:1234 10.8.3.6:4222"),
             ("TCP4  1.2.3.4\t5.6.7.8 0 65535 ", "1.2.3.4:0 5.6.7.8:65535"),
             ("TCP4 1.2.3.4 5.6.7.8 00080 1", "1.2.3.4:80 5.6.7.8:1"),
         ] {
@@ -524,7 +524,7 @@ mod tests {
 
     #[test]
     fn v1_leaves_the_bytes_behind_its_line() {
-        let bytes = b"PROXY TCP4 192.168.1.50 10.0.0.1 12345 4222\r\nCONNECT {}\r\n";
+        let bytes = b"PROXY TCP4 203.0.113.77 10.8.3.6 40961 4222\r\nCONNECT {}\r\n";
         let (outcome, left) = decode(bytes);
         assert!(matches!(outcome, Ok(Outcome::Done(Some(_)))));
         assert_eq!(left, b"CONNECT {}\r\n".len());
@@ -533,41 +533,41 @@ mod tests {
     #[test]
     fn v1_refuses_what_is_wrong_with_the_exact_text() {
         for (line, text) in [
-            ("TCP4 192.168.1.1", "invalid PROXY protocol header: invalid v1 format"),
+            ("TCP4 203.0.113.9", "invalid PROXY protocol header: invalid v1 format"),
             ("", "invalid PROXY protocol header: invalid v1 format"),
             ("TCP4 1.2.3.4 5.6.7.8 1 2 3", "invalid PROXY protocol header: invalid v1 format"),
             (
-                "TCP4 not.an.ip.addr 10.0.0.1 12345 443",
+                "TCP4 lb.example.org 10.8.3.6 40961 443",
                 "invalid PROXY protocol header: invalid address",
             ),
-            ("TCP4 1.2.3.04 10.0.0.1 1 2", "invalid PROXY protocol header: invalid address"),
+            ("TCP4 1.2.3.04 10.8.3.6 1 2", "invalid PROXY protocol header: invalid address"),
             ("TCP6 fe80::1%eth0 ::1 1 2", "invalid PROXY protocol header: invalid address"),
             (
-                "TCP4 192.168.1.1 10.0.0.1 99999 443",
-                "invalid source port: strconv.ParseUint: parsing \"99999\": value out of range",
+                "TCP4 203.0.113.9 10.8.3.6 65536 443",
+                "invalid source port: strconv.ParseUint: parsing \"65536\": value out of range",
             ),
             (
-                "TCP4 192.168.1.1 10.0.0.1 1 +2",
+                "TCP4 203.0.113.9 10.8.3.6 1 +2",
                 "invalid dest port: strconv.ParseUint: parsing \"+2\": invalid syntax",
             ),
             (
-                "TCP4 2001:db8::1 2001:db8::2 12345 443",
+                "TCP4 2001:db8::c 2001:db8::f 40961 443",
                 "invalid PROXY protocol header: TCP4 with IPv6 address",
             ),
             (
-                "TCP4 192.168.1.1 2001:db8::2 12345 443",
+                "TCP4 203.0.113.9 2001:db8::f 40961 443",
                 "invalid PROXY protocol header: TCP4 with IPv6 address",
             ),
             (
-                "TCP6 192.168.1.1 10.0.0.1 12345 443",
+                "TCP6 203.0.113.9 10.8.3.6 40961 443",
                 "invalid PROXY protocol header: TCP6 with IPv4 address",
             ),
             (
-                "TCP6 2001:db8::1 10.0.0.1 12345 443",
+                "TCP6 2001:db8::c 10.8.3.6 40961 443",
                 "invalid PROXY protocol header: TCP6 with IPv4 address",
             ),
             (
-                "UDP4 192.168.1.1 10.0.0.1 12345 443",
+                "UDP4 203.0.113.9 10.8.3.6 40961 443",
                 "invalid PROXY protocol header: invalid protocol UDP4",
             ),
         ] {
@@ -592,11 +592,11 @@ mod tests {
     #[test]
     fn v2_gives_the_addresses() {
         let ipv4 = v2(0x21, 0x11, &ipv4_body());
-        assert_eq!(source_of(&ipv4), "192.168.1.50:12345 10.0.0.1:4222");
-        let ipv6 = v2(0x21, 0x21, &ipv6_body("2001:db8::1", "2001:db8::2"));
-        assert_eq!(source_of(&ipv6), "[2001:db8::1]:54321 [2001:db8::2]:4222");
-        let mapped = v2(0x21, 0x21, &ipv6_body("::ffff:192.0.2.1", "::ffff:10.0.0.1"));
-        assert_eq!(source_of(&mapped), "192.0.2.1:54321 10.0.0.1:4222");
+        assert_eq!(source_of(&ipv4), "203.0.113.77:40961 10.8.3.6:4222");
+        let ipv6 = v2(0x21, 0x21, &ipv6_body("2001:db8::c", "2001:db8::f"));
+        assert_eq!(source_of(&ipv6), "[2001:db8::c]:50002 [2001:db8::f]:4222");
+        let mapped = v2(0x21, 0x21, &ipv6_body("::ffff:192.0.2.8", "::ffff:10.8.3.6"));
+        assert_eq!(source_of(&mapped), "192.0.2.8:50002 10.8.3.6:4222");
     }
 
     #[test]
@@ -646,8 +646,7 @@ mod tests {
 
     #[test]
     fn other_bytes_are_a_direct_connection_and_stay() {
-        for bytes in [&b"HELLO WORLD\r\n"[..], b"CONNECT {}\r\n", b"PROXYX", b"\x16\x03\x01\0\0\0"]
-        {
+        for bytes in [&b"EHLO barn\r\n"[..], b"CONNECT {}\r\n", b"PROXYX", b"\x16\x03\x01\0\0\0"] {
             assert_eq!(decode(bytes), (Ok(Outcome::Direct), bytes.len()));
         }
         assert_eq!(decode(b"PING\n"), (Ok(Outcome::NeedMore), 5), "six bytes decide");

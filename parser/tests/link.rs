@@ -113,45 +113,45 @@ fn a_message_from_a_leaf_cluster_names_its_account_unless_the_route_is_for_one()
 #[test]
 fn lines_of_a_route_are_read_by_the_table() {
     let table = [
-        ("RS+ $G foo\r\n", "RS+ origin= account=$G subject=foo queue=None weight=1"),
+        ("RS+ $G hay\r\n", "RS+ origin= account=$G subject=hay queue=None weight=1"),
         (
-            "rs+\t$G  foo bar 10\r\n",
-            "RS+ origin= account=$G subject=foo queue=Some(\"bar\") weight=10",
+            "rs+\t$G  hay crew 10\r\n",
+            "RS+ origin= account=$G subject=hay queue=Some(\"crew\") weight=10",
         ),
-        ("RS- $G foo bar\r\n", "RS- origin= account=$G subject=foo queue=Some(\"bar\") weight=1"),
+        ("RS- $G hay crew\r\n", "RS- origin= account=$G subject=hay queue=Some(\"crew\") weight=1"),
         (
-            "LS+ ln1 $G foo bar 1\r\n",
-            "LS+ origin=ln1 account=$G subject=foo queue=Some(\"bar\") weight=1",
+            "LS+ barn $G hay crew 1\r\n",
+            "LS+ origin=barn account=$G subject=hay queue=Some(\"crew\") weight=1",
         ),
-        ("LS- ln1 $G foo\r\n", "LS- origin=ln1 account=$G subject=foo queue=None weight=1"),
+        ("LS- barn $G hay\r\n", "LS- origin=barn account=$G subject=hay queue=None weight=1"),
         (
-            "RMSG $G foo | bar 2\r\nok\r\n",
-            "RMSG origin= account=$G subject=foo reply= queues=[\"bar\"] header=0 [ok]",
-        ),
-        (
-            "RMSG $G foo + reply bar baz 2\r\nok\r\n",
-            "RMSG origin= account=$G subject=foo reply=reply queues=[\"bar\", \"baz\"] header=0 [ok]",
+            "RMSG $G hay | crew 2\r\nok\r\n",
+            "RMSG origin= account=$G subject=hay reply= queues=[\"crew\"] header=0 [ok]",
         ),
         (
-            "RMSG $G foo | 2\r\nok\r\n",
-            "RMSG origin= account=$G subject=foo reply=| queues=[] header=0 [ok]",
+            "RMSG $G hay + reply crew temp 2\r\nok\r\n",
+            "RMSG origin= account=$G subject=hay reply=reply queues=[\"crew\", \"temp\"] header=0 [ok]",
         ),
         (
-            "RMSG $G foo + reply 2\r\nok\r\n",
-            "RMSG origin= account=$G subject=foo reply=reply queues=[] header=0 [ok]",
+            "RMSG $G hay | 2\r\nok\r\n",
+            "RMSG origin= account=$G subject=hay reply=| queues=[] header=0 [ok]",
         ),
         (
-            "HMSG $G foo reply 12 14\r\nNATS/1.0\r\n\r\nok\r\n",
-            "HMSG origin= account=$G subject=foo reply=reply queues=[] header=12 \
+            "RMSG $G hay + reply 2\r\nok\r\n",
+            "RMSG origin= account=$G subject=hay reply=reply queues=[] header=0 [ok]",
+        ),
+        (
+            "HMSG $G hay reply 12 14\r\nNATS/1.0\r\n\r\nok\r\n",
+            "HMSG origin= account=$G subject=hay reply=reply queues=[] header=12 \
              [NATS/1.0\\r\\n\\r\\nok]",
         ),
         (
-            "LMSG ln1 $G bar 0 2\r\nok\r\n",
-            "LMSG origin=ln1 account=$G subject=bar reply= queues=[] header=0 [ok]",
+            "LMSG barn $G crew 0 2\r\nok\r\n",
+            "LMSG origin=barn account=$G subject=crew reply= queues=[] header=0 [ok]",
         ),
         (
-            "LMSG ln1 $G bar + re q1 q2 q3 0 2\r\nok\r\n",
-            "LMSG origin=ln1 account=$G subject=bar reply=re queues=[\"q1\", \"q2\", \"q3\"] header=0 [ok]",
+            "LMSG barn $G crew + re q1 q2 q3 0 2\r\nok\r\n",
+            "LMSG origin=barn account=$G subject=crew reply=re queues=[\"q1\", \"q2\", \"q3\"] header=0 [ok]",
         ),
         ("PING\r\n", "Ping"),
         ("PONG whatever\r\n", "Pong"),

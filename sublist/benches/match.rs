@@ -337,23 +337,23 @@ fn contention(c: &mut Criterion) {
 fn subjects(c: &mut Criterion) {
     let mut group = c.benchmark_group("subject");
     group.bench_function("is_valid_literal_subject", |b| {
-        b.iter(|| is_valid_literal_subject(black_box(b"foo.bar.baz.22")));
+        b.iter(|| is_valid_literal_subject(black_box(b"hub.bay.fan.40")));
     });
     group.bench_function("subject_is_literal", |b| {
-        b.iter(|| subject_is_literal(black_box(b"foo.bar.baz.22")));
+        b.iter(|| subject_is_literal(black_box(b"hub.bay.fan.40")));
     });
     let cases = [
-        ("short_one_wildcard", "foo.baz.12345", "foo.baz.*"),
-        ("short_mixed", "foo.baz.12345", "foo.*.>"),
+        ("short_one_wildcard", "hub.fan.70418", "hub.fan.*"),
+        ("short_mixed", "hub.fan.70418", "hub.*.>"),
         (
             "long_one_wildcard",
-            "foo.plant.west.floor.press.sensors.heat.12345",
-            "foo.plant.west.floor.press.sensors.heat.*",
+            "hub.plant.west.floor.press.sensors.heat.70418",
+            "hub.plant.west.floor.press.sensors.heat.*",
         ),
         (
             "long_late_mismatch",
-            "foo.plant.west.floor.press.sensors.heat.12345",
-            "foo.*.*.*.*.*.*.99999",
+            "hub.plant.west.floor.press.sensors.heat.70418",
+            "hub.*.*.*.*.*.*.86203",
         ),
     ];
     for (name, subject, filter) in cases {

@@ -372,13 +372,13 @@ mod tests {
 
     #[test]
     fn empty_tokens_and_early_full_wildcards_are_invalid_everywhere() {
-        for bad in ["", ".", ".foo", "foo.", "foo..bar", "foo.bar..baz", "..", ">.", "*."] {
+        for bad in ["", ".", ".hall", "hall.", "hall..lamp", "yard..gate.2", "..", ">.", "*."] {
             assert_eq!(shape(bad), None, "{bad}");
             assert!(!is_valid_subject(bad.as_bytes()), "{bad}");
             assert!(!is_valid_literal_subject(bad.as_bytes()), "{bad}");
             assert!(!is_valid_publish_subject(bad.as_bytes()), "{bad}");
         }
-        for bad in [">.bar", "foo.>.bar", ">.>", "a.>.*"] {
+        for bad in [">.lamp", "hall.>.lamp", ">.>", "a.>.*"] {
             assert_eq!(shape(bad), None, "{bad}");
             assert!(!is_valid_subject(bad.as_bytes()), "{bad}");
         }
@@ -434,14 +434,14 @@ mod tests {
             ("pi", "p*", false),
             ("<=", ">=", false),
             // A published wildcard stands for itself.
-            ("foo.*", "foo.*", true),
-            ("foo.>", "foo.*", true),
-            ("foo.*", "foo.bar", false),
+            ("hall.*", "hall.*", true),
+            ("hall.>", "hall.*", true),
+            ("hall.*", "hall.lamp", false),
             // Empty tokens match nothing.
-            ("foo..bar", "foo.*.bar", false),
-            ("foo.", "foo.>", false),
-            ("foo..bar", ">", false),
-            (".foo", ">", false),
+            ("hall..lamp", "hall.*.lamp", false),
+            ("hall.", "hall.>", false),
+            ("hall..lamp", ">", false),
+            (".hall", ">", false),
             ("", ">", false),
         ];
         for (literal, filter, expected) in table {

@@ -11,7 +11,7 @@ export async function checkWebSocket({ check, ensure, start, browser, dir }) {
   const pages = http.createServer((request, response) => {
     response.setHeader("Content-Type", "text/html; charset=utf-8");
     // A cookie that no script of the page can read.
-    response.setHeader("Set-Cookie", "token=s3cr3t; HttpOnly");
+    response.setHeader("Set-Cookie", "token=walnut; HttpOnly");
     response.end(`<!doctype html><title>page</title><script>${script}</script>`);
   });
   await new Promise((resolve) => pages.listen(0, "127.0.0.1", resolve));
@@ -47,7 +47,7 @@ export async function checkWebSocket({ check, ensure, start, browser, dir }) {
     }
   });
   await check("a cookie lets the page in", async () => {
-    for (const [secret, may] of [["s3cr3t", true], ["other", false]]) {
+    for (const [secret, may] of [["walnut", true], ["other", false]]) {
       const block = "port: -1, host: 127.0.0.1, no_tls: true, token_cookie: token";
       const { server, websocket } = await start(
         `websocket { ${block} }\nauthorization { token: ${secret} }`,

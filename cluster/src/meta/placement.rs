@@ -445,9 +445,9 @@ mod tests {
 
     #[test]
     fn servers_of_a_stream_are_in_different_zones() {
-        let zones = [("a", "az:1"), ("b", "az:1"), ("c", "az:2"), ("d", "az:3")];
+        let zones = [("a", "rack:1"), ("b", "rack:1"), ("c", "rack:2"), ("d", "rack:3")];
         let mut servers = Servers::new(zones.map(|(name, zone)| node(name, "C", &[zone], 0)));
-        servers.rules.unique_tag = "az:".to_owned();
+        servers.rules.unique_tag = "rack:".to_owned();
         let present = [peer_id("a")];
         let found = servers.place(&Wanted { present: &present, ..three(3) });
         assert_eq!(found, Ok(vec!["a".into(), "c".into(), "d".into()]));

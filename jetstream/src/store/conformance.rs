@@ -700,19 +700,19 @@ pub(crate) fn next_message_of_a_literal_and_its_bounds(make: Maker<'_>) {
 
 pub(crate) fn previous_message_by_filter(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
-    for subject in ["foo.1", "bar.1", "foo.2", "bar.2", "foo.3"] {
+    for subject in ["bus.1", "cab.1", "bus.2", "cab.2", "bus.3"] {
         bench.put(subject);
     }
     for (filters, start, expected) in [
         (&[""][..], 5, Some(5)),
-        (&["foo.2"], 5, Some(3)),
-        (&["foo.2"], 3, Some(3)),
-        (&["foo.2"], 2, None),
-        (&["foo.*"], 5, Some(5)),
-        (&["foo.*"], 4, Some(3)),
-        (&["baz.*"], 5, None),
-        (&["foo.1", "bar.2"], 9, Some(4)),
-        (&["foo.1", "bar.2"], 3, Some(1)),
+        (&["bus.2"], 5, Some(3)),
+        (&["bus.2"], 3, Some(3)),
+        (&["bus.2"], 2, None),
+        (&["bus.*"], 5, Some(5)),
+        (&["bus.*"], 4, Some(3)),
+        (&["van.*"], 5, None),
+        (&["bus.1", "cab.2"], 9, Some(4)),
+        (&["bus.1", "cab.2"], 3, Some(1)),
         (&[">"], 5, Some(5)),
         (&[">"], 0, None),
     ] {
@@ -722,7 +722,7 @@ pub(crate) fn previous_message_by_filter(make: Maker<'_>) {
     }
     bench.remove([5, 3]);
     assert_eq!(bench.previous(&SubjectFilter::All, 100).sequence().get(), 4);
-    assert_eq!(bench.previous(&SubjectFilter::new("foo.*"), 100).sequence().get(), 1);
+    assert_eq!(bench.previous(&SubjectFilter::new("bus.*"), 100).sequence().get(), 1);
 }
 
 pub(crate) fn subject_ends_follow_every_removal(make: Maker<'_>) {
@@ -831,7 +831,7 @@ pub(crate) fn last_message_follows_removals(make: Maker<'_>) {
 
 pub(crate) fn pending_agrees_with_a_scan(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
-    let tokens = ["foo", "bar", "baz"];
+    let tokens = ["oak", "elm", "fir"];
     let mut mix = 88_172_645_463_325_252_u64;
     let mut token = || {
         mix ^= mix << 13;
@@ -842,7 +842,7 @@ pub(crate) fn pending_agrees_with_a_scan(make: Maker<'_>) {
     let count = 3000;
     let mut subjects = vec![String::new()];
     for _ in 0..count {
-        let subject = format!("foo.{}.{}.{}", token(), token(), token());
+        let subject = format!("oak.{}.{}.{}", token(), token(), token());
         bench.put(&subject);
         subjects.push(subject);
     }
@@ -851,15 +851,15 @@ pub(crate) fn pending_agrees_with_a_scan(make: Maker<'_>) {
     removed.iter().for_each(|number| subjects[*number as usize].clear());
 
     let filters = [
-        "foo.>",
-        "*.bar.>",
-        "foo.bar.*.baz",
-        "*.foo.bar.*",
-        "foo.foo.bar.baz",
-        "*.*.*.baz",
+        "oak.>",
+        "*.elm.>",
+        "oak.elm.*.fir",
+        "*.oak.elm.*",
+        "oak.oak.elm.fir",
+        "*.*.*.fir",
         "none",
     ];
-    for start in [0, 1, 2, 200, 444, 1555, 2222, 2999, 3000, 3001] {
+    for start in [0, 1, 2, 170, 613, 1409, 2350, 2999, 3000, 3001] {
         for filter in filters {
             let matching = SubjectFilter::new(filter);
             let found: Vec<u64> = (start.max(1)..=count)
@@ -878,7 +878,7 @@ pub(crate) fn pending_agrees_with_a_scan(make: Maker<'_>) {
             last.dedup();
             assert_eq!(bench.pending(start, filter, true), last.len() as u64, "{filter} {start}");
         }
-        let union = SubjectFilter::any(["*.bar.>", "foo.bar.foo.foo", "foo.foo.bar.baz"]);
+        let union = SubjectFilter::any(["*.elm.>", "oak.elm.oak.oak", "oak.oak.elm.fir"]);
         let expected = (start.max(1)..=count)
             .filter(|number| union.matches(subjects[*number as usize].as_bytes()))
             .count() as u64;
@@ -891,18 +891,18 @@ pub(crate) fn pending_agrees_with_a_scan(make: Maker<'_>) {
 
 pub(crate) fn pending_last_per_subject_counts_subjects_not_messages(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
-    bench.put_many("foo.A", 10);
-    bench.put("foo.B");
-    bench.put("foo.C");
+    bench.put_many("bus.1", 10);
+    bench.put("bus.2");
+    bench.put("bus.3");
     bench.store.skip_many(sequence(13), 87, bench.now).expect("next");
-    bench.put("foo.B");
+    bench.put("bus.2");
     bench.store.skip_many(sequence(101), 899, bench.now).expect("next");
-    assert_eq!(bench.put("foo.C"), 1000);
-    assert_eq!(bench.pending(13, "foo.*", true), 2);
-    assert_eq!(bench.pending(1, "foo.*", true), 3);
+    assert_eq!(bench.put("bus.3"), 1000);
+    assert_eq!(bench.pending(13, "bus.*", true), 2);
+    assert_eq!(bench.pending(1, "bus.*", true), 3);
     assert_eq!(bench.pending(101, ">", true), 1);
-    assert_eq!(bench.pending(4, "foo.*", false), 11);
-    let union = SubjectFilter::any(["foo.A", "foo.*"]);
+    assert_eq!(bench.pending(4, "bus.*", false), 11);
+    let union = SubjectFilter::any(["bus.1", "bus.*"]);
     let pending = bench.store.num_pending(sequence(13), &union, true).expect("open");
     assert_eq!(pending.total, 2);
 }

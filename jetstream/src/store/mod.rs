@@ -646,7 +646,7 @@ pub trait Store: Send {
     /// The oldest effect not yet taken.
     fn poll_effect(&mut self) -> Option<StoreEffect>;
 
-    /// A point-in-time view of the messages, readable while the store keeps changing. A file store
+    /// The messages as they are now, readable while the store keeps changing. A file store
     /// preserves the data that the view needs in the directory `place`, which the caller must
     /// remove.
     fn freeze(&mut self, place: &Path) -> StoreResult<Frozen>;

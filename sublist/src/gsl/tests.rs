@@ -118,7 +118,8 @@ fn remove_prunes_empty_levels() {
 #[test]
 fn invalid_subjects_are_refused_without_a_trace() {
     let mut list = GenericSublist::new();
-    for subject in ["", ".foo", "foo.", "foo..bar", "foo.bar..baz", "foo.>.baz", ">.foo", "a.b..d"]
+    for subject in
+        ["", ".hall", "hall.", "hall..lamp", "yard..gate.2", "hall.>.7", ">.hall", "a.b..d"]
     {
         let refused = Err(GenericSublistError::InvalidSubject);
         assert_eq!(list.insert(subject.as_bytes(), ()), refused, "{subject}");
@@ -157,7 +158,7 @@ fn wildcard_characters_inside_tokens_are_literals() {
 #[test]
 fn subjects_with_empty_tokens_match_nothing() {
     let list = list_of([">"]);
-    for subject in ["", ".foo", "..foo", "foo..", "foo.", "foo..bar", "foo...bar"] {
+    for subject in ["", ".hall", "..hall", "hall..", "hall.", "hall..lamp", "hall...lamp.7"] {
         assert!(matched(&list, subject).is_empty(), "{subject}");
     }
 }
@@ -242,23 +243,23 @@ fn interest_starting_in_a_prefix() {
 
 #[test]
 fn list_behind_a_lock_serves_readers_during_changes() {
-    let list = RwLock::new(list_of(["foo.bar.baz", "foo.*.baz", "foo.>"]));
+    let list = RwLock::new(list_of(["hall.lamp.7", "hall.*.7", "hall.>"]));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for value in 1000..2000 {
                 let mut list = list.write().unwrap();
-                list.insert(b"test.subject", value).unwrap();
-                list.insert(b"foo.*.test", value).unwrap();
-                list.remove(b"test.subject", &value).unwrap();
+                list.insert(b"yard.gate", value).unwrap();
+                list.insert(b"hall.*.dim", value).unwrap();
+                list.remove(b"yard.gate", &value).unwrap();
             }
         });
         for _ in 0..2 {
             scope.spawn(|| {
                 for _ in 0..1000 {
                     let list = list.read().unwrap();
-                    assert!(list.has_interest_starting_in(b"foo.bar"));
-                    assert!(!list.has_interest_starting_in(b"other.subject"));
-                    assert!(list.has_interest(b"foo.bar.baz"));
+                    assert!(list.has_interest_starting_in(b"hall.lamp"));
+                    assert!(!list.has_interest_starting_in(b"roof.fan"));
+                    assert!(list.has_interest(b"hall.lamp.7"));
                 }
             });
         }

@@ -114,12 +114,12 @@ fn literal_subjects_of_any_depth_match_themselves_only() {
 #[test]
 fn partial_wildcard_matches_exactly_one_token() {
     with_and_without_cache(|list| {
-        insert_all(list, &["a.b.c", "a.*.c", "a.b.*"]);
-        assert_eq!(plain_matches(list, "a.b.c"), ["a.*.c", "a.b.*", "a.b.c"]);
-        assert_eq!(plain_matches(list, "a.x.c"), ["a.*.c"]);
-        assert!(plain_matches(list, "a.c").is_empty());
-        assert!(plain_matches(list, "a.b").is_empty());
-        assert!(plain_matches(list, "a.b.c.d").is_empty());
+        insert_all(list, &["eu.oslo.pier", "eu.*.pier", "eu.oslo.*"]);
+        assert_eq!(plain_matches(list, "eu.oslo.pier"), ["eu.*.pier", "eu.oslo.*", "eu.oslo.pier"]);
+        assert_eq!(plain_matches(list, "eu.x.pier"), ["eu.*.pier"]);
+        assert!(plain_matches(list, "eu.pier").is_empty());
+        assert!(plain_matches(list, "eu.oslo").is_empty());
+        assert!(plain_matches(list, "eu.oslo.pier.7").is_empty());
     });
 }
 
@@ -168,7 +168,9 @@ fn subject_with_empty_token_matches_nothing() {
         list.insert(plain(">")).unwrap();
         list.insert(member(">", "queue")).unwrap();
         list.insert(plain("*.*")).unwrap();
-        for subject in ["", ".", ".foo", "..foo", "foo..", "foo.", "foo..bar", "foo...bar"] {
+        for subject in
+            ["", ".", ".hall", "..hall", "hall..", "hall.", "hall..lamp", "hall...lamp.7"]
+        {
             assert!(list.match_subject(subject.as_bytes()).is_empty(), "{subject}");
             assert!(!list.has_interest(subject.as_bytes()), "{subject}");
             assert_eq!(list.num_interest(subject.as_bytes()), (0, 0), "{subject}");
@@ -180,19 +182,20 @@ fn subject_with_empty_token_matches_nothing() {
 #[test]
 fn remove_takes_exactly_that_subscription() {
     with_and_without_cache(|list| {
-        let subs = insert_all(list, &["a.b.c.d", "a.b.*.d", "a.b.>", "a.b.c.d"]);
-        assert_eq!(list.match_subject(b"a.b.c.d").plain().len(), 4);
+        let subs =
+            insert_all(list, &["eu.oslo.pier.7", "eu.oslo.*.7", "eu.oslo.>", "eu.oslo.pier.7"]);
+        assert_eq!(list.match_subject(b"eu.oslo.pier.7").plain().len(), 4);
         // Equal subject, but another subscription; and a prefix of a present subject.
-        assert_eq!(list.remove(&plain("a.b.c.d")), Err(SublistError::NotFound));
-        assert_eq!(list.remove(&plain("a.b.c")), Err(SublistError::NotFound));
-        assert_eq!(list.remove(&plain("a.b.*")), Err(SublistError::NotFound));
-        assert_eq!(list.remove(&plain("a.>")), Err(SublistError::NotFound));
-        assert_eq!(list.remove(&member("a.b.>", "q")), Err(SublistError::NotFound));
+        assert_eq!(list.remove(&plain("eu.oslo.pier.7")), Err(SublistError::NotFound));
+        assert_eq!(list.remove(&plain("eu.oslo.pier")), Err(SublistError::NotFound));
+        assert_eq!(list.remove(&plain("eu.oslo.*")), Err(SublistError::NotFound));
+        assert_eq!(list.remove(&plain("eu.>")), Err(SublistError::NotFound));
+        assert_eq!(list.remove(&member("eu.oslo.>", "q")), Err(SublistError::NotFound));
         assert_eq!(list.count(), 4);
         for (left, sub) in [(3, &subs[0]), (2, &subs[2]), (1, &subs[1]), (0, &subs[3])] {
             list.remove(sub).unwrap();
             assert_eq!(list.count(), left);
-            let result = list.match_subject(b"a.b.c.d");
+            let result = list.match_subject(b"eu.oslo.pier.7");
             assert_eq!(result.plain().len() as u64, left);
             assert!(!holds(result.plain(), sub));
             assert_eq!(list.remove(sub), Err(SublistError::NotFound));
@@ -292,7 +295,7 @@ fn many_subscriptions_to_one_subject_can_be_removed_from_anywhere() {
 fn invalid_subjects_are_refused_by_insert_and_remove() {
     with_and_without_cache(|list| {
         for subject in
-            ["", ".foo", "foo.", "foo..bar", "foo.bar..baz", "foo.>.bar", ">.*", "a.b..d"]
+            ["", ".hall", "hall.", "hall..lamp", "yard..gate.2", "hall.>.lamp", ">.*", "a.b..d"]
         {
             assert_eq!(list.insert(plain(subject)), Err(SublistError::InvalidSubject));
             assert_eq!(list.remove(&plain(subject)), Err(SublistError::InvalidSubject));
@@ -410,25 +413,25 @@ fn switching_the_cache_off_drops_it_and_on_fills_it_again() {
 #[test]
 fn cached_results_follow_inserts_and_removes() {
     let list = List::with_cache();
-    let mut subs = insert_all(&list, &["a.b.c.d"]);
-    assert_eq!(plain_matches(&list, "a.b.c.d").len(), 1);
-    subs.extend(insert_all(&list, &["a.b.*.d", "a.b.>", "x"]));
+    let mut subs = insert_all(&list, &["eu.oslo.pier.7"]);
+    assert_eq!(plain_matches(&list, "eu.oslo.pier.7").len(), 1);
+    subs.extend(insert_all(&list, &["eu.oslo.*.7", "eu.oslo.>", "x"]));
     assert_eq!(list.cache_count(), 1, "inserts update the entry");
-    assert_eq!(plain_matches(&list, "a.b.c.d").len(), 3);
+    assert_eq!(plain_matches(&list, "eu.oslo.pier.7").len(), 3);
     assert_eq!(list.stats().cache_hits(), 1);
     for sub in &subs {
         list.remove(sub).unwrap();
     }
     assert_eq!((list.count(), list.cache_count()), (0, 0), "removes drop the entry");
-    assert!(plain_matches(&list, "a.b.c.d").is_empty());
+    assert!(plain_matches(&list, "eu.oslo.pier.7").is_empty());
 
     // A negative entry becomes a positive one.
-    assert!(plain_matches(&list, "foo.baz").is_empty());
-    insert_all(&list, &["foo.*", "foo.bar"]);
-    assert_eq!(plain_matches(&list, "foo.baz"), ["foo.*"]);
-    assert_eq!(plain_matches(&list, "foo.bar"), ["foo.*", "foo.bar"]);
-    insert_all(&list, &["foo.>"]);
-    assert_eq!(plain_matches(&list, "foo.bar"), ["foo.*", "foo.>", "foo.bar"]);
+    assert!(plain_matches(&list, "hall.fan").is_empty());
+    insert_all(&list, &["hall.*", "hall.lamp"]);
+    assert_eq!(plain_matches(&list, "hall.fan"), ["hall.*"]);
+    assert_eq!(plain_matches(&list, "hall.lamp"), ["hall.*", "hall.lamp"]);
+    insert_all(&list, &["hall.>"]);
+    assert_eq!(plain_matches(&list, "hall.lamp"), ["hall.*", "hall.>", "hall.lamp"]);
     list.check_invariants();
 }
 
@@ -679,10 +682,10 @@ fn interest_is_what_a_match_would_find() {
 #[test]
 fn interest_is_found_beside_a_dead_end_in_the_trie() {
     with_and_without_cache(|list| {
-        insert_all(list, &["stream.A.child", "stream.A.*.x", "stream.*"]);
-        assert!(list.has_interest(b"stream.A.child"));
-        assert!(list.has_interest(b"stream.A"));
-        assert!(!list.has_interest(b"stream.A.B"));
+        insert_all(list, &["hall.lamp.dim", "hall.lamp.*.x", "hall.*"]);
+        assert!(list.has_interest(b"hall.lamp.dim"));
+        assert!(list.has_interest(b"hall.lamp"));
+        assert!(!list.has_interest(b"hall.lamp.off"));
     });
 }
 

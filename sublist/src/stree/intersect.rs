@@ -112,24 +112,24 @@ mod tests {
     #[test]
     fn trees_share_exactly_equal_subjects() {
         let left = tree_of(&[
-            ("foo.bar", 1),
-            ("foo.bar.baz.qux", 2),
-            ("bar", 3),
-            ("a.b.c", 4),
-            ("a.b.ee", 5),
-            ("bb.c.d", 6),
+            ("hall.lamp", 1),
+            ("hall.lamp.7.dim", 2),
+            ("roof", 3),
+            ("yard.1", 4),
+            ("yard.gates", 5),
+            ("shed.fan", 6),
         ]);
         let right = tree_of(&[
-            ("foo.bar", "one"),
-            ("foo.bar.baz.qux", "two"),
-            ("baz", "x"),
-            ("a.b.d", "x"),
-            ("a.b.e", "x"),
-            ("b.c.d", "x"),
-            ("foo.bar.baz.qux.alice", "x"),
-            ("foo.bar.baz.qux.bob", "x"),
+            ("hall.lamp", "one"),
+            ("hall.lamp.7.dim", "two"),
+            ("room", "x"),
+            ("yard.2", "x"),
+            ("yard.gate", "x"),
+            ("sed.fan", "x"),
+            ("hall.lamp.7.dim.up", "x"),
+            ("hall.lamp.7.dim.down", "x"),
         ]);
-        let expected = [("foo.bar".into(), 1, "one"), ("foo.bar.baz.qux".into(), 2, "two")];
+        let expected = [("hall.lamp".into(), 1, "one"), ("hall.lamp.7.dim".into(), 2, "two")];
         assert_eq!(shared(&left, &right), expected);
         let swapped = expected.map(|(subject, a, b)| (subject, b, a));
         assert_eq!(shared(&right, &left), swapped);
@@ -140,16 +140,12 @@ mod tests {
     #[test]
     fn values_keep_their_side_whichever_tree_is_smaller() {
         let mut large = SubjectTree::new();
-        for n in 0..100 {
-            large.insert(format!("large.{n}").as_bytes(), n);
+        for n in 0..80 {
+            large.insert(format!("seat.{n}").as_bytes(), n);
         }
-        let small =
-            tree_of(&[("large.5", 500), ("large.10", 1000), ("large.50", 5000), ("small.only", 9)]);
-        let expected = [
-            ("large.10".into(), 10, 1000),
-            ("large.5".into(), 5, 500),
-            ("large.50".into(), 50, 5000),
-        ];
+        let small = tree_of(&[("seat.7", 107), ("seat.23", 123), ("seat.71", 171), ("aisle", 9)]);
+        let expected =
+            [("seat.23".into(), 23, 123), ("seat.7".into(), 7, 107), ("seat.71".into(), 71, 171)];
         assert_eq!(shared(&large, &small), expected);
         let swapped = expected.map(|(subject, a, b)| (subject, b, a));
         assert_eq!(shared(&small, &large), swapped);

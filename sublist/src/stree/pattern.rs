@@ -151,14 +151,14 @@ mod tests {
     #[test]
     fn filters_are_cut_at_whole_token_wildcards_only() {
         use Segment::{Literal, Rest, Token};
-        assert_eq!(segments("foo.bar"), [Literal(b"foo.bar")]);
+        assert_eq!(segments("hall.lamp"), [Literal(b"hall.lamp")]);
         assert_eq!(segments("*"), [Token]);
         assert_eq!(segments(">"), [Rest]);
-        assert_eq!(segments("foo.*.bar.>"), [Literal(b"foo."), Token, Literal(b".bar."), Rest]);
+        assert_eq!(segments("hall.*.lamp.>"), [Literal(b"hall."), Token, Literal(b".lamp."), Rest]);
         assert_eq!(segments("*.*"), [Token, Literal(b"."), Token]);
-        assert_eq!(segments("foo.>.bar"), [Literal(b"foo.>.bar")]);
-        assert_eq!(segments("'*.*'"), [Literal(b"'*.*'")]);
-        assert_eq!(segments("'>'"), [Literal(b"'>'")]);
+        assert_eq!(segments("hall.>.lamp"), [Literal(b"hall.>.lamp")]);
+        assert_eq!(segments("2*.*3"), [Literal(b"2*.*3")]);
+        assert_eq!(segments("a->b"), [Literal(b"a->b")]);
         assert!(segments("").is_empty());
     }
 

@@ -520,11 +520,11 @@ fn odd_filters_match_nothing() {
 
 #[test]
 fn subjects_that_end_within_others_are_told_apart() {
-    let mut tree = tree_of(["a", "aa", "aaa", "verylongprefix.suffix", "verylongprefix.suffix2"]);
+    let mut tree = tree_of(["a", "aa", "aaa", "weatherstation.sensor", "weatherstation.sensors"]);
     for (value, subject) in ["a", "aa", "aaa"].into_iter().enumerate() {
         assert_eq!(tree.find(subject.as_bytes()), Some(&value));
     }
-    for subject in ["", "very", "verylongprefix.", "aaaa"] {
+    for subject in ["", "weather", "weatherstation.", "aaaa"] {
         assert_eq!(tree.find(subject.as_bytes()), None, "{subject}");
         assert_eq!(tree.delete(subject.as_bytes()), None, "{subject}");
     }

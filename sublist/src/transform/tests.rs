@@ -119,31 +119,31 @@ fn source_and_destination_must_fit_each_other() {
     let range = |token: &str| {
         format!("invalid mapping destination: wildcard index out of range in {token}")
     };
-    assert_eq!(refusal("foo.*", "bar.$2", false), range("$2: [2]"));
-    assert_eq!(refusal("foo.*", "foo.{{wildcard(2)}}", false), range("{{wildcard(2)}}: [2]"));
+    assert_eq!(refusal("log.*", "archive.$2", false), range("$2: [2]"));
+    assert_eq!(refusal("log.*", "log.{{wildcard(2)}}", false), range("{{wildcard(2)}}: [2]"));
     assert_eq!(
-        refusal("foo.*", "x.{{partition(9,1,3)}}", false),
+        refusal("log.*", "x.{{partition(9,1,3)}}", false),
         range("{{partition(9,1,3)}}: [3]")
     );
-    assert_eq!(refusal("foo.>", "bar.$1.>", false), range("$1: [1]"));
-    assert_eq!(refusal("foo", "to.{{wildcard(1)}}", false), range("{{wildcard(1)}}"));
-    assert_eq!(refusal("foo", "to.{{left(1,1)}}", false), range("{{left(1,1)}}"));
+    assert_eq!(refusal("log.>", "archive.$1.>", false), range("$1: [1]"));
+    assert_eq!(refusal("log", "to.{{wildcard(1)}}", false), range("{{wildcard(1)}}"));
+    assert_eq!(refusal("log", "to.{{left(1,4)}}", false), range("{{left(1,4)}}"));
 }
 
 #[test]
 fn strict_transforms_use_all_wildcards_and_no_other_function() {
     let fail = "invalid mapping destination:";
     let unused = format!("{fail} not using all of the token wildcard(s)");
-    assert_eq!(refusal("foo.*.*", "bar.$2", true), format!("{unused} in bar.$2"));
-    assert_eq!(refusal("foo.*", "foo.$foo", true), format!("{unused} in foo.$foo"));
+    assert_eq!(refusal("log.*.*", "archive.$2", true), format!("{unused} in archive.$2"));
+    assert_eq!(refusal("log.*", "log.$log", true), format!("{unused} in log.$log"));
     assert_eq!(
-        refusal("foo.*", "bar.{{Partition(2,1)}}", true),
+        refusal("log.*", "archive.{{Partition(8,1)}}", true),
         format!(
             "{fail} the only mapping function allowed for import transforms is {{{{Wildcard()}}}} \
-             in {{{{Partition(2,1)}}}}"
+             in {{{{Partition(8,1)}}}}"
         )
     );
-    assert!(SubjectTransform::new_strict(b"foo.*", b"bar.{{Wildcard(1)}}").unwrap().is_some());
+    assert!(SubjectTransform::new_strict(b"log.*", b"archive.{{Wildcard(1)}}").unwrap().is_some());
 }
 
 #[test]
@@ -237,14 +237,14 @@ fn transform_appends_and_leaves_the_buffer_alone_on_refusal() {
 
 #[test]
 fn random_stays_below_its_ceiling() {
-    let transform = make("*", "bar.{{random(6)}}");
-    let drawn = |bits: u32| transform.match_subject(b"qux", || bits).unwrap();
-    assert_eq!(drawn(0), b"bar.0");
-    assert_eq!(drawn(11), b"bar.5");
-    assert_eq!(drawn(12), b"bar.0");
-    assert_eq!(drawn(u32::MAX), format!("bar.{}", (i32::MAX) % 6).into_bytes());
-    assert_eq!(apply("*", "bar.{{random(0)}}", "qux").as_deref(), Ok("bar.0"));
-    assert_eq!(apply("*", "bar.{{random(-6)}}", "qux").as_deref(), Ok("bar.0"));
+    let transform = make("*", "lane.{{random(9)}}");
+    let drawn = |bits: u32| transform.match_subject(b"car", || bits).unwrap();
+    assert_eq!(drawn(0), b"lane.0");
+    assert_eq!(drawn(17), b"lane.8");
+    assert_eq!(drawn(18), b"lane.0");
+    assert_eq!(drawn(u32::MAX), format!("lane.{}", (i32::MAX) % 9).into_bytes());
+    assert_eq!(apply("*", "lane.{{random(0)}}", "car").as_deref(), Ok("lane.0"));
+    assert_eq!(apply("*", "lane.{{random(-9)}}", "car").as_deref(), Ok("lane.0"));
 }
 
 #[test]

@@ -12,7 +12,7 @@ import (
 	"github.com/nats-io/nkeys"
 )
 
-// callout is a service that decides who may connect: derek with his password, as a user of the
+// callout is a service that decides who may connect: tomas with his password, as a user of the
 // account that it is for.
 type callout struct {
 	// responder signs the answers, account the users that it makes.
@@ -47,7 +47,7 @@ func (a *callout) answer(request *nats.Msg) ([]byte, error) {
 	}
 	answer := jwt.NewAuthorizationResponseClaims(asked.UserNkey)
 	answer.Audience = asked.Server.ID
-	if o := asked.ConnectOptions; o.Username == "derek" && o.Password == "s3cr3t" {
+	if o := asked.ConnectOptions; o.Username == "tomas" && o.Password == "walnut" {
 		user := jwt.NewUserClaims(asked.UserNkey)
 		user.Audience = a.audience
 		user.Pub.Allow.Add("own")
@@ -84,13 +84,13 @@ func (a *callout) serve(c *check, nc *nats.Conn) {
 func (a *callout) decides(c *check, s *server, more ...nats.Option) {
 	refused := make(chan error, 1)
 	with := func(options ...nats.Option) []nats.Option { return append(options, more...) }
-	nc := c.connectTo(s, with(nats.UserInfo("derek", "s3cr3t"),
+	nc := c.connectTo(s, with(nats.UserInfo("tomas", "walnut"),
 		nats.ErrorHandler(func(_ *nats.Conn, _ *nats.Subscription, err error) { refused <- err }))...)
 	c.publish(nc, "others", "not allowed")
 	err := wait(c, "the refusal of a subject", refused)
 	c.that(errors.Is(err, nats.ErrPermissionViolation), "another error: %v", err)
 	c.roundTrip(nc)
-	c.refuses(s, with(nats.UserInfo("derek", "wrong"))...)
+	c.refuses(s, with(nats.UserInfo("tomas", "wrong"))...)
 	c.refuses(s, more...)
 }
 

@@ -24,8 +24,8 @@ func (c *check) with(configuration string) *server {
 func bcryptPassword(c *check) {
 	s := c.with("bcrypt.conf")
 	defer s.kill()
-	c.roundTrip(c.connectTo(s, nats.UserInfo("derek", "s3cr3t")))
-	c.refuses(s, nats.UserInfo("derek", "wrong"))
+	c.roundTrip(c.connectTo(s, nats.UserInfo("tomas", "walnut")))
+	c.refuses(s, nats.UserInfo("tomas", "wrong"))
 	c.refuses(s)
 }
 
@@ -57,7 +57,7 @@ func noAuthUser(c *check) {
 	s := c.with("no_auth_user.conf")
 	defer s.kill()
 	c.roundTrip(c.connectTo(s))
-	c.roundTrip(c.connectTo(s, nats.UserInfo("somebody", "s3cr3t")))
+	c.roundTrip(c.connectTo(s, nats.UserInfo("somebody", "walnut")))
 	c.refuses(s, nats.UserInfo("somebody", "wrong"))
 }
 

@@ -22,14 +22,14 @@ import (
 // material makes credentials of each kind, and configurations of servers that take them, in a
 // directory that the checks of all languages use:
 //
-//	bcrypt.conf        user derek, password s3cr3t
+//	bcrypt.conf        user tomas, password walnut
 //	nkey.conf          the user of nkey.seed; other.seed is nobody's
 //	operator.conf      the account of user.creds; stranger.creds is of an account that the operator
 //	                   did not make, revoked.creds and expired.creds say what they are
 //	callout.conf       a service with callout-service.creds decides who may connect; it answers with
 //	                   callout-service.seed, makes users with callout-account.seed and reads with
 //	                   callout-sealing.seed; callout-anybody.creds let a client ask
-//	no_auth_user.conf  who says nothing is user "anybody"; "somebody" has the password s3cr3t
+//	no_auth_user.conf  who says nothing is user "anybody"; "somebody" has the password walnut
 //	tls.conf           client-cert.pem and client-key.pem; those of stranger are of another authority
 //	tls_map.conf       the same, and the client is known by its certificate; that of nobody is good,
 //	                   but no user's
@@ -66,11 +66,11 @@ func (m *material) write(name, format string, args ...any) {
 }
 
 func (m *material) passwords() {
-	hash, err := bcrypt.GenerateFromPassword([]byte("s3cr3t"), bcrypt.MinCost)
+	hash, err := bcrypt.GenerateFromPassword([]byte("walnut"), bcrypt.MinCost)
 	m.note(err)
-	m.write("bcrypt.conf", "authorization { users: [{user: derek, password: %q}] }\n", hash)
+	m.write("bcrypt.conf", "authorization { users: [{user: tomas, password: %q}] }\n", hash)
 	m.write("no_auth_user.conf", "accounts { A { users: [{user: anybody, password: none}, "+
-		"{user: somebody, password: s3cr3t}] } }\nno_auth_user: anybody\n")
+		"{user: somebody, password: walnut}] } }\nno_auth_user: anybody\n")
 }
 
 // key returns a pair that was just made, with its public half.

@@ -446,12 +446,12 @@ func (c *check) roundTrip(nc *nats.Conn) {
 }
 
 func userAndPassword(c *check) {
-	s, err := startServer("--user", "derek", "--pass", "s3cr3t")
+	s, err := startServer("--user", "tomas", "--pass", "walnut")
 	c.ok(err)
 	defer s.kill()
-	c.roundTrip(c.connectTo(s, nats.UserInfo("derek", "s3cr3t")))
-	c.refuses(s, nats.UserInfo("derek", "wrong"))
-	c.refuses(s, nats.UserInfo("other", "s3cr3t"))
+	c.roundTrip(c.connectTo(s, nats.UserInfo("tomas", "walnut")))
+	c.refuses(s, nats.UserInfo("tomas", "wrong"))
+	c.refuses(s, nats.UserInfo("other", "walnut"))
 	c.refuses(s)
 }
 

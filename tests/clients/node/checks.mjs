@@ -321,10 +321,10 @@ async function roundTrip(nc) {
 }
 
 async function user_and_password() {
-  await Server.with(["--user", "derek", "--pass", "s3cr3t"], async (server) => {
-    await roundTrip(await connect(server, { user: "derek", pass: "s3cr3t" }));
-    await refused(server, { user: "derek", pass: "wrong" });
-    await refused(server, { user: "other", pass: "s3cr3t" });
+  await Server.with(["--user", "tomas", "--pass", "walnut"], async (server) => {
+    await roundTrip(await connect(server, { user: "tomas", pass: "walnut" }));
+    await refused(server, { user: "tomas", pass: "wrong" });
+    await refused(server, { user: "other", pass: "walnut" });
     await refused(server);
   });
 }

@@ -48,8 +48,8 @@ export function credentials(connect, roundTrip, refused) {
   return {
     bcrypt_password: () =>
       withConfig("bcrypt.conf", async (server) => {
-        await roundTrip(await connect(server, { user: "derek", pass: "s3cr3t" }));
-        await refused(server, { user: "derek", pass: "wrong" });
+        await roundTrip(await connect(server, { user: "tomas", pass: "walnut" }));
+        await refused(server, { user: "tomas", pass: "wrong" });
         await refused(server);
       }),
 
@@ -74,7 +74,7 @@ export function credentials(connect, roundTrip, refused) {
     no_auth_user: () =>
       withConfig("no_auth_user.conf", async (server) => {
         await roundTrip(await connect(server));
-        await roundTrip(await connect(server, { user: "somebody", pass: "s3cr3t" }));
+        await roundTrip(await connect(server, { user: "somebody", pass: "walnut" }));
         await refused(server, { user: "somebody", pass: "wrong" });
       }),
 

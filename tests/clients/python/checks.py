@@ -367,10 +367,10 @@ async def round_trip(nc):
 
 
 async def user_and_password(_):
-    async with Server("--user", "derek", "--pass", "s3cr3t") as server:
-        await round_trip(await connect(server, user="derek", password="s3cr3t"))
-        assert await refused(server, user="derek", password="wrong")
-        assert await refused(server, user="other", password="s3cr3t")
+    async with Server("--user", "tomas", "--pass", "walnut") as server:
+        await round_trip(await connect(server, user="tomas", password="walnut"))
+        assert await refused(server, user="tomas", password="wrong")
+        assert await refused(server, user="other", password="walnut")
         assert await refused(server)
 
 

@@ -46,8 +46,8 @@ def credentials(connect, round_trip, refused):
 
     async def bcrypt_password(_):
         async with Server("-c", at("bcrypt.conf")) as server:
-            await round_trip(await connect(server, user="derek", password="s3cr3t"))
-            assert await refused(server, user="derek", password="wrong")
+            await round_trip(await connect(server, user="tomas", password="walnut"))
+            assert await refused(server, user="tomas", password="wrong")
             assert await refused(server)
 
     async def nkey(_):
@@ -66,7 +66,7 @@ def credentials(connect, round_trip, refused):
     async def no_auth_user(_):
         async with Server("-c", at("no_auth_user.conf")) as server:
             await round_trip(await connect(server))
-            await round_trip(await connect(server, user="somebody", password="s3cr3t"))
+            await round_trip(await connect(server, user="somebody", password="walnut"))
             assert await refused(server, user="somebody", password="wrong")
 
     async def tls_client_certificate(_):

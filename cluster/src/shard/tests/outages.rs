@@ -346,7 +346,7 @@ fn an_encrypted_replica_is_refilled_when_the_keys_of_its_log_are_damaged() {
     use jetstream::store::file::encryption::Cipher;
     let configure = |settings: &mut jetstream::shard::Settings| {
         settings.keys =
-            Some(Keys { current: "s3cr3t!!".into(), previous: String::new(), cipher: Cipher::Aes });
+            Some(Keys { current: "hazelnut".into(), previous: String::new(), cipher: Cipher::Aes });
     };
     for length in [0, 70] {
         let mut cluster = TestCluster::three_of(Profile { configure, ..Profile::default() });

@@ -218,8 +218,7 @@ fn a_stream_that_one_of_its_servers_refuses_is_not_created() {
 #[test]
 fn a_stream_goes_to_its_clients_cluster_or_to_the_one_that_its_placement_names() {
     let mut profiles = Profile::clusters(&[2, 2, 2]);
-    let tags =
-        [["cloud:aws", "country:us"], ["cloud:gcp", "country:uk"], ["cloud:az", "country:jp"]];
+    let tags = [["disk:hdd", "site:lima"], ["disk:ssd", "site:oslo"], ["disk:tape", "site:pune"]];
     for (server, profile) in profiles.iter_mut().enumerate() {
         profile.tags = tags[server / 2].map(str::to_owned).into();
     }
@@ -227,9 +226,9 @@ fn a_stream_goes_to_its_clients_cluster_or_to_the_one_that_its_placement_names()
     for (client, placement, cluster) in [
         (3, Value::Null, "C1"),
         (3, json!({ "cluster": "C2" }), "C2"),
-        (3, json!({ "tags": ["cloud:aws"] }), "C0"),
-        (3, json!({ "tags": ["country:jp"] }), "C2"),
-        (0, json!({ "tags": ["Cloud:GCP", "country:UK"] }), "C1"),
+        (3, json!({ "tags": ["disk:hdd"] }), "C0"),
+        (3, json!({ "tags": ["site:pune"] }), "C2"),
+        (0, json!({ "tags": ["Disk:SSD", "site:OSLO"] }), "C1"),
     ] {
         let config = json!({ "name": "S", "num_replicas": 2, "placement": placement });
         assert_has!(servers.api(client, "STREAM.CREATE.S", &config.to_string()), { "cluster": { "name": cluster } });
@@ -239,8 +238,8 @@ fn a_stream_goes_to_its_clients_cluster_or_to_the_one_that_its_placement_names()
         servers.call_ok("STREAM.DELETE.S", Value::Null);
     }
     for (tags, named) in [
-        (json!(["cloud:gcp", "country:us"]), "tags not matched ['cloud:gcp', 'country:us']"),
-        (json!(["country:dn"]), "tags not matched ['country:dn']"),
+        (json!(["disk:ssd", "site:lima"]), "tags not matched ['disk:ssd', 'site:lima']"),
+        (json!(["site:moon"]), "tags not matched ['site:moon']"),
     ] {
         assert_refused(
             &servers.try_stream(json!({ "name": "S", "placement": { "tags": tags } })),
@@ -277,11 +276,11 @@ fn a_server_with_the_exclusion_tag_gets_no_stream_until_the_tag_is_gone() {
 fn replicas_differ_in_the_unique_tag_unless_the_placement_names_it() {
     let mut profiles = Profile::clusters(&[2, 4]);
     for (profile, zone) in
-        profiles.iter_mut().zip(["az:same", "az:same", "az:1", "az:2", "az:1", "az:1"])
+        profiles.iter_mut().zip(["rack:only", "rack:only", "rack:1", "rack:2", "rack:1", "rack:1"])
     {
         profile.tags = vec![zone.to_owned()];
     }
-    let rules = Rules { unique_tag: "az".to_owned(), ..Rules::default() };
+    let rules = Rules { unique_tag: "rack".to_owned(), ..Rules::default() };
     let mut cluster = TestCluster::of(profiles, Settings { rules, ..Settings::default() }, 0);
     let config = |replicas: usize, tag: &str| {
         let placement = (!tag.is_empty()).then(|| json!({ "tags": [tag] }));
@@ -291,7 +290,7 @@ fn replicas_differ_in_the_unique_tag_unless_the_placement_names_it() {
         assert_refused(&cluster.try_stream(config(replicas, tag)), 10005, "server tag not unique");
     }
     for (replicas, tag, among) in
-        [(1, "C0", &[][..]), (2, "az:same", &[0, 1]), (3, "az:1", &[2, 4, 5]), (2, "", &[3])]
+        [(1, "C0", &[][..]), (2, "rack:only", &[0, 1]), (3, "rack:1", &[2, 4, 5]), (2, "", &[3])]
     {
         let peers = peers_in(&cluster.try_stream(config(replicas, tag)));
         assert!(

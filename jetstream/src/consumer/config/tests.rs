@@ -432,8 +432,8 @@ fn names_metadata_and_groups_are_checked_last() {
         ..pull()
     };
     let overflow = PriorityPolicy::Overflow;
-    assert_eq!(code(grouped(&["A", "a-Z/0_=9", "group/consumer=A"], overflow)), None);
-    for name in ["A B", "A\tB", "group-name-that-is-too-long", "\r\n"] {
+    assert_eq!(code(grouped(&["A", "a-Z/0_=9", "region=eu/rack_7"], overflow)), None);
+    for name in ["eu west", "eu\t", "workers-of-the-night-shift", "eu\r\nus"] {
         assert_eq!(code(grouped(&[name], overflow)), Some(10162), "{name:?}");
     }
     let push = ConsumerConfig { deliver_subject: "d".to_owned(), ..grouped(&["A"], overflow) };

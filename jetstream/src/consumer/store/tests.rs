@@ -19,11 +19,11 @@ impl ConsumerStore {
 }
 
 const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
-const DIR: &str = "/streams/TEST/obs/dlc";
+const DIR: &str = "/streams/TEST/obs/tap";
 
 fn config(ack_policy: AckPolicy) -> ConsumerConfig {
     ConsumerConfig {
-        durable_name: "dlc".to_owned(),
+        durable_name: "tap".to_owned(),
         filter_subject: "foo.>".to_owned(),
         ack_policy,
         ..ConsumerConfig::default()
@@ -31,7 +31,7 @@ fn config(ack_policy: AckPolicy) -> ConsumerConfig {
 }
 
 fn memory(ack_policy: AckPolicy) -> ConsumerStore {
-    ConsumerStore::in_memory("dlc", config(ack_policy)).expect("named")
+    ConsumerStore::in_memory("tap", config(ack_policy)).expect("named")
 }
 
 fn pair(consumer: u64, stream: u64) -> SequencePair {
@@ -109,7 +109,7 @@ fn redelivery_keeps_the_first_delivery_and_refreshes_its_time() {
 #[test]
 fn messages_delivered_too_often_are_no_longer_pending() {
     let config = ConsumerConfig { max_deliver: 2, ..config(AckPolicy::Explicit) };
-    let mut store = ConsumerStore::in_memory("dlc", config).expect("named");
+    let mut store = ConsumerStore::in_memory("tap", config).expect("named");
     deliver(&mut store, 1, 1, 1).expect("valid");
     deliver(&mut store, 2, 1, 2).expect("valid");
     assert_eq!(pending(&store), [1]);
@@ -261,7 +261,7 @@ fn entries_below_the_floor_survive() {
 #[test]
 fn given_up_message_at_the_floor_survives() {
     let config = ConsumerConfig { max_deliver: 1, ..config(AckPolicy::Explicit) };
-    let mut store = ConsumerStore::in_memory("dlc", config).expect("named");
+    let mut store = ConsumerStore::in_memory("tap", config).expect("named");
     deliver(&mut store, 1, 1, 1).expect("valid");
     deliver(&mut store, 2, 2, 1).expect("valid");
     deliver(&mut store, 2, 2, 2).expect("valid");
@@ -392,7 +392,7 @@ impl Place {
             }),
         };
         let created = DateTime::parse("2022-03-07T23:59:11.834611Z").expect("valid");
-        ConsumerStore::in_files(Arc::new(directory), "dlc", created, config)
+        ConsumerStore::in_files(Arc::new(directory), "tap", created, config)
     }
 
     fn read(&self, file: &str) -> Vec<u8> {
@@ -409,12 +409,12 @@ fn meta_files_have_the_exact_contents() {
     let place = Place::new(None);
     let mut store = place.open().expect("new");
     let json = concat!(
-        r#"{"Created":"2022-03-07T23:59:11.834611Z","Name":"dlc","durable_name":"dlc","#,
+        r#"{"Created":"2022-03-07T23:59:11.834611Z","Name":"tap","durable_name":"tap","#,
         r#""deliver_policy":"all","ack_policy":"explicit","filter_subject":"foo.\u003e","#,
         r#""replay_policy":"instant","num_replicas":0}"#
     );
     assert_eq!(String::from_utf8(place.read("meta.inf")).as_deref(), Ok(json));
-    let hash = crate::store::file::record::NamedHash::new("TEST/dlc").sum(json.as_bytes());
+    let hash = crate::store::file::record::NamedHash::new("TEST/tap").sum(json.as_bytes());
     let sum: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(place.read("meta.sum"), sum.as_bytes());
     assert!(!store.has_state() && place.read("o.dat").is_empty());

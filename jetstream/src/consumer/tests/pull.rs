@@ -310,12 +310,12 @@ fn request_that_reaches_nobody_ends_and_others_get_its_messages() {
 #[test]
 fn requests_end_each_at_its_own_time() {
     let mut fixture = Fixture::new(pull(|_| {}));
-    for expires in [200, 100, 25, 75] {
+    for expires in [90, 240, 30, 160] {
         fixture.pull(&format!("i.{expires}"), &format!(r#"{{"expires":{expires}000000}}"#));
     }
     fixture.advance_millis(300);
     let order: Vec<String> = fixture.take_statuses().into_iter().map(|(to, _)| to).collect();
-    assert_eq!(order, ["i.25", "i.75", "i.100", "i.200"]);
+    assert_eq!(order, ["i.30", "i.90", "i.160", "i.240"]);
     assert_eq!(fixture.info().num_waiting, 0);
 }
 

@@ -448,12 +448,12 @@ fn pending_messages_are_not_looked_at_more_often_than_they_can_expire() {
 #[test]
 fn message_after_a_purge_is_delivered_again() {
     let mut fixture = waiting(|_| {});
-    fixture.publish("foo.a", "show once");
+    fixture.publish("foo.a", "purged");
     fixture.deliver();
     fixture.store.purge().expect("purged");
     fixture.pass_on(None);
     fixture.turn(|consumer, turn| super::purged(consumer, turn, None));
-    fixture.publish("foo.b", "show twice");
+    fixture.publish("foo.b", "kept");
     fixture.deliver();
     fixture.advance_millis(150);
     assert_eq!(fixture.take_sequences(), [1, 2, 2]);

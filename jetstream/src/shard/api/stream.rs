@@ -279,19 +279,19 @@ mod tests {
     #[test]
     fn purge_up_to_a_gap_moves_on_to_what_follows_it() {
         both(|server, storage| {
-            server.stream(json!({"name": "TEST", "subjects": ["test.*"], "storage": storage}));
+            server.stream(json!({"name": "TEST", "subjects": ["film.*"], "storage": storage}));
             let body = "x".repeat(100);
-            server.publish("test.start", &body);
-            for _ in 0..2000 {
-                server.publish("test.mid", &body);
+            server.publish("film.title", &body);
+            for _ in 0..2100 {
+                server.publish("film.cut", &body);
             }
-            server.publish("test.end", &body);
-            server.purge("TEST", json!({"filter": "test.mid"}));
+            server.publish("film.fin", &body);
+            server.purge("TEST", json!({"filter": "film.cut"}));
             let state = server.state("TEST");
-            assert_eq!((&state["messages"], &state["num_deleted"]), (&json!(2), &json!(2000)));
-            server.purge("TEST", json!({"seq": 1800}));
+            assert_eq!((&state["messages"], &state["num_deleted"]), (&json!(2), &json!(2100)));
+            server.purge("TEST", json!({"seq": 1650}));
             let state = server.state("TEST");
-            for (field, value) in [("messages", 1), ("first_seq", 2002), ("last_seq", 2002)] {
+            for (field, value) in [("messages", 1), ("first_seq", 2102), ("last_seq", 2102)] {
                 assert_eq!(state[field], value, "{field}");
             }
             assert!(state["num_deleted"].is_null());

@@ -494,24 +494,24 @@ mod tests {
     fn consumers_of_a_stream_are_counted_once_each() {
         let mut server = TestServer::new();
         server.stream(json!({
-            "name": "MAXC", "subjects": ["in.maxc.>"], "storage": "memory", "max_consumers": 2
+            "name": "DESK", "subjects": ["desk.>"], "storage": "memory", "max_consumers": 2
         }));
-        assert_eq!(server.info("MAXC")["config"]["max_consumers"], 2);
+        assert_eq!(server.info("DESK")["config"]["max_consumers"], 2);
         let pull = json!({
-            "durable_name": "maxc_foo", "filter_subject": "in.maxc.foo", "ack_policy": "explicit"
+            "durable_name": "clerk", "filter_subject": "desk.mail", "ack_policy": "explicit"
         });
-        server.consumer("MAXC", pull.clone());
-        server.consumer("MAXC", pull);
+        server.consumer("DESK", pull.clone());
+        server.consumer("DESK", pull);
         let request = json!({
-            "stream_name": "MAXC", "config": {"durable_name": "maxc_baz", "ack_policy": "explicit"},
+            "stream_name": "DESK", "config": {"durable_name": "porter", "ack_policy": "explicit"},
             "action": "create"
         });
         for _ in 0..2 {
-            let created = server.api("CONSUMER.DURABLE.CREATE.MAXC.maxc_baz", &request);
+            let created = server.api("CONSUMER.DURABLE.CREATE.DESK.porter", &request);
             assert!(created["error"].is_null(), "{created}");
         }
         let _inbox = server.subscribe("d");
-        assert_eq!(code(&server.create_consumer("MAXC", json!({"deliver_subject": "d"}))), 10026);
+        assert_eq!(code(&server.create_consumer("DESK", json!({"deliver_subject": "d"}))), 10026);
     }
 
     /// In the Go server, a consumer's name that was too long deleted the stream called `obs` of the

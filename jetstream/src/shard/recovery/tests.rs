@@ -128,17 +128,17 @@ fn consumer_of_a_mirror_is_there_again() {
 #[test]
 fn encrypted_streams_go_on_after_each_restart() {
     for cipher in [Cipher::ChaCha, Cipher::Aes] {
-        let keys = Keys { current: "s3cr3t!!".into(), previous: String::new(), cipher };
+        let keys = Keys { current: "hazelnut".into(), previous: String::new(), cipher };
         let settings = Settings { keys: Some(keys), ..settings() };
         let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
         server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
         server.restart();
-        server.publish("foo", "ENCRYPTED PAYLOAD!!");
+        server.publish("foo", "for nobody but us 2");
         server.restart();
         let inbox = server.subscribe("d");
         server.consumer("TEST", json!({"deliver_subject": "d", "ack_policy": "explicit"}));
         let message = server.next(inbox);
-        assert_eq!(message.body, "ENCRYPTED PAYLOAD!!");
+        assert_eq!(message.body, "for nobody but us 2");
         assert_eq!(message.stream_sequence(), 1);
     }
 }
@@ -198,17 +198,17 @@ fn another_cipher_or_key_takes_over_what_is_stored() {
         Settings { keys: Some(keys), ..settings() }
     };
     let accounts = [("$G", tiers(AccountLimits::UNLIMITED))];
-    let mut server = TestServer::with(with("s3cr3t", "", Cipher::Aes), &accounts);
+    let mut server = TestServer::with(with("walnut", "", Cipher::Aes), &accounts);
     server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
     for n in 1..=300 {
         server.publish("foo", &format!("TOP SECRET DOCUMENT #{n}"));
     }
-    server.consumer("TEST", json!({"durable_name": "dlc", "ack_policy": "explicit"}));
-    for message in server.pull("TEST", "dlc", json!({"batch": 100})) {
+    server.consumer("TEST", json!({"durable_name": "tap", "ack_policy": "explicit"}));
+    for message in server.pull("TEST", "tap", json!({"batch": 100})) {
         server.ack(&message);
     }
     let look = |server: &mut TestServer| {
-        let (stream, consumer) = (server.info("TEST"), server.consumer_info("TEST", "dlc"));
+        let (stream, consumer) = (server.info("TEST"), server.consumer_info("TEST", "tap"));
         json!([
             stream["config"],
             stream["state"],
@@ -221,8 +221,8 @@ fn another_cipher_or_key_takes_over_what_is_stored() {
     };
     let before = look(&mut server);
     for next in [
-        with("s3cr3t", "", Cipher::ChaCha),
-        with("another", "s3cr3t", Cipher::ChaCha),
+        with("walnut", "", Cipher::ChaCha),
+        with("another", "walnut", Cipher::ChaCha),
         with("another", "", Cipher::ChaCha),
         with("third", "another", Cipher::Aes),
     ] {

@@ -127,15 +127,15 @@ fn messages_below_a_floor_found_at_the_start_are_removed() {
     server.consumer(
         "TEST",
         json!({
-            "durable_name": "dlc", "ack_policy": "explicit", "max_ack_pending": 10
+            "durable_name": "tap", "ack_policy": "explicit", "max_ack_pending": 10
         }),
     );
     server.publish_many("foo", 100);
-    for message in server.pull("TEST", "dlc", json!({"batch": 10})) {
+    for message in server.pull("TEST", "tap", json!({"batch": 10})) {
         server.ack(&message);
     }
     // A state of which the removals did not reach the disk: all up to 90 is acknowledged.
-    server.down_while(|disk| write(disk, "obs/dlc/o.dat", &[22, 2, 90, 90, 90, 90, 0, 0]));
+    server.down_while(|disk| write(disk, "obs/tap/o.dat", &[22, 2, 90, 90, 90, 90, 0, 0]));
     assert_eq!(server.messages("TEST"), 10);
     assert_eq!(server.state("TEST")["first_seq"], 91);
 }
@@ -143,19 +143,19 @@ fn messages_below_a_floor_found_at_the_start_are_removed() {
 #[test]
 fn nothing_of_an_encrypted_stream_is_readable() {
     for cipher in [Cipher::ChaCha, Cipher::Aes] {
-        let keys = Keys { current: "s3cr3t!!".into(), previous: String::new(), cipher };
+        let keys = Keys { current: "hazelnut".into(), previous: String::new(), cipher };
         let settings = Settings { keys: Some(keys), ..settings() };
         let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
         server.stream(json!({"name": "TEST", "subjects": ["foo", "bar", "baz"]}));
         for _ in 0..10 {
-            server.publish("foo", "ENCRYPTED PAYLOAD!!");
+            server.publish("foo", "for nobody but us 2");
         }
-        server.consumer("TEST", json!({"durable_name": "dlc", "ack_policy": "explicit"}));
-        for message in server.pull("TEST", "dlc", json!({"batch": 5})) {
+        server.consumer("TEST", json!({"durable_name": "tap", "ack_policy": "explicit"}));
+        for message in server.pull("TEST", "tap", json!({"batch": 5})) {
             server.ack(&message);
         }
         let look = |server: &mut TestServer| {
-            let consumer = server.consumer_info("TEST", "dlc");
+            let consumer = server.consumer_info("TEST", "tap");
             json!([
                 server.info("TEST")["config"],
                 server.state("TEST"),
@@ -168,9 +168,9 @@ fn nothing_of_an_encrypted_stream_is_readable() {
         server.down_while(|disk| {
             for (key, file, words) in [
                 ("meta.key", "meta.inf", &["TEST", "foo", "bar", "baz", "max_msgs"][..]),
-                ("msgs/1.key", "msgs/1.blk", &["ENCRYPTED PAYLOAD!!", "foo"]),
-                ("obs/dlc/meta.key", "obs/dlc/meta.inf", &["TEST", "dlc", "ack_policy"]),
-                ("obs/dlc/meta.key", "obs/dlc/o.dat", &[]),
+                ("msgs/1.key", "msgs/1.blk", &["for nobody but us 2", "foo"]),
+                ("obs/tap/meta.key", "obs/tap/meta.inf", &["TEST", "tap", "ack_policy"]),
+                ("obs/tap/meta.key", "obs/tap/o.dat", &[]),
             ] {
                 assert!(disk.exists(&Path::new(DIR).join(key)), "{key}");
                 let content = disk.read(&Path::new(DIR).join(file)).expect("it is there");
@@ -192,7 +192,7 @@ fn nothing_of_an_encrypted_stream_is_readable() {
 #[test]
 fn encrypted_stream_needs_no_index_file() {
     for cipher in [Cipher::ChaCha, Cipher::Aes] {
-        let keys = Keys { current: "s3cr3t!!".into(), previous: String::new(), cipher };
+        let keys = Keys { current: "hazelnut".into(), previous: String::new(), cipher };
         let settings = Settings { keys: Some(keys), ..settings() };
         let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
         server.stream(json!({"name": "TEST", "subjects": ["foo"]}));

@@ -15,43 +15,43 @@ fn check(messages: &[Message], subject: &str, first_body: u64, first_sequence: u
 #[test]
 fn push_consumer_delivers_under_the_stream_s_subjects_from_where_it_starts() {
     both(|server, storage| {
-        server.stream(json!({"name": "MSET", "subjects": ["foo.*"], "storage": storage}));
-        server.publish_many("foo.bar", 100);
+        server.stream(json!({"name": "TIDES", "subjects": ["tide.*"], "storage": storage}));
+        server.publish_many("tide.high", 70);
         let inbox = server.subscribe("d");
-        let name = server.consumer("MSET", json!({"deliver_subject": "d"}));
-        assert_eq!(server.waiting(inbox), 100);
-        check(&server.take(inbox), "foo.bar", 1, 1);
-        for n in 101..=200 {
-            server.publish("foo.bar", &n.to_string());
+        let name = server.consumer("TIDES", json!({"deliver_subject": "d"}));
+        assert_eq!(server.waiting(inbox), 70);
+        check(&server.take(inbox), "tide.high", 1, 1);
+        for n in 71..=140 {
+            server.publish("tide.high", &n.to_string());
         }
-        assert_eq!(server.waiting(inbox), 100);
-        check(&server.take(inbox), "foo.bar", 101, 101);
-        server.delete_consumer("MSET", &name);
+        assert_eq!(server.waiting(inbox), 70);
+        check(&server.take(inbox), "tide.high", 71, 71);
+        server.delete_consumer("TIDES", &name);
 
         let last = json!({"deliver_subject": "d", "deliver_policy": "last"});
-        let name = server.consumer("MSET", last);
+        let name = server.consumer("TIDES", last);
         let got = server.take(inbox);
         assert_eq!(got.len(), 1);
-        check(&got, "foo.bar", 200, 1);
-        server.delete_consumer("MSET", &name);
+        check(&got, "tide.high", 140, 1);
+        server.delete_consumer("TIDES", &name);
 
         let from = json!({
-            "deliver_subject": "d", "deliver_policy": "by_start_sequence", "opt_start_seq": 101
+            "deliver_subject": "d", "deliver_policy": "by_start_sequence", "opt_start_seq": 71
         });
-        let name = server.consumer("MSET", from);
-        assert_eq!(server.waiting(inbox), 100);
-        check(&server.take(inbox), "foo.bar", 101, 1);
-        server.delete_consumer("MSET", &name);
+        let name = server.consumer("TIDES", from);
+        assert_eq!(server.waiting(inbox), 70);
+        check(&server.take(inbox), "tide.high", 71, 1);
+        server.delete_consumer("TIDES", &name);
 
         let new = json!({"deliver_subject": "d", "deliver_policy": "new"});
-        let name = server.consumer("MSET", new);
+        let name = server.consumer("TIDES", new);
         assert_eq!(server.waiting(inbox), 0);
-        server.delete_consumer("MSET", &name);
+        server.delete_consumer("TIDES", &name);
 
-        let member = server.subscribe_in("$G", "_qg_", Some("dev"));
-        server.consumer("MSET", json!({"deliver_subject": "_qg_", "deliver_group": "dev"}));
-        assert_eq!(server.waiting(member), 200);
-        check(&server.take(member), "foo.bar", 1, 1);
+        let member = server.subscribe_in("$G", "shared", Some("crew"));
+        server.consumer("TIDES", json!({"deliver_subject": "shared", "deliver_group": "crew"}));
+        assert_eq!(server.waiting(member), 140);
+        check(&server.take(member), "tide.high", 1, 1);
     });
 }
 
@@ -164,28 +164,28 @@ fn batches_end_with_what_is_there_or_with_their_time() {
 #[test]
 fn consumers_get_only_what_their_filter_matches() {
     both(|server, storage| {
-        server.stream(json!({"name": "MSET", "subjects": ["foo.*"], "storage": storage}));
-        for _ in 0..50 {
-            server.publish("foo.A", "a");
-            server.publish("foo.B", "b");
+        server.stream(json!({"name": "TIDES", "subjects": ["tide.*"], "storage": storage}));
+        for _ in 0..35 {
+            server.publish("tide.low", "a");
+            server.publish("tide.high", "b");
         }
         let inbox = server.subscribe("d");
-        server.consumer("MSET", json!({"deliver_subject": "d", "filter_subject": "foo.B"}));
+        server.consumer("TIDES", json!({"deliver_subject": "d", "filter_subject": "tide.high"}));
         let got = server.take(inbox);
-        assert_eq!(got.len(), 50);
+        assert_eq!(got.len(), 35);
         for (n, message) in (1..).zip(&got) {
-            assert_eq!((message.subject.as_str(), message.consumer_sequence()), ("foo.B", n));
+            assert_eq!((message.subject.as_str(), message.consumer_sequence()), ("tide.high", n));
         }
         let pull = json!({
-            "durable_name": "WQ", "filter_subject": "foo.A", "ack_policy": "explicit"
+            "durable_name": "ebb", "filter_subject": "tide.low", "ack_policy": "explicit"
         });
-        server.consumer("MSET", pull);
-        for n in 1..=50 {
-            let message = server.pull_one("MSET", "WQ");
-            assert_eq!((message.subject.as_str(), message.consumer_sequence()), ("foo.A", n));
+        server.consumer("TIDES", pull);
+        for n in 1..=35 {
+            let message = server.pull_one("TIDES", "ebb");
+            assert_eq!((message.subject.as_str(), message.consumer_sequence()), ("tide.low", n));
             server.ack(&message);
         }
-        let none = server.pull("MSET", "WQ", json!({"no_wait": true}));
+        let none = server.pull("TIDES", "ebb", json!({"no_wait": true}));
         assert!(none[0].status().starts_with("404"), "{none:?}");
     });
 }
@@ -193,19 +193,19 @@ fn consumers_get_only_what_their_filter_matches() {
 #[test]
 fn filters_may_have_wildcards_in_any_place() {
     both(|server, storage| {
-        server.stream(json!({"name": "ORDERS", "subjects": ["orders.*.*"], "storage": storage}));
-        for n in 1..=100 {
-            server.publish(&format!("orders.{n}.NEW"), "new order");
+        server.stream(json!({"name": "FLIGHTS", "subjects": ["flight.*.*"], "storage": storage}));
+        for n in 1..=60 {
+            server.publish(&format!("flight.{n}.planned"), "on time");
         }
-        for n in 1..=25 {
-            server.publish(&format!("orders.{}.SHIPPED", n * 3), "shipped order");
+        for n in 1..=18 {
+            server.publish(&format!("flight.{}.late", n * 3), "fog");
         }
-        assert_eq!(server.messages("ORDERS"), 125);
+        assert_eq!(server.messages("FLIGHTS"), 78);
         let inbox = server.subscribe("d");
         for (filter, count) in
-            [("orders.*.SHIPPED", 25), ("orders.*.NEW", 100), ("orders.30.*", 2), ("orders.>", 125)]
+            [("flight.*.late", 18), ("flight.*.planned", 60), ("flight.30.*", 2), ("flight.>", 78)]
         {
-            server.consumer("ORDERS", json!({"deliver_subject": "d", "filter_subject": filter}));
+            server.consumer("FLIGHTS", json!({"deliver_subject": "d", "filter_subject": filter}));
             assert_eq!(server.take(inbox).len(), count, "{filter}");
         }
     });
@@ -233,54 +233,54 @@ fn a_filter_may_be_wider_than_the_stream_s_subjects() {
 fn pending_in_acks_and_info_follows_every_removal() {
     both(|server, storage| {
         server.stream(json!({
-            "name": "MY_WQ", "subjects": ["foo.*"], "storage": storage, "retention": "workqueue",
+            "name": "JOBS", "subjects": ["job.*"], "storage": storage, "retention": "workqueue",
             "max_age": 1_000_000_000
         }));
         let expect = |server: &mut TestServer, consumer: &str, pending: u64| {
-            assert_eq!(server.consumer_info("MY_WQ", consumer)["num_pending"], pending + 1);
-            assert_eq!(server.pull_one("MY_WQ", consumer).pending(), pending);
+            assert_eq!(server.consumer_info("JOBS", consumer)["num_pending"], pending + 1);
+            assert_eq!(server.pull_one("JOBS", consumer).pending(), pending);
         };
-        server.publish_many("foo.1", 100);
-        server.consumer("MY_WQ", json!({"durable_name": "PBO", "ack_policy": "explicit"}));
-        expect(server, "PBO", 99);
-        server.publish_many("foo.1", 100);
-        expect(server, "PBO", 198);
-        server.purge("MY_WQ", "");
-        server.publish("foo.1", "x");
-        expect(server, "PBO", 0);
-        server.publish_many("foo.22", 100);
-        expect(server, "PBO", 99); // 202
+        server.publish_many("job.cut", 100);
+        server.consumer("JOBS", json!({"durable_name": "all", "ack_policy": "explicit"}));
+        expect(server, "all", 99);
+        server.publish_many("job.cut", 100);
+        expect(server, "all", 198);
+        server.purge("JOBS", "");
+        server.publish("job.cut", "x");
+        expect(server, "all", 0);
+        server.publish_many("job.sew", 100);
+        expect(server, "all", 99); // 202
         // Removing what was delivered changes nothing, what was not does.
-        server.delete_message("MY_WQ", 201);
-        expect(server, "PBO", 98); // 203
-        server.delete_message("MY_WQ", 250);
-        expect(server, "PBO", 96); // 204
-        server.purge("MY_WQ", "");
-        server.publish_many("foo.1", 100);
+        server.delete_message("JOBS", 201);
+        expect(server, "all", 98); // 203
+        server.delete_message("JOBS", 250);
+        expect(server, "all", 96); // 204
+        server.purge("JOBS", "");
+        server.publish_many("job.cut", 100);
         server.seconds(3);
-        assert_eq!(server.messages("MY_WQ"), 0);
-        server.publish("foo.33", "x");
-        expect(server, "PBO", 0);
+        assert_eq!(server.messages("JOBS"), 0);
+        server.publish("job.dye", "x");
+        expect(server, "all", 0);
 
-        server.delete_consumer("MY_WQ", "PBO");
+        server.delete_consumer("JOBS", "all");
         server.consumer(
-            "MY_WQ",
+            "JOBS",
             json!({
-                "durable_name": "F", "ack_policy": "explicit", "filter_subject": "foo.22"
+                "durable_name": "F", "ack_policy": "explicit", "filter_subject": "job.sew"
             }),
         );
-        server.publish_many("foo.33", 100);
-        assert_eq!(server.consumer_info("MY_WQ", "F")["num_pending"], 0);
-        server.publish("foo.22", "x");
+        server.publish_many("job.dye", 100);
+        assert_eq!(server.consumer_info("JOBS", "F")["num_pending"], 0);
+        server.publish("job.sew", "x");
         expect(server, "F", 0);
-        let last = (0..4).map(|_| server.publish("foo.22", "x")).last().expect("four");
+        let last = (0..4).map(|_| server.publish("job.sew", "x")).last().expect("four");
         expect(server, "F", 3);
-        server.delete_message("MY_WQ", last - 1);
+        server.delete_message("JOBS", last - 1);
         expect(server, "F", 1);
-        server.publish_many("foo.22", 100);
+        server.publish_many("job.sew", 100);
         expect(server, "F", 100);
-        server.purge("MY_WQ", "");
-        server.publish("foo.22", "x");
+        server.purge("JOBS", "");
+        server.publish("job.sew", "x");
         expect(server, "F", 0);
     });
 }
@@ -340,19 +340,19 @@ fn acknowledgement_subjects_tell_what_is_stored() {
 #[test]
 fn unacknowledged_messages_come_again_to_who_asks_later() {
     let mut server = TestServer::new();
-    server.stream(json!({"name": "NT", "subjects": ["ORDERS.*"], "storage": "memory"}));
+    server.stream(json!({"name": "CALLS", "subjects": ["call.*"], "storage": "memory"}));
     server.consumer(
-        "NT",
+        "CALLS",
         json!({
-            "durable_name": "DDD", "ack_policy": "explicit", "filter_subject": "ORDERS.test",
+            "durable_name": "desk", "ack_policy": "explicit", "filter_subject": "call.missed",
             "ack_wait": 100_000_000
         }),
     );
     for round in 0..3 {
-        server.publish("ORDERS.test", "Hello World! #1");
-        server.publish("ORDERS.test", "Hello World! #2");
+        server.publish("call.missed", "ring");
+        server.publish("call.missed", "ring again");
         for _ in 0..2 {
-            let message = server.pull_one("NT", "DDD");
+            let message = server.pull_one("CALLS", "desk");
             assert!(message.stream_sequence() <= 2 * (round + 1));
         }
         server.millis(200);
@@ -491,21 +491,21 @@ fn durable_moves_to_another_deliver_subject_after_a_restart() {
 fn last_per_subject_with_a_wildcard_counts_only_what_it_matches() {
     both(|server, storage| {
         server.stream(json!({
-            "name": "KV_X", "subjects": ["$KV.X.>"], "max_msgs_per_subject": 5, "storage": storage
+            "name": "KV_home", "subjects": ["$KV.home.>"], "max_msgs_per_subject": 5, "storage": storage
         }));
-        server.publish("$KV.X.x.y.z", "hello world");
-        server.publish("$KV.X.1", "hello world");
+        server.publish("$KV.home.hall.lamp.7", "on");
+        server.publish("$KV.home.mode", "on");
         let inbox = server.subscribe("d");
         server.consumer(
-            "KV_X",
+            "KV_home",
             json!({
-                "deliver_subject": "d", "filter_subject": "$KV.X.x.>",
+                "deliver_subject": "d", "filter_subject": "$KV.home.hall.>",
                 "deliver_policy": "last_per_subject"
             }),
         );
         let got = server.take(inbox);
         assert_eq!(got.len(), 1);
-        assert_eq!(got[0].subject, "$KV.X.x.y.z");
+        assert_eq!(got[0].subject, "$KV.home.hall.lamp.7");
         assert_eq!(got[0].pending(), 0);
     });
 }
@@ -513,28 +513,28 @@ fn last_per_subject_with_a_wildcard_counts_only_what_it_matches() {
 #[test]
 fn purge_of_a_subject_leaves_the_consumers_of_others_alone() {
     both(|server, storage| {
-        server.stream(json!({"name": "S", "subjects": ["FOO.*"], "storage": storage}));
-        for _ in 0..10 {
-            server.publish("FOO.adam", "M");
-            server.publish("FOO.eve", "F");
+        server.stream(json!({"name": "S", "subjects": ["door.*"], "storage": storage}));
+        for _ in 0..7 {
+            server.publish("door.back", "shut");
+            server.publish("door.front", "open");
         }
-        for name in ["adam", "eve"] {
-            let filter = format!("FOO.{name}");
+        for name in ["back", "front"] {
+            let filter = format!("door.{name}");
             server.consumer(
                 "S",
                 json!({
                     "durable_name": name, "ack_policy": "explicit", "filter_subject": filter
                 }),
             );
-            assert_eq!(server.consumer_info("S", name)["num_pending"], 10);
+            assert_eq!(server.consumer_info("S", name)["num_pending"], 7);
         }
         server.consumer("S", json!({"durable_name": "all", "ack_policy": "explicit"}));
-        assert_eq!(server.purge("S", json!({"filter": "FOO.adam"})), 10);
-        assert_eq!(server.messages("S"), 10);
-        for (name, pending) in [("eve", 10), ("adam", 0), ("all", 10)] {
+        assert_eq!(server.purge("S", json!({"filter": "door.back"})), 7);
+        assert_eq!(server.messages("S"), 7);
+        for (name, pending) in [("front", 7), ("back", 0), ("all", 7)] {
             assert_eq!(server.consumer_info("S", name)["num_pending"], pending, "{name}");
         }
-        assert_eq!(server.consumer_info("S", "adam")["ack_floor"]["stream_seq"], 20);
+        assert_eq!(server.consumer_info("S", "back")["ack_floor"]["stream_seq"], 14);
     });
 }
 
@@ -650,15 +650,15 @@ fn last_values_of_keys_are_delivered_once_each_and_deletes_are_seen() {
             "name": "KV_d", "subjects": ["$KV.d.>"], "storage": storage,
             "max_msgs_per_subject": 10
         }));
-        for (key, count) in [("a", 4), ("a.a", 3), ("a.b", 3), ("a.b.c", 4)] {
+        for (key, count) in [("db", 4), ("db.host", 3), ("db.port", 3), ("db.port.tls", 4)] {
             server.publish_many(&format!("$KV.d.{key}"), count);
         }
         let watch =
             |server: &mut TestServer, filter: &str| {
-                let inbox = server.subscribe("keys");
+                let inbox = server.subscribe("watcher");
                 let name = server.consumer("KV_d", json!({
                 "filter_subject": filter, "deliver_policy": "last_per_subject",
-                "deliver_subject": "keys", "max_deliver": 1, "ack_policy": "none",
+                "deliver_subject": "watcher", "max_deliver": 1, "ack_policy": "none",
                 "mem_storage": true, "flow_control": true, "idle_heartbeat": 5_000_000_000_u64
             }));
                 let got = server.take(inbox);
@@ -669,12 +669,17 @@ fn last_values_of_keys_are_delivered_once_each_and_deletes_are_seen() {
         let got = watch(server, "$KV.d.>");
         let seen: Vec<(&str, &str)> =
             got.iter().map(|m| (m.subject.as_str(), m.body.as_str())).collect();
-        let all = [("$KV.d.a", "4"), ("$KV.d.a.a", "3"), ("$KV.d.a.b", "3"), ("$KV.d.a.b.c", "4")];
+        let all = [
+            ("$KV.d.db", "4"),
+            ("$KV.d.db.host", "3"),
+            ("$KV.d.db.port", "3"),
+            ("$KV.d.db.port.tls", "4"),
+        ];
         assert_eq!(seen, all);
-        let got = watch(server, "$KV.d.a.*");
+        let got = watch(server, "$KV.d.db.*");
         assert_eq!(got.len(), 2);
         assert_eq!((got[0].pending(), got[1].pending()), (1, 0));
-        for key in ["a.a", "a.b"] {
+        for key in ["db.host", "db.port"] {
             server.publish_with(&format!("$KV.d.{key}"), &[("KV-Operation", "DEL")], "");
         }
         let got = watch(server, "$KV.d.>");
@@ -691,15 +696,15 @@ fn purge_counts_what_was_delivered_twice_as_acknowledged() {
         server.consumer(
             "TEST",
             json!({
-                "durable_name": "dlc", "ack_policy": "explicit", "ack_wait": 1_000_000_000
+                "durable_name": "tap", "ack_policy": "explicit", "ack_wait": 1_000_000_000
             }),
         );
         for _ in 0..2 {
-            assert_eq!(server.pull("TEST", "dlc", json!({"batch": 100})).len(), 100);
+            assert_eq!(server.pull("TEST", "tap", json!({"batch": 100})).len(), 100);
             server.seconds(2);
         }
         server.purge("TEST", "");
-        let info = server.consumer_info("TEST", "dlc");
+        let info = server.consumer_info("TEST", "tap");
         for position in ["delivered", "ack_floor"] {
             assert_eq!(info[position]["consumer_seq"], 200);
             assert_eq!(info[position]["stream_seq"], 100);
@@ -716,11 +721,11 @@ fn consumer_deleted_after_an_ack_leaves_nothing_behind() {
     server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
     server.publish("foo", "msg");
     server.consumer("TEST", json!({
-        "durable_name": "dlc", "ack_policy": "explicit", "inactive_threshold": 10_000_000_000_u64
+        "durable_name": "tap", "ack_policy": "explicit", "inactive_threshold": 10_000_000_000_u64
     }));
-    let message = server.pull_one("TEST", "dlc");
+    let message = server.pull_one("TEST", "tap");
     server.ack(&message);
-    server.delete_consumer("TEST", "dlc");
+    server.delete_consumer("TEST", "tap");
     server.ack(&message);
     server.seconds(30);
     assert_eq!(server.messages("TEST"), 1);
@@ -826,18 +831,18 @@ fn last_per_subject_goes_on_behind_the_end_it_found() {
 #[test]
 fn durable_from_the_last_message_numbers_deliveries_on_and_on() {
     both(|server, storage| {
-        server.stream(json!({"name": "DT", "subjects": ["foo.*"], "storage": storage}));
+        server.stream(json!({"name": "STEPS", "subjects": ["step.*"], "storage": storage}));
         let publish = |server: &mut TestServer| {
             for n in 0..50 {
-                server.publish(if n % 2 == 0 { "foo.AA" } else { "foo.ZZ" }, "OK!");
+                server.publish(if n % 2 == 0 { "step.left" } else { "step.right" }, "tap");
             }
         };
         publish(server);
         let inbox = server.subscribe("d");
         server.consumer(
-            "DT",
+            "STEPS",
             json!({
-                "durable_name": "d33", "deliver_subject": "d", "filter_subject": "foo.AA",
+                "durable_name": "walker", "deliver_subject": "d", "filter_subject": "step.left",
                 "deliver_policy": "last", "ack_policy": "explicit", "ack_wait": 100_000_000
             }),
         );

@@ -212,15 +212,15 @@ fn early_schedule_is_kept_among_late_ones() {
     both(|server, storage| {
         scheduling(server, storage);
         let late = "@at 2023-11-14T23:13:20Z";
-        schedule(server, "foo.schedule.first", late, "foo.late");
-        schedule(server, "foo.schedule.validate", &at(1000), "foo.msg");
-        let sequence = schedule(server, "foo.schedule.validate", &at(1000), "foo.msg");
+        schedule(server, "foo.schedule.hourly", late, "foo.late");
+        schedule(server, "foo.schedule.soon", &at(1000), "foo.early");
+        let sequence = schedule(server, "foo.schedule.soon", &at(1000), "foo.early");
         for n in 0..25 {
             schedule(server, &format!("foo.schedule.{n}"), late, "foo.late");
             server.millis(100);
         }
         assert_eq!(code(&server.api("STREAM.MSG.GET.TEST", json!({"seq": sequence}))), 10037);
-        assert!(has(server, "foo.msg") && !has(server, "foo.late"));
+        assert!(has(server, "foo.early") && !has(server, "foo.late"));
     });
 }
 

@@ -63,8 +63,8 @@ fn streams_of_an_account_share_no_subjects() {
 #[test]
 fn account_information_is_given_whatever_the_request_carries() {
     let mut server = TestServer::new();
-    let fields = [("Accept-Encoding", "json"), ("Authorization", "s3cr3t")];
-    let response = server.request_with("$JS.API.INFO", &fields, "HELLO-JS!").body;
+    let fields = [("Content-Language", "pt"), ("Shift", "night")];
+    let response = server.request_with("$JS.API.INFO", &fields, "no JSON at all").body;
     let info: Value = serde_json::from_str(&response).expect("JSON");
     assert!(info["error"].is_null(), "{info}");
     assert_eq!(info["type"], "io.nats.jetstream.api.v1.account_info_response");
@@ -75,59 +75,59 @@ fn a_stream_and_its_consumers_live_through_the_whole_api() {
     let mut server = TestServer::new();
     let info = server.api("INFO", "");
     assert_eq!(info["api"]["level"], crate::api::level::API_LEVEL);
-    let config = json!({"name": "MSET22", "subjects": ["foo", "bar", "baz"], "max_msgs": 100});
+    let config = json!({"name": "DRINKS", "subjects": ["tea", "milk", "soda"], "max_msgs": 64});
     let created = server.stream(config.clone());
     assert_eq!(created["created"], "2023-11-14T22:13:20Z");
-    assert_eq!(code(&server.api("STREAM.CREATE.BOB", &config)), 10056);
-    server.change("MSET22", &json!({"max_bytes": 2_222_222}));
-    let unknown = server.update(json!({"name": "UNKNOWN_STREAM", "subjects": ["foo"]}));
+    assert_eq!(code(&server.api("STREAM.CREATE.OTHER", &config)), 10056);
+    server.change("DRINKS", &json!({"max_bytes": 3_000_000}));
+    let unknown = server.update(json!({"name": "ABSENT", "subjects": ["tea"]}));
     assert_eq!(unknown["error"]["code"], 404);
     assert_eq!(server.api("INFO", "")["streams"], 1);
     let names = server.api("STREAM.NAMES", "");
-    assert_eq!(names["streams"], json!(["MSET22"]));
+    assert_eq!(names["streams"], json!(["DRINKS"]));
     for (field, value) in [("total", 1), ("offset", 0), ("limit", 1024)] {
         assert_eq!(names[field], value, "{field}");
     }
     let list = server.api("STREAM.LIST", "");
-    assert_eq!(list["streams"][0]["config"]["name"], "MSET22");
+    assert_eq!(list["streams"][0]["config"]["name"], "DRINKS");
     for (field, value) in [("total", 1), ("offset", 0), ("limit", 256)] {
         assert_eq!(list[field], value, "{field}");
     }
-    server.publish_many("foo", 10);
-    assert_eq!(server.messages("MSET22"), 10);
-    assert_eq!(code(&server.api("STREAM.INFO.BOB", "")), 10059);
+    server.publish_many("tea", 10);
+    assert_eq!(server.messages("DRINKS"), 10);
+    assert_eq!(code(&server.api("STREAM.INFO.OTHER", "")), 10059);
 
-    let request = json!({"stream_name": "MSET22", "config": {"deliver_subject": "d"}});
-    let created = server.api("CONSUMER.CREATE.MSET22", &request);
+    let request = json!({"stream_name": "DRINKS", "config": {"deliver_subject": "d"}});
+    let created = server.api("CONSUMER.CREATE.DRINKS", &request);
     assert!(created["error"].is_null(), "nobody has to listen: {created}");
     let inbox = server.subscribe("d");
     assert_eq!(server.take(inbox).len(), 10);
-    assert_eq!(code(&server.api("CONSUMER.CREATE.BOB", &request)), 10056);
-    let names = server.api("CONSUMER.NAMES.MSET22", "");
+    assert_eq!(code(&server.api("CONSUMER.CREATE.OTHER", &request)), 10056);
+    let names = server.api("CONSUMER.NAMES.DRINKS", "");
     let name = names["consumers"][0].as_str().expect("a name").to_owned();
     assert_eq!(names["total"], 1);
-    let info = server.consumer_info("MSET22", &name);
+    let info = server.consumer_info("DRINKS", &name);
     assert_eq!(name.len(), 8);
     assert!(info["config"]["durable_name"].is_null());
     assert_eq!(info["config"]["deliver_subject"], "d");
     assert_eq!(info["delivered"]["consumer_seq"], 10);
     assert_eq!(info["ack_floor"]["consumer_seq"], 10);
-    server.delete_consumer("MSET22", &name);
+    server.delete_consumer("DRINKS", &name);
 
     let durable = json!({
-        "stream_name": "MSET22", "config": {"durable_name": "myd", "deliver_subject": "d"}
+        "stream_name": "DRINKS", "config": {"durable_name": "waiter", "deliver_subject": "d"}
     });
-    assert_eq!(code(&server.api("CONSUMER.CREATE.MSET22", &durable)), 10020);
-    let created = server.api("CONSUMER.DURABLE.CREATE.MSET22.myd", &durable);
-    assert_eq!(created["name"], "myd", "{created}");
-    assert_eq!(code(&server.api("CONSUMER.DURABLE.CREATE.MSET22.myd", &request)), 10018);
+    assert_eq!(code(&server.api("CONSUMER.CREATE.DRINKS", &durable)), 10020);
+    let created = server.api("CONSUMER.DURABLE.CREATE.DRINKS.waiter", &durable);
+    assert_eq!(created["name"], "waiter", "{created}");
+    assert_eq!(code(&server.api("CONSUMER.DURABLE.CREATE.DRINKS.waiter", &request)), 10018);
 
-    server.delete_message("MSET22", 2);
-    assert_eq!(server.purge("MSET22", ""), 9);
-    assert_eq!(server.api("STREAM.DELETE.MSET22", "")["success"], true);
+    server.delete_message("DRINKS", 2);
+    assert_eq!(server.purge("DRINKS", ""), 9);
+    assert_eq!(server.api("STREAM.DELETE.DRINKS", "")["success"], true);
     assert_eq!(server.api("INFO", "")["streams"], 0);
     for empty in ["", "{}", " {} ", " { } "] {
-        let gone = server.api("STREAM.DELETE.foo_bar_baz", empty);
+        let gone = server.api("STREAM.DELETE.ABSENT", empty);
         assert_eq!(gone["error"]["code"], 404, "{empty:?}");
     }
 }
@@ -136,22 +136,22 @@ fn a_stream_and_its_consumers_live_through_the_whole_api() {
 fn streams_are_listed_by_subject() {
     let mut server = TestServer::new();
     for (name, subjects) in [
-        ("S-1", json!(["foo"])),
-        ("S-2", json!(["bar"])),
-        ("S-3", json!(["baz"])),
-        ("S-4", json!(["foo.*", "bar.*"])),
-        ("S-5", json!(["foo-1.22", "bar-1.33"])),
+        ("AIR", json!(["air"])),
+        ("RAIL", json!(["rail"])),
+        ("SEA", json!(["sea"])),
+        ("TRIPS", json!(["air.*", "rail.*"])),
+        ("VANS", json!(["van.7", "truck.9"])),
     ] {
         server.stream(json!({"name": name, "subjects": subjects}));
     }
     for (filter, expected) in [
-        ("foo", vec!["S-1"]),
-        ("bar", vec!["S-2"]),
-        ("baz", vec!["S-3"]),
-        ("*", vec!["S-1", "S-2", "S-3"]),
-        (">", vec!["S-1", "S-2", "S-3", "S-4", "S-5"]),
-        ("*.*", vec!["S-4", "S-5"]),
-        ("*.22", vec!["S-4", "S-5"]),
+        ("air", vec!["AIR"]),
+        ("rail", vec!["RAIL"]),
+        ("sea", vec!["SEA"]),
+        ("*", vec!["AIR", "RAIL", "SEA"]),
+        (">", vec!["AIR", "RAIL", "SEA", "TRIPS", "VANS"]),
+        ("*.*", vec!["TRIPS", "VANS"]),
+        ("*.7", vec!["TRIPS", "VANS"]),
     ] {
         let names = server.api("STREAM.NAMES", json!({"subject": filter}));
         assert_eq!(names["streams"], json!(expected), "{filter}");
@@ -348,7 +348,7 @@ fn usage_of_an_account_is_what_its_streams_hold() {
         let limits =
             AccountLimits { max_memory: 8192, max_storage: 9600, ..AccountLimits::UNLIMITED };
         let mut server = TestServer::limited(limits);
-        for name in ["LIMITS", "NUM22"] {
+        for name in ["STAYER", "GONER"] {
             server.stream(json!({"name": name, "storage": storage, "retention": "workqueue"}));
         }
         let used =
@@ -357,30 +357,30 @@ fn usage_of_an_account_is_what_its_streams_hold() {
             server.state(name)["bytes"].as_u64().expect("bytes")
         };
         for _ in 0..80 {
-            server.publish("LIMITS", "Hello World!");
-            server.publish("NUM22", "Hello World!");
+            server.publish("STAYER", "twelve bytes");
+            server.publish("GONER", "twelve bytes");
         }
         assert_eq!(server.api("INFO", "")["streams"], 2);
-        let sum = bytes(&mut server, "LIMITS") + bytes(&mut server, "NUM22");
+        let sum = bytes(&mut server, "STAYER") + bytes(&mut server, "GONER");
         assert_eq!(used(&mut server), sum);
-        server.api("STREAM.DELETE.NUM22", "");
-        assert_eq!(used(&mut server), bytes(&mut server, "LIMITS"));
-        server.consumer("LIMITS", json!({"durable_name": "WQ", "ack_policy": "explicit"}));
+        server.api("STREAM.DELETE.GONER", "");
+        assert_eq!(used(&mut server), bytes(&mut server, "STAYER"));
+        server.consumer("STAYER", json!({"durable_name": "WQ", "ack_policy": "explicit"}));
         for _ in 0..80 {
-            let message = server.pull_one("LIMITS", "WQ");
+            let message = server.pull_one("STAYER", "WQ");
             server.ack(&message);
         }
-        assert_eq!(server.messages("LIMITS"), 0);
+        assert_eq!(server.messages("STAYER"), 0);
         assert_eq!(used(&mut server), 0);
         // Publishing ends before the limit is passed.
         let refused = (0..200).find_map(|_| {
-            let ack = server.publish_with("LIMITS", &[], "The quick brown fox jumped over the...");
+            let ack = server.publish_with("STAYER", &[], "one more, until the account is full up");
             ack["error"]["err_code"].as_u64()
         });
         assert_eq!(refused, Some(10002), "{storage}");
         let limit = if storage == "memory" { 8192 } else { 9600 };
         assert!(used(&mut server) <= limit);
-        assert_eq!(used(&mut server), bytes(&mut server, "LIMITS"));
+        assert_eq!(used(&mut server), bytes(&mut server, "STAYER"));
     }
 }
 
@@ -456,19 +456,19 @@ fn a_stream_with_more_subjects_than_allowed_can_be_created_again_as_it_is() {
 
 #[test]
 fn limits_of_server_and_account_are_defaults_and_bounds() {
-    let account = AccountLimits { max_ack_pending: 1000, ..AccountLimits::UNLIMITED };
-    for (of_server, limits) in [(1000, AccountLimits::UNLIMITED), (0, account)] {
+    let account = AccountLimits { max_ack_pending: 900, ..AccountLimits::UNLIMITED };
+    for (of_server, limits) in [(900, AccountLimits::UNLIMITED), (0, account)] {
         let settings = Settings {
             max_duplicate_window: 60_000_000_000,
-            max_request_batch: 250,
+            max_request_batch: 120,
             max_ack_pending: of_server,
             ..settings()
         };
         let mut server = TestServer::with(settings, &[("$G", tiers(limits))]);
         let text = |response: Value| response["error"]["description"].as_str().map(str::to_owned);
         let window = Some("duplicates window can not be larger then server limit of 1m0s".into());
-        let batch = Some("consumer max request batch exceeds server limit of 250".into());
-        let pending = Some("consumer max ack pending exceeds system limit of 1000".into());
+        let batch = Some("consumer max request batch exceeds server limit of 120".into());
+        let pending = Some("consumer max ack pending exceeds system limit of 900".into());
         let seconds = 1_000_000_000_u64;
         server.stream(json!({"name": "foo"}));
         assert_eq!(server.info("foo")["config"]["duplicate_window"], 60 * seconds);
@@ -482,23 +482,23 @@ fn limits_of_server_and_account_are_defaults_and_bounds() {
         let created = server.create_consumer(
             "foo",
             json!({
-                "durable_name": "dur1", "ack_policy": "explicit"
+                "durable_name": "plain", "ack_policy": "explicit"
             }),
         );
-        assert_eq!(created["config"]["max_ack_pending"], 1000);
-        assert_eq!(created["config"]["max_batch"], 250);
+        assert_eq!(created["config"]["max_ack_pending"], 900);
+        assert_eq!(created["config"]["max_batch"], 120);
         let refused = server.create_consumer(
             "foo",
             json!({
-                "durable_name": "dur2", "ack_policy": "explicit", "max_batch": 500
+                "durable_name": "modest", "ack_policy": "explicit", "max_batch": 300
             }),
         );
         assert_eq!(text(refused), batch);
         let consumer = |name: &str, pending: u64| json!({"durable_name": name, "ack_policy": "explicit", "max_ack_pending": pending});
-        let created = server.create_consumer("foo", consumer("dur2", 500));
-        assert_eq!(created["config"]["max_ack_pending"], 500);
-        assert_eq!(text(server.create_consumer("foo", consumer("dur2", 2000))), pending);
-        assert_eq!(text(server.create_consumer("foo", consumer("dur3", 2000))), pending);
+        let created = server.create_consumer("foo", consumer("modest", 300));
+        assert_eq!(created["config"]["max_ack_pending"], 300);
+        assert_eq!(text(server.create_consumer("foo", consumer("modest", 901))), pending);
+        assert_eq!(text(server.create_consumer("foo", consumer("greedy", 901))), pending);
     }
 }
 
@@ -529,15 +529,15 @@ fn subjects_of_one_stream_and_transforms_of_one_mirror_do_not_overlap() {
         let text = response["error"]["description"].as_str().unwrap_or_default().to_owned();
         assert!(text.contains("overlap"), "{response}");
     };
-    overlaps(server.create(json!({"name": "TEST", "subjects": ["foo.*", "foo.A"]})));
-    server.stream(json!({"name": "TEST", "subjects": ["foo.*"]}));
-    overlaps(server.try_change("TEST", &json!({"subjects": ["foo.*", "foo.A"]})));
-    overlaps(server.try_change("TEST", &json!({"subjects": ["foo.bar.*", "foo.*.bar"]})));
-    server.change("TEST", &json!({"subjects": ["foo.>"]}));
+    overlaps(server.create(json!({"name": "TEST", "subjects": ["bus.*", "bus.7"]})));
+    server.stream(json!({"name": "TEST", "subjects": ["bus.*"]}));
+    overlaps(server.try_change("TEST", &json!({"subjects": ["bus.*", "bus.7"]})));
+    overlaps(server.try_change("TEST", &json!({"subjects": ["bus.stop.*", "bus.*.stop"]})));
+    server.change("TEST", &json!({"subjects": ["bus.>"]}));
     overlaps(server.create(json!({
-        "name": "MIRROR",
+        "name": "COPY",
         "mirror": {"name": "TEST", "subject_transforms": [
-            {"src": "foo.*.bar", "dest": "baz"}, {"src": "foo.bar.*", "dest": "baz"}
+            {"src": "bus.*.stop", "dest": "halt"}, {"src": "bus.stop.*", "dest": "halt"}
         ]}
     })));
 }
@@ -550,7 +550,7 @@ fn source_elsewhere_is_not_compared_with_the_stream_of_its_name_here() {
         server.change(
             "stream",
             &json!({"sources": [{
-                "name": "stream", "filter_subject": filter, "external": {"api": "$JS.a-leaf.API"}
+                "name": "stream", "filter_subject": filter, "external": {"api": "$JS.barn.API"}
             }]}),
         );
         server.seconds(1);
@@ -642,11 +642,11 @@ fn streams_over_the_server_s_own_subjects_do_not_acknowledge() {
         assert_eq!(code(&refused), 10052);
         assert_eq!(refused["error"]["description"], text, "{subject}");
     }
-    for (name, subject) in [("TEST1", "$JS.>"), ("TEST2", "$JSC.>"), ("TEST3", "$SYS.>")] {
+    for (name, subject) in [("API", "$JS.>"), ("PEERS", "$JSC.>"), ("SYSTEM", "$SYS.>")] {
         server.stream(json!({"name": name, "subjects": [subject], "no_ack": true}));
     }
     for (gone, name, subject) in
-        [("TEST1", "TEST4", "$JS.EVENT.>"), ("TEST3", "TEST5", "$SYS.ACCOUNT.>")]
+        [("API", "EVENTS", "$JS.EVENT.>"), ("SYSTEM", "ACCOUNTS", "$SYS.ACCOUNT.>")]
     {
         // The stream takes what the API is asked, and does not answer it.
         let responses = server.responses(&format!("$JS.API.STREAM.DELETE.{gone}"), "");
@@ -658,22 +658,22 @@ fn streams_over_the_server_s_own_subjects_do_not_acknowledge() {
 #[test]
 fn transforms_that_cannot_be_carried_out_are_named() {
     let mut server = TestServer::new();
-    server.stream(json!({"name": "test"}));
+    server.stream(json!({"name": "READINGS"}));
     let to = |source: &str, to: &str| json!({"src": source, "dest": to});
-    let sources = |transform: Value| json!({"sources": [{"name": "mapping", "subject_transforms": [transform]}]});
+    let sources = |transform: Value| json!({"sources": [{"name": "METERS", "subject_transforms": [transform]}]});
     let mirror = |transform: Value| {
         json!({
-            "subjects": null, "mirror": {"name": "mapping", "subject_transforms": [transform]}
+            "subjects": null, "mirror": {"name": "METERS", "subject_transforms": [transform]}
         })
     };
     let own = |transform: Value| json!({"subject_transform": transform});
-    let split = to("events.*", "events.{{split(3,1)}}");
-    let middle = to("events.>.*", "events.{{split(1,1)}}");
-    let many = to("events.*", "events.{{wildcard(1)}}{{split(3,1)}}");
-    let range = "invalid mapping destination: wildcard index out of range in {{split(3,1)}}: [3]";
+    let split = to("meter.*", "meter.{{split(2,-)}}");
+    let middle = to("meter.>.*", "meter.{{split(1,-)}}");
+    let many = to("meter.*", "meter.{{wildcard(1)}}{{split(2,-)}}");
+    let range = "invalid mapping destination: wildcard index out of range in {{split(2,-)}}: [2]";
     let too_many = "invalid mapping destination: too many arguments passed to the function in \
-                    {{wildcard(1)}}{{split(3,1)}}";
-    let invalid = "invalid subject events.>.*";
+                    {{wildcard(1)}}{{split(2,-)}}";
+    let invalid = "invalid subject meter.>.*";
     for (change, text) in [
         (sources(many), format!("source transform: {too_many}")),
         (sources(middle.clone()), format!("source transform source: {invalid}")),
@@ -682,7 +682,7 @@ fn transforms_that_cannot_be_carried_out_are_named() {
         (own(split), format!("stream transform: {range}")),
         (own(middle), format!("stream transform source: {invalid}")),
     ] {
-        let refused = server.try_change("test", &change);
+        let refused = server.try_change("READINGS", &change);
         assert_eq!(refused["error"]["description"], text, "{change}");
     }
 }
@@ -717,12 +717,12 @@ fn strict_servers_refuse_unknown_fields() {
         "STREAM.LIST",
         "CONSUMER.LIST.S",
     ] {
-        let response = server.api(call, r#"{"name":"S","extra_field":"unexpected"}"#);
+        let response = server.api(call, r#"{"name":"S","colour":"green"}"#);
         let text = response["error"]["description"].as_str().unwrap_or_default().to_owned();
         assert!(text.starts_with("invalid JSON"), "{call}: {response}");
     }
     for call in ["STREAM.DELETE.S", "CONSUMER.DELETE.S.C", "CONSUMER.INFO.S.C"] {
-        let response = server.api(call, r#"{"extra_field":"unexpected"}"#);
+        let response = server.api(call, r#"{"colour":"green"}"#);
         let text = "expected an empty request payload";
         assert_eq!(response["error"]["description"], text, "{call}");
     }

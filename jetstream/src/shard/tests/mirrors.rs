@@ -35,11 +35,11 @@ fn origin(server: &mut TestServer, stream: &str, sequence: u64) -> (String, u64)
 fn mirrors_start_where_they_are_told_to() {
     both(|server, storage| {
         let refused = server.create(json!({
-            "name": "M1", "subjects": ["foo", "bar", "baz"], "mirror": {"name": "S1"}
+            "name": "M1", "subjects": ["red", "green", "blue"], "mirror": {"name": "S1"}
         }));
         assert_eq!(refused["error"]["description"], "stream mirrors can not contain subjects");
         server.stream(json!({
-            "name": "S1", "subjects": ["foo", "bar", "baz"], "storage": storage
+            "name": "S1", "subjects": ["red", "green", "blue"], "storage": storage
         }));
         let mirror = |server: &mut TestServer, name: &str, of: Value| {
             let mut of = of;
@@ -48,42 +48,46 @@ fn mirrors_start_where_they_are_told_to() {
             server.seconds(1);
         };
         mirror(server, "M1", json!({}));
-        server.publish_many("foo", 100);
-        check(server, "M1", &[("messages", 100), ("first_seq", 1), ("last_seq", 100)]);
+        server.publish_many("red", 40);
+        check(server, "M1", &[("messages", 40), ("first_seq", 1), ("last_seq", 40)]);
         // What the origin loses stays in the mirror.
         server.purge("S1", "");
-        server.publish_many("bar", 50);
-        check(server, "M1", &[("messages", 150)]);
+        server.publish_many("green", 30);
+        check(server, "M1", &[("messages", 70)]);
         mirror(server, "M2", json!({}));
-        check(server, "M2", &[("messages", 50), ("first_seq", 101)]);
-        server.publish_many("baz", 100);
-        mirror(server, "M3", json!({"opt_start_seq": 150}));
-        check(server, "M3", &[("messages", 101), ("first_seq", 150)]);
+        check(server, "M2", &[("messages", 30), ("first_seq", 41)]);
+        server.publish_many("blue", 40);
+        mirror(server, "M3", json!({"opt_start_seq": 70}));
+        check(server, "M3", &[("messages", 41), ("first_seq", 70)]);
         mirror(server, "M4", json!({"opt_start_time": "2023-11-14T20:13:20Z"}));
-        check(server, "M4", &[("messages", 150), ("first_seq", 101)]);
+        check(server, "M4", &[("messages", 70), ("first_seq", 41)]);
 
         let to = |source: &str, to: &str| json!({"src": source, "dest": to});
         for (of, expected) in [
-            (json!({"filter_subject": "foo", "subject_transforms": [to("foo", "foo3")]}), 10150),
-            (json!({"subject_transforms": [to(".*.", "foo3")]}), 10151),
+            (json!({"filter_subject": "red", "subject_transforms": [to("red", "rouge")]}), 10150),
+            (json!({"subject_transforms": [to("red..*", "rouge")]}), 10151),
             (json!({"subject_transforms": [to("*", "{{wildcard(2)}}")]}), 10154),
-            (json!({"subject_transforms": [to("foo", ""), to("foo", "bar")]}), 10152),
+            (json!({"subject_transforms": [to("red", ""), to("red", "green")]}), 10152),
         ] {
             let mut of = of;
             of["name"] = "S1".into();
             assert_eq!(
-                code(&server.create(json!({"name": "MBAD", "mirror": of}))),
+                code(&server.create(json!({"name": "REFUSED", "mirror": of}))),
                 expected,
                 "{of}"
             );
         }
-        mirror(server, "M5", json!({"subject_transforms": [to("foo", "foo2")]}));
-        mirror(server, "M6", json!({"subject_transforms": [to("bar", "bar2"), to("baz", "baz2")]}));
-        server.publish_many("foo", 100);
-        assert_eq!(subjects(server, "M5"), json!({"foo2": 100}));
-        check(server, "M5", &[("messages", 100), ("first_seq", 251), ("last_seq", 350)]);
-        assert_eq!(subjects(server, "M6"), json!({"bar2": 50, "baz2": 100}));
-        check(server, "M6", &[("messages", 150), ("first_seq", 101), ("last_seq", 250)]);
+        mirror(server, "M5", json!({"subject_transforms": [to("red", "rot")]}));
+        mirror(
+            server,
+            "M6",
+            json!({"subject_transforms": [to("green", "vert"), to("blue", "bleu")]}),
+        );
+        server.publish_many("red", 40);
+        assert_eq!(subjects(server, "M5"), json!({"rot": 40}));
+        check(server, "M5", &[("messages", 40), ("first_seq", 111), ("last_seq", 150)]);
+        assert_eq!(subjects(server, "M6"), json!({"vert": 30, "bleu": 40}));
+        check(server, "M6", &[("messages", 70), ("first_seq", 41), ("last_seq", 110)]);
     });
 }
 
@@ -119,26 +123,26 @@ fn mirror_takes_no_subjects_by_an_update_either() {
 #[test]
 fn consumers_of_mirrors_and_sources_filter_the_origin_s_subjects() {
     let mut server = TestServer::new();
-    server.stream(json!({"name": "TEST", "subjects": ["foo", "bar", "baz.*"]}));
+    server.stream(json!({"name": "TEST", "subjects": ["air", "rail", "sea.*"]}));
     server.stream(json!({"name": "M", "mirror": {"name": "TEST"}}));
     server.stream(json!({"name": "M2", "mirror": {"name": "M"}}));
-    server.stream(json!({"name": "O1", "subjects": ["foo.*"]}));
-    server.stream(json!({"name": "O2", "subjects": ["bar.*"]}));
+    server.stream(json!({"name": "O1", "subjects": ["air.*"]}));
+    server.stream(json!({"name": "O2", "subjects": ["rail.*"]}));
     server.stream(json!({"name": "S", "sources": [{"name": "O1"}, {"name": "O2"}]}));
     server.seconds(1);
-    for subject in ["foo", "bar", "baz.foo", "foo.1", "bar.1"] {
+    for subject in ["air", "rail", "sea.air", "air.1", "rail.1"] {
         server.publish(subject, subject);
     }
     let inbox = server.subscribe("d");
     for (stream, filter) in [
-        ("M", "foo"),
-        ("M", "bar"),
-        ("M", "baz.foo"),
-        ("S", "foo.1"),
-        ("S", "bar.1"),
-        ("M2", "foo"),
-        ("M2", "bar"),
-        ("M2", "baz.foo"),
+        ("M", "air"),
+        ("M", "rail"),
+        ("M", "sea.air"),
+        ("S", "air.1"),
+        ("S", "rail.1"),
+        ("M2", "air"),
+        ("M2", "rail"),
+        ("M2", "sea.air"),
     ] {
         server.consumer(stream, json!({"deliver_subject": "d", "filter_subject": filter}));
         let got = server.take(inbox);
@@ -152,31 +156,31 @@ fn sources_are_collected_from_where_they_are_told_to_start() {
     both(|server, storage| {
         let refused = server.create(json!({"name": "test", "sources": [{"name": ""}]}));
         assert_eq!(refused["error"]["description"], "sourced stream name is invalid");
-        for (name, count) in [("foo", 10), ("bar", 15), ("baz", 25)] {
+        for (name, count) in [("air", 10), ("rail", 15), ("sea", 25)] {
             server.stream(json!({"name": name, "storage": storage}));
             server.publish_many(name, count);
         }
         server.stream(json!({
-            "name": "MS", "storage": storage,
+            "name": "FREIGHT", "storage": storage,
             "sources": [
-                {"name": "foo", "subject_transforms": [{"src": ">", "dest": "foo2.>"}]},
-                {"name": "bar"},
-                {"name": "baz"}
+                {"name": "air", "subject_transforms": [{"src": ">", "dest": "by.>"}]},
+                {"name": "rail"},
+                {"name": "sea"}
             ]
         }));
         server.seconds(1);
-        assert_eq!(subjects(server, "MS"), json!({"foo2.foo": 10, "bar": 15, "baz": 25}));
+        assert_eq!(subjects(server, "FREIGHT"), json!({"by.air": 10, "rail": 15, "sea": 25}));
         server.change(
-            "MS",
+            "FREIGHT",
             &json!({
-                "sources": [{"name": "foo"}, {"name": "bar"}, {"name": "dlc"}]
+                "sources": [{"name": "air"}, {"name": "rail"}, {"name": "oak"}]
             }),
         );
 
         server.stream(json!({
-            "name": "TEST", "subjects": ["dlc", "rip", "jnm"], "storage": storage
+            "name": "TEST", "subjects": ["oak", "elm", "ash"], "storage": storage
         }));
-        for (subject, count) in [("dlc", 20), ("rip", 20), ("dlc", 10), ("jnm", 10)] {
+        for (subject, count) in [("oak", 20), ("elm", 20), ("oak", 10), ("ash", 10)] {
             server.publish_many(subject, count);
         }
         let follow = |server: &mut TestServer, name: &str, source: Value| {
@@ -185,21 +189,21 @@ fn sources_are_collected_from_where_they_are_told_to_start() {
             server.stream(json!({"name": name, "storage": storage, "sources": [source]}));
             server.seconds(1);
         };
-        follow(server, "FMS", json!({"opt_start_seq": 26}));
-        check(server, "FMS", &[("messages", 35)]);
-        assert_eq!(origin(server, "FMS", 1), ("TEST".to_owned(), 26));
+        follow(server, "LATE", json!({"opt_start_seq": 33}));
+        check(server, "LATE", &[("messages", 28)]);
+        assert_eq!(origin(server, "LATE", 1), ("TEST".to_owned(), 33));
         let to = |source: &str, to: &str| json!({"src": source, "dest": to});
-        let one = json!({"opt_start_seq": 11, "subject_transforms": [to("dlc", "dlc2")]});
-        follow(server, "FMS2", one);
-        assert_eq!(subjects(server, "FMS2"), json!({"dlc2": 20}));
-        assert_eq!(origin(server, "FMS2", 1), ("TEST".to_owned(), 11));
-        let two = json!({"subject_transforms": [to("dlc", "dlc2"), to("rip", "")]});
-        follow(server, "FMS3", two);
-        assert_eq!(subjects(server, "FMS3"), json!({"dlc2": 30, "rip": 20}));
-        for (sequence, subject) in [(1, "dlc2"), (21, "rip")] {
-            let got = server.api("STREAM.MSG.GET.FMS3", json!({"seq": sequence}));
+        let one = json!({"opt_start_seq": 11, "subject_transforms": [to("oak", "plank")]});
+        follow(server, "SAWN", one);
+        assert_eq!(subjects(server, "SAWN"), json!({"plank": 20}));
+        assert_eq!(origin(server, "SAWN", 1), ("TEST".to_owned(), 11));
+        let two = json!({"subject_transforms": [to("oak", "plank"), to("elm", "")]});
+        follow(server, "MIXED", two);
+        assert_eq!(subjects(server, "MIXED"), json!({"plank": 30, "elm": 20}));
+        for (sequence, subject) in [(1, "plank"), (21, "elm")] {
+            let got = server.api("STREAM.MSG.GET.MIXED", json!({"seq": sequence}));
             assert_eq!(got["message"]["subject"], subject);
-            assert_eq!(origin(server, "FMS3", sequence), ("TEST".to_owned(), sequence));
+            assert_eq!(origin(server, "MIXED", sequence), ("TEST".to_owned(), sequence));
         }
     });
 }
@@ -207,17 +211,17 @@ fn sources_are_collected_from_where_they_are_told_to_start() {
 #[test]
 fn old_source_headers_tell_where_to_go_on() {
     let mut server = TestServer::new();
-    let transform = json!({"src": "B.*", "dest": "A.{{Wildcard(1)}}"});
-    server.stream(json!({"name": "A", "subjects": ["B.*"], "subject_transform": transform}));
-    server.publish("B.A", "OK");
-    server.publish("B.B", "OK");
-    server.stream(json!({"name": "B", "subjects": ["A.*"]}));
+    let transform = json!({"src": "raw.*", "dest": "fine.{{Wildcard(1)}}"});
+    server.stream(json!({"name": "MILL", "subjects": ["raw.*"], "subject_transform": transform}));
+    server.publish("raw.1", "flour");
+    server.publish("raw.2", "flour");
+    server.stream(json!({"name": "SHOP", "subjects": ["fine.*"]}));
     // Before 2.10 the header had the stream and the sequence only.
-    server.store_sourced("B", "A.A", "A 1");
-    server.change("B", &json!({"sources": [{"name": "A"}]}));
+    server.store_sourced("SHOP", "fine.1", "MILL 1");
+    server.change("SHOP", &json!({"sources": [{"name": "MILL"}]}));
     server.seconds(1);
-    check(&mut server, "B", &[("messages", 2)]);
-    assert_eq!(origin(&mut server, "B", 2), ("A".to_owned(), 2));
+    check(&mut server, "SHOP", &[("messages", 2)]);
+    assert_eq!(origin(&mut server, "SHOP", 2), ("MILL".to_owned(), 2));
 }
 
 #[test]
@@ -259,26 +263,26 @@ fn full_work_queue_takes_from_its_source_as_room_comes() {
 fn stream_by_interest_follows_a_bucket() {
     both(|server, storage| {
         server.stream(json!({
-            "name": "KV_test", "subjects": ["$KV.test.>"], "storage": storage,
+            "name": "KV_lights", "subjects": ["$KV.lights.>"], "storage": storage,
             "max_msgs_per_subject": 1, "allow_rollup_hdrs": true, "discard": "new"
         }));
         server.stream(json!({
-            "name": "test", "retention": "interest", "storage": storage,
-            "sources": [{"name": "KV_test"}]
+            "name": "lights", "retention": "interest", "storage": storage,
+            "sources": [{"name": "KV_lights"}]
         }));
         server.seconds(1);
-        server.consumer("test", json!({"durable_name": "durable", "ack_policy": "explicit"}));
+        server.consumer("lights", json!({"durable_name": "driver", "ack_policy": "explicit"}));
         let mut revision = 0;
-        for value in ["value1", "value2", "value3"] {
+        for value in ["red", "amber", "green"] {
             let expected = revision.to_string();
             let fields = [("Nats-Expected-Last-Subject-Sequence", expected.as_str())];
-            let ack = server.publish_with("$KV.test.key", &fields, value);
+            let ack = server.publish_with("$KV.lights.crossing", &fields, value);
             revision = ack["seq"].as_u64().unwrap_or_else(|| panic!("{ack}"));
-            let message = server.pull_one("test", "durable");
+            let message = server.pull_one("lights", "driver");
             assert_eq!(message.body, value);
             server.ack(&message);
         }
-        assert_eq!(server.messages("test"), 0);
+        assert_eq!(server.messages("lights"), 0);
     });
 }
 
@@ -302,16 +306,12 @@ fn one_filter_is_part_of_the_subject_of_a_source_s_request() {
     let plain = server.subscribe("$JS.API.CONSUMER.CREATE.*");
     let to = |name: &str| json!({"src": format!("{name}.one.>"), "dest": format!("{name}.two.>")});
     for (name, source, counts) in [
-        ("OneFilterSubject", json!({"name": "source", "filter_subject": "bar.>"}), (1, 0)),
-        ("OneTransform", json!({"name": "source", "subject_transforms": [to("bar")]}), (1, 0)),
-        (
-            "TwoTransforms",
-            json!({"name": "source", "subject_transforms": [to("bar"), to("baz")]}),
-            (0, 1),
-        ),
+        ("FILTERED", json!({"name": "ORIGIN", "filter_subject": "rail.>"}), (1, 0)),
+        ("MAPPED", json!({"name": "ORIGIN", "subject_transforms": [to("rail")]}), (1, 0)),
+        ("BOTH", json!({"name": "ORIGIN", "subject_transforms": [to("rail"), to("sea")]}), (0, 1)),
     ] {
         server.stream(json!({
-            "name": name, "storage": "memory", "subjects": [format!("foo.{name}")],
+            "name": name, "storage": "memory", "subjects": [format!("own.{name}")],
             "sources": [source]
         }));
         server.seconds(1);
@@ -544,8 +544,8 @@ fn schedules_and_rollups_have_no_effect_on_who_follows() {
         server.stream(json!({"name": "S", "sources": [origin], "storage": storage}));
         server.seconds(1);
         let fields =
-            [("Nats-Schedule", "@at 2023-11-14T22:13:22Z"), ("Nats-Schedule-Target", "O.target")];
-        server.publish_with("O.schedule", &fields, "");
+            [("Nats-Schedule", "@at 2023-11-14T22:13:22Z"), ("Nats-Schedule-Target", "O.bell")];
+        server.publish_with("O.alarm", &fields, "");
         server.seconds(4);
         for _ in 0..2 {
             server.publish_with("O.rolled", &[("Nats-Rollup", "sub")], "");
@@ -554,7 +554,7 @@ fn schedules_and_rollups_have_no_effect_on_who_follows() {
             check(server, name, &[("messages", 4), ("first_seq", 1), ("last_seq", 4)]);
             assert_eq!(
                 subjects(server, name),
-                json!({"O.schedule": 1, "O.target": 1, "O.rolled": 2}),
+                json!({"O.alarm": 1, "O.bell": 1, "O.rolled": 2}),
                 "{name}"
             );
         }
@@ -656,11 +656,11 @@ fn provided_consumers_are_named_and_acknowledge_by_flow_control() {
     server.consumer(
         "O",
         json!({
-            "durable_name": "C", "deliver_subject": "deliver-subject", "ack_policy": "explicit"
+            "durable_name": "C", "deliver_subject": "feed", "ack_policy": "explicit"
         }),
     );
     let provided = |name: &str, deliver: &str| json!({"name": name, "deliver_subject": deliver});
-    let good = provided("C", "deliver-subject");
+    let good = provided("C", "feed");
     let mirror = |server: &mut TestServer, source: Value| {
         server.create(json!({"name": "M", "mirror": source}))
     };
@@ -668,10 +668,10 @@ fn provided_consumers_are_named_and_acknowledge_by_flow_control() {
         server.create(json!({"name": "S", "sources": [source]}))
     };
     let wrong = [
-        json!({"name": "O", "consumer": provided("", "deliver-subject")}),
+        json!({"name": "O", "consumer": provided("", "feed")}),
         json!({"name": "O", "consumer": provided("C", "")}),
-        json!({"name": "O", "consumer": provided("C.b", "deliver-subject")}),
-        json!({"name": "O", "consumer": provided("C", "deliver..")}),
+        json!({"name": "O", "consumer": provided("with.dot", "feed")}),
+        json!({"name": "O", "consumer": provided("C", "feed..")}),
         json!({"name": "O", "consumer": good, "opt_start_seq": 1}),
         json!({"name": "O", "consumer": good, "opt_start_time": "2023-11-14T22:13:20Z"}),
         json!({"name": "O", "consumer": good, "filter_subject": "filter"}),
@@ -724,17 +724,17 @@ fn origin_used_twice_has_a_consumer_for_each_source() {
 #[test]
 fn start_time_is_found_in_a_mirror_with_gaps() {
     both(|server, storage| {
-        server.stream(json!({"name": "S", "subjects": ["data.>"], "storage": storage}));
+        server.stream(json!({"name": "S", "subjects": ["frame.>"], "storage": storage}));
         for _ in 0..60 {
-            server.publish("data.one", "A");
-            for _ in 0..20 {
-                server.publish("data.other", "O");
+            server.publish("frame.key", "A");
+            for _ in 0..23 {
+                server.publish("frame.delta", "O");
             }
             server.seconds(1);
         }
         server.stream(json!({
             "name": "M", "storage": storage,
-            "mirror": {"name": "S", "filter_subject": "data.one"}
+            "mirror": {"name": "S", "filter_subject": "frame.key"}
         }));
         server.seconds(1);
         check(server, "M", &[("messages", 60)]);
@@ -747,7 +747,7 @@ fn start_time_is_found_in_a_mirror_with_gaps() {
         );
         let got = server.pull_one("M", "c");
         assert_eq!(got.stored_at(), 1_700_000_040_000_000_000);
-        assert_eq!(got.stream_sequence(), 40 * 21 + 1);
+        assert_eq!(got.stream_sequence(), 40 * 24 + 1);
     });
 }
 
@@ -756,14 +756,14 @@ fn forged_answers_to_a_source_s_request_are_told_and_asked_again() {
     for (reply, consumer) in [
         (r#"{"config":null}"#, json!(null)),
         (
-            r#"{"stream_name":"S","name":"MC"}"#,
-            json!({"name": "MC", "deliver_subject": "d.mirror"}),
+            r#"{"stream_name":"S","name":"feeder"}"#,
+            json!({"name": "feeder", "deliver_subject": "feed.in"}),
         ),
     ] {
         for mirror in [true, false] {
             let mut server = TestServer::new();
-            let requests = server.subscribe("XAPI.>");
-            let source = json!({"name": "S", "external": {"api": "XAPI"}, "consumer": consumer});
+            let requests = server.subscribe("FORGER.>");
+            let source = json!({"name": "S", "external": {"api": "FORGER"}, "consumer": consumer});
             server.stream(if mirror {
                 json!({"name": "M", "storage": "memory", "mirror": source})
             } else {

@@ -12,7 +12,7 @@ fn a_stream_without_subjects_listens_on_its_name_until_it_is_deleted() {
         let state = server.state("foo");
         assert_eq!(state["messages"], 1);
         assert!(state["bytes"].as_u64() > Some(0));
-        assert_eq!(server.publish("foo", "Hello World Again!"), 2);
+        assert_eq!(server.publish("foo", "and one more of it"), 2);
         assert_eq!(server.messages("foo"), 2);
         assert_eq!(server.api("STREAM.DELETE.foo", "")["success"], true);
         assert_eq!(server.responses("foo", "").len(), 0);
@@ -63,7 +63,7 @@ fn message_above_the_stream_s_size_is_refused() {
     both(|server, storage| {
         server.stream(json!({"name": "foo", "storage": storage, "max_msg_size": 22}));
         server.publish("foo", "Hello World!");
-        let refusal = server.refusal("foo", "1234567890ABCDEFGHIJKLMNOPQRSTUVWXYZ");
+        let refusal = server.refusal("foo", "a body that is too long to be stored");
         assert_eq!(refusal, "message size exceeds maximum allowed");
         assert_eq!(server.messages("foo"), 1);
     });
@@ -73,18 +73,17 @@ fn message_above_the_stream_s_size_is_refused() {
 fn limit_of_a_subject_drops_its_oldest_messages() {
     both(|server, storage| {
         server.stream(json!({
-            "name": "TEST", "subjects": ["foo", "bar", "baz.*"], "storage": storage,
-            "max_msgs_per_subject": 5
+            "name": "TEST", "subjects": ["hall", "room.*"], "storage": storage,
+            "max_msgs_per_subject": 3
         }));
         for _ in 0..2 {
             for (subject, count, held) in [
-                ("foo", 1, 1),
-                ("foo", 4, 5),
-                ("foo", 2, 5),
-                ("baz.22", 5, 10),
-                ("baz.33", 5, 15),
-                ("baz.22", 5, 15),
-                ("baz.33", 5, 15),
+                ("room.1", 2, 2),
+                ("hall", 7, 5),
+                ("room.1", 1, 6),
+                ("room.1", 1, 6),
+                ("room.2", 3, 9),
+                ("hall", 3, 9),
             ] {
                 server.publish_many(subject, count);
                 assert_eq!(server.messages("TEST"), held, "{subject} {count}");
@@ -103,7 +102,7 @@ fn state_tells_when_the_first_and_last_message_came() {
         assert_eq!((&state["first_ts"], &state["last_ts"]), (&zero.into(), &zero.into()));
         server.publish("foo", "Hello World!");
         server.millis(250);
-        server.publish("foo", "Hello World Again!");
+        server.publish("foo", "and one more of it");
         let state = server.state("foo");
         assert_eq!(state["first_ts"], "2023-11-14T22:13:20Z");
         assert_eq!(state["last_ts"], "2023-11-14T22:13:20.25Z");
@@ -123,18 +122,17 @@ fn state_tells_when_the_first_and_last_message_came() {
 fn headers_are_stored_and_delivered_as_published() {
     both(|server, storage| {
         server.stream(json!({"name": "foo", "storage": storage}));
-        let fields = [("Accept-Encoding", "json"), ("Authorization", "s3cr3t")];
-        server.publish_with("foo", &fields, "Hello JetStream Headers - #1!");
-        let block = "NATS/1.0\r\nAccept-Encoding: json\r\nAuthorization: s3cr3t\r\n\r\n";
+        let fields = [("Content-Language", "pt"), ("Shift", "night")];
+        server.publish_with("foo", &fields, "boa noite");
+        let block = "NATS/1.0\r\nContent-Language: pt\r\nShift: night\r\n\r\n";
         let stored = server.api("STREAM.MSG.GET.foo", json!({"seq": 1}));
-        let encoded = "TkFUUy8xLjANCkFjY2VwdC1FbmNvZGluZzoganNvbg0KQXV0aG9yaXphdGlvbjogczNjcjN0\
-                       DQoNCg==";
+        let encoded = "TkFUUy8xLjANCkNvbnRlbnQtTGFuZ3VhZ2U6IHB0DQpTaGlmdDogbmlnaHQNCg0K";
         assert_eq!(stored["message"]["hdrs"], encoded);
         let inbox = server.subscribe("d");
         server.consumer("foo", json!({"deliver_subject": "d"}));
         let delivered = server.next(inbox);
         assert_eq!(delivered.header, block);
-        assert_eq!(delivered.body, "Hello JetStream Headers - #1!");
+        assert_eq!(delivered.body, "boa noite");
     });
 }
 
@@ -191,30 +189,31 @@ fn stream_with_the_longest_names_acknowledges() {
 fn expected_last_sequence_of_a_subject_must_be_right() {
     both(|server, storage| {
         server.stream(json!({
-            "name": "KV", "subjects": ["kv.>"], "storage": storage, "max_msgs_per_subject": 1
+            "name": "SEATS", "subjects": ["seat.>"], "storage": storage, "max_msgs_per_subject": 1
         }));
-        for subject in ["kv.foo", "kv.bar", "kv.baz"] {
+        for subject in ["seat.1a", "seat.1b", "seat.1c"] {
             server.publish(subject, "1");
         }
         for (subject, expected, fits) in [
-            ("kv.foo", "1", true),
-            ("kv.foo", "1", false),
-            ("kv.bar", "2", true),
-            ("kv.bar", "5", true),
-            ("kv.xxx", "5", false),
-            ("kv.xxx", "0", true),
-            ("kv.xxx", "0", false),
+            ("seat.1c", "3", true),
+            ("seat.1c", "4", true),
+            ("seat.1c", "4", false),
+            ("seat.1a", "5", false),
+            ("seat.1a", "1", true),
+            ("seat.9f", "6", false),
+            ("seat.9f", "0", true),
+            ("seat.9f", "0", false),
         ] {
             let fields = [("Nats-Expected-Last-Subject-Sequence", expected)];
-            let ack = server.publish_with(subject, &fields, "HELLO");
+            let ack = server.publish_with(subject, &fields, "taken");
             assert_eq!(ack["error"].is_null(), fits, "{subject} {expected}: {ack}");
             if !fits {
                 assert_eq!(code(&ack), 10071);
             }
         }
-        server.purge("KV", "");
+        server.purge("SEATS", "");
         let fields = [("Nats-Expected-Last-Subject-Sequence", "0")];
-        assert!(server.publish_with("kv.foo", &fields, "again")["error"].is_null());
+        assert!(server.publish_with("seat.1a", &fields, "again")["error"].is_null());
     });
 }
 
@@ -273,28 +272,28 @@ fn full_stream_that_discards_new_still_replaces_on_full_subjects() {
 #[test]
 fn what_the_republish_source_matches_is_published_again() {
     for (subjects, republish, published, listen, expected) in [
-        (json!(["one", "four"]), json!({"src": "one", "dest": "uno"}), "one", "uno", "uno"),
-        (json!(["one", "four"]), json!({"src": "one", "dest": "uno"}), "four", "uno", ""),
+        (json!(["shop", "depot"]), json!({"src": "shop", "dest": "feed"}), "shop", "feed", "feed"),
+        (json!(["shop", "depot"]), json!({"src": "shop", "dest": "feed"}), "depot", "feed", ""),
         (
-            json!(["one.>", "four.>"]),
-            json!({"src": "one.two.>", "dest": "uno.dos.>"}),
-            "one.two.three",
-            "uno.dos.>",
-            "uno.dos.three",
+            json!(["shop.>", "depot.>"]),
+            json!({"src": "shop.till.>", "dest": "feed.live.>"}),
+            "shop.till.sale",
+            "feed.live.>",
+            "feed.live.sale",
         ),
         (
-            json!(["one.>", "four.>"]),
-            json!({"src": "one.two.>", "dest": "uno.dos.>", "headers_only": true}),
-            "four.five.six",
-            "uno.dos.>",
+            json!(["shop.>", "depot.>"]),
+            json!({"src": "shop.till.>", "dest": "feed.live.>", "headers_only": true}),
+            "depot.dock.load",
+            "feed.live.>",
             "",
         ),
         (
-            json!(["one.>", "four.>"]),
-            json!({"dest": "uno.dos.>"}),
-            "one.two.three",
-            "uno.dos.>",
-            "uno.dos.one.two.three",
+            json!(["shop.>", "depot.>"]),
+            json!({"dest": "feed.live.>"}),
+            "shop.till.sale",
+            "feed.live.>",
+            "feed.live.shop.till.sale",
         ),
         (
             json!(["in.*"]),
@@ -313,7 +312,7 @@ fn what_the_republish_source_matches_is_published_again() {
     ] {
         let mut server = TestServer::new();
         server.stream(json!({
-            "name": "Stream1", "storage": "memory", "subjects": subjects, "republish": republish
+            "name": "TRADE", "storage": "memory", "subjects": subjects, "republish": republish
         }));
         let inbox = server.subscribe(listen);
         for n in 1..=20 {
@@ -323,7 +322,7 @@ fn what_the_republish_source_matches_is_published_again() {
         assert_eq!(got.len(), if expected.is_empty() { 0 } else { 20 }, "{republish}");
         for (n, message) in (1_usize..).zip(&got) {
             assert_eq!((message.subject.as_str(), message.body.len()), (expected, n));
-            assert_eq!(message.field("Nats-Stream"), "Stream1");
+            assert_eq!(message.field("Nats-Stream"), "TRADE");
             assert_eq!(message.field("Nats-Subject"), published);
             assert_eq!(message.field("Nats-Sequence"), n.to_string());
             assert_eq!(message.field("Nats-Last-Sequence"), (n - 1).to_string());
@@ -337,22 +336,22 @@ fn rollup_leaves_the_consumers_of_other_subjects_alone() {
         server.stream(json!({
             "name": "S", "subjects": ["S.*"], "storage": storage, "allow_rollup_hdrs": true
         }));
-        for n in 1..=10 {
-            server.publish("S.A", &n.to_string());
-            server.publish("S.B", &n.to_string());
+        for n in 1..=6 {
+            server.publish("S.sum", &n.to_string());
+            server.publish("S.log", &n.to_string());
         }
-        assert_eq!(server.messages("S"), 20);
+        assert_eq!(server.messages("S"), 12);
         let pending = |server: &mut TestServer, name: &str| {
             server.consumer_info("S", name)["num_pending"].clone()
         };
         let consumer = |name: &str, filter: &str| json!({"durable_name": name, "filter_subject": filter, "ack_policy": "explicit"});
-        server.consumer("S", consumer("DUR-A", "S.A"));
-        assert_eq!(pending(server, "DUR-A"), 10);
-        server.publish_with("S.A", &[("Nats-Rollup", "sub")], "");
-        assert_eq!(pending(server, "DUR-A"), 1);
-        assert_eq!(server.messages("S"), 11);
-        server.consumer("S", consumer("DUR-B", "S.B"));
-        assert_eq!(pending(server, "DUR-B"), 10);
+        server.consumer("S", consumer("rolled", "S.sum"));
+        assert_eq!(pending(server, "rolled"), 6);
+        server.publish_with("S.sum", &[("Nats-Rollup", "sub")], "");
+        assert_eq!(pending(server, "rolled"), 1);
+        assert_eq!(server.messages("S"), 7);
+        server.consumer("S", consumer("spared", "S.log"));
+        assert_eq!(pending(server, "spared"), 6);
     });
 }
 
@@ -395,7 +394,7 @@ fn counters_add_up_and_refuse_what_is_no_increment() {
     let mut server = TestServer::new();
     let config = json!({"name": "TEST", "subjects": ["foo"]});
     server.stream(config.clone());
-    server.publish_with("foo", &[("Key", "Value")], "");
+    server.publish_with("foo", &[("Unit", "litre")], "");
     let disabled = server.publish_with("foo", &[("Nats-Incr", "1")], "");
     assert_eq!(code(&disabled), 10168, "{disabled}");
     let refused = server.try_change("TEST", &json!({"allow_msg_counter": true}));
@@ -407,9 +406,9 @@ fn counters_add_up_and_refuse_what_is_no_increment() {
     server.stream(config);
     let cases: [(Fields<'_>, &str, u64); 9] = [
         (&[], "", 10169),
-        (&[("Key", "Value")], "", 10169),
+        (&[("Unit", "litre")], "", 10169),
         (&[("Nats-Incr", "1")], "data", 10170),
-        (&[("Nats-Incr", "bogus")], "", 10171),
+        (&[("Nats-Incr", "three")], "", 10171),
         (&[("Nats-Incr", "1"), ("Nats-Rollup", "1")], "", 10171),
         (&[("Nats-Incr", "1"), ("Nats-Expected-Last-Sequence", "1")], "", 10171),
         (&[("Nats-Incr", "1"), ("Nats-Expected-Last-Subject-Sequence", "1")], "", 10171),
@@ -421,14 +420,14 @@ fn counters_add_up_and_refuse_what_is_no_increment() {
         assert_eq!(code(&refused), expected, "{fields:?}: {refused}");
     }
     for (sequence, increment, value) in
-        [(1, "1", "1"), (2, "2", "3"), (3, "-3", "0"), (4, "1", "1"), (5, "-1", "0")]
+        [(1, "40", "40"), (2, "-15", "25"), (3, "-25", "0"), (4, "9", "9"), (5, "8", "17")]
     {
         let ack = server.publish_with("foo", &[("Nats-Incr", increment)], "");
         assert_eq!((&ack["seq"], &ack["val"]), (&json!(sequence), &json!(value)));
     }
-    let fields = [("Nats-Incr", "1"), ("Nats-Msg-Id", "dedupe")];
+    let fields = [("Nats-Incr", "1"), ("Nats-Msg-Id", "refill")];
     let ack = server.publish_with("foo", &fields, "");
-    assert_eq!(ack, json!({"stream": "TEST", "seq": 6, "val": "1"}));
+    assert_eq!(ack, json!({"stream": "TEST", "seq": 6, "val": "18"}));
     let ack = server.publish_with("foo", &fields, "");
     assert_eq!(ack, json!({"stream": "TEST", "seq": 6, "duplicate": true}));
     assert_eq!(server.messages("TEST"), 6);
@@ -459,18 +458,18 @@ fn transform_is_republished_by_implication() {
     let mut server = TestServer::new();
     let config = |subjects: &[&str]| {
         json!({
-            "name": "TEST", "subjects": subjects, "subject_transform": {"src": "a.>", "dest": "b.>"},
+            "name": "TEST", "subjects": subjects, "subject_transform": {"src": "raw.>", "dest": "fine.>"},
             "republish": {"dest": ">"}
         })
     };
     let cycle = "stream configuration for republish destination forms a cycle";
-    let refused = server.create(config(&["a.>", "c.>"]));
+    let refused = server.create(config(&["raw.>", "side.>"]));
     assert_eq!(refused["error"]["description"], cycle);
-    server.stream(config(&["a.>"]));
-    let inbox = server.subscribe("b.>");
-    server.publish("a.hello", "");
-    assert_eq!(server.next(inbox).subject, "b.hello");
-    assert_eq!(server.update(config(&["c.>"]))["error"]["description"], cycle);
+    server.stream(config(&["raw.>"]));
+    let inbox = server.subscribe("fine.>");
+    server.publish("raw.salt", "");
+    assert_eq!(server.next(inbox).subject, "fine.salt");
+    assert_eq!(server.update(config(&["side.>"]))["error"]["description"], cycle);
 }
 
 #[test]

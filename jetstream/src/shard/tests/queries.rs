@@ -8,27 +8,28 @@ use serde_json::json;
 fn last_message_of_a_subject_is_found_also_by_wildcards() {
     both(|server, storage| {
         server.stream(json!({
-            "name": "KV", "subjects": ["kv.>"], "storage": storage, "max_msgs_per_subject": 20
+            "name": "RATES", "subjects": ["rate.>"], "storage": storage, "max_msgs_per_subject": 7
         }));
-        for n in 1..=100 {
-            for subject in ["kv.foo", "kv.bar", "kv.baz"] {
-                server.publish(subject, &format!("VAL-{n}"));
+        for n in 1..=30 {
+            for subject in ["rate.chf", "rate.nok", "rate.yen"] {
+                server.publish(subject, &format!("day {n}"));
             }
         }
-        let both = server.api("STREAM.MSG.GET.KV", json!({"last_by_subj": "kv.foo", "seq": 950}));
+        let both =
+            server.api("STREAM.MSG.GET.RATES", json!({"last_by_subj": "rate.chf", "seq": 88}));
         assert_eq!(both["error"]["code"], 400);
         for (filter, sequence, subject) in [
-            ("kv.foo", 298, "kv.foo"),
-            ("kv.bar", 299, "kv.bar"),
-            ("kv.baz", 300, "kv.baz"),
-            ("kv.*", 300, "kv.baz"),
-            (">", 300, "kv.baz"),
+            ("rate.chf", 88, "rate.chf"),
+            ("rate.nok", 89, "rate.nok"),
+            ("rate.yen", 90, "rate.yen"),
+            ("rate.*", 90, "rate.yen"),
+            (">", 90, "rate.yen"),
         ] {
-            let got = server.api("STREAM.MSG.GET.KV", json!({"last_by_subj": filter}));
+            let got = server.api("STREAM.MSG.GET.RATES", json!({"last_by_subj": filter}));
             let message = &got["message"];
             assert_eq!(message["seq"], sequence, "{filter}");
             assert_eq!(message["subject"], subject);
-            assert_eq!(message["data"], "VkFMLTEwMA==");
+            assert_eq!(message["data"], "ZGF5IDMw");
         }
     });
 }
@@ -304,20 +305,20 @@ fn many_last_messages_are_got_in_pages() {
 fn last_message_before_a_time_is_got_directly() {
     both(|server, storage| {
         server.stream(json!({
-            "name": "TEST", "subjects": ["foo"], "storage": storage, "allow_direct": true
+            "name": "TICKS", "subjects": ["clock"], "storage": storage, "allow_direct": true
         }));
-        for n in 1..=10 {
-            server.publish("foo", &format!("message {n}"));
+        for n in 1..=8 {
+            server.publish("clock", &format!("tick {n}"));
             server.seconds(1);
         }
         for (time, expected) in [
             ("0001-01-01T00:00:00Z", None),
-            ("2262-04-11T23:47:16.854775807Z", Some("message 10")),
+            ("2262-04-11T23:47:16.854775807Z", Some("tick 8")),
             ("2023-11-14T22:13:20Z", None),
-            ("2023-11-14T22:13:24Z", Some("message 4")),
+            ("2023-11-14T22:13:26Z", Some("tick 6")),
         ] {
-            let body = json!({"multi_last": ["foo"], "up_to_time": time}).to_string();
-            let got = server.responses("$JS.API.DIRECT.GET.TEST", &body);
+            let body = json!({"multi_last": ["clock"], "up_to_time": time}).to_string();
+            let got = server.responses("$JS.API.DIRECT.GET.TICKS", &body);
             match expected {
                 Some(expected) => {
                     assert_eq!(got.len(), 2, "{time}");

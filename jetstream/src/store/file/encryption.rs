@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn key_files_open_with_their_key_and_have_their_lengths() {
         for (cipher, len) in [(Cipher::ChaCha, 72), (Cipher::Aes, 64)] {
-            let config = EncryptionConfig::new("s3cr3t", "$G", cipher);
+            let config = EncryptionConfig::new("walnut", "$G", cipher);
             let (key, file) = config.generate("ORDERS", &mut counting());
             assert_eq!(file.len(), len);
             let (opened, convert) = config.open_key_file("ORDERS", &file).unwrap();
@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn keystream_depends_on_the_offset_only() {
         for cipher in [Cipher::ChaCha, Cipher::Aes] {
-            let config = EncryptionConfig::new("s3cr3t", "$G", cipher);
+            let config = EncryptionConfig::new("walnut", "$G", cipher);
             let (key, _) = config.generate("ORDERS:1", &mut counting());
             let mut whole = vec![0u8; 1000];
             key.apply_keystream(&mut whole, 0);
@@ -334,7 +334,7 @@ mod tests {
     #[test]
     fn sealed_files_open_and_changed_ones_do_not() {
         for cipher in [Cipher::ChaCha, Cipher::Aes] {
-            let config = EncryptionConfig::new("s3cr3t", "$G", cipher);
+            let config = EncryptionConfig::new("walnut", "$G", cipher);
             let (key, _) = config.generate("ORDERS", &mut counting());
             let sealed = key.seal(b"state", &mut counting());
             assert_eq!(sealed.len(), cipher.nonce_len() + 5 + 16);

@@ -30,7 +30,7 @@ fn other_storage_is_refused() {
 #[test]
 fn message_is_accounted_with_sixteen_bytes_over_its_parts() {
     let mut bench = bench(conformance::config());
-    let stored = bench.put_full("foo", "name:derek", b"Hello World", MessageTtl::Unset);
+    let stored = bench.put_full("foo", "unit:litre", b"Hello World", MessageTtl::Unset);
     assert_eq!(stored.expect("stored").bytes, 3 + 10 + 11 + 16);
 }
 

@@ -880,7 +880,7 @@ fn expectations_on_wildcards_hold_each_for_its_own_subjects() {
 #[test]
 fn schedules_in_a_batch_are_checked_like_others() {
     let at = ("Nats-Schedule", "@at 1970-01-01T00:00:00Z");
-    let cron = ("Nats-Schedule", "0 * * * * *");
+    let cron = ("Nats-Schedule", "0 30 6 * * *");
     let target = "Nats-Schedule-Target";
     for (is_allowed, fields, kind) in [
         (false, &[at][..], ErrorKind::MessageSchedulesDisabled),
@@ -891,7 +891,7 @@ fn schedules_in_a_batch_are_checked_like_others() {
         (true, &[("Nats-Schedule", "x")], ErrorKind::MessageSchedulesPatternInvalid),
         (
             true,
-            &[cron, ("Nats-Schedule-Time-Zone", "Not/A/Zone")],
+            &[cron, ("Nats-Schedule-Time-Zone", "Moon/Tycho")],
             ErrorKind::MessageSchedulesTimeZoneInvalid,
         ),
         (
@@ -899,7 +899,7 @@ fn schedules_in_a_batch_are_checked_like_others() {
             &[cron, ("Nats-Schedule-Time-Zone", "")],
             ErrorKind::MessageSchedulesTimeZoneInvalid,
         ),
-        (true, &[at, (target, "not.matching")], ErrorKind::MessageSchedulesTargetInvalid),
+        (true, &[at, (target, "out.of.reach")], ErrorKind::MessageSchedulesTargetInvalid),
         (true, &[at, (target, "foo.*")], ErrorKind::MessageSchedulesTargetInvalid),
         (true, &[at, (target, "foo.a")], ErrorKind::MessageSchedulesTargetInvalid),
     ] {

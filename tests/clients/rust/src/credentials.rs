@@ -21,8 +21,8 @@ fn password(user: &str, password: &str) -> ConnectOptions {
 
 pub async fn bcrypt_password(_: &Server) -> Outcome {
     let server = start("bcrypt.conf").await?;
-    round_trip(connect_with(&server, password("derek", "s3cr3t")).await?).await?;
-    refused(&server, password("derek", "wrong")).await?;
+    round_trip(connect_with(&server, password("tomas", "walnut")).await?).await?;
+    refused(&server, password("tomas", "wrong")).await?;
     refused(&server, ConnectOptions::new()).await
 }
 
@@ -50,7 +50,7 @@ pub async fn operator_credentials(_: &Server) -> Outcome {
 pub async fn no_auth_user(_: &Server) -> Outcome {
     let server = start("no_auth_user.conf").await?;
     round_trip(connect_with(&server, ConnectOptions::new()).await?).await?;
-    round_trip(connect_with(&server, password("somebody", "s3cr3t")).await?).await?;
+    round_trip(connect_with(&server, password("somebody", "walnut")).await?).await?;
     refused(&server, password("somebody", "wrong")).await
 }
 

@@ -460,13 +460,13 @@ pub async fn round_trip(client: Client) -> Outcome {
 }
 
 async fn user_and_password(_: &Server) -> Outcome {
-    let server = Server::start(&["--user", "derek", "--pass", "s3cr3t"]).await?;
+    let server = Server::start(&["--user", "tomas", "--pass", "walnut"]).await?;
     let with = |user: &str, password: &str| {
         ConnectOptions::with_user_and_password(user.into(), password.into())
     };
-    round_trip(connect_with(&server, with("derek", "s3cr3t")).await?).await?;
-    refused(&server, with("derek", "wrong")).await?;
-    refused(&server, with("other", "s3cr3t")).await?;
+    round_trip(connect_with(&server, with("tomas", "walnut")).await?).await?;
+    refused(&server, with("tomas", "wrong")).await?;
+    refused(&server, with("other", "walnut")).await?;
     refused(&server, ConnectOptions::new()).await
 }
 

@@ -6,48 +6,46 @@ use serde_json::json;
 fn work_queue_gives_each_subject_to_one_consumer() {
     both(|server, storage| {
         server.stream(json!({
-            "name": "MWQ", "subjects": ["MY_WORK_QUEUE.>"], "storage": storage,
+            "name": "JOBS", "subjects": ["jobs.>"], "storage": storage,
             "retention": "workqueue"
         }));
         let explicit = |name: &str, filter: &str| json!({"durable_name": name, "ack_policy": "explicit", "filter_subject": filter});
         let last = json!({"durable_name": "L", "ack_policy": "explicit", "deliver_policy": "last"});
-        assert_eq!(code(&server.create_consumer("MWQ", last)), 10101);
-        server.consumer("MWQ", json!({"durable_name": "PBO", "ack_policy": "explicit"}));
+        assert_eq!(code(&server.create_consumer("JOBS", last)), 10101);
+        server.consumer("JOBS", json!({"durable_name": "P1", "ack_policy": "explicit"}));
         let second = json!({"durable_name": "P2", "ack_policy": "explicit"});
-        assert_eq!(code(&server.create_consumer("MWQ", second)), 10099);
-        server.delete_consumer("MWQ", "PBO");
-        assert_eq!(server.state("MWQ")["consumer_count"], 0);
+        assert_eq!(code(&server.create_consumer("JOBS", second)), 10099);
+        server.delete_consumer("JOBS", "P1");
+        assert_eq!(server.state("JOBS")["consumer_count"], 0);
 
-        server.consumer("MWQ", explicit("A", "MY_WORK_QUEUE.A"));
-        server.consumer("MWQ", explicit("B", "MY_WORK_QUEUE.B"));
-        for taken in ["MY_WORK_QUEUE.A", "MY_WORK_QUEUE.B"] {
+        server.consumer("JOBS", explicit("A", "jobs.cut"));
+        server.consumer("JOBS", explicit("B", "jobs.sew"));
+        for taken in ["jobs.cut", "jobs.sew"] {
             assert_eq!(
-                code(&server.create_consumer("MWQ", explicit("X", taken))),
+                code(&server.create_consumer("JOBS", explicit("X", taken))),
                 10100,
                 "{taken}"
             );
         }
-        server.consumer("MWQ", explicit("C", "MY_WORK_QUEUE.C"));
+        server.consumer("JOBS", explicit("C", "jobs.pack"));
         for name in ["A", "B", "C"] {
-            server.delete_consumer("MWQ", name);
+            server.delete_consumer("JOBS", name);
         }
-        for (first, second) in
-            [("MY_WORK_QUEUE.>", "MY_WORK_QUEUE.*.BAR"), ("MY_WORK_QUEUE.*.BAR", "MY_WORK_QUEUE.>")]
-        {
-            server.consumer("MWQ", explicit("A", first));
-            assert_eq!(code(&server.create_consumer("MWQ", explicit("B", second))), 10100);
-            server.delete_consumer("MWQ", "A");
+        for (first, second) in [("jobs.>", "jobs.*.rush"), ("jobs.*.rush", "jobs.>")] {
+            server.consumer("JOBS", explicit("A", first));
+            assert_eq!(code(&server.create_consumer("JOBS", explicit("B", second))), 10100);
+            server.delete_consumer("JOBS", "A");
         }
         // The same holds for push consumers, durable or not.
         let push = json!({
-            "durable_name": "DURABLE", "deliver_subject": "SOME.SUBJ", "ack_policy": "explicit"
+            "durable_name": "pushed", "deliver_subject": "floor", "ack_policy": "explicit"
         });
-        server.consumer("MWQ", push);
+        server.consumer("JOBS", push);
         let _inbox = server.subscribe("d");
         let ephemeral = json!({"deliver_subject": "d", "ack_policy": "explicit"});
-        assert_eq!(code(&server.create_consumer("MWQ", ephemeral.clone())), 10099);
-        server.delete_consumer("MWQ", "DURABLE");
-        server.consumer("MWQ", ephemeral);
+        assert_eq!(code(&server.create_consumer("JOBS", ephemeral.clone())), 10099);
+        server.delete_consumer("JOBS", "pushed");
+        server.consumer("JOBS", ephemeral);
     });
 }
 
@@ -144,7 +142,7 @@ fn what_no_filter_matches_is_not_kept_but_numbered() {
 #[test]
 fn durable_without_a_listener_keeps_messages_until_it_is_deleted() {
     both(|server, storage| {
-        server.stream(json!({"name": "IK", "storage": storage, "retention": "interest"}));
+        server.stream(json!({"name": "KEPT", "storage": storage, "retention": "interest"}));
         let durable = |name: &str, deliver: &str, ack: &str| {
             json!({
                 "durable_name": name, "deliver_policy": "new", "deliver_subject": deliver,
@@ -152,37 +150,37 @@ fn durable_without_a_listener_keeps_messages_until_it_is_deleted() {
             })
         };
         let inbox = server.subscribe("a");
-        server.consumer("IK", durable("ivan", "a", "none"));
-        server.publish("IK", "M1");
-        server.publish("IK", "M2");
+        server.consumer("KEPT", durable("early", "a", "none"));
+        server.publish("KEPT", "M1");
+        server.publish("KEPT", "M2");
         assert_eq!(server.take(inbox).len(), 2);
-        assert_eq!(server.messages("IK"), 0);
+        assert_eq!(server.messages("KEPT"), 0);
         server.unsubscribe(inbox);
-        server.publish("IK", "M3");
-        server.publish("IK", "M4");
-        assert_eq!(server.messages("IK"), 2);
+        server.publish("KEPT", "M3");
+        server.publish("KEPT", "M4");
+        assert_eq!(server.messages("KEPT"), 2);
         // It goes on elsewhere.
         let inbox = server.subscribe("b");
-        server.consumer("IK", durable("ivan", "b", "none"));
+        server.consumer("KEPT", durable("early", "b", "none"));
         let bodies: Vec<String> = server.take(inbox).into_iter().map(|m| m.body).collect();
         assert_eq!(bodies, ["M3", "M4"]);
-        assert_eq!(server.messages("IK"), 0);
+        assert_eq!(server.messages("KEPT"), 0);
         server.unsubscribe(inbox);
-        server.delete_consumer("IK", "ivan");
+        server.delete_consumer("KEPT", "early");
         let inbox = server.subscribe("c");
-        server.consumer("IK", durable("ivan", "c", "explicit"));
+        server.consumer("KEPT", durable("early", "c", "explicit"));
         assert_eq!(server.waiting(inbox), 0);
-        server.publish_many("IK", 10);
-        assert_eq!((server.messages("IK"), server.waiting(inbox)), (10, 10));
+        server.publish_many("KEPT", 10);
+        assert_eq!((server.messages("KEPT"), server.waiting(inbox)), (10, 10));
         let second = server.subscribe("d");
-        server.consumer("IK", durable("derek", "d", "explicit"));
-        server.publish_many("IK", 10);
-        assert_eq!((server.messages("IK"), server.waiting(inbox)), (20, 20));
+        server.consumer("KEPT", durable("late", "d", "explicit"));
+        server.publish_many("KEPT", 10);
+        assert_eq!((server.messages("KEPT"), server.waiting(inbox)), (20, 20));
         assert_eq!(server.waiting(second), 10);
-        server.delete_consumer("IK", "ivan");
-        assert_eq!(server.messages("IK"), 10);
-        server.delete_consumer("IK", "derek");
-        assert_eq!(server.messages("IK"), 0);
+        server.delete_consumer("KEPT", "early");
+        assert_eq!(server.messages("KEPT"), 10);
+        server.delete_consumer("KEPT", "late");
+        assert_eq!(server.messages("KEPT"), 0);
     });
 }
 
@@ -190,45 +188,45 @@ fn durable_without_a_listener_keeps_messages_until_it_is_deleted() {
 fn messages_wait_for_a_durable_that_listens_elsewhere_later() {
     both(|server, storage| {
         server.stream(json!({
-            "name": "MY_STREAM", "subjects": ["foo.*"], "storage": storage,
+            "name": "NEWS", "subjects": ["news.*"], "storage": storage,
             "retention": "interest"
         }));
         let durable = |name: &str, deliver: &str| {
             json!({
-                "durable_name": name, "deliver_subject": deliver, "filter_subject": "foo.bar",
+                "durable_name": name, "deliver_subject": deliver, "filter_subject": "news.local",
                 "ack_policy": "explicit", "ack_wait": 100_000_000
             })
         };
         let first = server.subscribe("one");
         let second = server.subscribe("two");
-        server.consumer("MY_STREAM", durable("dur1", "one"));
-        server.consumer("MY_STREAM", durable("dur2", "two"));
-        server.publish_many("foo.bar", 20);
-        assert_eq!(server.messages("MY_STREAM"), 20);
+        server.consumer("NEWS", durable("stays", "one"));
+        server.consumer("NEWS", durable("moves", "two"));
+        server.publish_many("news.local", 14);
+        assert_eq!(server.messages("NEWS"), 14);
         for inbox in [first, second] {
             let got = server.take(inbox);
             let sequences: Vec<u64> = got.iter().map(|m| m.stream_sequence()).collect();
-            assert_eq!(sequences, (1..=20).collect::<Vec<_>>());
+            assert_eq!(sequences, (1..=14).collect::<Vec<_>>());
             for message in &got {
                 server.ack(message);
             }
         }
-        assert_eq!(server.messages("MY_STREAM"), 0);
+        assert_eq!(server.messages("NEWS"), 0);
         server.unsubscribe(second);
-        server.publish_many("foo.bar", 20);
+        server.publish_many("news.local", 14);
         for message in server.take(first) {
             server.ack(&message);
         }
-        assert_eq!(server.messages("MY_STREAM"), 20, "the second one has not had them");
+        assert_eq!(server.messages("NEWS"), 14, "the second one has not had them");
         let third = server.subscribe("three");
-        server.consumer("MY_STREAM", durable("dur2", "three"));
+        server.consumer("NEWS", durable("moves", "three"));
         let got = server.take(third);
         let sequences: Vec<u64> = got.iter().map(|m| m.stream_sequence()).collect();
-        assert_eq!(sequences, (21..=40).collect::<Vec<_>>());
+        assert_eq!(sequences, (15..=28).collect::<Vec<_>>());
         for message in &got {
             server.ack(message);
         }
-        assert_eq!(server.messages("MY_STREAM"), 0);
+        assert_eq!(server.messages("NEWS"), 0);
     });
 }
 
@@ -278,17 +276,17 @@ fn second_consumer_with_a_filter_changes_nothing_for_the_first() {
 fn narrowed_filter_lets_go_what_it_no_longer_matches() {
     both(|server, storage| {
         server.stream(json!({
-            "name": "INTEREST", "subjects": ["interest.>"], "storage": storage,
+            "name": "GATES", "subjects": ["gate.>"], "storage": storage,
             "retention": "interest"
         }));
         let consumer = |filter: &str| json!({"durable_name": "C0", "filter_subject": filter, "ack_policy": "explicit"});
-        server.consumer("INTEREST", consumer("interest.>"));
+        server.consumer("GATES", consumer("gate.>"));
         for n in 0..10 {
-            server.publish(&format!("interest.{n}"), "x");
+            server.publish(&format!("gate.{n}"), "x");
         }
-        assert_eq!(server.messages("INTEREST"), 10);
-        server.consumer("INTEREST", consumer("interest.1"));
-        assert_eq!(server.messages("INTEREST"), 1);
+        assert_eq!(server.messages("GATES"), 10);
+        server.consumer("GATES", consumer("gate.6"));
+        assert_eq!(server.messages("GATES"), 1);
     });
 }
 
@@ -296,20 +294,20 @@ fn narrowed_filter_lets_go_what_it_no_longer_matches() {
 fn several_filters_need_what_any_of_them_matches() {
     both(|server, storage| {
         server.stream(json!({
-            "name": "INTEREST", "subjects": ["interest.>"], "storage": storage,
+            "name": "GATES", "subjects": ["gate.>"], "storage": storage,
             "retention": "interest"
         }));
         server.consumer(
-            "INTEREST",
+            "GATES",
             json!({
-                "durable_name": "C", "filter_subjects": ["interest.a", "interest.b"],
+                "durable_name": "C", "filter_subjects": ["gate.a", "gate.b"],
                 "ack_policy": "explicit"
             }),
         );
-        for subject in ["interest.a", "interest.b", "interest.c"] {
+        for subject in ["gate.a", "gate.b", "gate.c"] {
             server.publish(subject, "");
         }
-        assert_eq!(server.messages("INTEREST"), 2);
+        assert_eq!(server.messages("GATES"), 2);
     });
 }
 

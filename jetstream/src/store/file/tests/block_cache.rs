@@ -7,11 +7,11 @@ use crate::store::file::cache::BlockCache;
 #[test]
 fn last_message_of_a_wildcard_loads_its_block_only() {
     let mut rig = Rig::small(512, |_| {});
-    rig.put("foo.22.baz", "hello");
-    rig.put("foo.22.bar", "hello");
-    rig.put_many("foo.11.foo", 300);
+    rig.put("bus.40.dep", "08:15");
+    rig.put("bus.40.arr", "08:15");
+    rig.put_many("bus.63.gps", 300);
     rig.unload();
-    let found = rig.store().load_last(&filter("foo.22.*")).unwrap().unwrap();
+    let found = rig.store().load_last(&filter("bus.40.*")).unwrap().unwrap();
     assert_eq!(found.sequence(), seq(2));
     let loaded = rig.loaded();
     assert!(loaded.iter().filter(|first| **first != 1).count() <= 1, "{loaded:?}");
@@ -99,15 +99,15 @@ fn search_that_begins_in_a_removed_block_finds_what_follows() {
 fn search_behind_the_last_match_loads_the_first_block_only() {
     let mut rig = Rig::small(128, |_| {});
     for _ in 0..2 {
-        rig.put("foo.22.bar", "hello");
-        rig.put("foo.22.baz", "hello");
+        rig.put("bus.40.arr", "08:15");
+        rig.put("bus.40.dep", "08:15");
     }
     for _ in 0..16 {
-        rig.put("foo.22.baz", "hello");
+        rig.put("bus.40.dep", "08:15");
     }
     assert_eq!(rig.spans().len(), 10);
     rig.unload();
-    let found = rig.store().load_next(&filter("foo.*.bar"), seq(4)).unwrap();
+    let found = rig.store().load_next(&filter("bus.*.arr"), seq(4)).unwrap();
     assert_eq!(found.found(), None);
     assert_eq!(rig.loaded(), [3]);
 }
@@ -132,15 +132,15 @@ fn counting_subjects_from_the_start_loads_nothing() {
     let mut random = TestRandom(5);
     let mut subjects = Vec::new();
     for number in 1..=400 {
-        let subject = format!("foo.{}.{number}", random.below(20) + 1);
-        rig.put(&subject, &"ABC".repeat(25));
+        let subject = format!("bus.{}.{number}", random.below(20) + 1);
+        rig.put(&subject, &"gps".repeat(25));
         subjects.push(subject);
     }
     rig.reopen();
     rig.unload();
-    let pending = rig.store().num_pending(seq(0), &filter("foo.*.*"), true).unwrap();
+    let pending = rig.store().num_pending(seq(0), &filter("bus.*.*"), true).unwrap();
     assert_eq!((pending.total, rig.loaded()), (400, vec![]));
-    for text in ["foo.10.*", "*.22.*", "*.*.222", "foo.5.299", "*.2.*"] {
+    for text in ["bus.13.*", "*.40.*", "*.*.317", "bus.5.299", "*.7.*"] {
         let start = 100 + random.below(100);
         let which = filter(text);
         let behind = &subjects[start as usize - 1..];

@@ -12,7 +12,7 @@ fn rig(cipher: Cipher, edit: impl FnOnce(&mut StreamConfig)) -> Rig {
     rig.close_roughly();
     rig.disk = SimDisk::new(7);
     rig.block_size = 500;
-    rig.encryption = Some(EncryptionConfig::new("s3cr3t", "$G", cipher));
+    rig.encryption = Some(EncryptionConfig::new("walnut", "$G", cipher));
     rig.open();
     rig
 }
@@ -86,14 +86,14 @@ fn cipher_and_key_may_change_between_openings() {
         let now = rig.time();
         rig.store().stop(now).unwrap();
         rig.close_roughly();
-        rig.encryption = Some(EncryptionConfig::new("s3cr3t", "$G", to));
+        rig.encryption = Some(EncryptionConfig::new("walnut", "$G", to));
         rig.open();
         assert_eq!(rig.all(), all);
         rig.reopen();
         assert_eq!(rig.all(), all);
         rig.store().stop(now).unwrap();
         rig.close_roughly();
-        let rotated = EncryptionConfig::new("another", "$G", to).with_previous_key("s3cr3t");
+        let rotated = EncryptionConfig::new("another", "$G", to).with_previous_key("walnut");
         rig.encryption = Some(rotated);
         rig.open();
         assert_eq!(rig.all(), all);
@@ -117,7 +117,7 @@ fn plain_store_becomes_encrypted() {
     let now = rig.time();
     rig.store().stop(now).unwrap();
     rig.close_roughly();
-    rig.encryption = Some(EncryptionConfig::new("s3cr3t", "$G", Cipher::Aes));
+    rig.encryption = Some(EncryptionConfig::new("walnut", "$G", Cipher::Aes));
     rig.open();
     assert_eq!(rig.all(), all);
     rig.reopen();
@@ -144,7 +144,7 @@ fn conversion_survives_a_crash_at_every_call() {
             copy.config = base.config.clone();
             copy.block_size = base.block_size;
             copy.disk = base.disk.fork(call);
-            copy.encryption = Some(EncryptionConfig::new("s3cr3t", "$G", new));
+            copy.encryption = Some(EncryptionConfig::new("walnut", "$G", new));
             copy.disk.set_fault(call, crate::disk::Fault::Crash);
             let opened = copy.try_open();
             let crashed = copy.disk.is_crashed();

@@ -361,7 +361,7 @@ fn old_index_beside_newer_blocks_is_not_believed() {
 fn files_of_other_names_are_left_out() {
     let (mut rig, all) = sample(|_| {});
     let block = rig.read_file("1.blk");
-    for name in ["10.blk.tmp", "10.blk.random", "x.blk", "-1.blk", "99999999999.blk", "7.new"] {
+    for name in ["10.blk.tmp", "10.blk.backup", "x.blk", "-1.blk", "99999999999.blk", "7.new"] {
         rig.write_file(name, &block);
     }
     rig.write_file("1.idx", b"legacy");

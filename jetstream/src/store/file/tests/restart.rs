@@ -569,7 +569,7 @@ fn files_of_older_servers_and_strangers_leave_the_index_alone() {
     let (state, all) = (rig.state(), rig.all());
     let now = rig.time();
     rig.store().stop(now).unwrap();
-    for name in ["1.idx", "2.fss", "10.blk.tmp", "10.blk.random"] {
+    for name in ["1.idx", "2.fss", "10.blk.tmp", "10.blk.backup"] {
         rig.write_file(name, b"something");
     }
     rig.open();
