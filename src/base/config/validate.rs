@@ -456,7 +456,7 @@ fn cluster(options: &mut Options) -> Result<(), String> {
     if cluster.pinned_accounts.is_empty() {
         return Ok(());
     }
-    if cluster.pool_size < 0 {
+    if cluster.pool_size.is_disabled() {
         return fail("pool_size cannot be negative if pinned accounts are specified");
     }
     let mut seen = HashSet::new();

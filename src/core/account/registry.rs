@@ -358,10 +358,10 @@ impl Accounts {
 
 fn limits(configured: configured::AccountLimits) -> AccountLimits {
     AccountLimits {
-        max_subscriptions: i64::from(configured.max_subscriptions),
-        max_payload: i64::from(configured.max_payload),
-        max_connections: i64::from(configured.max_connections),
-        max_leafnodes: i64::from(configured.max_leafnodes),
+        max_subscriptions: configured.max_subscriptions.number(),
+        max_payload: configured.max_payload.number(),
+        max_connections: configured.max_connections.number(),
+        max_leafnodes: configured.max_leafnodes.number(),
     }
 }
 

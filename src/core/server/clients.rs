@@ -23,7 +23,7 @@ impl ServerCore {
         self.stats.total_connections.fetch_add(1, Ordering::Relaxed);
         let mut clients = self.clients.lock();
         // A refused client is not registered, so it takes no slot while it is sent the error.
-        let room = usize::try_from(max).is_ok_and(|max| clients.len() < max);
+        let room = clients.len() < max;
         if room {
             clients.insert(client.cid, client.clone());
         }
@@ -93,9 +93,9 @@ impl ServerCore {
 
     /// Closes as many connections, chosen at random, as there are beyond the limit. Returns how
     /// many.
-    pub fn close_over_limit(&self, limit: i64) -> usize {
+    pub fn close_over_limit(&self, limit: usize) -> usize {
         let mut clients = self.clients();
-        let over = clients.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
+        let over = clients.len().saturating_sub(limit);
         for _ in 0..over {
             let at = self.random_below(clients.len() as u64) as usize;
             clients.swap_remove(at).notify(Notice::Refuse);

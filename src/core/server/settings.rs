@@ -24,8 +24,8 @@ pub struct Settings {
     pub max_subscriptions: i64,
     /// Tokens of a subscription's subject, 0 for no limit.
     pub max_subscription_tokens: usize,
-    /// Client connections; negative refuses all.
-    pub max_connections: i64,
+    /// How many clients may be connected.
+    pub max_connections: usize,
     /// Time between PINGs in milliseconds.
     pub ping_interval_ms: u64,
     /// The ping interval of WebSocket clients, in milliseconds.
@@ -77,7 +77,7 @@ impl Settings {
             max_pending_bytes: usize::try_from(o.max_pending).unwrap_or(0),
             max_subscriptions: if o.max_subscriptions == 0 { -1 } else { o.max_subscriptions },
             max_subscription_tokens: usize::from(o.max_sub_tokens),
-            max_connections: o.max_connections,
+            max_connections: o.max_connections.allowed(),
             ping_interval_ms: millis(o.ping_interval),
             ping_max: o.ping_max,
             write_deadline_ms: millis(o.write_deadline),

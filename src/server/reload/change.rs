@@ -100,7 +100,7 @@ impl Change {
                 let json = o.log_format == LogFormat::Json;
                 setting("log_format", &if json { "json" } else { "text" })
             }
-            Change::MaxConnections => setting("max_connections", &o.max_connections),
+            Change::MaxConnections => setting("max_connections", &o.max_connections.number()),
             Change::Nkeys => "Reloaded: authorization nkey users".to_owned(),
             Change::Users => "Reloaded: authorization users".to_owned(),
             Change::Accounts => "Reloaded: accounts".to_owned(),
@@ -134,10 +134,10 @@ impl Change {
             }
             Change::JetStream(_) => "Reloaded: JetStream".to_owned(),
             Change::JetStreamMaxMemory => {
-                setting("JetStream max_mem_store", &friendly_bytes(o.jetstream.max_memory))
+                setting("JetStream max_mem_store", &friendly_bytes(o.jetstream.max_memory.number()))
             }
             Change::JetStreamMaxStore => {
-                setting("JetStream max_file_store", &friendly_bytes(o.jetstream.max_store))
+                setting("JetStream max_file_store", &friendly_bytes(o.jetstream.max_store.number()))
             }
             Change::JetStreamDefaultMaxConsumers => {
                 let limit = &o.jetstream.limits.default_max_consumers;

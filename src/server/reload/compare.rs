@@ -7,6 +7,7 @@
 //! Go server crashes when the block is added or removed). For a block that cannot be changed, the
 //! error names the field; the Go server prints both blocks, including memory addresses.
 
+use crate::base::config::options::limits::StorageLimit;
 use super::change::Change;
 use crate::base::advertise::parse_host_port;
 use crate::base::config::options::Options;
@@ -330,13 +331,13 @@ fn compare_jetstream(
         (Change::JetStreamMaxStore, was.max_store, is.max_store),
     ] {
         match (was, is) {
-            _ if was == is || !running.jetstream => {}
-            (-1, _) => {
+            _ if was.number() == is.number() || !running.jetstream => {}
+(StorageLimit::Unset | StorageLimit::Dynamic, _) => {
                 let text = "config reload not supported for jetstream dynamic max memory and store";
                 return Err(text.to_owned());
             }
-            (_, -1) => limits_unset = true,
-            (was, is) if is > was => changes.push(change),
+            (_, StorageLimit::Unset | StorageLimit::Dynamic) => limits_unset = true,
+            (StorageLimit::Bytes(was), StorageLimit::Bytes(is)) if is > was => changes.push(change),
             _ => {
                 let text =
                     "config reload not supported for decreasing jetstream max memory and store";
@@ -413,8 +414,8 @@ fn compare_jetstream(
         return Err(text.to_owned());
     }
 
-    fixed_duration("SyncInterval", was.sync_interval, is.sync_interval)?;
-    fixed("SyncAlways", &was.sync_always, &is.sync_always)?;
+    fixed_duration("SyncInterval", was.sync_interval.duration(), is.sync_interval.duration())?;
+    fixed("SyncAlways", &was.sync_interval.is_always(), &is.sync_interval.is_always())?;
     if old.default_js_domain != new.default_js_domain {
         let (was, is) = (map_text(&old.default_js_domain), map_text(&new.default_js_domain));
         return Err(refused("JsAccDefaultDomain", was, is));
@@ -690,9 +691,9 @@ mod tests {
         let edit = |memory: i64, new_memory: i64, enabled: bool| {
             let mut old = Options::with_defaults();
             old.jetstream.enabled = true;
-            old.jetstream.max_memory = memory;
+            old.jetstream.max_memory = StorageLimit::new(memory);
             let mut new = old.clone();
-            new.jetstream.max_memory = new_memory;
+            new.jetstream.max_memory = StorageLimit::new(new_memory);
             new.jetstream.enabled = enabled;
             compare(&old, &new, running)
         };

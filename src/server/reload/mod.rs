@@ -344,7 +344,7 @@ fn make_tls(
 fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
     match change {
         Change::MaxConnections => {
-            let closed = server.core().close_over_limit(new.max_connections);
+            let closed = server.core().close_over_limit(new.max_connections.allowed());
             if closed > 0 {
                 server.core().log.noticef(format_args!(
                     "Closed {closed} connections to fall within max_connections"

@@ -135,7 +135,7 @@ fn check_configuration(options: &Options, notes: &mut Notes) {
     // The server raises its limit like this when it starts.
     if let Ok(files) = limits::raise_open_files() {
         let configured = notes.places.find("max_connections|max_conn").is_some();
-        let wanted = u64::try_from(options.max_connections).ok().filter(|_| configured);
+        let wanted = Some(options.max_connections.allowed() as u64).filter(|&max| configured && max > 0);
         let needed = wanted.unwrap_or(0).max(FEW_FILES);
         if files.hard < needed {
             let text = format!(
@@ -200,7 +200,7 @@ fn check_tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut 
 fn check_jetstream(options: &Options, notes: &mut Notes) {
     const SYNC_KEYS: &str = "jetstream.sync_interval|jetstream.sync|jetstream";
     let o = &options.jetstream;
-    if !o.sync_set {
+    if !o.sync_interval.is_configured() {
         let text = "a publish is acknowledged after it is synced, so a client that sends one at a time waits \
                     for the disk; `sync_interval: \"2m\"` acknowledges before, as a Go server does";
         notes.add(Kind::Differs, SYNC_KEYS, text);
@@ -210,7 +210,7 @@ fn check_jetstream(options: &Options, notes: &mut Notes) {
         notes.add(Kind::Differs, SYNC_KEYS, text);
     }
 
-    if options.is_clustered() && !o.sync_always {
+    if options.is_clustered() && !o.sync_interval.is_always() {
         let text = "Go servers confirm replicated messages before they sync them; restart them with \
                     `sync_interval: always` if a power loss must lose nothing while the cluster is mixed";
         notes.add(Kind::Unwise, SYNC_KEYS, text);

@@ -2,7 +2,7 @@
 
 use crate::base::config::options::Options;
 use crate::base::config::options::jetstream::{
-    DEFAULT_CATCHUP_RATE, JetStreamOptions, MAX_SHARDS, StoreCipher,
+    DEFAULT_CATCHUP_RATE, JetStreamOptions, MAX_SHARDS, StoreCipher, SyncInterval,
 };
 use crate::base::format::nanos;
 use crate::base::info::VERSION;
@@ -72,7 +72,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         strict: !o.no_strict,
         guarantees: Guarantees {
             commit: commit(o),
-            is_commit_enforced: o.sync_set && !o.allow_sync_override,
+            is_commit_enforced: o.sync_interval.is_configured() && !o.allow_sync_override,
             reads: o.read_consistency,
         },
         keys: keys(o),
@@ -253,7 +253,7 @@ pub(super) fn store_dir(options: &Options) -> StoreDir {
 
     let o = &options.jetstream;
     let temporary = std::env::temp_dir();
-    StoreDir::Temporary(if o.max_memory_set && o.max_store_set {
+    StoreDir::Temporary(if o.max_memory.is_configured() && o.max_store.is_configured() {
         temporary.join(NAME)
     } else {
         temporary.join("nats").join(NAME)
@@ -391,13 +391,13 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpe
         } else {
             found.and_then(|a| a.jetstream.as_ref()).map(|l| {
                 everybody(AccountLimits {
-                    max_memory: l.max_memory,
-                    max_storage: l.max_store,
-                    max_streams: l.max_streams,
-                    max_consumers: l.max_consumers,
-                    max_ack_pending: l.max_ack_pending,
-                    memory_max_stream_bytes: l.memory_max_stream_bytes,
-                    storage_max_stream_bytes: l.store_max_stream_bytes,
+                    max_memory: l.max_memory.number(),
+                    max_storage: l.max_store.number(),
+                    max_streams: l.max_streams.number(),
+                    max_consumers: l.max_consumers.number(),
+                    max_ack_pending: l.max_ack_pending.number(),
+                    memory_max_stream_bytes: l.memory_max_stream_bytes.number(),
+                    storage_max_stream_bytes: l.store_max_stream_bytes.number(),
                     max_bytes_required: l.max_bytes_required,
                 })
             })
@@ -415,8 +415,10 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpe
 /// The commit mode of the server. With a configured sync interval, nothing waits for a sync, as in
 /// the Go server. An interval of zero allows no loss.
 pub(crate) fn commit(o: &JetStreamOptions) -> Commit {
-    let is_lazy = o.sync_set && !o.sync_always && !o.sync_interval.is_zero();
-    if is_lazy { Commit::Lazy(o.sync_interval) } else { Commit::Durable }
+    match o.sync_interval {
+SyncInterval::Every(interval) if !interval.is_zero() => Commit::Lazy(interval),
+_ => Commit::Durable,
+}
 }
 
 #[cfg(test)]
@@ -428,11 +430,13 @@ mod tests {
     #[test]
     fn only_an_interval_above_zero_acknowledges_before_the_sync() {
         let minute = std::time::Duration::from_secs(60);
-        let of = |sync_set, sync_interval| {
-            commit(&JetStreamOptions { sync_set, sync_interval, ..JetStreamOptions::default() })
+        let of = |sync_interval| {
+            commit(&JetStreamOptions { sync_interval, ..JetStreamOptions::default() })
         };
-        assert_eq!(of(true, minute), Commit::Lazy(minute));
-        assert_eq!([of(false, minute), of(true, std::time::Duration::ZERO)], [Commit::Durable; 2]);
+        assert_eq!(of(SyncInterval::Every(minute)), Commit::Lazy(minute));
+        assert_eq!(of(SyncInterval::Every(std::time::Duration::ZERO)), Commit::Durable);
+assert_eq!(of(SyncInterval::Always { shown: minute }), Commit::Durable);
+assert_eq!(of(SyncInterval::Unset), Commit::Durable);
     }
 
     #[test]

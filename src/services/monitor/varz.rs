@@ -91,7 +91,7 @@ document! {
         connect_urls: Vec<String> = info.connect_urls.clone(),
         #[serde(skip_serializing_if = "Vec::is_empty")]
         ws_connect_urls: Vec<String> = server.connections().websocket_urls(),
-        max_connections: i64 = o.max_connections,
+        max_connections: i64 = o.max_connections.number(),
         #[serde(skip_serializing_if = "is_default")]
         max_subscriptions: i64 = o.max_subscriptions,
         ping_interval: i64 = nanos(o.ping_interval),
@@ -293,7 +293,7 @@ document! {
         #[serde(skip_serializing_if = "is_default")]
         tls_verify: bool = c.tls.is_some(),
         #[serde(skip_serializing_if = "is_default")]
-        pool_size: i64 = c.pool_size,
+        pool_size: i64 = c.pool_size.number(),
         #[serde(skip_serializing_if = "is_default")]
         write_deadline: i64 = nanos(c.write_deadline),
         #[serde(skip_serializing_if = "str::is_empty")]

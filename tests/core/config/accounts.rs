@@ -1,5 +1,6 @@
 //! Users, permissions, accounts and what accounts share.
 
+use nats_server::base::config::options::limits::Limit::{AtMost, Unlimited};
 use crate::config::helpers::{check_problems, load, problems};
 use nats_server::base::config::options::account::{ResponseType, ServiceLatency};
 use nats_server::base::config::options::auth::{ConnectionType, ResponsePermission};
@@ -389,12 +390,12 @@ fn limits_and_jetstream_of_accounts_default_to_none() {
          }",
     );
     let [a, b, c] = options.accounts.as_slice() else { panic!() };
-    assert_eq!((a.limits.max_connections, a.limits.max_leafnodes), (1, 4));
-    assert_eq!((a.limits.max_subscriptions, a.limits.max_payload), (2, 3));
-    assert_eq!(b.limits.max_payload, -1);
-    assert_eq!(a.jetstream.unwrap().max_memory, -1);
+    assert_eq!((a.limits.max_connections, a.limits.max_leafnodes), (AtMost(1), AtMost(4)));
+    assert_eq!((a.limits.max_subscriptions, a.limits.max_payload), (AtMost(2), AtMost(3)));
+    assert_eq!(b.limits.max_payload, Unlimited);
+    assert_eq!(a.jetstream.unwrap().max_memory, Unlimited);
     let limits = b.jetstream.unwrap();
-    assert_eq!((limits.max_memory, limits.max_store, limits.max_streams), (5, 6, 7));
+    assert_eq!([limits.max_memory, limits.max_store, limits.max_streams], [5, 6, 7].map(AtMost));
     assert!(limits.max_bytes_required && b.owns_cluster_traffic && !a.owns_cluster_traffic);
     assert!(c.jetstream.is_none());
 }

@@ -24,7 +24,7 @@ fn cluster_is_read() {
     assert_eq!((c.name.as_str(), c.host.as_str(), c.port), ("c", "h", Port::new(1)));
     assert_eq!((c.username.as_str(), c.auth_timeout), ("u", SECOND));
     assert!(c.password.matches(b"p") && c.no_advertise && c.connect_backoff);
-    assert_eq!((c.connect_retries, c.pool_size, c.ping_max), (2, 5, 3));
+    assert_eq!((c.connect_retries, c.pool_size.number(), c.ping_max), (2, 5, 3));
     assert_eq!(c.pinned_accounts, ["A", "B"]);
     assert_eq!(c.compression.mode, CompressionMode::S2Fast);
     assert_eq!((c.ping_interval, c.write_deadline), (10 * SECOND, 4 * SECOND));
@@ -328,8 +328,8 @@ fn jetstream_is_switched_or_configured() {
                     batch { max_inflight_per_stream: 5, max_inflight_total: 6, max_msgs: 7, timeout: 8s } } }",
     );
     let j = &o.jetstream;
-    assert_eq!((j.max_memory, j.max_store), (1 << 30, 4 << 30));
-    assert!(j.no_strict && j.sync_always && j.cipher == StoreCipher::Aes && j.unique_tag == "az:");
+    assert_eq!((j.max_memory.number(), j.max_store.number()), (1 << 30, 4 << 30));
+    assert!(j.no_strict && j.sync_interval.is_always() && j.cipher == StoreCipher::Aes && j.unique_tag == "az:");
     assert_eq!((j.limits.max_request_batch, j.limits.duplicate_window), (3, 4 * SECOND));
     assert_eq!((j.limits.max_batch_messages, j.limits.max_batch_timeout), (7, 8 * SECOND));
     check_problems(&[
@@ -363,7 +363,7 @@ fn jetstream_is_switched_or_configured() {
 #[test]
 fn sizes_are_numbers_or_texts_with_a_unit() {
     let size =
-        |value: &str| load(&format!("jetstream {{ max_mem: {value} }}")).jetstream.max_memory;
+        |value: &str| load(&format!("jetstream {{ max_mem: {value} }}")).jetstream.max_memory.number();
     for (value, bytes) in [
         ("1", 1),
         ("'1K'", 1 << 10),

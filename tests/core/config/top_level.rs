@@ -14,7 +14,7 @@ fn defaults_are_those_of_an_unconfigured_server() {
         (o.host.as_str(), o.port, o.http_host.as_str()),
         ("0.0.0.0", Port::new(4222), "0.0.0.0")
     );
-    assert_eq!((o.max_connections, o.max_payload, o.max_pending), (65_536, 1_048_576, 67_108_864));
+    assert_eq!((o.max_connections.number(), o.max_payload, o.max_pending), (65_536, 1_048_576, 67_108_864));
     assert_eq!((o.max_control_line, o.max_closed_clients), (4096, 10_000));
     assert_eq!((o.ping_interval, o.ping_max), (120 * SECOND, 2));
     assert_eq!(
@@ -24,8 +24,8 @@ fn defaults_are_those_of_an_unconfigured_server() {
     assert_eq!((o.lame_duck_duration, o.lame_duck_grace_period), (120 * SECOND, 10 * SECOND));
     assert_eq!((o.connect_error_reports, o.reconnect_error_reports), (3600, 1));
     assert_eq!(o.leafnode.reconnect_interval, SECOND);
-    assert_eq!((o.jetstream.max_memory, o.jetstream.max_store), (-1, -1));
-    assert_eq!(o.jetstream.sync_interval, 120 * SECOND);
+    assert_eq!((o.jetstream.max_memory.number(), o.jetstream.max_store.number()), (-1, -1));
+    assert_eq!(o.jetstream.sync_interval.duration(), 120 * SECOND);
     assert_eq!((o.jetstream.request_queue_limit, o.jetstream.info_queue_limit), (10_000, 10_000));
     assert_eq!(o.jetstream.max_concurrent_io, 4096);
     // Blocks that are not configured get no defaults.
@@ -105,7 +105,7 @@ fn every_top_level_option_is_read() {
     assert_eq!((o.pid_file.as_str(), o.ports_file_dir.as_str()), ("p", "d"));
     assert_eq!((o.prof_port, o.prof_block_rate), (Port::new(8), 9));
     assert_eq!((o.connect_error_reports, o.reconnect_error_reports), (10, 11));
-    assert_eq!((o.max_connections, o.max_subscriptions, o.max_sub_tokens), (12, 13, 14));
+    assert_eq!((o.max_connections.number(), o.max_subscriptions, o.max_sub_tokens), (12, 13, 14));
     assert_eq!((o.max_control_line, o.max_payload, o.max_pending), (15, 16, 17));
     assert_eq!((o.max_closed_clients, o.ping_max), (18, 20));
     assert_eq!((o.ping_interval, o.write_deadline), (19 * SECOND, 21 * SECOND));
@@ -174,7 +174,7 @@ fn monitoring_listens_where_clients_do() {
 
 #[test]
 fn limits_are_bounded() {
-    assert_eq!(load("max_connections: 0").max_connections, -1);
+    assert_eq!(load("max_connections: 0").max_connections.number(), -1);
     check_problems(&[
         ("max_payload: 3GB", ":1:0: max_payload value is too big"),
         ("max_control_line: 3GB", ":1:0: max_control_line value is too big"),
@@ -482,8 +482,8 @@ fn what_kubernetes_charts_write_is_read() {
         (o.server_name.as_str(), o.port, o.http_port),
         ("nats-0", Port::new(4222), Port::new(8222))
     );
-    assert_eq!((o.jetstream.max_store, o.jetstream.max_memory), (10 << 30, 1 << 30));
-    assert_eq!((o.max_payload, o.max_connections, o.ping_interval), (2 << 20, 64_000, 60 * SECOND));
+    assert_eq!((o.jetstream.max_store.number(), o.jetstream.max_memory.number()), (10 << 30, 1 << 30));
+    assert_eq!((o.max_payload, o.max_connections.number(), o.ping_interval), (2 << 20, 64_000, 60 * SECOND));
     assert_eq!((o.lame_duck_duration, o.lame_duck_grace_period), (30 * SECOND, 10 * SECOND));
     assert_eq!((o.cluster.name.as_str(), o.routes.len()), ("nats", 2));
     assert_eq!(o.pid_file, "/var/run/nats/nats.pid");

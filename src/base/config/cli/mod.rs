@@ -547,7 +547,7 @@ mod tests {
                 file(&directory, "switch.conf", &format!("{text}max_connections: 1000\n"));
                 let again = load_again(&arguments, &ProcessEnvironment, &UnverifiedClaims).unwrap();
                 assert_eq!(is(&again), expected, "{arguments:?} {text}");
-                assert_eq!(again.max_connections, 1000);
+                assert_eq!(again.max_connections.number(), 1000);
             }
         }
     }

@@ -1,5 +1,6 @@
 //! `cluster {}`.
 
+use super::limits::PoolSize;
 use super::auth::{Permissions, SubjectPermission};
 use super::auth_parse::Authorization;
 use super::compression::{CompressionMode, CompressionOptions};
@@ -47,8 +48,8 @@ pub struct ClusterOptions {
     pub connect_retries: i64,
     /// `connect_backoff`.
     pub connect_backoff: bool,
-    /// `pool_size`; negative disables pooling.
-    pub pool_size: i64,
+    /// `pool_size`.
+    pub pool_size: PoolSize,
     /// `accounts` with a route of their own.
     pub pinned_accounts: Vec<String>,
     /// `compression`.
@@ -176,7 +177,7 @@ impl Loader<'_> {
                         cluster.permissions = Some(permissions);
                     }
                 }
-                "pool_size" => cluster.pool_size = integer(value)?,
+                "pool_size" => cluster.pool_size = PoolSize::new(integer(value)?),
                 "accounts" => {
                     cluster.pinned_accounts =
                         self.string_array("accounts", value).unwrap_or_default();

@@ -1,5 +1,6 @@
 //! Defaults of everything nobody configured.
 
+use super::limits::{ConnectionLimit, PoolSize};
 use super::Options;
 use super::account::DEFAULT_SYSTEM_ACCOUNT;
 use super::compression::{CompressionMode, CompressionOptions};
@@ -98,7 +99,7 @@ impl Options {
         let host = self.host.clone();
         default_to(&mut self.http_host, host);
         default_to(&mut self.port, Port::from(PORT));
-        default_to(&mut self.max_connections, MAX_CONNECTIONS);
+        default_to(&mut self.max_connections, ConnectionLimit::new(MAX_CONNECTIONS));
         default_to(&mut self.ping_interval, PING_INTERVAL);
         default_to(&mut self.ping_max, PING_MAX);
         default_to(&mut self.tls_timeout, TLS_TIMEOUT);
@@ -147,9 +148,9 @@ impl Options {
         default_to(&mut cluster.tls_timeout, TLS_TIMEOUT);
         let timeout = default_auth_timeout(cluster.tls.is_some(), cluster.tls_timeout);
         default_to(&mut cluster.auth_timeout, timeout);
-        default_to(&mut cluster.pool_size, ROUTE_POOL_SIZE);
+        default_to(&mut cluster.pool_size, PoolSize::new(ROUTE_POOL_SIZE));
 
-        if cluster.pool_size > 0 {
+        if cluster.pool_size.connections().is_some() {
             // The system account gets a route of its own, so that its traffic is never behind
             // that of others.
             let system = match self.system_account.as_str() {
@@ -188,15 +189,6 @@ impl Options {
 
     fn apply_jetstream_defaults(&mut self) {
         let jetstream = &mut self.jetstream;
-        if !jetstream.max_memory_set {
-            default_to(&mut jetstream.max_memory, -1);
-        }
-        if !jetstream.max_store_set {
-            default_to(&mut jetstream.max_store, -1);
-        }
-        if !jetstream.sync_set {
-            default_to(&mut jetstream.sync_interval, SYNC_INTERVAL);
-        }
         if jetstream.request_queue_limit <= 0 {
             jetstream.request_queue_limit = JETSTREAM_REQUEST_QUEUE_LIMIT;
         }

@@ -1,5 +1,6 @@
 //! `jetstream`.
 
+use super::limits::StorageLimit;
 use super::{Options, defaults};
 use crate::base::config::lang::{Kind, Table, Value};
 use crate::base::config::load::{
@@ -18,20 +19,12 @@ pub struct JetStreamOptions {
     pub enabled: bool,
     /// `strict: false`: accept unknown fields in API requests.
     pub no_strict: bool,
-    /// `max_memory_store` in bytes; -1 chooses by the machine.
-    pub max_memory: i64,
-    /// Whether `max_memory_store` was configured, if only to zero.
-    pub max_memory_set: bool,
-    /// `max_file_store` in bytes; -1 chooses by the disk.
-    pub max_store: i64,
-    /// Whether `max_file_store` was configured, if only to zero.
-    pub max_store_set: bool,
+    /// `max_memory_store`.
+    pub max_memory: StorageLimit,
+    /// `max_file_store`.
+    pub max_store: StorageLimit,
     /// `sync_interval`.
-    pub sync_interval: Duration,
-    /// `sync_interval: always`.
-    pub sync_always: bool,
-    /// Whether `sync_interval` was configured.
-    pub sync_set: bool,
+    pub sync_interval: SyncInterval,
     /// `allow_sync_override`. The Go server does not have it.
     pub allow_sync_override: bool,
     /// `read_consistency`. The Go server does not have it.
@@ -87,18 +80,49 @@ pub const MAX_SHARDS: usize = 256;
 impl JetStreamOptions {
     /// Bytes that streams may hold in memory; `None` leaves it to the machine.
     pub fn memory_limit(&self) -> Option<i64> {
-        configured(self.max_memory_set, self.max_memory)
+        self.max_memory.bytes()
     }
 
     /// Bytes that streams may hold in files; `None` leaves it to the disk.
     pub fn store_limit(&self) -> Option<i64> {
-        configured(self.max_store_set, self.max_store)
+        self.max_store.bytes()
     }
 }
 
-/// The configured limit, if any. Zero is a limit only if it was set explicitly.
-fn configured(is_set: bool, bytes: i64) -> Option<i64> {
-    (bytes > 0 || (is_set && bytes == 0)).then_some(bytes)
+/// When stores are synced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SyncInterval {
+    /// Not configured.
+    #[default]
+    Unset,
+    /// `always`: before every acknowledgement.
+    Always {
+        /// The interval that monitoring shows beside `always`, as the Go server does.
+        shown: Duration,
+    },
+    /// At this interval.
+    Every(Duration),
+}
+
+impl SyncInterval {
+    /// Whether the configuration has the key.
+    pub fn is_configured(self) -> bool {
+        self != SyncInterval::Unset
+    }
+
+    /// Whether the configuration says `always`.
+    pub fn is_always(self) -> bool {
+        matches!(self, SyncInterval::Always { .. })
+    }
+
+    /// Returns the interval that monitoring shows and a reload compares.
+    pub fn duration(self) -> Duration {
+        match self {
+            SyncInterval::Unset => defaults::SYNC_INTERVAL,
+            SyncInterval::Always { shown } => shown,
+            SyncInterval::Every(interval) => interval,
+        }
+    }
 }
 
 /// The cipher of encrypted stores.
@@ -210,21 +234,21 @@ impl Loader<'_> {
                     options.store_dir = string(value)?;
                 }
                 "sync" | "sync_interval" => {
-                    if value.as_text().is_some_and(|text| text.eq_ignore_ascii_case("always")) {
-                        jetstream.sync_interval = defaults::SYNC_INTERVAL;
-                        jetstream.sync_always = true;
-                    } else {
-                        jetstream.sync_interval = self.duration(key, value)?;
-                    }
-                    jetstream.sync_set = true;
+                    let is_always = value.as_text().is_some_and(|text| text.eq_ignore_ascii_case("always"));
+jetstream.sync_interval = if is_always {
+SyncInterval::Always { shown: defaults::SYNC_INTERVAL }
+} else if jetstream.sync_interval.is_always() {
+// The key's other spelling does not take `always` back.
+SyncInterval::Always { shown: self.duration(key, value)? }
+} else {
+SyncInterval::Every(self.duration(key, value)?)
+};
                 }
                 "max_memory_store" | "max_mem_store" | "max_mem" => {
-                    jetstream.max_memory = size("max_mem_store", value)?;
-                    jetstream.max_memory_set = true;
+                    jetstream.max_memory = StorageLimit::new(size("max_mem_store", value)?);
                 }
                 "max_file_store" | "max_file" => {
-                    jetstream.max_store = size("max_file_store", value)?;
-                    jetstream.max_store_set = true;
+                    jetstream.max_store = StorageLimit::new(size("max_file_store", value)?);
                 }
                 "domain" => jetstream.domain = self.free_text(value)?,
                 "enable" | "enabled" => enabled = boolean(value)?,

@@ -14,6 +14,7 @@ pub(crate) mod gateway;
 pub(crate) mod http_gateway;
 pub mod jetstream;
 pub(crate) mod leafnode;
+pub mod limits;
 pub mod listen;
 pub mod mqtt;
 pub mod ocsp;
@@ -28,6 +29,7 @@ pub(crate) mod defaults;
 mod rate_limit;
 mod top;
 
+use limits::ConnectionLimit;
 use super::no_effect::NoEffect;
 use super::secret::Secret;
 use super::url::Url;
@@ -115,8 +117,8 @@ pub struct Options {
     /// `reconnect_error_reports`: log every n-th failed reconnect.
     pub reconnect_error_reports: i64,
 
-    /// `max_connections`; negative refuses all.
-    pub max_connections: i64,
+    /// `max_connections`.
+    pub max_connections: ConnectionLimit,
     /// `max_subscriptions` per connection, 0 for no limit.
     pub max_subscriptions: i64,
     /// `max_sub_tokens`, 0 for no limit.

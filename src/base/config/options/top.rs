@@ -1,5 +1,6 @@
 //! Reading the top level of a configuration.
 
+use super::limits::ConnectionLimit;
 use super::account::parse::user_names;
 use super::account::{AccountOptions, GLOBAL_ACCOUNT};
 use super::auth_parse::UserList;
@@ -206,11 +207,7 @@ impl Loader<'_> {
             "max_pending" => options.max_pending = integer(value)?,
             "proxy_protocol" => options.proxy_protocol = boolean(value)?,
             "max_connections" | "max_conn" => {
-                // Zero would mean the default, but asks for no connections.
-                options.max_connections = match integer(value)? {
-                    0 => -1,
-                    number => number,
-                };
+                options.max_connections = ConnectionLimit::new(integer(value)?);
             }
             "max_traced_msg_len" => options.max_traced_msg_len = integer(value)?,
             "max_subscriptions" | "max_subs" => options.max_subscriptions = integer(value)?,

@@ -180,20 +180,20 @@ pub(crate) fn settings(
         lnoc: true,
         lnocu: true,
         ln: true,
-        route_pool_size: cluster.pool_size.max(0),
+        route_pool_size: cluster.pool_size.connections().unwrap_or(0),
         ..Info::default()
     };
 
     let mut pinned_accounts = cluster.pinned_accounts.clone();
     let system = server.core().system_account_name();
-    if cluster.pool_size > 0 && !system.is_empty() && !pinned_accounts.contains(&system) {
+    if cluster.pool_size.connections().is_some() && !system.is_empty() && !pinned_accounts.contains(&system) {
         pinned_accounts.push(system);
     }
     let user = (!cluster.username.is_empty())
         .then(|| (cluster.username.clone(), cluster.password.expose().to_owned()));
     Settings {
         info,
-        pool_size: cluster.pool_size,
+        pool_size: cluster.pool_size.number(),
         pinned_accounts,
         routes: options.routes.iter().map(endpoint).collect(),
         user,

@@ -7,6 +7,7 @@ mod mapping;
 pub(super) mod parse;
 pub(crate) mod subject_index;
 
+use super::limits::Limit;
 use super::auth::Permissions;
 use jetstream::rate_limit::RateLimit;
 use std::sync::Arc;
@@ -58,64 +59,38 @@ impl AccountOptions {
     }
 }
 
-/// `limits {}`; -1 is no limit, 0 allows none.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// `limits {}` of an account; 0 allows none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AccountLimits {
     /// `max_connections`.
-    pub max_connections: i32,
+    pub max_connections: Limit,
     /// `max_subscriptions` per connection.
-    pub max_subscriptions: i32,
+    pub max_subscriptions: Limit,
     /// `max_payload` in bytes.
-    pub max_payload: i32,
+    pub max_payload: Limit,
     /// `max_leafnodes`.
-    pub max_leafnodes: i32,
+    pub max_leafnodes: Limit,
 }
 
-impl Default for AccountLimits {
-    fn default() -> AccountLimits {
-        AccountLimits {
-            max_connections: -1,
-            max_subscriptions: -1,
-            max_payload: -1,
-            max_leafnodes: -1,
-        }
-    }
-}
-
-/// `jetstream {}` of an account; -1 is no limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// `jetstream {}` of an account.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JetStreamAccountLimits {
     /// `max_memory` in bytes.
-    pub max_memory: i64,
+    pub max_memory: Limit,
     /// `max_store` in bytes.
-    pub max_store: i64,
+    pub max_store: Limit,
     /// `max_streams`.
-    pub max_streams: i64,
+    pub max_streams: Limit,
     /// `max_consumers`.
-    pub max_consumers: i64,
+    pub max_consumers: Limit,
     /// `max_ack_pending` of a consumer.
-    pub max_ack_pending: i64,
+    pub max_ack_pending: Limit,
     /// `mem_max_stream_bytes`.
-    pub memory_max_stream_bytes: i64,
+    pub memory_max_stream_bytes: Limit,
     /// `disk_max_stream_bytes`.
-    pub store_max_stream_bytes: i64,
+    pub store_max_stream_bytes: Limit,
     /// `max_bytes_required`: streams must be limited in size.
     pub max_bytes_required: bool,
-}
-
-impl Default for JetStreamAccountLimits {
-    fn default() -> JetStreamAccountLimits {
-        JetStreamAccountLimits {
-            max_memory: -1,
-            max_store: -1,
-            max_streams: -1,
-            max_consumers: -1,
-            max_ack_pending: -1,
-            memory_max_stream_bytes: -1,
-            store_max_stream_bytes: -1,
-            max_bytes_required: false,
-        }
-    }
 }
 
 /// A subject mapping of an account.

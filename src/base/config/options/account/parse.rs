@@ -1,5 +1,6 @@
 //! Reading `accounts {}`.
 
+use crate::base::config::options::limits::Limit;
 use super::{AccountLimits, AccountOptions, GLOBAL_ACCOUNT, JetStreamAccountLimits};
 use crate::base::config::lang::{Kind, Table, Value};
 use crate::base::config::load::{Loader, integer, integer32, string};
@@ -185,10 +186,10 @@ impl Loader<'_> {
         };
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
-                "max_connections" | "max_conn" => limits.max_connections = integer32(value)?,
-                "max_subscriptions" | "max_subs" => limits.max_subscriptions = integer32(value)?,
-                "max_payload" | "max_pay" => limits.max_payload = integer32(value)?,
-                "max_leafnodes" | "max_leafs" => limits.max_leafnodes = integer32(value)?,
+                "max_connections" | "max_conn" => limits.max_connections = Limit::new(integer32(value)?),
+                "max_subscriptions" | "max_subs" => limits.max_subscriptions = Limit::new(integer32(value)?),
+                "max_payload" | "max_pay" => limits.max_payload = Limit::new(integer32(value)?),
+                "max_leafnodes" | "max_leafs" => limits.max_leafnodes = Limit::new(integer32(value)?),
                 _ => {
                     let text = format!("Unknown field {} parsing account limits", quote(key));
                     self.unknown_as(key, value, text);
@@ -224,7 +225,7 @@ impl Loader<'_> {
                 let text = format!("Expected {what} for {}, got {value}", quote(key));
                 Diagnostic::at(value, text)
             };
-            let size = || integer(value).map_err(|_| expected("a parseable size"));
+            let size = || integer(value).map(Limit::new).map_err(|_| expected("a parseable size"));
             match key.to_lowercase().as_str() {
                 "max_memory" | "max_mem" | "mem" | "memory" => limits.max_memory = size()?,
                 "max_store" | "max_file" | "max_disk" | "store" | "disk" => {
