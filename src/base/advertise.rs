@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use crate::base::config::url::{AddressError, split_host_port};
 use crate::base::process::host::is_global_unicast;
 use parser::compat::quote::quoted;
 
@@ -17,9 +18,9 @@ pub enum HostPortError {
     /// Nothing was given.
     #[error("no hostport specified")]
     Empty,
-    /// The text does not split; holds the text and the reason.
-    #[error("address {0}: {1}")]
-    Address(String, &'static str),
+    /// The text does not split into host and port.
+    #[error(transparent)]
+    Address(#[from] AddressError),
     /// The port is not a number, or too large a one.
     #[error("strconv.Atoi: parsing {}: {}", quoted(.0), .1)]
     Port(String, &'static str),
@@ -41,7 +42,7 @@ pub(crate) fn parse_host_port(
 
     let completed;
     let (host, port) = match split_host_port(text) {
-        Err(HostPortError::Address(_, MISSING_PORT)) => {
+        Err(error) if error.is_missing_port() => {
             completed = format!("{text}:{default_port}");
             split_host_port(&completed)?
         }
@@ -63,37 +64,6 @@ pub(crate) fn parse_host_port(
 
     let port = if matches!(number, 0 | -1) { default_port.into() } else { number };
     Ok((host.trim().to_owned(), port))
-}
-
-const MISSING_PORT: &str = "missing port in address";
-const TOO_MANY_COLONS: &str = "too many colons in address";
-
-/// Splits `host:port` or `[host]:port`.
-fn split_host_port(text: &str) -> Result<(&str, &str), HostPortError> {
-    let failed = |reason| HostPortError::Address(text.to_owned(), reason);
-    let (before, port) = text.rsplit_once(':').ok_or_else(|| failed(MISSING_PORT))?;
-    let host = if let Some(bracketed) = text.strip_prefix('[') {
-        let (host, rest) =
-            bracketed.split_once(']').ok_or_else(|| failed("missing ']' in address"))?;
-        match rest.strip_prefix(':') {
-            Some(after) if after.len() == port.len() => host,
-            Some(_) => return Err(failed(TOO_MANY_COLONS)),
-            None => return Err(failed(MISSING_PORT)),
-        }
-    } else if before.contains(':') {
-        return Err(failed(TOO_MANY_COLONS));
-    } else {
-        before
-    };
-
-    if host.contains('[') || before.get(1..).is_some_and(|rest| rest.contains('[')) {
-        return Err(failed("unexpected '[' in address"));
-    }
-    let closing = usize::from(text.starts_with('['));
-    if text.matches(']').count() > closing {
-        return Err(failed("unexpected ']' in address"));
-    }
-    Ok((host, port))
 }
 
 /// The addresses of this machine others can reach, if `host` stands for all of them

@@ -2,7 +2,7 @@
 
 use crate::base::advertise::join_host_port;
 use crate::base::config::options::listen::Port;
-use crate::base::process::errno::error_text;
+use crate::base::process::errno::{error_text, lookup_error_text};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::fmt;
 use std::io;
@@ -59,11 +59,7 @@ impl fmt::Display for ListenError {
         match &self.reason {
             Reason::Port => write!(f, "listen tcp: address {}: invalid port", self.port),
             Reason::Lookup(error) => {
-                let text = error.to_string();
-                let text = text.rsplit(": ").next().unwrap_or_default();
-                let unknown = text == "Name or service not known";
-                let text = if unknown { "no such host" } else { text };
-                write!(f, "listen tcp: lookup {}: {text}", self.host)
+                write!(f, "listen tcp: lookup {}: {}", self.host, lookup_error_text(error))
             }
             Reason::System(step, error) => {
                 write!(f, "listen tcp {}: {step}{}", self.address(), error_text(error))

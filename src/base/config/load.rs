@@ -123,16 +123,27 @@ pub(super) fn storage_size(value: &Value) -> Result<i64, String> {
     Ok(number.wrapping_mul(1 << shift))
 }
 
+/// Why a value is no number of seconds.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SecondsError {
+    /// It is neither a number nor a string.
+    #[error("wrong type")]
+    WrongType,
+    /// It is a string, but no duration.
+    #[error("{0}")]
+    Malformed(String),
+}
+
 /// Seconds, as a number or a duration. The error names the problem without its block.
-pub(super) fn seconds(value: &Value) -> Result<f64, String> {
+pub(super) fn seconds(value: &Value) -> Result<f64, SecondsError> {
     match &value.kind {
         #[expect(clippy::cast_precision_loss)]
         Kind::Integer(number) => Ok(*number as f64),
         Kind::Float(number) => Ok(*number),
         #[expect(clippy::cast_precision_loss)]
         Kind::String(_) => text::parse_duration(&value.as_text().unwrap_or_default())
-            .map(|duration| duration.as_nanos() as f64 / 1e9),
-        _ => Err("wrong type".to_owned()),
+            .map(|duration| duration.as_nanos() as f64 / 1e9).map_err(SecondsError::Malformed),
+        _ => Err(SecondsError::WrongType),
     }
 }
 

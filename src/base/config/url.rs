@@ -224,43 +224,71 @@ impl fmt::Debug for Url {
     }
 }
 
+/// A text that does not split into host and port.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("address {text}: {fault}")]
+pub struct AddressError {
+    text: String,
+    fault: AddressFault,
+}
+
+impl AddressError {
+    /// Whether no port follows the host. Some callers have a default for it.
+    pub(crate) fn is_missing_port(&self) -> bool {
+        self.fault == AddressFault::MissingPort
+    }
+}
+
+/// What is wrong with an address, in the Go server's wording.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+enum AddressFault {
+    #[error("missing port in address")]
+    MissingPort,
+    #[error("missing ']' in address")]
+    UnclosedBracket,
+    #[error("too many colons in address")]
+    TooManyColons,
+    #[error("unexpected '{0}' in address")]
+    Unexpected(char),
+}
+
 /// Splits `host:port`, `[address]:port` or `:port`.
 ///
 /// # Errors
-/// The full text of the error: `address <text>: <reason>`.
-pub(crate) fn split_host_port(text: &str) -> Result<(&str, &str), String> {
-    let fail = |reason: &str| Err(format!("address {text}: {reason}"));
+/// The text has none of these forms.
+pub(crate) fn split_host_port(text: &str) -> Result<(&str, &str), AddressError> {
+let fail = |fault| Err(AddressError { text: text.to_owned(), fault });
     let Some((mut host, port)) = text.rsplit_once(':') else {
-        return fail("missing port in address");
+        return fail(AddressFault::MissingPort);
     };
 
     let mut before_port = host;
     let mut opening_from = text;
     if let Some(inner) = text.strip_prefix('[') {
         let Some(end) = inner.find(']') else {
-            return fail("missing ']' in address");
+            return fail(AddressFault::UnclosedBracket);
         };
         let (address, after) = inner.split_at(end);
         let after = after.strip_prefix(']').unwrap_or("");
         if after.is_empty() || !after.starts_with(':') {
-            return fail("missing port in address");
+            return fail(AddressFault::MissingPort);
         }
         if after.len() != port.len() + 1 {
-            return fail("too many colons in address");
+            return fail(AddressFault::TooManyColons);
         }
         host = address;
         before_port = after;
         opening_from = inner;
     } else if host.contains(':') {
-        return fail("too many colons in address");
+        return fail(AddressFault::TooManyColons);
     }
 
     if opening_from.contains('[') {
-        return fail("unexpected '[' in address");
+        return fail(AddressFault::Unexpected('['));
     }
     let closing_in = if text.starts_with('[') { before_port } else { text };
     if closing_in.contains(']') {
-        return fail("unexpected ']' in address");
+        return fail(AddressFault::Unexpected(']'));
     }
     Ok((host, port))
 }
@@ -553,7 +581,8 @@ mod tests {
             ("a]:1", "unexpected ']' in address"),
             ("a[:1", "unexpected '[' in address"),
         ] {
-            assert_eq!(split_host_port(text), Err(format!("address {text}: {reason}")), "{text}");
+            let error = split_host_port(text).expect_err(text);
+assert_eq!(error.to_string(), format!("address {text}: {reason}"));
         }
     }
 }

@@ -617,7 +617,7 @@ fn websocket(options: &Options) -> Result<(), String> {
         }
         // A host without a port is fine.
         match super::url::split_host_port(&url.host) {
-            Err(error) if !error.contains("missing port") => {
+            Err(error) if !error.is_missing_port() => {
                 return Err(format!("unable to parse allowed origin: {error}"));
             }
             _ => {}

@@ -138,6 +138,14 @@ const KNOWN: &[(i32, &str)] = &[
     (libc::ECANCELED, "operation canceled"),
 ];
 
+/// Words a failed name lookup as the Go server does. The standard library gives the resolver's
+/// error only as text.
+pub(crate) fn lookup_error_text(error: &io::Error) -> String {
+    let text = error.to_string();
+    let text = text.rsplit(": ").next().unwrap_or_default();
+    if text == "Name or service not known" { "no such host".to_owned() } else { text.to_owned() }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

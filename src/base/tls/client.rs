@@ -57,7 +57,7 @@ pub(crate) fn session(
     address: &str,
     name: Option<&str>,
 ) -> Result<UnbufferedClientConnection, String> {
-    let (host, _) = split_host_port(address)?;
+    let (host, _) = split_host_port(address).map_err(|error| error.to_string())?;
     let ip = host.parse::<std::net::IpAddr>().ok();
     let name = name.filter(|_| ip.is_some()).unwrap_or(host);
     let name = ServerName::try_from(name.to_owned()).map_err(|e| e.to_string())?;

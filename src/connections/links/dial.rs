@@ -1,8 +1,9 @@
 //! Dialing other servers. Name lookups and connects block, so they run on threads of their own.
 
+use crate::base::process::errno::lookup_error_text;
 use crate::base::advertise::parse_host_port;
 use crate::base::config::options::Options;
-use crate::base::config::url::Url;
+use crate::base::config::url::{AddressError, Url, split_host_port};
 use crate::base::process::host::interface_addresses;
 use crate::connections::server::ServerConnections;
 use crate::connections::worker::{Message, Origin};
@@ -14,32 +15,46 @@ use std::time::Duration;
 /// The default connect timeout.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The error of [`dial`] for a name that resolves only to this server.
-pub(crate) const ONLY_ITSELF: &str = "no other server has that name";
+/// Why [`dial`] made no connection.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum DialError {
+    /// The address is no `host:port`.
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    /// The name does not resolve.
+    #[error("lookup for host \"{host}\": {reason}")]
+    Lookup { host: String, reason: String },
+    /// The name resolves only to this server.
+    #[error("no other server has that name")]
+    OnlyItself,
+    /// No address accepted the connection; holds the last failure.
+    #[error("{0}")]
+    Connect(String),
+}
 
 /// Connects to one of the addresses that a `host:port` resolves to. `random` picks the first one to
 /// try; resolved addresses for which `is_own` holds are skipped.
 ///
 /// # Errors
-/// Returns the text of the last failure, or [`ONLY_ITSELF`].
+/// The name does not resolve to another server that accepts the connection.
 pub(crate) fn dial(
     address: &str,
     random: u64,
     timeout: Duration,
     is_own: impl Fn(&SocketAddr) -> bool,
-) -> Result<(TcpStream, SocketAddr), String> {
-    let (host, _) = crate::base::config::url::split_host_port(address)?;
+) -> Result<(TcpStream, SocketAddr), DialError> {
+    let (host, _) = split_host_port(address)?;
     let looked_up = address.to_socket_addrs();
     let found =
-        looked_up.map_err(|e| format!("lookup for host \"{host}\": {}", lookup_error_text(&e)))?;
+        looked_up.map_err(|e| DialError::Lookup { host: host.to_owned(), reason: lookup_error_text(&e) })?;
     let mut found: Vec<SocketAddr> = found.collect();
     if host.parse::<IpAddr>().is_err() {
         found.retain(|address| !is_own(address));
         if found.is_empty() {
-            return Err(ONLY_ITSELF.to_owned());
+            return Err(DialError::OnlyItself);
         }
     }
-    connect_to_any(found, random, timeout)
+    connect_to_any(found, random, timeout).map_err(DialError::Connect)
 }
 
 /// Tries the addresses in turn, from the one that `random` picks.
@@ -121,12 +136,6 @@ fn connect_error_text(error: &io::Error) -> String {
     }
 }
 
-fn lookup_error_text(error: &io::Error) -> String {
-    let text = error.to_string();
-    let text = text.rsplit(": ").next().unwrap_or_default();
-    if text == "Name or service not known" { "no such host".to_owned() } else { text.to_owned() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -151,10 +160,9 @@ mod tests {
         for random in 0..4 {
             assert_eq!(reached("localhost", random, false), Ok(at));
         }
-        assert_eq!(reached("localhost", 0, true), Err("no other server has that name".to_owned()));
+        assert_eq!(reached("localhost", 0, true), Err(DialError::OnlyItself));
         assert_eq!(reached("127.0.0.1", 0, true), Ok(at), "an address is taken as it is");
-        assert!(
-            dial("localhost", 0, DIAL_TIMEOUT, |_| false).unwrap_err().contains("missing port")
-        );
+        let error = dial("localhost", 0, DIAL_TIMEOUT, |_| false).unwrap_err();
+assert!(error.to_string().contains("missing port"));
     }
 }

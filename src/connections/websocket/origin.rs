@@ -20,8 +20,8 @@ impl WebOrigin {
     fn new(scheme: &str, host: &str) -> Result<WebOrigin, String> {
         let default = if scheme == "https" { "443" } else { "80" };
         let (host, port) = match split_host_port(host) {
-            Err(error) if error.contains("missing port") => (host, default),
-            split => split?,
+            Err(error) if error.is_missing_port() => (host, default),
+            split => split.map_err(|error| error.to_string())?,
         };
         let host = host.to_lowercase();
         Ok(WebOrigin { scheme: scheme.to_owned(), host, port: port.to_owned() })

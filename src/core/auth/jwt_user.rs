@@ -43,12 +43,23 @@ pub struct JwtUser {
     pub valid_for: Option<Duration>,
 }
 
-/// The fetch error for an expired account whose claims have not changed. Its users are then checked
-/// against the existing claims.
-pub(crate) const SAME_CLAIMS: &str = "account expired, and its claims are the same";
+/// Why an unknown or expired account was not loaded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AccountFetchError {
+    /// The account has expired, and its claims have not changed. Its users are then checked against
+    /// the existing claims.
+    #[error("account expired, and its claims are the same")]
+    SameClaims,
+    /// The account has expired, and was not renewed.
+    #[error("account expired")]
+    Expired,
+    /// The resolver gave no valid claims.
+    #[error("{0}")]
+    Lookup(String),
+}
 
 /// The result of fetching an unknown or expired account.
-pub(crate) type Fetched = Result<(), String>;
+pub(crate) type Fetched = Result<(), AccountFetchError>;
 
 /// Called when fetching an account has ended.
 pub(crate) type Done = Box<dyn FnOnce(Fetched) + Send>;
@@ -95,7 +106,7 @@ pub(crate) fn decide(
         return Err(Denial { unpinned: true, ..denied(text) });
     }
     if let Some(Err(error)) = &attempt.fetched
-        && error != SAME_CLAIMS
+        && *error != AccountFetchError::SameClaims
     {
         return Err(denied(format!("Account JWT lookup error: {error}")));
     }

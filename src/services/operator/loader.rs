@@ -12,7 +12,7 @@ use crate::base::logging::Logger;
 use crate::core::account::resolve_imports::Unlinked;
 use crate::core::account::trust::Trust;
 use crate::core::account::{Account, AccountLimits, Accounts, Definition};
-use crate::core::auth::jwt_user::{AccountFetcher, Done};
+use crate::core::auth::jwt_user::{AccountFetchError, AccountFetcher, Done};
 use crate::core::auth::operators::Operators;
 use crate::core::delivery::Kind;
 use crate::core::internal::{self, CommandQueue, Context, Inbox, Wake};
@@ -481,7 +481,7 @@ impl AccountLoader {
         }
         self.server.core().log.debugf(format_args!("Requested account [{name}] has expired"));
         if account.updated().elapsed().is_ok_and(|age| age < REFETCH_AFTER) {
-            return done(Err("account expired".to_owned()));
+            return done(Err(AccountFetchError::Expired));
         }
         self.load(name, OnLoaded::NotifyRenewed(done));
     }

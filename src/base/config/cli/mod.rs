@@ -371,7 +371,7 @@ pub fn override_cluster(options: &mut Options) -> Result<(), String> {
     };
 
     let url = Url::parse(&cluster.listen_text)?;
-    let (host, port) = split_host_port(&url.host)?;
+    let (host, port) = split_host_port(&url.host).map_err(|error| error.to_string())?;
     host.clone_into(&mut cluster.host);
     cluster.port = if random {
         Port::RANDOM

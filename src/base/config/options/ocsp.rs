@@ -1,7 +1,7 @@
 //! `ocsp` and `ocsp_cache`.
 
 use crate::base::config::lang::{Kind, Value};
-use crate::base::config::load::{Loader, boolean, seconds, string};
+use crate::base::config::load::{Loader, SecondsError, boolean, seconds, string};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::{self, quote};
 use std::time::Duration;
@@ -142,9 +142,9 @@ impl OcspCacheOptions {
                 "save_interval" => {
                     let interval = seconds(value).map_err(|error| {
                         // The text of a malformed duration names the block of the peers.
-                        let (block, error) = match error.as_str() {
-                            "wrong type" => ("OCSP peer cache", "unexpected type"),
-                            error => ("tls peer", error),
+                        let (block, error) = match &error {
+                            SecondsError::WrongType => ("OCSP peer cache", "unexpected type"),
+                            SecondsError::Malformed(text) => ("tls peer", text.as_str()),
                         };
                         let text =
                             format!("error parsing {block} config, conversion error: {error}");

@@ -12,7 +12,7 @@ use crate::base::info::{RUNTIME, VERSION};
 use crate::base::logging::Level;
 use crate::base::process::host::interface_addresses;
 use crate::connections::links::dial::{
-    DIAL_TIMEOUT, ONLY_ITSELF, dial, endpoint, hand_over, is_reported,
+    DIAL_TIMEOUT, DialError, dial, endpoint, hand_over, is_reported,
 };
 use crate::connections::links::gateway::manager::Gateways;
 use crate::connections::links::tls::LinkTls;
@@ -475,7 +475,7 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
                 format_args!("Error trying to connect to route (attempt {attempt}): {error}");
             // Every server is meant to be among its own routes. The name may get more addresses
             // later.
-            let reported = error != ONLY_ITSELF
+            let reported = error != DialError::OnlyItself
                 && is_reported(&server.core().options(), attempt, wanted.again);
             server.core().log.at_level(if reported { Level::Error } else { Level::Debug }, text);
             cluster.with(server, |routes, now| routes.dial_failed(&wanted, now));

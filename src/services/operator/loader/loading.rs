@@ -10,7 +10,7 @@ use super::{AccountLoader, BOOTSTRAP_INTERVAL, Command, Done, SLOW_FETCH, unix_n
 use crate::base::jwt::AccountClaims;
 use crate::base::nkey::{self, KeyType};
 use crate::core::account::Account;
-use crate::core::auth::jwt_user::SAME_CLAIMS;
+use crate::core::auth::jwt_user::{AccountFetchError, Fetched};
 use crate::core::internal::{Interest, Outgoing, Received};
 use crate::services::jetstream::account_spec;
 use crate::services::operator::claims::{exporters, has_expired, verify};
@@ -66,7 +66,7 @@ struct PendingLookup {
 }
 
 /// The result of a lookup: the account's claims and their JWT.
-type Found = Result<(AccountClaims, String), String>;
+type Found = Result<(AccountClaims, String), AccountFetchError>;
 
 /// All loads and lookups. The number of loads is bounded by waiting connections and pushed claims.
 #[derive(Default)]
@@ -78,7 +78,7 @@ pub(super) struct Loading {
     /// The number of the latest pushed update of each account, while it is loading.
     updates: BTreeMap<String, u64>,
     /// Finished loads that wait for JetStream to apply their accounts.
-    settling: BTreeMap<u64, (Vec<OnLoaded>, Result<(), String>)>,
+    settling: BTreeMap<u64, (Vec<OnLoaded>, Fetched)>,
     /// The new accounts of the loads in `settling`, by name.
     pub(super) opening: BTreeMap<String, Opening>,
     last: u64,
@@ -151,7 +151,8 @@ impl AccountLoader {
         let look_up = LookUp { begun: Instant::now(), loads: vec![number], requested: None };
         self.loading.look_ups.insert(name.to_owned(), look_up);
         if !nkey::is_public(KeyType::Account, name) {
-            let refused = Err("will only fetch valid account keys".to_owned());
+            let text = "will only fetch valid account keys";
+let refused = Err(AccountFetchError::Lookup(text.to_owned()));
             return self.loading.found.push_back((name.to_owned(), refused));
         }
 
@@ -280,13 +281,14 @@ impl AccountLoader {
 
         let expired = self.server.core().account(name).filter(|account| account.is_expired());
         let before = expired.and_then(|account| account.trust());
-        let verified = fetched.and_then(|token| {
+        let verified = fetched.map_err(AccountFetchError::Lookup).and_then(|token| {
             if before.is_some_and(|trust| trust.token == token)
                 || self.deleted.get(name) == Some(&token)
             {
-                return Err(SAME_CLAIMS.to_owned());
+                return Err(AccountFetchError::SameClaims);
             }
-            Ok((verify(&self.operators, name, &token, unix_now())?, token))
+            let claims = verify(&self.operators, name, &token, unix_now());
+Ok((claims.map_err(AccountFetchError::Lookup)?, token))
         });
         self.loading.found.push_back((name.to_owned(), verified));
     }
@@ -337,7 +339,7 @@ impl AccountLoader {
         }
     }
 
-    fn finish(&mut self, number: u64, result: Result<(), String>) {
+    fn finish(&mut self, number: u64, result: Fetched) {
         let Some(load) = self.loading.loads.remove(&number) else { return };
         let Load { name: wanted, update, fetched, then, .. } = load;
 
@@ -372,7 +374,7 @@ impl AccountLoader {
         }
         let result = result.and_then(|()| match self.server.core().account(&wanted) {
             Some(account) if update.is_none() && account.is_expired() => {
-                Err("account expired".to_owned())
+                Err(AccountFetchError::Expired)
             }
             _ => Ok(()),
         });
@@ -428,7 +430,10 @@ impl AccountLoader {
             match then {
                 OnLoaded::Notify(done) => done(result.clone()),
                 OnLoaded::NotifyRenewed(done) => done(result.clone().map_err(|error| {
-                    if error == SAME_CLAIMS { error } else { "account expired".to_owned() }
+                    match error {
+AccountFetchError::SameClaims => error,
+_ => AccountFetchError::Expired,
+}
                 })),
                 OnLoaded::Answer(reply, outcome) => self.respond(&reply, outcome),
                 OnLoaded::Bootstrapped => self.finish_bootstrap(result.is_ok()),

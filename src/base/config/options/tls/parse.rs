@@ -3,7 +3,7 @@
 use super::{CertificatePair, CipherSuite, Curve, OcspPeerOptions, TlsOptions, TlsVersion, files};
 use crate::base::config::hints;
 use crate::base::config::lang::{Kind, Table, Value};
-use crate::base::config::load::{Loader, array, boolean, integer, seconds, string, table};
+use crate::base::config::load::{Loader, SecondsError, array, boolean, integer, seconds, string, table};
 use crate::base::config::options::defaults;
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::{self, quote};
@@ -326,7 +326,10 @@ fn ocsp_peer(fields: &Table) -> Result<OcspPeerOptions, Diagnostic> {
         let seconds = || {
             seconds(value).map_err(|error| {
                 let error =
-                    if error == "wrong type" { "unexpected type".to_owned() } else { error };
+                    match &error {
+SecondsError::WrongType => "unexpected type",
+SecondsError::Malformed(text) => text.as_str(),
+};
                 let text = format!("error parsing tls peer config, conversion error: {error}");
                 Diagnostic::at(value, text)
             })
