@@ -27,6 +27,7 @@
 // The layers (see ARCHITECTURE.md) are public only for the command, tests, benches and fuzz
 // targets, and may change. A plain `doc(hidden)` would also turn off `missing_docs` in them.
 #[cfg_attr(doc, doc(hidden))]
+#[macro_use]
 pub mod base;
 #[cfg_attr(doc, doc(hidden))]
 pub mod connections;

@@ -1,5 +1,9 @@
 //! What needs no running server: configuration, keys and tokens, TLS, the log, the process.
 
+// First, so that its macros are in scope in the other modules.
+#[macro_use]
+pub mod logging;
+
 pub(crate) mod advertise;
 pub mod closed;
 pub mod config;
@@ -11,7 +15,6 @@ pub mod identity;
 pub mod info;
 pub mod jwt;
 pub(crate) mod listen;
-pub mod logging;
 pub mod nkey;
 pub mod ocsp;
 pub mod oidc;

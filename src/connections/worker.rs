@@ -267,10 +267,10 @@ impl Worker {
         let _ = stream.set_nodelay(true);
         if let Err(e) = core.adopt(stream, limits, make) {
             self.server.reactors.release(self.index);
-            self.server
-                .core()
-                .log
-                .errorf(format_args!("Connection from {peer} could not be registered: {e}"));
+            log_error!(
+                self.server.core().log,
+                "Connection from {peer} could not be registered: {e}"
+            );
         }
     }
 
@@ -415,15 +415,17 @@ impl Service for Worker {
         let address = address.map(|a| a.to_string()).unwrap_or_default();
         let text = crate::base::process::errno::error_text(error);
         if websocket.is_some() {
-            return self.server.core().log.errorf(format_args!(
+            return log_error!(
+                self.server.core().log,
                 "websocket: Accept error: accept tcp {address}: accept4: {text}; retrying in {}ms",
                 pause.as_millis()
-            ));
+            );
         }
-        self.server.core().log.errorf(format_args!(
+        log_error!(
+            self.server.core().log,
             "Temporary Client Accept Error(accept tcp {address}: accept4: {text}), sleeping {}ms",
             pause.as_millis()
-        ));
+        );
     }
 
     fn input(&mut self, conn: &mut Connection, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
@@ -471,7 +473,7 @@ impl Service for Worker {
             server.reactors.send_to(index, Message::HandshakeStepped(token, handshake, refusal));
         });
         if let Err(e) = stepped {
-            self.server.core().log.errorf(format_args!("No thread for handshakes: {e}"));
+            log_error!(self.server.core().log, "No thread for handshakes: {e}");
         }
     }
 

@@ -90,7 +90,7 @@ impl Config {
     fn validated(self, log: &Logger) -> Result<Options, String> {
         let Config { mut options, report } = self;
         for line in report.to_string().lines() {
-            log.warnf(format_args!("{line}"));
+            log_warn!(log, "{line}");
         }
         if !options.pid_file.is_empty() || !options.ports_file_dir.is_empty() {
             return Err("an embedded server has no pid_file and no ports_file_dir".to_owned());

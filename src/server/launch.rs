@@ -38,7 +38,7 @@ impl Server {
             Ok(path) => *launch.ports_file.lock() = Some(path),
             Err(e) => {
                 let path = e.path.display();
-                self.core().log.errorf(format_args!("Error writing ports file ({path}): {e}"));
+                log_error!(self.core().log, "Error writing ports file ({path}): {e}");
             }
         }
     }
@@ -80,7 +80,7 @@ impl Server {
         };
         if let Err(e) = ports_file::remove(&path) {
             let path = path.display();
-            self.core().log.errorf(format_args!("Error cleaning up ports file {path}: {e}"));
+            log_error!(self.core().log, "Error cleaning up ports file {path}: {e}");
         }
     }
 }

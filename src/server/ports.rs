@@ -29,9 +29,9 @@ impl Server {
         if options.websocket.console {
             if cfg!(feature = "console") {
                 let scheme = if tls { "https" } else { "http" };
-                self.core().log.noticef(format_args!("The console is at {scheme}://{on}/console"));
+                log_notice!(self.core().log, "The console is at {scheme}://{on}/console");
             } else {
-                self.core().log.warnf(format_args!("{}", console::NOT_BUILT));
+                log_warn!(self.core().log, "{}", console::NOT_BUILT);
             }
         }
 
@@ -51,7 +51,7 @@ impl Server {
         }
         let listener = LocalListener::bind(path.as_ref())
             .map_err(|e| StartError::UnixSocket(path.clone(), e))?;
-        self.core().log.noticef(format_args!("Listening for clients on Unix socket {path}"));
+        log_notice!(self.core().log, "Listening for clients on Unix socket {path}");
         Ok(Some(listener))
     }
 
@@ -85,7 +85,7 @@ impl Server {
             .map_err(|e| StartError::Other(format!("Unable to listen for HTTP clients: {e}")))?;
         let scheme = if gateway.tls.is_some() { "https" } else { "http" };
         let on = listen::host_port(host, address.port());
-        self.core().log.noticef(format_args!("Listening for HTTP clients on {scheme}://{on}"));
+        log_notice!(self.core().log, "Listening for HTTP clients on {scheme}://{on}");
         Ok(Some(TcpListener::from_std(listener)))
     }
 
@@ -135,9 +135,9 @@ impl Server {
         let Some(cluster) = self.connections().cluster.get().cloned() else { return Ok(()) };
         let log = &self.core().log;
         let options = self.core().options();
-        log.noticef(format_args!("Cluster name is {}", self.core().info().cluster));
+        log_notice!(log, "Cluster name is {}", self.core().info().cluster);
         if options.cluster.name.is_empty() {
-            log.warnf(format_args!("Cluster name was dynamically generated, consider setting one"));
+            log_warn!(log, "Cluster name was dynamically generated, consider setting one");
         }
         let port = cluster.address().port();
         self.announce_port(banner::Listener::Route, &options.cluster.host, port);
@@ -172,9 +172,9 @@ impl Server {
         let configured = &self.core().options().gateway;
         let name = &gateways.name;
         let url = gateways.url();
-        self.core().log.noticef(format_args!("Gateway name is {name}"));
+        log_notice!(self.core().log, "Gateway name is {name}");
         self.announce_port(banner::Listener::Gateway, &configured.host, gateways.address.port());
-        self.core().log.noticef(format_args!("Address for gateway \"{name}\" is {url}"));
+        log_notice!(self.core().log, "Address for gateway \"{name}\" is {url}");
         let remotes = configured.remotes.iter().map(|remote| remote.tls.as_ref());
         let insecure = remotes.chain([configured.tls.as_ref()]).flatten().any(|tls| tls.insecure);
         self.warn_of_insecure_links("gateways", insecure);
@@ -237,10 +237,11 @@ impl Server {
     /// Warns that certificate verification is disabled for this kind of link.
     pub(super) fn warn_of_insecure_links(&self, what: &str, insecure: bool) {
         if insecure {
-            self.core().log.warnf(format_args!(
+            log_warn!(
+                self.core().log,
                 "TLS certificate chain and hostname of solicited {what} will not be verified. DO NOT USE IN \
                  PRODUCTION!"
-            ));
+            );
         }
     }
 }

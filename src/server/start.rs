@@ -27,7 +27,7 @@ impl Server {
     /// See [`StartError`].
     pub fn start(self: &Arc<Server>) -> Result<(), StartError> {
         for warning in self.connections().all_tls().iter().flat_map(|tls| &tls.warnings) {
-            self.core().log.warnf(format_args!("{warning}"));
+            log_warn!(self.core().log, "{warning}");
         }
 
         let server = Arc::downgrade(self);
@@ -141,7 +141,7 @@ impl Server {
                 let mut worker = Worker::new(server.clone(), index);
                 if let Err(e) = reactor.run(&mut worker) {
                     // Only a permanent poll failure gets here; the reactor's connections are lost.
-                    server.core().log.errorf(format_args!("Reactor {index} failed: {e}"));
+                    log_error!(server.core().log, "Reactor {index} failed: {e}");
                 }
             })?;
         }
@@ -156,7 +156,7 @@ impl Server {
         }
 
         self.connections().follow_accounts();
-        self.core().log.noticef(format_args!("{}", banner::READY));
+        log_notice!(self.core().log, "{}", banner::READY);
         self.start_cluster()?;
         self.start_gateways()?;
         self.start_leafnodes()?;
@@ -200,7 +200,7 @@ impl Server {
         for staple in of.iter().filter_map(|tls| tls.staple.as_ref()) {
             let server = self.clone();
             if let Err(e) = staple.start(move || server.shutdown()) {
-                self.core().log.errorf(format_args!("OCSP staple is not kept fresh: {e}"));
+                log_error!(self.core().log, "OCSP staple is not kept fresh: {e}");
             }
         }
     }
@@ -211,9 +211,10 @@ impl Server {
         while !self.core().lifetime.sleep_unless_stopped(Duration::from_secs(1)) {
             let rejected = rate.take_rejected();
             if rejected > 0 {
-                self.core().log.warnf(format_args!(
+                log_warn!(
+                    self.core().log,
                     "Rejected {rejected} connections due to TLS rate limiting"
-                ));
+                );
             }
         }
     }

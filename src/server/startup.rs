@@ -68,14 +68,14 @@ struct Target {
 }
 
 fn handle_signal(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
-    log.noticef(format_args!("Trapped \"{}\" signal", signal.name()));
+    log_notice!(log, "Trapped \"{}\" signal", signal.name());
     match signal {
         ServerSignal::Interrupt => server.shutdown(),
         ServerSignal::Terminate if server.core().lifetime.is_lame_duck() => {}
         ServerSignal::Terminate => server.shutdown(),
         ServerSignal::User1 => {
             if let Err(e) = log.reopen() {
-                log.errorf(format_args!("{e}"));
+                log_error!(log, "{e}");
             }
         }
         ServerSignal::User2 => {
@@ -84,12 +84,12 @@ fn handle_signal(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
             // closed.
             let thread = std::thread::Builder::new().name("lame-duck".to_owned());
             if let Err(e) = thread.spawn(move || server.lame_duck_shutdown()) {
-                log.errorf(format_args!("Lame duck mode could not be entered: {e}"));
+                log_error!(log, "Lame duck mode could not be entered: {e}");
             }
         }
         ServerSignal::Hangup => {
             if let Err(e) = reload::reload(server) {
-                log.errorf(format_args!("Failed to reload server configuration: {e}"));
+                log_error!(log, "Failed to reload server configuration: {e}");
             }
         }
     }
@@ -142,10 +142,10 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     }
     log_configuration(server.services(), &options, &log);
     for variable in NoEffect::in_environment(&ProcessEnvironment) {
-        log.warnf(format_args!("{variable}"));
+        log_warn!(log, "{variable}");
     }
     if let Err(e) = limit {
-        log.debugf(format_args!("The limit of open files could not be raised: {e}"));
+        log_debug!(log, "The limit of open files could not be raised: {e}");
     }
 
     if !options.pid_file.is_empty() {
@@ -168,7 +168,7 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     }
     server.write_ports_file();
     if let Err(e) = notify::ready() {
-        log.warnf(format_args!("systemd could not be told that the server is ready: {e}"));
+        log_warn!(log, "systemd could not be told that the server is ready: {e}");
     }
 
     {
@@ -203,7 +203,7 @@ fn refused(why: &str, options: &Options) -> Exit {
 
 /// Logs why startup failed, and returns an exit without a further message.
 fn fatal(log: &Logger, text: &str) -> Exit {
-    log.fatalf(format_args!("{text}"));
+    log_fatal!(log, "{text}");
     Exit { code: 1, ..Exit::default() }
 }
 
@@ -252,7 +252,7 @@ pub(super) fn log_configuration(server: &ServerServices, options: &Options, log:
     }));
 
     for error in server.core().authenticator().errors() {
-        log.errorf(format_args!("{error}"));
+        log_error!(log, "{error}");
     }
     warn_of_claims(&options.resolver_preload, log);
 }

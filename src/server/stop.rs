@@ -17,7 +17,7 @@ impl Server {
         if !self.core().lifetime.begin_shutdown() {
             return self.wait_for_shutdown();
         }
-        self.core().log.noticef(format_args!("Initiating Shutdown..."));
+        log_notice!(self.core().log, "Initiating Shutdown...");
 
         // Before closing connections, so that subscribers still receive the shutdown event.
         if let Some(system) = self.services().system() {
@@ -48,7 +48,7 @@ impl Server {
         self.core().lifetime.close_inboxes();
         self.connections().reactors.notify_all(|| Message::Shutdown);
         self.core().lifetime.join_threads();
-        self.core().log.noticef(format_args!("Server Exiting.."));
+        log_notice!(self.core().log, "Server Exiting..");
 
         self.core().lifetime.end_shutdown();
     }
@@ -82,9 +82,7 @@ impl Server {
         if !self.core().lifetime.begin_lame_duck() {
             return;
         }
-        self.core()
-            .log
-            .noticef(format_args!("Entering lame duck mode, stop accepting new clients"));
+        log_notice!(self.core().log, "Entering lame duck mode, stop accepting new clients");
 
         let options = self.core().options();
         if let Some(system) = self.services().system() {
@@ -104,7 +102,7 @@ impl Server {
         if self.core().lifetime.sleep_unless_stopped(options.lame_duck_grace_period) {
             return;
         }
-        self.core().log.noticef(format_args!("Closing existing clients"));
+        log_notice!(self.core().log, "Closing existing clients");
 
         // Spread the closes over the remaining time, so that clients do not all reconnect at once.
         let mut clients = self.core().clients();

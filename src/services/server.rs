@@ -115,9 +115,9 @@ impl ServerServices {
     pub(crate) fn stop_jetstream(&self) {
         let handle = self.jetstream.write().take();
         if let Some(handle) = handle {
-            self.core().log.noticef(format_args!("Initiating JetStream Shutdown..."));
+            log_notice!(self.core().log, "Initiating JetStream Shutdown...");
             handle.stop();
-            self.core().log.noticef(format_args!("JetStream Shutdown"));
+            log_notice!(self.core().log, "JetStream Shutdown");
             self.core().change_info(|info| info.jetstream = false);
         }
     }

@@ -13,6 +13,7 @@ use nats_server::base::logging::rate_limit::TICK;
 use nats_server::base::logging::{
     ConnectIdentity, ConnectionKind, ConnectionLabel, Level, LogOptions, Logger,
 };
+use nats_server::{log_debug, log_error, log_fatal, log_notice, log_trace, log_warn};
 
 /// A destination whose content can be looked at.
 #[derive(Clone, Default)]
@@ -68,36 +69,36 @@ fn backups(log: &Path) -> Vec<PathBuf> {
 fn every_level_reaches_the_destination_with_its_label() {
     let (logger, out) = captured();
     logger.set_levels(true, true, false);
-    logger.noticef(format_args!("sample {}", "Notice"));
-    logger.warnf(format_args!("sample Warning"));
-    logger.errorf(format_args!("sample Error"));
-    logger.debugf(format_args!("sample Debug"));
-    logger.tracef(format_args!("sample Trace"));
-    logger.fatalf(format_args!("sample Fatal"));
+    log_notice!(logger, "sample {}", "Notice");
+    log_warn!(logger, "sample Warning");
+    log_error!(logger, "sample Error");
+    log_debug!(logger, "sample Debug");
+    log_trace!(logger, "sample Trace");
+    log_fatal!(logger, "sample Fatal");
     let expected = "[INF] sample Notice\n[WRN] sample Warning\n[ERR] sample Error\n\
                     [DBG] sample Debug\n[TRC] sample Trace\n[FTL] sample Fatal\n";
     assert_eq!(out.take(), expected);
     logger.set_levels(false, false, false);
-    logger.debugf(format_args!("muted debug"));
-    logger.tracef(format_args!("muted trace"));
+    log_debug!(logger, "muted debug");
+    log_trace!(logger, "muted trace");
     assert_eq!(out.take(), "");
 }
 
 #[test]
 fn debug_and_trace_are_silent_without_their_switch() {
     let (logger, out) = captured();
-    logger.debugf(format_args!("hidden"));
-    logger.tracef(format_args!("hidden"));
-    logger.at_level(Level::Debug, format_args!("hidden"));
+    log_debug!(logger, "hidden");
+    log_trace!(logger, "hidden");
+    log_debug!(logger, "hidden");
     assert_eq!(out.take(), "");
     logger.set_levels(true, false, false);
-    logger.debugf(format_args!("foo {}", "bar"));
-    logger.tracef(format_args!("hidden"));
+    log_debug!(logger, "foo {}", "bar");
+    log_trace!(logger, "hidden");
     assert_eq!(out.take(), "[DBG] foo bar\n");
     logger.set_levels(false, true, true);
     assert!(logger.trace_verbose_enabled());
-    logger.debugf(format_args!("hidden"));
-    logger.tracef(format_args!("foo"));
+    log_debug!(logger, "hidden");
+    log_trace!(logger, "foo");
     assert_eq!(out.take(), "[TRC] foo\n");
 }
 
@@ -123,9 +124,9 @@ const CHILD: &str = "NATS_LOG_TEST_CHILD";
 fn stderr_of_child(test: &str, options: &LogOptions) -> Option<(u32, String)> {
     if std::env::var_os(CHILD).is_some() {
         let logger = configured(options);
-        logger.noticef(format_args!("foo"));
-        logger.debugf(format_args!("foo {}", "bar"));
-        logger.tracef(format_args!("foo"));
+        log_notice!(logger, "foo");
+        log_debug!(logger, "foo {}", "bar");
+        log_trace!(logger, "foo");
         return None;
     }
     let mut command = Command::new(std::env::current_exe().expect("this test"));
@@ -166,7 +167,7 @@ fn file_lines_have_pid_and_message_and_no_time_unless_asked_for() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("nats-server:log");
     let logger = configured(&to_file(&path));
-    logger.noticef(format_args!("foo"));
+    log_notice!(logger, "foo");
     assert_eq!(read(&path), format!("[{}] [INF] foo\n", std::process::id()));
 }
 
@@ -175,7 +176,7 @@ fn file_lines_are_stamped_to_the_microsecond() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("nats.log");
     let logger = configured(&LogOptions { logtime: true, ..to_file(&path) });
-    logger.errorf(format_args!("foo"));
+    log_error!(logger, "foo");
     let text = read(&path);
     let stamp = text
         .strip_prefix(&format!("[{}] ", std::process::id()))
@@ -191,7 +192,7 @@ fn a_file_is_rotated_once_it_exceeds_the_limit() {
     let path = dir.path().join("nats.log");
     let logger = configured(&LogOptions { log_size_limit: 1000, logtime: true, ..to_file(&path) });
     for _ in 0..50 {
-        logger.noticef(format_args!("one more entry to fill the log"));
+        log_notice!(logger, "one more entry to fill the log");
     }
     let last = backups(&path).pop().expect("the file was rotated");
     let expected = format!("[INF] Rotated log, backup saved as \"{}\"\r\n", last.display());
@@ -205,7 +206,7 @@ fn a_file_without_limit_is_never_rotated() {
     let path = dir.path().join("nats.log");
     let logger = configured(&to_file(&path));
     for line in 0..50 {
-        logger.noticef(format_args!("This is line {line} in the log file"));
+        log_notice!(logger, "This is line {line} in the log file");
     }
     assert!(backups(&path).is_empty());
 }
@@ -232,7 +233,7 @@ fn at_most_the_configured_number_of_files_is_kept() {
         let options = LogOptions { log_size_limit: 100, log_max_num, ..to_file(&path) };
         let logger = configured(&options);
         for _ in 0..8 {
-            logger.noticef(format_args!("{}", "x".repeat(100)));
+            log_notice!(logger, "{}", "x".repeat(100));
         }
         let files = backups(&path).len() + 1;
         assert_eq!(files, expected, "log_max_num {log_max_num}");
@@ -246,12 +247,12 @@ fn reopening_follows_a_file_that_was_moved() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("nats.log");
     let logger = configured(&to_file(&path));
-    logger.noticef(format_args!("sample Notice"));
+    log_notice!(logger, "sample Notice");
     let moved = dir.path().join("nats.log.bak");
     fs::rename(&path, &moved).expect("renamed");
-    logger.noticef(format_args!("still to the moved file"));
+    log_notice!(logger, "still to the moved file");
     logger.reopen().expect("opens");
-    logger.noticef(format_args!("to the fresh file"));
+    log_notice!(logger, "to the fresh file");
     let pid = std::process::id();
     let old = format!("[{pid}] [INF] sample Notice\n[{pid}] [INF] still to the moved file\n");
     assert_eq!(read(&moved), old);
@@ -271,7 +272,7 @@ fn limit_count_and_switches_survive_reopening() {
         ..to_file(&path)
     };
     let logger = configured(&options);
-    logger.noticef(format_args!("before reopening"));
+    log_notice!(logger, "before reopening");
     logger.reopen().expect("opens");
     assert!(read(&path).ends_with("File log re-opened\n"));
     assert!(logger.trace_enabled() && logger.trace_verbose_enabled());
@@ -279,7 +280,7 @@ fn limit_count_and_switches_survive_reopening() {
     logger.reopen().expect("opens");
     assert!(logger.debug_enabled() && !logger.trace_enabled(), "set apart from the options");
     for fill in ["A", "B", "C", "D"] {
-        logger.noticef(format_args!("{}", fill.repeat(800)));
+        log_notice!(logger, "{}", fill.repeat(800));
     }
     let text = read(&path);
     assert!(!text.contains("CCCCC") && !text.contains("DDDDD"), "{text}");
@@ -308,7 +309,7 @@ fn a_file_that_cannot_be_reopened_leaves_the_old_one_in_use() {
     let expected =
         format!("error opening file: open {}: no such file or directory", path.display());
     assert_eq!(error.to_string(), expected);
-    logger.noticef(format_args!("still here"));
+    log_notice!(logger, "still here");
     assert!(read(&moved.join("nats.log")).ends_with("[INF] still here\n"));
 }
 
@@ -342,13 +343,13 @@ fn receive(daemon: &UdpSocket) -> (String, String) {
 fn remote_syslog_gets_every_level_with_its_priority() {
     let (daemon, logger) = with_remote_syslog(true, true);
     assert!(logger.debug_enabled() && logger.trace_enabled());
-    logger.noticef(format_args!("foo {}", "bar"));
+    log_notice!(logger, "foo {}", "bar");
     assert_eq!(receive(&daemon), ("<5".into(), "foo bar\n".into()));
-    logger.debugf(format_args!("foo {}", "qux"));
+    log_debug!(logger, "foo {}", "qux");
     assert_eq!(receive(&daemon), ("<7".into(), "foo qux\n".into()));
-    logger.tracef(format_args!("foo {}", "quux"));
+    log_trace!(logger, "foo {}", "quux");
     assert_eq!(receive(&daemon), ("<5".into(), "foo quux\n".into()));
-    logger.fatalf(format_args!("fatal"));
+    log_fatal!(logger, "fatal");
     assert_eq!(receive(&daemon), ("<2".into(), "fatal\n".into()));
 }
 
@@ -356,9 +357,9 @@ fn remote_syslog_gets_every_level_with_its_priority() {
 fn remote_syslog_gets_nothing_that_is_switched_off() {
     let (daemon, logger) = with_remote_syslog(false, false);
     assert!(!logger.debug_enabled() && !logger.trace_enabled());
-    logger.debugf(format_args!("foo"));
-    logger.tracef(format_args!("foo"));
-    logger.noticef(format_args!("the only one"));
+    log_debug!(logger, "foo");
+    log_trace!(logger, "foo");
+    log_notice!(logger, "the only one");
     assert_eq!(receive(&daemon).1, "the only one\n");
 }
 
@@ -369,7 +370,7 @@ fn a_file_goes_before_a_remote_syslog() {
     let path = dir.path().join("nats.log");
     let address = daemon.local_addr().expect("bound");
     let options = LogOptions { remote_syslog: Some(format!("udp://{address}")), ..to_file(&path) };
-    configured(&options).noticef(format_args!("to the file"));
+    log_notice!(configured(&options), "to the file");
     assert!(read(&path).ends_with("[INF] to the file\n"));
 }
 
@@ -380,7 +381,7 @@ fn a_bad_remote_syslog_is_refused_and_the_log_stays_as_it_was() {
     let options = LogOptions { remote_syslog, ..LogOptions::default() };
     let error = logger.configure(&options).expect_err("no such network");
     assert_eq!(error.to_string(), "error invalid network type: \"http\"");
-    logger.noticef(format_args!("still here"));
+    log_notice!(logger, "still here");
     assert_eq!(out.take(), "[INF] still here\n");
 }
 
@@ -389,8 +390,8 @@ fn no_log_drops_everything() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("nats.log");
     let logger = configured(&LogOptions { no_log: true, ..to_file(&path) });
-    logger.noticef(format_args!("nowhere"));
-    logger.fatalf(format_args!("nowhere"));
+    log_notice!(logger, "nowhere");
+    log_fatal!(logger, "nowhere");
     assert!(!path.exists());
 }
 
@@ -431,7 +432,7 @@ fn lines_of_many_threads_never_mix() {
             thread::spawn(move || {
                 let text = number.to_string().repeat(200);
                 for _ in 0..200 {
-                    logger.noticef(format_args!("{text}"));
+                    log_notice!(logger, "{text}");
                 }
             })
         })
@@ -462,13 +463,13 @@ fn a_line_of_before_does_not_reach_a_log_that_does_not_want_it() {
     let traced = LogOptions { trace: true, ..to_file(&dir.path().join("traced.log")) };
     let verbose = LogOptions { trace: true, debug: true, trace_verbose: true, ..traced.clone() };
     let logger = configured(&verbose);
-    logger.verbose_tracef(format_args!("{}", Replacing(&logger, &traced)));
+    logger.trace_verbose(format_args!("{}", Replacing(&logger, &traced)));
     assert_eq!(read(traced.log_file.as_ref().unwrap()), "");
-    logger.tracef(format_args!("{}", Replacing(&logger, &quiet)));
+    log_trace!(logger, "{}", Replacing(&logger, &quiet));
     logger.configure(&verbose).unwrap();
-    logger.debugf(format_args!("{}", Replacing(&logger, &quiet)));
+    log_debug!(logger, "{}", Replacing(&logger, &quiet));
     assert_eq!(read(quiet.log_file.as_ref().unwrap()), "");
-    logger.noticef(format_args!("{}", Replacing(&logger, &quiet)));
+    log_notice!(logger, "{}", Replacing(&logger, &quiet));
     assert!(read(quiet.log_file.as_ref().unwrap()).contains("of before"));
 }
 
@@ -478,12 +479,12 @@ fn a_message_that_logs_while_it_is_rendered_does_not_block() {
 
     impl std::fmt::Display for Logs<'_> {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            self.0.warnf(format_args!("inner"));
+            log_warn!(self.0, "inner");
             f.write_str("outer")
         }
     }
 
     let (logger, out) = captured();
-    logger.noticef(format_args!("{}", Logs(&logger)));
+    log_notice!(logger, "{}", Logs(&logger));
     assert_eq!(out.take(), "[WRN] inner\n[INF] outer\n");
 }

@@ -165,7 +165,7 @@ impl Logger {
             destination.options = options.clone();
         }
         if over_limit {
-            self.noticef(format_args!("Rotating logfile..."));
+            log_notice!(self, "Rotating logfile...");
         }
     }
 
@@ -185,12 +185,12 @@ impl Logger {
             destination.options.clone()
         };
         if options.log_file.is_none() {
-            self.noticef(format_args!("File log re-open ignored, not a file logger"));
+            log_notice!(self, "File log re-open ignored, not a file logger");
             return Ok(());
         }
         // The switches may have been set apart from the options since, so they are left alone.
         self.install(open_sink(&options)?, &options, false);
-        self.noticef(format_args!("File log re-opened"));
+        log_notice!(self, "File log re-opened");
         Ok(())
     }
 
@@ -219,44 +219,8 @@ impl Logger {
         self.trace_verbose.load(Ordering::Relaxed)
     }
 
-    /// Logs a notice (`INF`).
-    pub fn noticef(&self, message: fmt::Arguments<'_>) {
-        self.write(Level::Notice, message);
-    }
-
-    /// Logs a warning.
-    pub fn warnf(&self, message: fmt::Arguments<'_>) {
-        self.write(Level::Warn, message);
-    }
-
-    /// Logs an error.
-    pub fn errorf(&self, message: fmt::Arguments<'_>) {
-        self.write(Level::Error, message);
-    }
-
-    /// Logs what the server cannot survive. The caller ends the process.
-    pub fn fatalf(&self, message: fmt::Arguments<'_>) {
-        self.write(Level::Fatal, message);
-    }
-
-    /// Logs a debug line if the switch is on.
-    #[inline]
-    pub fn debugf(&self, message: fmt::Arguments<'_>) {
-        if self.debug_enabled() {
-            self.write(Level::Debug, message);
-        }
-    }
-
-    /// Logs a trace line if the switch is on.
-    #[inline]
-    pub fn tracef(&self, message: fmt::Arguments<'_>) {
-        if self.trace_enabled() {
-            self.write(Level::Trace, message);
-        }
-    }
-
     /// Logs a trace line of the system account's internal client if both its switches are on.
-    pub fn verbose_tracef(&self, message: fmt::Arguments<'_>) {
+    pub fn trace_verbose(&self, message: fmt::Arguments<'_>) {
         if self.is_wanted(Level::Trace, true) {
             self.write_if(message, Level::Trace, true, &About::default());
         }
@@ -306,6 +270,7 @@ impl Logger {
 
     /// Logs at a level chosen at run time, honouring the switches. A fatal level logs the line
     /// without ending anything.
+    #[inline]
     pub fn at_level(&self, level: Level, message: fmt::Arguments<'_>) {
         self.about(level, &About::default(), message);
     }
@@ -317,6 +282,7 @@ impl Logger {
         }
     }
 
+    #[inline]
     fn is_wanted(&self, level: Level, verbose: bool) -> bool {
         match level {
             Level::Debug => self.debug_enabled(),
@@ -325,18 +291,15 @@ impl Logger {
         }
     }
 
-    #[cold]
-    fn write(&self, level: Level, message: fmt::Arguments<'_>) {
-        self.write_if(message, level, false, &About::default());
-    }
-
     /// Logs a line that is about something, honouring the switches.
+    #[inline]
     pub fn about(&self, level: Level, about: &About<'_>, message: fmt::Arguments<'_>) {
         if self.is_wanted(level, false) {
             self.write_if(message, level, false, about);
         }
     }
 
+    #[cold]
     fn write_if(
         &self,
         message: fmt::Arguments<'_>,

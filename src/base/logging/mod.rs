@@ -5,6 +5,7 @@
 //! under the sink's lock. Errors of a destination never reach the caller: a log that cannot be
 //! written must not stop a server that can still serve.
 //!
+//! * `macros`: `log_notice!` and its like, with which lines are written;
 //! * [`logger`]: the shared handle, level switches, configuration and re-opening;
 //! * [`line`](mod@line): the text of a line;
 //! * [`file`](mod@file): the rotating file;
@@ -12,6 +13,9 @@
 //! * [`label`]: how a connection is named in a line;
 //! * [`trace`]: protocol and payload trace texts;
 //! * [`rate_limit`]: suppression of repeated statements.
+
+#[macro_use]
+mod macros;
 
 pub(crate) mod file;
 pub(crate) mod label;

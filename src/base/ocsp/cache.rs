@@ -148,21 +148,21 @@ impl Cache {
     pub fn start(self: &Arc<Cache>) -> io::Result<()> {
         let mut saving = Ok(());
         if self.options.local {
-            self.log.debugf(format_args!("Starting OCSP peer cache"));
+            log_debug!(self.log, "Starting OCSP peer cache");
             self.load();
             let cache = self.clone();
             let thread = std::thread::Builder::new().name("ocsp-cache".to_owned());
             saving = thread.spawn(move || cache.save_at_intervals()).map(|_| ());
         }
         self.state.lock().online = true;
-        self.log.noticef(format_args!("OCSP peer cache online, type [{}]", self.kind()));
+        log_notice!(self.log, "OCSP peer cache online, type [{}]", self.kind());
         saving
     }
 
     /// Goes offline, and saves what is new.
     pub fn stop(&self) {
         if self.options.local {
-            self.log.debugf(format_args!("Stopping OCSP peer cache"));
+            log_debug!(self.log, "Stopping OCSP peer cache");
         }
         {
             let mut state = self.state.lock();
@@ -184,7 +184,7 @@ impl Cache {
                     return;
                 }
             }
-            self.log.debugf(format_args!("OCSP peer cache save timer expired"));
+            log_debug!(self.log, "OCSP peer cache save timer expired");
             self.save();
         }
     }
@@ -207,16 +207,17 @@ impl Cache {
         };
 
         let Some(entry) = entry else {
-            self.log.debugf(format_args!("OCSP peer cache miss for key [{key}]"));
+            log_debug!(self.log, "OCSP peer cache miss for key [{key}]");
             return None;
         };
-        self.log.debugf(format_args!("OCSP peer cache hit for key [{key}]"));
+        log_debug!(self.log, "OCSP peer cache hit for key [{key}]");
         match decompress(&entry.resp) {
             Ok(response) => Some(response),
             Err(e) => {
-                self.log.errorf(format_args!(
+                log_error!(
+                    self.log,
                     "Unable to decompress OCSP response for key [{key}]: {e}"
-                ));
+                );
                 None
             }
         }
@@ -228,17 +229,15 @@ impl Cache {
             return;
         }
 
-        self.log.debugf(format_args!("Caching OCSP response for [{subject}], key [{key}]"));
+        log_debug!(self.log, "Caching OCSP response for [{subject}], key [{key}]");
         let compressed = match compress(&response.raw) {
             Ok(compressed) => compressed,
             Err(e) => {
-                return self
-                    .log
-                    .errorf(format_args!("Unable to compress OCSP response for key [{key}]: {e}"));
+                return log_error!(self.log, "Unable to compress OCSP response for key [{key}]: {e}");
             }
         };
         let ratio = compressed.len() as f64 / response.raw.len().max(1) as f64;
-        self.log.debugf(format_args!("OCSP response compression ratio: [{ratio:.6}]"));
+        log_debug!(self.log, "OCSP response compression ratio: [{ratio:.6}]");
 
         let now = Timestamp::now();
         let seconds = now.round(jiff::Unit::Second).unwrap_or(now);
@@ -282,11 +281,12 @@ impl Cache {
         drop(state);
 
         if preserved {
-            self.log.debugf(format_args!(
+            log_debug!(
+                self.log,
                 "Revoked OCSP response for key [{key}] preserved by cache policy"
-            ));
+            );
         } else {
-            self.log.debugf(format_args!("Deleting OCSP peer cached response for key [{key}]"));
+            log_debug!(self.log, "Deleting OCSP peer cached response for key [{key}]");
         }
     }
 
@@ -322,20 +322,18 @@ impl Cache {
 
     fn load(&self) {
         let warn = |e: &dyn std::fmt::Display| {
-            self.log.warnf(format_args!("Unable to load OCSP peer cache: {e}"));
+            log_warn!(self.log, "Unable to load OCSP peer cache: {e}");
         };
         let path = match self.path() {
             Ok(path) => path,
             Err(e) => return warn(&error_text(&e)),
         };
 
-        self.log.debugf(format_args!("Loading OCSP peer cache [{}]", path.display()));
+        log_debug!(self.log, "Loading OCSP peer cache [{}]", path.display());
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                return self
-                    .log
-                    .debugf(format_args!("No OCSP peer cache found, starting with empty cache"));
+                return log_debug!(self.log, "No OCSP peer cache found, starting with empty cache");
             }
             Err(e) => return warn(&format!("open {}: {}", path.display(), error_text(&e))),
         };
@@ -363,14 +361,14 @@ impl Cache {
             state.entries.clone()
         };
 
-        self.log.debugf(format_args!("OCSP peer cache is dirty, saving"));
+        log_debug!(self.log, "OCSP peer cache is dirty, saving");
         match self.write(&entries) {
             Ok(bytes) => {
-                self.log.debugf(format_args!("Saved OCSP peer cache successfully ({bytes} bytes)"));
+                log_debug!(self.log, "Saved OCSP peer cache successfully ({bytes} bytes)");
             }
             Err(e) => {
                 self.state.lock().dirty = true;
-                self.log.errorf(format_args!("Unable to save OCSP peer cache: {}", error_text(&e)));
+                log_error!(self.log, "Unable to save OCSP peer cache: {}", error_text(&e));
             }
         }
     }
@@ -379,7 +377,7 @@ impl Cache {
     fn write(&self, entries: &BTreeMap<String, Entry>) -> io::Result<usize> {
         let path = self.path()?;
         let directory = self.directory();
-        self.log.debugf(format_args!("Saving OCSP peer cache [{}]", path.display()));
+        log_debug!(self.log, "Saving OCSP peer cache [{}]", path.display());
         match std::fs::create_dir(directory) {
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
             _ => {}

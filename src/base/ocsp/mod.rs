@@ -109,7 +109,7 @@ impl Ocsp {
         // In its place before it says that it is online: who reads that asks for it at once.
         *self.cache.write() = Some(cache.clone());
         if let Err(e) = cache.start() {
-            self.log.errorf(format_args!("OCSP peer cache is not saved at intervals: {e}"));
+            log_error!(self.log, "OCSP peer cache is not saved at intervals: {e}");
         }
     }
 
@@ -164,7 +164,7 @@ impl Ocsp {
             log: &self.log,
             ask: &|responders, request| {
                 let trying = |url: &str| {
-                    self.log.debugf(format_args!("Trying OCSP responder url [{url}]"));
+                    log_debug!(self.log, "Trying OCSP responder url [{url}]");
                 };
                 self.fetcher.get_from_any(responders, request, timeout, &trying)
             },
@@ -181,9 +181,10 @@ impl Ocsp {
         }
         match (chains.first().and_then(|chain| chain.first()), self.events.get()) {
             (Some(peer), Some(events)) => events.ocsp_peer_rejected(kind, peer, rejected),
-            (None, Some(_)) => self.log.errorf(format_args!(
+            (None, Some(_)) => log_error!(
+                self.log,
                 "Peer certificate is nil, cannot send OCSP peer reject event"
-            )),
+            ),
             _ => {}
         }
         Err(rejected)

@@ -45,18 +45,16 @@ impl PeerVerifier<'_> {
     pub(crate) fn admits(&self, chains: &[Vec<&Certificate>]) -> bool {
         let log = self.log;
         let count = chains.len();
-        log.debugf(format_args!(
-            "Peer OCSP enabled: {count} TLS client chain(s) will be evaluated"
-        ));
+        log_debug!(log, "Peer OCSP enabled: {count} TLS client chain(s) will be evaluated");
         let Some(peer) = chains.first().and_then(|chain| chain.first()) else {
-            log.errorf(format_args!("Peer certificate is nil, rejecting OCSP peer"));
+            log_error!(log, "Peer certificate is nil, rejecting OCSP peer");
             return false;
         };
 
         for (number, chain) in chains.iter().enumerate() {
-            log.debugf(format_args!("Chain [{number}]: {} total link(s)", chain.len()));
+            log_debug!(log, "Chain [{number}]: {} total link(s)", chain.len());
             if chain.len() == 1 {
-                log.debugf(format_args!("Chain [{number}] is self-signed, thus peer is valid"));
+                log_debug!(log, "Chain [{number}] is self-signed, thus peer is valid");
                 return true;
             }
 
@@ -70,32 +68,34 @@ impl PeerVerifier<'_> {
                 })
                 .collect();
             if eligible.is_empty() {
-                log.debugf(format_args!(
+                log_debug!(
+                    log,
                     "Chain [{number}] has no OCSP eligible links, thus peer is valid"
-                ));
+                );
                 return true;
             }
 
             let links = eligible.len();
-            log.debugf(format_args!("Chain [{number}] has {links} OCSP eligible link(s)"));
+            log_debug!(log, "Chain [{number}] has {links} OCSP eligible link(s)");
             let bad = eligible
                 .iter()
                 .find_map(|link| self.check(link).err().map(|reason| (link.certificate, reason)));
             match bad {
                 None => {
-                    log.debugf(format_args!(
+                    log_debug!(
+                        log,
                         "Chain [{number}] is OCSP valid for all eligible links, thus peer is valid"
-                    ));
+                    );
                     return true;
                 }
                 Some((link, reason)) => {
-                    log.debugf(format_args!("{reason}"));
+                    log_debug!(log, "{reason}");
                     (self.invalid)(peer, link, &reason);
                 }
             }
         }
 
-        log.debugf(format_args!("No OCSP valid chains, thus peer is invalid"));
+        log_debug!(log, "No OCSP valid chains, thus peer is invalid");
         false
     }
 
@@ -120,11 +120,11 @@ impl PeerVerifier<'_> {
         };
         if refused {
             let status = response.status.name();
-            log.warnf(format_args!("OCSP verify fail for [{subject}] with CA status [{status}]"));
+            log_warn!(log, "OCSP verify fail for [{subject}] with CA status [{status}]");
             let reason = format!("Invalid OCSP response status: {status}");
             return self.unless_warn_only(subject, reason);
         }
-        log.debugf(format_args!("OCSP verify pass for [{subject}]"));
+        log_debug!(log, "OCSP verify pass for [{subject}]");
         Ok(())
     }
 
@@ -132,9 +132,10 @@ impl PeerVerifier<'_> {
         if !self.options.warn_only {
             return Err(reason);
         }
-        self.log.warnf(format_args!(
+        log_warn!(
+            self.log,
             "OCSP verify fail for [{subject}] but WarnOnly is true so allowing"
-        ));
+        );
         Ok(())
     }
 
@@ -144,13 +145,14 @@ impl PeerVerifier<'_> {
         let log = self.log;
         let subject = &link.certificate.subject_text;
         let key = link.certificate.fingerprint();
-        log.debugf(format_args!("Checking OCSP peer cache for [{subject}], key [{key}]"));
+        log_debug!(log, "Checking OCSP peer cache for [{subject}], key [{key}]");
         let raw = self.cache.get(&key)?;
 
         let discard = || {
-            log.debugf(format_args!(
+            log_debug!(
+                log,
                 "Invalid cached OCSP response for [{subject}] with fingerprint [{key}]"
-            ));
+            );
             self.cache.forget(&key);
         };
         let Ok(response) = Response::parse(&raw, link.certificate, link.issuer) else {
@@ -165,10 +167,10 @@ impl PeerVerifier<'_> {
         *revoked = response.status == Status::Revoked;
         let status = response.status.name();
         if is_current(&response, self.options, self.now, log) {
-            log.debugf(format_args!("Cached OCSP response is current, status [{status}]"));
+            log_debug!(log, "Cached OCSP response is current, status [{status}]");
             return Some(response);
         }
-        log.debugf(format_args!("Cached OCSP response is expired, status [{status}]"));
+        log_debug!(log, "Cached OCSP response is expired, status [{status}]");
         self.cache.forget(&key);
         None
     }
@@ -182,38 +184,37 @@ impl PeerVerifier<'_> {
             Ok(raw) if !raw.is_empty() => raw,
             outcome => {
                 let error = outcome.err().unwrap_or_else(|| "empty response".to_owned());
-                log.warnf(format_args!(
+                log_warn!(
+                    log,
                     "Attempt to obtain OCSP response from CA responder for [{subject}] failed: \
                      {error}"
-                ));
+                );
                 if !self.options.warn_only && self.options.allow_when_ca_unreachable {
                     let unreachable = format!(
                         "Failed to obtain OCSP CA response for [{subject}] but \
                          AllowWhenCAUnreachable set;"
                     );
                     if !revoked {
-                        log.warnf(format_args!("{unreachable} no cached revocation so allowing"));
+                        log_warn!(log, "{unreachable} no cached revocation so allowing");
                         return Ok(None);
                     }
-                    log.warnf(format_args!("{unreachable} cached revocation exists so rejecting"));
+                    log_warn!(log, "{unreachable} cached revocation exists so rejecting");
                 }
                 return Err("Failed OCSP response fetch".to_owned());
             }
         };
 
         let response = Response::parse(&raw, link.certificate, link.issuer).map_err(|e| {
-            log.errorf(format_args!("Could not parse OCSP CA response for [{subject}]: {e}"));
+            log_error!(log, "Could not parse OCSP CA response for [{subject}]: {e}");
             "Failed OCSP response parse".to_owned()
         })?;
         if !response.has_authorized_signer(link.issuer, self.now.as_second()) {
             let reason = format!("Invalid OCSP response delegation: {subject}");
-            log.warnf(format_args!("{reason}"));
+            log_warn!(log, "{reason}");
             return Err(reason);
         }
         if !is_current(&response, self.options, self.now, log) {
-            log.warnf(format_args!(
-                "New OCSP CA response obtained for [{subject}] but not current"
-            ));
+            log_warn!(log, "New OCSP CA response obtained for [{subject}] but not current");
             return Err("OCSP response not in effectivity window".to_owned());
         }
 
@@ -247,26 +248,29 @@ fn is_current(
     let shown = GoDuration(skew);
     if let Some(next) = response.next_update {
         if next < earlier(now, skew) {
-            log.debugf(format_args!(
+            log_debug!(
+                log,
                 "OCSP response NextUpdate [{next}] is before now [{now}] with clockskew [{shown}]"
-            ));
+            );
             return false;
         }
     } else {
         let until = later(response.this_update, options.ttl_when_next_update_unset);
         if until < earlier(now, skew) {
-            log.debugf(format_args!(
+            log_debug!(
+                log,
                 "OCSP response cache expiry [{until}] is before now [{now}] with clockskew [{shown}]"
-            ));
+            );
             return false;
         }
     }
 
     if response.this_update > later(now, skew) {
         let begin = response.this_update;
-        log.debugf(format_args!(
+        log_debug!(
+            log,
             "OCSP response ThisUpdate [{begin}] is before now [{now}] with clockskew [{shown}]"
-        ));
+        );
         return false;
     }
     true

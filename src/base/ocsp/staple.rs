@@ -136,9 +136,10 @@ impl Staple {
         match policy {
             Policy::None => return Ok(None),
             Policy::Refused => {
-                from.log.warnf(format_args!(
+                log_warn!(
+                    from.log,
                     "Certificate at '{at}' has MustStaple but OCSP is disabled"
-                ));
+                );
                 return Ok(None);
             }
             Policy::Staple | Policy::StapleOrStop => {}
@@ -244,10 +245,11 @@ impl Staple {
         let requested = request(&self.leaf, &self.issuer);
         let replied = |method: &str, status: u16, url: &str, took: Duration| {
             let took = took.as_secs_f64();
-            self.log.debugf(format_args!(
+            log_debug!(
+                self.log,
                 "Received OCSP response (method={method}, status={status}, url={url}, \
                  duration={took:.3}s)"
-            ));
+            );
         };
         let raw =
             self.fetcher.post_or_get_from_any(&self.responders, &requested, TIMEOUT, &replied)?;
@@ -284,7 +286,7 @@ impl Staple {
         self: &Arc<Staple>,
         shut_down: impl FnOnce() + Send + 'static,
     ) -> std::io::Result<()> {
-        self.log.noticef(format_args!("OCSP Stapling enabled for {} connections", self.kind));
+        log_notice!(self.log, "OCSP Stapling enabled for {} connections", self.kind);
         let staple = self.clone();
         let thread = std::thread::Builder::new().name("ocsp-staple".to_owned());
         thread.spawn(move || {
@@ -309,18 +311,20 @@ impl Staple {
         match self.status().map(|stapled| stapled.response) {
             Ok(response) if response.status == Status::Good => {
                 next = self.next_run(Timestamp::now());
-                self.log.noticef(format_args!(
+                log_notice!(
+                    self.log,
                     "Found OCSP status for {kind} certificate at '{at}': good, next update {}, \
                      checking again in {}",
                     shown(&response),
                     GoDuration(next)
-                ));
+                );
             }
             Ok(response) if self.stops_server => {
                 let status = response.status.name();
-                self.log.errorf(format_args!(
+                log_error!(
+                    self.log,
                     "Found OCSP status for {kind} certificate at '{at}': {status}"
-                ));
+                );
                 return true;
             }
             _ => {}
@@ -333,25 +337,28 @@ impl Staple {
             match self.fetch().map(|stapled| stapled.response) {
                 Err(e) => {
                     next = self.next_run(Timestamp::now());
-                    self.log.errorf(format_args!(
+                    log_error!(
+                        self.log,
                         "Bad OCSP status update for certificate '{at}': {e}, trying again in {}",
                         GoDuration(next)
-                    ));
+                    );
                 }
                 Ok(response) if response.status == Status::Good => {
                     next = self.next_run(Timestamp::now());
-                    self.log.noticef(format_args!(
+                    log_notice!(
+                        self.log,
                         "Received OCSP status for {kind} certificate '{at}': good, next update {}, \
                          checking again in {}",
                         shown(&response),
                         GoDuration(next)
-                    ));
+                    );
                 }
                 Ok(response) => {
                     let status = response.status.name();
-                    self.log.errorf(format_args!(
+                    log_error!(
+                        self.log,
                         "Received OCSP status for {kind} certificate '{at}': {status}"
-                    ));
+                    );
                     if self.stops_server {
                         return !self.watch.lock().ended;
                     }

@@ -27,7 +27,7 @@ pub(crate) fn exit_on_panic(log: Arc<Logger>) {
         // This thread may hold the log's lock. If the other one fails, standard error has the
         // report.
         let _ = std::thread::Builder::new().spawn(move || {
-            log.fatalf(format_args!("{text}"));
+            log_fatal!(log, "{text}");
             done.send(())
         });
         let _ = logged.recv_timeout(LOG_TIMEOUT);

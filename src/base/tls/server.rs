@@ -101,7 +101,7 @@ impl ServerTls {
             );
         }
         if verified.is_some() {
-            ocsp.log().debugf(format_args!("Plugging TLS OCSP peer for [Client]"));
+            log_debug!(ocsp.log(), "Plugging TLS OCSP peer for [Client]");
         }
 
         let mut warnings = Vec::new();

@@ -28,7 +28,7 @@ pub(crate) enum Verdict {
 impl Client {
     /// Logs an error, sends it to the client and closes the connection.
     pub fn expel(&mut self, io: &mut Io<'_>, reason: ClosedState, text: &str) {
-        self.shared.error(format_args!("{text}"));
+        log_error!(self.shared, "{text}");
         self.send_error(io, text);
         self.close(io, reason);
     }
@@ -66,7 +66,7 @@ impl Client {
     /// Sends an error and closes the connection. Unlike [`Client::expel`], it logs at debug level.
     pub(super) fn dismiss(&mut self, io: &mut Io<'_>, reason: ClosedState, text: &str) {
         self.send_error(io, text);
-        self.shared.debug(format_args!("{text}"));
+        log_debug!(self.shared, "{text}");
         self.close(io, reason);
     }
 

@@ -28,7 +28,7 @@ impl Client {
         self.arm_ping(io, base + server.random_below(base / 5 + 1));
 
         if let Err(e) = self.login.options.update(json) {
-            self.shared.error(format_args!("{e}"));
+            log_error!(self.shared, "{e}");
             return self.close(io, ClosedState::ProtocolViolation);
         }
         self.login.reset_credential_cache();
@@ -192,9 +192,10 @@ impl Client {
             ("Subscriptions", self.max_subscriptions, limits.max_subscriptions),
         ] {
             if own >= 0 && effective < own {
-                self.shared.debug(format_args!(
+                log_debug!(
+                    self.shared,
                     "Max {what} set to {effective} from server overrides account or user config"
-                ));
+                );
             }
         }
     }
@@ -221,12 +222,12 @@ impl Client {
         if !(0..=1).contains(&self.login.options.protocol) {
             self.send_error(io, "invalid client protocol");
             self.close(io, ClosedState::BadClientProtocolVersion);
-            return self.shared.error(format_args!("invalid client protocol"));
+            return log_error!(self.shared, "invalid client protocol");
         }
         if self.login.options.no_responders && !headers {
             self.send_error(io, "no responders requires headers support");
             self.close(io, ClosedState::NoRespondersRequiresHeaders);
-            return self.shared.error(format_args!("no responders requires headers support"));
+            return log_error!(self.shared, "no responders requires headers support");
         }
 
         if self.login.options.verbose {
@@ -279,17 +280,17 @@ impl Client {
         self.shared.update_details(|details| details.account.clone_from(&account.name));
 
         if let Some(text) = &denial.debug {
-            self.shared.debug(format_args!("{text}"));
+            log_debug!(self.shared, "{text}");
         }
         if let Some(text) = &denial.error {
-            self.shared.error(format_args!("{text}"));
+            log_error!(self.shared, "{text}");
         }
         if denial.unpinned {
             self.shared.server.stats.pinned_account_fails.fetch_add(1, Ordering::Relaxed);
         }
 
         let who = self.login.who();
-        self.shared.error(format_args!("authentication error{who}"));
+        log_error!(self.shared, "authentication error{who}");
         self.send_error(io, "Authorization Violation");
         let server = &self.shared.server;
         if let Some(events) = server.events() {

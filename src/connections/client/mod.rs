@@ -152,7 +152,7 @@ impl Client {
         io: &mut Io<'_>,
     ) -> Client {
         let account = server.core().global_account().clone();
-        shared.debug(format_args!("Client connection created"));
+        log_debug!(shared, "Client connection created");
         shared.update_details(|d| d.account.clone_from(&account.name));
         // At this point a full account is not an error: authentication decides.
         let _ = account.add_client(shared.cid);
@@ -208,7 +208,7 @@ impl Client {
     /// Sends the maximum connections error and closes the connection.
     pub fn refuse_over_limit(&mut self, io: &mut Io<'_>) {
         self.send_error(io, "maximum connections exceeded");
-        self.shared.error(format_args!("maximum connections exceeded"));
+        log_error!(self.shared, "maximum connections exceeded");
         self.close(io, ClosedState::MaxConnectionsExceeded);
     }
 
@@ -248,7 +248,7 @@ impl Client {
     }
 
     fn notify_closed(&self, reason: ClosedState) {
-        self.shared.debug(format_args!("Client connection closed: {}", reason.text()));
+        log_debug!(self.shared, "Client connection closed: {}", reason.text());
     }
 
     fn send_error(&self, io: &mut Io<'_>, text: &str) {
@@ -393,7 +393,7 @@ impl Client {
             }
             Op::Ok => {}
             Op::Err(text) => {
-                self.shared.error(format_args!("Client Error {}", String::from_utf8_lossy(text)));
+                log_error!(self.shared, "Client Error {}", String::from_utf8_lossy(text));
                 self.close(io, ClosedState::ParseError);
             }
             Op::Connect(json) => {
@@ -406,7 +406,7 @@ impl Client {
             }
             Op::Info(json) => {
                 if let Err(e) = validate_client_info(json) {
-                    self.shared.error(format_args!("{e}"));
+                    log_error!(self.shared, "{e}");
                     self.close(io, ClosedState::ProtocolViolation);
                 }
             }
@@ -434,7 +434,7 @@ impl Client {
         }
 
         let shared = self.shared.clone();
-        let log = || shared.error(format_args!("{error}"));
+        let log = || log_error!(shared, "{error}");
         let text = error.wire_error().unwrap_or_default();
         // Send, log and close in the same order as the Go server.
         match error {
@@ -513,7 +513,7 @@ impl Client {
             return io.arm(TIMER_PING, self.ping_due - io.now);
         }
 
-        self.shared.debug(format_args!("Client Ping Timer"));
+        log_debug!(self.shared, "Client Ping Timer");
         let interval_ms = settings.ping_interval_of(self.shared.kind);
         if self.take_was_throttled() {
             return self.arm_ping(io, interval_ms);
@@ -523,12 +523,14 @@ impl Client {
         let measured = self.shared.since_ping().is_some_and(|ago| ago <= RTT_REFRESH);
         if idle < interval_ms && self.shared.traits().knows_rtt() && measured {
             let ago = GoDuration(Duration::from_secs((idle + 500) / 1000));
-            self.shared
-                .debug(format_args!("Delaying PING due to remote client data or ping {ago} ago"));
+            log_debug!(
+                self.shared,
+                "Delaying PING due to remote client data or ping {ago} ago"
+            );
         } else {
             if self.shared.pings_outstanding() + 1 > settings.ping_max {
                 self.shared.server.stats.stale_connections.count(Kind::Client);
-                self.shared.debug(format_args!("Stale Client Connection - Closing"));
+                log_debug!(self.shared, "Stale Client Connection - Closing");
                 encode::error_line(io.reply(), b"Stale Connection");
                 return self.close(io, ClosedState::StaleConnection);
             }
@@ -549,7 +551,7 @@ impl Client {
             let text = format!("Permissions Violation for Subscription to {s}, too many tokens");
             self.send_error(io, &text);
             let violation = "Subscription Violation Too Many Tokens";
-            return self.shared.error(format_args!("{violation} - Subject {s}, SID {sid}"));
+            return log_error!(self.shared, "{violation} - Subject {s}, SID {sid}");
         }
         if self.is_at_subscription_limit() {
             return self.too_many_subscriptions(io);
@@ -593,18 +595,20 @@ impl Client {
     #[cold]
     fn add_shadows(&self, sub: &Arc<Subscription>, imports: &[Arc<StreamImport>]) {
         for (exporter, shadow) in shadows(&self.account, sub, imports) {
-            self.shared.debug(format_args!(
+            log_debug!(
+                self.shared,
                 "Creating import subscription on {} from account {}",
                 quote_bytes(shadow.subject()),
                 quote(&exporter.name)
-            ));
+            );
             if exporter.subscribe(&shadow).is_ok() {
                 self.shared.remember_shadow(sub, shadow);
             } else {
-                self.shared.error(format_args!(
+                log_error!(
+                    self.shared,
                     "Could not add shadow import subscription for account {}",
                     quote(&exporter.name)
-                ));
+                );
             }
         }
     }
@@ -651,7 +655,7 @@ impl Client {
 
     fn too_many_subscriptions(&self, io: &mut Io<'_>) {
         if self.account.logs_subscription_limit(Instant::now()) {
-            self.shared.error(format_args!("maximum subscriptions exceeded"));
+            log_error!(self.shared, "maximum subscriptions exceeded");
         }
         self.send_error(io, "maximum subscriptions exceeded");
     }
@@ -889,7 +893,7 @@ impl Client {
     fn reply_violation(&self, io: &mut Io<'_>, reply: &[u8]) {
         let reply = quote_bytes(reply);
         self.send_error(io, &format!("Permissions Violation for Publish with Reply of {reply}"));
-        self.shared.error(format_args!("Publish Violation - Reply {reply}"));
+        log_error!(self.shared, "Publish Violation - Reply {reply}");
     }
 
     /// Whether this is an internal subject that the client may not publish to.
@@ -948,10 +952,11 @@ impl Client {
         }
 
         let state = if self.slow_consumer { "State" } else { "Detected" };
-        self.shared.notice(format_args!(
+        log_notice!(
+            self.shared,
             "Slow Consumer {state}: WriteDeadline of {} exceeded with {chunks} chunks of {bytes} total bytes.",
-            GoDuration(Duration::from_millis(settings.write_deadline_ms)),
-        ));
+            GoDuration(Duration::from_millis(settings.write_deadline_ms))
+        );
         server.stats.slow_consumers.count(Kind::Client);
         self.account.slow_consumers.fetch_add(1, Ordering::Relaxed);
 
@@ -972,7 +977,7 @@ impl Client {
     pub fn unstalled(&self, stall: Stall) {
         if let Some(limit) = stall.timed_out {
             let limit = GoDuration(limit);
-            self.shared.debug(format_args!("Timed out of fast producer stall ({limit})"));
+            log_debug!(self.shared, "Timed out of fast producer stall ({limit})");
         }
         if stall.lasted >= STALL_REPORTED {
             let lasted = GoDuration(to_millis(stall.lasted));
@@ -987,16 +992,17 @@ impl Client {
     pub fn recovered(&mut self, recovery: Recovery) {
         self.slow_consumer = false;
         let Recovery { took_ms, chunks, bytes } = recovery;
-        self.shared.notice(format_args!(
+        log_notice!(
+            self.shared,
             "Slow Consumer Recovered: Flush took {}.{:03}s with {chunks} chunks of {bytes} total bytes.",
             took_ms / 1000,
             took_ms % 1000
-        ));
+        );
     }
 
     /// Logs that processing one read took too long.
     pub fn slow_read(&self, took: Duration) {
-        self.shared.warn(format_args!("Readloop processing time: {}", GoDuration(took)));
+        log_warn!(self.shared, "Readloop processing time: {}", GoDuration(took));
     }
 
     fn report_write_error(&self, io: &Io<'_>, error: &std::io::Error) {
@@ -1005,7 +1011,7 @@ impl Client {
         let outcome = format!("{call}: {}", error_text(error));
         let peer = self.shared.socket_peer;
         let text = connection_error(call, io.local_address(), peer, &outcome);
-        self.shared.debug(format_args!("Error flushing: {text}"));
+        log_debug!(self.shared, "Error flushing: {text}");
     }
 
     /// Cleans up after the connection has closed.
@@ -1018,7 +1024,7 @@ impl Client {
             // A TLS error after the handshake counts as a read error.
             Cause::Read(_) | Cause::Tls { .. } => ClosedState::ReadError,
             Cause::Layer(error) => {
-                self.shared.error(format_args!("read error: {error}"));
+                log_error!(self.shared, "read error: {error}");
                 ClosedState::ReadError
             }
             Cause::Write(error) => {
@@ -1026,10 +1032,11 @@ impl Client {
                 ClosedState::WriteError
             }
             Cause::SlowConsumerPending => {
-                self.shared.notice(format_args!(
+                log_notice!(
+                    self.shared,
                     "Slow Consumer Detected: MaxPending of {} Exceeded",
                     server.settings().max_pending_bytes
-                ));
+                );
                 server.stats.slow_consumers.count(Kind::Client);
                 self.account.slow_consumers.fetch_add(1, Ordering::Relaxed);
                 ClosedState::SlowConsumerPendingBytes

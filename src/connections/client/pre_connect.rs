@@ -169,12 +169,12 @@ impl Client {
             return self.close(io, ClosedState::MaxConnectionsExceeded);
         }
 
-        self.shared.debug(format_args!("Starting TLS client connection handshake"));
+        log_debug!(self.shared, "Starting TLS client connection handshake");
         match tls.session() {
             Ok(made) if made.may_wait => io.start_tls_elsewhere(made.session),
             Ok(made) => io.start_tls(made.session),
             Err(e) => {
-                self.shared.error(format_args!("TLS handshake error: {e}"));
+                log_error!(self.shared, "TLS handshake error: {e}");
                 return self.close(io, ClosedState::TlsHandshakeError);
             }
         }
@@ -247,8 +247,8 @@ impl Client {
                 self.proxy_failed(io, &error);
             }
             Stage::Handshake => {
-                self.shared.debug(format_args!("TLS handshake timeout"));
-                self.shared.debug(format_args!("TLS handshake error: {timeout}"));
+                log_debug!(self.shared, "TLS handshake timeout");
+                log_debug!(self.shared, "TLS handshake error: {timeout}");
                 self.close(io, ClosedState::TlsHandshakeError);
             }
         }
@@ -267,10 +267,11 @@ impl Client {
 
     fn warn_proxy(&self, error: &str) {
         // No connection label: the client's real address is not known yet.
-        self.shared.server.log.warnf(format_args!(
+        log_warn!(
+            self.shared.server.log,
             "Error reading PROXY protocol header from {}: {error}",
             self.shared.socket_peer
-        ));
+        );
     }
 
     /// Checks pinned keys and ends the opening after a completed TLS handshake.
@@ -285,17 +286,17 @@ impl Client {
         self.shared.set_tls(state);
 
         if let Err(line) = pinned {
-            self.shared.debug(format_args!("{line}"));
+            log_debug!(self.shared, "{line}");
             let failure = Failure::not_pinned();
-            self.shared.error(format_args!("TLS handshake error: {}", failure.text));
+            log_error!(self.shared, "TLS handshake error: {}", failure.text);
             return self.close(io, ClosedState::TlsHandshakeError);
         }
 
         if first {
             self.send_first_info(io, true, false);
         }
-        self.shared.debug(format_args!("TLS handshake complete"));
-        self.shared.debug(format_args!("{negotiated}"));
+        log_debug!(self.shared, "TLS handshake complete");
+        log_debug!(self.shared, "{negotiated}");
         let settings = self.shared.server.settings();
         self.opened(&settings, io);
     }
@@ -320,9 +321,9 @@ impl Client {
                     _ => return,
                 };
                 if failure.probe {
-                    self.shared.debug(format_args!("TLS handshake error: {}", failure.text));
+                    log_debug!(self.shared, "TLS handshake error: {}", failure.text);
                 } else {
-                    self.shared.error(format_args!("TLS handshake error: {}", failure.text));
+                    log_error!(self.shared, "TLS handshake error: {}", failure.text);
                 }
                 self.reason.get_or_insert(ClosedState::TlsHandshakeError);
             }

@@ -134,10 +134,11 @@ impl Client {
                 io,
                 &format!("Permissions Violation for Subscription to {subject} {queue}(sid {sid})"),
             );
-            self.shared.server.log.noticef(format_args!(
+            log_notice!(
+                self.shared.server.log,
                 "Removed sub {subject} {queue}(sid {sid}) for {} - not authorized",
                 self.identity()
-            ));
+            );
         }
     }
 

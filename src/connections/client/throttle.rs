@@ -50,11 +50,11 @@ impl Client {
             let tags = user.token.as_ref().map_or(&[][..], |token| &token.tags);
             let (tagged, invalid) = RateLimit::of_tags(tags);
             if let Some(key) = invalid {
-                self.shared.warn(format_args!("Ignoring tag {key}: not a positive number"));
+                log_warn!(self.shared, "Ignoring tag {key}: not a positive number");
             }
             let keys = tags.iter().filter_map(|tag| Some(tag.split_once(':')?.0));
             if let Some(mistake) = mistaken_extension(keys, RATE_LIMIT_KEYS) {
-                self.shared.warn(format_args!("Tag {mistake}"));
+                log_warn!(self.shared, "Tag {mistake}");
             }
 
             let limit = if tagged.is_unlimited() { user.rate_limit } else { tagged };

@@ -54,7 +54,7 @@ impl Client {
             let header = p.header();
             let size = p.payload.len();
             Tracer::begin(
-                ingress_of(&shared, &|text| shared.error(text)),
+                ingress_of(&shared, &|text| log_error!(shared, "{text}")),
                 &account,
                 header,
                 original,
@@ -139,7 +139,7 @@ impl Client {
         let may_publish = |to: &str| self.may_publish_trace(to.as_bytes());
         let size = *size as usize;
         let random = server.random_below(100);
-        let error = |text: std::fmt::Arguments<'_>| shared.error(text);
+        let error = |text: std::fmt::Arguments<'_>| log_error!(shared, "{text}");
         let from = ingress_of(&shared, &error);
         match Tracer::begin(from, &account, header, subject, size, may_publish, random) {
             Begun::Traced(mut tracer) => {

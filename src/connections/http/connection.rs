@@ -340,7 +340,7 @@ impl Connection {
                     SubscribeError::Forbidden(text) => (403, text),
                     SubscribeError::Failed(text) => (503, text),
                 };
-                shared.error(format_args!("{text}"));
+                log_error!(shared, "{text}");
                 Err(Failure::new(status, text))
             }
         }

@@ -262,14 +262,14 @@ impl LinkState {
     }
 
     /// Writes a line about the connection to the log.
-    pub fn log(&self, level: Level, message: fmt::Arguments<'_>) {
-        self.log.write(level, message);
+    pub fn at_level(&self, level: Level, message: fmt::Arguments<'_>) {
+        self.log.at_level(level, message);
     }
 
     /// Logs that the connection was created, with the host if it was dialed.
     pub fn log_created(&self, message: fmt::Arguments<'_>) {
         let host = self.host.as_ref().map(|host| format!(" ({host})")).unwrap_or_default();
-        self.log(Level::Notice, format_args!("{message}{host}"));
+        log_notice!(self, "{message}{host}");
     }
 
     /// Sends and traces control lines.
@@ -295,7 +295,7 @@ impl LinkState {
             None => ("server", tls.accept(io)),
         };
         let kind = self.kind_name();
-        self.log(Level::Debug, format_args!("Starting TLS {kind} {side} handshake"));
+        log_debug!(self, "Starting TLS {kind} {side} handshake");
         io.arm(TIMER_TLS, millis(login_time(tls.timeout)));
         self.tls = Some(tls);
         if let Err(error) = begun {
@@ -310,7 +310,7 @@ impl LinkState {
 
     fn log_tls_failure(&self, error: &str) {
         let kind = self.kind_name();
-        self.log(Level::Error, format_args!("TLS {kind} handshake error: {error}"));
+        log_error!(self, "TLS {kind} handshake error: {error}");
     }
 
     fn tls_failed(&mut self, io: &mut Io<'_>, error: &str) {
@@ -324,7 +324,7 @@ impl LinkState {
         let Some(tls) = &self.tls else { return false };
         match tls.secured(session) {
             Ok(state) => {
-                self.log(Level::Debug, format_args!("TLS handshake complete"));
+                log_debug!(self, "TLS handshake complete");
                 self.secured = Some(state);
                 true
             }
@@ -466,7 +466,7 @@ impl LinkState {
         match self.heartbeat.due(self.started.elapsed()) {
             Beat::Wait => {}
             Beat::Ping => {
-                self.log(Level::Debug, format_args!("{title} Ping Timer"));
+                log_debug!(self, "{title} Ping Timer");
                 self.pinged_busy = io.egress().pending_bytes() > 0;
                 self.send(io, encode::PING);
             }
@@ -499,7 +499,7 @@ impl LinkState {
 
     fn close_stale(&mut self, io: &mut Io<'_>) {
         self.server.core().stats.stale_connections.count(self.kind);
-        self.log(Level::Debug, format_args!("Stale Client Connection - Closing"));
+        log_debug!(self, "Stale Client Connection - Closing");
         self.send_error(io, "Stale Connection");
         self.close(io, ClosedState::StaleConnection);
     }
@@ -572,7 +572,7 @@ impl LinkState {
         if let Some(text) = error.wire_error() {
             self.send_error(io, text);
         }
-        self.log(Level::Error, format_args!("{error}"));
+        log_error!(self, "{error}");
         let reason = match error {
             ParseError::ConnectRequired => ClosedState::AuthenticationViolation,
             ParseError::MaxControlLine => ClosedState::MaxControlLineExceeded,
@@ -584,7 +584,7 @@ impl LinkState {
 
     /// Logs invalid JSON from the peer and closes the connection.
     pub fn bad_json(&mut self, io: &mut Io<'_>, error: &dyn fmt::Display) {
-        self.log(Level::Error, format_args!("{error}"));
+        log_error!(self, "{error}");
         self.close(io, ClosedState::ProtocolViolation);
     }
 
@@ -592,7 +592,7 @@ impl LinkState {
 
     /// Logs an error, sends it to the peer and closes the connection.
     pub fn refuse(&mut self, io: &mut Io<'_>, text: &str, reason: ClosedState) {
-        self.log(Level::Error, format_args!("{text}"));
+        log_error!(self, "{text}");
         self.send_error(io, text);
         self.close(io, reason);
     }
@@ -623,12 +623,10 @@ impl LinkState {
             self.server.core().stats.slow_consumers.count(self.kind);
             "Detected"
         };
-        self.log(
-            Level::Notice,
-            format_args!(
-                "Slow Consumer {state}: WriteDeadline exceeded with {chunks} chunks of {bytes} \
+        log_notice!(
+            self,
+            "Slow Consumer {state}: WriteDeadline exceeded with {chunks} chunks of {bytes} \
                  total bytes."
-            ),
         );
 
         let goes_on = progress && configured != WriteTimeout::Close;
@@ -640,12 +638,10 @@ impl LinkState {
         self.is_slow = false;
         let Recovery { took_ms, chunks, bytes } = recovery;
         let (seconds, rest) = (took_ms / 1000, took_ms % 1000);
-        self.log(
-            Level::Notice,
-            format_args!(
-                "Slow Consumer Recovered: Flush took {seconds}.{rest:03}s with {chunks} chunks of \
+        log_notice!(
+            self,
+            "Slow Consumer Recovered: Flush took {seconds}.{rest:03}s with {chunks} chunks of \
                  {bytes} total bytes."
-            ),
         );
     }
 
@@ -659,11 +655,11 @@ impl LinkState {
             Cause::Eof | Cause::Requested => ClosedState::ClientClosed,
             Cause::Read(_) => ClosedState::ReadError,
             Cause::Layer(error) => {
-                self.log(Level::Error, format_args!("read error: {error}"));
+                log_error!(self, "read error: {error}");
                 ClosedState::ReadError
             }
             Cause::Write(error) => {
-                self.log(Level::Debug, format_args!("Error flushing: {}", error_text(error)));
+                log_debug!(self, "Error flushing: {}", error_text(error));
                 ClosedState::WriteError
             }
             Cause::SlowConsumerPending => ClosedState::SlowConsumerPendingBytes,
@@ -680,7 +676,7 @@ impl LinkState {
         };
         let title = self.title();
         let text = reason.text();
-        self.log(Level::Notice, format_args!("{title} connection closed: {text}{remote}"));
+        log_notice!(self, "{title} connection closed: {text}{remote}");
 
         if let Some(link) = link {
             self.server.core().links.remove(link.id);

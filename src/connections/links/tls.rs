@@ -106,7 +106,7 @@ impl LinkTls {
         let mut accepting = LinkTls::accepting(server, tls, all)?;
         let staples = accepting.staples();
         if staples {
-            server.core().log.warnf(format_args!("{kind} TLS: {NO_STAPLE_WHEN_DIALING}"));
+            log_warn!(server.core().log, "{kind} TLS: {NO_STAPLE_WHEN_DIALING}");
             // This stands in for the peer's staple, which covers only its own certificate.
             let ocsp_peer = Some(OcspPeerOptions {
                 verify: true,
@@ -160,7 +160,7 @@ impl LinkTls {
             return Err(error.clone());
         }
         for warning in &made.warnings {
-            server.core().log.warnf(format_args!("{warning}"));
+            log_warn!(server.core().log, "{warning}");
         }
         let server = Some(Arc::new(made));
         let pinned = tls.pinned_certs.clone();

@@ -47,7 +47,7 @@ impl LinkState {
             cid: self.id,
             name: link.shown.name_or_id().to_owned(),
             system: server.system_account_name(),
-            error: &|text| self.log(Level::Error, text),
+            error: &|text| self.at_level(Level::Error, text),
         };
         // A request of another account must not choose a subject in the system account, even if the
         // server that relayed it has left the header in. An import that allows traces uses `_R_.`.
@@ -79,8 +79,7 @@ impl LinkState {
             }
             Begun::Dropped => return,
             Begun::Forbidden(destination) => {
-                let text = format_args!("Publish Violation - Subject \"{destination}\"");
-                self.log(Level::Error, text);
+                log_error!(self, "Publish Violation - Subject \"{destination}\"");
                 if self.kind() == Kind::Leaf {
                     let text = format!("Permissions Violation for Publish to \"{destination}\"");
                     encode::error_line(io.reply(), text.as_bytes());

@@ -258,7 +258,7 @@ impl Connection {
 
     /// Logs an error, sends the reason to the client and closes the connection.
     pub(super) fn fail(&mut self, io: &mut Io<'_>, state: ClosedState, reason: Reason, text: &str) {
-        self.shared().error(format_args!("{text}"));
+        log_error!(self.shared(), "{text}");
         self.send_close_reason(io, reason);
         self.client.close(io, state);
     }
@@ -628,7 +628,7 @@ impl Connection {
                 encode::connack(io.reply(), present, 0, &properties);
             }
         }
-        self.shared().debug(format_args!("Client connected"));
+        log_debug!(self.shared(), "Client connected");
     }
 
     // ---- closing ----
@@ -715,7 +715,7 @@ impl Connection {
             return io.arm(TIMER_KEEP_ALIVE, limit - idle);
         }
 
-        self.shared().debug(format_args!("Keep alive: nothing received for {idle} ms"));
+        log_debug!(self.shared(), "Keep alive: nothing received for {idle} ms");
         self.send_close_reason(io, Reason::KeepAliveTimeout);
         // The Go server records a read timeout. That state skips the flush, but an MQTT 5 client
         // must get its DISCONNECT.

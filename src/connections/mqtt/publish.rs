@@ -736,9 +736,10 @@ impl Connection {
         if what == RETAINED {
             if let Err(failure) = response {
                 let account = &self.client.account().name;
-                self.shared().error(format_args!(
+                log_error!(
+                    self.shared(),
                     "unable to store retained message for account {account:?}: {failure}"
-                ));
+                );
             }
             return;
         }
@@ -990,7 +991,7 @@ impl Connection {
         let size = header.len() + will.payload.len();
         let max = self.client.max_payload();
         if usize::try_from(max).is_ok_and(|max| size > max) {
-            self.shared().error(format_args!("maximum payload exceeded: {size} vs {max}"));
+            log_error!(self.shared(), "maximum payload exceeded: {size} vs {max}");
             return None;
         }
         let subject = &self.target.subject;

@@ -514,16 +514,17 @@ impl Driver {
                     let Some(client) = server.client(connection) else { continue };
                     if let Some(text) = text {
                         let id = client.with_details(|details| details.mqtt_client.clone());
-                        client.warn(format_args!("{text}: {id:?}"));
+                        log_warn!(client, "{text}: {id:?}");
                     }
                     server.close_client(&client, ClosedState::DuplicateClientId);
                 }
                 Effect::NotifyReplaced { by, old } => {
                     let Some(client) = server.client(by) else { continue };
                     let id = client.with_details(|details| details.mqtt_client.clone());
-                    client.warn(format_args!(
+                    log_warn!(
+                        client,
                         "Replacing old client \"mid:{old}\" since both have the same client ID {id:?}"
-                    ));
+                    );
                 }
                 Effect::Forget(subject) => {
                     let mut header = Vec::new();
@@ -562,8 +563,8 @@ impl Driver {
                         entry.sessions.takeover(hash, Takeover::Done, now);
                     }
                 }
-                Effect::Log(Level::Notice, text) => server.log.noticef(format_args!("{text}")),
-                Effect::Log(Level::Warn, text) => server.log.warnf(format_args!("{text}")),
+                Effect::Log(Level::Notice, text) => log_notice!(server.log, "{text}"),
+                Effect::Log(Level::Warn, text) => log_warn!(server.log, "{text}"),
             }
         }
     }

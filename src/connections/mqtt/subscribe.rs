@@ -157,7 +157,7 @@ impl Connection {
             if at >= MAX_FILTERS {
                 if at == MAX_FILTERS {
                     let text = "too many filters in one SUBSCRIBE, maximum allowed is";
-                    self.shared().error(format_args!("{text} {MAX_FILTERS}"));
+                    log_error!(self.shared(), "{text} {MAX_FILTERS}");
                 }
                 codes.push(refusal(Reason::QuotaExceeded));
                 continue;
@@ -165,17 +165,18 @@ impl Connection {
 
             let mut qos = filter.qos;
             if qos == QoS::ExactlyOnce && self.service.downgrade_qos2_subscribe {
-                self.shared().warn(format_args!(
+                log_warn!(
+                    self.shared(),
                     "Downgrading subscription QoS2 to QoS1 for {:?}, as configured",
                     filter.topic
-                ));
+                );
                 qos = QoS::AtLeastOnce;
             }
             let parsed = match Parsed::new(filter.topic, version) {
                 Ok(parsed) => parsed,
                 Err(error) => {
                     let topic = quote(filter.topic);
-                    self.shared().error(format_args!("invalid topic {topic}: {error}"));
+                    log_error!(self.shared(), "invalid topic {topic}: {error}");
                     codes.push(refusal(error.reason));
                     continue;
                 }
@@ -204,7 +205,7 @@ impl Connection {
                         SubscribeError::Forbidden(text) => (Reason::NotAuthorized, text),
                         SubscribeError::Failed(text) => (Reason::UnspecifiedError, text),
                     };
-                    self.shared().error(format_args!("{text}"));
+                    log_error!(self.shared(), "{text}");
                     codes.push(refusal(reason));
                     continue;
                 }
@@ -329,9 +330,10 @@ impl Connection {
         for (requested, granted) in subscribing.requested.iter_mut().zip(granted) {
             if let Some(text) = granted.refused {
                 let subject = quote(&requested.subject);
-                self.shared().error(format_args!(
+                log_error!(
+                    self.shared(),
                     "Unable to add JetStream consumer for subscription on {subject}: err={text}"
-                ));
+                );
                 if let Some(code) = subscribing.codes.get_mut(requested.at) {
                     let is_v5 = self.session.as_ref().is_some_and(|s| s.version == Version::V5);
                     *code = if is_v5 { Reason::QuotaExceeded as u8 } else { REFUSED };
@@ -392,9 +394,10 @@ impl Connection {
                 && requested.filter.qos() == QoS::ExactlyOnce
             {
                 let subject = quote(&requested.subject);
-                session.client.warn(format_args!(
+                log_warn!(
+                    session.client,
                     "Rejecting retained message with QoS2 for subscription {subject}, as configured"
-                ));
+                );
                 continue;
             }
             put_retained(&session, &requested.filter, subject, retained, io.reply());
@@ -512,9 +515,10 @@ impl Connection {
         match self.client.add_subscription(bytes, group, bytes, to, false) {
             Ok(_) => true,
             Err(SubscribeError::Forbidden(text) | SubscribeError::Failed(text)) => {
-                self.shared().error(format_args!(
+                log_error!(
+                    self.shared(),
                     "Unable to create subscription for JetStream consumer on {subject:?}: {text}"
-                ));
+                );
                 false
             }
         }
@@ -564,7 +568,7 @@ impl Connection {
                     self.subscribe_consumers(&filter, consumers, parsed.group.as_deref());
                 }
                 Err(SubscribeError::Forbidden(text) | SubscribeError::Failed(text)) => {
-                    self.shared().error(format_args!("{text}"));
+                    log_error!(self.shared(), "{text}");
                     gone.push(parsed.key());
                 }
             }

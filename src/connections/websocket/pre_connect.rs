@@ -96,7 +96,7 @@ impl PreConnect {
 
     /// Logs an error with the prefix that the Go server's HTTP server uses.
     fn report(&self, text: fmt::Arguments<'_>) {
-        self.server.core().log.errorf(format_args!("websocket: {text}"));
+        log_error!(self.server.core().log, "websocket: {text}");
     }
 
     fn handshake_failed(&self, reason: &str) {
@@ -112,7 +112,7 @@ impl PreConnect {
 
     fn log_refusal(&self, reason: &str) {
         let peer = self.peer;
-        self.server.core().log.errorf(format_args!("{peer} - websocket handshake error: {reason}"));
+        log_error!(self.server.core().log, "{peer} - websocket handshake error: {reason}");
     }
 
     /// Handles received bytes. Returns an [`Upgrade`] once the request is accepted.
@@ -156,10 +156,10 @@ impl PreConnect {
 
     fn warn_proxy(&self, error: &str) {
         let peer = self.peer;
-        self.server
-            .core()
-            .log
-            .warnf(format_args!("Error reading PROXY protocol header from {peer}: {error}"));
+        log_warn!(
+            self.server.core().log,
+            "Error reading PROXY protocol header from {peer}: {error}"
+        );
     }
 
     fn sniff(&mut self, io: &mut Io<'_>, bytes: &[u8]) -> Taken {
@@ -232,10 +232,10 @@ impl PreConnect {
             // As the Go server does, accept the upgrade and only then close for lack of a leafnode
             // port.
             io.reply().extend_from_slice(&upgrade.response);
-            self.server
-                .core()
-                .log
-                .errorf(format_args!("Not configured to accept leaf node connections"));
+            log_error!(
+                self.server.core().log,
+                "Not configured to accept leaf node connections"
+            );
             self.stage = Stage::Closing;
             io.close(true);
             return None;

@@ -76,7 +76,7 @@ impl KeyCache {
             let own_log = log.clone();
             let thread = std::thread::Builder::new().name("oidc-keys".to_owned());
             if let Err(error) = thread.spawn(move || renew(&source, &state, &waiters, &own_log)) {
-                log.errorf(format_args!("No thread to fetch OIDC keys: {error}"));
+                log_error!(log, "No thread to fetch OIDC keys: {error}");
             }
             sender
         })
@@ -97,14 +97,14 @@ fn renew(source: &KeySource, state: &State, waiters: &Receiver<Waiter>, log: &Lo
         match fetch(source) {
             Ok(keys) => {
                 if last_error.take().is_some() || keys != *before {
-                    log.noticef(format_args!("Fetched {} OIDC keys", keys.count()));
+                    log_notice!(log, "Fetched {} OIDC keys", keys.count());
                 }
                 *state.keys.write() = Arc::new(keys);
             }
             Err(error) => {
                 state.failed_fetches.fetch_add(1, Ordering::Relaxed);
                 if last_error.as_ref() != Some(&error) {
-                    log.warnf(format_args!("Could not fetch OIDC keys: {error}"));
+                    log_warn!(log, "Could not fetch OIDC keys: {error}");
                 }
                 last_error = Some(error);
             }

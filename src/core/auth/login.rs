@@ -253,10 +253,10 @@ impl Login {
 
         let Attempt { warning, proxy, debug, callout_target, .. } = attempt;
         if let Some(text) = debug {
-            client.debug(format_args!("{text}"));
+            log_debug!(client, "{text}");
         }
         if let Some(warning) = warning {
-            client.warn(format_args!("{warning}"));
+            log_warn!(client, "{warning}");
         }
         if let Some(key) = proxy {
             client.set_proxy_key(&key);
@@ -467,7 +467,8 @@ impl Login {
         let Some(user) = &self.user else { return };
         let (Some(token), Some(trust)) = (&user.token, user.account.trust()) else { return };
         let tags = |tags: &[String]| quote_list(tags);
-        client.debug(format_args!(
+        log_debug!(
+            client,
             "Authenticated JWT: Client {} (claim-name: {}, claim-tags: {}) signed with {} by \
              Account {} (claim-name: {}, claim-tags: {}) signed with {} has mappings {}",
             quote(&user.name),
@@ -479,17 +480,18 @@ impl Login {
             tags(&trust.tags),
             quote(&trust.issuer),
             user.account.mappings().is_some()
-        ));
+        );
 
         let denied = user.permissions.as_ref().map(|permissions| permissions.denied_jetstream());
         if let Some([publish, subscribe]) = denied
             && !(publish.is_empty() && subscribe.is_empty())
         {
-            client.debug(format_args!(
+            log_debug!(
+                client,
                 "Connected Client has JetStream denied on pub: [{}] sub: [{}]",
                 publish.join(" "),
                 subscribe.join(" ")
-            ));
+            );
         }
     }
 }

@@ -618,9 +618,11 @@ impl ClientShared {
         *self.wanted_end.lock()
     }
 
-    /// Logs at error level, behind the label.
-    pub fn error(&self, message: fmt::Arguments<'_>) {
-        self.log(Level::Error, "", message);
+    /// Logs a line behind the connection's label.
+    pub fn at_level(&self, level: Level, message: fmt::Arguments<'_>) {
+        if level != Level::Debug || self.server.log.debug_enabled() {
+            self.log(level, "", message);
+        }
     }
 
     /// Logs an error about a subject.
@@ -632,16 +634,6 @@ impl ClientShared {
         let label = self.label.lock();
         let about = About { subject, ..label.about() };
         self.server.log.about(level, &about, format_args!("{label} - {message}"));
-    }
-
-    /// Logs at notice level, behind the label.
-    pub fn notice(&self, message: fmt::Arguments<'_>) {
-        self.log(Level::Notice, "", message);
-    }
-
-    /// Logs at warning level, behind the label.
-    pub fn warn(&self, message: fmt::Arguments<'_>) {
-        self.log(Level::Warn, "", message);
     }
 
     /// Logs a warning unless one of that kind was logged lately. `format` names the
@@ -656,22 +648,10 @@ impl ClientShared {
         }
     }
 
-    /// Logs at debug level, behind the label.
-    pub fn debug(&self, message: fmt::Arguments<'_>) {
-        if self.server.log.debug_enabled() {
-            self.log(Level::Debug, "", message);
-        }
-    }
-
-    /// Logs a protocol trace, behind the label.
-    pub fn trace(&self, message: fmt::Arguments<'_>) {
-        self.log(Level::Trace, "", message);
-    }
-
     /// Traces an operation.
     #[cold]
     pub fn trace_op(&self, direction: Direction, verb: &str, arguments: Option<&[u8]>) {
-        self.trace(format_args!("{}", Operation { direction, verb, arguments }));
+        log_trace!(self, "{}", Operation { direction, verb, arguments });
     }
 
     /// Traces headers and body of a message.
@@ -680,7 +660,7 @@ impl ClientShared {
         let settings = self.server.settings();
         let (max, headers_only) = (settings.max_traced_bytes, settings.trace_headers);
         if let Some(p) = Payload::new(direction, message, header_len, max, headers_only) {
-            self.trace(format_args!("{p}"));
+            log_trace!(self, "{p}");
         }
     }
 
@@ -712,13 +692,14 @@ impl ClientShared {
     /// Logs at debug level that an auto-unsubscribe limit was reached.
     pub fn reached_max(&self, sub: &Subscription, exceeded: bool) {
         if exceeded {
-            self.debug(format_args!("Auto-unsubscribe limit [{}] exceeded", sub.max()));
+            log_debug!(self, "Auto-unsubscribe limit [{}] exceeded", sub.max());
         } else {
-            self.debug(format_args!(
+            log_debug!(
+                self,
                 "Auto-unsubscribe limit of {} reached for sid '{}'",
                 sub.max(),
                 String::from_utf8_lossy(sub.sid())
-            ));
+            );
         }
     }
 }

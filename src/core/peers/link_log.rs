@@ -23,7 +23,7 @@ impl LinkLog {
     }
 
     /// Writes a line.
-    pub fn write(&self, level: Level, message: fmt::Arguments<'_>) {
+    pub fn at_level(&self, level: Level, message: fmt::Arguments<'_>) {
         let log = &self.server.log;
         if level != Level::Debug || log.debug_enabled() {
             log.about(level, &self.label.about(), format_args!("{} - {message}", self.label));
@@ -76,14 +76,14 @@ impl LinkLog {
     }
 
     fn operation(&self, direction: Direction, verb: &str, arguments: Option<&[u8]>) {
-        self.write(Level::Trace, format_args!("{}", Operation { direction, verb, arguments }));
+        log_trace!(self, "{}", Operation { direction, verb, arguments });
     }
 
     fn payload(&self, direction: Direction, payload: &[u8], header_len: usize) {
         let settings = self.server.settings();
         let (max, headers_only) = (settings.max_traced_bytes, settings.trace_headers);
         if let Some(shown) = Payload::new(direction, payload, header_len, max, headers_only) {
-            self.write(Level::Trace, format_args!("{shown}"));
+            log_trace!(self, "{shown}");
         }
     }
 }

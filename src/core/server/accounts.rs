@@ -67,7 +67,7 @@ impl ServerCore {
             let kind = unlinked.kind.name();
             let subject = quoted(&unlinked.subject);
             let reason = unlinked.reason;
-            self.log.errorf(format_args!("Error adding {kind} import {subject}: {reason}"));
+            log_error!(self.log, "Error adding {kind} import {subject}: {reason}");
         }
         for account in changes.affected {
             account.renew_shadows();

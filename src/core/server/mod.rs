@@ -313,7 +313,7 @@ impl ServerCore {
         match getrandom::fill(&mut bytes) {
             Ok(()) => nonce(bytes),
             Err(e) => {
-                self.log.errorf(format_args!("No randomness for a nonce: {e}"));
+                log_error!(self.log, "No randomness for a nonce: {e}");
                 String::new()
             }
         }

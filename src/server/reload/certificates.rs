@@ -32,11 +32,12 @@ impl CertificateFiles {
         match renew(server) {
             Ok(false) => {}
             Ok(true) => {
-                server.core().log.noticef(format_args!("Reloaded: certificates have changed"))
+                log_notice!(server.core().log, "Reloaded: certificates have changed")
             }
-            Err(error) => server.core().log.warnf(format_args!(
+            Err(error) => log_warn!(
+                server.core().log,
                 "Certificates have changed but cannot be used, the old ones stay: {error}"
-            )),
+            ),
         }
     }
 }

@@ -113,7 +113,7 @@ pub(super) fn reload_from(
         apply(server, change, &old, &new);
     }
     for setting in new.without_effect.iter().filter(|new| !old.without_effect.contains(new)) {
-        server.core().log.warnf(format_args!("{setting}"));
+        log_warn!(server.core().log, "{setting}");
     }
 
     links_tls.apply(server.connections(), &new);
@@ -121,7 +121,7 @@ pub(super) fn reload_from(
         && !new.leafnode.remotes.is_empty()
         && let Err(error) = server.become_leafnode(&new)
     {
-        server.core().log.errorf(format_args!("{error}"));
+        log_error!(server.core().log, "{error}");
     }
     if server.connections().cluster().is_some() {
         let insecure =
@@ -137,9 +137,9 @@ pub(super) fn reload_from(
     for change in &changes {
         match change {
             Change::JetStream(true) => {
-                server.core().log.noticef(format_args!("Restarting JetStream"));
+                log_notice!(server.core().log, "Restarting JetStream");
                 if let Err(e) = server.start_jetstream() {
-                    server.core().log.warnf(format_args!("{e}"));
+                    log_warn!(server.core().log, "{e}");
                 }
             }
             Change::JetStream(false) => server.services().stop_jetstream(),
@@ -148,7 +148,7 @@ pub(super) fn reload_from(
     }
 
     for error in server.core().authenticator().errors() {
-        server.core().log.errorf(format_args!("{error}"));
+        log_error!(server.core().log, "{error}");
     }
     let untrusted = changes.iter().find_map(|change| match change {
         Change::Proxies { removed, .. } => Some(removed.clone()),
@@ -173,7 +173,7 @@ pub(super) fn reload_from(
     } else {
         format!("({})", new.config_digest)
     };
-    server.core().log.noticef(format_args!("Reloaded server configuration {digest}"));
+    log_notice!(server.core().log, "Reloaded server configuration {digest}");
     Ok(())
 }
 
@@ -259,7 +259,7 @@ fn restart_ocsp(server: &Arc<Server>, before: &[Arc<ServerTls>]) {
 
     let new = without(&now, before);
     for error in new.iter().filter_map(|tls| tls.staple_error.as_ref()) {
-        server.core().log.warnf(format_args!("Can't restart OCSP features: {error}"));
+        log_warn!(server.core().log, "Can't restart OCSP features: {error}");
     }
     server.start_staples(&new);
     server.connections().restart_ocsp_cache();
@@ -335,7 +335,7 @@ fn make_tls(
     let make = |tls: &TlsOptions| ServerTls::new(tls, all, &server.ocsp).map(Arc::new);
     let made = options.map(make).transpose()?;
     for warning in made.iter().flat_map(|tls| &tls.warnings) {
-        server.core().log.warnf(format_args!("{warning}"));
+        log_warn!(server.core().log, "{warning}");
     }
     Ok(made)
 }
@@ -346,9 +346,10 @@ fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
         Change::MaxConnections => {
             let closed = server.core().close_over_limit(new.max_connections.allowed());
             if closed > 0 {
-                server.core().log.noticef(format_args!(
+                log_notice!(
+                    server.core().log,
                     "Closed {closed} connections to fall within max_connections"
-                ));
+                );
             }
         }
         Change::Users => {
@@ -358,7 +359,7 @@ fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
         }
         Change::PidFile if !new.pid_file.is_empty() => {
             if let Err(e) = pid_file::write(Path::new(&new.pid_file), std::process::id()) {
-                server.core().log.errorf(format_args!("Failed to write pidfile: {e}"));
+                log_error!(server.core().log, "Failed to write pidfile: {e}");
             }
         }
         Change::PortsFileDir if old.ports_file_dir != new.ports_file_dir => {
@@ -387,6 +388,6 @@ fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
         _ => {}
     }
     for line in change.lines(new) {
-        server.core().log.noticef(format_args!("{line}"));
+        log_notice!(server.core().log, "{line}");
     }
 }

@@ -97,7 +97,7 @@ impl Callouts for CalloutThread {
             none => match start(server) {
                 Ok(commands) => none.insert(commands).clone(),
                 Err(e) => {
-                    server.log.errorf(format_args!("No thread for authorization callouts: {e}"));
+                    log_error!(server.log, "No thread for authorization callouts: {e}");
                     return false;
                 }
             },
@@ -143,7 +143,7 @@ impl Thread {
             return;
         }
         if let Err((ask, text)) = self.send(ask) {
-            self.server().log.warnf(format_args!("{text}"));
+            log_warn!(self.server().log, "{text}");
             notify(&ask.client, Outcome::Refused(ClosedState::AuthenticationViolation));
         }
     }
@@ -358,7 +358,7 @@ impl Thread {
 
     fn report_refusal(&mut self, pending: &Pending, refusal: &Refusal) {
         let server = self.server();
-        server.log.warnf(format_args!("{}", refusal.text));
+        log_warn!(server.log, "{}", refusal.text);
         if let Some(system) = server.events() {
             let Pending { ask, account, .. } = pending;
             system.refused_in_account(&ask.client, account, &refusal.text);
@@ -370,10 +370,11 @@ impl Thread {
         let now = Instant::now();
         let server = self.context.server();
         for (_, pending) in self.pending.extract_if(|_, pending| pending.deadline <= now) {
-            server.log.debugf(format_args!(
+            log_debug!(
+                server.log,
                 "Authorization callout response not received in time on account {}",
                 quote(&pending.account.name)
-            ));
+            );
             if let Some(system) = server.events() {
                 system.refused_in_account(&pending.ask.client, &pending.account, "");
             }

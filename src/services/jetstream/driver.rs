@@ -422,9 +422,7 @@ impl Host for Driver<'_> {
             Ok(interest) => {
                 subscriptions.held.lock().entry(tag >> KIND_BITS).or_default().push(interest)
             }
-            Err(error) => server
-                .log
-                .errorf(format_args!("JetStream could not subscribe to {subject:?}: {error}")),
+            Err(error) => log_error!(server.log, "JetStream could not subscribe to {subject:?}: {error}"),
         }
     }
 

@@ -24,7 +24,7 @@ pub(super) fn relocate_accounts(server: &ServerCore, dir: &Path) -> Result<(), S
 
         let new = dir.join(account);
         let (from, to) = (old.display().to_string(), new.display().to_string());
-        server.log.noticef(format_args!("JetStream relocated account {from:?} to {to:?}"));
+        log_notice!(server.log, "JetStream relocated account {from:?} to {to:?}");
         std::fs::rename(&old, &new).map_err(|error| {
             let text = crate::base::process::errno::error_text(&error);
             StartError(format!("rename {from} {to}: {text}"))

@@ -40,9 +40,10 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
     let store_dir = match store_dir(options) {
         StoreDir::Lasting(dir) => dir,
         StoreDir::Temporary(dir) => {
-            server.log.warnf(format_args!(
+            log_warn!(
+                server.log,
                 "Temporary storage directory used, data could be lost on system reboot"
-            ));
+            );
             dir
         }
     };

@@ -208,7 +208,7 @@ pub(super) fn start(
     lock: Option<StoreLock>,
 ) -> Result<Arc<Handle>, StartError> {
     let began = Instant::now();
-    server.core().log.noticef(format_args!("Starting JetStream"));
+    log_notice!(server.core().log, "Starting JetStream");
     log_banner(server, &settings);
     crate::base::process::allocator::give_way();
 
@@ -309,10 +309,11 @@ pub(super) fn start(
     spawn_owner(server.core(), "jetstream-open", commands, move || opener.change_accounts())
         .map_err(|error| StartError(error.to_string()))?;
 
-    server.core().log.noticef(format_args!(
+    log_notice!(
+        server.core().log,
         "Took {} to start JetStream",
         parser::compat::duration::GoDuration(began.elapsed())
-    ));
+    );
     Ok(handle)
 }
 
@@ -331,7 +332,7 @@ fn watch(
             if disk.is_stalled(Instant::now()) && pool.worker.try_lock_for(HUNG_AFTER).is_none() {
                 interests.suspend();
             } else if let Err(error) = interests.resume() {
-                server.log.errorf(format_args!("JetStream could not subscribe again: {error}"));
+                log_error!(server.log, "JetStream could not subscribe again: {error}");
             }
         }
         timer.set_deadline(Instant::now() + WATCH_INTERVAL);
@@ -537,13 +538,14 @@ impl Worker {
 
     fn report_slow_syncs(&self) {
         if let Some(mean) = self.handle.slow_syncs.check(self.handle.disk_times.syncs()) {
-            self.publisher.server().log.noticef(format_args!(
+            log_notice!(
+                self.publisher.server().log,
                 "A sync of the store's disk takes {} ms on average, and a publish that is acknowledged \
                  durably waits for one. Publish asynchronously or use a faster disk; \
                  `sync_interval: \"2m\"`, for the server or as a stream's metadata, acknowledges sooner \
                  and syncs later",
                 mean.as_millis()
-            ));
+            );
         }
     }
 
@@ -552,7 +554,7 @@ impl Worker {
         let warnings = &mut self.subscriptions.warnings;
         if warnings.deadline().is_some_and(|due| now.is_none_or(|now| due <= now)) {
             let log = &self.publisher.server().log;
-            warnings.take_summaries().for_each(|text| log.warnf(format_args!("{text}")));
+            warnings.take_summaries().for_each(|text| log_warn!(log, "{text}"));
         }
     }
 
@@ -791,7 +793,7 @@ impl Worker {
             && self.handle.disable(error)
         {
             let server = self.publisher.server();
-            server.log.errorf(format_args!("JetStream is shut down: {error}"));
+            log_error!(server.log, "JetStream is shut down: {error}");
             server.change_info(|info| info.jetstream = false);
         }
     }

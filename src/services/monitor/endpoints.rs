@@ -156,7 +156,7 @@ fn health(server: &ServerServices, query: &Query) -> Result<Response, String> {
     let log = &server.core().log;
     let js_enabled = parameters::bool(query, "js-enabled")?;
     if js_enabled {
-        log.warnf(format_args!("Healthcheck: js-enabled deprecated, use js-enabled-only instead"));
+        log_warn!(log, "Healthcheck: js-enabled deprecated, use js-enabled-only instead");
     }
     let options = HealthzOptions {
         js_enabled_only: parameters::bool(query, "js-enabled-only")? || js_enabled,
@@ -170,9 +170,9 @@ fn health(server: &ServerServices, query: &Query) -> Result<Response, String> {
 
     let (status, document) = healthz(server, &options);
     if !document.error.is_empty() {
-        log.warnf(format_args!("Healthcheck failed: {}", quoted(&document.error)));
+        log_warn!(log, "Healthcheck failed: {}", quoted(&document.error));
     } else if !document.errors.is_empty() {
-        log.warnf(format_args!("Healthcheck failed: {} errors", document.errors.len()));
+        log_warn!(log, "Healthcheck failed: {} errors", document.errors.len());
     }
     Ok(Response::json(status, json_write::to_vec(&document).unwrap_or_default()))
 }

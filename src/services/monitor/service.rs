@@ -129,7 +129,7 @@ pub(crate) fn start(
 
     let thread = std::thread::Builder::new().name("monitor".into()).spawn(move || {
         if let Err(e) = reactor.run(&mut service) {
-            service.server.core().log.errorf(format_args!("monitoring: {}", error_text(&e)));
+            log_error!(service.server.core().log, "monitoring: {}", error_text(&e));
         }
     })?;
     Ok(Some((port, thread)))
@@ -233,7 +233,7 @@ impl Peer {
 
     fn report(&self, server: &ServerCore, reason: &str) {
         let at = self.address;
-        server.log.errorf(format_args!("monitoring: TLS handshake error from {at}: {reason}"));
+        log_error!(server.log, "monitoring: TLS handshake error from {at}: {reason}");
     }
 
     /// Answers the pending requests, as fast as the peer reads the responses.
@@ -348,16 +348,17 @@ impl Service for MonitorService {
             peer
         });
         if let Err(e) = made {
-            self.server.core().log.errorf(format_args!("monitoring: {}", error_text(&e)));
+            log_error!(self.server.core().log, "monitoring: {}", error_text(&e));
         }
     }
 
     fn accept_failed(&mut self, _listener: ListenerId, error: &io::Error, pause: Duration) {
-        self.server.core().log.errorf(format_args!(
+        log_error!(
+            self.server.core().log,
             "monitoring: Accept error: {}; retrying in {}ms",
             error_text(error),
             pause.as_millis()
-        ));
+        );
     }
 
     fn input(&mut self, peer: &mut Peer, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
@@ -386,7 +387,7 @@ impl Service for MonitorService {
                 sender.send(Message::Stepped(token, handshake, refusal));
             });
         if let Err(e) = stepped {
-            self.server.core().log.errorf(format_args!("No thread for handshakes: {e}"));
+            log_error!(self.server.core().log, "No thread for handshakes: {e}");
         }
     }
 

@@ -308,14 +308,15 @@ impl ActivationCheck<'_> {
             return true;
         }
         if activation.issuer_account != exporter.name {
-            self.log.errorf(format_args!(
+            log_error!(
+                self.log,
                 "Invalid issuer account {} in activation claim (subject: {} - type: {}) for \
                  account {}",
                 quote(&activation.issuer_account),
                 quote(&activation.subject),
                 quote(activation.share.name()),
                 quote(&exporter.name)
-            ));
+            );
             return false;
         }
         exporter.trust().is_some_and(|trust| trust.signer(&activation.base.issuer).is_some())

@@ -84,8 +84,10 @@ impl Applier<'_> {
         token: &str,
     ) -> Vec<Arc<Account>> {
         let check = ActivationCheck { now: self.now, log: self.log };
-        self.log
-            .debugf(format_args!("Updating account claims: {}/{}", account.name, claims.base.name));
+        log_debug!(
+            self.log,
+            "Updating account claims: {}/{}", account.name, claims.base.name
+        );
 
         let has_system_account = self.accounts.system().is_some();
         let changes = self.accounts.change(account, &check, |account| {
@@ -108,13 +110,15 @@ impl Applier<'_> {
         let Unlinked { importer, exporter, kind, subject, reason, missing } = unlinked;
         let kind = kind.name();
         if *missing {
-            self.log.errorf(format_args!(
+            log_error!(
+                self.log,
                 "Can't locate account [{exporter}] for import of [{subject}] {kind} (err={reason})"
-            ));
+            );
         } else {
-            self.log.debugf(format_args!(
+            log_debug!(
+                self.log,
                 "Error adding {kind} import to account [{importer}]: {reason}"
-            ));
+            );
         }
     }
 }
@@ -141,7 +145,7 @@ pub(crate) fn prepare_system_account(
             Ok(false)
         }
         Err(_) if single_operator && !matches!(resolver, Resolver::Memory(_)) => {
-            applier.log.noticef(format_args!("Using bootstrapping system account"));
+            log_notice!(applier.log, "Using bootstrapping system account");
             let issuer = applier.operators.trusted.iter().next().cloned().unwrap_or_default();
             system.set_trust(Trust {
                 issuer,
@@ -338,7 +342,7 @@ impl AccountLoader {
         let Some(account) = self.server.core().account(name) else { return };
         let expires = account.trust().map_or(0, |trust| trust.expires);
         if expires != 0 && expires <= now {
-            self.server.core().log.debugf(format_args!("Account [{name}] has expired"));
+            log_debug!(self.server.core().log, "Account [{name}] has expired");
             account.set_expired(true);
             return self.server.core().notify_account_changed(&account);
         }
@@ -357,7 +361,7 @@ impl AccountLoader {
         if system.trust().is_some_and(|trust| !trust.token.is_empty()) {
             self.next_bootstrap = None;
             let log = &self.server.core().log;
-            log.noticef(format_args!("System account fetched and updated"));
+            log_notice!(log, "System account fetched and updated");
         } else if !std::mem::replace(&mut self.loading.bootstrapping, true) {
             self.load(&system.name, OnLoaded::Bootstrapped);
         }
@@ -419,7 +423,7 @@ impl AccountLoader {
         let now = unix_now();
         warn_of_claims(preloaded, &self.server.core().log);
         if let Err(error) = self.resolver.preload(preloaded, now) {
-            self.server.core().log.errorf(format_args!("{error}"));
+            log_error!(self.server.core().log, "{error}");
         }
 
         let mut changed = Vec::new();
@@ -435,7 +439,7 @@ impl AccountLoader {
         if let Some(directory) = self.resolver.directory() {
             match directory.reread(now) {
                 Ok(accounts) => changed.extend(accounts),
-                Err(error) => self.server.core().log.errorf(format_args!("{error}")),
+                Err(error) => log_error!(self.server.core().log, "{error}"),
             }
         }
 
@@ -452,7 +456,7 @@ impl AccountLoader {
     /// Removes an account's claims, which disconnects its users until new claims arrive.
     fn forget(&mut self, account: &Arc<Account>, why: &str) {
         let name = quote(&account.name);
-        self.server.core().log.noticef(format_args!("Reloaded: deleting account [{why}]: {name}"));
+        log_notice!(self.server.core().log, "Reloaded: deleting account [{why}]: {name}");
         account.clear_trust();
         self.end_jetstream(account);
         let log = self.server.core().log.clone();
@@ -479,7 +483,7 @@ impl AccountLoader {
         if !account.is_expired() {
             return done(Ok(()));
         }
-        self.server.core().log.debugf(format_args!("Requested account [{name}] has expired"));
+        log_debug!(self.server.core().log, "Requested account [{name}] has expired");
         if account.updated().elapsed().is_ok_and(|age| age < REFETCH_AFTER) {
             return done(Err(AccountFetchError::Expired));
         }
@@ -514,9 +518,10 @@ impl AccountLoader {
     ) -> Result<(), String> {
         if account.trust().is_some_and(|trust| trust.token == token) {
             let name = &account.name;
-            self.server.core().log.debugf(format_args!(
+            log_debug!(
+                self.server.core().log,
                 "Requested account update for [{name}], same claims detected"
-            ));
+            );
             if let Some(OnLoaded::Answer(reply, outcome)) = then {
                 self.respond(&reply, outcome);
             }
@@ -536,7 +541,7 @@ impl AccountLoader {
     /// Disables a deleted account and disconnects its users.
     fn disable(&mut self, name: &str) {
         let Some(account) = self.server.core().account(name) else { return };
-        self.server.core().log.debugf(format_args!("Disable account {name} due to remove"));
+        log_debug!(self.server.core().log, "Disable account {name} due to remove");
         if let Some(trust) = account.trust() {
             self.deleted.insert(name.to_owned(), trust.token.clone());
         }

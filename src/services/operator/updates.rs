@@ -85,10 +85,10 @@ pub(crate) fn refused(server: &ServerCore, account: &str, body: &[u8]) -> Outcom
 /// Logs the outcome of an update.
 pub(crate) fn log(log: &Logger, (account, text, result): &Outcome<&str>) {
     match result {
-        Ok(()) if account.is_empty() => log.debugf(format_args!("{text}")),
-        Ok(()) => log.debugf(format_args!("{text} - {account}")),
-        Err(error) if account.is_empty() => log.errorf(format_args!("{text} - {error}")),
-        Err(error) => log.errorf(format_args!("{text} - {account} - {error}")),
+        Ok(()) if account.is_empty() => log_debug!(log, "{text}"),
+        Ok(()) => log_debug!(log, "{text} - {account}"),
+        Err(error) if account.is_empty() => log_error!(log, "{text} - {error}"),
+        Err(error) => log_error!(log, "{text} - {account} - {error}"),
     }
 }
 

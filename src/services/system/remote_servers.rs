@@ -154,9 +154,7 @@ impl SystemThread<'_> {
     pub(super) fn handle_remote_connections(&mut self, message: &Received<'_>) {
         let Ok(reported) = serde_json::from_slice::<ReportedConnections>(message.body) else {
             let log = &self.server().core().log;
-            return log.errorf(format_args!(
-                "SYSTEM - Error unmarshalling account connection event message"
-            ));
+            return log_error!(log, "SYSTEM - Error unmarshalling account connection event message");
         };
         let id = reported.server.id;
         if id.is_empty() || id == self.server().core().info().server_id {
@@ -226,9 +224,10 @@ impl SystemThread<'_> {
         match self.others.halves.theirs(message.body, Instant::now()) {
             Ok(Some(report)) => self.publish_latency(report),
             Ok(None) => {}
-            Err(e) => self.server().core().log.errorf(format_args!(
+            Err(e) => log_error!(
+                self.server().core().log,
                 "SYSTEM - Error unmarshalling remote latency measurement: {e}"
-            )),
+            ),
         }
     }
 
@@ -241,7 +240,7 @@ impl SystemThread<'_> {
         for id in self.others.check(now) {
             let subject = server_subject(&id, "STATSZ");
             let log = &self.server().core().log;
-            log.debugf(format_args!("Nothing heard on {subject}: server is gone"));
+            log_debug!(log, "Nothing heard on {subject}: server is gone");
             self.forget_server(&id);
         }
     }

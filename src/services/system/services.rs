@@ -213,10 +213,10 @@ pub(super) fn subscribe(server: &ServerServices, client: &Arc<Client>) -> Vec<In
         tracing::subscribed(server.core(), &subject, at + 2);
         match client.subscribe(subject.as_bytes(), None, service as u64) {
             Ok(interest) => interests.push(interest),
-            Err(e) => server
-                .core()
-                .log
-                .errorf(format_args!("Error setting up internal tracking for {subject}: {e}")),
+            Err(e) => log_error!(
+                server.core().log,
+                "Error setting up internal tracking for {subject}: {e}"
+            ),
         }
     }
     interests
@@ -405,9 +405,7 @@ impl Request<'_> {
             Ok(o) => self.filtered(|_| then(self, u64::try_from(o.number("cid")).unwrap_or(0))),
             Err(text) => {
                 let log = &self.server.core().log;
-                log.errorf(format_args!(
-                    "SYSTEM - Error unmarshalling kick client request: {text}"
-                ));
+                log_error!(log, "SYSTEM - Error unmarshalling kick client request: {text}");
                 Outcome::Silent
             }
         }
@@ -664,14 +662,13 @@ fn serve_conns(thread: &mut SystemThread<'_>, request: &Request<'_>) {
         let options = Options::decode_bare(message.body, "accNumConnsReq", &requests::CONNS);
         match options.map(|o| o.text("acc")) {
             Err(text) => {
-                return log.errorf(format_args!(
+                return log_error!(
+                    log,
                     "SYSTEM - Error unmarshalling account connections request message: {text}"
-                ));
+                );
             }
             Ok(requested) if !requested.is_empty() && requested != name => {
-                return log.errorf(format_args!(
-                    "SYSTEM - Error unmarshalled account does not match subject"
-                ));
+                return log_error!(log, "SYSTEM - Error unmarshalled account does not match subject");
             }
             Ok(_) => {}
         }

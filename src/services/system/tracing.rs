@@ -32,12 +32,12 @@ pub(super) fn sent(server: &ServerCore, subject: &[u8], header: &[u8], body: &[u
     let message = [header, body].concat();
     let payload = Payload::new(Direction::Inbound, &message, header.len(), max, headers_only);
     if let Some(payload) = payload {
-        server.log.verbose_tracef(format_args!("{LABEL} - {payload}"));
+        server.log.trace_verbose(format_args!("{LABEL} - {payload}"));
     }
 }
 
 fn operation(server: &ServerCore, verb: &str, arguments: &str) {
     let arguments = Some(arguments.as_bytes());
     let operation = Operation { direction: Direction::Inbound, verb, arguments };
-    server.log.verbose_tracef(format_args!("{LABEL} - {operation}"));
+    server.log.trace_verbose(format_args!("{LABEL} - {operation}"));
 }

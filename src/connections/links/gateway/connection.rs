@@ -8,7 +8,6 @@ use super::manager::{DialedGateway, Gateways, ReplyRoute};
 use crate::base::closed::ClosedState;
 use crate::base::config::url::Url;
 use crate::base::identity::name_hash;
-use crate::base::logging::Level;
 use crate::connections::links::input::{self, LinkInput};
 use crate::connections::links::interest::{InterestSender, subscribed};
 use crate::connections::links::remote::RemoteInterest;
@@ -133,8 +132,7 @@ impl Gateway {
                 self.link_state.log_created(text);
             }
             None => {
-                self.link_state
-                    .log(Level::Notice, format_args!("Processing inbound gateway connection"));
+                log_notice!(self.link_state, "Processing inbound gateway connection");
                 self.send_info(io);
             }
         }
@@ -171,8 +169,7 @@ impl Gateway {
             && (server.core().info().server_name == *name
                 || peers.iter().any(|peer| peer.server_name == *name));
         if is_taken {
-            self.link_state
-                .log(Level::Error, format_args!("Remote server has a duplicate name: {name:?}"));
+            log_error!(self.link_state, "Remote server has a duplicate name: {name:?}");
             self.link_state.close(io, ClosedState::DuplicateServerName);
         }
         is_taken
@@ -223,11 +220,11 @@ impl Gateway {
         let own = &self.gateways.name;
         if let Err(refusal) = validate_info(info, own, &name) {
             if refusal.reason == Reason::WrongGateway {
-                let text = format_args!(
+                log_error!(
+                    self.link_state,
                     "Failing connection to gateway {name:?}, remote gateway name is {:?}",
                     info.gateway
                 );
-                self.link_state.log(Level::Error, text);
             }
             return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
@@ -260,8 +257,10 @@ impl Gateway {
         self.link_state.register(io, &link);
         self.assume_interest();
         let id = &info.server_id;
-        let text = format_args!("Outbound gateway connection to \"{name}\" ({id}) registered");
-        self.link_state.log(Level::Notice, text);
+        log_notice!(
+            self.link_state,
+            "Outbound gateway connection to \"{name}\" ({id}) registered"
+        );
 
         self.gateways.told_of(info, true);
         self.notify_cluster();
@@ -292,8 +291,10 @@ impl Gateway {
             ALL_INTEREST_BEGINS => "start",
             ALL_INTEREST_ENDS => "complete",
             _ => {
-                let text = format_args!("Received unknown command {command} from gateway {name:?}");
-                return self.link_state.log(Level::Warn, text);
+                return log_warn!(
+                    self.link_state,
+                    "Received unknown command {command} from gateway {name:?}"
+                );
             }
         };
         let account = BASE64.decode(info.gateway_cmd_payload.as_bytes()).unwrap_or_default();
@@ -303,11 +304,11 @@ impl Gateway {
         }
 
         let ending = if command == ALL_INTEREST_ENDS { " complete" } else { "" };
-        let text = format_args!(
+        log_debug!(
+            self.link_state,
             "Gateway {name:?}: switching account {:?} to Interest-Only mode{ending}",
             String::from_utf8_lossy(&account)
         );
-        self.link_state.log(Level::Debug, text);
 
         if let Some(link) = &self.link_state.link {
             link.filter.with_refusals(|all| all.switch(&account));
@@ -322,7 +323,7 @@ impl Gateway {
     fn change_interest(&mut self, io: &mut Io<'_>, what: &Interest<'_>, ends: bool) {
         let Some(link) = self.link_state.link.as_ref().filter(|link| !link.shown.accepted) else {
             let text = "Received RS+ from gateway on inbound connection";
-            self.link_state.log(Level::Error, format_args!("{text}"));
+            log_error!(self.link_state, "{text}");
             return self.link_state.close(io, ClosedState::ProtocolViolation);
         };
         let is_refusal = link.filter.with_refusals(|all| {
@@ -381,9 +382,9 @@ impl Gateway {
         let admits = |name: &str| self.gateways.with(|engine, _| engine.admits(name));
         if let Err(refusal) = validate_connect(&connect, &own, admits) {
             if refusal.reason == Reason::WrongGateway {
-                self.link_state.log(
-                    Level::Error,
-                    format_args!("Rejecting connection from gateway {:?}", connect.gateway),
+                log_error!(
+                    self.link_state,
+                    "Rejecting connection from gateway {:?}", connect.gateway
                 );
             }
             return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
@@ -407,8 +408,10 @@ impl Gateway {
         let link = self.new_link(io, &there);
         self.link_state.register(io, &link);
         let id = &info.server_id;
-        let text = format_args!("Inbound gateway connection from \"{name}\" ({id}) registered");
-        self.link_state.log(Level::Notice, text);
+        log_notice!(
+            self.link_state,
+            "Inbound gateway connection from \"{name}\" ({id}) registered"
+        );
 
         let interest_sender = InterestSender::new(&self.link_state, io.egress().clone());
         self.local_interest =
@@ -437,11 +440,11 @@ impl Gateway {
                 encoder.begin(io.reply(), &BASE64.encode(account.name.as_bytes()));
                 self.refused.remove(account.name.as_bytes());
                 let (cluster, name) = (&self.name, &account.name);
-                let text = format_args!(
+                log_debug!(
+                    self.link_state,
                     "Gateway {cluster:?}: switching account {name:?} to Interest-Only mode"
                 );
-                self.link_state.log(Level::Debug, text);
-                self.link_state.log(Level::Debug, format_args!("{text} complete"));
+                log_debug!(self.link_state, "{text} complete");
             },
         );
     }
@@ -517,7 +520,7 @@ impl LinkInput for Gateway {
             Op::Pong => self.link_state.pong(),
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
-                self.link_state.log(Level::Error, format_args!("Gateway Error {text}"));
+                log_error!(self.link_state, "Gateway Error {text}");
                 self.link_state.close(io, ClosedState::ParseError);
             }
             Op::Connect(json) => match PeerConnect::decode(json) {

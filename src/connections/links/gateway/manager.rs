@@ -325,7 +325,7 @@ impl Gateways {
             }
         });
         if let Err(e) = started {
-            server.core().log.errorf(format_args!("No thread to connect to a gateway: {e}"));
+            log_error!(server.core().log, "No thread to connect to a gateway: {e}");
             self.with(|engine, now| engine.failed(&name, now));
         }
     }
@@ -337,18 +337,17 @@ impl Gateways {
         let attempt = due.attempt;
         let what = format!("{kind} gateway \"{name}\" ({at}) at {at} (attempt {attempt})");
         let reported = is_reported(&server.core().options(), attempt, due.again);
-        let log = |level, text: std::fmt::Arguments<'_>| {
-            server.core().log.at_level(if reported { level } else { Level::Debug }, text);
-        };
+        let log = &server.core().log;
+let if_reported = |level| if reported { level } else { Level::Debug };
 
-        log(Level::Notice, format_args!("Connecting to {what}"));
+        log.at_level(if_reported(Level::Notice), format_args!("Connecting to {what}"));
         match dial(at, server.core().random_below(u64::MAX), DIAL_TIMEOUT, |_| false) {
             Ok(socket) => {
                 let dialed = DialedGateway { tls: self.tls().to(name), dial: due };
                 hand_over(server, Origin::Gateway(Some(Box::new(dialed))), socket);
             }
             Err(error) => {
-                log(Level::Error, format_args!("Error connecting to {what}: {error}"));
+                log.at_level(if_reported(Level::Error), format_args!("Error connecting to {what}: {error}"));
                 self.with(|engine, now| engine.failed(name, now));
             }
         }

@@ -25,9 +25,10 @@ pub(super) fn log_restrictions(server: &ServerCore, remote: &RemoteLeafOptions) 
     for (direction, denied) in [("export", &remote.deny_exports), ("import", &remote.deny_imports)]
     {
         if is_system && !denied.is_empty() {
-            server.log.noticef(format_args!(
+            log_notice!(
+                server.log,
                 "Remote for System Account uses restricted {direction} permissions"
-            ));
+            );
         }
     }
 
@@ -40,9 +41,10 @@ pub(super) fn log_restrictions(server: &ServerCore, remote: &RemoteLeafOptions) 
         } else {
             format!("Account {}", remote.local_account)
         };
-        server.log.noticef(format_args!(
+        log_notice!(
+            server.log,
             "LeafNode Remote for {account} uses credentials file {path:?} with restricted permissions"
-        ));
+        );
     }
 }
 

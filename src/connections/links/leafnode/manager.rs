@@ -372,7 +372,7 @@ impl Leafnodes {
             }
         });
         if let Err(e) = started {
-            server.core().log.errorf(format_args!("No thread to connect as a leafnode: {e}"));
+            log_error!(server.core().log, "No thread to connect as a leafnode: {e}");
             self.with(|remotes, now| remotes.failed(place, now));
         }
     }
@@ -388,7 +388,7 @@ impl Leafnodes {
         let options = server.core().options();
         let timeout = dial_timeout(&options, &remote.options);
         let log = &server.core().log;
-        log.debugf(format_args!("Trying to connect as leafnode to remote server on \"{name}\""));
+        log_debug!(log, "Trying to connect as leafnode to remote server on \"{name}\"");
         let proxy = &remote.options.proxy;
         let random = server.core().random_below(u64::MAX);
         let dialed = if proxy.url.is_empty() {

@@ -125,7 +125,7 @@ impl Route {
         match self.dialed.take() {
             Some(dialed) => {
                 cluster.with(server, |routes, now| routes.dialed(id, dialed.dial, &peer, now));
-                link_state.log(Level::Debug, format_args!("Route connect msg sent"));
+                log_debug!(link_state, "Route connect msg sent");
             }
             None => cluster.with(server, |routes, now| routes.accepted(id, &peer, now)),
         }
@@ -171,10 +171,10 @@ impl Route {
                         Importance::Notice => Level::Notice,
                         Importance::Debug => Level::Debug,
                     };
-                    self.link_state.log(level, format_args!("{text}"));
+                    self.link_state.at_level(level, format_args!("{text}"));
                 }
                 Command::Fail(text) => {
-                    self.link_state.log(Level::Error, format_args!("{text}"));
+                    log_error!(self.link_state, "{text}");
                     self.link_state.send_error(io, &text);
                 }
                 Command::Close(reason) => self.link_state.close(io, closed_state(reason)),
@@ -389,11 +389,9 @@ impl LinkInput for Route {
                     }
                     let account = String::from_utf8_lossy(account);
                     let subject = String::from_utf8_lossy(what.subject);
-                    self.link_state.log(
-                        Level::Debug,
-                        format_args!(
-                            "Unknown account \"{account}\" for remote subject \"{subject}\""
-                        ),
+                    log_debug!(
+                        self.link_state,
+                        "Unknown account \"{account}\" for remote subject \"{subject}\""
                     );
                 }
             }
@@ -403,7 +401,7 @@ impl LinkInput for Route {
             }
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
-                self.link_state.log(Level::Error, format_args!("Route Error {text}"));
+                log_error!(self.link_state, "Route Error {text}");
                 self.link_state.close(io, ClosedState::ParseError);
             }
             Op::Connect(json) => match PeerConnect::decode(json) {

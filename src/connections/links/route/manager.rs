@@ -115,7 +115,7 @@ fn own_connect_urls(server: &ServerCore, options: &Options) -> Vec<String> {
         return Vec::new();
     };
     if found.is_unresolved {
-        server.log.errorf(format_args!("Address {:?} can not be resolved properly", options.host));
+        log_error!(server.log, "Address {:?} can not be resolved properly", options.host);
     }
     found.urls
 }
@@ -273,7 +273,7 @@ impl Cluster {
                 }
                 Effect::Left(_) | Effect::Leaving(_) => self.peers_changed(server),
                 Effect::Named(name) => {
-                    server.core().log.noticef(format_args!("Cluster name updated to {name}"));
+                    log_notice!(server.core().log, "Cluster name updated to {name}");
                     server.core().change_info(|info| info.cluster = name);
                     if let Some(leafnodes) = server.leafnodes() {
                         // Hubs know this server's interest by the name of its cluster.
@@ -282,19 +282,21 @@ impl Cluster {
                 }
                 Effect::Gateway(info) => match server.gateways() {
                     Some(_) if info.gateway_cmd != ANNOUNCES_GATEWAY => {
-                        server.core().log.errorf(format_args!(
+                        log_error!(
+                            server.core().log,
                             "Unknown command {} from server {}",
                             info.gateway_cmd, info.server_id
-                        ))
+                        )
                     }
                     Some(gateways) => {
                         gateways.told_of(&info, false);
                     }
-                    None => server.core().log.errorf(format_args!(
+                    None => log_error!(
+                        server.core().log,
                         "Received information about gateway {:?} from a route, but gateway is not \
                          configured",
                         info.gateway
-                    )),
+                    ),
                 },
             }
         }
@@ -450,7 +452,7 @@ fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpo
     if let Err(e) = started
         && let Some(cluster) = server.cluster()
     {
-        server.core().log.errorf(format_args!("No thread to connect to a route: {e}"));
+        log_error!(server.core().log, "No thread to connect to a route: {e}");
         cluster.with(server, |routes, now| routes.dial_failed(&again, now));
     }
 }
@@ -458,7 +460,7 @@ fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpo
 fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint) {
     let Some(cluster) = server.cluster() else { return };
     let name = &endpoint.address;
-    server.core().log.debugf(format_args!("Trying to connect to route on {name}"));
+    log_debug!(server.core().log, "Trying to connect to route on {name}");
     let port = cluster.address.port();
     let own = interface_addresses();
     let is_own =

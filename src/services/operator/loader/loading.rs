@@ -261,9 +261,9 @@ let refused = Err(AccountFetchError::Lookup(text.to_owned()));
         let line =
             format!("Account [{name}] fetch took {}", parser::compat::duration::GoDuration(took));
         if took > SLOW_FETCH {
-            log.warnf(format_args!("{line}"));
+            log_warn!(log, "{line}");
         } else {
-            log.debugf(format_args!("{line}"));
+            log_debug!(log, "{line}");
         }
 
         // The health check must tell the streams of an expired account from streams that are lost.
@@ -276,7 +276,7 @@ let refused = Err(AccountFetchError::Lookup(text.to_owned()));
         }
 
         if let Err(error) = &fetched {
-            log.warnf(format_args!("Account fetch failed: {error}"));
+            log_warn!(log, "Account fetch failed: {error}");
         }
 
         let expired = self.server.core().account(name).filter(|account| account.is_expired());
@@ -445,7 +445,7 @@ _ => AccountFetchError::Expired,
         self.loading.bootstrapping = false;
         if done {
             self.next_bootstrap = None;
-            self.server.core().log.noticef(format_args!("System account fetched and updated"));
+            log_notice!(self.server.core().log, "System account fetched and updated");
         } else {
             self.next_bootstrap = Some(Instant::now() + BOOTSTRAP_INTERVAL);
         }

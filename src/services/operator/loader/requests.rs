@@ -48,7 +48,7 @@ impl AccountLoader {
         };
         if let Some((what, directory)) = directory {
             let path = directory.path().display();
-            log.noticef(format_args!("Managing {what} jwt in exclusive directory {path}"));
+            log_notice!(log, "Managing {what} jwt in exclusive directory {path}");
             wanted.push(("$SYS.REQ.CLAIMS.UPDATE".to_owned(), None, UPDATE));
             wanted.push(("$SYS.REQ.CLAIMS.LIST".to_owned(), None, LIST));
             wanted.push(("$SYS.REQ.CLAIMS.DELETE".to_owned(), None, DELETE));
@@ -63,7 +63,7 @@ impl AccountLoader {
         for (subject, queue, tag) in wanted {
             match system.subscribe(subject.as_bytes(), queue.map(str::as_bytes), tag) {
                 Ok(interest) => self.subscriptions.push(interest),
-                Err(e) => log.errorf(format_args!("error setting up update handling: {e}")),
+                Err(e) => log_error!(log, "error setting up update handling: {e}"),
             }
         }
     }
@@ -201,9 +201,10 @@ impl AccountLoader {
         }
         self.update_from_resolver(account, then).map_err(|error| {
             let account = quote(account);
-            self.server.core().log.errorf(format_args!(
+            log_error!(
+                self.server.core().log,
                 "DirResolver - Update for account {account} resulted in error {error}"
-            ));
+            );
         })
     }
 
@@ -234,10 +235,10 @@ impl AccountLoader {
         let found = self.resolver.directory().and_then(|d| d.load(account, unix_now()));
         if found.is_none() {
             let account = quote(account);
-            self.server
-                .core()
-                .log
-                .debugf(format_args!("DirResolver - Could not find account {account}"));
+            log_debug!(
+                self.server.core().log,
+                "DirResolver - Could not find account {account}"
+            );
         }
         self.send(message.reply, b"", found.unwrap_or_default().as_bytes());
     }
@@ -289,7 +290,7 @@ impl AccountLoader {
                 }
                 Err(error) => {
                     let text = "DirResolver - Merging resulted in error";
-                    self.server.core().log.errorf(format_args!("{text}: {error}"));
+                    log_error!(self.server.core().log, "{text}: {error}");
                 }
             }
         }
@@ -315,10 +316,10 @@ impl AccountLoader {
         }
         let Some(directory) = self.resolver.directory() else { return };
         let data = directory.accounts(unix_now());
-        self.server
-            .core()
-            .log
-            .debugf(format_args!("list request responded with {} account ids", data.len()));
+        log_debug!(
+            self.server.core().log,
+            "list request responded with {} account ids", data.len()
+        );
         let server = self.server_part();
         // Serialising a plain structure into memory cannot fail.
         let json = json_write::to_vec(&List { data, server }).unwrap_or_default();

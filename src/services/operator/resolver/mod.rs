@@ -44,9 +44,9 @@ pub(crate) fn warn_of_claims(tokens: &BTreeMap<String, String>, log: &Logger) {
         let claims = crate::base::jwt::decode_account(token);
         let issues = claims.map(|claims| claims.validate(now)).unwrap_or_default();
         if issues.blocking(true) {
-            log.warnf(format_args!("Account [{account}] has validation issues:"));
+            log_warn!(log, "Account [{account}] has validation issues:");
             for issue in issues.iter() {
-                log.warnf(format_args!("  - {}", issue.text));
+                log_warn!(log, "  - {}", issue.text);
             }
         }
     }

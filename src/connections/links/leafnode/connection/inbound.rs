@@ -121,7 +121,7 @@ impl Leaf {
             }
             if let Some(user) = user.filter(|_| by_certificate) {
                 if let Some(text) = crate::core::auth::ignored_user_warning(&o.user) {
-                    self.link_state.log(Level::Warn, format_args!("{text}"));
+                    log_warn!(self.link_state, "{text}");
                 }
                 self.shared.update_details(|details| details.user.clone_from(&user.username));
             }
@@ -206,10 +206,10 @@ impl Leaf {
 
     pub(super) fn denied_because(&mut self, io: &mut Io<'_>, denial: &Denial) {
         for text in denial.debug.iter().chain(&denial.error) {
-            self.link_state.log(Level::Debug, format_args!("{text}"));
+            log_debug!(self.link_state, "{text}");
         }
         let who = self.login.who();
-        self.link_state.log(Level::Error, format_args!("authentication error{who}"));
+        log_error!(self.link_state, "authentication error{who}");
         self.link_state.send_error(io, "Authorization Violation");
         let server = self.link_state.server.core();
         if let Some(events) = server.events() {
@@ -318,8 +318,7 @@ impl Leaf {
         for other in server.core().links.of_kind(Kind::Leaf) {
             if other.id < own.id && other.cluster == own.cluster && is_same(&other) {
                 let text = "Duplicate Remote LeafNode Connection";
-                self.link_state
-                    .log(Level::Warn, format_args!("Replacing connection from same server"));
+                log_warn!(self.link_state, "Replacing connection from same server");
                 let notice = Notice::Expel(ClosedState::DuplicateRemoteLeafnodeConnection, text);
                 server.core().notify(other.reactor, other.egress.token(), notice);
             }

@@ -34,7 +34,7 @@ impl Leaf {
         let is_new = self.interest.weight(what.subject, what.queue, cluster) == 0;
         if is_new && usize::try_from(max).is_ok_and(|max| self.interest.count() >= max) {
             let text = "maximum subscriptions exceeded";
-            self.link_state.log(Level::Error, format_args!("{text}"));
+            log_error!(self.link_state, "{text}");
             return self.link_state.send_error(io, text);
         }
 
@@ -51,9 +51,10 @@ impl Leaf {
             && !rules::is_mqtt(subject)
         {
             let subject = String::from_utf8_lossy(subject);
-            let line =
-                format_args!("{what} Violation on \"{subject}\" - Check other side configuration");
-            self.link_state.log(Level::Error, line);
+            log_error!(
+                self.link_state,
+                "{what} Violation on \"{subject}\" - Check other side configuration"
+            );
             let text = format!("Permissions Violation for {what} to \"{subject}\"");
             self.delay = Some(Delay::PERMISSIONS);
             self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
@@ -88,7 +89,7 @@ impl LinkInput for Leaf {
             }
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
-                self.link_state.log(Level::Error, format_args!("Leafnode Error {text}"));
+                log_error!(self.link_state, "Leafnode Error {text}");
                 if let Some(delay) = Delay::after(&text) {
                     self.delay = Some(delay);
                     self.link_state.close(io, ClosedState::ProtocolViolation);

@@ -19,7 +19,7 @@ use crate::base::config::options::auth::{ConnectionType, SubjectPermission};
 use crate::base::config::options::compression::CompressionOptions;
 use crate::base::config::secret::Secret;
 use crate::base::info::{API_LEVEL, GIT_COMMIT, RUNTIME, VERSION};
-use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
+use crate::base::logging::{ConnectionKind, ConnectionLabel};
 use crate::base::tls::TlsState;
 use crate::connections::client::changes::{Verdict, validate};
 use crate::connections::client::login::limits_of;
@@ -375,7 +375,7 @@ impl Leaf {
         {
             self.link_state.start_tls(io, tls, None);
         }
-        self.link_state.log(Level::Notice, format_args!("Leafnode connection created"));
+        log_notice!(self.link_state, "Leafnode connection created");
     }
 
     fn send_info(&mut self, io: &mut Io<'_>, info: &Info) {
@@ -481,11 +481,11 @@ impl Leaf {
             server.hub_event(HubEvent::SharesDomain(extends));
         }
 
-        let notice = |text: std::fmt::Arguments<'_>| self.link_state.log(Level::Notice, text);
         if extends {
-            return notice(format_args!(
+            return log_notice!(
+                self.link_state,
                 "Extending JetStream domain \"{domain}\" as System Account connected"
-            ));
+            );
         }
 
         let told = rules.told.clone();
@@ -497,15 +497,19 @@ impl Leaf {
         }
 
         if is_system && own != domain {
-            notice(format_args!("JetStream not extended, domains differ"));
+            log_notice!(self.link_state, "JetStream not extended, domains differ");
         }
         if !(own.is_empty() && domain.is_empty()) {
-            notice(format_args!("JetStream using domains: local \"{own}\", remote \"{domain}\""));
+            log_notice!(
+                self.link_state,
+                "JetStream using domains: local \"{own}\", remote \"{domain}\""
+            );
         } else if options.jetstream.enabled && !is_system {
-            notice(format_args!(
+            log_notice!(
+                self.link_state,
                 "JetStream requests do not cross this connection; to reach the other side's streams, give it a \
                  `domain` and name that in the client"
-            ));
+            );
         }
     }
 
@@ -705,7 +709,7 @@ impl Leaf {
         match kind {
             TIMER_INFO if self.stage == Stage::AwaitsInfo && self.info.is_none() => {
                 let text = "Error reading remote leafnode's INFO: i/o timeout";
-                self.link_state.log(Level::Error, format_args!("{text}"));
+                log_error!(self.link_state, "{text}");
                 self.link_state.close(io, ClosedState::ReadError);
             }
             // The peer has begun with TLS in time; `secured` greets it.
@@ -758,8 +762,10 @@ impl Leaf {
                 && !matches!(cause, Cause::Layer(_))
                 && !server.core().is_shutting_down()
             {
-                let text = format_args!("Error soliciting websocket connection: {}", reason.text());
-                self.link_state.log(Level::Error, text);
+                log_error!(
+                    self.link_state,
+                    "Error soliciting websocket connection: {}", reason.text()
+                );
             }
             io.set_close_reason(CloseReason { code: close_code(reason), reason: reason.text() });
         }
@@ -778,10 +784,10 @@ impl Leaf {
             let delay = self.delay.map(|delay| delay.time);
             if let Some(Delay { time, cause }) = self.delay {
                 let seconds = time.as_secs();
-                let text = format_args!(
+                log_error!(
+                    self.link_state,
                     "Leafnode connection dropped {cause}. Delaying attempt to reconnect for {seconds}s"
                 );
-                self.link_state.log(Level::Error, text);
             }
             self.leafnodes.forget_connection(place, io.egress().token());
             self.leafnodes.with(|remotes, now| match self.stage {

@@ -135,7 +135,7 @@ impl Leaf {
             ..LeafConnect::default()
         };
         if let Err(error) = self.sign(&mut connect, &info.nonce) {
-            self.link_state.log(Level::Error, format_args!("{error}"));
+            log_error!(self.link_state, "{error}");
             return self.link_state.close(io, ClosedState::ProtocolViolation);
         }
 
@@ -201,9 +201,10 @@ impl Leaf {
         let options = &dialed.remote.options;
         let Some(account) = server.core().account(&options.local_account) else {
             let name = &options.local_account;
-            let text =
-                format_args!("Unable to lookup account {name} for solicited leafnode connection");
-            self.link_state.log(Level::Error, text);
+            log_error!(
+                self.link_state,
+                "Unable to lookup account {name} for solicited leafnode connection"
+            );
             // With an account resolver, this makes the account available for the next attempt.
             server.core().fetch_account(name.clone(), self.shared.clone());
             return self.link_state.close(io, ClosedState::MissingAccount);
