@@ -8,7 +8,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
+use parking_lot::{Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ pub fn free_address() -> Fallible<SocketAddr> {
     socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
     socket.set_reuse_address(true)?;
     let address = socket.local_addr()?.as_socket().ok_or("no address")?;
-    RESERVED.lock().map_err(|_| "a thread has panicked")?.push(socket);
+    RESERVED.lock().push(socket);
     Ok(address)
 }
 

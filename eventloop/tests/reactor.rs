@@ -13,7 +13,8 @@ use eventloop::{
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream as StdStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use parking_lot::{Mutex};
+use std::sync::{Arc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -61,7 +62,7 @@ impl<const FULL: bool> BatchSink for Queue<FULL> {
     }
 
     fn wait_for_room(&self, waiter: Waiter) -> bool {
-        self.waiters.lock().unwrap().push(waiter);
+        self.waiters.lock().push(waiter);
         FULL
     }
 }
@@ -161,7 +162,7 @@ impl Service for Frames {
     fn handshake(&mut self, token: Token, mut handshake: Handshake) {
         self.seen.steps.fetch_add(1, Ordering::Relaxed);
         if self.steps == Steps::Kept {
-            return self.seen.kept.lock().unwrap().push((token, handshake));
+            return self.seen.kept.lock().push((token, handshake));
         }
         let sender = self.sender.clone();
         std::thread::spawn(move || {
@@ -188,7 +189,7 @@ impl Service for Frames {
     }
 
     fn closed(&mut self, (): (), _: &mut Io<'_>, cause: Cause) {
-        let mut ends = self.seen.ends.lock().unwrap();
+        let mut ends = self.seen.ends.lock();
         ends.push(match cause {
             Cause::Eof => "eof".to_owned(),
             Cause::Tls { .. } => "tls".to_owned(),
@@ -361,7 +362,7 @@ fn frames_of_any_size_come_back_whole_over_tls() {
     }
     s.conn.send_close_notify();
     s.flush().unwrap();
-    until("the end is seen", || *server.seen.ends.lock().unwrap() == ["eof"]);
+    until("the end is seen", || *server.seen.ends.lock() == ["eof"]);
 }
 
 #[test]
@@ -372,7 +373,7 @@ fn tls_peers_that_break_the_protocol_are_closed_alone() {
     expect(&mut good, b"hello");
     let mut bad = connect(server.address);
     bad.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
-    until("the end is seen", || *server.seen.ends.lock().unwrap() == ["tls"]);
+    until("the end is seen", || *server.seen.ends.lock() == ["tls"]);
     let mut rest = Vec::new();
     // An alert, then the end; a reset is one too.
     let _ = bad.read_to_end(&mut rest);
@@ -385,7 +386,7 @@ fn the_end_of_a_peer_is_reported() {
     let server = run(None, true);
     let s = connect(server.address);
     s.shutdown(Shutdown::Write).unwrap();
-    until("the end is seen", || *server.seen.ends.lock().unwrap() == ["eof"]);
+    until("the end is seen", || *server.seen.ends.lock() == ["eof"]);
 }
 
 #[test]
@@ -473,7 +474,7 @@ fn what_a_paused_peer_sent_before_it_closed_is_used() {
     until("it pauses", || server.seen.pauses.load(Ordering::Relaxed) == 1);
     server.sender.send(Message::Resume);
     expect(&mut sink, &frame(b"kept"));
-    until("the end is seen", || !server.seen.ends.lock().unwrap().is_empty());
+    until("the end is seen", || !server.seen.ends.lock().is_empty());
 }
 
 #[test]
@@ -484,7 +485,7 @@ fn the_end_of_a_paused_peer_is_seen_when_it_resumes() {
     until("it pauses", || server.seen.pauses.load(Ordering::Relaxed) == 1);
     drop(s);
     server.sender.send(Message::Resume);
-    until("the end is seen", || !server.seen.ends.lock().unwrap().is_empty());
+    until("the end is seen", || !server.seen.ends.lock().is_empty());
 }
 
 #[test]
@@ -503,7 +504,7 @@ fn handshakes_may_be_made_on_other_threads() {
     assert!(server.seen.steps.load(Ordering::Relaxed) >= 6);
     let mut garbage = connect(server.address);
     garbage.write_all(b"no TLS at all").unwrap();
-    until("the end", || server.seen.ends.lock().unwrap().contains(&"tls".to_owned()));
+    until("the end", || server.seen.ends.lock().contains(&"tls".to_owned()));
 }
 
 #[test]
@@ -514,8 +515,8 @@ fn a_connection_whose_handshake_is_away_writes_nothing_and_may_end() {
     waiting.sock.set_nonblocking(true).unwrap();
     // The hello goes out, and there is no answer to be read.
     let _ = waiting.conn.complete_io(&mut waiting.sock);
-    until("the step", || server.seen.kept.lock().unwrap().len() == 1);
-    let kept = std::mem::take(&mut *server.seen.kept.lock().unwrap());
+    until("the step", || server.seen.kept.lock().len() == 1);
+    let kept = std::mem::take(&mut *server.seen.kept.lock());
     // Closing writes nothing in the clear, and what comes back then finds nobody.
     server.sender.send(Message::CloseAll);
     let mut left = Vec::new();
@@ -527,7 +528,7 @@ fn a_connection_whose_handshake_is_away_writes_nothing_and_may_end() {
         server.sender.send(Message::Stepped(token, handshake));
     }
     let _again = secured(server.address, client);
-    assert_eq!(*server.seen.ends.lock().unwrap(), ["Requested"]);
+    assert_eq!(*server.seen.ends.lock(), ["Requested"]);
 }
 
 /// One full queue used to hold every connection that had staged for any queue in the same pass: the
@@ -548,5 +549,5 @@ fn a_full_queue_holds_only_the_connections_that_filled_it() {
     expect(&mut other, &frame(b"roomy"));
     other.write_all(&frame(b"more")).unwrap();
     expect(&mut other, &frame(b"more"));
-    assert_eq!(running.seen.full.waiters.lock().unwrap().len(), 1);
+    assert_eq!(running.seen.full.waiters.lock().len(), 1);
 }

@@ -152,7 +152,7 @@ fn a_full_inbox_holds_its_publishers_and_loses_nothing() {
     let client = Client::new(server.0.core(), Kind::JetStream, account, &inbox);
     client.subscribe(b"in", None, 1).expect("subscribes");
     let mail = Arc::new(CommandQueue::new(inbox.clone()));
-    let (started, total) = (mail.clone(), Arc::new(std::sync::Mutex::new((0, 0))));
+    let (started, total) = (mail.clone(), Arc::new(parking_lot::Mutex::new((0, 0))));
     let counted = total.clone();
     let run = move |mut context: internal::Context| {
         // Takes nothing before it is told to.
@@ -161,7 +161,7 @@ fn a_full_inbox_holds_its_publishers_and_loses_nothing() {
         }
         while context.wait(None) != Wake::Closed {
             while let Some(batch) = context.next_batch() {
-                let mut counted = counted.lock().expect("not poisoned");
+                let mut counted = counted.lock();
                 counted.1 = counted.1.max(context.inbox().pending_bytes());
                 for message in batch.iter() {
                     let expected = counted.0.to_string();
@@ -197,9 +197,9 @@ fn a_full_inbox_holds_its_publishers_and_loses_nothing() {
     slow.unpark();
     publisher.join().expect("everything is published");
     wait_until("everything arrived", || {
-        (total.lock().expect("not poisoned").0 == MESSAGES).then_some(())
+        (total.lock().0 == MESSAGES).then_some(())
     });
-    let max = total.lock().expect("not poisoned").1;
+    let max = total.lock().1;
     assert!(max < 2 * INBOX_HOLD_BYTES, "{max} bytes pending");
 }
 

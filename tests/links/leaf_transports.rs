@@ -3,7 +3,8 @@
 use crate::leafnodes::{check_both_ways, spoke, wait_for_leafs};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use parking_lot::{Mutex};
+use std::sync::{Arc};
 use support::Server;
 use support::certificates::Authority;
 
@@ -111,7 +112,7 @@ fn tunnel(mut client: TcpStream, login: &str, last_seen: &Mutex<Vec<String>>) {
         head.extend_from_slice(&byte);
     }
     let head = String::from_utf8_lossy(&head).into_owned();
-    last_seen.lock().unwrap().push(head.clone());
+    last_seen.lock().push(head.clone());
     if !head.contains(login) {
         let _ = client.write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n");
         return;
@@ -143,7 +144,7 @@ fn leafnodes_reach_their_hub_through_a_proxy() {
         let spoke = spoke(at, &remote, "");
         check_both_ways([&hub, &spoke], ["", ""]);
         let target = url.split("//").nth(1).expect("an address");
-        let requested = proxy.requested.lock().unwrap().pop().expect("a request");
+        let requested = proxy.requested.lock().pop().expect("a request");
         let begins = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
         assert!(requested.starts_with(&begins), "{requested}");
     }
@@ -167,5 +168,5 @@ fn a_proxy_without_a_password_tunnels_to_any_port_but_hides_no_mismatch() {
         log N Leafnode connection closed
         leafs T,N=0"#,
     );
-    assert!(proxy.requested.lock().unwrap().len() >= 3);
+    assert!(proxy.requested.lock().len() >= 3);
 }

@@ -3,7 +3,8 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use parking_lot::{Mutex};
+use std::sync::{Arc};
 
 pub const PASSES: u8 = 0;
 /// Nothing comes through any more, and nobody is told.
@@ -53,7 +54,7 @@ impl Line {
                         carry(from, to, &ways[way], &cut_after, &delay_ms, &carried)
                     });
                 }
-                sockets.lock().unwrap().extend([client, server]);
+                sockets.lock().extend([client, server]);
             }
         });
         line
@@ -65,7 +66,7 @@ impl Line {
 
     /// Cuts that many connections, in the order in which they were made.
     pub fn cut_oldest(&self, connections: usize) {
-        let mut sockets = self.sockets.lock().unwrap();
+        let mut sockets = self.sockets.lock();
         let count = sockets.len().min(connections.saturating_mul(2));
         for socket in sockets.drain(..count) {
             let _ = socket.shutdown(Shutdown::Both);

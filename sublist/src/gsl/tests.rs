@@ -1,7 +1,7 @@
 //! Behaviour of the generic subject list.
 
 use std::collections::BTreeSet;
-use std::sync::RwLock;
+use parking_lot::{RwLock};
 
 use proptest::prelude::*;
 
@@ -246,7 +246,7 @@ fn list_behind_a_lock_serves_readers_during_changes() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for value in 1000..2000 {
-                let mut list = list.write().unwrap();
+                let mut list = list.write();
                 list.insert(b"test.subject", value).unwrap();
                 list.insert(b"foo.*.test", value).unwrap();
                 list.remove(b"test.subject", &value).unwrap();
@@ -255,7 +255,7 @@ fn list_behind_a_lock_serves_readers_during_changes() {
         for _ in 0..2 {
             scope.spawn(|| {
                 for _ in 0..1000 {
-                    let list = list.read().unwrap();
+                    let list = list.read();
                     assert!(list.has_interest_starting_in(b"foo.bar"));
                     assert!(!list.has_interest_starting_in(b"other.subject"));
                     assert!(list.has_interest(b"foo.bar.baz"));
@@ -263,7 +263,7 @@ fn list_behind_a_lock_serves_readers_during_changes() {
             });
         }
     });
-    let list = list.into_inner().unwrap();
+    let list = list.into_inner();
     assert_eq!(list.count(), 3 + 1000);
     list.check_invariants();
 }

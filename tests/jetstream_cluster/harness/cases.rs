@@ -1,7 +1,7 @@
 //! Several cases on one set of servers, which takes longer to start than most cases take to run.
 
 use super::is_wanted;
-use std::sync::Mutex;
+use parking_lot::{Mutex};
 
 /// An array of functions with their names.
 macro_rules! cases {
@@ -13,7 +13,7 @@ pub(crate) use cases;
 /// case's name. Fails at the end, with the names of all cases that have failed.
 pub fn run_cases<T: Sync>(cases: &[(&str, T)], parallel: usize, run: impl Fn(&T) + Sync) {
     let waiting = Mutex::new(cases.iter().filter(|(name, _)| is_wanted(name)));
-    let next = || waiting.lock().unwrap().next();
+    let next = || waiting.lock().next();
     let failed = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..parallel {
@@ -21,12 +21,12 @@ pub fn run_cases<T: Sync>(cases: &[(&str, T)], parallel: usize, run: impl Fn(&T)
                 while let Some((name, case)) = next() {
                     let thread = std::thread::Builder::new().name((*name).to_owned());
                     if thread.spawn_scoped(scope, || run(case)).expect("a thread").join().is_err() {
-                        failed.lock().unwrap().push(name);
+                        failed.lock().push(name);
                     }
                 }
             });
         }
     });
-    let failed = failed.into_inner().unwrap();
+    let failed = failed.into_inner();
     assert!(failed.is_empty(), "failed cases: {failed:?}");
 }

@@ -3,7 +3,8 @@
 use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Condvar, Mutex, mpsc};
+use parking_lot::{Condvar, Mutex};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 /// An ephemeral port that stays reserved while its server is down.
@@ -59,7 +60,7 @@ impl Proxy {
         let shared = proxy.shared.clone();
         std::thread::spawn(move || {
             for near in listener.incoming().flatten() {
-                let mut state = shared.state.lock().unwrap();
+                let mut state = shared.state.lock();
                 match state.0 {
                     Mode::Dropped => return,
                     Mode::Cut => continue,
@@ -94,7 +95,7 @@ impl Proxy {
     }
 
     fn set(&self, mode: Mode) {
-        let mut state = self.shared.state.lock().unwrap();
+        let mut state = self.shared.state.lock();
         state.0 = mode;
         if matches!(mode, Mode::Cut | Mode::Dropped) {
             for socket in state.1.drain(..) {
@@ -128,8 +129,7 @@ fn forward(from: TcpStream, mut to: TcpStream, delay: Duration, shared: &Shared)
         });
         for (due, bytes) in in_flight {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            let state = shared.state.lock().unwrap();
-            drop(shared.changed.wait_while(state, |state| state.0 == Mode::Stall));
+            shared.changed.wait_while(&mut shared.state.lock(), |state| state.0 == Mode::Stall);
             if to.write_all(&bytes).is_err() {
                 break;
             }

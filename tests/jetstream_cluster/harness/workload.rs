@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::{Arc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -84,7 +85,7 @@ struct Shared {
 
 impl Shared {
     fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().expect("no client has panicked")
+        self.history.lock()
     }
 }
 
@@ -334,7 +335,7 @@ impl Workload {
 impl Drop for Workload {
     fn drop(&mut self) {
         self.shared.stops.store(true, Ordering::Relaxed);
-        let Ok(history) = self.shared.history.lock() else { return };
+        let history = self.shared.history();
         eprintln!(
             "confirmed: {} publishes, {} acks, {} increments",
             history.published.values().map(BTreeMap::len).sum::<usize>(),

@@ -6,7 +6,8 @@ use data_encoding::BASE64URL_NOPAD;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
-use std::sync::{Arc, Mutex};
+use parking_lot::{Mutex};
+use std::sync::{Arc};
 use support::realm::{Realm, now};
 use support::{Server, Wire, connect_line, wait_until};
 
@@ -37,7 +38,7 @@ impl Provider {
             for mut stream in listener.incoming().flatten() {
                 let lines = BufReader::new(&stream).lines().map_while(Result::ok);
                 let head: String = lines.take_while(|line| !line.is_empty()).collect();
-                let mut state = state.lock().expect("no panic");
+                let mut state = state.lock();
                 let body = if head.starts_with("GET /keys ") {
                     state.1 += 1;
                     key_set(state.0)
@@ -147,7 +148,7 @@ fn a_provider_that_hangs_holds_up_only_logins_with_a_new_key() {
     let provider = Provider::start();
     let server = Server::start(&provider.config("rules: [{ account: A }]"));
     accepted(&server, &provider.token(1, &json!({})));
-    let mut state = provider.state.lock().expect("no panic");
+    let mut state = provider.state.lock();
     let mut rotated = login(&server, &provider.token(2, &json!({})));
     let mut strangers: Vec<Wire> =
         (10..40).map(|n| login(&server, &provider.token(n, &json!({})))).collect();
@@ -157,7 +158,7 @@ fn a_provider_that_hangs_holds_up_only_logins_with_a_new_key() {
     drop(state);
     assert_eq!(rotated.until_pong(), [""; 0]);
     strangers.iter_mut().for_each(|wire| wire.expect_error("Authorization Violation"));
-    assert!(provider.state.lock().expect("no panic").1 < 15, "logins share fetches");
+    assert!(provider.state.lock().1 < 15, "logins share fetches");
     refused(&server, &provider.token(1, &json!({})));
 }
 
@@ -180,7 +181,7 @@ fn a_key_file_is_read_again_and_nobody_gets_in_without_a_token() {
     wait_until("the old key is gone", || {
         login(&server, &old).line().starts_with("-ERR").then_some(())
     });
-    assert_eq!(provider.state.lock().expect("no panic").1, 0);
+    assert_eq!(provider.state.lock().1, 0);
 }
 
 #[test]
@@ -215,7 +216,7 @@ fn a_connection_ends_with_its_token_and_follows_reloads() {
     lasting.expect_nothing();
     server.reload(&rule("b")).expect("a reload");
     lasting.expect_error("Permissions Violation for Subscription to \"a\" (sid \"1\")");
-    assert_eq!(provider.state.lock().expect("no panic").1, 1, "the keys stay cached");
+    assert_eq!(provider.state.lock().1, 1, "the keys stay cached");
     let mut brief = accepted(&server, &provider.token(1, &json!({"exp": now() + 4})));
     brief.expect_error("User Authentication Expired");
     server.reload(&provider.config("rules: [{ match { sub: bob } }]")).expect("a reload");

@@ -10,7 +10,8 @@ use nkeys::KeyPair;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use parking_lot::{Mutex};
+use std::sync::{Arc};
 use support::certificates::Authority;
 use support::{Server, wait_until};
 
@@ -45,7 +46,7 @@ impl Source {
             for stream in listener.incoming() {
                 let Ok(mut stream) = stream else { break };
                 if serve(&mut stream, &known) == Served::Waits {
-                    known.lock().unwrap().waiting.push(stream);
+                    known.lock().waiting.push(stream);
                 }
             }
         });
@@ -84,20 +85,20 @@ impl Source {
     }
 
     fn set(&self, account: &str, token: &str) {
-        self.known.lock().unwrap().responses.insert(account.to_owned(), token.to_owned());
+        self.known.lock().responses.insert(account.to_owned(), token.to_owned());
     }
 
     fn forget(&self, account: &str) {
-        self.known.lock().unwrap().responses.remove(account);
+        self.known.lock().responses.remove(account);
     }
 
     /// How often it was asked for these claims.
     fn requested(&self, account: &str) -> usize {
-        self.known.lock().unwrap().requested.iter().filter(|a| *a == account).count()
+        self.known.lock().requested.iter().filter(|a| *a == account).count()
     }
 
     fn total(&self) -> usize {
-        self.known.lock().unwrap().requested.len()
+        self.known.lock().requested.len()
     }
 
     fn config(&self, realm: &Realm) -> String {
@@ -124,7 +125,7 @@ fn serve(stream: &mut (impl Read + Write), known: &Mutex<Known>) -> Served {
     let path = text.split(' ').nth(1).unwrap_or_default();
     let account = path.strip_prefix("/A/").unwrap_or("no path of ours").to_owned();
     let response = {
-        let mut known = known.lock().unwrap();
+        let mut known = known.lock();
         let response = known.responses.get(&account).cloned();
         known.requested.push(account);
         response

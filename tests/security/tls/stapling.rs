@@ -13,7 +13,8 @@ use nats_server::base::ocsp::certificate::Certificate;
 use nats_server::base::ocsp::response::{Response, Status};
 use rcgen::{DnType, ExtendedKeyUsagePurpose, SanType};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use parking_lot::{Mutex};
+use std::sync::{Arc};
 use support::certificates::{Authority, Pair, with_must_staple, with_responder};
 use support::responder::{Known, Manner, Responder, Signer};
 use support::tls_wire::{Secure, Setup};
@@ -35,7 +36,7 @@ impl ServerCertVerifier for Keeping {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        *self.kept.lock().unwrap() = Some(ocsp_response.to_vec());
+        *self.kept.lock() = Some(ocsp_response.to_vec());
         self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
     }
 
@@ -138,7 +139,7 @@ fn status(
         None => config.with_no_client_auth(),
     };
     Secure::connect_with(server.address(), &Arc::new(config)).try_greet("")?;
-    let raw = verifier.kept.lock().unwrap().take().expect("a certificate was verified");
+    let raw = verifier.kept.lock().take().expect("a certificate was verified");
     if raw.is_empty() {
         return Ok(None);
     }

@@ -14,7 +14,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use std::sync::{Arc};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -42,7 +43,7 @@ pub fn reserved_address() -> SocketAddr {
     socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a free port");
     socket.set_reuse_address(true).expect("SO_REUSEADDR");
     let address = socket.local_addr().ok().and_then(|at| at.as_socket()).expect("an address");
-    RESERVED.lock().expect("no panic").push(socket);
+    RESERVED.lock().push(socket);
     address
 }
 
@@ -89,7 +90,7 @@ impl Log {
     }
 
     fn read(&self) -> MutexGuard<'_, Printed> {
-        let mut printed = self.printed.lock().unwrap();
+        let mut printed = self.printed.lock();
         let Printed { lines, pipes } = &mut *printed;
         pipes.retain_mut(|(pipe, begun)| {
             let ended = match (&**pipe).read_to_end(begun) {
@@ -117,7 +118,7 @@ impl Log {
             if now >= until || printed.pipes.is_empty() {
                 return Err(printed.lines.join("\n"));
             }
-            printed = self.changed.wait_timeout(printed, until - now).unwrap().0;
+            self.changed.wait_until(&mut printed, until);
         }
     }
 }
@@ -357,12 +358,12 @@ impl Server {
 
     /// Announces that the test provokes faults whose log lines contain `text`.
     pub fn allow_fault(&self, text: &str) {
-        self.allowed_faults.lock().unwrap().push(text.to_owned());
+        self.allowed_faults.lock().push(text.to_owned());
     }
 
     /// Fails if one of these lines of the log is a fault that the test has not announced.
     pub fn assert_no_fault_in(&self, lines: &[String]) {
-        let allowed = self.allowed_faults.lock().unwrap().clone();
+        let allowed = self.allowed_faults.lock().clone();
         let is_allowed = |line: &str| allowed.iter().any(|text| line.contains(text));
         if let Some(at) = lines.iter().position(|line| is_fault(line) && !is_allowed(line)) {
             // The message of a panic follows the line that reports it.

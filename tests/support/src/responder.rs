@@ -6,7 +6,8 @@ use rcgen::{KeyPair, SigningKey};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Condvar, Mutex};
+use parking_lot::{Condvar, Mutex};
+use std::sync::{Arc};
 
 /// What the responder knows of a certificate.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,7 +94,7 @@ impl Responder {
     }
 
     fn change(&self, f: impl FnOnce(&mut State)) {
-        f(&mut self.shared.state.lock().unwrap());
+        f(&mut self.shared.state.lock());
         self.shared.changed.notify_all();
     }
 
@@ -120,7 +121,7 @@ impl Responder {
 
     /// The methods of the requests so far.
     pub fn requested(&self) -> Vec<&'static str> {
-        self.shared.state.lock().unwrap().requested.clone()
+        self.shared.state.lock().requested.clone()
     }
 }
 
@@ -139,10 +140,10 @@ impl Shared {
             }
         };
         let (status, body) = {
-            let mut state = self.state.lock().unwrap();
+            let mut state = self.state.lock();
             state.requested.push(method);
             while state.manner == Manner::Silent {
-                state = self.changed.wait(state).unwrap();
+                self.changed.wait(&mut state);
             }
             match state.manner {
                 Manner::Only(only) if only != method => (405, Vec::new()),
