@@ -513,7 +513,7 @@ fn payload_limit_error_tells_where_the_headers_are() {
 }
 
 #[test]
-fn line_errors_come_in_the_order_of_the_reference() {
+fn line_errors_come_in_the_order_of_the_go_server() {
     // The control line limit, then headers support, then the arguments, then
     // the payload limit.
     let strict = Limits { max_control_line: 8, max_payload: 1, headers: false, ..LIMITS };

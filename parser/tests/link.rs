@@ -177,7 +177,7 @@ fn a_peer_that_does_not_know_origins_leaves_them_out_at_the_end_only() {
 }
 
 #[test]
-fn wrong_lines_are_refused_with_the_words_of_the_reference() {
+fn wrong_lines_are_refused_with_the_words_of_the_go_server() {
     use LinkKind::{Gateway, Leaf, Route};
     let table = [
         (Route, "RS+ $G foo bar\r\n", "processRemoteSub Parse Error: '$G foo bar'"),
@@ -270,7 +270,7 @@ fn again(op: &Op<'_>, rules: &Rules, out: &mut Vec<u8>) {
 }
 
 #[test]
-fn what_reference_servers_said_is_read_and_written_alike() {
+fn what_go_servers_said_is_read_and_written_alike() {
     let recorded: [(&str, LinkKind, &[u8]); 8] = [
         ("route.dialer", LinkKind::Route, include_bytes!("recorded/route.dialer")),
         ("route.acceptor", LinkKind::Route, include_bytes!("recorded/route.acceptor")),

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_host_ports_are_refused_with_the_reference_text() {
+    fn bad_host_ports_are_refused_with_the_go_servers_text() {
         let table = [
             ("", "no hostport specified"),
             ("hub:http", r#"strconv.Atoi: parsing "http": invalid syntax"#),

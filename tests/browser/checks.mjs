@@ -40,7 +40,7 @@ function start(config) {
     const timer = setTimeout(() => reject(new Error(`no start:\n${log}`)), DEADLINE_MS);
     server.stderr.on("data", (chunk) => {
       log += chunk;
-      // As in the reference, the line of the leafnode port comes after that of readiness.
+      // As in the Go server, the line of the leafnode port comes after that of readiness.
       const last = /leafnodes \{ listen/.test(config) ? "Listening for leafnode connections" : "Server is ready";
       if (!new RegExp(`${last}.*\\n`).test(log)) return;
       clearTimeout(timer);

@@ -141,7 +141,7 @@ fn tests_in(file: &Path) -> HashSet<String> {
 }
 
 #[test]
-fn every_reference_test_of_a_started_area_has_one_row() {
+fn every_go_test_of_a_started_area_has_one_row() {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     let mut seen = HashSet::new();
     for row in ledger() {

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_of_byte_is_quoted_as_the_reference_does() {
+    fn every_kind_of_byte_is_quoted_as_the_go_server_does() {
         for (bytes, quoted) in [
             (&b""[..], r#""""#),
             (b"foo bar 5", r#""foo bar 5""#),

@@ -67,7 +67,7 @@ fn a_connect_of_3_1_1_says_who_comes_and_what_to_send_when_it_is_lost() {
 }
 
 #[test]
-fn bad_connects_get_the_references_texts_and_return_codes() {
+fn bad_connects_get_the_go_servers_texts_and_return_codes() {
     let id = text("a");
     let no_will = "if Will flag is set to 0, Will";
     let cases: &[(Vec<u8>, &str, Option<u8>)] = &[
@@ -199,7 +199,7 @@ fn published_messages_come_back_as_they_were_sent() {
 }
 
 #[test]
-fn bad_packets_of_3_1_1_get_the_references_texts() {
+fn bad_packets_of_3_1_1_get_the_go_servers_texts() {
     let cases: &[(Vec<u8>, &str)] = &[
         (packet(0x36, &text("a")), "QoS=3 is invalid in MQTT"),
         (packet(0x30, &text("")), "topic cannot be empty"),

@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn no_daemon_is_an_error_with_the_reference_text() {
+    fn no_daemon_is_an_error_with_the_go_servers_text() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("none");
         let url = format!("unix://{}", path.display());

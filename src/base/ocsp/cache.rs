@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_of_the_reference_are_read() {
+    fn streams_of_the_go_server_are_read() {
         let stream = "/wYAAFMyc1R3TwASAACcUWuk8AEUaGVsbG8gEQYVANo=";
         assert_eq!(decompress(stream).unwrap(), "hello ".repeat(40).as_bytes());
         assert!(decompress("/wYAAFMyc1R3TwASAACcUWuk8AEUaGVsbG8gEQYVANs=").is_err());

@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_messages_have_the_references_header() {
+    fn plain_messages_have_the_go_servers_header() {
         let mut header = Vec::new();
         put_header(&mut header, PLAIN, &MessageProperties::default());
         assert_eq!(text(&header), "NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n");
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn staged_messages_have_the_references_header() {
+    fn staged_messages_have_the_go_servers_header() {
         let mut header = Vec::new();
         let retained = Published { qos: QoS::ExactlyOnce, retain: true };
         put_staged_header(&mut header, retained, b"a.b", b"c", "", &MessageProperties::default());

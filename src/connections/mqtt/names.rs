@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_the_references() {
+    fn hashes_are_the_go_servers() {
         assert_eq!(IdHash::of("sub").to_string().len(), 8);
         // A search found these two ids, whose hashes collide.
         assert_eq!(IdHash::of("dev-4c2270688888"), IdHash::of("dev-82a4e82bc51a"));

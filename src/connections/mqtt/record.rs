@@ -236,7 +236,7 @@ mod tests {
     };
 
     #[test]
-    fn records_are_the_references() {
+    fn records_are_the_go_servers() {
         let hash = IdHash::of("sub");
         let names = || ["D".to_owned(), "S".to_owned()];
         let mut record = Record {

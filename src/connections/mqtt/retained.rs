@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_the_references() {
+    fn headers_are_the_go_servers() {
         let mut header = Vec::new();
         new(QoS::AtLeastOnce).put_header(&mut header, false);
         assert_eq!(

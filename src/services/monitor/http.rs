@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_is_rejected_with_the_reference_text() {
+    fn what_is_no_request_is_rejected_with_the_go_servers_text() {
         let bad: [&[u8]; 12] = [
             b"garbage\r\n",
             b"GET /healthz\r\n",

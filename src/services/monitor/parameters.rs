@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_values_are_answered_with_the_reference_text() {
+    fn bad_values_are_answered_with_the_go_servers_text() {
         let query = Query::parse("b=yes&n=x&big=99999999999999999999&u=-1&plus=%2B1&subs=some");
         let boolean = |name: &str, value: &str| {
             Err(format!(

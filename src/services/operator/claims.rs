@@ -398,7 +398,10 @@ mod tests {
         let mut claims = claims();
         let l = &mut claims.account.limits;
         let more = i64::from(i32::MAX) + 1;
-        (l.connections, l.leafnodes, l.subs, l.payload) = (more, more, more, more);
+        l.connections = more;
+l.leafnodes = more;
+l.subs = more;
+l.payload = more;
         let max = i64::from(i32::MAX);
         let limits = limits(&claims);
         assert_eq!((limits.max_connections, limits.max_leafnodes), (max, max));

@@ -154,7 +154,7 @@ mod tests {
             let [key, number] = [(); 2].map(|()| take_uvarint(&mut message).expect("a number"));
             if key & 7 == 2 {
                 let bytes = message.split_off(..number as usize).expect("the whole field");
-                found.1.extend((key >> 3 == field).then_some(bytes));
+                if key >> 3 == field { found.1.push(bytes); }
             } else if key == field << 3 {
                 found.0.push(number);
             }

@@ -579,7 +579,7 @@ fn a_subject_longer_than_any_block_is_kept() {
 }
 
 #[test]
-fn an_entry_costs_less_than_half_of_what_the_reference_takes() {
+fn an_entry_costs_less_than_half_of_what_the_go_server_takes() {
     // The Go server retains 58.5 bytes per entry for these subjects and an eight-byte value.
     let mut tree = SubjectTree::new();
     for n in 0..250_000u64 {

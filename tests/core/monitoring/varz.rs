@@ -86,7 +86,7 @@ const FIELDS: [&str; 59] = [
 ];
 
 #[test]
-fn fields_have_the_names_and_order_of_the_reference() {
+fn fields_have_the_names_and_order_of_the_go_server() {
     let m = start();
     let body = m.get("/varz").body;
     assert_eq!(keys(&body), FIELDS);
@@ -99,7 +99,7 @@ fn fields_have_the_names_and_order_of_the_reference() {
 }
 
 #[test]
-fn defaults_are_those_of_the_reference() {
+fn defaults_are_those_of_the_go_server() {
     let m = start();
     let v = m.json("/varz");
     let info = m.server.core().info();

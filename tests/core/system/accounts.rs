@@ -68,7 +68,7 @@ fn accounts_without_connections_are_described_on_request_only() {
 }
 
 #[test]
-fn unknown_accounts_are_described_as_the_reference_does() {
+fn unknown_accounts_are_described_as_the_go_server_does() {
     let server = Server::start(ACCOUNTS);
     let mut requester = PendingRequest::new(&server, "sys");
     let of = |what: &str| format!("$SYS.REQ.ACCOUNT.NO.{what}");

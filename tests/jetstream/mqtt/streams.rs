@@ -30,7 +30,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_store_of_the_reference_goes_on_here() {
+fn a_store_of_the_go_server_goes_on_here() {
     let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/jetstream/mqtt/data/store");
     let store = tempfile::tempdir().expect("a directory");
     copy(&recorded, store.path());

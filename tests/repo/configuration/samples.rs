@@ -1,11 +1,11 @@
-//! Configurations in which to try each key of the reference.
+//! Configurations in which to try each key of the configuration reference.
 
 use super::{Row, in_backticks};
 use nkeys::{KeyPair, XKey};
 use support::certificates::Authority;
 use support::realm::{Realm, Tenant};
 
-/// A section of the reference.
+/// A section of the configuration reference.
 pub struct Block {
     pub heading: &'static str,
     /// The file that reads it, from `src/base/config/options`.
