@@ -2,13 +2,13 @@
 
 #![allow(dead_code, reason = "each bench uses a part")]
 
+use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use parking_lot::{Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 

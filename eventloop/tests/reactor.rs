@@ -10,11 +10,11 @@ use eventloop::{
     BatchSink, Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId,
     Reactor, Sender, Service, SinkBatch, Slots, Taken, TcpListener, TcpStream, Token, Waiter,
 };
+use parking_lot::Mutex;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream as StdStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use parking_lot::{Mutex};
-use std::sync::{Arc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 

@@ -5,7 +5,7 @@
 
 use libfuzzer_sys::arbitrary::{Arbitrary, Result, Unstructured};
 use libfuzzer_sys::fuzz_target;
-use nats_server::connections::mqtt::deliveries::{Deliveries, Offer, Source, Waiting};
+use nats_server::connections::mqtt::deliveries::{Deliveries, DeliveryId, Offer, QueuedPublish};
 use nats_server::connections::mqtt::names::IdHash;
 use nats_server::connections::mqtt::record::{ConsumerSettings, StoredOptions};
 use nats_server::connections::mqtt::sessions::{
@@ -199,8 +199,10 @@ fn deliveries(u: &mut Unstructured<'_>) -> Result<()> {
         if u.is_empty() {
             break;
         }
-        let source = Source { consumer: u.int_in_range(0..=2)?, sequence: u.int_in_range(1..=9)? };
-        let waiting = Waiting { packet: vec![0; 8], id_at: 2, expires_at: None, expiry_at: None };
+        let source =
+            DeliveryId { consumer: u.int_in_range(0..=2)?, sequence: u.int_in_range(1..=9)? };
+        let waiting =
+            QueuedPublish { packet: vec![0; 8], id_at: 2, expires_at: None, expiry_at: None };
         match u.int_in_range(0..=7)? {
             0..=2 => match deliveries.offer(source, 1, b"$JS.ACK.x") {
                 Offer::Send(id) => {

@@ -7,10 +7,10 @@ use cluster::links::compression::Mode;
 use eventloop::{Chunk, Layer, Staged};
 use libfuzzer_sys::fuzz_target;
 use nats_server::connections::links::s2::Compression;
-use nats_server::core::peers::compression::Level;
+use nats_server::core::peers::compression::CompressionLevel;
 
 fn unpack<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<u8>, String> {
-    let mut layer = Compression::new(Level::new(Mode::Fast), Vec::new());
+    let mut layer = Compression::new(CompressionLevel::new(Mode::Fast), Vec::new());
     let (mut out, mut buffer) = (Vec::new(), vec![0; 64 * 1024]);
     for piece in pieces {
         buffer[..piece.len()].copy_from_slice(piece);
@@ -31,7 +31,8 @@ fuzz_target!(|data: &[u8]| {
         assert_eq!(unpack(stream.chunks(usize::from(*size) + 1)), Ok(whole));
     }
     let modes = [Mode::Uncompressed, Mode::Fast, Mode::Better, Mode::Best];
-    let mut layer = Compression::new(Level::new(modes[usize::from(*mode) % 4]), Vec::new());
+    let mut layer =
+        Compression::new(CompressionLevel::new(modes[usize::from(*mode) % 4]), Vec::new());
     let mut chunks = Staged::new();
     chunks.push(Chunk::copied(&stream[..stream.len().min(16)]));
     chunks.push(Chunk::Owned(stream.to_vec()));

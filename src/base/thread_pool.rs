@@ -27,11 +27,11 @@ struct Shared<J> {
     max_threads: usize,
     order: Order,
     work: Box<dyn Fn(J) + Send + Sync>,
-    state: Mutex<State<J>>,
+    state: Mutex<PoolState<J>>,
     changed: Condvar,
 }
 
-struct State<J> {
+struct PoolState<J> {
     jobs: VecDeque<J>,
     threads: usize,
     idle: usize,
@@ -46,7 +46,7 @@ impl<J: Send + 'static> ThreadPool<J> {
         order: Order,
         work: impl Fn(J) + Send + Sync + 'static,
     ) -> Self {
-        let state = State { jobs: VecDeque::new(), threads: 0, idle: 0, stopped: false };
+        let state = PoolState { jobs: VecDeque::new(), threads: 0, idle: 0, stopped: false };
         ThreadPool(Arc::new(Shared {
             name,
             max_threads,

@@ -1,6 +1,6 @@
 //! The reactors as other threads see them: their mailboxes, their load, the length of their passes.
 
-use super::worker::Message;
+use super::worker::ReactorMessage;
 use crate::base::histogram::{FIRST_NANOS, Histogram, Snapshot};
 use crate::core::server::{Notice, Notices};
 use eventloop::{Sender, Token};
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The handles and statistics of all reactors.
 pub struct Reactors {
-    senders: OnceLock<Vec<Sender<Message>>>,
+    senders: OnceLock<Vec<Sender<ReactorMessage>>>,
     /// How long passes of each reactor took, in nanoseconds.
     passes: Vec<Histogram>,
     /// The number of connections on each reactor.
@@ -28,7 +28,7 @@ impl Reactors {
     }
 
     /// Stores the mailboxes of the reactors once they exist.
-    pub(crate) fn set_senders(&self, senders: Vec<Sender<Message>>) {
+    pub(crate) fn set_senders(&self, senders: Vec<Sender<ReactorMessage>>) {
         let _ = self.senders.set(senders);
     }
 
@@ -51,19 +51,19 @@ impl Reactors {
     }
 
     /// Returns the mailbox of a reactor.
-    pub fn get(&self, index: usize) -> Option<&Sender<Message>> {
+    pub fn get(&self, index: usize) -> Option<&Sender<ReactorMessage>> {
         self.senders.get()?.get(index)
     }
 
     /// Sends a message to one reactor, if the reactors run.
-    pub(crate) fn send_to(&self, index: usize, message: Message) {
+    pub(crate) fn send_to(&self, index: usize, message: ReactorMessage) {
         if let Some(reactor) = self.get(index) {
             reactor.send(message);
         }
     }
 
     /// Sends a message to every reactor.
-    pub(crate) fn notify_all(&self, message: impl Fn() -> Message) {
+    pub(crate) fn notify_all(&self, message: impl Fn() -> ReactorMessage) {
         for sender in self.senders.get().into_iter().flatten() {
             sender.send(message());
         }
@@ -86,6 +86,6 @@ impl Reactors {
 
 impl Notices for Reactors {
     fn send(&self, reactor: usize, token: Token, notice: Notice) {
-        self.send_to(reactor, Message::Notice(token, notice));
+        self.send_to(reactor, ReactorMessage::Notice(token, notice));
     }
 }

@@ -2,7 +2,7 @@
 
 use super::links::{Cluster, Gateways, Leafnodes};
 use super::reactors::Reactors;
-use super::worker::Message;
+use super::worker::ReactorMessage;
 use super::{mqtt, websocket};
 use crate::base::config::options::auth::ConnectionType;
 use crate::base::config::options::tls::TlsOptions;
@@ -103,7 +103,7 @@ pub struct ServerConnections {
     /// TLS of the HTTP gateway.
     pub(crate) http_tls: RwLock<Option<Arc<ServerTls>>>,
     /// The port for clients over WebSocket, if there is one.
-    websocket: Option<Arc<websocket::Port>>,
+    websocket: Option<Arc<websocket::WebsocketPort>>,
     /// The MQTT service, if there is an MQTT port.
     mqtt: Option<Arc<mqtt::MqttService>>,
     /// Routes to other servers, where there is a cluster.
@@ -145,7 +145,7 @@ impl ServerConnections {
         let tls = make_tls(&options.tls)?;
         let websocket_tls = Some(&options.websocket).filter(|w| w.port.is_set()).map(|w| &w.tls);
         let websocket_tls = websocket_tls.map(make_tls).transpose()?.flatten();
-        let websocket = websocket::Port::new(&options, websocket_tls);
+        let websocket = websocket::WebsocketPort::new(&options, websocket_tls);
         let mqtt_tls = Some(&options.mqtt).filter(|m| m.port.is_set()).map(|m| &m.tls);
         let mqtt_tls = mqtt_tls.map(make_tls).transpose()?.flatten();
         let http_tls = RwLock::new(make_tls(&options.http_gateway.tls)?);
@@ -199,7 +199,7 @@ impl ServerConnections {
     }
 
     /// The port for clients over WebSocket, if there is one.
-    pub fn websocket(&self) -> Option<&Arc<websocket::Port>> {
+    pub fn websocket(&self) -> Option<&Arc<websocket::WebsocketPort>> {
         self.websocket.as_ref()
     }
 
@@ -333,7 +333,7 @@ impl ServerConnections {
             if let Some(server) = server.upgrade()
                 && !server.accounts_reported.swap(true, Ordering::AcqRel)
             {
-                server.reactors.notify_all(|| Message::AccountsChanged);
+                server.reactors.notify_all(|| ReactorMessage::AccountsChanged);
             }
         }));
     }
@@ -342,7 +342,7 @@ impl ServerConnections {
     pub fn reload_connections(&self, reloaded: Reloaded) {
         let reloaded = Arc::new(reloaded);
         let (done, all_done) = mpsc::channel();
-        self.reactors.notify_all(|| Message::Reloaded(reloaded.clone(), done.clone()));
+        self.reactors.notify_all(|| ReactorMessage::Reloaded(reloaded.clone(), done.clone()));
         drop(done);
         // Each reactor drops its end when it is done. One that has stopped never takes the message.
         let look_again = std::time::Duration::from_millis(100);

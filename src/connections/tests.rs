@@ -3,7 +3,7 @@
 
 use super::links::{self, Cluster, Gateways, Leafnodes};
 use super::server::*;
-use super::worker::{Origin, Worker};
+use super::worker::{ConnectionOrigin, Worker};
 use crate::base::config::environment::ProcessEnvironment;
 use crate::base::config::options::Options;
 use crate::base::logging::Logger;
@@ -55,7 +55,7 @@ impl Rig {
     fn connect(&mut self, listener: Listener, hello: &str) -> Token {
         let peer = SocketAddr::from(([127, 0, 0, 1], 2));
         let (limits, make) =
-            self.worker.prepare(Origin::of(listener), peer).expect("the port is open");
+            self.worker.prepare(ConnectionOrigin::of(listener), peer).expect("the port is open");
         let token = self.reactor.core().adopt_detached(limits, make);
         if !hello.is_empty() {
             self.ask(token, hello);

@@ -38,9 +38,9 @@ const TIMED_INPUT_BYTES: usize = 4 * 1024;
 const SLOW_INPUT: Duration = Duration::from_secs(2);
 
 /// What other threads send to a reactor.
-pub enum Message {
+pub enum ReactorMessage {
     /// Take over a socket that was accepted or dialed.
-    Adopt(Origin, TcpStream, SocketAddr),
+    Adopt(ConnectionOrigin, TcpStream, SocketAddr),
     /// The cluster has commands for a route.
     RunCommands(Token),
     /// A link has interest changes to send.
@@ -145,7 +145,7 @@ impl Connection {
 }
 
 /// Where a new connection comes from. A link was either dialed by this server or (`None`) accepted.
-pub enum Origin {
+pub enum ConnectionOrigin {
     /// One of the listeners for clients has accepted it.
     Client(Listener),
     /// A server of the same cluster.
@@ -156,19 +156,19 @@ pub enum Origin {
     Gateway(Option<Box<DialedGateway>>),
 }
 
-impl Origin {
+impl ConnectionOrigin {
     /// Returns the origin of a connection that `listener` has accepted.
-    pub(super) fn of(listener: Listener) -> Origin {
+    pub(super) fn of(listener: Listener) -> ConnectionOrigin {
         match listener {
-            Listener::Route => Origin::Route(None),
-            Listener::Leaf => Origin::Leaf(None),
-            Listener::Gateway => Origin::Gateway(None),
+            Listener::Route => ConnectionOrigin::Route(None),
+            Listener::Leaf => ConnectionOrigin::Leaf(None),
+            Listener::Gateway => ConnectionOrigin::Gateway(None),
             Listener::Client
             | Listener::WebSocket
             | Listener::Mqtt
             | Listener::Http
             | Listener::Unix
-            | Listener::InProcess => Origin::Client(listener),
+            | Listener::InProcess => ConnectionOrigin::Client(listener),
         }
     }
 }
@@ -258,7 +258,13 @@ impl Worker {
     }
 
     /// Takes over a socket, and runs the connection that `origin` asks for on it.
-    fn adopt(&self, core: &mut Core<Worker>, origin: Origin, stream: TcpStream, peer: SocketAddr) {
+    fn adopt(
+        &self,
+        core: &mut Core<Worker>,
+        origin: ConnectionOrigin,
+        stream: TcpStream,
+        peer: SocketAddr,
+    ) {
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         let Some((limits, make)) = self.prepare(origin, peer) else {
             return self.server.reactors.release(self.index);
@@ -276,7 +282,11 @@ impl Worker {
 
     /// The output limits of a new connection, and what creates its state machine. `None` if the
     /// server takes no such connection any more.
-    pub(super) fn prepare(&self, origin: Origin, peer: SocketAddr) -> Option<(Limits, Make)> {
+    pub(super) fn prepare(
+        &self,
+        origin: ConnectionOrigin,
+        peer: SocketAddr,
+    ) -> Option<(Limits, Make)> {
         let server = self.server.clone();
         let index = self.index;
         let options = server.core().options();
@@ -286,7 +296,7 @@ impl Worker {
 
         let link_limits = |write_deadline| link_limits(self.server.core(), write_deadline);
         Some(match origin {
-            Origin::Route(dialed) => {
+            ConnectionOrigin::Route(dialed) => {
                 let cluster = server.cluster()?.clone();
                 let make = move |io: &mut Io<'_>| {
                     let route = Route::new(server, cluster, index, peer, dialed, io);
@@ -294,7 +304,7 @@ impl Worker {
                 };
                 (link_limits(options.cluster.write_deadline), Box::new(make))
             }
-            Origin::Leaf(dialed) => {
+            ConnectionOrigin::Leaf(dialed) => {
                 let leafnodes = server.leafnodes()?.clone();
                 let make = move |io: &mut Io<'_>| {
                     let leaf = Leaf::new(server, leafnodes, index, peer, dialed, None, io);
@@ -302,7 +312,7 @@ impl Worker {
                 };
                 (link_limits(options.leafnode.write_deadline), Box::new(make))
             }
-            Origin::Gateway(dialed) => {
+            ConnectionOrigin::Gateway(dialed) => {
                 let gateways = server.gateways()?.clone();
                 let make = move |io: &mut Io<'_>| {
                     let gateway = Gateway::new(server, gateways, index, peer, dialed, io);
@@ -310,7 +320,7 @@ impl Worker {
                 };
                 (link_limits(options.gateway.write_deadline), Box::new(make))
             }
-            Origin::Client(listener) => {
+            ConnectionOrigin::Client(listener) => {
                 let settings = server.core().settings();
                 let limits = Limits {
                     max_pending_bytes: settings.max_pending_bytes,
@@ -325,7 +335,7 @@ impl Worker {
     /// Stops accepting clients.
     fn stop_listening(&self, core: &mut Core<Worker>) {
         for listener in Listener::ALL {
-            if matches!(Origin::of(listener), Origin::Client(_)) {
+            if matches!(ConnectionOrigin::of(listener), ConnectionOrigin::Client(_)) {
                 core.unlisten(listener.id());
             }
         }
@@ -389,7 +399,7 @@ impl Worker {
 
 impl Service for Worker {
     type Conn = Connection;
-    type Message = Message;
+    type Message = ReactorMessage;
 
     fn accepted(
         &mut self,
@@ -398,13 +408,13 @@ impl Service for Worker {
         stream: TcpStream,
         peer: SocketAddr,
     ) {
-        let Some(origin) = Listener::of(listener).map(Origin::of) else { return };
+        let Some(origin) = Listener::of(listener).map(ConnectionOrigin::of) else { return };
         let index = self.server.reactors.choose();
         if index == self.index {
             return self.adopt(core, origin, stream, peer);
         }
         match self.server.reactors.get(index) {
-            Some(reactor) => reactor.send(Message::Adopt(origin, stream, peer)),
+            Some(reactor) => reactor.send(ReactorMessage::Adopt(origin, stream, peer)),
             None => self.server.reactors.release(index),
         }
     }
@@ -470,7 +480,9 @@ impl Service for Worker {
         let server = self.server.clone();
         let index = self.index;
         let stepped = self.server.ocsp.step_handshake(handshake, move |handshake, refusal| {
-            server.reactors.send_to(index, Message::HandshakeStepped(token, handshake, refusal));
+            server
+                .reactors
+                .send_to(index, ReactorMessage::HandshakeStepped(token, handshake, refusal));
         });
         if let Err(e) = stepped {
             log_error!(self.server.core().log, "No thread for handshakes: {e}");
@@ -590,15 +602,15 @@ impl Service for Worker {
         }
     }
 
-    fn message(&mut self, core: &mut Core<Worker>, message: Message) {
+    fn message(&mut self, core: &mut Core<Worker>, message: ReactorMessage) {
         match message {
-            Message::Adopt(origin, stream, peer) => self.adopt(core, origin, stream, peer),
-            Message::RunCommands(token) => core.with(self, token, |_, conn, io| {
+            ReactorMessage::Adopt(origin, stream, peer) => self.adopt(core, origin, stream, peer),
+            ReactorMessage::RunCommands(token) => core.with(self, token, |_, conn, io| {
                 if let Connection::Route(route) = conn {
                     route.run_commands(io);
                 }
             }),
-            Message::SendInterest(token) => {
+            ReactorMessage::SendInterest(token) => {
                 core.with(self, token, |_, conn, io| match conn {
                     Connection::Route(route) => route.notify(io),
                     Connection::Leaf(leaf) => leaf.notify(io),
@@ -611,14 +623,14 @@ impl Service for Worker {
             }
             // A stopping server loses its routes, but its clients, leafnodes and gateways need the
             // addresses of those peers to fail over.
-            Message::InfoChanged | Message::PeersChanged
+            ReactorMessage::InfoChanged | ReactorMessage::PeersChanged
                 if self.server.core().is_shutting_down() => {}
-            Message::InfoChanged => core.for_each(self, |_, conn, io| {
+            ReactorMessage::InfoChanged => core.for_each(self, |_, conn, io| {
                 if let Connection::Client(c) = conn {
                     c.info_changed(io);
                 }
             }),
-            Message::PeersChanged => core.for_each(self, |_, conn, io| match conn {
+            ReactorMessage::PeersChanged => core.for_each(self, |_, conn, io| match conn {
                 Connection::Gateway(gateway) => gateway.peers_changed(io),
                 Connection::Leaf(leaf) => leaf.peers_changed(io),
                 Connection::Client(_)
@@ -627,7 +639,7 @@ impl Service for Worker {
                 | Connection::Opening(_)
                 | Connection::Route(_) => {}
             }),
-            Message::AccountsChanged => {
+            ReactorMessage::AccountsChanged => {
                 // Clear the flag first, so that any later change sends a new message.
                 self.server.accounts_reported.store(false, Ordering::Release);
                 core.for_each(self, |_, conn, io| match conn {
@@ -640,21 +652,21 @@ impl Service for Worker {
                     | Connection::Opening(_) => {}
                 });
             }
-            Message::Notice(token, notice) => {
+            ReactorMessage::Notice(token, notice) => {
                 core.with(self, token, |_, conn, io| conn.notice(io, notice));
             }
-            Message::HandshakeStepped(token, handshake, refusal) => {
+            ReactorMessage::HandshakeStepped(token, handshake, refusal) => {
                 verifier::set_refusal(refusal);
                 core.resume_handshake(self, token, handshake);
             }
-            Message::AnnounceLameDuck(token) => {
+            ReactorMessage::AnnounceLameDuck(token) => {
                 core.with(self, token, |_, conn, io| {
                     if let Connection::Client(client) = conn {
                         client.lame_duck(io);
                     }
                 });
             }
-            Message::Reloaded(reloaded, done) => {
+            ReactorMessage::Reloaded(reloaded, done) => {
                 self.fanout.drop_when_gated = self.server.core().settings().drop_when_gated;
                 core.for_each(self, |_, conn, io| match conn {
                     Connection::Client(c) => c.reloaded(io, &reloaded),
@@ -669,12 +681,12 @@ impl Service for Worker {
                 });
                 drop(done);
             }
-            Message::Mqtt(token, event) => core.with(self, token, |worker, conn, io| {
+            ReactorMessage::Mqtt(token, event) => core.with(self, token, |worker, conn, io| {
                 if let Connection::Mqtt(connection) = conn {
                     connection.event(&mut worker.reactor_context(), io, *event);
                 }
             }),
-            Message::LameDuck => {
+            ReactorMessage::LameDuck => {
                 self.stop_listening(core);
                 core.for_each(self, |_, conn, io| match conn {
                     Connection::Client(c) => c.lame_duck(io),
@@ -683,7 +695,7 @@ impl Service for Worker {
                     Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_) => {}
                 });
             }
-            Message::Shutdown => {
+            ReactorMessage::Shutdown => {
                 for listener in Listener::ALL {
                     core.unlisten(listener.id());
                 }

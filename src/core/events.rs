@@ -5,7 +5,7 @@ use crate::base::config::options::Options;
 use crate::base::format::Time;
 use crate::base::process::banner::KNOWN_FEATURE_FLAGS;
 use crate::core::account::Account;
-use crate::core::latency::{PartialLatency, Report};
+use crate::core::latency::{LatencyReport, PartialLatency};
 use crate::core::peers::ClientShared;
 use crate::core::server::ServerCore;
 use serde::Serialize;
@@ -36,7 +36,7 @@ pub trait Events: Send + Sync {
     fn leafnode_connected(&self, account: &Account);
 
     /// The latency of a service was measured.
-    fn measured(&self, report: Report);
+    fn measured(&self, report: LatencyReport);
 
     /// Reports one half of a latency measurement whose requestor and responder are on different
     /// servers.

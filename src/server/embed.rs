@@ -27,7 +27,7 @@ use crate::base::config::validate::validate;
 use crate::base::jwt::VerifiedClaims;
 use crate::base::logging::{LogSink, Logger};
 use crate::connections::server::Listener;
-use crate::connections::worker::{Message, Origin};
+use crate::connections::worker::{ConnectionOrigin, ReactorMessage};
 use crate::core::auth::Authenticator;
 use crate::core::auth::custom::CustomAuthenticator;
 use crate::services::monitor::healthz::{HealthzOptions, healthz};
@@ -204,8 +204,8 @@ impl EmbeddedServer {
         let (own, other) = eventloop::local_pair()?;
         let reactors = &self.0.connections().reactors;
         let reactor = reactors.get(reactors.choose()).ok_or(io::ErrorKind::ConnectionRefused)?;
-        reactor.send(Message::Adopt(
-            Origin::Client(Listener::InProcess),
+        reactor.send(ReactorMessage::Adopt(
+            ConnectionOrigin::Client(Listener::InProcess),
             own,
             eventloop::LOCAL_PEER,
         ));

@@ -62,7 +62,7 @@ pub fn log_options(o: &Options) -> LogOptions {
 
 /// The target of the signal thread. Signals that arrive before the server exists are queued.
 #[derive(Default)]
-struct Target {
+struct SignalReceiver {
     server: Option<Arc<Server>>,
     early: Vec<ServerSignal>,
 }
@@ -107,7 +107,7 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     let log = Arc::new(Logger::new());
     panic::exit_on_panic(log.clone());
 
-    let target = Arc::new(Mutex::new(Target::default()));
+    let target = Arc::new(Mutex::new(SignalReceiver::default()));
     let signals = {
         let log = log.clone();
         let target = target.clone();

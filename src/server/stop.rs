@@ -3,7 +3,7 @@
 use super::Server;
 use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::ConnectionType;
-use crate::connections::worker::Message;
+use crate::connections::worker::ReactorMessage;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ impl Server {
         // Stop services while connections are still open: JetStream notifies waiting pull requests.
         self.services().stop_jetstream();
         self.core().lifetime.close_inboxes();
-        self.connections().reactors.notify_all(|| Message::Shutdown);
+        self.connections().reactors.notify_all(|| ReactorMessage::Shutdown);
         self.core().lifetime.join_threads();
         log_notice!(self.core().log, "Server Exiting..");
 
@@ -88,7 +88,7 @@ impl Server {
         if let Some(system) = self.services().system() {
             system.lame_duck();
         }
-        self.connections().reactors.notify_all(|| Message::LameDuck);
+        self.connections().reactors.notify_all(|| ReactorMessage::LameDuck);
         // Do this first, so that the server leads no group if it is killed after a short grace
         // period.
         self.hand_over_leadership();

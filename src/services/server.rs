@@ -24,7 +24,7 @@ pub struct ServerServices {
     /// JetStream, while it runs.
     jetstream: RwLock<Option<Arc<Handle>>>,
     /// The profiling port, once it is served.
-    pub(crate) profiling: OnceLock<profile::service::Port>,
+    pub(crate) profiling: OnceLock<profile::service::ProfilePort>,
     /// Events and services of the system account, once they have started.
     pub(crate) system: OnceLock<Arc<System>>,
     /// Commands for the account loader, in operator mode.

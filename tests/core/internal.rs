@@ -196,9 +196,7 @@ fn a_full_inbox_holds_its_publishers_and_loses_nothing() {
     assert!(mail.send(()).is_ok());
     slow.unpark();
     publisher.join().expect("everything is published");
-    wait_until("everything arrived", || {
-        (total.lock().0 == MESSAGES).then_some(())
-    });
+    wait_until("everything arrived", || (total.lock().0 == MESSAGES).then_some(()));
     let max = total.lock().1;
     assert!(max < 2 * INBOX_HOLD_BYTES, "{max} bytes pending");
 }

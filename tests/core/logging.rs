@@ -1,12 +1,12 @@
 //! The log as an operator sees it: destinations, switches, rotation and re-opening.
 
+use parking_lot::Mutex;
 use std::fs;
 use std::io::Write;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use parking_lot::{Mutex};
-use std::sync::{Arc};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 

@@ -1,10 +1,10 @@
 //! Ways for a leafnode to its hub other than a plain socket: WebSocket and HTTP proxies.
 
 use crate::leafnodes::{check_both_ways, spoke, wait_for_leafs};
+use parking_lot::Mutex;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use parking_lot::{Mutex};
-use std::sync::{Arc};
+use std::sync::Arc;
 use support::Server;
 use support::certificates::Authority;
 

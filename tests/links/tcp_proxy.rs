@@ -1,10 +1,10 @@
 //! A TCP proxy between two servers that a test can cut or block.
 
+use parking_lot::Mutex;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use parking_lot::{Mutex};
-use std::sync::{Arc};
 
 pub const PASSES: u8 = 0;
 /// Nothing comes through any more, and nobody is told.

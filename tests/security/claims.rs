@@ -2,16 +2,16 @@
 
 use nats_server::base::jwt::account::WeightedMapping;
 use nats_server::base::jwt::import_export::{Export, Import};
-use nats_server::base::jwt::{ActivationClaims, Share, UserClaims};
+use nats_server::base::jwt::{ActivationClaims, ExportKind, UserClaims};
 use nkeys::KeyPair;
 use support::realm::{Credentials, Realm, Tenant, now};
 use support::{Server, Wire, wait_until};
 
-fn import(of: &Tenant, subject: &str, share: Share) -> Import {
+fn import(of: &Tenant, subject: &str, share: ExportKind) -> Import {
     Import { account: of.id(), subject: subject.to_owned(), share, ..Import::default() }
 }
 
-fn export(subject: &str, share: Share) -> Export {
+fn export(subject: &str, share: ExportKind) -> Export {
     Export { subject: subject.to_owned(), share, ..Export::default() }
 }
 
@@ -19,7 +19,7 @@ fn export(subject: &str, share: Share) -> Export {
 fn activation(
     importer: &Tenant,
     subject: &str,
-    share: Share,
+    share: ExportKind,
     key: &KeyPair,
     edit: impl FnOnce(&mut ActivationClaims),
 ) -> String {
@@ -42,14 +42,15 @@ fn an_activation_counts_only_for_what_it_was_issued_for() {
     let realm = Realm::new();
     let (mut a, other) = (Tenant::new("A"), Tenant::new("other"));
     a.claims.account.exports = ["events.>", "foo"]
-        .map(|s| Export { token_required: true, ..export(s, Share::Stream) })
+        .map(|s| Export { token_required: true, ..export(s, ExportKind::Stream) })
         .to_vec();
     // Issued for somebody else, for another subject, and for one that nobody exports.
     for (misuse, subject) in [(true, "events.>"), (false, "foo"), (false, "nothing")] {
         let mut b = Tenant::new("B");
         let whom = if misuse { &other } else { &b };
-        let token = activation(whom, subject, Share::Stream, &a.key, |_| {});
-        b.claims.account.imports = vec![Import { token, ..import(&a, "events.>", Share::Stream) }];
+        let token = activation(whom, subject, ExportKind::Stream, &a.key, |_| {});
+        b.claims.account.imports =
+            vec![Import { token, ..import(&a, "events.>", ExportKind::Stream) }];
         let server = realm.server(&[&a, &b]);
         b.user().refused(&server);
         a.user().accepted(&server);
@@ -63,16 +64,16 @@ fn activations_of_a_signing_key_count_as_long_as_the_key_does() {
     let signer = KeyPair::new_account();
     a.claims.account.signing_keys.insert(signer.public_key(), None);
     a.claims.account.exports = vec![
-        Export { token_required: true, ..export("ask", Share::Service) },
-        Export { token_required: true, ..export("news", Share::Stream) },
+        Export { token_required: true, ..export("ask", ExportKind::Service) },
+        Export { token_required: true, ..export("news", ExportKind::Stream) },
     ];
-    let token = |subject: &str, share: Share| {
+    let token = |subject: &str, share: ExportKind| {
         activation(&b, subject, share, &signer, |claims| claims.issuer_account = a.id())
     };
-    let (ask, news) = (token("ask", Share::Service), token("news", Share::Stream));
+    let (ask, news) = (token("ask", ExportKind::Service), token("news", ExportKind::Stream));
     b.claims.account.imports = vec![
-        Import { token: ask, ..import(&a, "ask", Share::Service) },
-        Import { token: news, ..import(&a, "news", Share::Stream) },
+        Import { token: ask, ..import(&a, "ask", ExportKind::Service) },
+        Import { token: news, ..import(&a, "news", ExportKind::Stream) },
     ];
     let server = realm.server(&[&a, &b]);
     let (mut importer, mut exporter) = (b.user().accepted(&server), a.user().accepted(&server));
@@ -97,11 +98,11 @@ fn an_activation_whose_issuer_is_not_the_exporter_makes_the_account_invalid() {
     let signer = KeyPair::new_account();
     a.claims.account.signing_keys.insert(signer.public_key(), None);
     a.claims.account.exports =
-        vec![Export { token_required: true, ..export("news", Share::Stream) }];
+        vec![Export { token_required: true, ..export("news", ExportKind::Stream) }];
     let own = b.id();
     let token =
-        activation(&b, "news", Share::Stream, &signer, |claims| claims.issuer_account = own);
-    b.claims.account.imports = vec![Import { token, ..import(&a, "news", Share::Stream) }];
+        activation(&b, "news", ExportKind::Stream, &signer, |claims| claims.issuer_account = own);
+    b.claims.account.imports = vec![Import { token, ..import(&a, "news", ExportKind::Stream) }];
     let server = realm.server(&[&a, &b]);
     b.user().refused(&server);
 }
@@ -139,7 +140,7 @@ fn an_export_with_the_importers_name_in_it_is_for_that_account() {
     let realm = Realm::new();
     let (mut a, mut b, mut c) = (Tenant::new("A"), Tenant::new("B"), Tenant::new("C"));
     let exports = |position| {
-        [("ask.*", Share::Service), ("news.*", Share::Stream)]
+        [("ask.*", ExportKind::Service), ("news.*", ExportKind::Stream)]
             .map(|(s, share)| Export { account_token_position: position, ..export(s, share) })
             .to_vec()
     };
@@ -151,7 +152,7 @@ fn an_export_with_the_importers_name_in_it_is_for_that_account() {
     let (ask, news) = (format!("ask.{}", b.id()), format!("news.{}", b.id()));
     for tenant in [&mut b, &mut c] {
         tenant.claims.account.imports =
-            vec![import(&a, &ask, Share::Service), import(&a, &news, Share::Stream)];
+            vec![import(&a, &ask, ExportKind::Service), import(&a, &news, ExportKind::Stream)];
     }
     let server = realm.server(&[&a, &b, &c]);
     let mut exporter = a.user().accepted(&server);
@@ -192,10 +193,12 @@ fn imports_have_their_wildcards_in_the_places_that_the_claims_say() {
         (false, "my.1.2.bar", "ask.2.in.1.bar", "got.$2.$1.>", "got.2.1.bar"),
     ] {
         let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
-        a.claims.account.exports =
-            vec![export("ask.*.in.*.>", Share::Service), export("news.*.in.*.>", Share::Stream)];
-        let mut service = import(&a, "ask.*.in.*.>", Share::Service);
-        let mut stream = import(&a, "news.*.in.*.>", Share::Stream);
+        a.claims.account.exports = vec![
+            export("ask.*.in.*.>", ExportKind::Service),
+            export("news.*.in.*.>", ExportKind::Stream),
+        ];
+        let mut service = import(&a, "ask.*.in.*.>", ExportKind::Service);
+        let mut stream = import(&a, "news.*.in.*.>", ExportKind::Stream);
         if old {
             service.to = std::mem::replace(&mut service.subject, "my.*.*.>".to_owned());
             stream.to = news.to_owned();
@@ -223,10 +226,10 @@ fn imports_have_their_wildcards_in_the_places_that_the_claims_say() {
 fn accounts_that_need_each_other_are_loaded_together() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
-    a.claims.account.exports = vec![export("of.a", Share::Service)];
-    b.claims.account.exports = vec![export("of.b", Share::Service)];
-    a.claims.account.imports = vec![import(&b, "of.b", Share::Service)];
-    b.claims.account.imports = vec![import(&a, "of.a", Share::Service)];
+    a.claims.account.exports = vec![export("of.a", ExportKind::Service)];
+    b.claims.account.exports = vec![export("of.b", ExportKind::Service)];
+    a.claims.account.imports = vec![import(&b, "of.b", ExportKind::Service)];
+    b.claims.account.imports = vec![import(&a, "of.a", ExportKind::Service)];
     let server = realm.server(&[&a, &b]);
     let (mut one, mut two) = (a.user().accepted(&server), b.user().accepted(&server));
     for (wire, subject) in [(&mut one, "of.a"), (&mut two, "of.b")] {
@@ -241,8 +244,8 @@ fn accounts_that_need_each_other_are_loaded_together() {
 fn an_account_works_without_the_one_it_imports_from_and_gets_it_when_it_comes() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
-    a.claims.account.exports = vec![export("news", Share::Stream)];
-    b.claims.account.imports = vec![import(&a, "news", Share::Stream)];
+    a.claims.account.exports = vec![export("news", ExportKind::Stream)];
+    b.claims.account.imports = vec![import(&a, "news", ExportKind::Stream)];
     let server = Server::start(&format!(
         "{}resolver: {{ type: full, dir: \"./jwt\" }}\nhttp: \"127.0.0.1:-1\"\n{}",
         realm.head(),
@@ -324,9 +327,9 @@ fn the_log_names_who_may_not_subscribe_at_all() {
 fn service_imports_that_are_not_allowed_are_not_shown() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
-    a.claims.account.exports = vec![export("open", Share::Service)];
+    a.claims.account.exports = vec![export("open", ExportKind::Service)];
     b.claims.account.imports =
-        vec![import(&a, "open", Share::Service), import(&a, "closed", Share::Service)];
+        vec![import(&a, "open", ExportKind::Service), import(&a, "closed", ExportKind::Service)];
     let server = realm.server(&[&a, &b]);
     b.user().accepted(&server);
     let info = realm.admin(&server).ask_json(&format!("$SYS.REQ.ACCOUNT.{}.INFO", b.id()), "");
@@ -359,9 +362,9 @@ fn who_has_more_subscriptions_than_are_left_is_told_and_closed() {
 fn a_service_switches_between_all_and_those_with_an_activation() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
-    a.claims.account.exports = vec![export("usage.*", Share::Service)];
+    a.claims.account.exports = vec![export("usage.*", ExportKind::Service)];
     b.claims.account.imports =
-        vec![Import { to: "usage.B".to_owned(), ..import(&a, "usage", Share::Service) }];
+        vec![Import { to: "usage.B".to_owned(), ..import(&a, "usage", ExportKind::Service) }];
     let server = realm.server(&[&a, &b]);
     let (mut importer, mut exporter) = (b.user().accepted(&server), a.user().accepted(&server));
     exporter.send("SUB usage.* 1\r\n");
@@ -465,7 +468,7 @@ fn the_system_account_is_asked_about_ones_own_account_only() {
     let mut a = Tenant::new("A");
     let import_as = |subject: String, local: &str| Import {
         local_subject: local.to_owned(),
-        ..import(&realm.system, &subject, Share::Service)
+        ..import(&realm.system, &subject, ExportKind::Service)
     };
     a.claims.account.imports = vec![
         import_as(format!("$SYS.REQ.ACCOUNT.{}.CONNZ", realm.system.id()), "other"),

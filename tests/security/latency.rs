@@ -1,7 +1,7 @@
 //! How long services take, as they are told.
 
 use crate::accepted;
-use nats_server::base::jwt::Share;
+use nats_server::base::jwt::ExportKind;
 use nats_server::base::jwt::import_export::{Export, Import, Latency};
 use serde_json::{Value, json};
 use support::realm::{Realm, Tenant};
@@ -481,7 +481,7 @@ fn claims_begin_and_end_measurements() {
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     let export = |latency: Option<Latency>| Export {
         subject: "req.*".to_owned(),
-        share: Share::Service,
+        share: ExportKind::Service,
         latency,
         ..Export::default()
     };
@@ -490,7 +490,7 @@ fn claims_begin_and_end_measurements() {
         account: a.id(),
         subject: "req.echo".to_owned(),
         local_subject: "request".to_owned(),
-        share: Share::Service,
+        share: ExportKind::Service,
         ..Import::default()
     }];
     let server = realm.server(&[&a, &b]);

@@ -5,7 +5,7 @@ use data_encoding::BASE64URL_NOPAD;
 use nats_server::base::jwt::account::{Scope, Trace};
 use nats_server::base::jwt::import_export::{Export, Import};
 use nats_server::base::jwt::user::{Responses, TimeRange};
-use nats_server::base::jwt::{ActivationClaims, Share, UserClaims, UserPermissions};
+use nats_server::base::jwt::{ActivationClaims, ExportKind, UserClaims, UserPermissions};
 use nkeys::KeyPair;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -367,12 +367,12 @@ fn stream(of: &Tenant, subject: &str) -> Import {
     Import {
         account: of.id(),
         subject: subject.to_owned(),
-        share: Share::Stream,
+        share: ExportKind::Stream,
         ..Import::default()
     }
 }
 
-fn export(subject: &str, share: Share) -> Export {
+fn export(subject: &str, share: ExportKind) -> Export {
     Export { subject: subject.to_owned(), share, ..Export::default() }
 }
 
@@ -381,12 +381,12 @@ fn imports_follow_the_claims_of_both_accounts() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports =
-        vec![export("news.>", Share::Stream), export("ask.*", Share::Service)];
+        vec![export("news.>", ExportKind::Stream), export("ask.*", ExportKind::Service)];
     b.claims.account.imports = vec![
         Import { local_subject: "from.a.>".to_owned(), ..stream(&a, "news.>") },
         Import {
             local_subject: "local.$1".to_owned(),
-            share: Share::Service,
+            share: ExportKind::Service,
             ..stream(&a, "ask.*")
         },
     ];
@@ -433,11 +433,11 @@ fn what_is_not_for_everybody_needs_an_activation() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports =
-        vec![Export { token_required: true, ..export("news.>", Share::Stream) }];
+        vec![Export { token_required: true, ..export("news.>", ExportKind::Stream) }];
     let activation = |expires: i64| {
         let mut claims = ActivationClaims {
             subject: "news.>".to_owned(),
-            share: Share::Stream,
+            share: ExportKind::Stream,
             ..ActivationClaims::default()
         };
         claims.base.subject = b.id();

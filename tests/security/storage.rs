@@ -1,6 +1,6 @@
 //! What the claims of accounts let JetStream hold for them.
 
-use nats_server::base::jwt::Share;
+use nats_server::base::jwt::ExportKind;
 use nats_server::base::jwt::account::JetStreamLimits;
 use nats_server::base::jwt::import_export::{Export, Import};
 use serde_json::{Value, json};
@@ -347,7 +347,7 @@ fn streams_take_messages_of_imports_that_come_later() {
     importer.claims.account.imports = vec![Import {
         account: exporter.id(),
         subject: "foo".to_owned(),
-        share: Share::Stream,
+        share: ExportKind::Stream,
         ..Import::default()
     }];
     let store = tempfile::tempdir().expect("a directory");
@@ -364,7 +364,8 @@ fn streams_take_messages_of_imports_that_come_later() {
     assert_eq!(messages(&mut user), 0);
     let mut publisher = exporter.user().accepted(&server);
     let mut admin = realm.admin(&server);
-    let export = Export { subject: "foo".to_owned(), share: Share::Stream, ..Export::default() };
+    let export =
+        Export { subject: "foo".to_owned(), share: ExportKind::Stream, ..Export::default() };
     for (exports, expected) in [(vec![], 0), (vec![export], 1), (vec![], 1)] {
         exporter.claims.account.exports = exports;
         exporter.claims.base.name.push('x');

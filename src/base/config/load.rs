@@ -142,7 +142,8 @@ pub(super) fn seconds(value: &Value) -> Result<f64, SecondsError> {
         Kind::Float(number) => Ok(*number),
         #[expect(clippy::cast_precision_loss)]
         Kind::String(_) => text::parse_duration(&value.as_text().unwrap_or_default())
-            .map(|duration| duration.as_nanos() as f64 / 1e9).map_err(SecondsError::Malformed),
+            .map(|duration| duration.as_nanos() as f64 / 1e9)
+            .map_err(SecondsError::Malformed),
         _ => Err(SecondsError::WrongType),
     }
 }

@@ -257,7 +257,7 @@ enum AddressFault {
 /// # Errors
 /// The text has none of these forms.
 pub(crate) fn split_host_port(text: &str) -> Result<(&str, &str), AddressError> {
-let fail = |fault| Err(AddressError { text: text.to_owned(), fault });
+    let fail = |fault| Err(AddressError { text: text.to_owned(), fault });
     let Some((mut host, port)) = text.rsplit_once(':') else {
         return fail(AddressFault::MissingPort);
     };
@@ -582,7 +582,7 @@ mod tests {
             ("a[:1", "unexpected '[' in address"),
         ] {
             let error = split_host_port(text).expect_err(text);
-assert_eq!(error.to_string(), format!("address {text}: {reason}"));
+            assert_eq!(error.to_string(), format!("address {text}: {reason}"));
         }
     }
 }

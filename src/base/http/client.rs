@@ -315,14 +315,14 @@ fn exchange(
 }
 
 /// What the head of a reply says about its body.
-struct Head {
+struct ResponseHead {
     len: usize,
     /// `None` if it ends with the connection.
     body: Option<Body>,
     is_compressed: bool,
 }
 
-fn parse_head(input: &[u8]) -> Option<(Response, Head)> {
+fn parse_head(input: &[u8]) -> Option<(Response, ResponseHead)> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut parsed = httparse::Response::new(&mut headers);
     let httparse::Status::Complete(len) = parsed.parse(input).ok()? else { return None };
@@ -339,7 +339,7 @@ fn parse_head(input: &[u8]) -> Option<(Response, Head)> {
         body: Vec::new(),
         location: headers.get("location").map(str::to_owned),
     };
-    Some((response, Head { len, body, is_compressed: is("content-encoding", "gzip") }))
+    Some((response, ResponseHead { len, body, is_compressed: is("content-encoding", "gzip") }))
 }
 
 fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, HttpError> {

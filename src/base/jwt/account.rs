@@ -5,7 +5,7 @@ use super::import_export::{Export, Import, validate_exports, validate_imports};
 use super::json::Object;
 use super::token::Token;
 use super::user::{Permissions, UNLIMITED, UserPermissions};
-use super::{Base, DecodeError, Kind, Nats, encode_as, tags};
+use super::{Base, ClaimsKind, DecodeError, Nats, encode_as, tags};
 use crate::base::format::is_default;
 use crate::base::nkey::{self, KeyType};
 use nkeys::KeyPair;
@@ -365,13 +365,13 @@ impl AccountClaims {
         if !nkey::is_public(KeyType::Account, &self.base.subject) {
             return Err("expected subject to be account public key".to_owned());
         }
-        encode_as(&self.base, &self.account, Kind::Account, key, now)
+        encode_as(&self.base, &self.account, ClaimsKind::Account, key, now)
     }
 }
 
 impl Serialize for AccountClaims {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Token { base: &self.base, nats: &Nats::new(&self.account, Kind::Account) }
+        Token { base: &self.base, nats: &Nats::new(&self.account, ClaimsKind::Account) }
             .serialize(serializer)
     }
 }

@@ -2,7 +2,7 @@
 
 use super::check::Issues;
 use super::json::Object;
-use super::{Base, DecodeError, Kind, encode_as};
+use super::{Base, ClaimsKind, DecodeError, encode_as};
 use crate::base::format::is_default;
 use crate::base::nkey::{self, KeyType};
 use nkeys::KeyPair;
@@ -188,7 +188,7 @@ impl AuthorizationRequest {
     /// # Errors
     /// The key cannot sign.
     pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, String> {
-        encode_as(&self.base, self, Kind::AuthorizationRequest, key, now)
+        encode_as(&self.base, self, ClaimsKind::AuthorizationRequest, key, now)
     }
 }
 
@@ -252,6 +252,6 @@ impl AuthorizationResponse {
     /// # Errors
     /// The key cannot sign.
     pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, String> {
-        encode_as(&self.base, self, Kind::AuthorizationResponse, key, now)
+        encode_as(&self.base, self, ClaimsKind::AuthorizationResponse, key, now)
     }
 }

@@ -4,7 +4,7 @@ use parser::compat::quote::quote;
 
 /// How much an issue matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Level {
+pub enum IssueLevel {
     /// The claims cannot be used.
     Blocking,
     /// The claims cannot be used at this time.
@@ -19,7 +19,7 @@ pub struct Issue {
     /// The message.
     pub text: String,
     /// The severity.
-    pub level: Level,
+    pub level: IssueLevel,
 }
 
 /// All problems that validation found in claims.
@@ -29,24 +29,24 @@ pub struct Issues(Vec<Issue>);
 impl Issues {
     /// Records an issue that makes the claims unusable.
     pub fn error(&mut self, text: impl Into<String>) {
-        self.0.push(Issue { text: text.into(), level: Level::Blocking });
+        self.0.push(Issue { text: text.into(), level: IssueLevel::Blocking });
     }
 
     /// Records an issue that makes the claims unusable at this time.
     pub fn time(&mut self, text: impl Into<String>) {
-        self.0.push(Issue { text: text.into(), level: Level::Time });
+        self.0.push(Issue { text: text.into(), level: IssueLevel::Time });
     }
 
     /// Records an issue that leaves the claims usable.
     pub fn warn(&mut self, text: impl Into<String>) {
-        self.0.push(Issue { text: text.into(), level: Level::Warning });
+        self.0.push(Issue { text: text.into(), level: IssueLevel::Warning });
     }
 
     /// Whether the claims cannot be used, the time included or not.
     #[must_use]
     pub fn blocking(&self, with_time: bool) -> bool {
         self.0.iter().any(|issue| {
-            issue.level == Level::Blocking || (with_time && issue.level == Level::Time)
+            issue.level == IssueLevel::Blocking || (with_time && issue.level == IssueLevel::Time)
         })
     }
 
@@ -64,7 +64,7 @@ impl Issues {
     /// The texts of the blocking issues.
     #[must_use]
     pub fn errors(&self) -> Vec<String> {
-        let blocking = self.0.iter().filter(|issue| issue.level == Level::Blocking);
+        let blocking = self.0.iter().filter(|issue| issue.level == IssueLevel::Blocking);
         blocking.map(|issue| issue.text.clone()).collect()
     }
 }

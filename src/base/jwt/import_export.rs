@@ -4,7 +4,7 @@
 use super::check::{self, Issues};
 use super::json::Object;
 use super::overlaps::overlaps;
-use super::{Base, DecodeError, Kind, encode_as, tags};
+use super::{Base, ClaimsKind, DecodeError, encode_as, tags};
 use crate::base::format::is_default;
 use crate::base::nkey::{self, KeyType};
 use nkeys::KeyPair;
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// What an export, import or activation is about.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Share {
+pub enum ExportKind {
     /// The claims name no type.
     #[default]
     Unknown,
@@ -26,12 +26,12 @@ pub enum Share {
     Service,
 }
 
-impl Share {
-    fn read(object: &Object<'_>, field: &str) -> Result<Share, DecodeError> {
+impl ExportKind {
+    fn read(object: &Object<'_>, field: &str) -> Result<ExportKind, DecodeError> {
         match object.member(field) {
-            None => Ok(Share::Unknown),
-            Some(Value::String(text)) if text == "stream" => Ok(Share::Stream),
-            Some(Value::String(text)) if text == "service" => Ok(Share::Service),
+            None => Ok(ExportKind::Unknown),
+            Some(Value::String(text)) if text == "stream" => Ok(ExportKind::Stream),
+            Some(Value::String(text)) if text == "service" => Ok(ExportKind::Service),
             Some(other) => {
                 let text = other.as_str().unwrap_or_default();
                 Err(DecodeError::other(format!("unknown export type {}", quote(text))))
@@ -43,9 +43,9 @@ impl Share {
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Share::Unknown => "unknown",
-            Share::Stream => "stream",
-            Share::Service => "service",
+            ExportKind::Unknown => "unknown",
+            ExportKind::Stream => "stream",
+            ExportKind::Service => "service",
         }
     }
 }
@@ -82,7 +82,7 @@ pub struct Export {
     pub subject: String,
     /// Whether a stream or a service is exported.
     #[serde(rename = "type", skip_serializing_if = "is_default")]
-    pub share: Share,
+    pub share: ExportKind,
     /// An activation is needed.
     #[serde(rename = "token_req", skip_serializing_if = "std::ops::Not::not")]
     pub token_required: bool,
@@ -139,7 +139,7 @@ impl Export {
             is_null: value.is_null(),
             name: object.text("name")?,
             subject: object.text("subject")?,
-            share: Share::read(&object, "type")?,
+            share: ExportKind::read(&object, "type")?,
             token_required: object.boolean("token_req")?,
             revocations: object.numbers("revocations")?,
             response_type: object.text("response_type")?,
@@ -158,16 +158,16 @@ impl Export {
             return issues.error("null export is not allowed");
         }
 
-        let service = self.share == Share::Service;
+        let service = self.share == ExportKind::Service;
         let response = quote(&self.response_type);
         match self.share {
-            Share::Unknown => issues.error("invalid export type: \"unknown\""),
-            Share::Service => {
+            ExportKind::Unknown => issues.error("invalid export type: \"unknown\""),
+            ExportKind::Service => {
                 if !matches!(self.response_type.as_str(), "" | "Singleton" | "Stream" | "Chunked") {
                     issues.error(format!("invalid response type for service: {response}"));
                 }
             }
-            Share::Stream => {
+            ExportKind::Stream => {
                 if !self.response_type.is_empty() {
                     issues.error(format!("invalid response type for stream: {response}"));
                 }
@@ -230,9 +230,9 @@ pub(super) fn validate_exports(exports: &[Export], issues: &mut Issues) {
     for export in exports {
         export.validate(issues);
     }
-    for (kind, service) in [(Share::Service, true), (Share::Stream, false)] {
+    for (kind, service) in [(ExportKind::Service, true), (ExportKind::Stream, false)] {
         let of_kind =
-            exports.iter().filter(|e| !e.is_null && (e.share == Share::Service) == service);
+            exports.iter().filter(|e| !e.is_null && (e.share == ExportKind::Service) == service);
         let subjects: Vec<&str> = of_kind.map(|e| e.subject.as_str()).collect();
 
         let mut reported: BTreeMap<&str, &str> = BTreeMap::new();
@@ -280,7 +280,7 @@ pub struct Import {
     pub local_subject: String,
     /// Whether a stream or a service is imported.
     #[serde(rename = "type", skip_serializing_if = "is_default")]
-    pub share: Share,
+    pub share: ExportKind,
     /// The service is told who asks.
     #[serde(rename = "share", skip_serializing_if = "std::ops::Not::not")]
     pub share_connection: bool,
@@ -300,7 +300,7 @@ impl Import {
             token: object.text("token")?,
             to: object.text("to")?,
             local_subject: object.text("local_subject")?,
-            share: Share::read(&object, "type")?,
+            share: ExportKind::read(&object, "type")?,
             share_connection: object.boolean("share")?,
             allow_trace: object.boolean("allow_trace")?,
         })
@@ -312,9 +312,9 @@ impl Import {
             return issues.error("null import is not allowed");
         }
 
-        let service = self.share == Share::Service;
+        let service = self.share == ExportKind::Service;
         let subject = quote(&self.subject);
-        if self.share == Share::Unknown {
+        if self.share == ExportKind::Unknown {
             issues.error("invalid import type: \"unknown\"");
         }
         if service && self.allow_trace {
@@ -456,7 +456,9 @@ pub(super) fn validate_imports(imports: &[Import], importer: &str, issues: &mut 
 /// subjects of those.
 fn overlapping_imports(imports: &[Import], issues: &mut Issues) -> BTreeMap<usize, Vec<String>> {
     let mut by_account: BTreeMap<&str, Vec<(usize, String)>> = BTreeMap::new();
-    for (index, import) in imports.iter().enumerate().filter(|(_, i)| i.share == Share::Service) {
+    for (index, import) in
+        imports.iter().enumerate().filter(|(_, i)| i.share == ExportKind::Service)
+    {
         by_account.entry(&import.account).or_default().push((index, import.local_pattern()));
     }
 
@@ -492,7 +494,7 @@ pub struct ActivationClaims {
     pub subject: String,
     /// Whether the subject is a stream or a service.
     #[serde(rename = "kind", skip_serializing_if = "is_default")]
-    pub share: Share,
+    pub share: ExportKind,
     /// The exporting account, where one of its signing keys issued the token.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub issuer_account: String,
@@ -509,14 +511,14 @@ impl ActivationClaims {
         Ok(ActivationClaims {
             base: Base::read(claims)?,
             subject: nats.text("subject")?,
-            share: Share::read(&nats, if is_version_1 { "type" } else { "kind" })?,
+            share: ExportKind::read(&nats, if is_version_1 { "type" } else { "kind" })?,
             issuer_account: with_issuer.text("issuer_account")?,
             tags: tags(claims, &nats, version)?,
         })
     }
 
     fn validate_without_times(&self, issues: &mut Issues) {
-        if self.share == Share::Unknown {
+        if self.share == ExportKind::Unknown {
             issues.error("invalid import type: \"unknown\"");
         }
         check::subject(&self.subject, issues);
@@ -544,6 +546,6 @@ impl ActivationClaims {
         if !nkey::is_public(KeyType::Account, &self.base.subject) {
             return Err("expected subject to be an account".to_owned());
         }
-        encode_as(&self.base, self, Kind::Activation, key, now)
+        encode_as(&self.base, self, ClaimsKind::Activation, key, now)
     }
 }

@@ -203,7 +203,7 @@ fn full_account(key: &KeyPair, signing: &KeyPair) -> AccountClaims {
     let a = &mut claims.account;
     a.exports.push(Export {
         subject: "q.*".to_owned(),
-        share: Share::Service,
+        share: ExportKind::Service,
         latency: Some(Latency { sampling: 0, results: "lat".to_owned() }),
         response_type: "Stream".to_owned(),
         revocations: [("*".to_owned(), 5)].into(),
@@ -213,7 +213,7 @@ fn full_account(key: &KeyPair, signing: &KeyPair) -> AccountClaims {
     a.imports.push(Import {
         subject: "s".to_owned(),
         account: "AX".to_owned(),
-        share: Share::Stream,
+        share: ExportKind::Stream,
         local_subject: "l".to_owned(),
         ..Import::default()
     });
@@ -254,66 +254,87 @@ fn issues_of_account_claims_are_named() {
     let cases: [(Edit, &str); 22] = [
         (|a| a.exports.push(Export::default()), "invalid export type: \"unknown\""),
         (
-            |a| a.exports = vec![export("a.>", Share::Stream), export("a.b", Share::Stream)],
+            |a| {
+                a.exports =
+                    vec![export("a.>", ExportKind::Stream), export("a.b", ExportKind::Stream)]
+            },
             "stream export subject \"a.>\" already exports \"a.b\"",
         ),
         (
-            |a| a.exports.push(Export { response_type: "X".into(), ..export("a", Share::Service) }),
+            |a| {
+                a.exports
+                    .push(Export { response_type: "X".into(), ..export("a", ExportKind::Service) })
+            },
             "invalid response type for service: \"X\"",
         ),
         (
-            |a| a.exports.push(Export { response_threshold: 1, ..export("a", Share::Stream) }),
+            |a| a.exports.push(Export { response_threshold: 1, ..export("a", ExportKind::Stream) }),
             "response threshold only valid for services",
         ),
         (
-            |a| a.exports.push(Export { account_token_position: 1, ..export("a", Share::Stream) }),
+            |a| {
+                a.exports
+                    .push(Export { account_token_position: 1, ..export("a", ExportKind::Stream) })
+            },
             "Account Token Position can only be used with wildcard subjects: a",
         ),
         (
             |a| {
-                a.exports.push(Export { account_token_position: 3, ..export("a.*", Share::Stream) })
+                a.exports
+                    .push(Export { account_token_position: 3, ..export("a.*", ExportKind::Stream) })
             },
             "Account Token Position 3 exceeds length of subject 'a.*'",
         ),
         (
             |a| {
-                a.exports.push(Export { account_token_position: 1, ..export("a.*", Share::Stream) })
+                a.exports
+                    .push(Export { account_token_position: 1, ..export("a.*", ExportKind::Stream) })
             },
             "Account Token Position 1 matches 'a' but must match a * in: a.*",
         ),
         (
-            |a| a.imports.push(Import { account: String::new(), ..import("a", Share::Stream) }),
+            |a| {
+                a.imports.push(Import { account: String::new(), ..import("a", ExportKind::Stream) })
+            },
             "account to import from is not specified",
         ),
         (
             |a| {
-                a.imports
-                    .push(Import { local_subject: "b.$2".into(), ..import("a.*", Share::Stream) })
+                a.imports.push(Import {
+                    local_subject: "b.$2".into(),
+                    ..import("a.*", ExportKind::Stream)
+                })
             },
             "Reference $2 in \"b.$2\" reference * in \"a.*\" that do not exist",
         ),
         (
             |a| {
-                a.imports.push(Import { local_subject: "b.>".into(), ..import("a", Share::Stream) })
+                a.imports
+                    .push(Import { local_subject: "b.>".into(), ..import("a", ExportKind::Stream) })
             },
             "both, renaming subject and subject, need to end or not end in >",
         ),
         (
-            |a| a.imports.push(Import { share_connection: true, ..import("a", Share::Stream) }),
+            |a| {
+                a.imports.push(Import { share_connection: true, ..import("a", ExportKind::Stream) })
+            },
             "sharing information (for latency tracking) is only valid for services: \"a\"",
         ),
         (
-            |a| a.imports.push(Import { token: "x".into(), ..import("a", Share::Stream) }),
+            |a| a.imports.push(Import { token: "x".into(), ..import("a", ExportKind::Stream) }),
             "import \"a\" contains an invalid activation token",
         ),
         (
-            |a| a.imports = vec![import("a.*", Share::Service), import("a.b", Share::Service)],
+            |a| {
+                a.imports =
+                    vec![import("a.*", ExportKind::Service), import("a.b", ExportKind::Service)]
+            },
             "overlapping subject namespace for \"a.b\" and \"a.*\" in same account \"AX\"",
         ),
         (
             |a| {
                 a.limits.imports = 0;
-                a.imports.push(import("a", Share::Stream));
+                a.imports.push(import("a", ExportKind::Stream));
             },
             "the account contains more imports than allowed by the operator",
         ),
@@ -321,7 +342,7 @@ fn issues_of_account_claims_are_named() {
             |a| {
                 a.limits.exports = 1;
                 a.limits.wildcard_exports = false;
-                a.exports.push(export("a.>", Share::Stream));
+                a.exports.push(export("a.>", ExportKind::Stream));
             },
             "the account contains wildcard exports that are not allowed by the operator",
         ),
@@ -359,11 +380,11 @@ fn issues_of_account_claims_are_named() {
     }
 }
 
-fn export(subject: &str, share: Share) -> Export {
+fn export(subject: &str, share: ExportKind) -> Export {
     Export { subject: subject.to_owned(), share, ..Export::default() }
 }
 
-fn import(subject: &str, share: Share) -> Import {
+fn import(subject: &str, share: ExportKind) -> Import {
     Import { subject: subject.to_owned(), account: "AX".to_owned(), share, ..Import::default() }
 }
 

@@ -2,7 +2,7 @@
 
 use super::check::{self, Issues};
 use super::json::Object;
-use super::{Base, DecodeError, Kind, encode_as, tags};
+use super::{Base, ClaimsKind, DecodeError, encode_as, tags};
 use crate::base::format::is_default;
 use crate::base::nkey::{self, KeyType};
 use nkeys::KeyPair;
@@ -310,6 +310,6 @@ impl UserClaims {
         if !nkey::is_public(KeyType::User, &self.base.subject) {
             return Err("expected subject to be user public key".to_owned());
         }
-        encode_as(&self.base, self, Kind::User, key, now)
+        encode_as(&self.base, self, ClaimsKind::User, key, now)
     }
 }

@@ -70,7 +70,7 @@ enum Sink {
 }
 
 #[derive(Default)]
-struct Destination {
+struct LogDestination {
     sink: Option<Sink>,
     options: LogOptions,
     line: Vec<u8>,
@@ -89,7 +89,7 @@ pub struct Logger {
     trace: AtomicBool,
     trace_verbose: AtomicBool,
     limiter: StatementLimiter,
-    destination: Mutex<Destination>,
+    destination: Mutex<LogDestination>,
     /// Replaces every configured destination.
     custom: Option<LogSink>,
 }
@@ -332,7 +332,7 @@ impl Logger {
             return;
         }
 
-        let Destination { sink, line, .. } = &mut *destination;
+        let LogDestination { sink, line, .. } = &mut *destination;
         line.clear();
         match sink {
             None => {}

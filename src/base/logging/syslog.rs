@@ -127,7 +127,7 @@ impl Socket {
     }
 }
 
-enum Peer {
+enum Daemon {
     Local,
     Unix(PathBuf),
     Udp(Vec<SocketAddr>),
@@ -136,7 +136,7 @@ enum Peer {
 
 /// A connection to a syslog daemon.
 pub(crate) struct Syslog {
-    peer: Peer,
+    peer: Daemon,
     socket: Option<Socket>,
     /// Nothing is sent before this, after the peer stalled.
     paused_until: Option<Instant>,
@@ -157,7 +157,7 @@ impl Syslog {
         let socket = connect_local(&LOCAL_SOCKETS).ok_or_else(|| {
             format!("error connecting to syslog: {}", quoted("Unix syslog delivery error"))
         })?;
-        Ok(Self::new(Peer::Local, socket, FACILITY_DAEMON, tag))
+        Ok(Self::new(Daemon::Local, socket, FACILITY_DAEMON, tag))
     }
 
     /// Connects to the daemon a `remote_syslog` URL names.
@@ -168,15 +168,15 @@ impl Syslog {
         let address = RemoteAddress::parse(url)?;
         let failed = |reason: String| format!("error connecting to syslog: {}", quoted(&reason));
         let peer = match address {
-            RemoteAddress::Unix(path) => Peer::Unix(path),
-            RemoteAddress::Udp(host) => Peer::Udp(resolve("udp", &host).map_err(failed)?),
-            RemoteAddress::Tcp(host) => Peer::Tcp(resolve("tcp", &host).map_err(failed)?),
+            RemoteAddress::Unix(path) => Daemon::Unix(path),
+            RemoteAddress::Udp(host) => Daemon::Udp(resolve("udp", &host).map_err(failed)?),
+            RemoteAddress::Tcp(host) => Daemon::Tcp(resolve("tcp", &host).map_err(failed)?),
         };
         let socket = connect(&peer, FIRST_CONNECT_TIMEOUT).map_err(failed)?;
         Ok(Self::new(peer, socket, FACILITY_KERNEL, tag))
     }
 
-    fn new(peer: Peer, socket: Socket, facility: u8, tag: &str) -> Self {
+    fn new(peer: Daemon, socket: Socket, facility: u8, tag: &str) -> Self {
         Syslog {
             peer,
             socket: Some(socket),
@@ -233,7 +233,7 @@ impl Syslog {
         self.line.clear();
         let priority = self.facility | level.severity();
         let head = match self.peer {
-            Peer::Local => local.strftime("%b %e %H:%M:%S").to_string(),
+            Daemon::Local => local.strftime("%b %e %H:%M:%S").to_string(),
             _ => format!("{} {}", rfc3339(&local), self.hostname),
         };
         let written = write!(self.line, "<{priority}>{head} {}[{}]: ", self.tag, self.pid);
@@ -290,20 +290,20 @@ fn connect_tcp(address: &SocketAddr, timeout: Duration) -> io::Result<Socket> {
     Ok(Socket::Tcp(socket))
 }
 
-fn connect(peer: &Peer, timeout: Duration) -> Result<Socket, String> {
+fn connect(peer: &Daemon, timeout: Duration) -> Result<Socket, String> {
     let describe = |network: &str, address: &dyn std::fmt::Display, error: &io::Error| {
         format!("dial {network} {address}: connect: {}", error_text(error))
     };
     match peer {
-        Peer::Local => {
+        Daemon::Local => {
             connect_local(&LOCAL_SOCKETS).ok_or_else(|| "Unix syslog delivery error".to_owned())
         }
-        Peer::Unix(path) => {
+        Daemon::Unix(path) => {
             connect_unix_stream(path).map_err(|error| describe("unix", &path.display(), &error))
         }
-        Peer::Udp(addresses) => first_that_connects(addresses, connect_udp)
+        Daemon::Udp(addresses) => first_that_connects(addresses, connect_udp)
             .map_err(|(address, error)| describe("udp", &address, &error)),
-        Peer::Tcp(addresses) => {
+        Daemon::Tcp(addresses) => {
             first_that_connects(addresses, |address| connect_tcp(address, timeout))
                 .map_err(|(address, error)| describe("tcp", &address, &error))
         }
@@ -441,7 +441,7 @@ mod tests {
         let missing = dir.path().join("missing");
         let paths = [missing.to_str().expect("text"), path.to_str().expect("text")];
         let socket = connect_local(&paths).expect("connected");
-        let mut syslog = Syslog::new(Peer::Local, socket, FACILITY_DAEMON, "nats");
+        let mut syslog = Syslog::new(Daemon::Local, socket, FACILITY_DAEMON, "nats");
         syslog.zone = TimeZone::UTC;
         syslog.pid = 7;
         syslog.send(Level::Error, march(), b"broken");

@@ -48,7 +48,7 @@ const NO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// A response in the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
+struct CachedResponse {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     subject: String,
     #[serde(default = "no_time")]
@@ -99,10 +99,10 @@ pub struct Stats {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct CacheState {
     /// Responses are kept and given.
     online: bool,
-    entries: BTreeMap<String, Entry>,
+    entries: BTreeMap<String, CachedResponse>,
     hits: i64,
     misses: i64,
     /// There is something that the file does not have.
@@ -116,7 +116,7 @@ struct State {
 pub struct Cache {
     options: OcspCacheOptions,
     log: Arc<Logger>,
-    state: Mutex<State>,
+    state: Mutex<CacheState>,
     ended: Condvar,
     /// Held while the file is written, so that the end waits for what was begun before.
     saving: Mutex<()>,
@@ -214,10 +214,7 @@ impl Cache {
         match decompress(&entry.resp) {
             Ok(response) => Some(response),
             Err(e) => {
-                log_error!(
-                    self.log,
-                    "Unable to decompress OCSP response for key [{key}]: {e}"
-                );
+                log_error!(self.log, "Unable to decompress OCSP response for key [{key}]: {e}");
                 None
             }
         }
@@ -233,7 +230,10 @@ impl Cache {
         let compressed = match compress(&response.raw) {
             Ok(compressed) => compressed,
             Err(e) => {
-                return log_error!(self.log, "Unable to compress OCSP response for key [{key}]: {e}");
+                return log_error!(
+                    self.log,
+                    "Unable to compress OCSP response for key [{key}]: {e}"
+                );
             }
         };
         let ratio = compressed.len() as f64 / response.raw.len().max(1) as f64;
@@ -241,7 +241,7 @@ impl Cache {
 
         let now = Timestamp::now();
         let seconds = now.round(jiff::Unit::Second).unwrap_or(now);
-        let entry = Entry {
+        let entry = CachedResponse {
             subject: subject.to_owned(),
             cached_at: seconds.to_string(),
             resp_status: response.status,
@@ -251,7 +251,7 @@ impl Cache {
 
         let mut state = self.state.lock();
         if state.entries.len() >= MAX_RESPONSES && !state.entries.contains_key(key) {
-            let holds = |entry: &Entry| {
+            let holds = |entry: &CachedResponse| {
                 entry.resp_expires.parse::<Timestamp>().is_ok_and(|until| until > now)
             };
             state.entries.retain(|_, entry| holds(entry));
@@ -281,10 +281,7 @@ impl Cache {
         drop(state);
 
         if preserved {
-            log_debug!(
-                self.log,
-                "Revoked OCSP response for key [{key}] preserved by cache policy"
-            );
+            log_debug!(self.log, "Revoked OCSP response for key [{key}] preserved by cache policy");
         } else {
             log_debug!(self.log, "Deleting OCSP peer cached response for key [{key}]");
         }
@@ -338,7 +335,7 @@ impl Cache {
             Err(e) => return warn(&format!("open {}: {}", path.display(), error_text(&e))),
         };
 
-        let loaded = serde_json::from_slice::<Option<BTreeMap<String, Entry>>>(&text);
+        let loaded = serde_json::from_slice::<Option<BTreeMap<String, CachedResponse>>>(&text);
         let mut state = self.state.lock();
         match loaded {
             Ok(entries) => state.entries = entries.unwrap_or_default(),
@@ -374,7 +371,7 @@ impl Cache {
     }
 
     /// Writes the file: another one first, which then takes its place.
-    fn write(&self, entries: &BTreeMap<String, Entry>) -> io::Result<usize> {
+    fn write(&self, entries: &BTreeMap<String, CachedResponse>) -> io::Result<usize> {
         let path = self.path()?;
         let directory = self.directory();
         log_debug!(self.log, "Saving OCSP peer cache [{}]", path.display());

@@ -42,7 +42,7 @@ const CA_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_THREADS: usize = 64;
 
 /// A step of a TLS handshake that may wait for a responder.
-type Job = Box<dyn FnOnce() + Send>;
+type HandshakeJob = Box<dyn FnOnce() + Send>;
 
 /// A server's OCSP state: the response cache, and the threads on which handshakes wait.
 pub struct Ocsp {
@@ -51,7 +51,7 @@ pub struct Ocsp {
     /// What is known of clients' certificates. Keeps nothing until clients are to be checked.
     cache: RwLock<Option<Arc<Cache>>>,
     /// Where handshakes wait. Each has at most one step here, which bounds the queue.
-    pool: ThreadPool<Job>,
+    pool: ThreadPool<HandshakeJob>,
     /// Publishes events about refused clients.
     events: OnceLock<Arc<dyn OcspEvents>>,
 }
@@ -79,7 +79,9 @@ impl Ocsp {
             log,
             fetcher: Arc::default(),
             cache: RwLock::new(None),
-            pool: ThreadPool::new("ocsp", MAX_THREADS, Order::OldestFirst, |job: Job| job()),
+            pool: ThreadPool::new("ocsp", MAX_THREADS, Order::OldestFirst, |job: HandshakeJob| {
+                job()
+            }),
             events: OnceLock::new(),
         })
     }
@@ -181,10 +183,9 @@ impl Ocsp {
         }
         match (chains.first().and_then(|chain| chain.first()), self.events.get()) {
             (Some(peer), Some(events)) => events.ocsp_peer_rejected(kind, peer, rejected),
-            (None, Some(_)) => log_error!(
-                self.log,
-                "Peer certificate is nil, cannot send OCSP peer reject event"
-            ),
+            (None, Some(_)) => {
+                log_error!(self.log, "Peer certificate is nil, cannot send OCSP peer reject event")
+            }
             _ => {}
         }
         Err(rejected)

@@ -68,10 +68,7 @@ impl PeerVerifier<'_> {
                 })
                 .collect();
             if eligible.is_empty() {
-                log_debug!(
-                    log,
-                    "Chain [{number}] has no OCSP eligible links, thus peer is valid"
-                );
+                log_debug!(log, "Chain [{number}] has no OCSP eligible links, thus peer is valid");
                 return true;
             }
 
@@ -132,10 +129,7 @@ impl PeerVerifier<'_> {
         if !self.options.warn_only {
             return Err(reason);
         }
-        log_warn!(
-            self.log,
-            "OCSP verify fail for [{subject}] but WarnOnly is true so allowing"
-        );
+        log_warn!(self.log, "OCSP verify fail for [{subject}] but WarnOnly is true so allowing");
         Ok(())
     }
 

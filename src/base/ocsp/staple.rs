@@ -136,10 +136,7 @@ impl Staple {
         match policy {
             Policy::None => return Ok(None),
             Policy::Refused => {
-                log_warn!(
-                    from.log,
-                    "Certificate at '{at}' has MustStaple but OCSP is disabled"
-                );
+                log_warn!(from.log, "Certificate at '{at}' has MustStaple but OCSP is disabled");
                 return Ok(None);
             }
             Policy::Staple | Policy::StapleOrStop => {}

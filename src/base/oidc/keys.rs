@@ -14,10 +14,10 @@ const UNCOMPRESSED: u8 = 4;
 
 /// The signing keys of a provider.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeySet(Vec<Key>);
+pub struct KeySet(Vec<ProviderKey>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Key {
+struct ProviderKey {
     id: Option<String>,
     /// The only algorithm that it is for, if the provider says so.
     algorithm: Option<String>,
@@ -68,7 +68,7 @@ impl KeySet {
         let document: Document =
             serde_json::from_slice(json).map_err(|error| format!("not a key set: {error}"))?;
         let keys = document.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok());
-        let keys: Vec<Key> = keys.filter_map(Key::of).collect();
+        let keys: Vec<ProviderKey> = keys.filter_map(ProviderKey::of).collect();
         if keys.is_empty() {
             return Err("the key set has no RSA, P-256, P-384 or Ed25519 signing key".to_owned());
         }
@@ -102,8 +102,8 @@ impl KeySet {
     }
 }
 
-impl Key {
-    fn of(jwk: Jwk) -> Option<Key> {
+impl ProviderKey {
+    fn of(jwk: Jwk) -> Option<ProviderKey> {
         if jwk.r#use.is_some_and(|purpose| purpose != "sig") {
             return None;
         }
@@ -121,7 +121,7 @@ impl Key {
             ("OKP", "Ed25519") => PublicKey::Ed25519(bytes(&jwk.x)?),
             _ => return None,
         };
-        Some(Key { id: jwk.kid, algorithm: jwk.alg, public })
+        Some(ProviderKey { id: jwk.kid, algorithm: jwk.alg, public })
     }
 
     fn verifies(&self, algorithm: &str, message: &[u8], signature: &[u8]) -> bool {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 const WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-struct State {
+struct RateWindow {
     /// When the current window ends; none has begun before the first connection.
     end: Option<Instant>,
     admitted: u64,
@@ -18,7 +18,7 @@ struct State {
 #[derive(Debug)]
 pub struct RateLimit {
     limit: u64,
-    state: Mutex<State>,
+    state: Mutex<RateWindow>,
 }
 
 impl RateLimit {
@@ -26,7 +26,7 @@ impl RateLimit {
     #[must_use]
     pub fn new(limit: i64) -> Option<RateLimit> {
         let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0)?;
-        Some(RateLimit { limit, state: Mutex::new(State::default()) })
+        Some(RateLimit { limit, state: Mutex::new(RateWindow::default()) })
     }
 
     /// Whether another handshake may begin now.

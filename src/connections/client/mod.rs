@@ -523,10 +523,7 @@ impl Client {
         let measured = self.shared.since_ping().is_some_and(|ago| ago <= RTT_REFRESH);
         if idle < interval_ms && self.shared.traits().knows_rtt() && measured {
             let ago = GoDuration(Duration::from_secs((idle + 500) / 1000));
-            log_debug!(
-                self.shared,
-                "Delaying PING due to remote client data or ping {ago} ago"
-            );
+            log_debug!(self.shared, "Delaying PING due to remote client data or ping {ago} ago");
         } else {
             if self.shared.pings_outstanding() + 1 > settings.ping_max {
                 self.shared.server.stats.stale_connections.count(Kind::Client);

@@ -1,8 +1,8 @@
 //! From the accepted socket to the first command: INFO, the PROXY protocol header and the TLS
 //! handshake, in the order that the configuration asks for.
 //!
-//! Each [`Stage`] ends with input from the peer or at its deadline. No commands are handled until
-//! the last stage ends; input beyond one stage is left for the next.
+//! Each [`PreConnectPhase`] ends with input from the peer or at its deadline. No commands are
+//! handled until the last stage ends; input beyond one stage is left for the next.
 //!
 //! Difference from the Go server: it waits for six bytes to distinguish a plain client from a TLS
 //! one, so a plain client that sends fewer is delayed by the whole TLS timeout. Here the first byte
@@ -29,7 +29,7 @@ const IN_PROCESS_FALLBACK: Duration = Duration::from_millis(50);
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// What a connection waits for.
-enum Stage {
+enum PreConnectPhase {
     /// A byte of a TLS handshake; INFO is sent if none comes.
     FirstByte,
     /// The PROXY protocol header.
@@ -46,7 +46,7 @@ enum Stage {
 
 /// A connection on its way to the first command.
 pub(super) struct PreConnect {
-    stage: Stage,
+    stage: PreConnectPhase,
     /// Tick at which the stage ends.
     deadline: u64,
     /// TLS as configured when the connection was accepted.
@@ -87,11 +87,16 @@ impl Client {
             return self.refuse_over_limit(io);
         }
 
-        let opening =
-            PreConnect { stage: Stage::FirstByte, deadline: io.now, tls, proxied, tls_first };
+        let opening = PreConnect {
+            stage: PreConnectPhase::FirstByte,
+            deadline: io.now,
+            tls,
+            proxied,
+            tls_first,
+        };
         self.opening = Some(Box::new(opening));
         if tls_first && !fallback.is_zero() {
-            self.enter(io, Stage::FirstByte, ticks(fallback));
+            self.enter(io, PreConnectPhase::FirstByte, ticks(fallback));
         } else {
             self.next_stage(settings, io);
         }
@@ -121,7 +126,7 @@ impl Client {
         });
     }
 
-    fn enter(&mut self, io: &mut Io<'_>, stage: Stage, after_ms: u64) {
+    fn enter(&mut self, io: &mut Io<'_>, stage: PreConnectPhase, after_ms: u64) {
         if let Some(opening) = &mut self.opening {
             opening.stage = stage;
             opening.deadline = io.now.saturating_add(after_ms);
@@ -134,7 +139,7 @@ impl Client {
         let Some(opening) = &mut self.opening else { return };
         if std::mem::take(&mut opening.proxied) {
             let decoder = proxy::Decoder::new();
-            let stage = Stage::Proxy { decoder, begun: false };
+            let stage = PreConnectPhase::Proxy { decoder, begun: false };
             return self.enter(io, stage, PROXY_TIMEOUT_MS);
         }
 
@@ -145,7 +150,7 @@ impl Client {
                     && !opening.tls_first
                     && self.shared.kind != ConnectionType::Http =>
             {
-                self.enter(io, Stage::Sniff, settings.tls_timeout_of(self.shared.kind));
+                self.enter(io, PreConnectPhase::Sniff, settings.tls_timeout_of(self.shared.kind));
             }
             Some(tls) => {
                 let tls = tls.clone();
@@ -178,7 +183,7 @@ impl Client {
                 return self.close(io, ClosedState::TlsHandshakeError);
             }
         }
-        self.enter(io, Stage::Handshake, settings.tls_timeout_of(self.shared.kind));
+        self.enter(io, PreConnectPhase::Handshake, settings.tls_timeout_of(self.shared.kind));
     }
 
     /// Ends the opening; the connection handles commands from now on.
@@ -198,30 +203,32 @@ impl Client {
             let opening = &mut **opening;
             let next = bytes.get(*pos);
             match (&mut opening.stage, next) {
-                (Stage::FirstByte | Stage::Sniff, None) => return false,
-                (Stage::FirstByte, Some(_)) => self.next_stage(&settings, io),
-                (Stage::Sniff, Some(&byte)) => match opening.tls.clone() {
+                (PreConnectPhase::FirstByte | PreConnectPhase::Sniff, None) => return false,
+                (PreConnectPhase::FirstByte, Some(_)) => self.next_stage(&settings, io),
+                (PreConnectPhase::Sniff, Some(&byte)) => match opening.tls.clone() {
                     Some(tls) if byte == TLS_HANDSHAKE => self.start_tls(&tls, &settings, io),
                     _ => self.opened(&settings, io),
                 },
-                (Stage::Proxy { decoder, begun }, _) => match decoder.decode(bytes, pos) {
-                    Ok(proxy::Outcome::NeedMore) => {
-                        if !*begun && bytes.len() >= proxy::DETECT_LEN {
-                            *begun = true;
-                            opening.deadline = io.now + PROXY_TIMEOUT_MS;
+                (PreConnectPhase::Proxy { decoder, begun }, _) => {
+                    match decoder.decode(bytes, pos) {
+                        Ok(proxy::Outcome::NeedMore) => {
+                            if !*begun && bytes.len() >= proxy::DETECT_LEN {
+                                *begun = true;
+                                opening.deadline = io.now + PROXY_TIMEOUT_MS;
+                            }
+                            return false;
                         }
-                        return false;
-                    }
-                    Ok(outcome) => {
-                        if let proxy::Outcome::Done(Some(addresses)) = outcome {
-                            self.shared.set_proxied(addresses.source);
+                        Ok(outcome) => {
+                            if let proxy::Outcome::Done(Some(addresses)) = outcome {
+                                self.shared.set_proxied(addresses.source);
+                            }
+                            self.next_stage(&settings, io);
                         }
-                        self.next_stage(&settings, io);
+                        Err(e) => self.proxy_failed(io, &e.to_string()),
                     }
-                    Err(e) => self.proxy_failed(io, &e.to_string()),
-                },
+                }
                 // Only decrypted data arrives here, and none before the handshake ends.
-                (Stage::Handshake, _) => return false,
+                (PreConnectPhase::Handshake, _) => return false,
             }
         }
         !io.is_closing()
@@ -236,17 +243,17 @@ impl Client {
         }
 
         match &opening.stage {
-            Stage::FirstByte => {
+            PreConnectPhase::FirstByte => {
                 opening.tls_first = false;
                 self.send_first_info(io, false, settings.proxy_protocol);
                 self.next_stage(settings, io);
             }
-            Stage::Sniff => self.opened(settings, io),
-            Stage::Proxy { decoder, .. } => {
+            PreConnectPhase::Sniff => self.opened(settings, io),
+            PreConnectPhase::Proxy { decoder, .. } => {
                 let error = decoder.read_error(&timeout);
                 self.proxy_failed(io, &error);
             }
-            Stage::Handshake => {
+            PreConnectPhase::Handshake => {
                 log_debug!(self.shared, "TLS handshake timeout");
                 log_debug!(self.shared, "TLS handshake error: {timeout}");
                 self.close(io, ClosedState::TlsHandshakeError);
@@ -305,11 +312,11 @@ impl Client {
     pub(super) fn opening_closed(&mut self, io: &Io<'_>, cause: &Cause) {
         let Some(opening) = &self.opening else { return };
         match (&opening.stage, cause) {
-            (Stage::Proxy { decoder, .. }, Cause::Eof) => {
+            (PreConnectPhase::Proxy { decoder, .. }, Cause::Eof) => {
                 self.warn_proxy(&decoder.eof_error());
                 self.reason.get_or_insert(ClosedState::ProtocolViolation);
             }
-            (Stage::Handshake, cause) => {
+            (PreConnectPhase::Handshake, cause) => {
                 let socket = |call, error| {
                     Failure::socket(call, io.local_address(), self.shared.socket_peer, error)
                 };

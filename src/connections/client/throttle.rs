@@ -30,12 +30,12 @@ pub(super) struct Throttle {
     /// The time of the read that is being processed.
     now: Instant,
     /// The message at the front of the input, if it waits.
-    waiting: Option<Waiting>,
+    waiting: Option<ThrottledMessage>,
     /// The connection was paused since the last PING was due.
     was_paused: bool,
 }
 
-struct Waiting {
+struct ThrottledMessage {
     /// The limiter that the message waits for; `requested` counts the limiters that it has already
     /// reserved from.
     limiter: Arc<Limiter>,
@@ -155,7 +155,7 @@ impl Client {
                 pause(io, wait);
                 let until = now.checked_add(wait).unwrap_or(now);
                 throttle.waiting =
-                    Some(Waiting { limiter: limiter.clone(), requested: at + 1, until });
+                    Some(ThrottledMessage { limiter: limiter.clone(), requested: at + 1, until });
                 throttle.was_paused = true;
                 self.shared.update_details(|details| {
                     details.rate_limit.get_or_insert_default().delays += 1

@@ -43,7 +43,7 @@ const LINGER_MS: u64 = 2_000;
 /// request, the end of the connection), the connection polls, at intervals that double up to this.
 const MAX_POLL_MS: u64 = 500;
 
-enum Stage {
+enum RequestPhase {
     /// The head is awaited; this many bytes of it have been searched for its end.
     Head(usize),
     /// The client logs in, and the body is read.
@@ -63,7 +63,7 @@ pub struct Connection {
     client: Client,
     responder: Arc<Mutex<Responder>>,
     has_layer: bool,
-    stage: Stage,
+    stage: RequestPhase,
     /// Tick at which the stage ends.
     deadline: u64,
     poll_ms: u64,
@@ -103,7 +103,7 @@ impl Connection {
             client: Client::accepted(server, shared, settings, room, None, io),
             responder,
             has_layer,
-            stage: Stage::Head(0),
+            stage: RequestPhase::Head(0),
             deadline: io.now + FIRST_HEAD_MS,
             poll_ms: 0,
             credentials: None,
@@ -159,7 +159,7 @@ impl Connection {
         if is_logging_in {
             io.pause();
         }
-        let has_commands = matches!(self.stage, Stage::Commands(..));
+        let has_commands = matches!(self.stage, RequestPhase::Commands(..));
         self.holds_byte = used > 0 && (has_commands || is_logging_in);
         let used = used - usize::from(self.holds_byte);
         // Commands may also remain because the turn's budget ran out, and then only `more` gets
@@ -176,7 +176,7 @@ impl Connection {
         rest: &mut &[u8],
     ) -> Result<bool, Failure> {
         match &mut self.stage {
-            Stage::Head(searched) => {
+            RequestPhase::Head(searched) => {
                 // A head that comes byte by byte is not parsed again for each of them.
                 let new = rest.get(*searched..).unwrap_or_default();
                 *searched = rest.len();
@@ -187,7 +187,7 @@ impl Connection {
                 *rest = rest.get(len..).unwrap_or_default();
                 self.begin(io, head)?;
             }
-            Stage::Body(head, body) => {
+            RequestPhase::Body(head, body) => {
                 let max = u64::try_from(self.client.max_payload()).unwrap_or(u64::MAX);
                 if !head.body.read(rest, body, max.saturating_sub(head.header.len() as u64))? {
                     if std::mem::take(&mut head.expects_continue) {
@@ -196,12 +196,13 @@ impl Connection {
                     }
                     return Ok(false);
                 }
-                if let Stage::Body(head, body) = std::mem::replace(&mut self.stage, Stage::Response)
+                if let RequestPhase::Body(head, body) =
+                    std::mem::replace(&mut self.stage, RequestPhase::Response)
                 {
                     self.serve(io, &head, &body)?;
                 }
             }
-            Stage::Commands(commands, timeout_ms) => {
+            RequestPhase::Commands(commands, timeout_ms) => {
                 let taken = self.client.input(fanout, traffic, io, &mut Input::of(commands));
                 commands.advance(taken.used.min(commands.len()));
                 if !commands.is_empty() {
@@ -209,20 +210,20 @@ impl Connection {
                 }
                 let timeout_ms = *timeout_ms;
                 match self.wants_events {
-                    true => self.enter(io, Stage::Events, HEARTBEAT_MS),
+                    true => self.enter(io, RequestPhase::Events, HEARTBEAT_MS),
                     false => self.await_response(io, timeout_ms),
                 }
             }
-            Stage::Response if rest.is_empty() => return Ok(false),
-            Stage::Response if self.keep_alive && self.responder.lock().is_idle() => {
+            RequestPhase::Response if rest.is_empty() => return Ok(false),
+            RequestPhase::Response if self.keep_alive && self.responder.lock().is_idle() => {
                 self.await_head(io);
             }
-            Stage::Response if self.keep_alive => {
+            RequestPhase::Response if self.keep_alive => {
                 io.pause();
                 self.poll(io);
                 return Ok(false);
             }
-            Stage::Response | Stage::Events | Stage::Lingering => {
+            RequestPhase::Response | RequestPhase::Events | RequestPhase::Lingering => {
                 *rest = &[];
                 return Ok(false);
             }
@@ -263,7 +264,7 @@ impl Connection {
             self.client.connect(io, connect.to_string().as_bytes());
         }
 
-        self.enter(io, Stage::Body(Box::new(head), Vec::new()), BODY_MS);
+        self.enter(io, RequestPhase::Body(Box::new(head), Vec::new()), BODY_MS);
         Ok(())
     }
 
@@ -316,7 +317,7 @@ impl Connection {
         commands.extend_from_slice(PING);
         self.responder.lock().expect(awaited, self.requests);
         let timeout_ms = u64::try_from(head.timeout.as_millis()).unwrap_or(0);
-        self.stage = Stage::Commands(commands.into(), timeout_ms);
+        self.stage = RequestPhase::Commands(commands.into(), timeout_ms);
         Ok(())
     }
 
@@ -352,7 +353,7 @@ impl Connection {
         }
     }
 
-    fn enter(&mut self, io: &mut Io<'_>, stage: Stage, for_ms: u64) {
+    fn enter(&mut self, io: &mut Io<'_>, stage: RequestPhase, for_ms: u64) {
         self.stage = stage;
         self.deadline = io.now + for_ms;
         io.arm(TIMER_DEADLINE, for_ms);
@@ -360,12 +361,12 @@ impl Connection {
 
     fn await_head(&mut self, io: &mut Io<'_>) {
         self.unsubscribe();
-        self.enter(io, Stage::Head(0), IDLE_MS);
+        self.enter(io, RequestPhase::Head(0), IDLE_MS);
         io.resume();
     }
 
     fn await_response(&mut self, io: &mut Io<'_>, timeout_ms: u64) {
-        self.enter(io, Stage::Response, timeout_ms);
+        self.enter(io, RequestPhase::Response, timeout_ms);
         self.poll_ms = 0;
         if !self.keep_alive {
             self.poll(io);
@@ -380,13 +381,13 @@ impl Connection {
     /// Responds with an error and discards the rest of the input.
     fn refuse(&mut self, io: &mut Io<'_>, failure: &Failure) {
         let mut responder = self.responder.lock();
-        if matches!(self.stage, Stage::Head(_)) {
+        if matches!(self.stage, RequestPhase::Head(_)) {
             responder.begin(false, None);
         }
         responder.fail(failure, true);
         drop(responder);
         flush(io);
-        self.enter(io, Stage::Lingering, LINGER_MS);
+        self.enter(io, RequestPhase::Lingering, LINGER_MS);
     }
 
     /// Cleans up after the connection has closed.
@@ -399,7 +400,7 @@ impl Connection {
         match kind {
             TIMER_DEADLINE if io.now < self.deadline => io.arm(kind, self.deadline - io.now),
             TIMER_DEADLINE => self.deadline_passed(io),
-            TIMER_POLL if matches!(self.stage, Stage::Response) => self.poll_response(io),
+            TIMER_POLL if matches!(self.stage, RequestPhase::Response) => self.poll_response(io),
             // HTTP has no PONG, and the deadlines of the stages bound the login.
             TIMER_POLL | TIMER_PING | TIMER_AUTH => {}
             _ => self.with_client(io, |client, io| client.timer(io, kind)),
@@ -418,11 +419,15 @@ impl Connection {
 
     fn deadline_passed(&mut self, io: &mut Io<'_>) {
         match self.stage {
-            Stage::Head(_) | Stage::Lingering => self.client.close(io, ClosedState::ClientClosed),
-            Stage::Body(..) => self.refuse(io, &Failure::new(408, "request not complete in time")),
+            RequestPhase::Head(_) | RequestPhase::Lingering => {
+                self.client.close(io, ClosedState::ClientClosed)
+            }
+            RequestPhase::Body(..) => {
+                self.refuse(io, &Failure::new(408, "request not complete in time"))
+            }
             // The wait for a reply begins when the rate limits have let the request pass.
-            Stage::Commands(..) => {}
-            Stage::Response => {
+            RequestPhase::Commands(..) => {}
+            RequestPhase::Response => {
                 self.unsubscribe();
                 let mut responder = self.responder.lock();
                 if !responder.is_idle() {
@@ -433,9 +438,9 @@ impl Connection {
                 self.poll_ms = 0;
                 self.poll_response(io);
             }
-            Stage::Events => {
+            RequestPhase::Events => {
                 flush(io);
-                self.enter(io, Stage::Events, HEARTBEAT_MS);
+                self.enter(io, RequestPhase::Events, HEARTBEAT_MS);
             }
         }
     }

@@ -1,12 +1,12 @@
 //! Dialing other servers. Name lookups and connects block, so they run on threads of their own.
 
-use crate::base::process::errno::lookup_error_text;
 use crate::base::advertise::parse_host_port;
 use crate::base::config::options::Options;
 use crate::base::config::url::{AddressError, Url, split_host_port};
+use crate::base::process::errno::lookup_error_text;
 use crate::base::process::host::interface_addresses;
 use crate::connections::server::ServerConnections;
-use crate::connections::worker::{Message, Origin};
+use crate::connections::worker::{ConnectionOrigin, ReactorMessage};
 use cluster::links::Endpoint;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
@@ -45,8 +45,8 @@ pub(crate) fn dial(
 ) -> Result<(TcpStream, SocketAddr), DialError> {
     let (host, _) = split_host_port(address)?;
     let looked_up = address.to_socket_addrs();
-    let found =
-        looked_up.map_err(|e| DialError::Lookup { host: host.to_owned(), reason: lookup_error_text(&e) })?;
+    let found = looked_up
+        .map_err(|e| DialError::Lookup { host: host.to_owned(), reason: lookup_error_text(&e) })?;
     let mut found: Vec<SocketAddr> = found.collect();
     if host.parse::<IpAddr>().is_err() {
         found.retain(|address| !is_own(address));
@@ -96,13 +96,17 @@ pub(crate) fn endpoint(url: &Url) -> Endpoint {
 /// Hands a dialed connection to the reactor with the fewest connections.
 pub(crate) fn hand_over(
     server: &ServerConnections,
-    origin: Origin,
+    origin: ConnectionOrigin,
     (stream, peer): (TcpStream, SocketAddr),
 ) {
     let index = server.reactors.choose();
     match server.reactors.get(index) {
         Some(reactor) if !server.core().is_shutting_down() => {
-            reactor.send(Message::Adopt(origin, eventloop::TcpStream::from_std(stream), peer));
+            reactor.send(ReactorMessage::Adopt(
+                origin,
+                eventloop::TcpStream::from_std(stream),
+                peer,
+            ));
         }
         _ => server.reactors.release(index),
     }
@@ -163,6 +167,6 @@ mod tests {
         assert_eq!(reached("localhost", 0, true), Err(DialError::OnlyItself));
         assert_eq!(reached("127.0.0.1", 0, true), Ok(at), "an address is taken as it is");
         let error = dial("localhost", 0, DIAL_TIMEOUT, |_| false).unwrap_err();
-assert!(error.to_string().contains("missing port"));
+        assert!(error.to_string().contains("missing port"));
     }
 }

@@ -13,7 +13,7 @@
 
 use super::state::{LinkState, TIMER_SEND_INTEREST};
 use crate::connections::server::ServerConnections;
-use crate::connections::worker::Message;
+use crate::connections::worker::ReactorMessage;
 use crate::core::account::Account;
 use crate::core::account::interest::Follower;
 use crate::core::delivery::Kind;
@@ -78,7 +78,9 @@ impl ChangedAccounts {
     }
 
     fn resend(&self) {
-        self.server.reactors.send_to(self.reactor, Message::SendInterest(self.egress.token()));
+        self.server
+            .reactors
+            .send_to(self.reactor, ReactorMessage::SendInterest(self.egress.token()));
     }
 }
 

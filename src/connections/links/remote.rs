@@ -43,7 +43,7 @@ pub(crate) struct RemoteInterest {
     hasher: RandomState,
     accounts: Vec<Known>,
     by_name: HashMap<Box<str>, AccountAt>,
-    table: HashTable<Entry>,
+    table: HashTable<HashedSubscription>,
     /// The peer omits the origin cluster when it unsubscribes, so the origin is not part of a
     /// subscription's key.
     ignores_origins: bool,
@@ -56,16 +56,16 @@ pub(crate) struct RemoteInterest {
 
 /// A subscription with its account and its hash. Storing the hash lets the table grow without
 /// reading subscriptions.
-type Entry = (AccountAt, Arc<Subscription>, u32);
+type HashedSubscription = (AccountAt, Arc<Subscription>, u32);
 
 /// Repeats a 32-bit hash in both halves, because the table uses both the high and the low bits.
 fn widened(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
 
-type Key<'a> = (AccountAt, &'a [u8], &'a [u8], Option<&'a [u8]>);
+type SubscriptionKey<'a> = (AccountAt, &'a [u8], &'a [u8], Option<&'a [u8]>);
 
-fn key(entry: &Entry, ignores_origins: bool) -> Key<'_> {
+fn key(entry: &HashedSubscription, ignores_origins: bool) -> SubscriptionKey<'_> {
     let origin = if ignores_origins { &[] } else { entry.1.sid() };
     (entry.0, origin, entry.1.subject(), entry.1.queue())
 }
@@ -161,7 +161,7 @@ impl RemoteInterest {
     /// connections that carry one account.
     pub(crate) fn weight(&self, subject: &[u8], queue: Option<&[u8]>, origin: &[u8]) -> u32 {
         let ignores = self.ignores_origins;
-        let wanted: Key<'_> = (0, self.origin(origin), subject, queue);
+        let wanted: SubscriptionKey<'_> = (0, self.origin(origin), subject, queue);
         let found = self.table.find(widened(self.hasher.hash_one(wanted) as u32), |entry| {
             key(entry, ignores) == wanted
         });
@@ -182,7 +182,7 @@ impl RemoteInterest {
     ) -> bool {
         let at = self.at(server, account);
         let ignores = self.ignores_origins;
-        let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
+        let wanted: SubscriptionKey<'_> = (at, self.origin(what.origin), what.subject, what.queue);
         let hash = widened(self.hasher.hash_one(wanted) as u32);
         if let Some((_, known, _)) = self.table.find(hash, |entry| key(entry, ignores) == wanted) {
             if what.queue.is_some()
@@ -217,7 +217,7 @@ impl RemoteInterest {
     pub(crate) fn unsubscribe(&mut self, account: &[u8], what: &Interest<'_>) {
         let Some(at) = self.find(account) else { return };
         let ignores = self.ignores_origins;
-        let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
+        let wanted: SubscriptionKey<'_> = (at, self.origin(what.origin), what.subject, what.queue);
         let hash = widened(self.hasher.hash_one(wanted) as u32);
         let Ok(found) = self.table.find_entry(hash, |entry| key(entry, ignores) == wanted) else {
             return;

@@ -5,7 +5,7 @@
 //! one block at a time, as fast as the protocol consumes it. Compressors are thread-local, and an
 //! idle connection keeps no buffer.
 
-use crate::core::peers::compression::Level;
+use crate::core::peers::compression::CompressionLevel;
 use bytes::Bytes;
 use cluster::links::compression::Mode;
 use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, Staged};
@@ -58,7 +58,7 @@ impl InputBudget {
 
 /// The S2 compression layer of one connection.
 pub struct Compression {
-    level: Level,
+    level: CompressionLevel,
     budget: InputBudget,
     /// Bytes to send uncompressed before everything else.
     first: Vec<u8>,
@@ -76,7 +76,7 @@ pub struct Compression {
 
 impl Compression {
     /// Creates a layer that sends `first` uncompressed and everything after it at `level`.
-    pub fn new(level: Level, first: Vec<u8>) -> Compression {
+    pub fn new(level: CompressionLevel, first: Vec<u8>) -> Compression {
         Compression {
             level,
             budget: InputBudget::unlimited(),
@@ -93,7 +93,7 @@ impl Compression {
 
     /// Creates a layer to go beneath others. With `spares_one`, the next flush, which holds the
     /// output written so far, is not compressed.
-    pub fn below(level: Level, spares_one: bool) -> Compression {
+    pub fn below(level: CompressionLevel, spares_one: bool) -> Compression {
         Compression { spares_one, ..Compression::new(level, Vec::new()) }
     }
 
@@ -301,7 +301,7 @@ mod tests {
 
     /// Reads through a small buffer, in pieces of `size`.
     fn decoded(bytes: &[u8], size: usize) -> Result<Vec<u8>, String> {
-        let mut layer = Compression::new(Level::new(Mode::Fast), Vec::new());
+        let mut layer = Compression::new(CompressionLevel::new(Mode::Fast), Vec::new());
         let (mut buffer, mut out) = (vec![0; 1000], Vec::new());
         for piece in bytes.chunks(size) {
             buffer[..piece.len()].copy_from_slice(piece);
@@ -323,7 +323,7 @@ mod tests {
     fn what_is_packed_at_any_level_is_unpacked_wherever_it_is_cut() {
         let text: Vec<u8> = (0..700_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
         for mode in [Mode::Uncompressed, Mode::Fast, Mode::Better, Mode::Best] {
-            let mut layer = Compression::new(Level::new(mode), Vec::new());
+            let mut layer = Compression::new(CompressionLevel::new(mode), Vec::new());
             let (short, long) = (b"PING\r\n", &text[..]);
             let mut bytes = encoded(&mut layer, short);
             bytes.extend(encoded(&mut layer, long));
@@ -339,7 +339,7 @@ mod tests {
 
     #[test]
     fn blocks_of_other_threads_fit_between_those_of_the_layer() {
-        let level = Level::new(Mode::Uncompressed);
+        let level = CompressionLevel::new(Mode::Uncompressed);
         let mut layer = Compression::new(level.clone(), Vec::new());
         assert!(layer.framer().is_none(), "the identifier comes first");
         let mut bytes = encoded(&mut layer, b"one");
@@ -355,7 +355,10 @@ mod tests {
 
     #[test]
     fn damage_is_noticed() {
-        let bytes = encoded(&mut Compression::new(Level::new(Mode::Fast), Vec::new()), &[7; 500]);
+        let bytes = encoded(
+            &mut Compression::new(CompressionLevel::new(Mode::Fast), Vec::new()),
+            &[7; 500],
+        );
         for at in [0, 5, 14, 20] {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;

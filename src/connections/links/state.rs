@@ -139,7 +139,7 @@ pub struct LinkState {
     /// A write deadline has passed, and the peer has not caught up since.
     is_slow: bool,
     /// The level of compression, if there is any.
-    pub level: Option<compression::Level>,
+    pub level: Option<compression::CompressionLevel>,
     /// What may be decompressed until the link is registered.
     pub input_budget: InputBudget,
     /// Output was pending when the last PING was sent, so the PONG overstates the round-trip time.
@@ -416,7 +416,7 @@ impl LinkState {
     /// Compresses both directions from now on. With `thresholds`, the level follows the round-trip
     /// time.
     pub fn compress(&mut self, io: &mut Io<'_>, mode: Mode, thresholds: Option<Vec<Duration>>) {
-        let level = compression::Level::new(self.choose_level(mode, thresholds));
+        let level = compression::CompressionLevel::new(self.choose_level(mode, thresholds));
         if self.is_websocket {
             // Compression wraps the WebSocket frames, not their payload.
             let has_spoken = !io.reply().is_empty();

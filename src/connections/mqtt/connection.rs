@@ -7,7 +7,7 @@
 
 use super::held_requests::HeldRequests;
 use super::names::IdHash;
-use super::publish::{Lazy, Staged, Target};
+use super::publish::{LastTopic, Lazy, Staged};
 use super::record::is_shared_ack;
 use super::service::{MqttService, Names};
 use super::session::Session;
@@ -84,7 +84,7 @@ pub struct ReactorContext<'a> {
 
 /// The phase of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum MqttPhase {
     /// Waiting for CONNECT.
     AwaitsConnect,
     /// Authenticating the client.
@@ -105,7 +105,7 @@ struct Draining {
 }
 
 /// The contents of the client's CONNECT, and values derived from them.
-pub(super) struct Peer {
+pub(super) struct ClientProfile {
     pub version: Version,
     /// Another broker: all its subscriptions are No Local and Retain As Published.
     pub is_bridge: bool,
@@ -144,13 +144,13 @@ pub(super) struct Will {
 pub struct Connection {
     pub(super) client: Client,
     pub(super) service: Arc<MqttService>,
-    stage: Stage,
-    pub(super) peer: Option<Box<Peer>>,
+    stage: MqttPhase,
+    pub(super) peer: Option<Box<ClientProfile>>,
     pub(super) session: Option<Arc<Session>>,
     /// Tick of the last packet.
     last_input: u64,
     /// The subject that was published to last.
-    pub(super) target: Lazy<Target>,
+    pub(super) target: Lazy<LastTopic>,
     pub(super) staged: Lazy<Staged>,
     pub(super) held: Option<Box<HeldRequests>>,
     pub(super) subscribing: Option<Box<Subscribing>>,
@@ -187,7 +187,7 @@ impl Connection {
         Connection {
             client,
             service,
-            stage: Stage::AwaitsConnect,
+            stage: MqttPhase::AwaitsConnect,
             peer: None,
             session: None,
             last_input: io.now,
@@ -229,23 +229,23 @@ impl Connection {
     fn follow(&mut self, io: &mut Io<'_>) {
         match (self.client.login_state(), self.stage) {
             (LoginState::Closing(reason), _) => self.send_close_reason(io, reason_of(reason)),
-            (LoginState::LoggedIn, Stage::LoggingIn) => self.request_session(io),
+            (LoginState::LoggedIn, MqttPhase::LoggingIn) => self.request_session(io),
             _ => {}
         }
     }
 
     /// Sends the client the reason for closing, if its protocol version has a packet for that.
     fn send_close_reason(&mut self, io: &mut Io<'_>, reason: Reason) {
-        let stage = std::mem::replace(&mut self.stage, Stage::Closing);
+        let stage = std::mem::replace(&mut self.stage, MqttPhase::Closing);
         let version = self.version();
         match (stage, version) {
-            (Stage::AwaitsConnect | Stage::Closing, _) => {}
-            (Stage::LoggingIn, Version::V311) => self.connack(io, false, NOT_AUTHORIZED),
+            (MqttPhase::AwaitsConnect | MqttPhase::Closing, _) => {}
+            (MqttPhase::LoggingIn, Version::V311) => self.connack(io, false, NOT_AUTHORIZED),
             (_, Version::V311) => {}
-            (Stage::LoggingIn | Stage::AwaitsSession, Version::V5) => {
+            (MqttPhase::LoggingIn | MqttPhase::AwaitsSession, Version::V5) => {
                 encode::connack(io.reply(), false, reason as u8, &[]);
             }
-            (Stage::Open, Version::V5) => encode::disconnect(io.reply(), reason as u8, &[]),
+            (MqttPhase::Open, Version::V5) => encode::disconnect(io.reply(), reason as u8, &[]),
         }
     }
 
@@ -274,14 +274,14 @@ impl Connection {
     fn max_packet_bytes(&self) -> Option<usize> {
         let payload = usize::try_from(self.client.max_payload()).ok()?;
         match self.stage {
-            Stage::AwaitsConnect => Some(payload),
+            MqttPhase::AwaitsConnect => Some(payload),
             _ => Some(payload.saturating_add(ROOM_BYTES)),
         }
     }
 
     /// Whether packet handling is suspended.
     pub(super) fn is_waiting(&self) -> bool {
-        !matches!(self.stage, Stage::AwaitsConnect | Stage::Open)
+        !matches!(self.stage, MqttPhase::AwaitsConnect | MqttPhase::Open)
             || self.staged.is_full()
             || self.held.is_some()
             || self.subscribing.as_ref().is_some_and(|subscribing| subscribing.holds_packets())
@@ -324,7 +324,7 @@ impl Connection {
             && !io.is_closing()
             && !self.is_waiting()
         {
-            if self.stage == Stage::AwaitsConnect
+            if self.stage == MqttPhase::AwaitsConnect
                 && let Err(error) = expect_connect(rest)
             {
                 self.refuse_packet(io, &error);
@@ -337,7 +337,8 @@ impl Connection {
                         self.wait_for_retained(io);
                         break;
                     }
-                    if is_limited && self.stage == Stage::Open && !self.within_rate(io, packet) {
+                    if is_limited && self.stage == MqttPhase::Open && !self.within_rate(io, packet)
+                    {
                         more = true;
                         break;
                     }
@@ -393,7 +394,7 @@ impl Connection {
         io: &mut Io<'_>,
         frame: Frame<'_>,
     ) {
-        if self.stage == Stage::AwaitsConnect {
+        if self.stage == MqttPhase::AwaitsConnect {
             return self.connect(io, frame);
         }
 
@@ -465,9 +466,9 @@ impl Connection {
         }
 
         let names = self.service.names(&server.options(), self.client.account());
-        self.peer = Some(Box::new(Peer::new(&connect, client_id, assigned, will, names)));
+        self.peer = Some(Box::new(ClientProfile::new(&connect, client_id, assigned, will, names)));
         self.has_no_local = connect.is_bridge;
-        self.stage = Stage::LoggingIn;
+        self.stage = MqttPhase::LoggingIn;
 
         let password = String::from_utf8_lossy(connect.password.unwrap_or_default()).into_owned();
         let credentials = ConnectOptions {
@@ -503,7 +504,7 @@ impl Connection {
             return;
         }
 
-        self.stage = Stage::AwaitsSession;
+        self.stage = MqttPhase::AwaitsSession;
         let server = self.shared().server.clone();
         let account = self.client.account().clone();
         let Some(peer) = &mut self.peer else { return };
@@ -572,7 +573,7 @@ impl Connection {
                 let text = format!("unable to connect: {text}");
                 self.fail(io, ClosedState::ProtocolViolation, reason, &text);
             }
-            Outcome::Failed(text) if self.stage == Stage::AwaitsSession => {
+            Outcome::Failed(text) if self.stage == MqttPhase::AwaitsSession => {
                 self.cannot_connect(io, &text);
             }
             Outcome::Failed(text) => {
@@ -605,7 +606,7 @@ impl Connection {
         let session =
             Session::new(shared, reactors, version, hash, peer.max_packet_bytes, limit, queues);
         self.session = Some(session);
-        self.stage = Stage::Open;
+        self.stage = MqttPhase::Open;
         if peer.keep_alive_ms > 0 {
             io.arm(TIMER_KEEP_ALIVE, peer.keep_alive_ms);
         }
@@ -657,7 +658,7 @@ impl Connection {
         }
 
         self.has_disconnected = true;
-        self.stage = Stage::Closing;
+        self.stage = MqttPhase::Closing;
         self.client.close(io, ClosedState::ClientClosed);
     }
 
@@ -672,7 +673,7 @@ impl Connection {
 
     fn takeover_timer(&mut self, io: &mut Io<'_>) {
         // A connection that waits for JetStream is not read, which is no silence.
-        let is_unread = self.stage == Stage::Open && self.is_waiting();
+        let is_unread = self.stage == MqttPhase::Open && self.is_waiting();
         if let Some(draining) = &mut self.draining
             && (std::mem::take(&mut draining.has_input) || is_unread)
             && draining.checks < MAX_TAKEOVER_CHECKS
@@ -698,8 +699,8 @@ impl Connection {
 
     fn keep_alive_timer(&mut self, io: &mut Io<'_>) {
         let limit = match (&self.peer, self.stage) {
-            (_, Stage::AwaitsConnect) => CONNECT_MS,
-            (Some(peer), Stage::Open) => peer.keep_alive_ms,
+            (_, MqttPhase::AwaitsConnect) => CONNECT_MS,
+            (Some(peer), MqttPhase::Open) => peer.keep_alive_ms,
             _ => return,
         };
         if self.client.take_was_throttled() || self.is_waiting() {
@@ -755,7 +756,7 @@ impl Connection {
     pub fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8]) {
         // If packets that the client sent before it hung up remain, handle them first.
         if left.is_empty() {
-            self.stage = Stage::Closing;
+            self.stage = MqttPhase::Closing;
             self.client.close(io, ClosedState::ClientClosed);
         }
     }
@@ -821,16 +822,16 @@ impl Connection {
     }
 }
 
-impl Peer {
+impl ClientProfile {
     fn new(
         connect: &Connect<'_>,
         client_id: Box<str>,
         assigned: bool,
         will: Option<Box<Will>>,
         names: Arc<Names>,
-    ) -> Peer {
+    ) -> ClientProfile {
         let is_v5 = connect.version == Version::V5;
-        let mut peer = Peer {
+        let mut peer = ClientProfile {
             version: connect.version,
             is_bridge: connect.is_bridge,
             hash: IdHash::of(&client_id),

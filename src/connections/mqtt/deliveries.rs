@@ -31,14 +31,14 @@ const WAITING_OVERHEAD_BYTES: usize = 256;
 
 /// Identifies a JetStream delivery by consumer and stream sequence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Source {
+pub struct DeliveryId {
     /// A hash of the consumer's name.
     pub consumer: u64,
     /// The stream sequence.
     pub sequence: u64,
 }
 
-impl Source {
+impl DeliveryId {
     /// The message's preferred packet id, used unless it is taken.
     fn first_id(self) -> u16 {
         let place = self.consumer.wrapping_add(self.sequence) % u64::from(u16::MAX);
@@ -50,7 +50,7 @@ impl Source {
 /// A PUBLISH that the client has not acknowledged.
 struct Sent {
     /// `None` for a retained message, which comes from no consumer.
-    source: Option<Source>,
+    source: Option<DeliveryId>,
     /// The JetStream ack subject; empty if no ack is needed.
     ack: Box<[u8]>,
     /// The subscription that the packet was sent for has ended.
@@ -60,13 +60,13 @@ struct Sent {
 /// A QoS 2 message between the client's PUBREC and its PUBCOMP.
 #[derive(Default)]
 struct Releasing {
-    source: Option<Source>,
+    source: Option<DeliveryId>,
     /// The ack subject of the stored PUBREL, once JetStream has delivered it.
     ack: Box<[u8]>,
 }
 
 /// An encoded PUBLISH packet that waits for room in the in-flight window.
-pub struct Waiting {
+pub struct QueuedPublish {
     /// The whole packet.
     pub packet: Vec<u8>,
     /// The offset of the packet id in `packet`.
@@ -77,7 +77,7 @@ pub struct Waiting {
     pub expiry_at: Option<usize>,
 }
 
-impl Waiting {
+impl QueuedPublish {
     fn bytes(&self) -> usize {
         self.packet.len() + WAITING_OVERHEAD_BYTES
     }
@@ -147,9 +147,9 @@ pub struct Deliveries {
     abandoned: usize,
     releasing: BTreeMap<PacketId, Releasing>,
     /// Retained messages have no source.
-    waiting: VecDeque<(Option<Source>, Waiting)>,
+    waiting: VecDeque<(Option<DeliveryId>, QueuedPublish)>,
     /// The ack subject of each source in `waiting`.
-    waiting_acks: BTreeMap<Source, Box<[u8]>>,
+    waiting_acks: BTreeMap<DeliveryId, Box<[u8]>>,
     /// The ack subjects of messages that expired while they waited.
     expired: Vec<Box<[u8]>>,
     waiting_bytes: QueuedBytes,
@@ -203,7 +203,7 @@ impl Deliveries {
 
     /// Decides what to do with a message that JetStream delivers for the `deliveries`th time, with
     /// the ack subject `ack`.
-    pub fn offer(&mut self, source: Source, deliveries: u64, ack: &[u8]) -> Offer {
+    pub fn offer(&mut self, source: DeliveryId, deliveries: u64, ack: &[u8]) -> Offer {
         if deliveries > 1 {
             let known = self.sent.iter_mut().find(|(_, sent)| sent.source == Some(source));
             if let Some((id, sent)) = known {
@@ -231,16 +231,16 @@ impl Deliveries {
         }
     }
 
-    fn send(&mut self, id: PacketId, source: Option<Source>, ack: Box<[u8]>) {
+    fn send(&mut self, id: PacketId, source: Option<DeliveryId>, ack: Box<[u8]>) {
         self.sent.insert(id, Sent { source, ack, abandoned: false });
         self.check_invariants();
     }
 
-    fn has_room_for(&self, waiting: &Waiting) -> bool {
+    fn has_room_for(&self, waiting: &QueuedPublish) -> bool {
         self.waiting.is_empty() || self.waiting_bytes.has_room_for(waiting.bytes())
     }
 
-    fn push(&mut self, source: Option<Source>, waiting: Waiting) {
+    fn push(&mut self, source: Option<DeliveryId>, waiting: QueuedPublish) {
         self.waiting_bytes.set(self.waiting_bytes.own + waiting.bytes());
         self.waiting.push_back((source, waiting));
         self.check_invariants();
@@ -248,7 +248,7 @@ impl Deliveries {
 
     /// Queues a packet after [`Offer::Wait`]. No acknowledgement may come between the two calls: it
     /// could be the last.
-    pub fn wait(&mut self, source: Source, ack: &[u8], waiting: Waiting) {
+    pub fn wait(&mut self, source: DeliveryId, ack: &[u8], waiting: QueuedPublish) {
         if self.has_room_for(&waiting) && self.waiting_acks.insert(source, ack.into()).is_none() {
             self.push(Some(source), waiting);
         }
@@ -256,7 +256,7 @@ impl Deliveries {
 
     /// Queues a retained message for [`Deliveries::take_waiting`]. Returns `false` if the queue is
     /// full.
-    pub fn wait_retained(&mut self, waiting: Waiting) -> bool {
+    pub fn wait_retained(&mut self, waiting: QueuedPublish) -> bool {
         let has_room = self.has_room_for(&waiting);
         if has_room {
             self.push(None, waiting);
@@ -282,7 +282,7 @@ impl Deliveries {
         while !self.is_full()
             && let Some((source, _)) = self.waiting.front()
             && let Some(id) =
-                self.free_id(source.map_or(self.last_own.wrapping_add(1), Source::first_id))
+                self.free_id(source.map_or(self.last_own.wrapping_add(1), DeliveryId::first_id))
             && let Some((source, waiting)) = self.waiting.pop_front()
         {
             self.waiting_bytes.set(self.waiting_bytes.own - waiting.bytes());
@@ -340,14 +340,15 @@ impl Deliveries {
     /// Abandons a consumer's messages after its subscription has ended: they are neither resent nor
     /// acknowledged to JetStream. Their ids stay in use until the client acknowledges them.
     pub fn abandon(&mut self, consumer: u64) {
-        let is_its = |source: &Option<Source>| source.is_some_and(|s| s.consumer == consumer);
+        let is_its = |source: &Option<DeliveryId>| source.is_some_and(|s| s.consumer == consumer);
         for sent in self.sent.values_mut().filter(|sent| is_its(&sent.source) && !sent.abandoned) {
             sent.abandoned = true;
             sent.ack = Box::default();
             self.abandoned += 1;
         }
 
-        let its = Source { consumer, sequence: 0 }..=Source { consumer, sequence: u64::MAX };
+        let its =
+            DeliveryId { consumer, sequence: 0 }..=DeliveryId { consumer, sequence: u64::MAX };
         if self.waiting_acks.range(its).next().is_some() {
             self.waiting.retain(|(source, _)| !is_its(source));
             self.waiting_acks.retain(|source, _| source.consumer != consumer);
@@ -399,16 +400,16 @@ mod tests {
     const FOO: u64 = 100;
     const BAR: u64 = 9_000;
 
-    fn at(consumer: u64, sequence: u64) -> Source {
-        Source { consumer, sequence }
+    fn at(consumer: u64, sequence: u64) -> DeliveryId {
+        DeliveryId { consumer, sequence }
     }
 
     fn id(number: u16) -> PacketId {
         PacketId::new(number).unwrap()
     }
 
-    fn waiting(packet: Vec<u8>) -> Waiting {
-        Waiting { packet, id_at: 1, expires_at: None, expiry_at: None }
+    fn waiting(packet: Vec<u8>) -> QueuedPublish {
+        QueuedPublish { packet, id_at: 1, expires_at: None, expiry_at: None }
     }
 
     fn sent(offer: Offer) -> PacketId {
@@ -566,7 +567,7 @@ mod tests {
     fn the_time_in_the_queue_counts_against_the_expiry_interval() {
         let mut deliveries = Deliveries::new(1, true);
         for (sequence, expires_at) in [(1, Some(1_000)), (2, Some(7_500))] {
-            let packet = Waiting { expires_at, expiry_at: Some(3), ..waiting(vec![9; 7]) };
+            let packet = QueuedPublish { expires_at, expiry_at: Some(3), ..waiting(vec![9; 7]) };
             deliveries.wait(at(FOO, sequence), b"ack", packet);
         }
         let mut out = Vec::new();

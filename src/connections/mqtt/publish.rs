@@ -45,7 +45,7 @@ const RETRY_MS: u64 = 50;
 
 /// The topic that was published to last, and its subjects.
 #[derive(Default)]
-pub(super) struct Target {
+pub(super) struct LastTopic {
     topic: String,
     subject: Vec<u8>,
     /// The subject before a mapping, or empty.
@@ -70,9 +70,9 @@ pub(super) trait Untouched: Default + 'static {
     fn untouched() -> &'static Self;
 }
 
-impl Untouched for Target {
-    fn untouched() -> &'static Target {
-        static NONE: Target = Target {
+impl Untouched for LastTopic {
+    fn untouched() -> &'static LastTopic {
+        static NONE: LastTopic = LastTopic {
             topic: String::new(),
             subject: Vec::new(),
             original: Vec::new(),
@@ -113,7 +113,7 @@ impl<T: Untouched> DerefMut for Lazy<T> {
     }
 }
 
-impl Lazy<Target> {
+impl Lazy<LastTopic> {
     /// Refreshes the account's mappings, if the client has ever published.
     pub(super) fn refresh_mappings(&mut self, client: &Client) {
         if let Some(target) = &mut self.0 {
@@ -129,7 +129,7 @@ impl Lazy<Target> {
     }
 }
 
-impl Target {
+impl LastTopic {
     /// Looks up the account's mappings, which may have changed.
     fn load_mappings(&mut self, client: &Client) {
         let mappings = client.account().mappings();
@@ -174,9 +174,9 @@ impl Target {
     }
 
     /// Creates a target for an already mapped subject, such as that of a released message.
-    fn of_subject(subject: &[u8]) -> Target {
+    fn of_subject(subject: &[u8]) -> LastTopic {
         let topic = from_subject(&String::from_utf8_lossy(subject)).into_owned();
-        let mut target = Target { subject: subject.to_vec(), ..Target::default() };
+        let mut target = LastTopic { subject: subject.to_vec(), ..LastTopic::default() };
         target.finish(&topic);
         target
     }
@@ -210,7 +210,7 @@ impl Staged {
 }
 
 /// A reply subject.
-type Reply = SmallVec<[u8; 64]>;
+type ReplySubject = SmallVec<[u8; 64]>;
 
 /// A message that is to be delivered.
 struct Publication<'a> {
@@ -273,7 +273,7 @@ fn emit(
 impl Connection {
     /// Builds the reply subject for a JetStream request of this connection, and starts waiting for
     /// the response.
-    fn reply(&mut self, io: &mut Io<'_>, what: u8, id: u16) -> Reply {
+    fn reply(&mut self, io: &mut Io<'_>, what: u8, id: u16) -> ReplySubject {
         if !std::mem::replace(&mut self.staged.is_registered, true)
             && let Some(session) = &self.session
         {
@@ -283,7 +283,7 @@ impl Connection {
         self.await_confirmation(io);
 
         let replies = self.peer.as_ref().map_or("", |peer| &peer.names.replies);
-        let mut reply = Reply::new();
+        let mut reply = ReplySubject::new();
         reply.extend_from_slice(replies.as_bytes());
         reply.extend_from_slice(b"MS.");
         reply.extend_from_slice(Decimal::new(self.shared().cid).as_bytes());
@@ -477,7 +477,7 @@ impl Connection {
 
             let response = match id {
                 Some(id) => self.reply(io, what, id.get()),
-                None => Reply::new(),
+                None => ReplySubject::new(),
             };
             let account = self.client.account();
             let origin = Origin::client(0, true);
@@ -557,7 +557,7 @@ impl Connection {
         context: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
         account: &Account,
-        target: &Target,
+        target: &LastTopic,
         publication: &Publication<'_>,
         id: Option<PacketId>,
     ) -> bool {
@@ -605,7 +605,8 @@ impl Connection {
         // A will requests no response, since its connection is gone.
         let wants_reply =
             self.session.is_some() && (id.is_some() || published.qos == QoS::AtMostOnce);
-        let reply = if wants_reply { self.reply(io, RETAINED, packet) } else { Reply::new() };
+        let reply =
+            if wants_reply { self.reply(io, RETAINED, packet) } else { ReplySubject::new() };
 
         self.begin_retained_write(account, &reply);
         self.request(context, io, stored.as_bytes(), &reply, &header, payload);
@@ -806,7 +807,7 @@ impl Connection {
         };
 
         self.staged.released.push((id.get(), staged.seq));
-        let released = Lazy(Some(Box::new(Target::of_subject(subject))));
+        let released = Lazy(Some(Box::new(LastTopic::of_subject(subject))));
         let before = std::mem::replace(&mut self.target, released);
         let allowed = self.deliver(context, own, io, &publication, RELEASED_STORED, Some(id));
         self.target = before;
@@ -1045,7 +1046,7 @@ mod tests {
         let rare = MapDestination { subject: "rare".to_owned(), weight: 10, ..Default::default() };
         let mapping = Mapping { source: "usual".to_owned(), destinations: vec![rare] };
         let mappings = Mappings::new(&[mapping], "").unwrap().map(Arc::new);
-        let mut target = Target { mappings, ..Target::default() };
+        let mut target = LastTopic { mappings, ..LastTopic::default() };
         for (random, subject) in [(0, "rare"), (u32::MAX, "usual"), (0, "rare")] {
             assert!(target.set("usual", || random).is_ok());
             assert_eq!(target.subject, subject.as_bytes());

@@ -4,7 +4,7 @@
 //! reactor for messages with QoS 0, JetStream's thread for the others and for acknowledgements.
 
 use super::connection::Event;
-use super::deliveries::{Offer, Source, Waiting};
+use super::deliveries::{DeliveryId, Offer, QueuedPublish};
 use super::message::{self, Published};
 use super::names::MESSAGES_PREFIX;
 use super::retained::Retained;
@@ -196,7 +196,7 @@ impl Outgoing<'_> {
         session: &Session,
         payload: &[u8],
         expires_at: Option<u64>,
-    ) -> Option<Waiting> {
+    ) -> Option<QueuedPublish> {
         let mut packet = Vec::new();
         let id_at = self.put(session, &mut packet, payload.len())?;
         // The expiry interval is the first property.
@@ -204,7 +204,7 @@ impl Outgoing<'_> {
             packet.get(id_at + 2..).filter(|it| self.expiry.is_some() && !it.is_empty());
         let expiry_at = properties.map(|properties| id_at + 2 + length_bytes(properties) + 1);
         packet.extend_from_slice(payload);
-        Some(Waiting { packet, id_at, expires_at, expiry_at })
+        Some(QueuedPublish { packet, id_at, expires_at, expiry_at })
     }
 
     fn put_properties(&self, out: &mut Vec<u8>) {
@@ -539,7 +539,7 @@ impl Consumed<'_> {
             return true;
         }
 
-        let source = Source { consumer, sequence: info.stream };
+        let source = DeliveryId { consumer, sequence: info.stream };
         let mut packet = Outgoing {
             subject,
             qos,
@@ -646,5 +646,5 @@ fn respond(
     // The next step runs on the connection's reactor.
     let client = &session.client;
     let event = Box::new(Event::Answer { what: *what, id, response: payload.into() });
-    session.reactors.send_to(client.reactor, worker::Message::Mqtt(client.token(), event));
+    session.reactors.send_to(client.reactor, worker::ReactorMessage::Mqtt(client.token(), event));
 }

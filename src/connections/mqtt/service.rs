@@ -1,8 +1,9 @@
 //! The state that all MQTT connections share: the port, and the `mqtt` thread, which runs one
 //! [`Sessions`] engine for each account with MQTT clients.
 //!
-//! A connection queues a [`Command`] without blocking, and is not read until a [`Message::Mqtt`]
-//! brings the outcome. That bounds the queue to one command per connection.
+//! A connection queues a [`Command`] without blocking, and is not read until a
+//! [`ReactorMessage::Mqtt`] brings the outcome. That bounds the queue to one command per
+//! connection.
 
 use super::api::delete_message;
 use super::connection::Event;
@@ -23,7 +24,7 @@ use crate::base::config::options::Options;
 use crate::base::identity::node_hash;
 use crate::base::tls::ServerTls;
 use crate::connections::reactors::Reactors;
-use crate::connections::worker::Message;
+use crate::connections::worker::ReactorMessage;
 use crate::core::account::{Account, Mapped};
 use crate::core::delivery::Kind;
 use crate::core::internal::{
@@ -257,7 +258,7 @@ fn domain_is_elsewhere(o: &Options) -> bool {
 }
 
 /// An account with its sessions.
-struct Entry {
+struct AccountEntry {
     account: Arc<Account>,
     sessions: Sessions,
     client: Arc<Client>,
@@ -272,7 +273,7 @@ struct Entry {
 struct Driver {
     service: Arc<MqttService>,
     context: Context,
-    accounts: HashMap<u32, Entry>,
+    accounts: HashMap<u32, AccountEntry>,
     started: Instant,
     /// The start time in milliseconds since the epoch. The engines' clock advances monotonically
     /// from it.
@@ -345,7 +346,8 @@ impl Driver {
                 }
             }
 
-            let is_due = |entry: &Entry| entry.sessions.next_deadline().is_some_and(|at| at <= now);
+            let is_due =
+                |entry: &AccountEntry| entry.sessions.next_deadline().is_some_and(|at| at <= now);
             let due: Vec<u32> =
                 self.accounts.iter().filter(|(_, e)| is_due(e)).map(|(id, _)| *id).collect();
             for id in due {
@@ -388,7 +390,7 @@ impl Driver {
     }
 
     /// Returns the sessions of an account, creating them for its first client.
-    fn entry(&mut self, account: &Arc<Account>) -> Option<&mut Entry> {
+    fn entry(&mut self, account: &Arc<Account>) -> Option<&mut AccountEntry> {
         if !self.accounts.contains_key(&account.id) {
             let mut entry = self.open(account)?;
             if self.stopping.is_some() {
@@ -399,7 +401,7 @@ impl Driver {
         self.accounts.get_mut(&account.id)
     }
 
-    fn open(&mut self, account: &Arc<Account>) -> Option<Entry> {
+    fn open(&mut self, account: &Arc<Account>) -> Option<AccountEntry> {
         let server = self.context.server().clone();
         let options = server.options();
         let service = &self.service;
@@ -437,7 +439,7 @@ impl Driver {
             consumers: *service.consumers.lock(),
             timeout_ms: service.api_timeout_ms,
         };
-        Some(Entry {
+        Some(AccountEntry {
             account: account.clone(),
             sessions: Sessions::new(settings, server.random_below(u64::MAX)),
             client,
@@ -508,7 +510,7 @@ impl Driver {
                     let event = Box::new(Event::Outcome(outcome));
                     self.service
                         .reactors
-                        .send_to(client.reactor, Message::Mqtt(client.token(), event));
+                        .send_to(client.reactor, ReactorMessage::Mqtt(client.token(), event));
                 }
                 Effect::Expel(connection, text) => {
                     let Some(client) = server.client(connection) else { continue };
@@ -573,7 +575,7 @@ impl Driver {
 /// Publishes in the account. Returns whether any subscriber received the message.
 fn publish(
     context: &mut Context,
-    entry: &Entry,
+    entry: &AccountEntry,
     subject: &str,
     reply: &str,
     header: &[u8],

@@ -43,7 +43,7 @@ struct Listening {
 }
 
 /// The server's WebSocket port.
-pub struct Port {
+pub struct WebsocketPort {
     /// The configured listen host.
     pub host: String,
     advertise: String,
@@ -58,15 +58,15 @@ pub struct Port {
     max_message_bytes: AtomicU64,
 }
 
-impl Port {
+impl WebsocketPort {
     /// Creates the port, or returns `None` if none is configured. It does not listen yet.
-    pub fn new(o: &Options, tls: Option<Arc<ServerTls>>) -> Option<Arc<Port>> {
+    pub fn new(o: &Options, tls: Option<Arc<ServerTls>>) -> Option<Arc<WebsocketPort>> {
         let websocket = &o.websocket;
         if !websocket.port.is_set() {
             return None;
         }
         let timeout = Some(websocket.handshake_timeout).filter(|timeout| !timeout.is_zero());
-        let port = Port {
+        let port = WebsocketPort {
             host: websocket.host.clone(),
             advertise: websocket.advertise.clone(),
             listening: OnceLock::new(),

@@ -2,7 +2,7 @@
 //! handshake, HTTP request, in this order. After that it becomes a client or leafnode connection.
 
 use super::upgrade::{Protocol, Refusal, Upgrade};
-use super::{Port, console};
+use super::{WebsocketPort, console};
 use crate::base::http::head::head_len;
 use crate::base::process::errno::connection_error;
 use crate::base::tls::TlsState;
@@ -21,7 +21,7 @@ use std::sync::atomic::Ordering;
 /// Size limit for the head of a request: one read block. Cookies can make heads long.
 const MAX_HEAD_BYTES: usize = 60 * 1024;
 
-enum Stage {
+enum UpgradePhase {
     Proxy(proxy::Decoder),
     /// Waiting for the first bytes, to check that the peer speaks TLS.
     Sniff,
@@ -35,7 +35,7 @@ enum Stage {
 /// The state machine of a WebSocket connection before its upgrade.
 pub struct PreConnect {
     server: Arc<ServerConnections>,
-    port: Arc<Port>,
+    port: Arc<WebsocketPort>,
     /// The reactor that was chosen for the connection.
     reactor: usize,
     /// The socket's peer.
@@ -44,7 +44,7 @@ pub struct PreConnect {
     pub proxied: Option<SocketAddr>,
     /// The result of the TLS handshake.
     pub tls: Option<TlsState>,
-    stage: Stage,
+    stage: UpgradePhase,
     /// Tick at which the stage ends.
     deadline: u64,
 }
@@ -58,7 +58,7 @@ impl PreConnect {
     /// A connection that was just accepted.
     pub fn accepted(
         server: Arc<ServerConnections>,
-        port: Arc<Port>,
+        port: Arc<WebsocketPort>,
         reactor: usize,
         peer: SocketAddr,
         io: &mut Io<'_>,
@@ -69,19 +69,19 @@ impl PreConnect {
             peer,
             proxied: None,
             tls: None,
-            stage: Stage::Closing,
+            stage: UpgradePhase::Closing,
             deadline: io.now,
             server,
         };
         if opening.server.core().settings().proxy_protocol {
-            opening.enter(io, Stage::Proxy(proxy::Decoder::new()), PROXY_TIMEOUT_MS);
+            opening.enter(io, UpgradePhase::Proxy(proxy::Decoder::new()), PROXY_TIMEOUT_MS);
         } else {
             opening.greet(io);
         }
         opening
     }
 
-    fn enter(&mut self, io: &mut Io<'_>, stage: Stage, after_ms: u64) {
+    fn enter(&mut self, io: &mut Io<'_>, stage: UpgradePhase, after_ms: u64) {
         self.stage = stage;
         self.deadline = io.now.saturating_add(after_ms);
         // Reuse the ping timer, which the client rearms after the upgrade.
@@ -90,7 +90,8 @@ impl PreConnect {
 
     /// Waits for the TLS handshake or the request; one timeout covers both.
     fn greet(&mut self, io: &mut Io<'_>) {
-        let stage = if self.port.tls().is_some() { Stage::Sniff } else { Stage::Request(0) };
+        let stage =
+            if self.port.tls().is_some() { UpgradePhase::Sniff } else { UpgradePhase::Request(0) };
         self.enter(io, stage, ticks(self.port.handshake_timeout));
     }
 
@@ -106,7 +107,7 @@ impl PreConnect {
     fn refuse(&mut self, io: &mut Io<'_>, refusal: &Refusal) {
         self.log_refusal(&refusal.reason);
         io.reply().extend_from_slice(&refusal.response());
-        self.stage = Stage::Closing;
+        self.stage = UpgradePhase::Closing;
         io.close(true);
     }
 
@@ -118,7 +119,7 @@ impl PreConnect {
     /// Handles received bytes. Returns an [`Upgrade`] once the request is accepted.
     pub fn input(&mut self, io: &mut Io<'_>, bytes: &[u8]) -> (Taken, Option<Upgrade>) {
         let mut pos = 0;
-        if let Stage::Proxy(decoder) = &mut self.stage {
+        if let UpgradePhase::Proxy(decoder) = &mut self.stage {
             match decoder.decode(bytes, &mut pos) {
                 Ok(proxy::Outcome::NeedMore) => return (taken(pos), None),
                 Ok(outcome) => {
@@ -137,10 +138,10 @@ impl PreConnect {
 
         let rest = bytes.get(pos..).unwrap_or_default();
         match self.stage {
-            Stage::Sniff => (Taken { used: pos, ..self.sniff(io, rest) }, None),
-            Stage::Request(searched) => {
+            UpgradePhase::Sniff => (Taken { used: pos, ..self.sniff(io, rest) }, None),
+            UpgradePhase::Request(searched) => {
                 let Some(end) = head_len(rest, searched) else {
-                    self.stage = Stage::Request(rest.len());
+                    self.stage = UpgradePhase::Request(rest.len());
                     if rest.len() > MAX_HEAD_BYTES {
                         self.refuse(io, &Refusal::too_large());
                     }
@@ -150,7 +151,9 @@ impl PreConnect {
                 (taken(bytes.len()), upgrade)
             }
             // TLS handshake bytes never arrive here, and a refused peer's input is dropped.
-            Stage::Proxy(_) | Stage::Handshake | Stage::Closing => (taken(bytes.len()), None),
+            UpgradePhase::Proxy(_) | UpgradePhase::Handshake | UpgradePhase::Closing => {
+                (taken(bytes.len()), None)
+            }
         }
     }
 
@@ -168,7 +171,7 @@ impl PreConnect {
             Some(true) => {
                 self.handshake_failed("client sent an HTTP request to an HTTPS server");
                 io.reply().extend_from_slice(NOT_HTTPS);
-                self.stage = Stage::Closing;
+                self.stage = UpgradePhase::Closing;
                 io.close(true);
                 return taken(0);
             }
@@ -182,7 +185,7 @@ impl PreConnect {
                 } else {
                     io.start_tls(made.session);
                 }
-                self.stage = Stage::Handshake;
+                self.stage = UpgradePhase::Handshake;
                 Taken { secure: true, ..taken(0) }
             }
             failed => {
@@ -198,7 +201,7 @@ impl PreConnect {
     /// Continues after a completed TLS handshake.
     pub fn secured(&mut self, session: &CommonState) {
         self.tls = Some(TlsState::of(session, false));
-        self.stage = Stage::Request(0);
+        self.stage = UpgradePhase::Request(0);
     }
 
     /// Handles a complete request head, which ends at `end`.
@@ -208,7 +211,7 @@ impl PreConnect {
             && let Some(response) = console::respond(head)
         {
             io.reply().extend_from_slice(&response);
-            self.stage = Stage::Closing;
+            self.stage = UpgradePhase::Closing;
             io.close(true);
             return None;
         }
@@ -222,7 +225,7 @@ impl PreConnect {
         };
         if !behind.is_empty() {
             self.log_refusal("client sent data before handshake is complete");
-            self.stage = Stage::Closing;
+            self.stage = UpgradePhase::Closing;
             io.close(false);
             return None;
         }
@@ -232,11 +235,8 @@ impl PreConnect {
             // As the Go server does, accept the upgrade and only then close for lack of a leafnode
             // port.
             io.reply().extend_from_slice(&upgrade.response);
-            log_error!(
-                self.server.core().log,
-                "Not configured to accept leaf node connections"
-            );
-            self.stage = Stage::Closing;
+            log_error!(self.server.core().log, "Not configured to accept leaf node connections");
+            self.stage = UpgradePhase::Closing;
             io.close(true);
             return None;
         }
@@ -247,31 +247,33 @@ impl PreConnect {
 
     /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
-        if kind != TIMER_PING || matches!(self.stage, Stage::Closing) {
+        if kind != TIMER_PING || matches!(self.stage, UpgradePhase::Closing) {
             return;
         }
         if io.now < self.deadline {
             return io.arm(TIMER_PING, self.deadline - io.now);
         }
         match &self.stage {
-            Stage::Proxy(decoder) => {
+            UpgradePhase::Proxy(decoder) => {
                 let timeout = Failure::timeout().text;
                 let text = connection_error("read", io.local_address(), self.peer, &timeout);
                 self.warn_proxy(&decoder.read_error(&text));
             }
-            Stage::Sniff | Stage::Handshake => self.handshake_failed(&Failure::timeout().text),
+            UpgradePhase::Sniff | UpgradePhase::Handshake => {
+                self.handshake_failed(&Failure::timeout().text)
+            }
             _ => {}
         }
-        self.stage = Stage::Closing;
+        self.stage = UpgradePhase::Closing;
         io.close(false);
     }
 
     /// Cleans up after the connection closed before its upgrade.
     pub fn closed(self, io: &Io<'_>, cause: &Cause) {
-        if let (Stage::Proxy(decoder), Cause::Eof) = (&self.stage, cause) {
+        if let (UpgradePhase::Proxy(decoder), Cause::Eof) = (&self.stage, cause) {
             self.warn_proxy(&decoder.eof_error());
         }
-        if matches!(self.stage, Stage::Handshake) {
+        if matches!(self.stage, UpgradePhase::Handshake) {
             let failure = match cause {
                 Cause::Tls { error, greeted } => Some(Failure::session(error, *greeted)),
                 Cause::Eof => Some(Failure::end()),

@@ -12,7 +12,7 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
 const MAX_ENDED_INTEREST: usize = 1024;
 
 #[derive(Default)]
-struct State {
+struct ExpiryState {
     /// When the next scan is due.
     next: Option<Instant>,
     /// The account id and subject of each ended subscription to check.
@@ -23,7 +23,7 @@ struct State {
 /// The schedule of the expiry thread.
 #[derive(Default)]
 pub struct Expiry {
-    state: Mutex<State>,
+    state: Mutex<ExpiryState>,
     changed: Condvar,
 }
 

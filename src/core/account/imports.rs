@@ -36,7 +36,7 @@ pub struct ServiceImport {
     pub from: Vec<u8>,
     /// The subject in the exporting account, possibly with wildcards.
     pub to: Vec<u8>,
-    target: Target,
+    target: SubjectRewrite,
     /// The service receives full details of the requesting connection.
     pub share: bool,
     /// The server has added it: it leads to a service of the system account.
@@ -44,7 +44,7 @@ pub struct ServiceImport {
 }
 
 /// How an import maps a message's subject into the other account.
-enum Target {
+enum SubjectRewrite {
     /// The subject is unchanged.
     Same,
     /// Every message gets this subject.
@@ -52,13 +52,13 @@ enum Target {
     Transformed(SubjectTransform),
 }
 
-impl Target {
+impl SubjectRewrite {
     fn of(&self, subject: &[u8]) -> Vec<u8> {
         match self {
-            Target::Same => subject.to_vec(),
-            Target::Fixed(to) => to.clone(),
+            SubjectRewrite::Same => subject.to_vec(),
+            SubjectRewrite::Fixed(to) => to.clone(),
             // Transforms of imports have no random parts.
-            Target::Transformed(transform) => transform.transform(subject, || 0),
+            SubjectRewrite::Transformed(transform) => transform.transform(subject, || 0),
         }
     }
 }
@@ -89,9 +89,9 @@ impl ServiceImport {
         }
 
         let target = if !subject_has_wildcard(&to) {
-            Target::Fixed(to.clone())
+            SubjectRewrite::Fixed(to.clone())
         } else if from == to {
-            Target::Same
+            SubjectRewrite::Same
         } else {
             // Placeholders may appear on either side; build the transform from the side with
             // wildcards, then reverse it.
@@ -101,7 +101,7 @@ impl ServiceImport {
                 .and_then(|t| t.reverse())
                 .ok_or_else(|| no_transform("service", &from, &to, "invalid subject"))?;
             from = transform_untokenize(&from).0;
-            Target::Transformed(transform)
+            SubjectRewrite::Transformed(transform)
         };
 
         Ok(ServiceImport {
@@ -139,7 +139,7 @@ pub struct StreamImport {
     pub from: Vec<u8>,
     /// The subject in the importing account, possibly with wildcards.
     pub to: Vec<u8>,
-    target: Target,
+    target: SubjectRewrite,
     /// Maps the importer's subjects to the exporter's, where they differ.
     reverse: Option<SubjectTransform>,
 }
@@ -156,15 +156,15 @@ impl StreamImport {
         let from = wanted.subject.as_bytes().to_vec();
         let here = StreamImport::local_subject(wanted)?.into_bytes();
         let (target, reverse, to) = if !subject_has_wildcard(&from) {
-            (Target::Fixed(here.clone()), None, here)
+            (SubjectRewrite::Fixed(here.clone()), None, here)
         } else if here == from {
-            (Target::Same, None, here)
+            (SubjectRewrite::Same, None, here)
         } else {
             let transform = SubjectTransform::new_strict(&from, &transform_tokenize(&here))
                 .map_err(|e| no_transform("stream", &from, &here, &e.to_string()))?
                 .ok_or_else(|| no_transform("stream", &from, &here, "invalid subject"))?;
             let reverse = transform.reverse();
-            (Target::Transformed(transform), reverse, transform_untokenize(&here).0)
+            (SubjectRewrite::Transformed(transform), reverse, transform_untokenize(&here).0)
         };
         Ok(StreamImport {
             exporter: exporter.clone(),
@@ -221,8 +221,8 @@ impl StreamImport {
 
     fn subject_there(&self, subject: &[u8]) -> Vec<u8> {
         match (&self.target, &self.reverse) {
-            (Target::Same, _) => subject.to_vec(),
-            (Target::Transformed(_), Some(reverse)) => reverse.transform(subject, || 0),
+            (SubjectRewrite::Same, _) => subject.to_vec(),
+            (SubjectRewrite::Transformed(_), Some(reverse)) => reverse.transform(subject, || 0),
             _ => self.from.clone(),
         }
     }

@@ -34,14 +34,14 @@ pub struct Follower(usize);
 pub(super) struct Interest {
     /// Set by the first follower and never cleared; subscriptions are counted from then on.
     is_followed: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<InterestState>,
     /// Subscriptions that gateways have added and removed. Each is removed once, by its connection.
     gateway_inserts: AtomicU64,
     gateway_removes: AtomicU64,
 }
 
 #[derive(Default)]
-struct State {
+struct InterestState {
     tally: Tally<Arc<Subscription>>,
     followers: Slab<(Reader, Wake)>,
     /// The followers that have read everything and must be woken by the next change.
@@ -52,7 +52,7 @@ struct State {
     uncounted: Vec<Arc<Subscription>>,
 }
 
-impl State {
+impl InterestState {
     /// Counts some of the subscriptions from before the first follower. Returns whether more
     /// remain.
     ///
@@ -293,7 +293,7 @@ impl Account {
         let mut state = self.interest.state.lock();
         // No follower becomes idle before everything is counted, so none has to be woken for it.
         let is_counting = state.count_existing(&self.sublist);
-        let State { tally, followers, idle, .. } = &mut *state;
+        let InterestState { tally, followers, idle, .. } = &mut *state;
         let Some((reader, _)) = followers.get(follower.0) else { return false };
         let more = tally.read(reader, max, notify) || is_counting;
         if !more && !idle.contains(&follower.0) {
@@ -306,7 +306,7 @@ impl Account {
     /// changed.
     pub fn read_interest_again(&self, follower: &Follower) {
         let mut state = self.interest.state.lock();
-        let State { tally, followers, idle, .. } = &mut *state;
+        let InterestState { tally, followers, idle, .. } = &mut *state;
         if let Some((reader, _)) = followers.get(follower.0) {
             tally.read_again(reader);
             idle.retain(|idle| *idle != follower.0);

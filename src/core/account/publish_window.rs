@@ -9,14 +9,14 @@ const WINDOW_BYTES: u64 = 16 << 20;
 const EXPIRY: Duration = Duration::from_secs(3);
 
 /// The large payloads that were sent to a stream, and for which its leader has not granted credit.
-pub struct PublishWindow(Mutex<State>);
+pub struct PublishWindow(Mutex<WindowState>);
 
-struct State {
+struct WindowState {
     in_flight: u64,
     granted_at: Instant,
 }
 
-impl State {
+impl WindowState {
     fn has_expired(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.granted_at) >= EXPIRY
     }
@@ -24,14 +24,14 @@ impl State {
 
 impl PublishWindow {
     pub(super) fn new(now: Instant) -> PublishWindow {
-        PublishWindow(Mutex::new(State { in_flight: 0, granted_at: now }))
+        PublishWindow(Mutex::new(WindowState { in_flight: 0, granted_at: now }))
     }
 
     pub(super) fn grant(&self, bytes: u64, now: Instant) {
         let mut state = self.0.lock();
         // What was sent to a former leader is never granted.
         let in_flight = if state.has_expired(now) { 0 } else { state.in_flight };
-        *state = State { in_flight: in_flight.saturating_sub(bytes), granted_at: now };
+        *state = WindowState { in_flight: in_flight.saturating_sub(bytes), granted_at: now };
     }
 
     /// Records a payload that was sent.

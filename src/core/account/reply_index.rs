@@ -6,7 +6,7 @@
 
 use super::Account;
 use super::responses::{REPLY_PREFIX, Response};
-use crate::core::latency::Failure;
+use crate::core::latency::MissingReply;
 use ::sublist::subject::{is_subset_match, subject_has_wildcard};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -143,7 +143,7 @@ impl Account {
             }
             let Some(responses) = by.existing_responses() else { continue };
             if let Some(response) = responses.forget(&subject) {
-                response.failed(Failure::InterestLost);
+                response.failed(MissingReply::InterestLost);
             }
         }
     }

@@ -10,7 +10,7 @@ use super::expiry::Expiry;
 use super::import_export::ServiceExport;
 use super::{Account, DIGITS};
 use crate::base::config::options::account::ResponseType;
-use crate::core::latency::{Failure, Tracked};
+use crate::core::latency::{MissingReply, Tracked};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -85,7 +85,7 @@ impl Response {
     }
 
     /// Reports a failed request to latency tracking, if it was sampled.
-    pub fn failed(&self, why: Failure) {
+    pub fn failed(&self, why: MissingReply) {
         if let Some(tracked) = &self.tracked {
             self.responder.results().failed(&self.responder, &self.export, tracked, why);
         }
@@ -218,7 +218,7 @@ impl Responses {
         };
         for (subject, response) in expired {
             response.requestor.reply_index.remove(&response, subject);
-            response.failed(Failure::Timeout);
+            response.failed(MissingReply::Timeout);
         }
         next
     }

@@ -6,14 +6,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 /// A stream's value and its subjects.
-type Entry<T> = (Arc<T>, Arc<[String]>);
+type TableEntry<T> = (Arc<T>, Arc<[String]>);
 
 /// Allocates nothing while it is empty, as it is in most accounts.
 pub(super) struct StreamTable<T>(RwLock<Option<Box<Streams<T>>>>);
 
 /// `by_subject` has exactly the subjects of `by_name`. They are valid, so changing it cannot fail.
 struct Streams<T> {
-    by_name: HashMap<Arc<str>, Entry<T>>,
+    by_name: HashMap<Arc<str>, TableEntry<T>>,
     by_subject: GenericSublist<Arc<str>>,
 }
 
@@ -28,7 +28,7 @@ impl<T> StreamTable<T> {
         self.0.read().is_none()
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<Entry<T>> {
+    pub(super) fn get(&self, name: &str) -> Option<TableEntry<T>> {
         self.0.read().as_ref()?.by_name.get(name).cloned()
     }
 

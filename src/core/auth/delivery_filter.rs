@@ -21,7 +21,7 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPLIES: usize = 1 << 20;
 
 /// A reply subject that may be published to.
-struct Reply {
+struct AllowedReply {
     since: Instant,
     uses: i64,
 }
@@ -34,7 +34,7 @@ pub struct DeliveryFilter {
     /// With `read_permissions`: a subject must also be allowed. Consumers deliver messages to a
     /// subscription under other subjects than its own.
     checks_allowed: bool,
-    replies: HashMap<Box<[u8]>, Reply>,
+    replies: HashMap<Box<[u8]>, AllowedReply>,
     deliveries_since_prune: u32,
     last_prune: Option<Instant>,
 }
@@ -115,7 +115,7 @@ impl DeliveryFilter {
             self.prune(now);
         }
         if self.replies.len() < MAX_REPLIES {
-            self.replies.insert(reply.into(), Reply { since: now, uses: 0 });
+            self.replies.insert(reply.into(), AllowedReply { since: now, uses: 0 });
         }
     }
 

@@ -32,12 +32,12 @@ pub(crate) type Waiter = Box<dyn FnOnce() + Send>;
 /// The cached signing keys of one provider.
 pub struct KeyCache {
     source: KeySource,
-    state: Arc<State>,
+    state: Arc<KeyCacheState>,
     waiters: OnceLock<SyncSender<Waiter>>,
 }
 
 #[derive(Default)]
-struct State {
+struct KeyCacheState {
     keys: RwLock<Arc<KeySet>>,
     failed_fetches: AtomicU64,
 }
@@ -45,7 +45,7 @@ struct State {
 impl KeyCache {
     /// A cache that has the keys of a file, and no others before [`KeyCache::start`].
     pub fn new(source: KeySource) -> KeyCache {
-        let state = State::default();
+        let state = KeyCacheState::default();
         if let KeyLocation::File(_, keys) = &source.location {
             *state.keys.write() = Arc::new(keys.clone());
         }
@@ -89,7 +89,7 @@ impl KeyCache {
     }
 }
 
-fn renew(source: &KeySource, state: &State, waiters: &Receiver<Waiter>, log: &Logger) {
+fn renew(source: &KeySource, state: &KeyCacheState, waiters: &Receiver<Waiter>, log: &Logger) {
     let mut waiting: Vec<Waiter> = Vec::new();
     let mut last_error = None;
     loop {

@@ -38,7 +38,7 @@ pub enum LoginTrigger {
 }
 
 /// The progress of a login.
-enum Phase {
+enum LoginPhase {
     /// No credentials have been presented yet.
     Awaited,
     /// The connection's password is being compared with a hash.
@@ -90,7 +90,7 @@ pub struct Login {
     pub options: Box<ConnectOptions>,
     /// The challenge that it was sent, empty if there was none.
     nonce: Box<str>,
-    phase: Phase,
+    phase: LoginPhase,
     /// The authenticated user; kept only if it has a token.
     user: Option<Arc<User>>,
     /// User, password or nkey are those of the user without credentials or of a certificate, and
@@ -105,7 +105,7 @@ impl Login {
         Login {
             options: Box::default(),
             nonce: nonce.into(),
-            phase: Phase::Awaited,
+            phase: LoginPhase::Awaited,
             user: None,
             identity_filled_in: false,
             compared: None,
@@ -119,17 +119,18 @@ impl Login {
 
     /// Whether authentication has started, with or without a CONNECT.
     pub fn has_begun(&self) -> bool {
-        !matches!(self.phase, Phase::Awaited)
+        !matches!(self.phase, LoginPhase::Awaited)
     }
 
     /// Whether the login waits for a hash, a fetch or an auth callout.
     pub fn waits(&self) -> bool {
-        self.is_hashing() || matches!(self.phase, Phase::Fetching(_) | Phase::CallingOut(..))
+        self.is_hashing()
+            || matches!(self.phase, LoginPhase::Fetching(_) | LoginPhase::CallingOut(..))
     }
 
     /// Whether its password is being compared with a hash.
     pub fn is_hashing(&self) -> bool {
-        matches!(self.phase, Phase::Hashing(_) | Phase::Simple { is_hashing: true, .. })
+        matches!(self.phase, LoginPhase::Hashing(_) | LoginPhase::Simple { is_hashing: true, .. })
     }
 
     /// The authenticated user, if it came with a token or through an auth callout.
@@ -164,7 +165,7 @@ impl Login {
     /// Records a reload. Returns `true` if a login is in progress; the new rules apply when its
     /// result arrives.
     pub fn configuration_changed(&mut self) -> bool {
-        if let Phase::Hashing(hashing) = &mut self.phase {
+        if let LoginPhase::Hashing(hashing) = &mut self.phase {
             // The password is being compared with what was configured before.
             hashing.outdated = true;
         }
@@ -199,13 +200,13 @@ impl Login {
         self.options.pass = pass.to_owned();
         let check = by_certificate.map_or_else(|| self.compare(configured), Check::Done);
         let configured = Box::new((configured.0.to_owned(), configured.1.clone()));
-        self.phase = Phase::Simple { configured, is_hashing: matches!(check, Check::Slow(_)) };
+        self.phase = LoginPhase::Simple { configured, is_hashing: matches!(check, Check::Slow(_)) };
         check
     }
 
     /// Records that the check of [`Login::begin_simple`] has its result.
     pub fn end_simple(&mut self) {
-        if let Phase::Simple { is_hashing, .. } = &mut self.phase {
+        if let LoginPhase::Simple { is_hashing, .. } = &mut self.phase {
             *is_hashing = false;
         }
     }
@@ -213,7 +214,7 @@ impl Login {
     /// Whether a route's login holds under the credentials of a new configuration. A changed hash
     /// is not checked: the peer can simply connect again.
     pub fn holds_with(&self, (user, secret): (&str, &Secret)) -> bool {
-        let Phase::Simple { configured, .. } = &self.phase else { return true };
+        let LoginPhase::Simple { configured, .. } = &self.phase else { return true };
         (configured.0 == user && configured.1 == *secret)
             || matches!(self.compare((user, secret)), Check::Done(true))
     }
@@ -231,7 +232,7 @@ impl Login {
         trigger: LoginTrigger,
         fetched: Option<Fetched>,
     ) -> LoginStep {
-        self.phase = Phase::Decided;
+        self.phase = LoginPhase::Decided;
         let server = client.server.clone();
         let nobody = |o: &ConnectOptions| o.user.is_empty() && o.nkey.is_empty();
         let came_as_nobody = nobody(&self.options);
@@ -268,7 +269,7 @@ impl Login {
             Decision::Denied(denial) => self.decided(client, trigger, Err(denial), callout_target),
             Decision::Fetch(account) => {
                 if server.fetch_account(account, client.clone()) {
-                    self.phase = Phase::Fetching(trigger);
+                    self.phase = LoginPhase::Fetching(trigger);
                     return LoginStep::Waits;
                 }
                 self.decide(client, trigger, Some(Err("account missing".to_owned())))
@@ -281,7 +282,7 @@ impl Login {
                 let token = client.token();
                 let done = move || owner.notify(reactor, token, Notice::AccountFetched(Ok(())));
                 if keys.refresh(&server.log, Box::new(done)) {
-                    self.phase = Phase::Fetching(trigger);
+                    self.phase = LoginPhase::Fetching(trigger);
                     return LoginStep::Waits;
                 }
                 self.decide(client, trigger, Some(Ok(())))
@@ -295,7 +296,7 @@ impl Login {
                 }
                 let hash = hashed.hash().clone();
                 let hashing = Hashing { user, trigger, hash, outdated: false, callout_target };
-                self.phase = Phase::Hashing(Box::new(hashing));
+                self.phase = LoginPhase::Hashing(Box::new(hashing));
                 server.hash_pool.check(client.clone(), hashed);
                 LoginStep::Waits
             }
@@ -309,7 +310,7 @@ impl Login {
         client: &Arc<ClientShared>,
         fetched: Fetched,
     ) -> Option<LoginStep> {
-        let Phase::Fetching(trigger) = self.phase else { return None };
+        let LoginPhase::Fetching(trigger) = self.phase else { return None };
         Some(self.decide(client, trigger, Some(fetched)))
     }
 
@@ -323,7 +324,8 @@ impl Login {
         if !self.is_hashing() {
             return None;
         }
-        let Phase::Hashing(hashing) = std::mem::replace(&mut self.phase, Phase::Decided) else {
+        let LoginPhase::Hashing(hashing) = std::mem::replace(&mut self.phase, LoginPhase::Decided)
+        else {
             return None;
         };
         let hashing = *hashing;
@@ -376,7 +378,7 @@ impl Login {
             let account = user.map(|user| user.account.clone());
             let ask = CalloutRequest { client: client.clone(), presented, callout_target };
             if server.call_out(ask) {
-                self.phase = Phase::CallingOut(trigger, account);
+                self.phase = LoginPhase::CallingOut(trigger, account);
                 return LoginStep::Waits;
             }
             let denial = Denial::of(ClosedState::AuthenticationViolation);
@@ -412,10 +414,10 @@ impl Login {
         client: &Arc<ClientShared>,
         outcome: Outcome,
     ) -> Option<LoginStep> {
-        let Phase::CallingOut(trigger, account) = &mut self.phase else { return None };
+        let LoginPhase::CallingOut(trigger, account) = &mut self.phase else { return None };
         let trigger = *trigger;
         let account = account.take();
-        self.phase = Phase::Decided;
+        self.phase = LoginPhase::Decided;
         Some(match outcome {
             Outcome::Refused(reason) => LoginStep::RefusedByService(Denial::of(reason), account),
             Outcome::Granted(user, name) => {

@@ -6,7 +6,7 @@ use hashbrown::HashTable;
 /// Entries dropped at once when the cache is over its bound.
 const MAX_DROPPED_PER_TURN: usize = 33;
 
-struct Entry {
+struct CachedVerdict {
     hash: u64,
     subject_len: usize,
     /// Subject and queue group, one behind the other.
@@ -16,7 +16,7 @@ struct Entry {
 
 /// Verdicts by subject and queue group (empty for none). Holds at most its bound.
 pub struct PermissionCache {
-    table: HashTable<Entry>,
+    table: HashTable<CachedVerdict>,
     hasher: RandomState,
     bound: usize,
 }
@@ -49,7 +49,7 @@ impl PermissionCache {
     #[cold]
     fn learn(&mut self, hash: u64, subject: &[u8], queue: &[u8], verdict: bool) -> bool {
         let key = [subject, queue].concat().into_boxed_slice();
-        let entry = Entry { hash, subject_len: subject.len(), key, verdict };
+        let entry = CachedVerdict { hash, subject_len: subject.len(), key, verdict };
         self.table.insert_unique(hash, entry, |e| e.hash);
         if self.table.len() > self.bound {
             let mut dropped = 0;

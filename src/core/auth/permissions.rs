@@ -25,12 +25,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 /// An entry of a list: a subject, for subscriptions perhaps with a queue group.
-struct Entry {
+struct PermissionEntry {
     subject: Box<[u8]>,
     queue: Option<Box<[u8]>>,
 }
 
-impl ::sublist::Subscription for Entry {
+impl ::sublist::Subscription for PermissionEntry {
     fn subject(&self) -> &[u8] {
         &self.subject
     }
@@ -41,7 +41,7 @@ impl ::sublist::Subscription for Entry {
 }
 
 /// A list of entries, indexed for matching.
-struct Entries(Sublist<Arc<Entry>>);
+struct Entries(Sublist<Arc<PermissionEntry>>);
 
 impl Entries {
     fn new() -> Entries {
@@ -58,7 +58,7 @@ impl Entries {
     fn allow(&self, subject: &[u8], queue: &[u8]) -> bool {
         let mut matches = Matches::new();
         self.0.match_into(subject, &mut matches);
-        let covers = |entry: &Arc<Entry>| is_subset_match(subject, &entry.subject);
+        let covers = |entry: &Arc<PermissionEntry>| is_subset_match(subject, &entry.subject);
         let plain = matches.plain().iter().any(covers);
         if queue.is_empty() || matches.queues().is_empty() {
             return plain;
@@ -305,7 +305,7 @@ fn insert(entries: &Entries, subject: &[u8], queue: Option<&str>) -> Result<(), 
         return Err(());
     }
     let queue = queue.map(|q| q.as_bytes().into());
-    entries.0.insert(Arc::new(Entry { subject: subject.into(), queue })).map_err(|_| ())
+    entries.0.insert(Arc::new(PermissionEntry { subject: subject.into(), queue })).map_err(|_| ())
 }
 
 /// The subject and the queue group of an entry.

@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// Few threads, so that a flood of logins leaves processors for the reactors.
 const THREADS: usize = 2;
 
-struct Job {
+struct AuthJob {
     /// The connection's output, which shows whether it has closed.
     egress: Arc<Egress>,
     hashed: Hashed,
@@ -98,7 +98,7 @@ impl<J> Turns<J> {
     }
 }
 
-struct Queue<J> {
+struct JobQueue<J> {
     clients: Turns<J>,
     /// Routes and gateways get every other turn, so that a flood of clients cannot keep a cluster
     /// apart.
@@ -107,9 +107,9 @@ struct Queue<J> {
     ended: bool,
 }
 
-impl<J> Default for Queue<J> {
-    fn default() -> Queue<J> {
-        Queue {
+impl<J> Default for JobQueue<J> {
+    fn default() -> JobQueue<J> {
+        JobQueue {
             clients: Turns::default(),
             peers: Turns::default(),
             is_turn_of_peers: false,
@@ -118,7 +118,7 @@ impl<J> Default for Queue<J> {
     }
 }
 
-impl<J> Queue<J> {
+impl<J> JobQueue<J> {
     fn next(&mut self) -> Option<J> {
         self.is_turn_of_peers = !self.is_turn_of_peers;
         if self.is_turn_of_peers {
@@ -132,7 +132,7 @@ impl<J> Queue<J> {
 /// The pool. Without a thread until it is started.
 #[derive(Default)]
 pub struct HashPool {
-    queue: Mutex<Queue<Job>>,
+    queue: Mutex<JobQueue<AuthJob>>,
     changed: Condvar,
 }
 
@@ -157,7 +157,7 @@ impl HashPool {
         let id = client.cid;
         let egress = client.egress.clone();
         let notify = Box::new(move |notice| client.notify(notice));
-        self.queue.lock().clients.push(address, id, Job { egress, hashed, notify });
+        self.queue.lock().clients.push(address, id, AuthJob { egress, hashed, notify });
         self.changed.notify_one();
     }
 
@@ -171,7 +171,11 @@ impl HashPool {
         hashed: Hashed,
         notify: impl FnOnce(Notice) + Send + 'static,
     ) {
-        self.queue.lock().peers.push(address, id, Job { egress, hashed, notify: Box::new(notify) });
+        self.queue.lock().peers.push(
+            address,
+            id,
+            AuthJob { egress, hashed, notify: Box::new(notify) },
+        );
         self.changed.notify_one();
     }
 
@@ -198,11 +202,11 @@ impl HashPool {
     /// Ends the threads after their current jobs, without waiting for them: a hash may take
     /// minutes, and its result is no longer needed.
     pub fn stop(&self) {
-        *self.queue.lock() = Queue { ended: true, ..Queue::default() };
+        *self.queue.lock() = JobQueue { ended: true, ..JobQueue::default() };
         self.changed.notify_all();
     }
 
-    fn next(&self) -> Option<Job> {
+    fn next(&self) -> Option<AuthJob> {
         let mut queue = self.queue.lock();
         loop {
             if queue.ended {
@@ -216,7 +220,7 @@ impl HashPool {
     }
 
     fn run(&self) {
-        while let Some(Job { egress, hashed, notify }) = self.next() {
+        while let Some(AuthJob { egress, hashed, notify }) = self.next() {
             if !egress.is_closed() {
                 notify(Notice::PasswordChecked(hashed.verify()));
             }
@@ -251,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_peer_does_not_wait_behind_clients_at_its_address() {
-        let mut queue = Queue::default();
+        let mut queue = JobQueue::default();
         queue.peers.push(address("10.0.0.1"), 0, 0);
         queue.peers.push(address("10.0.0.1"), 1, 1);
         for id in 2..6 {

@@ -9,7 +9,7 @@ use super::subjects::{ACK_PREFIX, expects_delivery};
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::core::account::responses::{Response, reply_subject};
 use crate::core::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
-use crate::core::latency::{Failure, Tracked, sampling};
+use crate::core::latency::{MissingReply, Tracked, sampling};
 use crate::core::message_trace::{DESTINATION, DISABLED, Tracer};
 use crate::core::peers::ClientInfo;
 use crate::core::peers::mqtt::{MESSAGES_PREFIX, published};
@@ -195,7 +195,12 @@ impl Fanout {
         let keeps_reply = message.reply.is_empty() || message.reply.starts_with(ACK_PREFIX);
         let expected = if keeps_reply {
             if let Some(tracked) = tracked.filter(|_| message.reply.is_empty()) {
-                exporter.results().failed(exporter, &import.export, &tracked, Failure::NoReply);
+                exporter.results().failed(
+                    exporter,
+                    &import.export,
+                    &tracked,
+                    MissingReply::NoReply,
+                );
             }
             None
         } else {
@@ -215,7 +220,7 @@ impl Fanout {
                 if let Some(reply) = expected
                     && let Some(response) = exporter.responses(0).forget(&reply)
                 {
-                    response.failed(Failure::NoDelivery);
+                    response.failed(MissingReply::NoDelivery);
                 }
                 // Unlike a stream, a service that is not asked has no responder.
                 return false;
@@ -283,7 +288,7 @@ impl Fanout {
             && let Some(response) = exporter.responses(0).forget(&reply)
             && !any
         {
-            response.failed(Failure::NoDelivery);
+            response.failed(MissingReply::NoDelivery);
         }
         any
     }

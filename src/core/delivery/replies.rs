@@ -20,7 +20,7 @@ use std::sync::Arc;
 #[derive(Default)]
 pub(super) struct InboxCache {
     /// By the hash of the inbox; empty until the first reply.
-    slots: Vec<Option<Box<Entry>>>,
+    slots: Vec<Option<Box<ReplyEntry>>>,
     /// The slots that may have uncounted deliveries.
     uncounted: Vec<usize>,
     /// The slot of the last reply. Most replies follow one to the same inbox, and need no hash
@@ -29,7 +29,7 @@ pub(super) struct InboxCache {
 }
 
 #[derive(Default)]
-struct Entry {
+struct ReplyEntry {
     account: u32,
     generation: u64,
     inbox: Vec<u8>,
@@ -41,7 +41,7 @@ struct Entry {
     uncounted: i64,
 }
 
-impl Entry {
+impl ReplyEntry {
     fn is_for(&self, account: &Account, inbox: &[u8]) -> bool {
         self.account == account.id
             && self.generation == account.sublist().generation()

@@ -34,7 +34,7 @@ pub const INBOX_REFUSE_BYTES: usize = 256 * 1024 * 1024;
 const FREE_KEPT: usize = 16;
 
 #[derive(Default)]
-struct State {
+struct InboxState {
     batches: VecDeque<Box<Batch>>,
     /// The bytes that are queued, or taken but not yet settled.
     pending_bytes: usize,
@@ -66,7 +66,7 @@ struct State {
     deferred: bool,
 }
 
-impl State {
+impl InboxState {
     /// Whether an owner that takes turns has something to do.
     fn has_work(&self) -> bool {
         self.woken || (!self.deferred && !self.batches.is_empty())
@@ -109,7 +109,7 @@ pub enum Turn {
 /// A queue of messages for one thread.
 #[derive(Default)]
 pub struct Inbox {
-    state: Mutex<State>,
+    state: Mutex<InboxState>,
     arrived: Condvar,
     clock: Condvar,
     /// Empty batches.
@@ -408,7 +408,7 @@ impl Inbox {
     }
 
     /// Wakes an owner that waits, unless one attends.
-    fn notify(&self, mut state: MutexGuard<'_, State>) {
+    fn notify(&self, mut state: MutexGuard<'_, InboxState>) {
         if state.attended || !state.has_work() {
             return;
         }
@@ -423,7 +423,7 @@ impl Inbox {
     }
 
     /// Wakes all owners who take turns.
-    fn wake_all(mut state: MutexGuard<'_, State>) {
+    fn wake_all(mut state: MutexGuard<'_, InboxState>) {
         let asleep = std::mem::take(&mut state.asleep);
         drop(state);
         for wakeup in &asleep {

@@ -13,25 +13,25 @@ const MAX_SHARES: usize = 1024;
 
 /// The state of a link's output, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Queue {
+pub(super) struct OutputLevel {
     pub pending: usize,
     /// Since the link's start, wrapping.
     pub written: usize,
 }
 
 #[derive(Debug)]
-struct Share {
-    began: Queue,
+struct OutputShare {
+    began: OutputLevel,
     used_bytes: usize,
 }
 
 /// The shares that one thread's deliveries have, by the ids of account and link.
 #[derive(Debug, Default)]
-pub(super) struct LinkShares(BTreeMap<(u32, u64), Share>);
+pub(super) struct LinkShares(BTreeMap<(u32, u64), OutputShare>);
 
 impl LinkShares {
     /// Whether the account's consumers must wait for a congested link.
-    pub(super) fn is_used_up(&mut self, account: u32, link: u64, now: Queue) -> bool {
+    pub(super) fn is_used_up(&mut self, account: u32, link: u64, now: OutputLevel) -> bool {
         if let Some(share) = self.0.get(&(account, link))
             && now.written.wrapping_sub(share.began.written) < share.began.pending
         {
@@ -41,7 +41,7 @@ impl LinkShares {
         if self.0.len() >= MAX_SHARES {
             self.0.clear();
         }
-        self.0.insert((account, link), Share { began: now, used_bytes: 0 });
+        self.0.insert((account, link), OutputShare { began: now, used_bytes: 0 });
         false
     }
 
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn an_account_waits_for_the_bytes_ahead_of_its_share_and_holds_up_no_other() {
         let pending = 10 * SHARE_BYTES;
-        let after = |bytes| Queue { pending, written: usize::MAX.wrapping_add(bytes) };
+        let after = |bytes| OutputLevel { pending, written: usize::MAX.wrapping_add(bytes) };
         let mut shares = LinkShares::default();
         assert!(!shares.is_used_up(1, 7, after(0)));
         assert!(!shares.is_used_up(2, 7, after(0)));

@@ -1,7 +1,7 @@
 //! The delivery context of a thread that is not a reactor.
 
 use super::client::Client;
-use super::link_shares::{LinkShares, Queue, SHARE_BYTES};
+use super::link_shares::{LinkShares, OutputLevel, SHARE_BYTES};
 use crate::base::logging::Level;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, ShownSubject};
@@ -237,7 +237,7 @@ impl Publisher {
         }
 
         let written = link.egress.written_bytes();
-        shares.is_used_up(account.id, link.id, Queue { pending, written })
+        shares.is_used_up(account.id, link.id, OutputLevel { pending, written })
     }
 
     /// Hands over everything that was published.

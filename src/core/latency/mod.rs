@@ -35,7 +35,7 @@ pub struct Tracked {
 
 /// Why there is no reply to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failure {
+pub enum MissingReply {
     /// The request has no reply subject.
     NoReply,
     /// The requestor has unsubscribed from the reply subject.
@@ -46,13 +46,13 @@ pub enum Failure {
     Timeout,
 }
 
-impl Failure {
+impl MissingReply {
     fn status(self) -> (u16, &'static str) {
         match self {
-            Failure::NoReply => (400, "Bad Request"),
-            Failure::InterestLost => (408, "Request Timeout"),
-            Failure::NoDelivery => (503, "Service Unavailable"),
-            Failure::Timeout => (504, "Service Timeout"),
+            MissingReply::NoReply => (400, "Bad Request"),
+            MissingReply::InterestLost => (408, "Request Timeout"),
+            MissingReply::NoDelivery => (503, "Service Unavailable"),
+            MissingReply::Timeout => (504, "Service Timeout"),
         }
     }
 }
@@ -158,7 +158,7 @@ pub(crate) struct Measurement {
 }
 
 /// A measurement and where it goes.
-pub struct Report {
+pub struct LatencyReport {
     /// The account of the service.
     pub account: Arc<Account>,
     /// The subject.
@@ -166,7 +166,7 @@ pub struct Report {
     measurement: Measurement,
 }
 
-impl Report {
+impl LatencyReport {
     /// The event, under that id.
     pub fn into_json(self, id: String) -> Vec<u8> {
         let event = Measurement { id, ..self.measurement };
@@ -242,7 +242,7 @@ impl Results {
         account: &Arc<Account>,
         export: &ServiceExport,
         tracked: &Tracked,
-        why: Failure,
+        why: MissingReply,
     ) {
         let (status, description) = why.status();
         self.publish(account, export, || tracked.measurement(status, description));
@@ -267,10 +267,10 @@ impl Results {
         account: &Arc<Account>,
         export: &ServiceExport,
         measure: impl FnOnce() -> Measurement,
-    ) -> Option<Report> {
+    ) -> Option<LatencyReport> {
         let latency = export.latency.as_ref()?;
         let is_seen = account.sublist().has_interest(latency.subject.as_bytes());
-        is_seen.then(|| Report {
+        is_seen.then(|| LatencyReport {
             account: account.clone(),
             subject: latency.subject.clone(),
             measurement: measure(),
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn a_failure_has_a_status_and_no_times() {
         let tracked = Tracked::new(None, false, HeaderMap::new());
-        let (status, description) = Failure::Timeout.status();
+        let (status, description) = MissingReply::Timeout.status();
         let json = json_write::to_vec(&tracked.measurement(status, description)).unwrap();
         let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
         assert_eq!(json["status"], 504);

@@ -3,7 +3,7 @@
 //! The responder's server times the service itself and reports to the requestor's server, which
 //! knows the total time.
 
-use super::{Measurement, Report, Responder, Tracked, sampling::HeaderMap};
+use super::{LatencyReport, Measurement, Responder, Tracked, sampling::HeaderMap};
 use crate::core::peers::ClientShared;
 use cluster::links::gateways::replies::routed_reply;
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// What one of the two servers has measured.
 pub enum PartialLatency {
     /// The requestor's side: the time until the response, and the request's reply subject.
-    Ours(Report, Vec<u8>),
+    Ours(LatencyReport, Vec<u8>),
     /// The responder's side: the service time, to be sent to the other server.
     Theirs(SentMeasurement),
 }
@@ -71,7 +71,7 @@ struct ReceivedMeasurement {
 #[derive(Default)]
 pub struct Requests {
     any: AtomicBool,
-    waiting: Mutex<Waiting<Tracked>>,
+    waiting: Mutex<OpenMeasurements<Tracked>>,
 }
 
 impl Requests {
@@ -108,17 +108,22 @@ impl Requests {
 }
 
 enum Known {
-    Ours(Box<Report>),
+    Ours(Box<LatencyReport>),
     Theirs(ReceivedMeasurement),
 }
 
 /// Halves that wait for the other one, by reply subject.
 #[derive(Default)]
-pub(crate) struct PartialLatencies(Waiting<Known>);
+pub(crate) struct PartialLatencies(OpenMeasurements<Known>);
 
 impl PartialLatencies {
     /// Adds this server's half. Returns the complete report if the other half has arrived.
-    pub(crate) fn ours(&mut self, report: Report, reply: Vec<u8>, now: Instant) -> Option<Report> {
+    pub(crate) fn ours(
+        &mut self,
+        report: LatencyReport,
+        reply: Vec<u8>,
+        now: Instant,
+    ) -> Option<LatencyReport> {
         match self.0.remove(&reply) {
             Some(Known::Theirs(theirs)) => Some(merged(report, theirs)),
             _ => {
@@ -133,7 +138,7 @@ impl PartialLatencies {
         &mut self,
         message: &[u8],
         now: Instant,
-    ) -> Result<Option<Report>, String> {
+    ) -> Result<Option<LatencyReport>, String> {
         let received: ReceivedLatency =
             serde_json::from_slice(message).map_err(|e| e.to_string())?;
         // Go servers include the gateway routing prefix in the request id.
@@ -157,18 +162,18 @@ impl PartialLatencies {
 /// Unfinished measurements by reply subject.
 ///
 /// Invariant: there are at most [`MAX_REQUESTS`].
-struct Waiting<T> {
+struct OpenMeasurements<T> {
     entries: HashMap<Vec<u8>, (Instant, T)>,
     next_scan: Option<Instant>,
 }
 
-impl<T> Default for Waiting<T> {
+impl<T> Default for OpenMeasurements<T> {
     fn default() -> Self {
-        Waiting { entries: HashMap::new(), next_scan: None }
+        OpenMeasurements { entries: HashMap::new(), next_scan: None }
     }
 }
 
-impl<T> Waiting<T> {
+impl<T> OpenMeasurements<T> {
     /// Adds an entry if there is room.
     fn add(&mut self, reply: Vec<u8>, entry: T, now: Instant) {
         if self.entries.len() >= MAX_REQUESTS && self.next_scan.is_none_or(|at| at <= now) {
@@ -191,7 +196,7 @@ impl<T> Waiting<T> {
 
 /// Combines both halves. The system time is the total minus the service time and the responder's
 /// round trip.
-fn merged(mut report: Report, theirs: ReceivedMeasurement) -> Report {
+fn merged(mut report: LatencyReport, theirs: ReceivedMeasurement) -> LatencyReport {
     let measured = &mut report.measurement;
     let rtt = theirs.responder.get("rtt").and_then(serde_json::Value::as_i64).unwrap_or(0);
     measured.system = measured.service.saturating_sub(theirs.service.saturating_add(rtt)).max(0);
@@ -207,7 +212,7 @@ mod tests {
     #[test]
     fn a_full_table_is_scanned_once_per_interval() {
         let start = Instant::now();
-        let mut waiting = Waiting::<()>::default();
+        let mut waiting = OpenMeasurements::<()>::default();
         for n in 0..MAX_REQUESTS {
             waiting.add(n.to_le_bytes().to_vec(), (), start);
         }

@@ -8,11 +8,11 @@ use std::time::SystemTime;
 
 /// A trace of one server.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Message {
+pub(crate) struct ServerTrace {
     /// The reporting server.
     pub server: ServerInfo,
     /// The message.
-    pub request: Request,
+    pub request: TracedRequest,
     /// The number of servers that it was forwarded to.
     #[serde(skip_serializing_if = "is_default")]
     pub hops: u32,
@@ -22,7 +22,7 @@ pub(crate) struct Message {
 
 /// The message that is traced.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Request {
+pub(crate) struct TracedRequest {
     /// The message's headers.
     #[serde(skip_serializing_if = "HeaderMap::is_empty")]
     pub header: HeaderMap,

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 /// The state of a trace that waits for results from streams.
 #[derive(Default)]
-pub(crate) struct Storing(Mutex<State>);
+pub(crate) struct Storing(Mutex<TraceState>);
 
 #[derive(Default)]
-struct State {
+struct TraceState {
     /// The tracer, once delivery has finished.
     parked: Option<Box<Tracer>>,
     /// The number of streams that have not reported yet.
@@ -22,7 +22,7 @@ struct State {
     reports: Vec<(usize, Event)>,
 }
 
-impl State {
+impl TraceState {
     /// Returns the tracer with all reports filled in, if none is missing.
     fn complete(&mut self) -> Option<Box<Tracer>> {
         let mut tracer = self.parked.take_if(|_| self.waiting == 0)?;

@@ -19,7 +19,7 @@ use crate::core::peers::Link;
 use crate::core::server::ServerCore;
 use crate::core::subscription::Subscription;
 use ::sublist::Subscription as _;
-use events::{Detail, Event, Message, Request};
+use events::{Detail, Event, ServerTrace, TracedRequest};
 use jetstream::{Storage, Storing};
 use parser::compat::json_write;
 use std::collections::BTreeMap;
@@ -129,7 +129,7 @@ pub struct Tracer {
     /// The name of the system account.
     system: String,
     encoding: Encoding,
-    request: Request,
+    request: TracedRequest,
     events: Vec<Event>,
     /// The subject of the subscription in the exporter's account, while the message is in one that
     /// imports it.
@@ -208,7 +208,7 @@ impl Tracer {
             account: account.clone(),
             system: from.system,
             encoding,
-            request: Request { header: headers.into_map(), msgsize: size },
+            request: TracedRequest { header: headers.into_map(), msgsize: size },
             events: vec![Event::now(ingress)],
             imported: None,
             storing: None,
@@ -345,8 +345,12 @@ impl Tracer {
     /// system account, which disables tracing.
     pub fn finish(self, server: &ServerCore) -> Option<Trace> {
         let stamp = ServerInfo::stamp(server, server.events()?.next_seq());
-        let message =
-            Message { server: stamp, request: self.request, hops: self.hops, events: self.events };
+        let message = ServerTrace {
+            server: stamp,
+            request: self.request,
+            hops: self.hops,
+            events: self.events,
+        };
         // Plain structures in memory always serialise.
         let body = json_write::to_vec(&message).unwrap_or_default();
         let (header, body) = self.encoding.encode(body);

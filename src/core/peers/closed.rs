@@ -143,12 +143,12 @@ impl<'a> ShownSubscription<'a> {
 struct ClosedSubscriptions {
     /// Subject, queue group and id of each, one behind the other.
     texts: Box<[u8]>,
-    entries: Box<[Entry]>,
+    entries: Box<[PackedClient]>,
 }
 
 /// Lengths in `texts`, and the counters.
 #[derive(Debug)]
-struct Entry {
+struct PackedClient {
     subject: u32,
     queue: u32,
     sid: u32,
@@ -165,7 +165,7 @@ impl ClosedSubscriptions {
             // Each comes from one protocol line, so its length fits.
             text.len() as u32
         };
-        let entries = shown.map(|s| Entry {
+        let entries = shown.map(|s| PackedClient {
             subject: put(s.subject),
             queue: put(s.queue),
             sid: put(s.sid),

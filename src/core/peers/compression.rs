@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 /// The level of a connection, which can change while it is used.
 #[derive(Clone, Debug)]
-pub struct Level(Arc<AtomicU8>);
+pub struct CompressionLevel(Arc<AtomicU8>);
 
 const LEVELS: [Mode; 4] = [Mode::Uncompressed, Mode::Fast, Mode::Better, Mode::Best];
 
-impl Level {
+impl CompressionLevel {
     /// Creates a level with that mode.
-    pub fn new(mode: Mode) -> Level {
-        let level = Level(Arc::default());
+    pub fn new(mode: Mode) -> CompressionLevel {
+        let level = CompressionLevel(Arc::default());
         level.set(mode);
         level
     }

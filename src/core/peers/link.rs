@@ -1,6 +1,6 @@
 //! A link to another server, as any thread delivers messages to it.
 
-use super::compression::Level;
+use super::compression::CompressionLevel;
 use super::filter::Filter;
 use super::mqtt;
 use crate::base::tls::TlsState;
@@ -50,7 +50,7 @@ pub struct Shown {
     /// The result of the TLS handshake.
     pub tls: Option<TlsState>,
     /// The level of compression, if there is any.
-    pub level: Option<Level>,
+    pub level: Option<CompressionLevel>,
     /// The name of the negotiated mode if there is no compression.
     pub uncompressed: &'static str,
     /// Messages and bytes received.

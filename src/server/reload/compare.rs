@@ -7,12 +7,12 @@
 //! Go server crashes when the block is added or removed). For a block that cannot be changed, the
 //! error names the field; the Go server prints both blocks, including memory addresses.
 
-use crate::base::config::options::limits::StorageLimit;
 use super::change::Change;
 use crate::base::advertise::parse_host_port;
 use crate::base::config::options::Options;
 use crate::base::config::options::account::DEFAULT_SYSTEM_ACCOUNT;
 use crate::base::config::options::jetstream::{DEFAULT_CATCHUP_RATE, JetStreamLimits};
+use crate::base::config::options::limits::StorageLimit;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::text::duration;
 use crate::base::config::url::Url;
@@ -332,7 +332,7 @@ fn compare_jetstream(
     ] {
         match (was, is) {
             _ if was.number() == is.number() || !running.jetstream => {}
-(StorageLimit::Unset | StorageLimit::Dynamic, _) => {
+            (StorageLimit::Unset | StorageLimit::Dynamic, _) => {
                 let text = "config reload not supported for jetstream dynamic max memory and store";
                 return Err(text.to_owned());
             }

@@ -39,7 +39,7 @@ const STORE_KEYS: &str = "jetstream.store_dir|store_dir|storedir|jetstream";
 
 /// The kinds of notes, in the order in which they are printed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum NoteKind {
     /// This server would not serve something that is there.
     Problem,
     /// This server behaves differently.
@@ -50,13 +50,13 @@ enum Kind {
     WayBack,
 }
 
-impl Kind {
+impl NoteKind {
     fn label(self) -> &'static str {
         match self {
-            Kind::Problem => "problem",
-            Kind::Differs => "differs",
-            Kind::Unwise => "unwise",
-            Kind::WayBack => "way back",
+            NoteKind::Problem => "problem",
+            NoteKind::Differs => "differs",
+            NoteKind::Unwise => "unwise",
+            NoteKind::WayBack => "way back",
         }
     }
 }
@@ -64,12 +64,12 @@ impl Kind {
 /// The lines to print.
 struct Notes {
     places: KeyPositions,
-    lines: Vec<(Kind, String)>,
+    lines: Vec<(NoteKind, String)>,
 }
 
 impl Notes {
     /// Adds a line, with the place of the first of `keys` that the configuration has.
-    fn add(&mut self, kind: Kind, keys: &str, text: &str) {
+    fn add(&mut self, kind: NoteKind, keys: &str, text: &str) {
         let place = self.places.find(keys).map(|place| format!(" ({place})")).unwrap_or_default();
         self.lines.push((kind, format!("{text}{place}")));
     }
@@ -83,7 +83,7 @@ pub fn check_migration(startup: Startup) -> Exit {
     for extension in &startup.report.extensions {
         let place = extension.position().map(|place| format!(" ({place})")).unwrap_or_default();
         let text = format!("a Go server does not accept {}{place}", extension.text());
-        notes.add(Kind::WayBack, "", &text);
+        notes.add(NoteKind::WayBack, "", &text);
     }
 
     let mut exit = check(startup);
@@ -108,7 +108,7 @@ pub fn check_migration(startup: Startup) -> Exit {
         // Writing to a string cannot fail.
         let _ = writeln!(exit.stdout, "{}: {text}", kind.label());
     }
-    if notes.lines.iter().any(|(kind, _)| *kind == Kind::Problem) {
+    if notes.lines.iter().any(|(kind, _)| *kind == NoteKind::Problem) {
         exit.code = 1;
     }
     exit
@@ -130,23 +130,24 @@ pub fn recover(startup: Startup) -> Exit {
 fn check_configuration(options: &Options, notes: &mut Notes) {
     if has_plaintext_password(options) {
         let text = "passwords stand in the configuration as plain text; use bcrypt hashes or nkeys";
-        notes.add(Kind::Unwise, "*.password|*.pass", text);
+        notes.add(NoteKind::Unwise, "*.password|*.pass", text);
     }
     // The server raises its limit like this when it starts.
     if let Ok(files) = limits::raise_open_files() {
         let configured = notes.places.find("max_connections|max_conn").is_some();
-        let wanted = Some(options.max_connections.allowed() as u64).filter(|&max| configured && max > 0);
+        let wanted =
+            Some(options.max_connections.allowed() as u64).filter(|&max| configured && max > 0);
         let needed = wanted.unwrap_or(0).max(FEW_FILES);
         if files.hard < needed {
             let text = format!(
                 "this process may open {} files, and each connection takes one; allow at least {needed}",
                 files.hard
             );
-            notes.add(Kind::Unwise, "max_connections|max_conn", &text);
+            notes.add(NoteKind::Unwise, "max_connections|max_conn", &text);
         }
     }
     for setting in &options.without_effect {
-        notes.add(Kind::Differs, setting.key, &setting.to_string());
+        notes.add(NoteKind::Differs, setting.key, &setting.to_string());
     }
 }
 
@@ -171,7 +172,7 @@ fn check_tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut 
     let alone = Options { ocsp: None, ..options.clone() };
     if let Ok(made) = ServerTls::new(tls, &alone, &Ocsp::new(Arc::new(Logger::new()))) {
         for warning in &made.warnings {
-            notes.add(Kind::Differs, keys, warning);
+            notes.add(NoteKind::Differs, keys, warning);
         }
     }
 
@@ -182,7 +183,7 @@ fn check_tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut 
         if matches!(policy, Policy::Staple | Policy::StapleOrStop)
             && matches!(keys, "cluster.tls" | "gateway.tls")
         {
-            notes.add(Kind::Problem, keys, NO_STAPLE_WHEN_DIALING);
+            notes.add(NoteKind::Problem, keys, NO_STAPLE_WHEN_DIALING);
         }
 
         let Some(end) = chain.iter().filter_map(|link| expiry(link)).min() else { continue };
@@ -193,7 +194,7 @@ fn check_tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut 
                 _ => continue,
             },
         };
-        notes.add(Kind::Unwise, keys, &format!("the certificate {} {when}", pair.cert_file));
+        notes.add(NoteKind::Unwise, keys, &format!("the certificate {} {when}", pair.cert_file));
     }
 }
 
@@ -203,28 +204,28 @@ fn check_jetstream(options: &Options, notes: &mut Notes) {
     if !o.sync_interval.is_configured() {
         let text = "a publish is acknowledged after it is synced, so a client that sends one at a time waits \
                     for the disk; `sync_interval: \"2m\"` acknowledges before, as a Go server does";
-        notes.add(Kind::Differs, SYNC_KEYS, text);
+        notes.add(NoteKind::Differs, SYNC_KEYS, text);
     } else if options.is_clustered() && settings::commit(o).interval().is_some() {
         let text = "replicated messages are acknowledged before they are synced, as by a Go server; a \
                     replica that is killed with unsynced ones votes in full only when it has caught up";
-        notes.add(Kind::Differs, SYNC_KEYS, text);
+        notes.add(NoteKind::Differs, SYNC_KEYS, text);
     }
 
     if options.is_clustered() && !o.sync_interval.is_always() {
         let text = "Go servers confirm replicated messages before they sync them; restart them with \
                     `sync_interval: always` if a power loss must lose nothing while the cluster is mixed";
-        notes.add(Kind::Unwise, SYNC_KEYS, text);
+        notes.add(NoteKind::Unwise, SYNC_KEYS, text);
     }
 
     if options.store_dir.is_empty() {
         let text = "`store_dir` is not set: under systemd this server stores streams in the unit's \
                     state directory, such as /var/lib/nats, where a Go server would not find them";
-        notes.add(Kind::WayBack, "jetstream", text);
+        notes.add(NoteKind::WayBack, "jetstream", text);
     }
     if options.feature_flags.get("js_tar_backups") != Some(&true) {
         let text = "a Go server before 2.15 restores only backups that were taken with \
                     `feature_flags { js_tar_backups: true }`";
-        notes.add(Kind::WayBack, "", text);
+        notes.add(NoteKind::WayBack, "", text);
     }
 }
 
@@ -236,7 +237,7 @@ fn check_store(survey: &Survey, options: &Options, notes: &mut Notes) {
         }
         let advice = if survey.used_by.is_some() { " (in use: check again)" } else { "" };
         let text = format!("{} cannot be read: {}{advice}", finding.asset, finding.text);
-        notes.add(Kind::Problem, "", &text);
+        notes.add(NoteKind::Problem, "", &text);
     }
 
     let dir = survey.dir.display();
@@ -244,11 +245,11 @@ fn check_store(survey: &Survey, options: &Options, notes: &mut Notes) {
     let mut temporary = TEMPORARY.iter().map(Path::new).chain([temporary.as_path()]);
     if temporary.any(|temporary| survey.dir.starts_with(temporary)) {
         let text = format!("the system may empty {dir}; move it, and set `store_dir`");
-        notes.add(Kind::Unwise, STORE_KEYS, &text);
+        notes.add(NoteKind::Unwise, STORE_KEYS, &text);
     }
     if let Some(process) = survey.used_by {
         let text = format!("process {process} uses {dir}; stop it before the other server starts");
-        notes.add(Kind::Unwise, STORE_KEYS, &text);
+        notes.add(NoteKind::Unwise, STORE_KEYS, &text);
     }
 
     if let Some(free) = survey.free_bytes {
@@ -259,14 +260,18 @@ fn check_store(survey: &Survey, options: &Options, notes: &mut Notes) {
             let (free, wanted) = (free >> 20, wanted >> 20);
             let text =
                 format!("the disk has {free} MiB free, and streams may need {wanted} MiB more");
-            notes.add(Kind::Unwise, "jetstream.max_file_store|jetstream.max_file|jetstream", &text);
+            notes.add(
+                NoteKind::Unwise,
+                "jetstream.max_file_store|jetstream.max_file|jetstream",
+                &text,
+            );
         }
     }
 
     if survey.has_journal {
         let text = "a Go server does not read the journal; if the machine lost power or crashed while this \
                     server ran, or since it was killed, run `--recover` first";
-        notes.add(Kind::WayBack, STORE_KEYS, text);
+        notes.add(NoteKind::WayBack, STORE_KEYS, text);
     }
 }
 
@@ -274,7 +279,7 @@ fn check_assets(survey: &Survey, options: &Options, notes: &mut Notes) {
     for (name, stream) in &survey.streams {
         if stream.config.as_ref().is_ok_and(|it| it.num_replicas > 1) && !options.is_clustered() {
             let text = format!("a single Go server does not open {name} with several replicas");
-            notes.add(Kind::WayBack, "", &text);
+            notes.add(NoteKind::WayBack, "", &text);
         }
         if stream.consumers.len() > GO_MAX_CONSUMERS {
             let text = format!(
@@ -282,7 +287,7 @@ fn check_assets(survey: &Survey, options: &Options, notes: &mut Notes) {
                  `max_consumers` allows it",
                 stream.consumers.len()
             );
-            notes.add(Kind::WayBack, "", &text);
+            notes.add(NoteKind::WayBack, "", &text);
         }
 
         check_asset(name, &stream.config, STREAM_KEYS, notes);
@@ -295,16 +300,24 @@ fn check_assets(survey: &Survey, options: &Options, notes: &mut Notes) {
 fn check_asset(name: &str, config: &Config, extensions: &[&str], notes: &mut Notes) {
     match config {
         Err(reason) => {
-            notes.add(Kind::Problem, "", &format!("meta.inf of {name} cannot be read: {reason}"));
+            notes.add(
+                NoteKind::Problem,
+                "",
+                &format!("meta.inf of {name} cannot be read: {reason}"),
+            );
         }
         Ok(fields) => {
             if !level::supports(&fields.metadata) {
                 let text = format!("{name} needs a newer server, and stays offline here");
-                notes.add(Kind::Problem, "", &text);
+                notes.add(NoteKind::Problem, "", &text);
             }
             for key in extensions {
                 if fields.metadata.get(key).is_some() {
-                    notes.add(Kind::WayBack, "", &format!("a Go server ignores `{key}` of {name}"));
+                    notes.add(
+                        NoteKind::WayBack,
+                        "",
+                        &format!("a Go server ignores `{key}` of {name}"),
+                    );
                 }
             }
         }

@@ -28,17 +28,17 @@ pub(super) struct Arguments {
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// Show accounts, streams and consumers, with their sizes
-    List(Source),
+    List(StoreArguments),
     /// Check every checksum, and name what is lost
-    Verify(Source),
+    Verify(StoreArguments),
     /// Print messages, a RAFT log or the assignments as lines of JSON
     Dump(Dump),
     /// Write backups that `nats backup restore` loads
-    Export(Export),
+    Export(ExportArguments),
 }
 
 #[derive(Args)]
-pub(super) struct Source {
+pub(super) struct StoreArguments {
     /// The server's store_dir, or the directory `jetstream` in it
     #[arg(required_unless_present = "config")]
     pub dir: Option<PathBuf>,
@@ -65,7 +65,7 @@ pub(super) struct Source {
 #[derive(Args)]
 pub(super) struct Dump {
     #[command(flatten)]
-    pub source: Source,
+    pub source: StoreArguments,
     /// Only messages of this subject, which may have wildcards
     #[arg(long, value_parser = subject)]
     pub subject: Option<SubjectFilter>,
@@ -87,9 +87,9 @@ pub(super) struct Dump {
 }
 
 #[derive(Args)]
-pub(super) struct Export {
+pub(super) struct ExportArguments {
     #[command(flatten)]
-    pub source: Source,
+    pub source: StoreArguments,
     /// Write each backup to DIR/ACCOUNT/STREAM
     #[arg(short, long, value_name = "DIR")]
     pub output: PathBuf,
@@ -108,15 +108,16 @@ pub(super) struct End {
 }
 
 impl Command {
-    pub(super) fn source(&self) -> &Source {
+    pub(super) fn source(&self) -> &StoreArguments {
         match self {
             Command::List(source) | Command::Verify(source) => source,
-            Command::Dump(Dump { source, .. }) | Command::Export(Export { source, .. }) => source,
+            Command::Dump(Dump { source, .. })
+            | Command::Export(ExportArguments { source, .. }) => source,
         }
     }
 }
 
-impl Source {
+impl StoreArguments {
     pub(super) fn selects(&self, account: &str, stream: &str) -> bool {
         self.account.as_ref().is_none_or(|wanted| wanted == account)
             && self.stream.as_ref().is_none_or(|wanted| wanted == stream)

@@ -2,7 +2,7 @@
 
 use super::Error;
 use super::arguments::Dump;
-use super::session::{Depth, Session, refused};
+use super::session::{Depth, OpenDirectory, refused};
 use bytes::Bytes;
 use cluster::entries::consumer;
 use cluster::entries::stream::StreamOp;
@@ -70,7 +70,7 @@ struct EntryLine {
 }
 
 pub(super) fn dump(
-    session: &Session<'_>,
+    session: &OpenDirectory<'_>,
     wanted: &Dump,
     findings: &mut Findings,
     out: &mut impl Write,
@@ -135,7 +135,7 @@ fn dump_messages(
     Ok(())
 }
 
-fn dump_assignments(session: &Session<'_>, out: &mut impl Write) -> Result<(), Error> {
+fn dump_assignments(session: &OpenDirectory<'_>, out: &mut impl Write) -> Result<(), Error> {
     if !session.inspector().has_log(META_LOG) {
         return Err(refused(session.dir(), "only a server of a cluster has assignments"));
     }
@@ -156,7 +156,7 @@ fn dump_assignments(session: &Session<'_>, out: &mut impl Write) -> Result<(), E
 }
 
 fn dump_log(
-    session: &Session<'_>,
+    session: &OpenDirectory<'_>,
     group: &str,
     wanted: &Dump,
     findings: &mut Findings,

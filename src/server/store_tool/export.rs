@@ -1,10 +1,10 @@
 //! `store export`: backups in the directories that the `nats` command writes and restores.
 
 use super::Error;
-use super::arguments::Export;
+use super::arguments::ExportArguments;
 use super::list::stream_row;
 use super::report::Report;
-use super::session::{Depth, Session, refused};
+use super::session::{Depth, OpenDirectory, refused};
 use cluster::inspect::{InspectedStream, StreamPlace};
 use indicatif::ProgressBar;
 use jetstream::backup::{BackupWriter, ConsumerBackup, FrozenMessages};
@@ -24,8 +24,8 @@ const MANIFEST: &str = "backup.json";
 const WRITE_BYTES: usize = 1 << 20;
 
 pub(super) fn export(
-    session: &Session<'_>,
-    wanted: &Export,
+    session: &OpenDirectory<'_>,
+    wanted: &ExportArguments,
     report: &mut Report,
 ) -> Result<(), Error> {
     let selected = session.selected();
@@ -103,7 +103,7 @@ fn write_backup(
     stream: &mut InspectedStream<'_>,
     mut consumers: Vec<ConsumerBackup>,
     dir: &Path,
-    session: &Session<'_>,
+    session: &OpenDirectory<'_>,
 ) -> Result<(), Error> {
     // Otherwise the stream could not be restored with fewer replicas.
     let replicas = stream.config().num_replicas;

@@ -2,7 +2,7 @@
 
 use super::Error;
 use super::report::Report;
-use super::session::{Depth, Session};
+use super::session::{Depth, OpenDirectory};
 use cluster::inspect::{InspectedStream, META_LOG};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ pub(super) fn stream_row(stream: &mut InspectedStream<'_>, consumers: usize) -> 
     })
 }
 
-pub(super) fn list(session: &Session<'_>, report: &mut Report) -> Result<(), Error> {
+pub(super) fn list(session: &OpenDirectory<'_>, report: &mut Report) -> Result<(), Error> {
     let mut streams = Vec::new();
     let mut consumers = Vec::new();
     session.each_stream(Depth::Recover, report.findings(), |stream, findings| {
@@ -72,7 +72,7 @@ fn account_row(streams: &[Value]) -> Value {
     row
 }
 
-pub(super) fn verify(session: &Session<'_>, report: &mut Report) -> Result<(), Error> {
+pub(super) fn verify(session: &OpenDirectory<'_>, report: &mut Report) -> Result<(), Error> {
     let inspector = session.inspector();
     let findings = report.findings();
     let mut streams = Vec::new();

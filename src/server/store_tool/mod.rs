@@ -12,7 +12,7 @@ use arguments::{Arguments, Command};
 use clap::Parser;
 use jetstream::store::error::StoreError;
 use report::Report;
-use session::Session;
+use session::OpenDirectory;
 use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
 use std::process::ExitCode;
@@ -61,7 +61,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 fn execute(command: &Command) -> Result<ExitCode, Error> {
     let mut out = BufWriter::new(io::stdout().lock());
     let mut report = Report::default();
-    let session = Session::open(command.source(), report.findings())?;
+    let session = OpenDirectory::open(command.source(), report.findings())?;
     let done = match command {
         Command::List(_) => list::list(&session, &mut report),
         Command::Verify(_) => list::verify(&session, &mut report),

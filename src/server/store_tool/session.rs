@@ -1,7 +1,7 @@
 //! The directory that a command reads, and its progress bar.
 
 use super::Error;
-use super::arguments::Source;
+use super::arguments::StoreArguments;
 use super::report::printable;
 use crate::base::config::environment::ProcessEnvironment;
 use crate::base::config::options::Options;
@@ -28,16 +28,19 @@ pub(super) enum Depth {
 /// An open store directory.
 ///
 /// Invariant: at most one of its streams is open at a time.
-pub(super) struct Session<'a> {
-    source: &'a Source,
+pub(super) struct OpenDirectory<'a> {
+    source: &'a StoreArguments,
     dir: PathBuf,
     inspector: Inspector,
     /// On standard error, if that is a terminal.
     bar: ProgressBar,
 }
 
-impl<'a> Session<'a> {
-    pub(super) fn open(source: &'a Source, findings: &mut Findings) -> Result<Session<'a>, Error> {
+impl<'a> OpenDirectory<'a> {
+    pub(super) fn open(
+        source: &'a StoreArguments,
+        findings: &mut Findings,
+    ) -> Result<OpenDirectory<'a>, Error> {
         let options = options(source)?;
         let dir = match &source.dir {
             Some(dir) if is_store_dir(dir) => dir.join(STORE_DIR_NAME),
@@ -64,10 +67,10 @@ impl<'a> Session<'a> {
         let style = ProgressStyle::with_template(BAR).expect("the template is valid");
         let bar = ProgressBar::new(1).with_style(style).with_finish(ProgressFinish::AndClear);
         bar.enable_steady_tick(Duration::from_millis(200));
-        Ok(Session { source, dir, inspector, bar })
+        Ok(OpenDirectory { source, dir, inspector, bar })
     }
 
-    pub(super) fn source(&self) -> &Source {
+    pub(super) fn source(&self) -> &StoreArguments {
         self.source
     }
 
@@ -142,7 +145,7 @@ fn is_store_dir(dir: &Path) -> bool {
     inner.is_dir() && !(dir.ends_with(STORE_DIR_NAME) && inner.join("streams").is_dir())
 }
 
-fn options(source: &Source) -> Result<Options, Error> {
+fn options(source: &StoreArguments) -> Result<Options, Error> {
     let mut options = Options::default();
     if let Some(file) = &source.config {
         let loaded = options.load_file(&ProcessEnvironment, &VerifiedClaims, file);

@@ -10,6 +10,7 @@ use crate::core::account::Account;
 use crate::core::auth::callout::{CalloutRequest, Callouts};
 use crate::core::auth::callout::{CalloutTarget, Policy};
 use crate::core::auth::callout::{Outcome, SUBJECT};
+use crate::core::auth::jwt_user::Fetched;
 use crate::core::delivery::Kind;
 use crate::core::internal::{
     self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, Wake,
@@ -35,7 +36,7 @@ pub(crate) enum Command {
     /// Send a request about a connection.
     Ask(Box<CalloutRequest>),
     /// The result of fetching the target account, for the request with that reply subject.
-    Fetched(Vec<u8>, Result<(), String>),
+    Fetched(Vec<u8>, Fetched),
 }
 
 /// This thread's internal client and reply subscription in one account.
@@ -337,14 +338,14 @@ impl Thread {
         }
     }
 
-    fn finish_fetch(&mut self, reply: &[u8], fetched: Result<(), String>) {
+    fn finish_fetch(&mut self, reply: &[u8], fetched: Fetched) {
         let placing = self.pending.get_mut(reply).and_then(|pending| pending.placing.take());
         let Some((claims, placement)) = placing else { return };
         match fetched {
             Ok(()) => self.place(reply, claims, placement),
             Err(error) => {
                 let Some(pending) = self.pending.remove(reply) else { return };
-                let refusal = no_account(&placement, &pending.account.name, &error);
+                let refusal = no_account(&placement, &pending.account.name, &error.to_string());
                 self.report_refusal(&pending, &refusal);
             }
         }

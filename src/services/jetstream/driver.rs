@@ -422,7 +422,9 @@ impl Host for Driver<'_> {
             Ok(interest) => {
                 subscriptions.held.lock().entry(tag >> KIND_BITS).or_default().push(interest)
             }
-            Err(error) => log_error!(server.log, "JetStream could not subscribe to {subject:?}: {error}"),
+            Err(error) => {
+                log_error!(server.log, "JetStream could not subscribe to {subject:?}: {error}")
+            }
         }
     }
 

@@ -19,10 +19,10 @@ type ByNumber = HashMap<u64, Interests, RandomState>;
 
 /// The subscriptions of a shard. Nobody holds their lock during a call to the disk.
 #[derive(Default)]
-pub(super) struct ShardInterests(Mutex<State>);
+pub(super) struct ShardInterests(Mutex<InterestsState>);
 
 #[derive(Default)]
-struct State {
+struct InterestsState {
     all: ByNumber,
     replicated: BTreeSet<AssetId>,
     is_suspended: bool,

@@ -421,8 +421,7 @@ pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartE
 
     settings::check_cluster(server.core(), &options)?;
     let settings = settings::of(server.core(), &options)?;
-    let lock = store_lock::take(&settings.store_dir, |text| {
-        log_warn!(server.core().log, "{text}")
-    })?;
+    let lock =
+        store_lock::take(&settings.store_dir, |text| log_warn!(server.core().log, "{text}"))?;
     worker::start(server, settings, lock).map(Some)
 }

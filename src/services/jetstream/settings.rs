@@ -417,9 +417,9 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpe
 /// the Go server. An interval of zero allows no loss.
 pub(crate) fn commit(o: &JetStreamOptions) -> Commit {
     match o.sync_interval {
-SyncInterval::Every(interval) if !interval.is_zero() => Commit::Lazy(interval),
-_ => Commit::Durable,
-}
+        SyncInterval::Every(interval) if !interval.is_zero() => Commit::Lazy(interval),
+        _ => Commit::Durable,
+    }
 }
 
 #[cfg(test)]
@@ -436,8 +436,8 @@ mod tests {
         };
         assert_eq!(of(SyncInterval::Every(minute)), Commit::Lazy(minute));
         assert_eq!(of(SyncInterval::Every(std::time::Duration::ZERO)), Commit::Durable);
-assert_eq!(of(SyncInterval::Always { shown: minute }), Commit::Durable);
-assert_eq!(of(SyncInterval::Unset), Commit::Durable);
+        assert_eq!(of(SyncInterval::Always { shown: minute }), Commit::Durable);
+        assert_eq!(of(SyncInterval::Unset), Commit::Durable);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::jetstream::running;
 use crate::base::config::options::account::ResponseType;
 use crate::base::format::{Time, is_default};
-use crate::base::jwt::{AccountClaims, Issue, Level, decode_account};
+use crate::base::jwt::{AccountClaims, Issue, IssueLevel, decode_account};
 use crate::core::account::import_export::ExportAuth;
 use crate::core::account::responses::Response;
 use crate::core::account::{Account, Definition, ServiceExport, ServiceImport};
@@ -34,11 +34,11 @@ pub(crate) struct AccountInfo {
     client_connections: usize,
     subscriptions: u32,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    mappings: BTreeMap<String, Vec<Destination>>,
+    mappings: BTreeMap<String, Vec<DestinationInfo>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    exports: Vec<Export>,
+    exports: Vec<ExportInfo>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    imports: Vec<Import>,
+    imports: Vec<ImportInfo>,
     #[serde(flatten)]
     token: ShownToken,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -49,7 +49,7 @@ pub(crate) struct AccountInfo {
     revoked_user: BTreeMap<String, Time>,
     sublist_stats: SublistStats,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    responses: BTreeMap<String, Import>,
+    responses: BTreeMap<String, ImportInfo>,
 }
 
 /// An issue found by validating the claims.
@@ -64,8 +64,8 @@ impl From<&Issue> for Finding {
     fn from(issue: &Issue) -> Finding {
         Finding {
             description: issue.text.clone(),
-            blocking: issue.level == Level::Blocking,
-            time_check: issue.level == Level::Time,
+            blocking: issue.level == IssueLevel::Blocking,
+            time_check: issue.level == IssueLevel::Time,
         }
     }
 }
@@ -81,7 +81,7 @@ fn revocations(revoked: &BTreeMap<String, i64>) -> BTreeMap<String, Time> {
 
 /// A destination of a mapping. The weights of a mapping add up: each is the upper end of a share.
 #[derive(Clone, Debug, Serialize)]
-struct Destination {
+struct DestinationInfo {
     subject: String,
     weight: u8,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -105,7 +105,7 @@ enum Sampling {
 
 /// An export of the account.
 #[derive(Clone, Debug, Serialize)]
-struct Export {
+struct ExportInfo {
     subject: String,
     #[serde(rename = "type")]
     kind: &'static str,
@@ -121,9 +121,9 @@ struct Export {
     revoked_activations: BTreeMap<String, Time>,
 }
 
-impl Export {
-    fn new(subject: &str, kind: &'static str, terms: &ExportAuth) -> Export {
-        Export {
+impl ExportInfo {
+    fn new(subject: &str, kind: &'static str, terms: &ExportAuth) -> ExportInfo {
+        ExportInfo {
             subject: subject.to_owned(),
             kind,
             token_req: terms.token_required,
@@ -134,16 +134,16 @@ impl Export {
         }
     }
 
-    fn of_service(export: &ServiceExport) -> Export {
+    fn of_service(export: &ServiceExport) -> ExportInfo {
         let response_type = match export.response_type {
             ResponseType::Singleton => "Singleton",
             ResponseType::Streamed => "Streamed",
             ResponseType::Chunked => "Chunked",
         };
-        Export {
+        ExportInfo {
             response_type,
             service_latency: Latency::of(export),
-            ..Export::new(&export.subject, "service", &export.terms)
+            ..ExportInfo::new(&export.subject, "service", &export.terms)
         }
     }
 }
@@ -163,14 +163,14 @@ impl Latency {
 /// The type of an import. For pending responses, the Go server shows a number instead of the name.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(untagged)]
-enum Kind {
+enum ImportKind {
     Named(&'static str),
     Numbered(u8),
 }
 
 /// An import, or a pending response.
 #[derive(Clone, Debug, Serialize)]
-struct Import {
+struct ImportInfo {
     #[serde(skip_serializing_if = "String::is_empty")]
     subject: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -180,7 +180,7 @@ struct Import {
     #[serde(skip_serializing_if = "String::is_empty")]
     local_subject: String,
     #[serde(rename = "type")]
-    kind: Kind,
+    kind: ImportKind,
     invalid: bool,
     share: bool,
     tracking: bool,
@@ -190,15 +190,15 @@ struct Import {
     latency: Option<Latency>,
 }
 
-impl Import {
+impl ImportInfo {
     /// A service import with the exporter's subject `there` and the local subject `here`.
-    fn of_service(there: String, exporter: &str, here: String) -> Import {
-        Import {
+    fn of_service(there: String, exporter: &str, here: String) -> ImportInfo {
+        ImportInfo {
             subject: there,
             account: exporter.to_owned(),
             to: here.clone(),
             local_subject: here,
-            kind: Kind::Named("service"),
+            kind: ImportKind::Named("service"),
             invalid: false,
             share: false,
             tracking: false,
@@ -212,10 +212,10 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn mappings(account: &Account) -> BTreeMap<String, Vec<Destination>> {
+fn mappings(account: &Account) -> BTreeMap<String, Vec<DestinationInfo>> {
     let Some(mappings) = account.mappings() else { return BTreeMap::new() };
     let of = |mapping: &SubjectMapping| {
-        let destinations = mapping.shares().map(|(transform, weight, cluster)| Destination {
+        let destinations = mapping.shares().map(|(transform, weight, cluster)| DestinationInfo {
             subject: text(transform.destination()),
             weight,
             cluster: cluster.to_owned(),
@@ -225,21 +225,21 @@ fn mappings(account: &Account) -> BTreeMap<String, Vec<Destination>> {
     mappings.iter().map(of).collect()
 }
 
-fn exports(definition: &Definition) -> Vec<Export> {
+fn exports(definition: &Definition) -> Vec<ExportInfo> {
     let streams = definition.stream_exports.iter();
-    let streams = streams.map(|e| Export::new(&e.subject, "stream", &e.terms));
-    definition.service_exports.iter().map(|e| Export::of_service(e)).chain(streams).collect()
+    let streams = streams.map(|e| ExportInfo::new(&e.subject, "stream", &e.terms));
+    definition.service_exports.iter().map(|e| ExportInfo::of_service(e)).chain(streams).collect()
 }
 
 /// The imports in force.
-fn imports(account: &Account) -> Vec<Import> {
+fn imports(account: &Account) -> Vec<ImportInfo> {
     let streams = account.stream_imports();
-    let mut all: Vec<Import> = streams
+    let mut all: Vec<ImportInfo> = streams
         .iter()
-        .map(|import| Import {
+        .map(|import| ImportInfo {
             to: String::new(),
-            kind: Kind::Named("stream"),
-            ..Import::of_service(text(&import.from), &import.exporter.name, text(&import.to))
+            kind: ImportKind::Named("stream"),
+            ..ImportInfo::of_service(text(&import.from), &import.exporter.name, text(&import.to))
         })
         .collect();
 
@@ -251,16 +251,16 @@ fn imports(account: &Account) -> Vec<Import> {
             _ => None,
         })
         .collect();
-    all.extend(linked.iter().map(|import| Import {
+    all.extend(linked.iter().map(|import| ImportInfo {
         share: import.share,
         latency: Latency::of(&import.export),
-        ..Import::of_service(text(&import.to), &import.exporter.name, text(&import.from))
+        ..ImportInfo::of_service(text(&import.to), &import.exporter.name, text(&import.from))
     }));
     all
 }
 
 /// The replies that the account owes to others.
-fn responses(account: &Account) -> BTreeMap<String, Import> {
+fn responses(account: &Account) -> BTreeMap<String, ImportInfo> {
     let Some(responses) = account.existing_responses() else { return BTreeMap::new() };
     let shown = responses.shown().into_iter();
     let of = |(subject, response): (Box<[u8]>, Response)| {
@@ -268,13 +268,13 @@ fn responses(account: &Account) -> BTreeMap<String, Import> {
         let tracked = response.tracked.as_deref();
         let reply = text(&response.reply);
         let requestor = &response.requestor.name;
-        let import = Import {
-            kind: Kind::Numbered(2),
+        let import = ImportInfo {
+            kind: ImportKind::Numbered(2),
             share: response.share,
             tracking: tracked.is_some(),
             tracking_header: tracked.map(|t| t.header().clone()).unwrap_or_default(),
             latency: tracked.and_then(|_| Latency::of(&response.export)),
-            ..Import::of_service(reply, requestor, subject.clone())
+            ..ImportInfo::of_service(reply, requestor, subject.clone())
         };
         (subject, import)
     };
@@ -333,13 +333,13 @@ pub(crate) fn account_info(server: &ServerServices, account: &Account) -> Accoun
         // Show the Go server's JetStream API import and export, although here each account
         // subscribes to the API itself.
         if server.core().is_system_account(account) {
-            exports.push(Export {
+            exports.push(ExportInfo {
                 response_type: "Singleton",
-                ..Export::new(API, "service", &ExportAuth::default())
+                ..ExportInfo::new(API, "service", &ExportAuth::default())
             });
         } else {
-            let api = Import::of_service(API.to_owned(), &system.name, API.to_owned());
-            imports.push(Import { share: true, ..api });
+            let api = ImportInfo::of_service(API.to_owned(), &system.name, API.to_owned());
+            imports.push(ImportInfo { share: true, ..api });
         }
     }
 

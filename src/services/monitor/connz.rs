@@ -29,7 +29,7 @@ pub const DEFAULT_LIMIT: usize = 1024;
 
 /// Which connections are asked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum State {
+pub enum StateFilter {
     /// The open connections.
     #[default]
     Open,
@@ -112,7 +112,7 @@ pub struct ConnzOptions {
     /// Only the connection with this id, unless zero.
     pub cid: u64,
     /// Only connections in this state.
-    pub state: State,
+    pub state: StateFilter,
     /// Only connections of this user, unless empty.
     pub user: String,
     /// Only connections of this account, unless empty.
@@ -136,9 +136,9 @@ impl ConnzOptions {
         let limit = parameters::int(query, "limit")?;
         let cid = parameters::uint64(query, "cid")?;
         let state = match query.get("state").to_lowercase().as_str() {
-            "" | "open" => State::Open,
-            "closed" => State::Closed,
-            "any" | "all" => State::All,
+            "" | "open" => StateFilter::Open,
+            "closed" => StateFilter::Closed,
+            "any" | "all" => StateFilter::All,
             _ => return Err(format!("Error decoding state for {}", query.get("state"))),
         };
         Ok(ConnzOptions {
@@ -257,13 +257,13 @@ impl From<&PeerCertificate> for TlsPeerCert {
 }
 
 /// An open or a closed connection.
-enum Connection {
+enum ListedConnection {
     Open(Arc<ClientShared>),
     Closed(Arc<ClosedClient>),
 }
 
 /// What can be read of a connection without a lock.
-struct Figures {
+struct ConnectionFigures {
     kind: &'static str,
     /// By which protocol the client speaks.
     client_type: &'static str,
@@ -281,17 +281,17 @@ struct Figures {
     stalls: i64,
 }
 
-impl Connection {
+impl ListedConnection {
     fn cid(&self) -> u64 {
         match self {
-            Connection::Open(c) => c.cid,
-            Connection::Closed(c) => c.cid,
+            ListedConnection::Open(c) => c.cid,
+            ListedConnection::Closed(c) => c.cid,
         }
     }
 
-    fn figures(&self) -> Figures {
+    fn figures(&self) -> ConnectionFigures {
         match self {
-            Connection::Open(c) => Figures {
+            ListedConnection::Open(c) => ConnectionFigures {
                 kind: c.kind_name(),
                 client_type: c.client_type(),
                 peer: c.peer(),
@@ -308,7 +308,7 @@ impl Connection {
                 pending_bytes: c.egress.pending_bytes(),
                 stalls: c.egress.stalls(),
             },
-            Connection::Closed(c) => Figures {
+            ListedConnection::Closed(c) => ConnectionFigures {
                 kind: c.kind,
                 client_type: c.client_type,
                 peer: c.peer,
@@ -327,8 +327,8 @@ impl Connection {
 
     fn subscription_count(&self) -> usize {
         match self {
-            Connection::Open(c) => c.subscription_count(),
-            Connection::Closed(c) => c.subscription_count,
+            ListedConnection::Open(c) => c.subscription_count(),
+            ListedConnection::Closed(c) => c.subscription_count,
         }
     }
 
@@ -339,18 +339,18 @@ impl Connection {
         show: impl FnOnce(&[ShownSubscription<'_>]) -> R,
     ) -> R {
         let open = match self {
-            Connection::Open(c) => match server.links.get(c.cid) {
+            ListedConnection::Open(c) => match server.links.get(c.cid) {
                 Some(link) => server
                     .account(&link.shown.account)
                     .map(|account| super::links::peer_subscriptions_in(&account, &link))
                     .unwrap_or_default(),
                 None => c.scan_subscriptions(),
             },
-            Connection::Closed(_) => Vec::new(),
+            ListedConnection::Closed(_) => Vec::new(),
         };
         let mut all: Vec<ShownSubscription<'_>> = match self {
-            Connection::Open(_) => open.iter().map(|s| ShownSubscription::of(s)).collect(),
-            Connection::Closed(c) => c.subscriptions().collect(),
+            ListedConnection::Open(_) => open.iter().map(|s| ShownSubscription::of(s)).collect(),
+            ListedConnection::Closed(c) => c.subscriptions().collect(),
         };
         // Sorting by cached prefixes avoids most reads of the ids themselves.
         all.sort_by_cached_key(|s| (s.sid.len(), sid_prefix(s.sid)));
@@ -359,33 +359,33 @@ impl Connection {
 
     fn with_details<R>(&self, f: impl FnOnce(&Details) -> R) -> R {
         match self {
-            Connection::Open(c) => c.with_details(f),
-            Connection::Closed(c) => f(&c.details),
+            ListedConnection::Open(c) => c.with_details(f),
+            ListedConnection::Closed(c) => f(&c.details),
         }
     }
 
     /// Version and cipher suite of its TLS session, and whether the handshake came first.
     fn tls(&self) -> Option<(&'static str, String, bool)> {
         match self {
-            Connection::Open(c) => {
+            ListedConnection::Open(c) => {
                 c.tls().map(|tls| (tls.version, tls.cipher_suite.clone(), tls.first))
             }
-            Connection::Closed(c) => c.tls.clone(),
+            ListedConnection::Closed(c) => c.tls.clone(),
         }
     }
 
     /// The certificates that the client presented; of closed connections they are not kept.
     fn certificates(&self) -> &[PeerCertificate] {
         match self {
-            Connection::Open(c) => c.tls().map_or(&[], |tls| &tls.certificates),
-            Connection::Closed(_) => &[],
+            ListedConnection::Open(c) => c.tls().map_or(&[], |tls| &tls.certificates),
+            ListedConnection::Closed(_) => &[],
         }
     }
 
     fn proxy_key(&self) -> Option<&str> {
         match self {
-            Connection::Open(c) => c.proxy_key(),
-            Connection::Closed(c) => c.proxy_key.as_deref(),
+            ListedConnection::Open(c) => c.proxy_key(),
+            ListedConnection::Closed(c) => c.proxy_key.as_deref(),
         }
     }
 }
@@ -395,7 +395,7 @@ impl Connection {
 struct SortKey(i128, &'static str);
 
 impl SortKey {
-    fn of(sort: Sort, c: &Connection, now: SystemTime) -> SortKey {
+    fn of(sort: Sort, c: &ListedConnection, now: SystemTime) -> SortKey {
         let count = |n: usize| i128::try_from(n).unwrap_or(i128::MAX);
         let nanos = |d: Duration| i128::try_from(d.as_nanos()).unwrap_or(i128::MAX);
         let figures = c.figures();
@@ -441,7 +441,7 @@ fn epoch_nanos(at: SystemTime) -> i128 {
 /// The text of the 400 answer.
 pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, String> {
     let sort = Sort::parse(&options.sort)?;
-    if options.state != State::Closed && matches!(sort, Sort::Stop | Sort::Reason) {
+    if options.state != StateFilter::Closed && matches!(sort, Sort::Stop | Sort::Reason) {
         return Err(format!("sort by {} only valid on closed connections", options.sort));
     }
     let filter = Some(options.filter_subject.as_str()).filter(|f| !f.is_empty() && *f != ">");
@@ -473,7 +473,7 @@ pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, S
     let (total, mut chosen) = choose(server.core(), options, filter);
     document.total = total;
     if sort == Sort::Cid {
-        chosen.sort_unstable_by_key(Connection::cid);
+        chosen.sort_unstable_by_key(ListedConnection::cid);
     } else {
         chosen.sort_by_cached_key(|c| (SortKey::of(sort, c, now), c.cid()));
     }
@@ -490,7 +490,7 @@ fn choose(
     server: &ServerCore,
     options: &ConnzOptions,
     filter: Option<&str>,
-) -> (usize, Vec<Connection>) {
+) -> (usize, Vec<ListedConnection>) {
     let mut chosen = Vec::new();
     let mut total = 0;
     let account = options.account.as_str();
@@ -500,7 +500,7 @@ fn choose(
             && (options.mqtt_client.is_empty() || d.mqtt_client == options.mqtt_client)
     };
 
-    if matches!(options.state, State::Open | State::All) {
+    if matches!(options.state, StateFilter::Open | StateFilter::All) {
         if options.cid > 0 {
             // A lookup by id ignores all filters except the account, because users may ask only
             // about their own account.
@@ -508,7 +508,7 @@ fn choose(
                 account.is_empty() || client.with_details(|details| details.account == account)
             };
             let client = server.client(options.cid).filter(of_account);
-            chosen.extend(client.map(Connection::Open));
+            chosen.extend(client.map(ListedConnection::Open));
             total += match server.account(account) {
                 Some(account) => account.client_count() + account.leafnodes.load(Ordering::Relaxed),
                 None => server.client_count() + server.links.count(Kind::Leaf),
@@ -521,7 +521,7 @@ fn choose(
             for client in server.clients().into_iter().chain(leafnodes) {
                 if !is_filtered {
                     total += 1;
-                    chosen.push(Connection::Open(client));
+                    chosen.push(ListedConnection::Open(client));
                     continue;
                 }
                 let (is_of_account, passes) = client.with_details(|d| {
@@ -529,13 +529,13 @@ fn choose(
                 });
                 total += usize::from(is_of_account);
                 if passes && filter.is_none_or(|f| has_interest(&client, f)) {
-                    chosen.push(Connection::Open(client));
+                    chosen.push(ListedConnection::Open(client));
                 }
             }
         }
     }
 
-    if matches!(options.state, State::Closed | State::All) {
+    if matches!(options.state, StateFilter::Closed | StateFilter::All) {
         // Connections of the global account are kept without the name of an account.
         let account_name = |c: &ClosedClient| match c.details.account.as_str() {
             GLOBAL_ACCOUNT => String::new(),
@@ -548,7 +548,7 @@ fn choose(
         if options.cid == 0 || chosen.is_empty() {
             let found =
                 closed.iter().filter(by_id).filter(|c| passes(&c.details, &account_name(c)));
-            chosen.extend(found.cloned().map(Connection::Closed));
+            chosen.extend(found.cloned().map(ListedConnection::Closed));
         }
     }
     (total, chosen)
@@ -562,7 +562,7 @@ fn has_interest(client: &ClientShared, filter: &str) -> bool {
 fn describe(
     server: &ServerServices,
     options: &ConnzOptions,
-    c: &Connection,
+    c: &ListedConnection,
     now: SystemTime,
 ) -> ConnInfo {
     let (tls_version, tls_cipher_suite, tls_first) = c.tls().unwrap_or_default();
@@ -689,7 +689,7 @@ mod tests {
             offset: 2,
             limit: 3,
             cid: 4,
-            state: State::All,
+            state: StateFilter::All,
             user: "u".into(),
             account: "a".into(),
             mqtt_client: "m".into(),

@@ -117,7 +117,7 @@ impl Healthz {
 /// Checks the server's health.
 pub fn healthz(server: &ServerServices, options: &HealthzOptions) -> (Status, Healthz) {
     let ok = Healthz { status: "ok", status_code: None, error: String::new(), errors: Vec::new() };
-    let Err(Failure { code, status, errors }) = check(server, options) else {
+    let Err(HealthFailure { code, status, errors }) = check(server, options) else {
         return (Status::Ok, ok);
     };
     if options.details {
@@ -127,7 +127,7 @@ pub fn healthz(server: &ServerServices, options: &HealthzOptions) -> (Status, He
     (code, Healthz { status, error, ..ok })
 }
 
-struct Failure {
+struct HealthFailure {
     code: Status,
     status: &'static str,
     /// The errors that were found; never empty.
@@ -150,8 +150,8 @@ fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
     names.into_iter().map(error).collect()
 }
 
-fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failure> {
-    let bad_request = |error: &str| Failure {
+fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), HealthFailure> {
+    let bad_request = |error: &str| HealthFailure {
         code: Status::BadRequest,
         status: "error",
         errors: vec![HealthError::new(ErrorType::BadRequest, error.to_owned())],
@@ -164,7 +164,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     }
 
     if !server.core().is_ready() {
-        return Err(Failure {
+        return Err(HealthFailure {
             code: Status::InternalServerError,
             status: "error",
             errors: vec![HealthError::new(
@@ -178,7 +178,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     }
 
     let unavailable =
-        |errors| Failure { code: Status::ServiceUnavailable, status: "unavailable", errors };
+        |errors| HealthFailure { code: Status::ServiceUnavailable, status: "unavailable", errors };
     let jetstream_error =
         |error: &str| vec![HealthError::new(ErrorType::JetStream, error.to_owned())];
     let Some(handle) = running(server) else {
@@ -275,5 +275,5 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
         return Ok(());
     }
     let failure = unavailable(errors);
-    Err(if missing { Failure { code: Status::NotFound, ..failure } } else { failure })
+    Err(if missing { HealthFailure { code: Status::NotFound, ..failure } } else { failure })
 }

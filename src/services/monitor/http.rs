@@ -41,7 +41,7 @@ pub(crate) enum Event {
     Reject(Vec<u8>),
 }
 
-enum Phase {
+enum ParsePhase {
     /// Waiting for a head to become complete.
     Head,
     /// Skipping a body, of which `room` more bytes are allowed, then handing out the request.
@@ -53,9 +53,9 @@ enum Phase {
 /// The result of one parsing step.
 enum ParseStep {
     /// Another step can be taken at once.
-    Resume(Phase),
+    Resume(ParsePhase),
     /// Nothing more without input.
-    Wait(Phase),
+    Wait(ParsePhase),
     /// A request is to be answered.
     Deliver(Request),
     /// The connection ends with this.
@@ -69,7 +69,7 @@ pub(crate) struct HttpConnection {
     searched: usize,
     first_line_checked: bool,
     head_started: Option<Instant>,
-    phase: Phase,
+    phase: ParsePhase,
 }
 
 impl HttpConnection {
@@ -80,16 +80,16 @@ impl HttpConnection {
             searched: 0,
             first_line_checked: false,
             head_started: Some(accepted),
-            phase: Phase::Head,
+            phase: ParsePhase::Head,
         }
     }
 
     /// Takes what was read from the peer.
     pub(crate) fn receive(&mut self, bytes: &[u8], now: Instant) {
-        if matches!(self.phase, Phase::Ended) || bytes.is_empty() {
+        if matches!(self.phase, ParsePhase::Ended) || bytes.is_empty() {
             return;
         }
-        if matches!(self.phase, Phase::Head) {
+        if matches!(self.phase, ParsePhase::Head) {
             self.head_started.get_or_insert(now);
         }
         self.inbox.extend_from_slice(bytes);
@@ -98,7 +98,7 @@ impl HttpConnection {
     /// When to give up on the peer; None while there is nothing to wait for.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         match self.phase {
-            Phase::Head => self.head_started.map(|started| started + HEAD_TIMEOUT),
+            ParsePhase::Head => self.head_started.map(|started| started + HEAD_TIMEOUT),
             _ => None,
         }
     }
@@ -107,10 +107,10 @@ impl HttpConnection {
     /// request already waiting in the inbox counts as begun.
     pub(crate) fn next_event(&mut self, now: Instant) -> Option<Event> {
         loop {
-            let step = match std::mem::replace(&mut self.phase, Phase::Ended) {
-                Phase::Ended => return None,
-                Phase::Head => self.step_head(),
-                Phase::Body { request, body, room } => self.step_body(request, body, room),
+            let step = match std::mem::replace(&mut self.phase, ParsePhase::Ended) {
+                ParsePhase::Ended => return None,
+                ParsePhase::Head => self.step_head(),
+                ParsePhase::Body { request, body, room } => self.step_body(request, body, room),
             };
             match step {
                 ParseStep::Resume(phase) => self.phase = phase,
@@ -121,7 +121,7 @@ impl HttpConnection {
                 ParseStep::Reject(response) => return Some(Event::Reject(response)),
                 ParseStep::Deliver(request) => {
                     if request.keep_alive {
-                        self.phase = Phase::Head;
+                        self.phase = ParsePhase::Head;
                         self.head_started = (!self.inbox.is_empty()).then_some(now);
                     } else {
                         self.inbox = Vec::new();
@@ -159,7 +159,7 @@ impl HttpConnection {
         match parsed {
             Err(response) => ParseStep::Reject(response),
             Ok((request, body)) => {
-                ParseStep::Resume(Phase::Body { request, body, room: MAX_SKIPPED_BODY_BYTES })
+                ParseStep::Resume(ParsePhase::Body { request, body, room: MAX_SKIPPED_BODY_BYTES })
             }
         }
     }
@@ -168,7 +168,7 @@ impl HttpConnection {
         if self.inbox.len() > MAX_HEAD_BYTES {
             ParseStep::Reject(too_large())
         } else {
-            ParseStep::Wait(Phase::Head)
+            ParseStep::Wait(ParsePhase::Head)
         }
     }
 
@@ -181,7 +181,7 @@ impl HttpConnection {
         match read {
             Ok(true) => ParseStep::Deliver(request),
             // The framing of chunks counts too.
-            Ok(false) => ParseStep::Wait(Phase::Body {
+            Ok(false) => ParseStep::Wait(ParsePhase::Body {
                 request,
                 body,
                 room: room.saturating_sub(used as u64),

@@ -83,7 +83,11 @@ pub(crate) fn config(server: &ServerCore, handle: &Handle) -> Config {
         max_storage: handle.usage().max(StorageType::File),
         store_dir: settings.store_dir.display().to_string(),
         // `always` has the default beside it, as in the Go server.
-        sync_interval: if o.sync_interval.is_configured() { nanos(o.sync_interval.duration()) } else { 0 },
+        sync_interval: if o.sync_interval.is_configured() {
+            nanos(o.sync_interval.duration())
+        } else {
+            0
+        },
         sync_always: settings.guarantees.commit.interval().is_none(),
         domain: o.domain.clone(),
         // The Go server forgets it where a limit is left to the machine; tools show it.

@@ -81,7 +81,7 @@ impl Listed {
 
 /// The traffic counters of a link.
 #[derive(Clone, Debug, Serialize)]
-struct Traffic {
+struct TrafficCounters {
     in_msgs: i64,
     out_msgs: i64,
     in_bytes: i64,
@@ -89,11 +89,11 @@ struct Traffic {
     subscriptions: usize,
 }
 
-impl Traffic {
-    fn of(link: &Link) -> Traffic {
+impl TrafficCounters {
+    fn of(link: &Link) -> TrafficCounters {
         let [messages, bytes] = &link.shown.received;
         let (out_msgs, out_bytes) = link.egress.delivered();
-        Traffic {
+        TrafficCounters {
             in_msgs: messages.load(Ordering::Relaxed),
             out_msgs,
             in_bytes: bytes.load(Ordering::Relaxed),
@@ -142,7 +142,7 @@ struct RouteInfo {
     export: Option<SubjectLists>,
     pending_size: usize,
     #[serde(flatten)]
-    traffic: Traffic,
+    traffic: TrafficCounters,
     #[serde(flatten)]
     listed: Listed,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -201,7 +201,7 @@ pub fn routez(server: &ServerServices, subscriptions: Subscriptions) -> Routez {
             is_configured,
             socket: Socket::of(link, now),
             pending_size: link.egress.pending_bytes(),
-            traffic: Traffic::of(link),
+            traffic: TrafficCounters::of(link),
             listed: Listed::of(link, of_peer, subscriptions),
             account: shown.account.clone(),
             compression: shown.compression(),
@@ -230,7 +230,7 @@ struct GatewayConnection {
     socket: Socket,
     pending_bytes: usize,
     #[serde(flatten)]
-    traffic: Traffic,
+    traffic: TrafficCounters,
     #[serde(skip_serializing_if = "String::is_empty")]
     name: String,
 }
@@ -372,7 +372,7 @@ pub fn gatewayz(server: &ServerServices, options: &GatewayzOptions) -> Gatewayz 
                 kind: "Gateway",
                 socket: Socket::of(&link, now),
                 pending_bytes: link.egress.pending_bytes(),
-                traffic: Traffic::of(&link),
+                traffic: TrafficCounters::of(&link),
                 name: shown.server_id.clone(),
             },
             accounts: options.accounts(server.core(), &link),
@@ -402,7 +402,7 @@ struct LeafInfo {
     port: u16,
     rtt: String,
     #[serde(flatten)]
-    traffic: Traffic,
+    traffic: TrafficCounters,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     subscriptions_list: Vec<String>,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -440,7 +440,7 @@ pub fn leafz(server: &ServerServices, subscriptions: bool, account: &str) -> Lea
             ip: shown.peer.ip().to_string(),
             port: shown.peer.port(),
             rtt: round_trip(&link),
-            traffic: Traffic::of(&link),
+            traffic: TrafficCounters::of(&link),
             subscriptions_list: by_link
                 .get(&link.id)
                 .map(|of_peer| subjects(of_peer))

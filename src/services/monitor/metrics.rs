@@ -74,14 +74,14 @@ fn milliseconds(text: &str) -> Option<i64> {
 }
 
 /// The metrics being collected, most of which carry the server's name as a label.
-struct Figures {
+struct Scrape {
     families: Families,
     name: String,
     /// The server's name, formatted as a label.
     labels: String,
 }
 
-impl Figures {
+impl Scrape {
     /// A gauge of the server as a whole.
     fn gauge(&mut self, figure: &str, value: impl std::fmt::Display) {
         self.families.gauge(SERVER_PREFIX, figure, &self.labels, value);
@@ -126,7 +126,7 @@ pub(crate) fn metrics(
 
     let name = server.core().info().server_name.clone();
     let labels = labelled(&[("server_id", &name)]);
-    let mut figures = Figures { families: Families::new(query.get("prefix")), name, labels };
+    let mut figures = Scrape { families: Families::new(query.get("prefix")), name, labels };
     general(&mut figures, server);
     certificate(&mut figures, server);
     process(&mut figures.families, server.core().start);
@@ -164,14 +164,14 @@ pub(crate) fn metrics(
         &server.connections().reactors.pass_durations(),
         NANOS_PER_SECOND,
     );
-    let Figures { mut families, labels, .. } = figures;
+    let Scrape { mut families, labels, .. } = figures;
     if let Some(system) = server.system() {
         families.counter(SERVER_PREFIX, "system_events_dropped", &labels, system.dropped());
     }
     Ok(families.encode(format))
 }
 
-fn general(figures: &mut Figures, server: &ServerServices) {
+fn general(figures: &mut Scrape, server: &ServerServices) {
     let fields = fields(&varz(server));
     figures.numbers("varz", &fields);
     figures.texts(
@@ -187,7 +187,7 @@ fn general(figures: &mut Figures, server: &ServerServices) {
 }
 
 /// Adds the days until the first certificate expires.
-fn certificate(figures: &mut Figures, server: &ServerServices) {
+fn certificate(figures: &mut Scrape, server: &ServerServices) {
     if let Some(days) = server.monitor.certificates.days_left(&server.core().options()) {
         figures.gauge("tls_certificate_days_left", days);
     }
@@ -208,7 +208,7 @@ fn process(families: &mut Families, start: SystemTime) {
     }
 }
 
-fn health(figures: &mut Figures, server: &ServerServices, has_silent_shard: bool) {
+fn health(figures: &mut Scrape, server: &ServerServices, has_silent_shard: bool) {
     let probes = [
         ("healthz", HealthzOptions::default()),
         (
@@ -255,7 +255,7 @@ fn to_i64(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-fn accounts(figures: &mut Figures, server: &ServerServices) {
+fn accounts(figures: &mut Scrape, server: &ServerServices) {
     let accounts = accstatz(server, true).account_statz.into_iter().take(MAX_ACCOUNTS);
     let name = figures.name.as_str();
     let accounts = accounts.map(|account| {
@@ -290,7 +290,7 @@ const ACCOUNT_DETAILS: [(&str, &str); 15] = [
     ("limit_leaf", "/decoded_jwt/nats/limits/leaf"),
 ];
 
-fn each_account(figures: &mut Figures, server: &ServerServices) {
+fn each_account(figures: &mut Scrape, server: &ServerServices) {
     let mut accounts = server.core().accounts();
     accounts.sort_by(|a, b| a.name.cmp(&b.name));
     for account in accounts.iter().take(MAX_ACCOUNTS) {
@@ -323,7 +323,7 @@ const SUMS: [Figure<ConnInfo>; 6] = [
     ("out_bytes", |c| c.out_bytes),
 ];
 
-fn all_connections(figures: &mut Figures, server: &ServerConnections) {
+fn all_connections(figures: &mut Scrape, server: &ServerConnections) {
     let mut sums = [0_i64; SUMS.len()];
     let pending = Histogram::new(FIRST_BYTES);
     let rtt = Histogram::new(FIRST_NANOS);
@@ -368,7 +368,7 @@ fn all_connections(figures: &mut Figures, server: &ServerConnections) {
     figures.histogram("connection_rtt_seconds", &rtt.snapshot(), NANOS_PER_SECOND);
 }
 
-fn each_connection(figures: &mut Figures, server: &ServerServices) -> Result<(), String> {
+fn each_connection(figures: &mut Scrape, server: &ServerServices) -> Result<(), String> {
     let options = ConnzOptions { auth: true, limit: MAX_CONNECTIONS, ..ConnzOptions::default() };
     let now = jiff::Timestamp::now().as_millisecond();
     let name = figures.name.as_str();

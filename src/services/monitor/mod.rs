@@ -84,13 +84,13 @@ pub struct Monitor {
     /// The traffic of the last minutes.
     pub history: history::History,
     /// The figures of the status page.
-    pub status: statusz::Status,
+    pub status: statusz::SnapshotCache,
     /// What is wrong on this server.
     pub(crate) problems: problems::Problems,
     /// When the server's certificates expire.
     pub(crate) certificates: problems::certificates::Certificates,
     /// The port, once it is served.
-    pub port: OnceLock<service::Port>,
+    pub port: OnceLock<service::MonitorPort>,
 }
 
 impl Monitor {

@@ -54,11 +54,11 @@ pub(crate) struct Group {
     /// the text.
     #[serde(skip_serializing_if = "Option::is_none")]
     wal_error: Option<serde_json::Map<String, serde_json::Value>>,
-    peers: BTreeMap<String, Peer>,
+    peers: BTreeMap<String, RaftzPeer>,
 }
 
 #[derive(Debug, Serialize)]
-struct Peer {
+struct RaftzPeer {
     name: String,
     known: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -81,7 +81,7 @@ impl From<GroupReport> for Group {
     fn from(report: GroupReport) -> Group {
         let committed = report.committed;
         let peer = |peer: PeerReport| {
-            let shown = Peer {
+            let shown = RaftzPeer {
                 name: peer.name,
                 known: peer.known,
                 last_replicated_index: peer.lag.map_or(0, |lag| committed.saturating_sub(lag)),

@@ -26,14 +26,14 @@ pub(crate) struct RenderedResponse {
 }
 
 type Done = Box<dyn FnOnce(RenderedResponse) + Send>;
-type Job = (Request, Done);
+type RenderJob = (Request, Done);
 
 /// The render threads. When this is dropped, they end after their current jobs.
 ///
 /// The queues are bounded because each connection has one request in progress at a time.
 pub(crate) struct RenderThreads {
-    probes: Sender<Job>,
-    documents: Sender<Job>,
+    probes: Sender<RenderJob>,
+    documents: Sender<RenderJob>,
 }
 
 impl RenderThreads {
@@ -61,7 +61,7 @@ fn spawn_threads(
     server: &Arc<ServerServices>,
     name: &str,
     count: usize,
-) -> io::Result<Sender<Job>> {
+) -> io::Result<Sender<RenderJob>> {
     let (sender, receiver) = channel();
     let receiver = Arc::new(Mutex::new(receiver));
     for _ in 0..count {
@@ -73,7 +73,7 @@ fn spawn_threads(
     Ok(sender)
 }
 
-fn work(server: &Arc<ServerServices>, jobs: &Mutex<Receiver<Job>>) {
+fn work(server: &Arc<ServerServices>, jobs: &Mutex<Receiver<RenderJob>>) {
     loop {
         // One thread waits for a job while it holds the lock; the others wait for the lock.
         let Ok((request, done)) = jobs.lock().recv() else { return };

@@ -67,7 +67,7 @@ pub enum MonitorError {
 }
 
 /// A message to the monitoring thread.
-pub(crate) enum Message {
+pub(crate) enum MonitorMessage {
     /// The result of a TLS handshake step run on another thread, with any certificate refusal.
     Stepped(Token, Handshake, Refusal),
     /// The rendered response for a connection.
@@ -77,16 +77,16 @@ pub(crate) enum Message {
 }
 
 /// A monitoring port that is being served.
-pub struct Port {
+pub struct MonitorPort {
     /// Where it listens.
     pub address: SocketAddr,
-    sender: Sender<Message>,
+    sender: Sender<MonitorMessage>,
 }
 
-impl Port {
+impl MonitorPort {
     /// Closes the port and its connections, and ends the thread.
     pub fn close(&self) {
-        self.sender.send(Message::Shutdown);
+        self.sender.send(MonitorMessage::Shutdown);
     }
 }
 
@@ -96,7 +96,7 @@ impl Port {
 /// See [`MonitorError`].
 pub(crate) fn start(
     server: &Arc<ServerServices>,
-) -> Result<Option<(Port, JoinHandle<()>)>, MonitorError> {
+) -> Result<Option<(MonitorPort, JoinHandle<()>)>, MonitorError> {
     let options = server.core().options();
     let (http, https) = (options.http_port, options.https_port);
     match (http.is_set(), https.is_set()) {
@@ -120,7 +120,7 @@ pub(crate) fn start(
     let mut reactor = Reactor::<MonitorService>::new(Arc::new(Slots::default()))?;
     reactor.core().keep_descriptors(limits::kept_descriptors().1);
     reactor.core().listen(LISTENER, TcpListener::from_std(listener))?;
-    let port = Port { address, sender: reactor.sender() };
+    let port = MonitorPort { address, sender: reactor.sender() };
     let sender = reactor.sender();
     let render_threads = RenderThreads::start(server)?;
     let eviction_order = EvictionOrder::default();
@@ -137,7 +137,7 @@ pub(crate) fn start(
 
 /// The phase of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum ConnectionPhase {
     /// Waiting for the first bytes, to check that the peer speaks TLS.
     Sniffing,
     /// The TLS handshake is under way.
@@ -187,17 +187,17 @@ impl EvictionOrder {
 }
 
 /// A connection to the monitoring port.
-pub(crate) struct Peer {
+pub(crate) struct MonitorConnection {
     address: SocketAddr,
     http: HttpConnection,
-    phase: Phase,
+    phase: ConnectionPhase,
     /// Bytes received since the engine last had no complete request.
     waiting_bytes: usize,
     /// The connection's key in [`EvictionOrder`].
     eviction_key: u64,
 }
 
-impl Peer {
+impl MonitorConnection {
     /// Tells a peer of the HTTPS port that speaks TLS from one that speaks HTTP.
     fn sniff(&mut self, server: &ServerServices, io: &mut Io<'_>, bytes: &[u8]) -> Taken {
         let mut taken = Taken { used: 0, wanted: HTTP_VERB_BYTES, more: false, secure: false };
@@ -205,7 +205,7 @@ impl Peer {
         if is_plain {
             self.report(server.core(), "client sent an HTTP request to an HTTPS server");
             io.reply().extend_from_slice(NOT_HTTPS);
-            self.phase = Phase::Refusal;
+            self.phase = ConnectionPhase::Refusal;
             self.end(io);
             taken.used = bytes.len();
             return taken;
@@ -218,7 +218,7 @@ impl Peer {
                 } else {
                     io.start_tls(made.session);
                 }
-                self.phase = Phase::Handshake;
+                self.phase = ConnectionPhase::Handshake;
                 taken.secure = true;
             }
             Some(Err(e)) => {
@@ -238,7 +238,7 @@ impl Peer {
 
     /// Answers the pending requests, as fast as the peer reads the responses.
     fn serve(&mut self, service: &mut MonitorService, io: &mut Io<'_>) {
-        while self.phase == Phase::Open {
+        while self.phase == ConnectionPhase::Open {
             if io.egress().pending_bytes() > PENDING_BYTES {
                 return io.arm(TIMER_RESUME, RESUME_MS);
             }
@@ -248,18 +248,19 @@ impl Peer {
                     return self.arm_deadline(io);
                 }
                 Some(Event::Request(request)) => {
-                    self.phase = Phase::Answering;
+                    self.phase = ConnectionPhase::Answering;
                     io.pause();
                     let sender = service.sender.clone();
                     let token = io.egress().token();
                     service.eviction_order.record(&mut self.eviction_key, token, true);
-                    let done = move |response| sender.send(Message::Answered(token, response));
+                    let done =
+                        move |response| sender.send(MonitorMessage::Answered(token, response));
                     return service.render_threads.respond(request, Box::new(done));
                 }
                 Some(Event::Reject(bytes)) => {
                     io.reply().extend_from_slice(&bytes);
                     io.hand_over_now();
-                    self.phase = Phase::Refusal;
+                    self.phase = ConnectionPhase::Refusal;
                 }
             }
         }
@@ -277,23 +278,23 @@ impl Peer {
         io.reply().extend_from_slice(&response.bytes);
         io.hand_over_now();
         self.phase = match (response.closes, response.lingers) {
-            (false, _) => Phase::Open,
-            (true, false) => Phase::LastAnswer,
-            (true, true) => Phase::Refusal,
+            (false, _) => ConnectionPhase::Open,
+            (true, false) => ConnectionPhase::LastAnswer,
+            (true, true) => ConnectionPhase::Refusal,
         };
         self.serve(service, io);
     }
 
     /// Closes the connection when its last reply has gone out.
     fn end(&mut self, io: &mut Io<'_>) {
-        if self.phase == Phase::Lingering {
+        if self.phase == ConnectionPhase::Lingering {
             return;
         }
         if io.egress().pending_bytes() > 0 {
             return io.arm(TIMER_RESUME, RESUME_MS);
         }
-        if self.phase == Phase::Refusal {
-            self.phase = Phase::Lingering;
+        if self.phase == ConnectionPhase::Refusal {
+            self.phase = ConnectionPhase::Lingering;
             io.arm(TIMER_LINGER, LINGER_MS);
         } else {
             io.close(true);
@@ -314,14 +315,14 @@ pub(crate) struct MonitorService {
     /// Connections are encrypted.
     secure: bool,
     /// Carries finished handshake steps and responses back to this reactor.
-    sender: Sender<Message>,
+    sender: Sender<MonitorMessage>,
     render_threads: RenderThreads,
     eviction_order: EvictionOrder,
 }
 
 impl Service for MonitorService {
-    type Conn = Peer;
-    type Message = Message;
+    type Conn = MonitorConnection;
+    type Message = MonitorMessage;
 
     fn accepted(
         &mut self,
@@ -340,9 +341,10 @@ impl Service for MonitorService {
         let limits = Limits { max_pending_bytes: usize::MAX, write_deadline_ms: WRITE_DEADLINE_MS };
         let made = core.adopt(stream, limits, |io| {
             let http = HttpConnection::new(Instant::now());
-            let phase = if self.secure { Phase::Sniffing } else { Phase::Open };
+            let phase = if self.secure { ConnectionPhase::Sniffing } else { ConnectionPhase::Open };
             let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-            let mut peer = Peer { address, http, phase, waiting_bytes: 0, eviction_key: 0 };
+            let mut peer =
+                MonitorConnection { address, http, phase, waiting_bytes: 0, eviction_key: 0 };
             self.eviction_order.record(&mut peer.eviction_key, io.egress().token(), false);
             peer.arm_deadline(io);
             peer
@@ -361,16 +363,21 @@ impl Service for MonitorService {
         );
     }
 
-    fn input(&mut self, peer: &mut Peer, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
+    fn input(
+        &mut self,
+        peer: &mut MonitorConnection,
+        io: &mut Io<'_>,
+        input: &mut Input<'_>,
+    ) -> Taken {
         let bytes = input.bytes();
-        if peer.phase == Phase::Sniffing {
+        if peer.phase == ConnectionPhase::Sniffing {
             return peer.sniff(&self.server, io, bytes);
         }
-        if peer.phase == Phase::Open {
+        if peer.phase == ConnectionPhase::Open {
             peer.http.receive(bytes, Instant::now());
             peer.waiting_bytes = peer.waiting_bytes.saturating_add(bytes.len());
             peer.serve(self, io);
-            if peer.phase == Phase::Open
+            if peer.phase == ConnectionPhase::Open
                 && peer.waiting_bytes > WAITING_BYTES
                 && io.egress().pending_bytes() > PENDING_BYTES
             {
@@ -384,7 +391,7 @@ impl Service for MonitorService {
         let sender = self.sender.clone();
         let stepped =
             self.server.connections().ocsp.step_handshake(handshake, move |handshake, refusal| {
-                sender.send(Message::Stepped(token, handshake, refusal));
+                sender.send(MonitorMessage::Stepped(token, handshake, refusal));
             });
         if let Err(e) = stepped {
             log_error!(self.server.core().log, "No thread for handshakes: {e}");
@@ -393,32 +400,36 @@ impl Service for MonitorService {
 
     fn secured(
         &mut self,
-        peer: &mut Peer,
+        peer: &mut MonitorConnection,
         _io: &mut Io<'_>,
         _session: &eventloop::rustls::CommonState,
     ) {
-        peer.phase = Phase::Open;
+        peer.phase = ConnectionPhase::Open;
     }
 
-    fn timer(&mut self, peer: &mut Peer, io: &mut Io<'_>, kind: u8) {
+    fn timer(&mut self, peer: &mut MonitorConnection, io: &mut Io<'_>, kind: u8) {
         match (kind, peer.phase) {
             // The handshake is part of the time for the first request.
-            (TIMER_HEAD, Phase::Open | Phase::Sniffing | Phase::Handshake) => {
-                match peer.http.deadline() {
-                    Some(deadline) if Instant::now() >= deadline => io.close(false),
-                    _ => peer.arm_deadline(io),
-                }
-            }
-            (TIMER_RESUME, Phase::Sniffing | Phase::Handshake | Phase::Answering) => {}
+            (
+                TIMER_HEAD,
+                ConnectionPhase::Open | ConnectionPhase::Sniffing | ConnectionPhase::Handshake,
+            ) => match peer.http.deadline() {
+                Some(deadline) if Instant::now() >= deadline => io.close(false),
+                _ => peer.arm_deadline(io),
+            },
+            (
+                TIMER_RESUME,
+                ConnectionPhase::Sniffing | ConnectionPhase::Handshake | ConnectionPhase::Answering,
+            ) => {}
             (TIMER_RESUME, _) => peer.serve(self, io),
-            (TIMER_LINGER, Phase::Lingering) => io.close(true),
+            (TIMER_LINGER, ConnectionPhase::Lingering) => io.close(true),
             _ => {}
         }
     }
 
     fn write_deadline(
         &mut self,
-        _peer: &mut Peer,
+        _peer: &mut MonitorConnection,
         _bytes: usize,
         _chunks: usize,
         progress: bool,
@@ -426,15 +437,15 @@ impl Service for MonitorService {
         if progress { DeadlineAction::Retry } else { DeadlineAction::Close }
     }
 
-    fn stalled(&mut self, _peer: &mut Peer, _destination: &Arc<Egress>) {}
+    fn stalled(&mut self, _peer: &mut MonitorConnection, _destination: &Arc<Egress>) {}
 
     fn holds_producer(&self, _conn: &Self::Conn) -> bool {
         false
     }
 
-    fn closed(&mut self, peer: Peer, io: &mut Io<'_>, cause: Cause) {
+    fn closed(&mut self, peer: MonitorConnection, io: &mut Io<'_>, cause: Cause) {
         self.eviction_order.remove(peer.eviction_key);
-        if peer.phase == Phase::Handshake {
+        if peer.phase == ConnectionPhase::Handshake {
             let failure = match &cause {
                 Cause::Tls { error, greeted } => Failure::session(error, *greeted),
                 Cause::Eof => Failure::end(),
@@ -446,18 +457,18 @@ impl Service for MonitorService {
         }
     }
 
-    fn message(&mut self, core: &mut Core<MonitorService>, message: Message) {
+    fn message(&mut self, core: &mut Core<MonitorService>, message: MonitorMessage) {
         match message {
-            Message::Stepped(token, handshake, refusal) => {
+            MonitorMessage::Stepped(token, handshake, refusal) => {
                 verifier::set_refusal(refusal);
                 core.resume_handshake(self, token, handshake);
             }
-            Message::Answered(token, response) => {
+            MonitorMessage::Answered(token, response) => {
                 core.with(self, token, |service, peer, io| {
                     peer.send_response(service, io, &response)
                 });
             }
-            Message::Shutdown => {
+            MonitorMessage::Shutdown => {
                 core.unlisten(LISTENER);
                 core.for_each(self, |_, _, io| io.close(false));
                 core.stop();

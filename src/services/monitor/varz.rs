@@ -15,7 +15,7 @@ use crate::base::config::url::Url;
 use crate::base::format::{Time, is_default, nanos, uptime};
 use crate::base::jwt::{OperatorClaims, decode_operator};
 use crate::connections::server::ServerConnections;
-use crate::connections::websocket::Port;
+use crate::connections::websocket::WebsocketPort;
 use crate::core::account::Traffic;
 use crate::core::auth::oidc::OidcStats;
 use crate::core::delivery::Kind;
@@ -444,9 +444,9 @@ document! {
 }
 
 document! {
-    struct Websocket(o: &Options, open: Option<&Port>) with {
+    struct Websocket(o: &Options, open: Option<&WebsocketPort>) with {
         let w = &o.websocket;
-        let address = open.and_then(Port::address);
+        let address = open.and_then(WebsocketPort::address);
     } {
         #[serde(skip_serializing_if = "String::is_empty")]
         host: String = w.host.clone(),
@@ -478,7 +478,7 @@ document! {
         tls_ocsp_peer_verify: bool = verifies_ocsp(w.tls.as_ref()),
         #[serde(skip_serializing_if = "Option::is_none")]
         tls_cert_not_after: Option<Time> =
-            open.and_then(Port::tls).and_then(|tls| tls.not_after).map(Time::utc),
+            open.and_then(WebsocketPort::tls).and_then(|tls| tls.not_after).map(Time::utc),
     }
 }
 

@@ -6,7 +6,9 @@ use crate::base::config::options::account::{
 use crate::base::jwt::account::JetStreamLimits;
 use crate::base::jwt::import_export::{Export, Import};
 use crate::base::jwt::user::UNLIMITED;
-use crate::base::jwt::{AccountClaims, ActivationClaims, Share, decode_account, decode_activation};
+use crate::base::jwt::{
+    AccountClaims, ActivationClaims, ExportKind, decode_account, decode_activation,
+};
 use crate::base::jwt::{import_export, is_revoked};
 use crate::base::logging::Logger;
 use crate::core::account::import_export::{
@@ -160,7 +162,7 @@ pub(crate) fn mappings(claims: &AccountClaims, cluster: &str) -> Option<Mappings
 pub(crate) fn definition(claims: &AccountClaims, has_system_account: bool) -> Definition {
     let mut definition = Definition::default();
     let mut services = SimpleSublist::new();
-    for export in claims.account.exports.iter().filter(|e| e.share == Share::Service) {
+    for export in claims.account.exports.iter().filter(|e| e.share == ExportKind::Service) {
         // Validated claims have only valid subjects.
         let _ = services.insert(export.subject.as_bytes(), ());
     }
@@ -174,23 +176,23 @@ pub(crate) fn definition(claims: &AccountClaims, has_system_account: bool) -> De
         };
         let subject = export.subject.clone();
         match export.share {
-            Share::Stream => {
+            ExportKind::Stream => {
                 definition.stream_exports.push(Arc::new(StreamExport { subject, terms }));
             }
-            Share::Service => {
+            ExportKind::Service => {
                 let service = service_export(export, terms, &services, has_system_account);
                 definition.service_exports.push(Arc::new(service));
             }
             // Claims with such an export are not valid.
-            Share::Unknown => {}
+            ExportKind::Unknown => {}
         }
     }
 
     for import in &claims.account.imports {
         match import.share {
-            Share::Stream => definition.stream_imports.push(stream_import(import)),
-            Share::Service => definition.service_imports.push(service_import(import)),
-            Share::Unknown => {}
+            ExportKind::Stream => definition.stream_imports.push(stream_import(import)),
+            ExportKind::Service => definition.service_imports.push(service_import(import)),
+            ExportKind::Unknown => {}
         }
     }
     definition
@@ -285,8 +287,8 @@ impl Activations for ActivationCheck<'_> {
             subject: subject.to_owned(),
             token: token.to_owned(),
             share: match kind {
-                ShareKind::Stream => Share::Stream,
-                ShareKind::Service => Share::Service,
+                ShareKind::Stream => ExportKind::Stream,
+                ShareKind::Service => ExportKind::Service,
             },
             ..Import::default()
         };
@@ -388,7 +390,7 @@ mod tests {
 
     fn service(subject: &str, edit: impl FnOnce(&mut Export)) -> Export {
         let mut export =
-            Export { subject: subject.to_owned(), share: Share::Service, ..Export::default() };
+            Export { subject: subject.to_owned(), share: ExportKind::Service, ..Export::default() };
         edit(&mut export);
         export
     }
@@ -399,9 +401,9 @@ mod tests {
         let l = &mut claims.account.limits;
         let more = i64::from(i32::MAX) + 1;
         l.connections = more;
-l.leafnodes = more;
-l.subs = more;
-l.payload = more;
+        l.leafnodes = more;
+        l.subs = more;
+        l.payload = more;
         let max = i64::from(i32::MAX);
         let limits = limits(&claims);
         assert_eq!((limits.max_connections, limits.max_leafnodes), (max, max));

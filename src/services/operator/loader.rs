@@ -84,10 +84,7 @@ impl Applier<'_> {
         token: &str,
     ) -> Vec<Arc<Account>> {
         let check = ActivationCheck { now: self.now, log: self.log };
-        log_debug!(
-            self.log,
-            "Updating account claims: {}/{}", account.name, claims.base.name
-        );
+        log_debug!(self.log, "Updating account claims: {}/{}", account.name, claims.base.name);
 
         let has_system_account = self.accounts.system().is_some();
         let changes = self.accounts.change(account, &check, |account| {
@@ -115,10 +112,7 @@ impl Applier<'_> {
                 "Can't locate account [{exporter}] for import of [{subject}] {kind} (err={reason})"
             );
         } else {
-            log_debug!(
-                self.log,
-                "Error adding {kind} import to account [{importer}]: {reason}"
-            );
+            log_debug!(self.log, "Error adding {kind} import to account [{importer}]: {reason}");
         }
     }
 }

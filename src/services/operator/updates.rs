@@ -13,13 +13,13 @@ use serde::Serialize;
 struct ClaimsResponse<'a> {
     server: ServerInfo,
     #[serde(skip_serializing_if = "Option::is_none")]
-    data: Option<Status<'a>>,
+    data: Option<UpdateStatus<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<Failure<'a>>,
+    error: Option<UpdateFailure<'a>>,
 }
 
 #[derive(Serialize)]
-struct Status<'a> {
+struct UpdateStatus<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     account: &'a str,
     code: u16,
@@ -28,7 +28,7 @@ struct Status<'a> {
 }
 
 #[derive(Serialize)]
-struct Failure<'a> {
+struct UpdateFailure<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     account: &'a str,
     code: u16,
@@ -37,7 +37,7 @@ struct Failure<'a> {
 }
 
 /// The outcome of a request: the account if it is about one, the response text and the result.
-pub(crate) type Outcome<Text = &'static str> = (String, Text, Result<(), String>);
+pub(crate) type UpdateOutcome<Text = &'static str> = (String, Text, Result<(), String>);
 
 /// Where claims of an account are sent.
 pub(crate) const SUBJECTS: [&str; 2] =
@@ -56,7 +56,7 @@ pub(super) const FAILED: &str = "jwt update resulted in error";
 ///
 /// # Errors
 /// Returns the outcome to respond with.
-pub(crate) fn check(account: &str, body: &[u8]) -> Result<String, Outcome> {
+pub(crate) fn check(account: &str, body: &[u8]) -> Result<String, UpdateOutcome> {
     let refuse = |text, error: &str| Err((account.to_owned(), text, Err(error.to_owned())));
     if body.is_empty() {
         return refuse("jwt update error", "request body is empty");
@@ -72,7 +72,7 @@ pub(crate) fn check(account: &str, body: &[u8]) -> Result<String, Outcome> {
 }
 
 /// The outcome of an update on a server without operators, which trusts no claims.
-pub(crate) fn refused(server: &ServerCore, account: &str, body: &[u8]) -> Outcome {
+pub(crate) fn refused(server: &ServerCore, account: &str, body: &[u8]) -> UpdateOutcome {
     match check(account, body) {
         Err(outcome) => outcome,
         Ok(_) if server.account(account).is_none() => {
@@ -83,7 +83,7 @@ pub(crate) fn refused(server: &ServerCore, account: &str, body: &[u8]) -> Outcom
 }
 
 /// Logs the outcome of an update.
-pub(crate) fn log(log: &Logger, (account, text, result): &Outcome<&str>) {
+pub(crate) fn log(log: &Logger, (account, text, result): &UpdateOutcome<&str>) {
     match result {
         Ok(()) if account.is_empty() => log_debug!(log, "{text}"),
         Ok(()) => log_debug!(log, "{text} - {account}"),
@@ -93,11 +93,11 @@ pub(crate) fn log(log: &Logger, (account, text, result): &Outcome<&str>) {
 }
 
 /// The reply as it is sent.
-pub(crate) fn encode(server: ServerInfo, (account, text, result): &Outcome<&str>) -> Vec<u8> {
+pub(crate) fn encode(server: ServerInfo, (account, text, result): &UpdateOutcome<&str>) -> Vec<u8> {
     let description = result.as_ref().err().map(|error| format!("{text} - {error}"));
     let error = description.as_deref();
-    let error = error.map(|description| Failure { account, code: 500, description });
-    let data = error.is_none().then_some(Status { account, code: 200, message: text });
+    let error = error.map(|description| UpdateFailure { account, code: 500, description });
+    let data = error.is_none().then_some(UpdateStatus { account, code: 200, message: text });
     // Serialising a plain structure into memory cannot fail.
     json_write::to_vec(&ClaimsResponse { server, data, error }).unwrap_or_default()
 }

@@ -20,12 +20,12 @@ const COMMENT: u64 = 13;
 
 /// An encoded message.
 #[derive(Default)]
-struct Message(Vec<u8>);
+struct ProtobufMessage(Vec<u8>);
 
-impl Message {
+impl ProtobufMessage {
     /// A message whose first fields are these numbers.
-    fn new(numbers: &[u64]) -> Message {
-        let mut message = Message::default();
+    fn new(numbers: &[u64]) -> ProtobufMessage {
+        let mut message = ProtobufMessage::default();
         (1..).zip(numbers).for_each(|(field, number)| message.number(field, *number));
         message
     }
@@ -44,7 +44,7 @@ impl Message {
 
 /// A profile under construction.
 pub(super) struct ProfileBuilder {
-    profile: Message,
+    profile: ProtobufMessage,
     texts: HashMap<String, u64>,
     functions: HashMap<(u64, u64), u64>,
     /// The location ids of named pseudo-functions and of this program's instructions.
@@ -60,7 +60,7 @@ enum LocationKey {
 impl Default for ProfileBuilder {
     fn default() -> ProfileBuilder {
         let mut builder = ProfileBuilder {
-            profile: Message::default(),
+            profile: ProtobufMessage::default(),
             texts: HashMap::new(),
             functions: HashMap::new(),
             locations: HashMap::new(),
@@ -80,8 +80,8 @@ impl ProfileBuilder {
         })
     }
 
-    fn pair(&mut self, first: &str, second: &str) -> Message {
-        Message::new(&[self.index(first), self.index(second)])
+    fn pair(&mut self, first: &str, second: &str) -> ProtobufMessage {
+        ProtobufMessage::new(&[self.index(first), self.index(second)])
     }
 
     /// Adds a comment.
@@ -123,7 +123,7 @@ impl ProfileBuilder {
         let file = self.index(file);
         let id = self.functions.len() as u64 + 1;
         *self.functions.entry((name, file)).or_insert_with(|| {
-            self.profile.bytes(FUNCTION, &Message::new(&[id, name, name, file]).0);
+            self.profile.bytes(FUNCTION, &ProtobufMessage::new(&[id, name, name, file]).0);
             id
         })
     }
@@ -132,8 +132,8 @@ impl ProfileBuilder {
     fn location(&mut self, key: LocationKey, address: u64, lines: &[[u64; 2]]) -> u64 {
         let id = self.locations.len() as u64 + 1;
         *self.locations.entry(key).or_insert_with(|| {
-            let mut location = Message::new(&[id, 0, address]);
-            lines.iter().for_each(|line| location.bytes(4, &Message::new(line).0));
+            let mut location = ProtobufMessage::new(&[id, 0, address]);
+            lines.iter().for_each(|line| location.bytes(4, &ProtobufMessage::new(line).0));
             self.profile.bytes(LOCATION, &location.0);
             id
         })
@@ -173,8 +173,8 @@ impl ProfileBuilder {
     }
 }
 
-fn sample(locations: impl Iterator<Item = u64>, values: &[u64]) -> Message {
-    let mut sample = Message::default();
+fn sample(locations: impl Iterator<Item = u64>, values: &[u64]) -> ProtobufMessage {
+    let mut sample = ProtobufMessage::default();
     locations.for_each(|id| sample.number(1, id));
     values.iter().for_each(|value| sample.number(2, *value));
     sample

@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 
 /// A snapshot profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Named {
+pub(crate) enum SnapshotProfile {
     /// What was allocated.
     Allocs,
     /// Waiting.
@@ -33,47 +33,47 @@ pub(crate) enum Named {
     ThreadCreate,
 }
 
-impl Named {
+impl SnapshotProfile {
     /// All snapshot profiles, in the order of their names.
-    pub(crate) const ALL: [Named; 6] = [
-        Named::Allocs,
-        Named::Block,
-        Named::Goroutine,
-        Named::Heap,
-        Named::Mutex,
-        Named::ThreadCreate,
+    pub(crate) const ALL: [SnapshotProfile; 6] = [
+        SnapshotProfile::Allocs,
+        SnapshotProfile::Block,
+        SnapshotProfile::Goroutine,
+        SnapshotProfile::Heap,
+        SnapshotProfile::Mutex,
+        SnapshotProfile::ThreadCreate,
     ];
 
     /// The profile of that name.
-    pub(crate) fn parse(name: &str) -> Option<Named> {
-        Named::ALL.into_iter().find(|profile| profile.name() == name)
+    pub(crate) fn parse(name: &str) -> Option<SnapshotProfile> {
+        SnapshotProfile::ALL.into_iter().find(|profile| profile.name() == name)
     }
 
     /// The name under which the profile is requested.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Named::Allocs => "allocs",
-            Named::Block => "block",
-            Named::Goroutine => "goroutine",
-            Named::Heap => "heap",
-            Named::Mutex => "mutex",
-            Named::ThreadCreate => "threadcreate",
+            SnapshotProfile::Allocs => "allocs",
+            SnapshotProfile::Block => "block",
+            SnapshotProfile::Goroutine => "goroutine",
+            SnapshotProfile::Heap => "heap",
+            SnapshotProfile::Mutex => "mutex",
+            SnapshotProfile::ThreadCreate => "threadcreate",
         }
     }
 
     /// What the profile contains on this server.
     pub(crate) fn description(self) -> &'static str {
         match self {
-            Named::Allocs => {
+            SnapshotProfile::Allocs => {
                 "the same as heap: what was allocated over time is not counted by this server"
             }
-            Named::Block => "empty: this server does not record where its threads wait",
-            Named::Goroutine => "the threads and what they do",
-            Named::Heap => {
+            SnapshotProfile::Block => "empty: this server does not record where its threads wait",
+            SnapshotProfile::Goroutine => "the threads and what they do",
+            SnapshotProfile::Heap => {
                 "what the allocator has in use; this server does not record who allocated it"
             }
-            Named::Mutex => "empty: this server does not record who waits for locks",
-            Named::ThreadCreate => "the threads by name",
+            SnapshotProfile::Mutex => "empty: this server does not record who waits for locks",
+            SnapshotProfile::ThreadCreate => "the threads by name",
         }
     }
 
@@ -86,13 +86,13 @@ impl Named {
     }
 
     fn text(self) -> Vec<u8> {
-        if self == Named::Goroutine {
+        if self == SnapshotProfile::Goroutine {
             return debug::stacks();
         }
         let mut out = format!("{} profile: {}\n", self.name(), self.description());
         // A String takes every write.
         match self {
-            Named::Heap | Named::Allocs => match Heap::read() {
+            SnapshotProfile::Heap | SnapshotProfile::Allocs => match Heap::read() {
                 None => out.push_str("the allocator does not tell\n"),
                 Some(heap) => {
                     let Heap { in_use, obtained } = heap;
@@ -100,12 +100,12 @@ impl Named {
                     let _ = writeln!(out, "# obtained from the system: {obtained} bytes");
                 }
             },
-            Named::ThreadCreate => {
+            SnapshotProfile::ThreadCreate => {
                 for thread in debug::threads() {
                     let _ = writeln!(out, "1 @ {}", thread.name);
                 }
             }
-            Named::Block | Named::Mutex | Named::Goroutine => {}
+            SnapshotProfile::Block | SnapshotProfile::Mutex | SnapshotProfile::Goroutine => {}
         }
         out.into_bytes()
     }
@@ -114,13 +114,13 @@ impl Named {
         let mut builder = ProfileBuilder::default();
         builder.comment(self.description());
         match self {
-            Named::Heap | Named::Allocs => {
+            SnapshotProfile::Heap | SnapshotProfile::Allocs => {
                 builder.types(&[("inuse_objects", "count"), ("inuse_space", "bytes")]);
                 let heap = Heap::read().unwrap_or_default();
                 // The allocator does not count objects.
                 builder.sample(&["in use", "allocator"], &[0, heap.in_use]);
             }
-            Named::Goroutine => {
+            SnapshotProfile::Goroutine => {
                 builder.types(&[("threads", "count")]);
                 for Thread { name, state, wait, .. } in debug::threads() {
                     let stack = [wait.as_str(), state, name.as_str()];
@@ -128,13 +128,13 @@ impl Named {
                     builder.sample(&known, &[1]);
                 }
             }
-            Named::ThreadCreate => {
+            SnapshotProfile::ThreadCreate => {
                 builder.types(&[("threadcreate", "count")]);
                 for thread in debug::threads() {
                     builder.sample(&[thread.name.as_str()], &[1]);
                 }
             }
-            Named::Block | Named::Mutex => {
+            SnapshotProfile::Block | SnapshotProfile::Mutex => {
                 builder.types(&[("contentions", "count"), ("delay", "nanoseconds")]);
             }
         }
@@ -154,7 +154,9 @@ mod tests {
             let [key, number] = [(); 2].map(|()| take_uvarint(&mut message).expect("a number"));
             if key & 7 == 2 {
                 let bytes = message.split_off(..number as usize).expect("the whole field");
-                if key >> 3 == field { found.1.push(bytes); }
+                if key >> 3 == field {
+                    found.1.push(bytes);
+                }
             } else if key == field << 3 {
                 found.0.push(number);
             }
@@ -164,8 +166,8 @@ mod tests {
 
     #[test]
     fn every_profile_refers_to_what_is_in_it() {
-        for named in Named::ALL {
-            assert_eq!(Named::parse(named.name()), Some(named));
+        for named in SnapshotProfile::ALL {
+            assert_eq!(SnapshotProfile::parse(named.name()), Some(named));
             let profile = named.profile();
             let texts = fields(&profile, 6).1;
             assert_eq!(texts[0], b"");
@@ -183,12 +185,12 @@ mod tests {
             assert!(!named.text().is_empty());
             assert_eq!(named.make(0).expect("a profile")[..2], [0x1f, 0x8b], "compressed");
         }
-        assert_eq!(Named::parse("cpu"), None);
+        assert_eq!(SnapshotProfile::parse("cpu"), None);
     }
 
     #[test]
     fn the_threads_are_in_the_profile_of_threads() {
         // Other tests' threads come and go meanwhile.
-        assert!(!fields(&Named::ThreadCreate.profile(), 2).1.is_empty());
+        assert!(!fields(&SnapshotProfile::ThreadCreate.profile(), 2).1.is_empty());
     }
 }

@@ -4,7 +4,7 @@
 //! served. Bounds: [`MAX_CONNECTIONS`] connections, [`MAX_SECONDS`] a profile.
 
 use super::CpuProfile;
-use super::runtime_profiles::Named;
+use super::runtime_profiles::SnapshotProfile;
 use crate::base::listen::listen;
 use crate::base::process::errno::error_text;
 use crate::core::server::ServerCore;
@@ -33,7 +33,7 @@ const TICK: Duration = Duration::from_millis(100);
 
 fn index() -> Response {
     let mut page = "<html>\n<head><title>/debug/pprof/</title></head>\n<body>\n<ul>\n".to_owned();
-    for named in Named::ALL {
+    for named in SnapshotProfile::ALL {
         let name = named.name();
         let description = named.description();
         // A String takes every write.
@@ -48,13 +48,13 @@ fn index() -> Response {
 }
 
 /// A profiling port that is being served.
-pub(crate) struct Port {
+pub(crate) struct ProfilePort {
     /// Where it listens.
     pub address: SocketAddr,
     closing: Arc<AtomicBool>,
 }
 
-impl Port {
+impl ProfilePort {
     /// Closes the port. Profiles that are being made end early.
     pub(crate) fn close(&self) {
         self.closing.store(true, Ordering::Relaxed);
@@ -67,7 +67,9 @@ impl Port {
 ///
 /// # Errors
 /// The text of the failure.
-pub(crate) fn start(server: &Arc<ServerCore>) -> Result<Option<(Port, JoinHandle<()>)>, String> {
+pub(crate) fn start(
+    server: &Arc<ServerCore>,
+) -> Result<Option<(ProfilePort, JoinHandle<()>)>, String> {
     let options = server.options();
     if !options.prof_port.is_set() {
         return Ok(None);
@@ -76,7 +78,7 @@ pub(crate) fn start(server: &Arc<ServerCore>) -> Result<Option<(Port, JoinHandle
         listen(&options.host, options.prof_port).map_err(|e| e.to_string())?;
     listener.set_nonblocking(false).map_err(|e| error_text(&e))?;
     let closing = Arc::new(AtomicBool::new(false));
-    let port = Port { address, closing: closing.clone() };
+    let port = ProfilePort { address, closing: closing.clone() };
     let thread = std::thread::Builder::new()
         .name("profile".into())
         .spawn(move || accept(&listener, &closing))
@@ -182,7 +184,7 @@ fn respond(request: &Request, closing: &AtomicBool) -> Response {
 }
 
 fn named(name: &str, debug: &str) -> Response {
-    let Some(named) = Named::parse(name) else {
+    let Some(named) = SnapshotProfile::parse(name) else {
         return Response::error(Status::NotFound, "Unknown profile\n");
     };
     let debug = debug.parse().unwrap_or(0);

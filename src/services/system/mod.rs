@@ -39,7 +39,7 @@ use crate::base::ocsp::certificate::Certificate;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::events::Events;
 use crate::core::internal::{Client, Inbox};
-use crate::core::latency::{PartialLatency, Report};
+use crate::core::latency::{LatencyReport, PartialLatency};
 use crate::core::peers::{ClientInfo, ClientShared};
 use crate::core::subscription::{Destination, Subscription};
 use crate::services::monitor::accstatz::AccountStat;
@@ -76,7 +76,7 @@ pub(crate) enum Command {
     /// An account's connections have changed.
     Connections(Box<AccountStat>),
     /// A service was measured.
-    Latency(Box<Report>),
+    Latency(Box<LatencyReport>),
     /// Half of a cross-server latency measurement.
     HalfLatency(Box<PartialLatency>),
     /// A leafnode of an account is connected.
@@ -300,7 +300,7 @@ impl Events for System {
         self.seq.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    fn measured(&self, report: Report) {
+    fn measured(&self, report: LatencyReport) {
         self.enqueue(Command::Latency(Box::new(report)));
     }
 

@@ -154,7 +154,10 @@ impl SystemThread<'_> {
     pub(super) fn handle_remote_connections(&mut self, message: &Received<'_>) {
         let Ok(reported) = serde_json::from_slice::<ReportedConnections>(message.body) else {
             let log = &self.server().core().log;
-            return log_error!(log, "SYSTEM - Error unmarshalling account connection event message");
+            return log_error!(
+                log,
+                "SYSTEM - Error unmarshalling account connection event message"
+            );
         };
         let id = reported.server.id;
         if id.is_empty() || id == self.server().core().info().server_id {

@@ -12,7 +12,7 @@ use crate::base::closed::ClosedState;
 use crate::base::encoding::Encoding;
 use crate::base::identity::node_hash;
 use crate::base::process::errno::error_text;
-use crate::connections::worker::Message;
+use crate::connections::worker::ReactorMessage;
 use crate::core::delivery::Kind;
 use crate::core::events::ServerInfo;
 use crate::core::internal::{Client, Interest, Received};
@@ -20,14 +20,14 @@ use crate::core::server::Notice;
 use crate::core::server::ServerCore;
 use crate::services::monitor::accountz::{account_info, accountz};
 use crate::services::monitor::accstatz::{AccountStat, Accstatz};
-use crate::services::monitor::connz::{ConnzOptions, State, connz};
+use crate::services::monitor::connz::{ConnzOptions, StateFilter, connz};
 use crate::services::monitor::healthz::{HealthzOptions, healthz};
 use crate::services::monitor::jsz::{JszError, JszOptions, RequestedDetails, jsz, jsz_of_account};
 use crate::services::monitor::parameters::Subscriptions;
 use crate::services::monitor::subsz::{SubszOptions, subsz};
 use crate::services::monitor::{debug, links, queues, raftz, statusz, varz};
 use crate::services::operator::updates;
-use crate::services::profile::runtime_profiles::Named;
+use crate::services::profile::runtime_profiles::SnapshotProfile;
 use crate::services::server::ServerServices;
 use data_encoding::BASE64;
 use parser::compat::json_write;
@@ -223,7 +223,7 @@ pub(super) fn subscribe(server: &ServerServices, client: &Arc<Client>) -> Vec<In
 }
 
 /// The result of a request.
-enum Outcome {
+enum ServiceOutcome {
     /// The JSON of `data`.
     Data(Vec<u8>),
     /// Done; there is nothing to show.
@@ -236,21 +236,21 @@ enum Outcome {
     Silent,
 }
 
-fn data(document: &impl Serialize) -> Outcome {
+fn data(document: &impl Serialize) -> ServiceOutcome {
     // Plain structures in memory always serialise.
-    Outcome::Data(json_write::to_vec(document).unwrap_or_default())
+    ServiceOutcome::Data(json_write::to_vec(document).unwrap_or_default())
 }
 
-fn result(result: Result<impl Serialize, String>) -> Outcome {
+fn result(result: Result<impl Serialize, String>) -> ServiceOutcome {
     match result {
         Ok(document) => data(&document),
-        Err(text) => Outcome::Failed { text, null: true },
+        Err(text) => ServiceOutcome::Failed { text, null: true },
     }
 }
 
 /// The `error` member of a response envelope.
 #[derive(Serialize)]
-struct Failure<'a> {
+struct ErrorBody<'a> {
     code: u16,
     #[serde(skip_serializing_if = "str::is_empty")]
     description: &'a str,
@@ -270,42 +270,42 @@ pub(super) fn envelope(
     }
     if let Some((code, description)) = error {
         out.extend_from_slice(b",\"error\":");
-        out.extend(json_write::to_vec(&Failure { code, description }).unwrap_or_default());
+        out.extend(json_write::to_vec(&ErrorBody { code, description }).unwrap_or_default());
     }
     out.push(b'}');
     out
 }
 
 /// A request with its options decoded, where it has some.
-struct Request<'a> {
+struct ServiceRequest<'a> {
     message: &'a Received<'a>,
     server: Arc<ServerServices>,
 }
 
-impl Request<'_> {
+impl ServiceRequest<'_> {
     /// Decodes the options, and asks `then` if the request is for this server.
     fn with(
         &self,
         name: &str,
         fields: &[Field],
-        then: impl FnOnce(&Options) -> Outcome,
-    ) -> Outcome {
+        then: impl FnOnce(&Options) -> ServiceOutcome,
+    ) -> ServiceOutcome {
         self.decoded(Options::decode(self.message.body, name, fields), then)
     }
 
     /// Like `with`, for requests that have only the server filter.
-    fn filtered(&self, then: impl FnOnce(&Options) -> Outcome) -> Outcome {
+    fn filtered(&self, then: impl FnOnce(&Options) -> ServiceOutcome) -> ServiceOutcome {
         self.decoded(Options::decode_filter(self.message.body), then)
     }
 
     fn decoded(
         &self,
         options: Result<Options, String>,
-        then: impl FnOnce(&Options) -> Outcome,
-    ) -> Outcome {
+        then: impl FnOnce(&Options) -> ServiceOutcome,
+    ) -> ServiceOutcome {
         match options {
-            Err(text) => Outcome::BadRequest(text),
-            Ok(options) if !options.concerns(self.server.core()) => Outcome::Silent,
+            Err(text) => ServiceOutcome::BadRequest(text),
+            Ok(options) if !options.concerns(self.server.core()) => ServiceOutcome::Silent,
             Ok(options) => then(&options),
         }
     }
@@ -316,7 +316,7 @@ impl Request<'_> {
         subject.split('.').nth(ACCOUNT_TOKEN).unwrap_or_default().to_owned()
     }
 
-    fn connz(&self, account: Option<String>) -> Outcome {
+    fn connz(&self, account: Option<String>) -> ServiceOutcome {
         self.with("ConnzEventOptions", &requests::CONNZ, |o| {
             let options = ConnzOptions {
                 sort: o.text("sort"),
@@ -327,10 +327,10 @@ impl Request<'_> {
                 limit: o.number("limit"),
                 cid: u64::try_from(o.number("cid")).unwrap_or(0),
                 state: match o.number("state") {
-                    0 => State::Open,
-                    1 => State::Closed,
-                    2 => State::All,
-                    _ => State::None,
+                    0 => StateFilter::Open,
+                    1 => StateFilter::Closed,
+                    2 => StateFilter::All,
+                    _ => StateFilter::None,
                 },
                 user: o.text("user"),
                 account: account.unwrap_or_else(|| o.text("acc")),
@@ -341,7 +341,7 @@ impl Request<'_> {
         })
     }
 
-    fn subsz(&self, account: Option<String>) -> Outcome {
+    fn subsz(&self, account: Option<String>) -> ServiceOutcome {
         self.with("SubszEventOptions", &requests::SUBSZ, |o| {
             let options = SubszOptions {
                 subscriptions: account.is_some() || o.switch("subscriptions"),
@@ -354,14 +354,14 @@ impl Request<'_> {
         })
     }
 
-    fn leafz(&self, account: Option<String>) -> Outcome {
+    fn leafz(&self, account: Option<String>) -> ServiceOutcome {
         self.with("LeafzEventOptions", &requests::LEAFZ, |o| {
             let account = account.unwrap_or_else(|| o.text("account"));
             data(&links::leafz(&self.server, o.switch("subscriptions"), &account))
         })
     }
 
-    fn healthz(&self) -> Outcome {
+    fn healthz(&self) -> ServiceOutcome {
         self.with("HealthzEventOptions", &requests::HEALTHZ, |o| {
             let options = HealthzOptions {
                 js_enabled_only: o.switch("js-enabled-only") || o.switch("js-enabled"),
@@ -377,7 +377,7 @@ impl Request<'_> {
         })
     }
 
-    fn account_statz(&self, account: Option<String>) -> Outcome {
+    fn account_statz(&self, account: Option<String>) -> ServiceOutcome {
         self.with("AccountStatzEventOptions", &requests::STATZ, |o| {
             // An option, because every account imports this service, also on a Go server.
             if let Some(account) = account.as_deref().filter(|_| o.switch("problems")) {
@@ -395,41 +395,44 @@ impl Request<'_> {
                 let known = names.iter().filter_map(|name| self.server.core().account(name));
                 Accstatz::of(self.server.core(), known.collect(), unused)
             };
-            if document.is_empty() && !unused { Outcome::Silent } else { data(&document) }
+            if document.is_empty() && !unused { ServiceOutcome::Silent } else { data(&document) }
         })
     }
 
     /// Decodes a request that names a connection, and asks `then` if it is for this server.
-    fn about_client(&self, name: &str, then: fn(&Self, u64) -> Outcome) -> Outcome {
+    fn about_client(&self, name: &str, then: fn(&Self, u64) -> ServiceOutcome) -> ServiceOutcome {
         match Options::decode_bare(self.message.body, name, &requests::CID) {
             Ok(o) => self.filtered(|_| then(self, u64::try_from(o.number("cid")).unwrap_or(0))),
             Err(text) => {
                 let log = &self.server.core().log;
                 log_error!(log, "SYSTEM - Error unmarshalling kick client request: {text}");
-                Outcome::Silent
+                ServiceOutcome::Silent
             }
         }
     }
 
-    fn kick(&self, cid: u64) -> Outcome {
+    fn kick(&self, cid: u64) -> ServiceOutcome {
         let core = self.server.core();
         if let Some(client) = core.client(cid) {
             core.close_client(&client, ClosedState::Kicked);
         } else if let Some(link) = core.links.get(cid).filter(|link| link.kind == Kind::Leaf)
             && let Some(reactor) = self.server.connections().reactors.get(link.reactor)
         {
-            reactor.send(Message::Notice(link.egress.token(), Notice::Close(ClosedState::Kicked)));
+            reactor.send(ReactorMessage::Notice(
+                link.egress.token(),
+                Notice::Close(ClosedState::Kicked),
+            ));
         } else {
-            return Outcome::Failed {
+            return ServiceOutcome::Failed {
                 text: "no such client or leafnode id".to_owned(),
                 null: false,
             };
         }
-        Outcome::Done
+        ServiceOutcome::Done
     }
 
-    fn lame_duck(&self, cid: u64) -> Outcome {
-        let failed = |text: &str| Outcome::Failed { text: text.to_owned(), null: false };
+    fn lame_duck(&self, cid: u64) -> ServiceOutcome {
+        let failed = |text: &str| ServiceOutcome::Failed { text: text.to_owned(), null: false };
         let Some(client) = self.server.core().client(cid) else {
             return failed("no such client id");
         };
@@ -439,12 +442,12 @@ impl Request<'_> {
             );
         }
         if let Some(reactor) = self.server.connections().reactors.get(client.reactor) {
-            reactor.send(Message::AnnounceLameDuck(client.token()));
+            reactor.send(ReactorMessage::AnnounceLameDuck(client.token()));
         }
-        Outcome::Done
+        ServiceOutcome::Done
     }
 
-    fn outcome(&self, service: Service) -> Outcome {
+    fn outcome(&self, service: Service) -> ServiceOutcome {
         let server = &self.server;
         match service {
             Service::Varz => self.with("VarzEventOptions", &requests::VARZ, |o| {
@@ -490,8 +493,8 @@ impl Request<'_> {
                 let leader_only = o.switch("leader_only");
                 match jsz(server, &JszOptions { leader_only, wanted: requested(o).into() }) {
                     // Only the leader answers.
-                    Err(JszError::NotLeader) => Outcome::Silent,
-                    Err(error) => Outcome::Failed { text: error.to_string(), null: true },
+                    Err(JszError::NotLeader) => ServiceOutcome::Silent,
+                    Err(error) => ServiceOutcome::Failed { text: error.to_string(), null: true },
                     Ok(document) => data(&document),
                 }
             }),
@@ -521,19 +524,19 @@ impl Request<'_> {
                 })
             }),
             // The wildcard also matches the subject of the ping, which has a reply of its own.
-            Service::AccountStatz if self.account() == "PING" => Outcome::Silent,
+            Service::AccountStatz if self.account() == "PING" => ServiceOutcome::Silent,
             Service::AccountStatz => self.account_statz(Some(self.account())),
             Service::PingStatz => self.account_statz(None),
             Service::Reload => self.filtered(|_| match server.request_reload() {
-                Ok(()) => Outcome::Done,
-                Err(text) => Outcome::Failed { text, null: false },
+                Ok(()) => ServiceOutcome::Done,
+                Err(text) => ServiceOutcome::Failed { text, null: false },
             }),
             Service::Kick => self.about_client("KickClientReq", Self::kick),
             Service::Ldm => self.about_client("LDMClientReq", Self::lame_duck),
             Service::UserInfo => match self.message.client {
                 Some(client) => data(&UserInfo::of(server.core(), client)),
                 // Only the server that the user is connected to responds.
-                None => Outcome::Silent,
+                None => ServiceOutcome::Silent,
             },
             // These have no envelope.
             Service::Idz
@@ -549,7 +552,7 @@ impl Request<'_> {
             | Service::RemoteStats
             | Service::RemoteShutdown
             | Service::Latency
-            | Service::RemoteLeafnode => Outcome::Silent,
+            | Service::RemoteLeafnode => ServiceOutcome::Silent,
         }
     }
 }
@@ -581,7 +584,7 @@ struct Idz {
 pub(super) fn serve(thread: &mut SystemThread<'_>, message: &Received<'_>) {
     let index = usize::try_from(message.tag()).unwrap_or(usize::MAX);
     let Some(service) = SERVICES.get(index).copied() else { return };
-    let request = Request { message, server: thread.server().clone() };
+    let request = ServiceRequest { message, server: thread.server().clone() };
     match service {
         Service::RemoteLeafnode => {}
         Service::Answer => {
@@ -614,16 +617,16 @@ pub(super) fn serve(thread: &mut SystemThread<'_>, message: &Received<'_>) {
 }
 
 /// Sends the reply to a request with that reply subject and header.
-fn respond(thread: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outcome: Outcome) {
+fn respond(thread: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outcome: ServiceOutcome) {
     let encoding = Encoding::of(header);
     let (data, error) = match &outcome {
-        Outcome::Silent => return,
-        Outcome::Data(data) => (Some(data.as_slice()), None),
-        Outcome::Done => (None, None),
-        Outcome::Failed { text, null } => {
+        ServiceOutcome::Silent => return,
+        ServiceOutcome::Data(data) => (Some(data.as_slice()), None),
+        ServiceOutcome::Done => (None, None),
+        ServiceOutcome::Failed { text, null } => {
             (null.then_some(&b"null"[..]), Some((500, text.as_str())))
         }
-        Outcome::BadRequest(text) => (None, Some((400, text.as_str()))),
+        ServiceOutcome::BadRequest(text) => (None, Some((400, text.as_str()))),
     };
     let body = envelope(&thread.stamp(), data, error);
     if error.is_some() {
@@ -633,7 +636,7 @@ fn respond(thread: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outcome: 
     thread.publish(reply, b"", &header, &body);
 }
 
-fn serve_statsz(thread: &mut SystemThread<'_>, request: &Request<'_>) {
+fn serve_statsz(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
     let message = request.message;
     let broadcast = server_subject(&request.server.core().info().server_id, "STATSZ");
     let reply = if message.reply.is_empty() {
@@ -654,7 +657,7 @@ fn serve_statsz(thread: &mut SystemThread<'_>, request: &Request<'_>) {
 }
 
 /// The number of an account's connections, without envelope.
-fn serve_conns(thread: &mut SystemThread<'_>, request: &Request<'_>) {
+fn serve_conns(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
     let message = request.message;
     let name = request.account();
     let log = &request.server.core().log;
@@ -668,7 +671,10 @@ fn serve_conns(thread: &mut SystemThread<'_>, request: &Request<'_>) {
                 );
             }
             Ok(requested) if !requested.is_empty() && requested != name => {
-                return log_error!(log, "SYSTEM - Error unmarshalled account does not match subject");
+                return log_error!(
+                    log,
+                    "SYSTEM - Error unmarshalled account does not match subject"
+                );
             }
             Ok(_) => {}
         }
@@ -695,14 +701,14 @@ fn serve_claims(thread: &mut SystemThread<'_>, message: &Received<'_>) {
     }
 }
 
-fn serve_status(thread: &mut SystemThread<'_>, request: &Request<'_>) {
+fn serve_status(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
     let (reply, header) = (request.message.reply, request.message.header);
     let outcome = request.with("StatuszEventOptions", &requests::STATUSZ, |o| {
         let query = o.text("query");
         let queued = StatusRequest { reply: reply.to_vec(), header: header.to_vec(), query };
         match thread.status.submit(queued) {
-            Ok(()) => Outcome::Silent,
-            Err(text) => Outcome::Failed { text, null: false },
+            Ok(()) => ServiceOutcome::Silent,
+            Err(text) => ServiceOutcome::Failed { text, null: false },
         }
     });
     respond(thread, reply, header, outcome);
@@ -711,9 +717,9 @@ fn serve_status(thread: &mut SystemThread<'_>, request: &Request<'_>) {
 /// Answers a request for the document of the status page.
 pub(super) fn reply_with_status(thread: &mut SystemThread<'_>, done: StatusReply) {
     let outcome = match done.document {
-        Ok(Some(json)) => Outcome::Data(json),
-        Ok(None) => Outcome::Failed { text: statusz::NOT_READY.to_owned(), null: false },
-        Err(text) => Outcome::BadRequest(text),
+        Ok(Some(json)) => ServiceOutcome::Data(json),
+        Ok(None) => ServiceOutcome::Failed { text: statusz::NOT_READY.to_owned(), null: false },
+        Err(text) => ServiceOutcome::BadRequest(text),
     };
     respond(thread, &done.request.reply, &done.request.header, outcome);
 }
@@ -734,7 +740,7 @@ impl Profile {
     }
 }
 
-fn serve_profile(thread: &mut SystemThread<'_>, request: &Request<'_>) {
+fn serve_profile(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
     let outcome = request.with("ProfilezEventOptions", &requests::PROFILEZ, |o| {
         let failed = |error: String| data(&Profile { profile: None, error });
         let name = o.text("name");
@@ -749,11 +755,11 @@ fn serve_profile(thread: &mut SystemThread<'_>, request: &Request<'_>) {
                 let duration = Duration::from_nanos(duration.unsigned_abs());
                 match thread.profile(request.message, duration) {
                     // The response is sent when the profile is finished.
-                    Ok(()) => Outcome::Silent,
+                    Ok(()) => ServiceOutcome::Silent,
                     Err(e) => failed(format!("Failed to start CPU profile: {}", error_text(&e))),
                 }
             }
-            _ => match Named::parse(&name).map(|named| named.make(o.number("debug"))) {
+            _ => match SnapshotProfile::parse(&name).map(|named| named.make(o.number("debug"))) {
                 None => {
                     failed(format!("Profile {} not found", parser::compat::quote::quoted(&name)))
                 }

@@ -19,7 +19,7 @@ use crate::core::account::Account;
 use crate::core::delivery::{Kind, Origin};
 use crate::core::events::{Events, ServerInfo};
 use crate::core::internal::{Context, Interest, Outgoing, Received, Wake};
-use crate::core::latency::{PartialLatency, Report};
+use crate::core::latency::{LatencyReport, PartialLatency};
 use crate::services::monitor::accstatz::AccountStat;
 use crate::services::profile::CpuProfile;
 use crate::services::reply_subject;
@@ -152,7 +152,7 @@ impl SystemThread<'_> {
     }
 
     /// Publishes a measurement in the account of the service.
-    pub(super) fn publish_latency(&mut self, report: Report) {
+    pub(super) fn publish_latency(&mut self, report: LatencyReport) {
         let account = report.account.clone();
         let subject = report.subject.clone();
         let body = report.into_json(self.next_id());

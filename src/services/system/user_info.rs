@@ -10,7 +10,7 @@ use serde::Serialize;
 use std::time::{Duration, SystemTime};
 
 #[derive(Serialize)]
-struct Responses {
+struct ResponseLimits {
     max: i64,
     /// Nanoseconds.
     ttl: i64,
@@ -21,12 +21,12 @@ struct Shown {
     publish: SubjectLists,
     subscribe: SubjectLists,
     #[serde(skip_serializing_if = "Option::is_none")]
-    responses: Option<Responses>,
+    responses: Option<ResponseLimits>,
 }
 
 impl Shown {
     fn of(permissions: &Permissions) -> Shown {
-        let responses = permissions.responses.map(|responses| Responses {
+        let responses = permissions.responses.map(|responses| ResponseLimits {
             max: responses.max_messages,
             ttl: responses.expires.map_or(-1, nanos),
         });

@@ -1,7 +1,7 @@
 //! Behaviour of the generic subject list.
 
+use parking_lot::RwLock;
 use std::collections::BTreeSet;
-use parking_lot::{RwLock};
 
 use proptest::prelude::*;
 

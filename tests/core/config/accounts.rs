@@ -1,9 +1,9 @@
 //! Users, permissions, accounts and what accounts share.
 
-use nats_server::base::config::options::limits::Limit::{AtMost, Unlimited};
 use crate::config::helpers::{check_problems, load, problems};
 use nats_server::base::config::options::account::{ResponseType, ServiceLatency};
 use nats_server::base::config::options::auth::{ConnectionType, ResponsePermission};
+use nats_server::base::config::options::limits::Limit::{AtMost, Unlimited};
 use std::time::Duration;
 
 const USER_KEY: &str = "UAHZLHEHK6ACVG6JM5RXLPZOO7MOYCL4JIOHIYGGYAFXOTO6JCX77DH6";

@@ -329,7 +329,12 @@ fn jetstream_is_switched_or_configured() {
     );
     let j = &o.jetstream;
     assert_eq!((j.max_memory.number(), j.max_store.number()), (1 << 30, 4 << 30));
-    assert!(j.no_strict && j.sync_interval.is_always() && j.cipher == StoreCipher::Aes && j.unique_tag == "az:");
+    assert!(
+        j.no_strict
+            && j.sync_interval.is_always()
+            && j.cipher == StoreCipher::Aes
+            && j.unique_tag == "az:"
+    );
     assert_eq!((j.limits.max_request_batch, j.limits.duplicate_window), (3, 4 * SECOND));
     assert_eq!((j.limits.max_batch_messages, j.limits.max_batch_timeout), (7, 8 * SECOND));
     check_problems(&[
@@ -362,8 +367,9 @@ fn jetstream_is_switched_or_configured() {
 
 #[test]
 fn sizes_are_numbers_or_texts_with_a_unit() {
-    let size =
-        |value: &str| load(&format!("jetstream {{ max_mem: {value} }}")).jetstream.max_memory.number();
+    let size = |value: &str| {
+        load(&format!("jetstream {{ max_mem: {value} }}")).jetstream.max_memory.number()
+    };
     for (value, bytes) in [
         ("1", 1),
         ("'1K'", 1 << 10),

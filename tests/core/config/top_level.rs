@@ -14,7 +14,10 @@ fn defaults_are_those_of_an_unconfigured_server() {
         (o.host.as_str(), o.port, o.http_host.as_str()),
         ("0.0.0.0", Port::new(4222), "0.0.0.0")
     );
-    assert_eq!((o.max_connections.number(), o.max_payload, o.max_pending), (65_536, 1_048_576, 67_108_864));
+    assert_eq!(
+        (o.max_connections.number(), o.max_payload, o.max_pending),
+        (65_536, 1_048_576, 67_108_864)
+    );
     assert_eq!((o.max_control_line, o.max_closed_clients), (4096, 10_000));
     assert_eq!((o.ping_interval, o.ping_max), (120 * SECOND, 2));
     assert_eq!(
@@ -482,8 +485,14 @@ fn what_kubernetes_charts_write_is_read() {
         (o.server_name.as_str(), o.port, o.http_port),
         ("nats-0", Port::new(4222), Port::new(8222))
     );
-    assert_eq!((o.jetstream.max_store.number(), o.jetstream.max_memory.number()), (10 << 30, 1 << 30));
-    assert_eq!((o.max_payload, o.max_connections.number(), o.ping_interval), (2 << 20, 64_000, 60 * SECOND));
+    assert_eq!(
+        (o.jetstream.max_store.number(), o.jetstream.max_memory.number()),
+        (10 << 30, 1 << 30)
+    );
+    assert_eq!(
+        (o.max_payload, o.max_connections.number(), o.ping_interval),
+        (2 << 20, 64_000, 60 * SECOND)
+    );
     assert_eq!((o.lame_duck_duration, o.lame_duck_grace_period), (30 * SECOND, 10 * SECOND));
     assert_eq!((o.cluster.name.as_str(), o.routes.len()), ("nats", 2));
     assert_eq!(o.pid_file, "/var/run/nats/nats.pid");

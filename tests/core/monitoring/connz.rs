@@ -2,7 +2,7 @@
 
 use crate::monitoring::{Monitored, numbers, start, start_bare, start_with, strings, wait_until};
 use nats_server::base::closed::ClosedState;
-use nats_server::services::monitor::connz::{ConnzOptions, State, connz};
+use nats_server::services::monitor::connz::{ConnzOptions, StateFilter, connz};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -527,7 +527,7 @@ fn the_subject_filter_needs_an_account_and_finds_overlapping_interest() {
         assert_eq!(by("$G", filter).as_deref(), Ok(expected), "{filter}");
     }
     assert_eq!(by("", ">").as_deref(), Ok("ab"));
-    let closed = ConnzOptions { state: State::Closed, ..ConnzOptions::default() };
+    let closed = ConnzOptions { state: StateFilter::Closed, ..ConnzOptions::default() };
     assert_eq!(document(&m, &closed).map(|c| c["total"].clone()), Ok(json!(0)));
 }
 

@@ -3,7 +3,7 @@
 use crate::system::PendingRequest;
 use nats_server::base::jwt::account::Trace;
 use nats_server::base::jwt::import_export::{Export, Import};
-use nats_server::base::jwt::{Share, UserClaims};
+use nats_server::base::jwt::{ExportKind, UserClaims};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 use support::realm::{Credentials, Realm, Tenant, now};
@@ -21,11 +21,11 @@ fn named(credentials: &Credentials, server: &Server) -> Wire {
 }
 
 fn service(subject: &str) -> Export {
-    Export { subject: subject.to_owned(), share: Share::Service, ..Export::default() }
+    Export { subject: subject.to_owned(), share: ExportKind::Service, ..Export::default() }
 }
 
 fn stream(subject: &str) -> Export {
-    Export { subject: subject.to_owned(), share: Share::Stream, ..Export::default() }
+    Export { subject: subject.to_owned(), share: ExportKind::Stream, ..Export::default() }
 }
 
 fn import(of: &Tenant, export: &Export) -> Import {

@@ -1,7 +1,7 @@
 //! Several cases on one set of servers, which takes longer to start than most cases take to run.
 
 use super::is_wanted;
-use parking_lot::{Mutex};
+use parking_lot::Mutex;
 
 /// An array of functions with their names.
 macro_rules! cases {

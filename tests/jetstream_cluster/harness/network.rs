@@ -1,9 +1,9 @@
 //! Ports that survive a restart, and proxies that can cut or delay a link.
 
+use parking_lot::{Condvar, Mutex};
 use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use parking_lot::{Condvar, Mutex};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 

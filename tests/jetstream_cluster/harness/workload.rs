@@ -15,12 +15,12 @@ mod replicas;
 
 use super::{Client, Cluster, eventually};
 use data_encoding::BASE64;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use parking_lot::{Mutex, MutexGuard};
-use std::sync::{Arc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 

@@ -3,11 +3,11 @@
 use crate::extensions::{MONITOR, assert_invalid, jetstream, mqtt, user};
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use data_encoding::BASE64URL_NOPAD;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
-use parking_lot::{Mutex};
-use std::sync::{Arc};
+use std::sync::Arc;
 use support::realm::{Realm, now};
 use support::{Server, Wire, connect_line, wait_until};
 

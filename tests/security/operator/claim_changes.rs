@@ -5,16 +5,16 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use nats_server::base::jwt::import_export::{Export, Import};
 use nats_server::base::jwt::user::TimeRange;
-use nats_server::base::jwt::{ActivationClaims, Share, UserClaims};
+use nats_server::base::jwt::{ActivationClaims, ExportKind, UserClaims};
 use std::time::{Duration, Instant};
 use support::{Server, Wire, wait_until};
 
 fn service(subject: &str) -> Export {
-    Export { subject: subject.to_owned(), share: Share::Service, ..Export::default() }
+    Export { subject: subject.to_owned(), share: ExportKind::Service, ..Export::default() }
 }
 
 fn stream(subject: &str) -> Export {
-    Export { subject: subject.to_owned(), share: Share::Stream, ..Export::default() }
+    Export { subject: subject.to_owned(), share: ExportKind::Stream, ..Export::default() }
 }
 
 fn import(of: &Tenant, export: &Export) -> Import {
@@ -208,7 +208,7 @@ fn a_service_ends_with_its_activation_and_what_needs_none_stays() {
     a.claims.account.exports = vec![ask.clone(), free.clone()];
     let mut activation = ActivationClaims {
         subject: "ask".to_owned(),
-        share: Share::Service,
+        share: ExportKind::Service,
         ..ActivationClaims::default()
     };
     activation.base.subject = b.id();
@@ -279,7 +279,7 @@ fn imports_that_were_revoked_before_they_were_made_bring_nothing() {
         let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
         let mut activation = ActivationClaims {
             subject: "private".to_owned(),
-            share: Share::Stream,
+            share: ExportKind::Stream,
             ..ActivationClaims::default()
         };
         activation.base.subject = b.id();
@@ -373,7 +373,7 @@ fn what_the_system_account_exports_can_be_widened_but_not_narrowed() {
         account: realm.system.id(),
         subject,
         local_subject: local.to_owned(),
-        share: Share::Service,
+        share: ExportKind::Service,
         ..Import::default()
     };
     // What is told about every account.
@@ -442,7 +442,7 @@ fn requests_about_oneself_are_answered_after_claims_change() {
 fn accounts_that_share_with_each_other_can_change_all_at_once() {
     const COUNT: usize = 6;
     let realm = Realm::new();
-    for share in [Share::Stream, Share::Service] {
+    for share in [ExportKind::Stream, ExportKind::Service] {
         let mut tenants: Vec<Tenant> = (0..COUNT).map(|n| Tenant::new(&format!("T{n}"))).collect();
         let server = realm.server(&tenants.iter().collect::<Vec<_>>());
         let mut wires: Vec<Wire> = tenants.iter().map(|t| t.user().accepted(&server)).collect();
@@ -482,7 +482,7 @@ fn accounts_that_share_with_each_other_can_change_all_at_once() {
         // Everybody has got what the last one shares.
         let (last, others) = wires.split_last_mut().expect("some");
         let id = ids.last().expect("some");
-        if share == Share::Stream {
+        if share == ExportKind::Stream {
             for wire in &mut *others {
                 wire.send(format!("SUB {id}.* 1\r\n"));
                 wire.expect_nothing();

@@ -1,7 +1,7 @@
 //! Claims that an account server brings and this one does not take, each with its reason.
 
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::base::jwt::{ActivationClaims, Share};
+use nats_server::base::jwt::{ActivationClaims, ExportKind};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 use support::Server;
@@ -112,7 +112,7 @@ fn activations_for_something_else_are_refused() {
     let mut world = World::new();
     let (exporter, me) = (KeyPair::new_account(), world.tenant.id());
     let (other, from) = (KeyPair::new_account(), exporter.public_key());
-    let mut respond = |signer: &KeyPair, importer: &str, subject: &str, share: Share| {
+    let mut respond = |signer: &KeyPair, importer: &str, subject: &str, share: ExportKind| {
         let mut claims =
             ActivationClaims { subject: subject.to_owned(), share, ..ActivationClaims::default() };
         claims.base.subject = importer.to_owned();
@@ -120,22 +120,22 @@ fn activations_for_something_else_are_refused() {
         let import = json!({"subject": "a.b", "account": from, "type": "stream", "token": token});
         world.respond_with("imports", json!([import]))
     };
-    assert_eq!(respond(&exporter, &me, "a.*", Share::Stream), "jwt updated");
+    assert_eq!(respond(&exporter, &me, "a.*", ExportKind::Stream), "jwt updated");
     for (given, reason) in [
         (
-            respond(&other, &me, "a.*", Share::Stream),
+            respond(&other, &me, "a.*", ExportKind::Stream),
             "activation token doesn't match account for import \"a.b\"",
         ),
         (
-            respond(&exporter, &other.public_key(), "a.*", Share::Stream),
+            respond(&exporter, &other.public_key(), "a.*", ExportKind::Stream),
             "activation token doesn't match account it is being included in, \"a.b\"",
         ),
         (
-            respond(&exporter, &me, "a.*", Share::Service),
+            respond(&exporter, &me, "a.*", ExportKind::Service),
             "mismatch between token import type service and type of import stream",
         ),
         (
-            respond(&exporter, &me, "b.*", Share::Stream),
+            respond(&exporter, &me, "b.*", ExportKind::Stream),
             "activation token import subject \"b.*\" doesn't match import \"a.b\"",
         ),
     ] {

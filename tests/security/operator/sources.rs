@@ -4,14 +4,14 @@ use super::{Realm, Tenant, full, now};
 use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::server::WebPkiClientVerifier;
 use eventloop::rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
-use nats_server::base::jwt::Share;
+use nats_server::base::jwt::ExportKind;
 use nats_server::base::jwt::import_export::{Export, Import};
 use nkeys::KeyPair;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use parking_lot::{Mutex};
-use std::sync::{Arc};
+use std::sync::Arc;
 use support::certificates::Authority;
 use support::{Server, wait_until};
 
@@ -282,11 +282,11 @@ fn an_exporter_that_could_not_be_fetched_first_is_imported_from_when_it_comes() 
 fn exporter_and_importer() -> (Tenant, Tenant) {
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports =
-        vec![Export { subject: "test".to_owned(), share: Share::Stream, ..Export::default() }];
+        vec![Export { subject: "test".to_owned(), share: ExportKind::Stream, ..Export::default() }];
     b.claims.account.imports = vec![Import {
         account: a.id(),
         subject: "test".to_owned(),
-        share: Share::Stream,
+        share: ExportKind::Stream,
         ..Import::default()
     }];
     (a, b)
@@ -351,7 +351,7 @@ fn imports_of_what_nobody_exports_are_given_up() {
     let test = |of: &Tenant| Import {
         account: of.id(),
         subject: "test".to_owned(),
-        share: Share::Stream,
+        share: ExportKind::Stream,
         ..Import::default()
     };
     let (of_a, of_b) = (test(&a), test(&b));

@@ -11,10 +11,10 @@ use eventloop::rustls::{
 };
 use nats_server::base::ocsp::certificate::Certificate;
 use nats_server::base::ocsp::response::{Response, Status};
+use parking_lot::Mutex;
 use rcgen::{DnType, ExtendedKeyUsagePurpose, SanType};
 use std::path::PathBuf;
-use parking_lot::{Mutex};
-use std::sync::{Arc};
+use std::sync::Arc;
 use support::certificates::{Authority, Pair, with_must_staple, with_responder};
 use support::responder::{Known, Manner, Responder, Signer};
 use support::tls_wire::{Secure, Setup};

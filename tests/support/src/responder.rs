@@ -2,12 +2,12 @@
 #![allow(dead_code)] // Each test binary uses its part.
 
 use data_encoding::BASE64;
+use parking_lot::{Condvar, Mutex};
 use rcgen::{KeyPair, SigningKey};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use parking_lot::{Condvar, Mutex};
-use std::sync::{Arc};
+use std::sync::Arc;
 
 /// What the responder knows of a certificate.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -91,24 +91,24 @@ pub(super) enum Mistake {
     #[error(
         "Expected a {0}-level value to end with a new line, comment or EOF, but got {1} instead."
     )]
-    AfterEntry(&'static str, Found),
+    AfterEntry(&'static str, FoundChar),
     #[error("Expected a block-level to end with a '}}', but got {0} instead.")]
-    AfterGroup(Found),
+    AfterGroup(FoundChar),
     #[error(
         "Expected a map value terminator \",\" or a map terminator \"}}\", but got {0} instead."
     )]
-    AfterMapEntry(Found),
+    AfterMapEntry(FoundChar),
     #[error(
         "Expected an array value terminator \",\" or an array terminator \"]\", but got {0} \
          instead."
     )]
-    AfterElement(Found),
+    AfterElement(FoundChar),
 
     #[error(
         "Invalid escape character {0}. Only the following escape characters are allowed: \\xXX, \
          \\t, \\n, \\r, \\\", \\\\."
     )]
-    UnknownEscape(Found),
+    UnknownEscape(FoundChar),
     #[error("Expected two hexadecimal digits after '\\x', but hit end of line")]
     ShortHex,
     #[error("Expected two hexadecimal digits after '\\x', but got '{0}'")]
@@ -119,9 +119,9 @@ pub(super) enum Mistake {
     #[error("Floats must start with a digit, not '.'.")]
     DotAfterMinus,
     #[error("Expected a digit but got {0}.")]
-    LoneMinus(Found),
+    LoneMinus(FoundChar),
     #[error("Floats must have a digit after the '.', but got {0} instead.")]
-    NoFraction(Found),
+    NoFraction(FoundChar),
 
     #[error("Arrays and maps are nested too deeply.")]
     TooDeep,
@@ -153,9 +153,9 @@ impl Mistake {
 
 /// An unexpected character, as a message quotes it.
 #[derive(Debug)]
-pub(super) struct Found(pub char);
+pub(super) struct FoundChar(pub char);
 
-impl fmt::Display for Found {
+impl fmt::Display for FoundChar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             '\n' => f.write_str("'\\n'"),

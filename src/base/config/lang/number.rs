@@ -4,7 +4,7 @@
 //! because generated passwords often begin like a number.
 
 use super::cursor::Cursor;
-use super::error::{Found, Mistake};
+use super::error::{FoundChar, Mistake};
 use super::value::{Datetime, Kind};
 
 /// A way to write a number.
@@ -60,8 +60,8 @@ pub(super) fn refuse_incomplete(cursor: &mut Cursor<'_>) -> Result<(), Mistake> 
     let mistake = match (has_digits, has_dot) {
         (false, true) if is_negative => Mistake::DotAfterMinus,
         (false, true) => Mistake::LeadingDot,
-        (false, false) if is_negative => Mistake::LoneMinus(Found(ahead.take())),
-        (true, true) if !is_digit(ahead.peek()) => Mistake::NoFraction(Found(ahead.take())),
+        (false, false) if is_negative => Mistake::LoneMinus(FoundChar(ahead.take())),
+        (true, true) if !is_digit(ahead.peek()) => Mistake::NoFraction(FoundChar(ahead.take())),
         _ => return Ok(()),
     };
     *cursor = ahead;

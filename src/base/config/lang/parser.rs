@@ -5,9 +5,9 @@
 
 use super::brackets::Brackets;
 use super::cursor::{Cursor, END, Location};
-use super::error::{Found, LanguageError, Mistake, Stop};
+use super::error::{FoundChar, LanguageError, Mistake, Stop};
 use super::loader::{Loader, MAX_DEPTH, MAX_EXPANDED_BYTES};
-use super::token::{self, Head, Key, Scalar};
+use super::token::{self, EntryHead, Key, Scalar};
 use super::value::{Array, Kind, Position, Table, Value};
 use std::mem;
 use std::sync::Arc;
@@ -76,8 +76,8 @@ impl Parser<'_, '_> {
 
     fn top_entry(&mut self) -> Result<(), Stop> {
         let key = match token::top_head(&mut self.cursor)? {
-            Head::Include(path) => return self.include(&path),
-            Head::Key(key) => key,
+            EntryHead::Include(path) => return self.include(&path),
+            EntryHead::Key(key) => key,
         };
         self.waiting_keys.push(key);
 
@@ -104,7 +104,7 @@ impl Parser<'_, '_> {
         }
 
         let level = if in_group { "block" } else { "top" };
-        Err(Mistake::AfterEntry(level, Found(self.cursor.take())))
+        Err(Mistake::AfterEntry(level, FoundChar(self.cursor.take())))
     }
 
     fn inner_group_end(&mut self) -> Result<(), Mistake> {
@@ -112,7 +112,7 @@ impl Parser<'_, '_> {
         if had_comment || self.cursor.eat(",;") || self.cursor.peek() == '}' {
             return Ok(());
         }
-        Err(Mistake::AfterGroup(Found(self.cursor.take())))
+        Err(Mistake::AfterGroup(FoundChar(self.cursor.take())))
     }
 
     /// Skips characters of `padding` and then one comment. Says whether there was a comment.
@@ -176,8 +176,8 @@ impl Parser<'_, '_> {
     fn map_entries(&mut self) -> Result<(), Stop> {
         while !self.is_closed_by("}") {
             match token::map_head(&mut self.cursor)? {
-                Head::Include(path) => self.include(&path)?,
-                Head::Key(key) => self.map_entry(key)?,
+                EntryHead::Include(path) => self.include(&path)?,
+                EntryHead::Key(key) => self.map_entry(key)?,
             }
             self.separator("\r\n,;/", '}').map_err(Mistake::AfterMapEntry)?;
         }
@@ -205,12 +205,12 @@ impl Parser<'_, '_> {
     }
 
     /// Takes one of `separators`, which may be left out before `bracket`.
-    fn separator(&mut self, separators: &str, bracket: char) -> Result<(), Found> {
+    fn separator(&mut self, separators: &str, bracket: char) -> Result<(), FoundChar> {
         self.skip_to_separator(" \t");
         if self.cursor.eat(separators) || self.cursor.peek() == bracket {
             return Ok(());
         }
-        Err(Found(self.cursor.take()))
+        Err(FoundChar(self.cursor.take()))
     }
 
     fn scalar(&mut self, in_array: bool) -> Result<Value, Stop> {

@@ -4,7 +4,7 @@
 //! calls the function for the token that it expects.
 
 use super::cursor::{Cursor, END, Location};
-use super::error::{Found, Mistake, Stop};
+use super::error::{FoundChar, Mistake, Stop};
 use super::number;
 use super::value::Kind;
 
@@ -36,20 +36,20 @@ pub(super) struct Key {
 }
 
 /// What an entry begins with.
-pub(super) enum Head {
+pub(super) enum EntryHead {
     Key(Key),
     /// The keyword `include`, with its path.
     Include(String),
 }
 
 /// Reads the beginning of an entry outside of maps.
-pub(super) fn top_head(cursor: &mut Cursor<'_>) -> Result<Head, Stop> {
+pub(super) fn top_head(cursor: &mut Cursor<'_>) -> Result<EntryHead, Stop> {
     let first_line = cursor.line();
     match cursor.peek() {
         '/' | END => Err(Mistake::Unfinished { first_line }.into()),
         c @ ('=' | ':') => Err(Mistake::NoKey(c).into()),
         '"' | '\'' => match quoted_key(cursor) {
-            (key, true) => Ok(Head::Key(key)),
+            (key, true) => Ok(EntryHead::Key(key)),
             (key, false) if key.name.is_empty() => Err(Stop::Truncated(key.at)),
             (_, false) => Err(Mistake::Unfinished { first_line }.into()),
         },
@@ -58,20 +58,20 @@ pub(super) fn top_head(cursor: &mut Cursor<'_>) -> Result<Head, Stop> {
 }
 
 /// Reads the beginning of an entry in a map.
-pub(super) fn map_head(cursor: &mut Cursor<'_>) -> Result<Head, Mistake> {
+pub(super) fn map_head(cursor: &mut Cursor<'_>) -> Result<EntryHead, Mistake> {
     match cursor.peek() {
         END => Err(Mistake::EndInside("map")),
         ']' => Err(Mistake::BracketInMap),
         c @ ('=' | ':') => Err(Mistake::NoKeyInMap(c)),
         quote @ ('"' | '\'') => match quoted_key(cursor) {
-            (key, true) => Ok(Head::Key(key)),
+            (key, true) => Ok(EntryHead::Key(key)),
             (_, false) if quote == '"' => Err(Mistake::EndInside("double quoted map key")),
             (_, false) => Err(Mistake::EndInside("quoted map key")),
         },
         _ => {
             cursor.eat("/");
             match bare_head(cursor)? {
-                Head::Key(_) if cursor.peek() == END => Err(Mistake::EndInside("map key")),
+                EntryHead::Key(_) if cursor.peek() == END => Err(Mistake::EndInside("map key")),
                 head => Ok(head),
             }
         }
@@ -87,7 +87,7 @@ fn quoted_key(cursor: &mut Cursor<'_>) -> (Key, bool) {
     (key, cursor.take() == quote)
 }
 
-fn bare_head(cursor: &mut Cursor<'_>) -> Result<Head, Mistake> {
+fn bare_head(cursor: &mut Cursor<'_>) -> Result<EntryHead, Mistake> {
     let start = *cursor;
     cursor.take();
     cursor.take_while(|c| !c.is_whitespace() && c != '=' && c != ':');
@@ -95,9 +95,9 @@ fn bare_head(cursor: &mut Cursor<'_>) -> Result<Head, Mistake> {
 
     if key.name.eq_ignore_ascii_case("include") && cursor.peek().is_whitespace() {
         skip_blanks(cursor);
-        return Ok(Head::Include(String::from_utf8_lossy(path(cursor)?).into_owned()));
+        return Ok(EntryHead::Include(String::from_utf8_lossy(path(cursor)?).into_owned()));
     }
-    Ok(Head::Key(key))
+    Ok(EntryHead::Key(key))
 }
 
 fn key_between(start: Cursor<'_>, end: Cursor<'_>) -> Key {
@@ -268,6 +268,6 @@ fn escape(cursor: &mut Cursor<'_>) -> Result<u8, Mistake> {
                 _ => Err(Mistake::InvalidHex(String::from_utf8_lossy(digits).into_owned())),
             }
         }
-        other => Err(Mistake::UnknownEscape(Found(other))),
+        other => Err(Mistake::UnknownEscape(FoundChar(other))),
     }
 }

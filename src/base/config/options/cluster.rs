@@ -1,9 +1,9 @@
 //! `cluster {}`.
 
-use super::limits::PoolSize;
 use super::auth::{Permissions, SubjectPermission};
 use super::auth_parse::Authorization;
 use super::compression::{CompressionMode, CompressionOptions};
+use super::limits::PoolSize;
 use super::listen::{Port, WriteTimeout};
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;

@@ -1,9 +1,9 @@
 //! Defaults of everything nobody configured.
 
-use super::limits::{ConnectionLimit, PoolSize};
 use super::Options;
 use super::account::DEFAULT_SYSTEM_ACCOUNT;
 use super::compression::{CompressionMode, CompressionOptions};
+use super::limits::{ConnectionLimit, PoolSize};
 use super::listen::Port;
 use std::time::Duration;
 

@@ -234,15 +234,16 @@ impl Loader<'_> {
                     options.store_dir = string(value)?;
                 }
                 "sync" | "sync_interval" => {
-                    let is_always = value.as_text().is_some_and(|text| text.eq_ignore_ascii_case("always"));
-jetstream.sync_interval = if is_always {
-SyncInterval::Always { shown: defaults::SYNC_INTERVAL }
-} else if jetstream.sync_interval.is_always() {
-// The key's other spelling does not take `always` back.
-SyncInterval::Always { shown: self.duration(key, value)? }
-} else {
-SyncInterval::Every(self.duration(key, value)?)
-};
+                    let is_always =
+                        value.as_text().is_some_and(|text| text.eq_ignore_ascii_case("always"));
+                    jetstream.sync_interval = if is_always {
+                        SyncInterval::Always { shown: defaults::SYNC_INTERVAL }
+                    } else if jetstream.sync_interval.is_always() {
+                        // The key's other spelling does not take `always` back.
+                        SyncInterval::Always { shown: self.duration(key, value)? }
+                    } else {
+                        SyncInterval::Every(self.duration(key, value)?)
+                    };
                 }
                 "max_memory_store" | "max_mem_store" | "max_mem" => {
                     jetstream.max_memory = StorageLimit::new(size("max_mem_store", value)?);

@@ -29,7 +29,6 @@ pub(crate) mod defaults;
 mod rate_limit;
 mod top;
 
-use limits::ConnectionLimit;
 use super::no_effect::NoEffect;
 use super::secret::Secret;
 use super::url::Url;
@@ -41,6 +40,7 @@ use gateway::GatewayOptions;
 use http_gateway::HttpGatewayOptions;
 use jetstream::JetStreamOptions;
 use leafnode::LeafNodeOptions;
+use limits::ConnectionLimit;
 use listen::{Port, WriteTimeout};
 use mqtt::MqttOptions;
 use ocsp::{OcspCacheOptions, OcspOptions};

@@ -1,9 +1,9 @@
 //! Reading the top level of a configuration.
 
-use super::limits::ConnectionLimit;
 use super::account::parse::user_names;
 use super::account::{AccountOptions, GLOBAL_ACCOUNT};
 use super::auth_parse::UserList;
+use super::limits::ConnectionLimit;
 use super::ocsp::OcspCacheOptions;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;

@@ -257,10 +257,7 @@ impl Gateway {
         self.link_state.register(io, &link);
         self.assume_interest();
         let id = &info.server_id;
-        log_notice!(
-            self.link_state,
-            "Outbound gateway connection to \"{name}\" ({id}) registered"
-        );
+        log_notice!(self.link_state, "Outbound gateway connection to \"{name}\" ({id}) registered");
 
         self.gateways.told_of(info, true);
         self.notify_cluster();
@@ -384,7 +381,8 @@ impl Gateway {
             if refusal.reason == Reason::WrongGateway {
                 log_error!(
                     self.link_state,
-                    "Rejecting connection from gateway {:?}", connect.gateway
+                    "Rejecting connection from gateway {:?}",
+                    connect.gateway
                 );
             }
             return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));

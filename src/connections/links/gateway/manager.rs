@@ -12,7 +12,7 @@ use crate::connections::links::dial::{
 };
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::ServerConnections;
-use crate::connections::worker::Origin;
+use crate::connections::worker::ConnectionOrigin;
 use crate::core::delivery::Kind;
 use crate::core::peers::link::Link;
 use crate::core::server::ServerCore;
@@ -34,7 +34,7 @@ pub struct DialedGateway {
     pub tls: Option<Arc<LinkTls>>,
 }
 
-struct State {
+struct GatewaysState {
     engine: Engine,
     /// The registered outbound connections, by cluster name.
     outbound: HashMap<String, Arc<Link>>,
@@ -43,7 +43,7 @@ struct State {
 
 /// The gateway state that all gateway connections of this server share.
 pub struct Gateways {
-    state: Mutex<State>,
+    state: Mutex<GatewaysState>,
     changed: Condvar,
     started: Instant,
     /// The name of this cluster.
@@ -129,7 +129,7 @@ impl Gateways {
 
         let cluster_hash = name_hash(&configured.name, HASH_LENGTH);
         let server_hash = name_hash(&server.core().info().server_id, HASH_LENGTH);
-        let state = State {
+        let state = GatewaysState {
             engine: Engine::new(settings, server.core().random_below(u64::MAX)),
             outbound: HashMap::new(),
             stopped: false,
@@ -338,16 +338,19 @@ impl Gateways {
         let what = format!("{kind} gateway \"{name}\" ({at}) at {at} (attempt {attempt})");
         let reported = is_reported(&server.core().options(), attempt, due.again);
         let log = &server.core().log;
-let if_reported = |level| if reported { level } else { Level::Debug };
+        let if_reported = |level| if reported { level } else { Level::Debug };
 
         log.at_level(if_reported(Level::Notice), format_args!("Connecting to {what}"));
         match dial(at, server.core().random_below(u64::MAX), DIAL_TIMEOUT, |_| false) {
             Ok(socket) => {
                 let dialed = DialedGateway { tls: self.tls().to(name), dial: due };
-                hand_over(server, Origin::Gateway(Some(Box::new(dialed))), socket);
+                hand_over(server, ConnectionOrigin::Gateway(Some(Box::new(dialed))), socket);
             }
             Err(error) => {
-                log.at_level(if_reported(Level::Error), format_args!("Error connecting to {what}: {error}"));
+                log.at_level(
+                    if_reported(Level::Error),
+                    format_args!("Error connecting to {what}: {error}"),
+                );
                 self.with(|engine, now| engine.failed(name, now));
             }
         }

@@ -14,7 +14,7 @@ use crate::connections::links::dial::{
 use crate::connections::links::proxy::dial_through;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::{HubEvent, ServerConnections};
-use crate::connections::worker::Origin;
+use crate::connections::worker::ConnectionOrigin;
 use crate::core::account::Account;
 use crate::core::server::{Notice, ServerCore};
 use cluster::links::Endpoint;
@@ -400,7 +400,7 @@ impl Leafnodes {
         match dialed {
             Ok(socket) => {
                 let dialed = DialedLeaf { remote, endpoint: due.endpoint };
-                hand_over(server, Origin::Leaf(Some(Box::new(dialed))), socket);
+                hand_over(server, ConnectionOrigin::Leaf(Some(Box::new(dialed))), socket);
             }
             Err(error) => {
                 let attempt = due.attempt;

@@ -2,7 +2,7 @@
 //!
 //! Connections call [`Cluster::with`] during the handshake and when they close, never for a
 //! message. The engine's commands for other connections are carried out by their reactors
-//! ([`Message::RunCommands`]).
+//! ([`ReactorMessage::RunCommands`]).
 
 use crate::base::advertise::connect_urls;
 use crate::base::config::options::Options;
@@ -17,7 +17,7 @@ use crate::connections::links::dial::{
 use crate::connections::links::gateway::manager::Gateways;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::ServerConnections;
-use crate::connections::worker::{Message, Origin};
+use crate::connections::worker::{ConnectionOrigin, ReactorMessage};
 use crate::core::server::ServerCore;
 use cluster::links::compression::{DEFAULT_THRESHOLDS, Mode};
 use cluster::links::gateways::interest::ANNOUNCES_GATEWAY;
@@ -186,7 +186,10 @@ pub(crate) fn settings(
 
     let mut pinned_accounts = cluster.pinned_accounts.clone();
     let system = server.core().system_account_name();
-    if cluster.pool_size.connections().is_some() && !system.is_empty() && !pinned_accounts.contains(&system) {
+    if cluster.pool_size.connections().is_some()
+        && !system.is_empty()
+        && !pinned_accounts.contains(&system)
+    {
         pinned_accounts.push(system);
     }
     let user = (!cluster.username.is_empty())
@@ -259,7 +262,7 @@ impl Cluster {
         };
 
         for (reactor, token) in woken {
-            server.reactors.send_to(reactor, Message::RunCommands(token));
+            server.reactors.send_to(reactor, ReactorMessage::RunCommands(token));
         }
         for effect in effects {
             match effect {
@@ -285,7 +288,8 @@ impl Cluster {
                         log_error!(
                             server.core().log,
                             "Unknown command {} from server {}",
-                            info.gateway_cmd, info.server_id
+                            info.gateway_cmd,
+                            info.server_id
                         )
                     }
                     Some(gateways) => {
@@ -317,7 +321,7 @@ impl Cluster {
     /// Sends updated connect URLs to clients, gateways and leafnodes after a server joined or left.
     fn peers_changed(&self, server: &Arc<ServerConnections>) {
         if server.gateways().is_some() || server.leafnodes().is_some() {
-            server.reactors.notify_all(|| Message::PeersChanged);
+            server.reactors.notify_all(|| ReactorMessage::PeersChanged);
         }
 
         let options = server.core().options();
@@ -335,7 +339,7 @@ impl Cluster {
             let others: Vec<String> =
                 urls[0].iter().filter(|url| !own.contains(url)).cloned().collect();
             server.core().change_info(|info| info.connect_urls = [own, others].concat());
-            server.reactors.notify_all(|| Message::InfoChanged);
+            server.reactors.notify_all(|| ReactorMessage::InfoChanged);
             *known = urls;
         }
     }
@@ -469,7 +473,7 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
     match dial(name, server.core().random_below(u64::MAX), DIAL_TIMEOUT, is_own) {
         Ok(socket) => {
             let dialed = Dialed { dial: wanted, name: name.clone() };
-            hand_over(server, Origin::Route(Some(Box::new(dialed))), socket);
+            hand_over(server, ConnectionOrigin::Route(Some(Box::new(dialed))), socket);
         }
         Err(error) => {
             let attempt = wanted.attempt;

@@ -28,7 +28,7 @@ const MAX_CONFLICTS: u8 = 8;
 
 /// The progress of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum JobPhase {
     Begin,
     Load,
     /// The record is loaded, or known not to exist.
@@ -57,7 +57,7 @@ struct Needed {
 pub(super) struct Flow {
     hash: IdHash,
     pub job: Job,
-    stage: Stage,
+    stage: JobPhase,
     /// Unanswered requests.
     open: usize,
     /// Whether [`Flow::step`] can do something.
@@ -98,7 +98,7 @@ impl Flow {
         Flow {
             hash,
             job,
-            stage: Stage::Begin,
+            stage: JobPhase::Begin,
             open: 0,
             is_ready: true,
             failure: None,
@@ -126,14 +126,14 @@ impl Flow {
 
     /// The server of the previous connection has settled its will, or is not waited for any longer.
     pub(super) fn took_over(&mut self) {
-        if self.stage == Stage::TakingOver {
+        if self.stage == JobPhase::TakingOver {
             self.load_again();
             self.is_ready = true;
         }
     }
 
     fn load_again(&mut self) {
-        self.stage = Stage::Load;
+        self.stage = JobPhase::Load;
         self.record = None;
         self.sequence = 0;
         self.present = false;
@@ -146,7 +146,7 @@ impl Flow {
 
     /// The connection has room for more retained messages.
     pub(super) fn took_retained(&mut self, connection: u64) {
-        if self.job.connection == connection && self.stage == Stage::Retaining {
+        if self.job.connection == connection && self.stage == JobPhase::Retaining {
             self.retaining.took();
             self.is_ready = true;
         }
@@ -155,7 +155,7 @@ impl Flow {
     /// Wakes a flow that waits for its connection to take retained messages, to see whether it
     /// still should.
     pub(super) fn interrupt_retained(&mut self) {
-        self.is_ready |= self.stage == Stage::Retaining;
+        self.is_ready |= self.stage == JobPhase::Retaining;
     }
 
     fn ask(&mut self, context: &mut SessionContext, purpose: Purpose, request: api::Request) {
@@ -223,7 +223,7 @@ impl Flow {
         }
 
         self.open -= 1;
-        self.is_ready = self.open == 0 || self.stage == Stage::Retaining;
+        self.is_ready = self.open == 0 || self.stage == JobPhase::Retaining;
     }
 
     fn fail(&mut self, text: String) {
@@ -250,22 +250,22 @@ impl Flow {
         if let Task::Left(leave) = &mut self.job.work {
             return FlowStep::Left(connection, std::mem::take(leave));
         }
-        if self.stage == Stage::Begin
+        if self.stage == JobPhase::Begin
             && let Some(step) = self.begin(session, context)
         {
             return step;
         }
 
-        let step = if self.stage == Stage::Load {
+        let step = if self.stage == JobPhase::Load {
             let domain = context.settings.session_domain.clone();
-            self.stage = Stage::Loaded;
+            self.stage = JobPhase::Loaded;
             self.ask(context, Purpose::Load, api::load_session(self.hash, &domain));
             FlowStep::Continue
         } else {
             match &self.job.work {
                 Task::Connect(connect) => self.connect(&connect.clone(), session, context),
                 // There is a step for each retained message, too many to copy the filters for.
-                Task::Subscribe(_) if self.stage == Stage::Retaining => {
+                Task::Subscribe(_) if self.stage == JobPhase::Retaining => {
                     self.retain(session, context)
                 }
                 Task::Subscribe(subscribe) => self.subscribe(&subscribe.clone(), session, context),
@@ -279,8 +279,9 @@ impl Flow {
             }
         };
 
-        self.is_ready =
-            self.open == 0 && self.stage != Stage::Retaining && matches!(step, FlowStep::Continue);
+        self.is_ready = self.open == 0
+            && self.stage != JobPhase::Retaining
+            && matches!(step, FlowStep::Continue);
         step
     }
 
@@ -288,7 +289,7 @@ impl Flow {
     /// the record.
     fn begin(&mut self, session: &mut Session, context: &mut SessionContext) -> Option<FlowStep> {
         let connection = self.job.connection;
-        self.stage = Stage::Load;
+        self.stage = JobPhase::Load;
         match &self.job.work {
             Task::Connect(_) => {
                 let old = session.connection?;
@@ -302,7 +303,7 @@ impl Flow {
             }
             Task::Subscribe(subscribe) if !subscribe.recorded => {
                 self.granted = vec![Granted::default(); subscribe.filters.len()];
-                self.stage = Stage::Saved;
+                self.stage = JobPhase::Saved;
             }
             Task::End { .. } | Task::Expire | Task::Rest { .. } if session.connection.is_some() => {
                 return Some(FlowStep::Done);
@@ -330,7 +331,7 @@ impl Flow {
             let id = &connect.client_id;
             let account = &context.settings.account;
             let text = match self.stage {
-                Stage::Saved => {
+                JobPhase::Saved => {
                     format!("unable to persist session {id:?} (seq={}): {failure}", self.sequence)
                 }
                 _ => format!("{failure} for account {account:?}, session {id:?}"),
@@ -340,7 +341,7 @@ impl Flow {
         }
 
         match self.stage {
-            Stage::Loaded => {
+            JobPhase::Loaded => {
                 let known = self.record.as_ref().filter(|record| !record.id.is_empty());
                 if known.is_some_and(|record| *record.id != *connect.client_id) {
                     let id = &connect.client_id;
@@ -362,15 +363,15 @@ impl Flow {
                     let resumes = resumes(connect, record, context.now);
                     let request = Takeover::Request { server, resumes };
                     context.effect(Effect::Takeover(record.origin.clone(), self.hash, request));
-                    self.stage = Stage::TakingOver;
+                    self.stage = JobPhase::TakingOver;
                     return FlowStep::TakesOver;
                 }
 
                 self.prepare(connect, context);
-                self.stage = Stage::Prepared;
+                self.stage = JobPhase::Prepared;
                 FlowStep::Continue
             }
-            Stage::Prepared => {
+            JobPhase::Prepared => {
                 self.save(context);
                 FlowStep::Continue
             }
@@ -433,7 +434,7 @@ impl Flow {
     fn save(&mut self, context: &mut SessionContext) {
         let record = self.record.as_ref().map(Record::encode).unwrap_or_default();
         let domain = context.settings.session_domain.clone();
-        self.stage = Stage::Saved;
+        self.stage = JobPhase::Saved;
         let request = api::save_session(self.hash, &domain, self.sequence, record);
         self.ask(context, Purpose::Save, request);
     }
@@ -491,7 +492,7 @@ impl Flow {
         context: &mut SessionContext,
     ) -> FlowStep {
         let connection = self.job.connection;
-        if self.stage == Stage::Loaded && self.record.is_none() {
+        if self.stage == JobPhase::Loaded && self.record.is_none() {
             self.fail("the session record is gone".to_owned());
         }
         if let Some(failure) = self.failure.take() {
@@ -501,20 +502,20 @@ impl Flow {
         }
 
         match self.stage {
-            Stage::Loaded => {
+            JobPhase::Loaded => {
                 self.create_consumers(subscribe, context);
-                self.stage = Stage::Prepared;
+                self.stage = JobPhase::Prepared;
                 FlowStep::Continue
             }
-            Stage::Prepared => {
+            JobPhase::Prepared => {
                 if self.record_subscriptions(&subscribe.filters, context) {
                     self.save(context);
                 } else {
-                    self.stage = Stage::Saved;
+                    self.stage = JobPhase::Saved;
                 }
                 FlowStep::Continue
             }
-            Stage::Saved => {
+            JobPhase::Saved => {
                 if subscribe.recorded {
                     session.sequence = self.sequence;
                 }
@@ -531,7 +532,7 @@ impl Flow {
                 if !more {
                     return FlowStep::Done;
                 }
-                self.stage = Stage::Retaining;
+                self.stage = JobPhase::Retaining;
                 self.retain(session, context)
             }
             _ => self.retain(session, context),
@@ -739,7 +740,7 @@ impl Flow {
             return FlowStep::Done;
         }
 
-        if self.stage == Stage::Loaded
+        if self.stage == JobPhase::Loaded
             && let Some(mut record) = self.record.take()
         {
             for filter in filters {
@@ -777,20 +778,20 @@ impl Flow {
         context: &mut SessionContext,
     ) -> FlowStep {
         match self.stage {
-            Stage::Loaded if self.has_moved(context) => session.supersede(context),
-            Stage::Loaded => {
-                self.stage = Stage::Prepared;
+            JobPhase::Loaded if self.has_moved(context) => session.supersede(context),
+            JobPhase::Loaded => {
+                self.stage = JobPhase::Prepared;
                 session.evicting = session.connection;
                 return session
                     .connection
                     .map_or(FlowStep::Continue, |old| FlowStep::Evict(old, None));
             }
-            Stage::Prepared => {
+            JobPhase::Prepared => {
                 session.settle_will(resumes, context);
                 for stream in [MESSAGES, RETAINED] {
                     self.ask(context, Purpose::Barrier, api::stream_info(stream));
                 }
-                self.stage = Stage::Saved;
+                self.stage = JobPhase::Saved;
                 return FlowStep::Continue;
             }
             _ => {}
@@ -826,7 +827,7 @@ impl Flow {
 
         let ms = u64::from(expiry) * 1000;
         match (self.stage, &mut self.record) {
-            (Stage::Loaded, Some(record)) => {
+            (JobPhase::Loaded, Some(record)) => {
                 let at = context.now.saturating_add(ms).div_ceil(1000);
                 let Mqtt5 { expiry: lasts, expires_at, has_will, .. } = &mut record.mqtt5;
                 *has_will = session.will.is_some();
@@ -835,7 +836,7 @@ impl Flow {
                 self.save(context);
                 FlowStep::Continue
             }
-            (Stage::Loaded, None) => FlowStep::Done,
+            (JobPhase::Loaded, None) => FlowStep::Done,
             _ => {
                 session.sequence = self.sequence;
                 // Add a second, because the record stores whole seconds.

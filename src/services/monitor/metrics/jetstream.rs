@@ -3,7 +3,7 @@
 //! [`MAX_CONSUMERS`]).
 
 use super::families::{Families, Labels, labelled};
-use super::{Figures, MAX_ACCOUNTS, NANOS_PER_SECOND, fields};
+use super::{MAX_ACCOUNTS, NANOS_PER_SECOND, Scrape, fields};
 use crate::connections::mqtt::names::SESSIONS;
 use crate::services::monitor::jetstream::{free_disk, running};
 use crate::services::monitor::jsz::{JszOptions, RequestedDetails, account_details, jsz};
@@ -89,7 +89,7 @@ fn sorted<'a>(labels: &Labels<'a>, more: &Labels<'a>) -> Vec<(&'a str, &'a str)>
 
 /// Adds all JetStream metrics. Those that a silent shard would falsify are left out, so that the
 /// scrape still brings the others.
-pub(super) fn all(figures: &mut Figures, server: &ServerServices, consumers: bool) {
+pub(super) fn all(figures: &mut Scrape, server: &ServerServices, consumers: bool) {
     let Ok(document) = jsz(server, &JszOptions::default()) else { return };
     let document = Value::Object(fields(&document));
     let info = server.core().info();

@@ -3,15 +3,15 @@
 
 use super::families::labelled;
 use super::jetstream::PREFIX;
-use super::{Figures, SERVER_PREFIX};
+use super::{SERVER_PREFIX, Scrape};
 use crate::services::monitor::problems::Report;
 use jetstream::problem::Kind;
 
 /// The most problems of one kind that have a series of their own.
 const MAX_OF_KIND: usize = 50;
 
-pub(super) fn all(figures: &mut Figures, report: &Report) {
-    let Figures { families, name: server, .. } = figures;
+pub(super) fn all(figures: &mut Scrape, report: &Report) {
+    let Scrape { families, name: server, .. } = figures;
     let server = server.as_str();
     for kind in Kind::ALL {
         let name = kind.description().name;

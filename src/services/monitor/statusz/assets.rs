@@ -4,7 +4,7 @@
 //! down. Its figures come only from the server that reports itself as its leader: a follower does
 //! not know a consumer's backlog, or how far the other replicas are.
 
-use super::State;
+use super::Condition;
 use super::gather::Gathered;
 use super::reports::{self, Clock, Group, Origin, Replica};
 use super::servers::ServerRow;
@@ -42,13 +42,13 @@ pub(super) struct AssetRow<F> {
     pub stream: String,
     /// The name of the stream or of the consumer.
     pub name: String,
-    pub state: State,
+    pub state: Condition,
     /// Why the state is not `ok`.
     pub reason: String,
     /// The server that `figures` come from.
     pub leader: Option<String>,
     pub replicas: Vec<ReplicaRow>,
-    pub settings: Option<Settings>,
+    pub settings: Option<AssetSettings>,
     pub figures: Option<F>,
 }
 
@@ -75,7 +75,7 @@ enum Role {
 
 /// A bounded part of a configuration. Limits of 0 or less mean none; durations are nanoseconds.
 #[derive(Clone, Serialize)]
-pub(super) struct Settings {
+pub(super) struct AssetSettings {
     /// The first subjects of a stream, or filters of a consumer.
     pub subjects: Vec<String>,
     subject_count: usize,
@@ -144,8 +144,8 @@ pub(super) struct ConsumerFigures {
     at: Clock,
 }
 
-impl Settings {
-    pub(super) fn of_stream(config: &StreamConfig) -> Settings {
+impl AssetSettings {
+    pub(super) fn of_stream(config: &StreamConfig) -> AssetSettings {
         let of_kind = KindSettings::Stream {
             storage: config.storage,
             retention: config.retention,
@@ -155,10 +155,10 @@ impl Settings {
             mirror: config.mirror.as_ref().map(|origin| origin.name.clone()),
             source_count: config.sources.len(),
         };
-        Settings::new(&config.subjects, of_kind)
+        AssetSettings::new(&config.subjects, of_kind)
     }
 
-    pub(super) fn of_consumer(config: &ConsumerConfig) -> Settings {
+    pub(super) fn of_consumer(config: &ConsumerConfig) -> AssetSettings {
         let of_kind = KindSettings::Consumer {
             durable: config.is_durable(),
             push: !config.deliver_subject.is_empty(),
@@ -167,9 +167,9 @@ impl Settings {
             max_deliver: config.max_deliver,
         };
         if config.filter_subject.is_empty() {
-            Settings::new(&config.filter_subjects, of_kind)
+            AssetSettings::new(&config.filter_subjects, of_kind)
         } else {
-            Settings::new(std::slice::from_ref(&config.filter_subject), of_kind)
+            AssetSettings::new(std::slice::from_ref(&config.filter_subject), of_kind)
         }
     }
 
@@ -178,15 +178,15 @@ impl Settings {
         u64::try_from(max_ack_pending).ok().filter(|limit| *limit > 0)
     }
 
-    fn new(subjects: &[String], of_kind: KindSettings) -> Settings {
+    fn new(subjects: &[String], of_kind: KindSettings) -> AssetSettings {
         let cut = |subject: &String| subject.chars().take(MAX_SUBJECT_CHARS).collect();
         let shown = subjects.iter().take(MAX_SUBJECTS).map(cut).collect();
-        Settings { subjects: shown, subject_count: subjects.len(), of_kind }
+        AssetSettings { subjects: shown, subject_count: subjects.len(), of_kind }
     }
 }
 
 /// Account, stream and name.
-type Key<'a> = (&'a str, &'a str, &'a str);
+type AssetKey<'a> = (&'a str, &'a str, &'a str);
 
 /// All that is known of one asset. `T` is a server's report of it.
 struct Evidence<'a, T> {
@@ -194,12 +194,12 @@ struct Evidence<'a, T> {
     assigned: Option<(Vec<String>, usize)>,
     /// See [`NEW`].
     is_new: bool,
-    settings: Option<Settings>,
-    reports: Vec<Report<'a, T>>,
+    settings: Option<AssetSettings>,
+    reports: Vec<AssetReport<'a, T>>,
 }
 
 /// A server's report of an asset.
-struct Report<'a, T> {
+struct AssetReport<'a, T> {
     server: &'a str,
     at: Clock,
     /// `None` on a single server.
@@ -209,10 +209,10 @@ struct Report<'a, T> {
 
 /// What follows from [`Evidence`] about the replicas.
 struct Verdict<'a, T> {
-    state: State,
+    state: Condition,
     reason: String,
     replicas: Vec<ReplicaRow>,
-    leader: Option<&'a Report<'a, T>>,
+    leader: Option<&'a AssetReport<'a, T>>,
 }
 
 impl<T> Default for Evidence<'_, T> {
@@ -286,17 +286,17 @@ impl<T> Evidence<'_, T> {
             // The leader takes several seconds to notice and step down, and commits nothing
             // meanwhile.
             problems.insert(0, "no quorum".to_owned());
-            State::Unavailable
+            Condition::Unavailable
         } else if leader.is_some() {
-            if problems.is_empty() { State::Ok } else { State::Degraded }
+            if problems.is_empty() { Condition::Ok } else { Condition::Degraded }
         } else if self.is_new && problems.is_empty() {
-            State::Starting
+            Condition::Starting
         } else if is_leaderless || lacks_quorum {
             problems.insert(0, "no leader".to_owned());
-            State::Unavailable
+            Condition::Unavailable
         } else {
             problems.insert(0, "no figures from its leader".to_owned());
-            State::Unknown
+            Condition::Unknown
         };
         Verdict { state, reason: problems.join("; "), replicas, leader }
     }
@@ -314,8 +314,8 @@ fn role_of(seen: &Replica) -> Role {
 /// The assets of one gathering, before they become rows.
 #[derive(Default)]
 pub(super) struct Assets<'a> {
-    streams: BTreeMap<Key<'a>, Evidence<'a, reports::Stream>>,
-    consumers: BTreeMap<Key<'a>, Evidence<'a, reports::Consumer>>,
+    streams: BTreeMap<AssetKey<'a>, Evidence<'a, reports::Stream>>,
+    consumers: BTreeMap<AssetKey<'a>, Evidence<'a, reports::Consumer>>,
     account_names: HashMap<&'a str, &'a str>,
 }
 
@@ -335,13 +335,13 @@ impl<'a> Assets<'a> {
                 let evidence = evidence.or_default();
                 evidence.assigned = Some((names(&own.group), own.replicas()));
                 evidence.is_new = is_new(own.created);
-                evidence.settings = Some(Settings::of_stream(&own.stream.config));
+                evidence.settings = Some(AssetSettings::of_stream(&own.stream.config));
                 for consumer in stream.consumers.values().filter(|it| !it.consumer.config.direct) {
                     let key = (own.account(), own.name(), consumer.name.as_str());
                     let evidence = assets.consumers.entry(key).or_default();
                     evidence.assigned = Some((names(&consumer.group), 1));
                     evidence.is_new = is_new(consumer.created);
-                    evidence.settings = Some(Settings::of_consumer(&consumer.consumer.config));
+                    evidence.settings = Some(AssetSettings::of_consumer(&consumer.consumer.config));
                 }
             }
         }
@@ -362,7 +362,7 @@ impl<'a> Assets<'a> {
                 let (id, stream) = (account.id.as_str(), report.name.as_str());
                 let evidence = self.streams.entry((id, stream, stream)).or_default();
                 evidence.settings = evidence.settings.take().or_else(|| report.settings.clone());
-                evidence.reports.push(Report {
+                evidence.reports.push(AssetReport {
                     server,
                     at,
                     group: report.cluster.as_ref(),
@@ -374,7 +374,7 @@ impl<'a> Assets<'a> {
                     evidence.settings =
                         evidence.settings.take().or_else(|| report.settings.clone());
                     let group = report.cluster.as_ref();
-                    evidence.reports.push(Report { server, at, group, info: report });
+                    evidence.reports.push(AssetReport { server, at, group, info: report });
                 }
             }
         }
@@ -419,7 +419,7 @@ impl<'a> Assets<'a> {
             let figures = ConsumerFigures::new(leader.info, leader.at, before);
             // A missing replica is not the reason for a backlog, and the stream's row shows it.
             let backlog = figures.backlog(leader.info, row.settings.as_ref());
-            if let Some((state, reason)) = backlog.filter(|_| row.state != State::Unavailable) {
+            if let Some((state, reason)) = backlog.filter(|_| row.state != Condition::Unavailable) {
                 row.state = state;
                 row.reason = reason.to_owned();
             }
@@ -437,22 +437,22 @@ impl<'a> Assets<'a> {
     /// server's clock.
     fn rows<T, F>(
         &self,
-        all: &BTreeMap<Key<'a>, Evidence<'a, T>>,
+        all: &BTreeMap<AssetKey<'a>, Evidence<'a, T>>,
         servers: &[ServerRow],
         previous: &[AssetRow<F>],
-        figures: impl Fn(&mut AssetRow<F>, &Report<'_, T>, Option<&F>) -> F,
+        figures: impl Fn(&mut AssetRow<F>, &AssetReport<'_, T>, Option<&F>) -> F,
     ) -> Vec<AssetRow<F>> {
-        let previous: HashMap<Key<'_>, &AssetRow<F>> =
+        let previous: HashMap<AssetKey<'_>, &AssetRow<F>> =
             previous.iter().map(|row| ((&*row.account, &*row.stream, &*row.name), row)).collect();
         // A peer without a row was removed from the cluster.
         let is_offline = |name: &str| {
             servers
                 .iter()
                 .find(|it| it.name == name)
-                .is_none_or(|it| it.state == State::Unavailable)
+                .is_none_or(|it| it.state == Condition::Unavailable)
         };
 
-        let row = |(key, evidence): (&Key<'_>, &Evidence<'_, T>)| {
+        let row = |(key, evidence): (&AssetKey<'_>, &Evidence<'_, T>)| {
             let Verdict { state, reason, replicas, leader } = evidence.verdict(&is_offline);
             let account_name = self.account_names.get(key.0).copied().unwrap_or(key.0);
             let mut row = AssetRow {
@@ -480,7 +480,7 @@ impl<'a> Assets<'a> {
 impl<F> AssetRow<F> {
     /// Whether it is a consumer that does not keep up.
     pub(super) fn is_behind(&self) -> bool {
-        matches!(self.state, State::Behind | State::Stalled)
+        matches!(self.state, Condition::Behind | Condition::Stalled)
     }
 }
 
@@ -513,19 +513,19 @@ impl ConsumerFigures {
     fn backlog(
         &self,
         info: &reports::Consumer,
-        settings: Option<&Settings>,
-    ) -> Option<(State, &'static str)> {
+        settings: Option<&AssetSettings>,
+    ) -> Option<(Condition, &'static str)> {
         const AT_LIMIT: &str = "at max_ack_pending";
-        let limit = settings.and_then(Settings::max_ack_pending);
+        let limit = settings.and_then(AssetSettings::max_ack_pending);
         let is_at_limit = limit.is_some_and(|limit| self.unacknowledged >= limit);
         let is_asked = info.push_bound || info.num_waiting > 0;
         match self.rate {
-            _ if info.paused => Some((State::Paused, "")),
+            _ if info.paused => Some((Condition::Paused, "")),
             rate if self.pending as f64 <= rate.unwrap_or(0.0) * KEEPS_UP_SECONDS => None,
-            Some(0.0) if is_at_limit => Some((State::Stalled, AT_LIMIT)),
-            _ if is_at_limit => Some((State::Behind, AT_LIMIT)),
-            Some(0.0) if !is_asked => Some((State::Stalled, "no client asks for messages")),
-            _ => Some((State::Behind, "")),
+            Some(0.0) if is_at_limit => Some((Condition::Stalled, AT_LIMIT)),
+            _ if is_at_limit => Some((Condition::Behind, AT_LIMIT)),
+            Some(0.0) if !is_asked => Some((Condition::Stalled, "no client asks for messages")),
+            _ => Some((Condition::Behind, "")),
         }
     }
 }
@@ -542,14 +542,14 @@ mod tests {
 
     /// The verdict on an asset that is assigned to `peers`, given the leader that each reporting
     /// server names.
-    fn verdict(peers: &str, named: &[(&str, &str)], offline: &str) -> (State, Option<String>) {
+    fn verdict(peers: &str, named: &[(&str, &str)], offline: &str) -> (Condition, Option<String>) {
         let group = |(_, leader): &(&str, &str)| Group {
             raft_group: "G".to_owned(),
             leader: (*leader).to_owned(),
             ..Group::default()
         };
         let groups: Vec<Group> = named.iter().map(group).collect();
-        let reports = named.iter().zip(&groups).map(|((server, _), group)| Report {
+        let reports = named.iter().zip(&groups).map(|((server, _), group)| AssetReport {
             server,
             at: Clock::default(),
             group: Some(group),
@@ -565,18 +565,18 @@ mod tests {
     #[test]
     fn figures_come_from_the_leader_or_are_unknown() {
         type Named<'a> = &'a [(&'a str, &'a str)];
-        let table: [(&str, Named<'_>, &str, State, Option<&str>); 9] = [
-            ("abc", &[("a", "b"), ("b", "b"), ("c", "b")], "", State::Ok, Some("b")),
-            ("abc", &[("a", "b"), ("b", "b")], "c", State::Degraded, Some("b")),
-            ("abc", &[("b", "b")], "ac", State::Unavailable, Some("b")),
+        let table: [(&str, Named<'_>, &str, Condition, Option<&str>); 9] = [
+            ("abc", &[("a", "b"), ("b", "b"), ("c", "b")], "", Condition::Ok, Some("b")),
+            ("abc", &[("a", "b"), ("b", "b")], "c", Condition::Degraded, Some("b")),
+            ("abc", &[("b", "b")], "ac", Condition::Unavailable, Some("b")),
             // The leader does not answer; then it is offline, and no other is elected yet.
-            ("abc", &[("a", "b"), ("c", "b")], "", State::Unknown, None),
-            ("abc", &[("a", "b"), ("c", "")], "b", State::Unavailable, None),
-            ("abc", &[("a", ""), ("b", ""), ("c", "")], "", State::Unavailable, None),
-            ("a", &[], "", State::Unknown, None),
-            ("a", &[], "a", State::Unavailable, None),
+            ("abc", &[("a", "b"), ("c", "b")], "", Condition::Unknown, None),
+            ("abc", &[("a", "b"), ("c", "")], "b", Condition::Unavailable, None),
+            ("abc", &[("a", ""), ("b", ""), ("c", "")], "", Condition::Unavailable, None),
+            ("a", &[], "", Condition::Unknown, None),
+            ("a", &[], "a", Condition::Unavailable, None),
             // A server that the asset has left still has a report.
-            ("a", &[("b", "b")], "a", State::Unavailable, None),
+            ("a", &[("b", "b")], "a", Condition::Unavailable, None),
         ];
         for (peers, named, offline, state, leader) in table {
             let expected = (state, leader.map(str::to_owned));
@@ -588,8 +588,8 @@ mod tests {
     fn a_new_asset_has_time_to_elect_a_leader_unless_its_server_is_offline() {
         let assigned = Some((vec!["a".to_owned()], 1));
         let new = Evidence::<()> { assigned, is_new: true, ..Evidence::default() };
-        assert_eq!(new.verdict(&|_| false).state, State::Starting);
-        assert_eq!(new.verdict(&|_| true).state, State::Unavailable);
+        assert_eq!(new.verdict(&|_| false).state, Condition::Starting);
+        assert_eq!(new.verdict(&|_| true).state, Condition::Unavailable);
     }
 
     #[test]

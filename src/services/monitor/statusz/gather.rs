@@ -5,7 +5,7 @@
 //! is asked by its id: a ping would also reach every leafnode that shares the system account. A
 //! first round fetches totals, and the second asks only for the details that fit the bounds below.
 
-use super::assets::Settings;
+use super::assets::AssetSettings;
 use super::reports::{Gatewayz, Healthz, Jsz, Leafz, Varz, extended_varz};
 use crate::core::delivery::Kind;
 use crate::services::monitor::healthz::{HealthzOptions, healthz};
@@ -40,7 +40,7 @@ pub(super) struct Gathered {
     /// When the gathering started, by this server's wall clock.
     pub clock: Timestamp,
     /// The reports, by server name.
-    pub servers: BTreeMap<String, Report>,
+    pub servers: BTreeMap<String, ServerReport>,
     /// The meta group's state, if this server is a member.
     pub meta: Option<(Assignments, Nodes)>,
     /// The accounts, replicas and leafnodes that were asked for.
@@ -49,7 +49,7 @@ pub(super) struct Gathered {
 
 /// The documents of one server. Each is `None` if it was not asked for or did not come in time.
 #[derive(Default)]
-pub(super) struct Report {
+pub(super) struct ServerReport {
     /// Empty if the server cannot be reached.
     pub id: String,
     pub is_own: bool,
@@ -118,7 +118,7 @@ impl Pending<'_> {
 /// system account.
 fn ask<'a, T: Serialize>(
     server: &ServerServices,
-    report: &Report,
+    report: &ServerReport,
     (service, body): (&str, &str),
     deadline: Instant,
     own: impl FnOnce() -> T + 'a,
@@ -135,12 +135,12 @@ pub(super) fn gather(server: &ServerServices) -> Gathered {
     let clock =
         Timestamp::from_nanos(jiff::Timestamp::now().as_nanosecond().try_into().unwrap_or(0));
     let meta_state = || running(server)?.ask(|shard, _, _| shard.meta_state())?;
-    let mut servers = BTreeMap::<String, Report>::new();
+    let mut servers = BTreeMap::<String, ServerReport>::new();
     if let Some((_, nodes, members)) = &meta_state() {
         for peer in members {
             let online = nodes.get(*peer).filter(|node| node.online);
             let id = online.map(|node| node.server_id.clone()).unwrap_or_default();
-            servers.insert(nodes.names(&[*peer]), Report { id, ..Report::default() });
+            servers.insert(nodes.names(&[*peer]), ServerReport { id, ..ServerReport::default() });
         }
     }
     for link in server.core().links.of_kind(Kind::Router) {
@@ -148,10 +148,11 @@ pub(super) fn gather(server: &ServerServices) -> Gathered {
             link.shown.server_id.clone();
     }
     let info = server.core().info();
-    let own = Report { id: info.server_id.clone(), is_own: true, ..Report::default() };
+    let own = ServerReport { id: info.server_id.clone(), is_own: true, ..ServerReport::default() };
     servers.insert(info.server_name.clone(), own);
 
-    let mut asked: Vec<&mut Report> = servers.values_mut().filter(|it| !it.id.is_empty()).collect();
+    let mut asked: Vec<&mut ServerReport> =
+        servers.values_mut().filter(|it| !it.id.is_empty()).collect();
     asked.sort_by_key(|report| !report.is_own);
     asked.truncate(MAX_SERVERS);
     gather_totals(server, &mut asked);
@@ -162,9 +163,9 @@ pub(super) fn gather(server: &ServerServices) -> Gathered {
     Gathered { started, clock, servers, meta, items }
 }
 
-fn gather_totals(server: &ServerServices, reports: &mut [&mut Report]) {
+fn gather_totals(server: &ServerServices, reports: &mut [&mut ServerReport]) {
     let deadline = Instant::now() + TIMEOUT;
-    let request = |report: &&mut Report| {
+    let request = |report: &&mut ServerReport| {
         let varz = ("VARZ", r#"{"status_page":true}"#);
         let totals = || jsz(server, &JszOptions::default()).ok();
         (
@@ -180,11 +181,11 @@ fn gather_totals(server: &ServerServices, reports: &mut [&mut Report]) {
 }
 
 /// Returns the number of items that were asked for.
-fn gather_details(server: &ServerServices, reports: &mut [&mut Report]) -> usize {
+fn gather_details(server: &ServerServices, reports: &mut [&mut ServerReport]) -> usize {
     let mut budget = MAX_ITEMS;
     let none = Jsz::default();
 
-    let request = |report: &&mut Report| {
+    let request = |report: &&mut ServerReport| {
         let (leafnodes, has_gateway) = report
             .varz
             .as_ref()
@@ -247,9 +248,9 @@ fn own_details(server: &ServerServices, consumers: bool) -> Option<Jsz> {
     // In the order of the document: each stream, then its consumers.
     let mut settings = Vec::new();
     for stream in document.account_details.iter_mut().flat_map(|it| &mut it.stream_detail) {
-        settings.push(stream.config.take().map(|config| Settings::of_stream(&config)));
+        settings.push(stream.config.take().map(|config| AssetSettings::of_stream(&config)));
         let configs = stream.consumer_detail.iter_mut().map(|consumer| consumer.config.take());
-        settings.extend(configs.map(|config| config.map(|it| Settings::of_consumer(&it))));
+        settings.extend(configs.map(|config| config.map(|it| AssetSettings::of_consumer(&it))));
     }
 
     let mut details: Jsz = serde_json::from_slice(&serde_json::to_vec(&document).ok()?).ok()?;

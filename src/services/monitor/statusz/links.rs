@@ -1,8 +1,8 @@
 //! The rows of gateways and leafnodes: the connections of each server, and the configured ones that
 //! it lacks.
 
-use super::State;
-use super::gather::Report;
+use super::Condition;
+use super::gather::ServerReport;
 use super::reports::Connection;
 use crate::base::config::text::parse_duration;
 use crate::base::listen::host_port;
@@ -21,12 +21,12 @@ pub(super) struct LinkRow {
     pub name: String,
     /// Empty for a gateway.
     pub account: String,
-    pub state: State,
-    pub figures: Option<Figures>,
+    pub state: Condition,
+    pub figures: Option<LinkFigures>,
 }
 
 #[derive(Serialize)]
-pub(super) struct Figures {
+pub(super) struct LinkFigures {
     address: String,
     pub rtt_seconds: Option<f64>,
     /// Since the connection was made. A gateway connection only sends.
@@ -35,12 +35,12 @@ pub(super) struct Figures {
 }
 
 /// The links of all servers, the missing ones first.
-pub(super) fn rows(reports: &BTreeMap<String, Report>) -> Vec<LinkRow> {
+pub(super) fn rows(reports: &BTreeMap<String, ServerReport>) -> Vec<LinkRow> {
     let mut rows = Vec::new();
     for (server, report) in reports {
         let Some(varz) = &report.varz else { continue };
         let mut add = |kind, name: &str, account: &str, state, found: Option<&Connection>| {
-            let figures = found.map(|found| Figures {
+            let figures = found.map(|found| LinkFigures {
                 address: host_port(&found.ip, found.port),
                 rtt_seconds: parse_duration(&found.rtt).ok().map(|it| it.as_nanos() as f64 / 1e9),
                 received: (kind == "leafnode").then_some(found.in_msgs),
@@ -49,11 +49,11 @@ pub(super) fn rows(reports: &BTreeMap<String, Report>) -> Vec<LinkRow> {
             let [server, name, account] = [server, name, account].map(str::to_owned);
             rows.push(LinkRow { kind, server, name, account, state, figures });
         };
-        let missing = |is_known| if is_known { State::Unavailable } else { State::Unknown };
+        let missing = |is_known| if is_known { Condition::Unavailable } else { Condition::Unknown };
 
         let outbound = report.gateways.as_ref().and_then(|it| it.outbound_gateways.as_ref());
         for (name, gateway) in outbound.into_iter().flatten() {
-            add("gateway", name, "", State::Ok, gateway.connection.as_ref());
+            add("gateway", name, "", Condition::Ok, gateway.connection.as_ref());
         }
         for name in varz.gateway.gateways.iter().map(|remote| &remote.name) {
             if *name != varz.gateway.name && outbound.is_none_or(|all| !all.contains_key(name)) {
@@ -63,7 +63,7 @@ pub(super) fn rows(reports: &BTreeMap<String, Report>) -> Vec<LinkRow> {
 
         let leafs = report.leafnodes.as_ref().and_then(|it| it.leafs.as_deref());
         for leaf in leafs.unwrap_or_default() {
-            add("leafnode", &leaf.name, &leaf.account, State::Ok, Some(leaf));
+            add("leafnode", &leaf.name, &leaf.account, Condition::Ok, Some(leaf));
         }
         // The documents do not say which remote a connection is for: one is missing for sure if its
         // account has none.

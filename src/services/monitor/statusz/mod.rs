@@ -49,7 +49,7 @@ const FIRST_WAIT: Duration = Duration::from_secs(10);
 
 /// The cached snapshot.
 #[derive(Default)]
-pub struct Status {
+pub struct SnapshotCache {
     cache: Mutex<Cache>,
     gathered: Condvar,
 }
@@ -65,7 +65,7 @@ struct Cache {
 /// The condition of a server, stream, consumer or link, from the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum State {
+enum Condition {
     Ok,
     /// A stream or consumer was just created, and no leader has reported it yet.
     Starting,
@@ -101,7 +101,7 @@ impl Cache {
     }
 }
 
-impl Status {
+impl SnapshotCache {
     /// Frees the snapshot when nobody has requested the page for a while.
     pub fn tidy(&self, now: Instant) {
         let mut cache = self.cache.lock();

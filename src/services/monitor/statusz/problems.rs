@@ -5,9 +5,9 @@
 //!
 //! Invariant: a problem is listed once, however many servers report it.
 
-use super::State;
+use super::Condition;
 use super::assets::{AssetRow, ConsumerRow, StreamRow};
-use super::gather::{Gathered, Report};
+use super::gather::{Gathered, ServerReport};
 use super::links::LinkRow;
 use super::servers::ServerRow;
 use crate::services::monitor::problems::{Problem, ProblemList};
@@ -26,7 +26,7 @@ pub(super) struct ClusterProblems<'a> {
     by_id: BTreeMap<String, Problem>,
 }
 
-fn list_of(report: &Report) -> Option<&ProblemList> {
+fn list_of(report: &ServerReport) -> Option<&ProblemList> {
     report.varz.as_ref()?.status_page.problems.as_ref()
 }
 
@@ -56,9 +56,9 @@ impl<'a> ClusterProblems<'a> {
         for ServerRow { name, state, reason, .. } in rows {
             let finding = |kind, what: &str| Finding::new(kind, format!("It {what}."));
             match state {
-                State::Ok => {}
-                State::Degraded => self.add(name, finding(Kind::ServerUnhealthy, reason)),
-                State::Unavailable => {
+                Condition::Ok => {}
+                Condition::Degraded => self.add(name, finding(Kind::ServerUnhealthy, reason)),
+                Condition::Unavailable => {
                     self.add(self.own, finding(Kind::ServerOffline, reason).with_item(name));
                 }
                 _ => self.add(self.own, finding(Kind::FiguresMissing, reason).with_item(name)),
@@ -74,17 +74,17 @@ impl<'a> ClusterProblems<'a> {
         let mut unavailable = HashSet::new();
         for row in streams {
             let kind = match row.state {
-                State::Unavailable => {
+                Condition::Unavailable => {
                     unavailable.insert((&row.account, &row.stream));
                     Kind::StreamUnavailable
                 }
-                State::Degraded => Kind::StreamDegraded,
+                Condition::Degraded => Kind::StreamDegraded,
                 _ => continue,
             };
             self.add(self.own, finding(kind, &row.reason).of([&row.account, &row.stream, ""]));
         }
 
-        for row in consumers.iter().filter(|row| row.state == State::Unavailable) {
+        for row in consumers.iter().filter(|row| row.state == Condition::Unavailable) {
             if !unavailable.contains(&(&row.account, &row.stream)) {
                 let finding = finding(Kind::ConsumerUnavailable, &row.reason);
                 self.add(self.own, finding.of([&row.account, &row.stream, &row.name]));
@@ -92,7 +92,7 @@ impl<'a> ClusterProblems<'a> {
         }
 
         let states = streams.iter().map(|it| it.state).chain(consumers.iter().map(|it| it.state));
-        let unknown = states.filter(|state| *state == State::Unknown).count();
+        let unknown = states.filter(|state| *state == Condition::Unknown).count();
         if unknown > 0 {
             let cause =
                 format!("Streams and consumers whose leaders have not reported: {unknown}.");
@@ -102,7 +102,7 @@ impl<'a> ClusterProblems<'a> {
 
     /// Adds the missing links of servers without a list. The others know theirs more exactly.
     pub(super) fn add_links(&mut self, rows: &[LinkRow]) {
-        for row in rows.iter().filter(|row| row.state == State::Unavailable) {
+        for row in rows.iter().filter(|row| row.state == Condition::Unavailable) {
             if self.gathered.servers.get(&row.server).and_then(list_of).is_none() {
                 let finding = Finding::new(Kind::LinkDown, "It is not connected.");
                 self.add(&row.server, finding.with_item(format!("{} {}", row.kind, row.name)));
@@ -119,7 +119,7 @@ impl<'a> ClusterProblems<'a> {
 }
 
 /// What the report of a server that answers lacks.
-fn gap_in(report: &Report) -> Option<&'static str> {
+fn gap_in(report: &ServerReport) -> Option<&'static str> {
     report.varz.as_ref()?;
     let has_streams = report.totals.as_ref().is_none_or(|totals| totals.streams > 0);
     if report.is_cut {
@@ -178,16 +178,16 @@ pub(super) fn mark_rows(
 }
 
 fn mark_asset<F>(row: &mut AssetRow<F>, problem: Option<&Problem>) {
-    let Some(problem) = problem.filter(|_| row.state != State::Unavailable) else { return };
+    let Some(problem) = problem.filter(|_| row.state != Condition::Unavailable) else { return };
     if !row.is_behind() {
         row.state = state_of(problem);
     }
     row.reason.clone_from(&problem.title);
 }
 
-fn state_of(problem: &Problem) -> State {
+fn state_of(problem: &Problem) -> Condition {
     match problem.severity {
-        Severity::Warning => State::Degraded,
-        Severity::Critical => State::Failing,
+        Severity::Warning => Condition::Degraded,
+        Severity::Critical => Condition::Failing,
     }
 }

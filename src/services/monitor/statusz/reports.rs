@@ -1,7 +1,7 @@
 //! The parts of a server's monitoring documents that the status page reads. Go servers send the
 //! same documents, without [`Extension`].
 
-use super::assets::Settings;
+use super::assets::AssetSettings;
 use crate::services::monitor::jetstream::{free_disk, running};
 use crate::services::monitor::problems::ProblemList;
 use crate::services::monitor::varz;
@@ -198,7 +198,7 @@ pub(super) struct Stream {
     pub sources: Vec<Origin>,
     /// Set only by a single server, for itself.
     #[serde(skip)]
-    pub settings: Option<Settings>,
+    pub settings: Option<AssetSettings>,
 }
 
 /// The origin of a mirror or source.
@@ -236,7 +236,7 @@ pub(super) struct Consumer {
     pub paused: bool,
     /// Set only by a single server, for itself.
     #[serde(skip)]
-    pub settings: Option<Settings>,
+    pub settings: Option<AssetSettings>,
 }
 
 #[derive(Default, Deserialize)]

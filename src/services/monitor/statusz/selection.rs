@@ -47,7 +47,7 @@ pub(super) struct Document<'a> {
     links: Page<'a, LinkRow>,
     /// The busiest connections of this server.
     clients: &'a [Client],
-    traffic: Traffic,
+    traffic: SelectedTraffic,
 }
 
 #[derive(Serialize)]
@@ -61,7 +61,7 @@ struct Page<'a, T> {
 
 /// The client traffic of the selected servers that keep a history.
 #[derive(Serialize)]
-struct Traffic {
+struct SelectedTraffic {
     servers: usize,
     /// Seconds between two entries of `rates`.
     interval: u64,
@@ -165,7 +165,7 @@ impl<'a> Selection<'a> {
     pub(super) fn document<'s>(&self, snapshot: &'s Snapshot) -> Result<Document<'s>, String> {
         let is_on_server = |name: &str| passes(self.server, name);
         let servers = snapshot.servers.iter().filter(|row| is_on_server(&row.name));
-        let traffic = Traffic::of(servers.clone());
+        let traffic = SelectedTraffic::of(servers.clone());
         let servers = servers.filter(|row| self.finds([row.name.as_str()].into_iter()));
         let streams = snapshot.streams.iter().filter(|row| self.selects(row));
         let consumers = snapshot.consumers.iter();
@@ -250,9 +250,9 @@ fn passes(filter: &str, name: &str) -> bool {
     filter.is_empty() || filter == name
 }
 
-impl Traffic {
+impl SelectedTraffic {
     /// Adds the histories up from their ends: a server that has started later has a shorter one.
-    fn of<'s>(servers: impl Iterator<Item = &'s ServerRow>) -> Traffic {
+    fn of<'s>(servers: impl Iterator<Item = &'s ServerRow>) -> SelectedTraffic {
         let histories: Vec<_> = servers.map(|it| &it.traffic).filter(|it| !it.is_empty()).collect();
         let mut rates = vec![[0.0; 4]; histories.iter().map(|it| it.len()).max().unwrap_or(0)];
         for history in &histories {
@@ -260,6 +260,6 @@ impl Traffic {
                 *sum = add(*sum, *own);
             }
         }
-        Traffic { servers: histories.len(), interval: INTERVAL.as_secs(), rates }
+        SelectedTraffic { servers: histories.len(), interval: INTERVAL.as_secs(), rates }
     }
 }

@@ -1,7 +1,7 @@
 //! The rows of servers.
 
-use super::State;
-use super::gather::Report;
+use super::Condition;
+use super::gather::ServerReport;
 use super::reports::{Clock, Varz};
 use crate::services::monitor::history::{Counters, rates};
 use serde::Serialize;
@@ -12,10 +12,10 @@ pub(super) struct ServerRow {
     pub name: String,
     /// This is the server that serves the page.
     pub own: bool,
-    pub state: State,
+    pub state: Condition,
     /// Why the state is not `ok`.
     pub reason: String,
-    pub figures: Option<Figures>,
+    pub figures: Option<ServerFigures>,
     /// `None` without JetStream.
     pub storage: Option<Storage>,
     /// The server's client traffic of the last minutes, oldest first; empty for a Go server.
@@ -24,7 +24,7 @@ pub(super) struct ServerRow {
 }
 
 #[derive(Serialize)]
-pub(super) struct Figures {
+pub(super) struct ServerFigures {
     id: String,
     /// The version of NATS that it speaks.
     version: String,
@@ -63,21 +63,24 @@ pub(super) struct Storage {
 }
 
 /// A row for each server, by name.
-pub(super) fn rows(reports: &BTreeMap<String, Report>, previous: &[ServerRow]) -> Vec<ServerRow> {
+pub(super) fn rows(
+    reports: &BTreeMap<String, ServerReport>,
+    previous: &[ServerRow],
+) -> Vec<ServerRow> {
     let mut rows: Vec<ServerRow> =
         reports.iter().map(|(name, report)| ServerRow::new(name, report, previous)).collect();
     // A server without JetStream learns of the other members of the meta group from their reports.
     let groups =
         reports.values().filter_map(|report| report.totals.as_ref()?.meta_cluster.as_ref());
-    let is_member = |report: &Report| {
+    let is_member = |report: &ServerReport| {
         report.is_own && report.totals.as_ref().is_some_and(|it| it.meta_cluster.is_some())
     };
     if !reports.values().any(is_member) {
         for replica in groups.flat_map(|group| &group.replicas) {
             if !rows.iter().any(|row| row.name == replica.name) {
-                let mut row = ServerRow::new(&replica.name, &Report::default(), &[]);
+                let mut row = ServerRow::new(&replica.name, &ServerReport::default(), &[]);
                 if !replica.offline {
-                    row.state = State::Unknown;
+                    row.state = Condition::Unknown;
                     row.reason = "was not asked".to_owned();
                 }
                 rows.push(row);
@@ -89,12 +92,12 @@ pub(super) fn rows(reports: &BTreeMap<String, Report>, previous: &[ServerRow]) -
 }
 
 impl ServerRow {
-    fn new(name: &str, report: &Report, previous: &[ServerRow]) -> ServerRow {
+    fn new(name: &str, report: &ServerReport, previous: &[ServerRow]) -> ServerRow {
         let (state, reason) = match (&report.varz, &report.health) {
-            _ if report.id.is_empty() => (State::Unavailable, "cannot be reached".to_owned()),
-            (None, _) | (_, None) => (State::Unknown, "does not answer".to_owned()),
-            (_, Some(health)) if health.status == "ok" => (State::Ok, String::new()),
-            (_, Some(health)) => (State::Degraded, format!("is not healthy: {}", health.error)),
+            _ if report.id.is_empty() => (Condition::Unavailable, "cannot be reached".to_owned()),
+            (None, _) | (_, None) => (Condition::Unknown, "does not answer".to_owned()),
+            (_, Some(health)) if health.status == "ok" => (Condition::Ok, String::new()),
+            (_, Some(health)) => (Condition::Degraded, format!("is not healthy: {}", health.error)),
         };
 
         // Counters start again with each process, which has a new id.
@@ -123,15 +126,15 @@ impl ServerRow {
             own: report.is_own,
             state,
             reason,
-            figures: varz.map(|varz| Figures::new(varz, counters)),
+            figures: varz.map(|varz| ServerFigures::new(varz, counters)),
             storage,
             traffic: varz.map(|varz| varz.status_page.traffic.clone()).unwrap_or_default(),
         }
     }
 }
 
-impl Figures {
-    fn new(varz: &Varz, previous: Option<(Clock, Counters)>) -> Figures {
+impl ServerFigures {
+    fn new(varz: &Varz, previous: Option<(Clock, Counters)>) -> ServerFigures {
         let counters = varz.in_client_msgs.map(|messages| {
             [messages, varz.in_client_bytes, varz.out_client_msgs, varz.out_client_bytes]
         });
@@ -140,7 +143,7 @@ impl Figures {
             .and_then(|(after, (at, before))| Some(rates(&before, &after, varz.now.since(at)?)))
             .or(varz.status_page.traffic.last().copied());
 
-        Figures {
+        ServerFigures {
             id: varz.server_id.clone(),
             version: varz.version.clone(),
             implementation: if varz.go.starts_with("rust") {

@@ -2,7 +2,7 @@
 
 use super::assets::{Assets, ConsumerRow, StreamRow};
 use super::clients::Clients;
-use super::gather::{Gathered, Report};
+use super::gather::{Gathered, ServerReport};
 use super::links::{self, LinkRow};
 use super::problems::{ClusterProblems, mark_rows};
 use super::servers::{self, ServerRow};
@@ -78,7 +78,7 @@ impl Snapshot {
         let clients = Clients::sample(server.core(), previous.map(|it| &it.clients));
 
         // This server's own view of the meta group, or that of another if it is no member.
-        let mut reports: Vec<&Report> = gathered.servers.values().collect();
+        let mut reports: Vec<&ServerReport> = gathered.servers.values().collect();
         reports.sort_by_key(|report| !report.is_own);
         let meta = reports.iter().find_map(|report| report.totals.as_ref()?.meta_cluster.as_ref());
 

@@ -15,7 +15,7 @@ use crate::core::internal::{Interest, Outgoing, Received};
 use crate::services::jetstream::account_spec;
 use crate::services::operator::claims::{exporters, has_expired, verify};
 use crate::services::operator::resolver::FetchError;
-use crate::services::operator::updates::Outcome;
+use crate::services::operator::updates::UpdateOutcome;
 use crate::services::reply_subject;
 use jetstream::shard::AccountSpec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,7 +30,7 @@ pub(super) enum OnLoaded {
     /// Report whether an expired account was renewed.
     NotifyRenewed(Done),
     /// Answer a request on this reply subject.
-    Answer(Vec<u8>, Outcome),
+    Answer(Vec<u8>, UpdateOutcome),
     /// Finish an attempt to fetch the system account at startup.
     Bootstrapped,
 }
@@ -66,7 +66,7 @@ struct PendingLookup {
 }
 
 /// The result of a lookup: the account's claims and their JWT.
-type Found = Result<(AccountClaims, String), AccountFetchError>;
+type LookupResult = Result<(AccountClaims, String), AccountFetchError>;
 
 /// All loads and lookups. The number of loads is bounded by waiting connections and pushed claims.
 #[derive(Default)]
@@ -74,7 +74,7 @@ pub(super) struct Loading {
     loads: BTreeMap<u64, Load>,
     look_ups: BTreeMap<String, LookUp>,
     /// Lookup results that are not yet passed to the loads.
-    found: VecDeque<(String, Found)>,
+    found: VecDeque<(String, LookupResult)>,
     /// The number of the latest pushed update of each account, while it is loading.
     updates: BTreeMap<String, u64>,
     /// Finished loads that wait for JetStream to apply their accounts.
@@ -152,7 +152,7 @@ impl AccountLoader {
         self.loading.look_ups.insert(name.to_owned(), look_up);
         if !nkey::is_public(KeyType::Account, name) {
             let text = "will only fetch valid account keys";
-let refused = Err(AccountFetchError::Lookup(text.to_owned()));
+            let refused = Err(AccountFetchError::Lookup(text.to_owned()));
             return self.loading.found.push_back((name.to_owned(), refused));
         }
 
@@ -288,7 +288,7 @@ let refused = Err(AccountFetchError::Lookup(text.to_owned()));
                 return Err(AccountFetchError::SameClaims);
             }
             let claims = verify(&self.operators, name, &token, unix_now());
-Ok((claims.map_err(AccountFetchError::Lookup)?, token))
+            Ok((claims.map_err(AccountFetchError::Lookup)?, token))
         });
         self.loading.found.push_back((name.to_owned(), verified));
     }
@@ -429,12 +429,12 @@ Ok((claims.map_err(AccountFetchError::Lookup)?, token))
         for then in then {
             match then {
                 OnLoaded::Notify(done) => done(result.clone()),
-                OnLoaded::NotifyRenewed(done) => done(result.clone().map_err(|error| {
-                    match error {
-AccountFetchError::SameClaims => error,
-_ => AccountFetchError::Expired,
-}
-                })),
+                OnLoaded::NotifyRenewed(done) => {
+                    done(result.clone().map_err(|error| match error {
+                        AccountFetchError::SameClaims => error,
+                        _ => AccountFetchError::Expired,
+                    }))
+                }
                 OnLoaded::Answer(reply, outcome) => self.respond(&reply, outcome),
                 OnLoaded::Bootstrapped => self.finish_bootstrap(result.is_ok()),
             }
@@ -494,7 +494,7 @@ fn exporters_first(all: Vec<(AccountClaims, String)>) -> Vec<(AccountClaims, Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::jwt::Share;
+    use crate::base::jwt::ExportKind;
     use crate::base::jwt::import_export::Import;
 
     fn command(accounts: &[(&str, &str)]) -> String {
@@ -502,7 +502,7 @@ mod tests {
             let mut claims = AccountClaims::new(name);
             let import = |from: char| Import {
                 account: from.to_string(),
-                share: Share::Service,
+                share: ExportKind::Service,
                 ..Import::default()
             };
             claims.account.imports = imports.chars().map(import).collect();

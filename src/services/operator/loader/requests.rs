@@ -6,7 +6,7 @@ use crate::base::jwt::{AccountClaims, decode_account, decode_generic};
 use crate::base::nkey::{self, KeyType};
 use crate::core::events::ServerInfo;
 use crate::core::internal::{Outgoing, Received};
-use crate::services::operator::updates::{self, FAILED, Outcome, SUBJECTS};
+use crate::services::operator::updates::{self, FAILED, SUBJECTS, UpdateOutcome};
 use crate::services::reply_subject;
 use parser::compat::json_write;
 use parser::compat::quote::quote;
@@ -102,7 +102,7 @@ impl AccountLoader {
 
     /// Handles a claims update without a directory. Returns `None` if the response is sent later,
     /// once the claims are in force.
-    fn update_loaded(&mut self, account: &str, message: &Received<'_>) -> Option<Outcome> {
+    fn update_loaded(&mut self, account: &str, message: &Received<'_>) -> Option<UpdateOutcome> {
         let of = account.to_owned();
         let token = match updates::check(account, message.body) {
             Ok(token) => token,
@@ -121,7 +121,11 @@ impl AccountLoader {
 
     /// Handles a claims update with a directory. Returns `None` if the response is sent later, once
     /// the claims are in force.
-    fn update_stored(&mut self, account: Option<&str>, message: &Received<'_>) -> Option<Outcome> {
+    fn update_stored(
+        &mut self,
+        account: Option<&str>,
+        message: &Received<'_>,
+    ) -> Option<UpdateOutcome> {
         let stored = self.store_update(account, message.body);
         let (of, updated) = match stored {
             Ok(stored) => stored,
@@ -141,7 +145,7 @@ impl AccountLoader {
         &mut self,
         account: Option<&str>,
         body: &[u8],
-    ) -> Result<(String, &'static str), Outcome> {
+    ) -> Result<(String, &'static str), UpdateOutcome> {
         let cache = matches!(self.resolver, Resolver::Cache(_));
         let (failed, invalid, updated) = if cache {
             (
@@ -208,7 +212,7 @@ impl AccountLoader {
         })
     }
 
-    pub(super) fn respond(&mut self, reply: &[u8], outcome: Outcome<&str>) {
+    pub(super) fn respond(&mut self, reply: &[u8], outcome: UpdateOutcome<&str>) {
         updates::log(&self.server.core().log, &outcome);
         if !reply.is_empty() {
             let body = updates::encode(self.server_part(), &outcome);
@@ -235,10 +239,7 @@ impl AccountLoader {
         let found = self.resolver.directory().and_then(|d| d.load(account, unix_now()));
         if found.is_none() {
             let account = quote(account);
-            log_debug!(
-                self.server.core().log,
-                "DirResolver - Could not find account {account}"
-            );
+            log_debug!(self.server.core().log, "DirResolver - Could not find account {account}");
         }
         self.send(message.reply, b"", found.unwrap_or_default().as_bytes());
     }
@@ -318,7 +319,8 @@ impl AccountLoader {
         let data = directory.accounts(unix_now());
         log_debug!(
             self.server.core().log,
-            "list request responded with {} account ids", data.len()
+            "list request responded with {} account ids",
+            data.len()
         );
         let server = self.server_part();
         // Serialising a plain structure into memory cannot fail.

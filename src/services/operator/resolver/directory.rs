@@ -31,7 +31,7 @@ const NO_ACCOUNT: &str = "subject is not a public account key";
 /// The error for claims that no trusted operator issued.
 const NOT_TRUSTED: &str = "account validation failed";
 
-struct Entry {
+struct StoredJwt {
     hash: [u8; 32],
     /// When the entry is removed, in seconds since the epoch.
     until: i64,
@@ -57,7 +57,7 @@ pub struct Directory {
     pub interval: Option<Duration>,
     /// How long other servers are waited for.
     pub fetch_timeout: Duration,
-    entries: BTreeMap<String, Entry>,
+    entries: BTreeMap<String, StoredJwt>,
     uses: u64,
 }
 
@@ -169,7 +169,7 @@ impl Directory {
         };
         self.entries.insert(
             account.to_owned(),
-            Entry { hash, until, expires: base.expires, used: self.uses },
+            StoredJwt { hash, until, expires: base.expires, used: self.uses },
         );
     }
 
@@ -342,7 +342,7 @@ impl Directory {
     /// The accounts, by key, whose claims have not ended.
     #[must_use]
     pub fn accounts(&self, now: i64) -> Vec<String> {
-        let current = |entry: &Entry| entry.expires == 0 || entry.expires > now;
+        let current = |entry: &StoredJwt| entry.expires == 0 || entry.expires > now;
         let current = self.entries.iter().filter(|(_, entry)| current(entry));
         current.map(|(account, _)| account.clone()).collect()
     }

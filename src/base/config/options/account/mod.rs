@@ -7,8 +7,8 @@ mod mapping;
 pub(super) mod parse;
 pub(crate) mod subject_index;
 
-use super::limits::Limit;
 use super::auth::Permissions;
+use super::limits::Limit;
 use jetstream::rate_limit::RateLimit;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,12 +1,12 @@
 //! Reading `accounts {}`.
 
-use crate::base::config::options::limits::Limit;
 use super::{AccountLimits, AccountOptions, GLOBAL_ACCOUNT, JetStreamAccountLimits};
 use crate::base::config::lang::{Kind, Table, Value};
 use crate::base::config::load::{Loader, integer, integer32, string};
 use crate::base::config::options::Options;
 use crate::base::config::options::auth_parse::UserList;
 use crate::base::config::options::jetstream::{EXPECTED_JETSTREAM, enabled_word};
+use crate::base::config::options::limits::Limit;
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::{self, quote};
 use crate::base::nkey::{self, KeyType};
@@ -186,10 +186,16 @@ impl Loader<'_> {
         };
         for (key, value) in fields.iter() {
             match key.to_lowercase().as_str() {
-                "max_connections" | "max_conn" => limits.max_connections = Limit::new(integer32(value)?),
-                "max_subscriptions" | "max_subs" => limits.max_subscriptions = Limit::new(integer32(value)?),
+                "max_connections" | "max_conn" => {
+                    limits.max_connections = Limit::new(integer32(value)?)
+                }
+                "max_subscriptions" | "max_subs" => {
+                    limits.max_subscriptions = Limit::new(integer32(value)?)
+                }
                 "max_payload" | "max_pay" => limits.max_payload = Limit::new(integer32(value)?),
-                "max_leafnodes" | "max_leafs" => limits.max_leafnodes = Limit::new(integer32(value)?),
+                "max_leafnodes" | "max_leafs" => {
+                    limits.max_leafnodes = Limit::new(integer32(value)?)
+                }
                 _ => {
                     let text = format!("Unknown field {} parsing account limits", quote(key));
                     self.unknown_as(key, value, text);

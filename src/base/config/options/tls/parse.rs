@@ -3,7 +3,9 @@
 use super::{CertificatePair, CipherSuite, Curve, OcspPeerOptions, TlsOptions, TlsVersion, files};
 use crate::base::config::hints;
 use crate::base::config::lang::{Kind, Table, Value};
-use crate::base::config::load::{Loader, SecondsError, array, boolean, integer, seconds, string, table};
+use crate::base::config::load::{
+    Loader, SecondsError, array, boolean, integer, seconds, string, table,
+};
 use crate::base::config::options::defaults;
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::{self, quote};
@@ -325,11 +327,10 @@ fn ocsp_peer(fields: &Table) -> Result<OcspPeerOptions, Diagnostic> {
         let switch = || boolean(value).map_err(|_| unknown_peer_field(key, value));
         let seconds = || {
             seconds(value).map_err(|error| {
-                let error =
-                    match &error {
-SecondsError::WrongType => "unexpected type",
-SecondsError::Malformed(text) => text.as_str(),
-};
+                let error = match &error {
+                    SecondsError::WrongType => "unexpected type",
+                    SecondsError::Malformed(text) => text.as_str(),
+                };
                 let text = format!("error parsing tls peer config, conversion error: {error}");
                 Diagnostic::at(value, text)
             })

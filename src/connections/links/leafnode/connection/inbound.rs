@@ -11,7 +11,7 @@ const MAX_EARLY_INFOS: u8 = 8;
 impl Leaf {
     /// Handles an INFO from an accepted peer, which asks for compression.
     pub(super) fn accepted_info(&mut self, io: &mut Io<'_>, info: &Info) {
-        if self.stage == Stage::AwaitsConnect {
+        if self.stage == LeafPhase::AwaitsConnect {
             self.early_infos = self.early_infos.saturating_add(1);
             if self.early_infos > MAX_EARLY_INFOS {
                 let text = "Authorization Violation";
@@ -23,8 +23,8 @@ impl Leaf {
         }
 
         // Only the first INFO counts.
-        if self.stage != Stage::AwaitsConnect || self.info.is_some() {
-            if self.stage == Stage::AwaitsConnect
+        if self.stage != LeafPhase::AwaitsConnect || self.info.is_some() {
+            if self.stage == LeafPhase::AwaitsConnect
                 && (info.connect_info || !info.remote_account.is_empty())
             {
                 let text = "Authorization Violation";
@@ -49,7 +49,7 @@ impl Leaf {
 
     /// Handles the peer's CONNECT and starts authentication.
     pub(super) fn connect(&mut self, io: &mut Io<'_>, connect: LeafConnect) {
-        if self.stage != Stage::AwaitsConnect || self.connect.is_some() {
+        if self.stage != LeafPhase::AwaitsConnect || self.connect.is_some() {
             return self.link_state.close(io, ClosedState::ProtocolViolation);
         }
 

@@ -84,7 +84,7 @@ const MAX_PAYLOAD_OF_HUB: i32 = 128 << 20;
 
 /// The progress of the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum LeafPhase {
     /// Waiting for a TLS handshake that comes, or may come, before INFO.
     Securing,
     /// Waiting for the peer's CONNECT.
@@ -142,7 +142,7 @@ pub struct Leaf {
     pub link_state: LinkState,
     leafnodes: Arc<Leafnodes>,
     dialed: Option<Box<DialedLeaf>>,
-    stage: Stage,
+    stage: LeafPhase,
     /// The connection as a client, by which services identify the requester.
     shared: Arc<ClientShared>,
     login: Login,
@@ -294,7 +294,7 @@ impl Leaf {
             link_state,
             leafnodes,
             dialed,
-            stage: Stage::Securing,
+            stage: LeafPhase::Securing,
             shared: Arc::new(shared.connected_by(connected_by)),
             login: Login::new(nonce),
             connect: None,
@@ -361,7 +361,7 @@ impl Leaf {
 
     /// Sends the first INFO, then starts TLS if it is configured and not yet established.
     fn greet(&mut self, io: &mut Io<'_>) {
-        self.stage = Stage::AwaitsConnect;
+        self.stage = LeafPhase::AwaitsConnect;
         let mut info = self.own_info();
         info.nonce = self.login.nonce().to_owned();
         if self.websocket != Some(OverWebsocket::Deflated) {
@@ -437,7 +437,7 @@ impl Leaf {
         match (self.dialed.is_some(), self.info.take()) {
             (true, None) => self.await_info(io),
             (true, Some(info)) => self.negotiate_compression(io, *info),
-            (false, _) if self.stage == Stage::Securing => self.greet(io),
+            (false, _) if self.stage == LeafPhase::Securing => self.greet(io),
             (false, _) => {}
         }
     }
@@ -622,7 +622,7 @@ impl Leaf {
             max_subscriptions: -1,
         };
         self.established = Some(Box::new(established));
-        self.stage = Stage::Established;
+        self.stage = LeafPhase::Established;
         self.apply_account(io);
     }
 
@@ -707,14 +707,14 @@ impl Leaf {
     /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
-            TIMER_INFO if self.stage == Stage::AwaitsInfo && self.info.is_none() => {
+            TIMER_INFO if self.stage == LeafPhase::AwaitsInfo && self.info.is_none() => {
                 let text = "Error reading remote leafnode's INFO: i/o timeout";
                 log_error!(self.link_state, "{text}");
                 self.link_state.close(io, ClosedState::ReadError);
             }
             // The peer has begun with TLS in time; `secured` greets it.
             TIMER_GREET if self.link_state.is_in_tls_handshake() => {}
-            TIMER_GREET if self.stage == Stage::Securing => self.greet(io),
+            TIMER_GREET if self.stage == LeafPhase::Securing => self.greet(io),
             TIMER_EXPIRY => {
                 let reason = ClosedState::AuthenticationExpired;
                 self.link_state.refuse(io, "User Authentication Expired", reason);
@@ -726,7 +726,7 @@ impl Leaf {
 
     /// Parses and handles the commands in the received bytes.
     pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
-        if self.stage == Stage::Securing && self.link_state.reason.is_none() {
+        if self.stage == LeafPhase::Securing && self.link_state.reason.is_none() {
             // A peer that sends before our INFO is starting a TLS handshake.
             if let Some((tls, ..)) = self.acceptor_tls() {
                 self.link_state.start_tls(io, tls, None);
@@ -764,7 +764,8 @@ impl Leaf {
             {
                 log_error!(
                     self.link_state,
-                    "Error soliciting websocket connection: {}", reason.text()
+                    "Error soliciting websocket connection: {}",
+                    reason.text()
                 );
             }
             io.set_close_reason(CloseReason { code: close_code(reason), reason: reason.text() });
@@ -791,7 +792,7 @@ impl Leaf {
             }
             self.leafnodes.forget_connection(place, io.egress().token());
             self.leafnodes.with(|remotes, now| match self.stage {
-                Stage::Established => remotes.ended(place, delay, now),
+                LeafPhase::Established => remotes.ended(place, delay, now),
                 _ if delay.is_some() => remotes.ended(place, delay, now),
                 _ => remotes.failed(place, now),
             });

@@ -10,7 +10,7 @@ impl Leaf {
     pub(super) fn await_info(&mut self, io: &mut Io<'_>) {
         let Some(dialed) = &self.dialed else { return };
         let options = &dialed.remote.options;
-        self.stage = Stage::AwaitsInfo;
+        self.stage = LeafPhase::AwaitsInfo;
         let timeout = Some(options.first_info_timeout).filter(|time| !time.is_zero());
         io.arm(TIMER_INFO, millis(timeout.unwrap_or(FIRST_INFO)));
 
@@ -41,7 +41,7 @@ impl Leaf {
         self.limit_payloads(&info);
 
         match self.stage {
-            Stage::AwaitsInfo => {
+            LeafPhase::AwaitsInfo => {
                 if let Err(refusal) = validate_info(&info) {
                     return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
                 }
@@ -65,9 +65,9 @@ impl Leaf {
                     None => self.negotiate_compression(io, info),
                 }
             }
-            Stage::AwaitsCompressed => self.send_connect(io, info),
-            Stage::AwaitsWelcome if info.connect_info => self.welcome(io, &info),
-            Stage::Established if info.import.is_some() || info.export.is_some() => {
+            LeafPhase::AwaitsCompressed => self.send_connect(io, info),
+            LeafPhase::AwaitsWelcome if info.connect_info => self.welcome(io, &info),
+            LeafPhase::Established if info.import.is_some() || info.export.is_some() => {
                 self.change_permissions(io, &info)
             }
             _ => {}
@@ -94,7 +94,7 @@ impl Leaf {
         let own = Info { compression: committed.name().to_owned(), ..Info::default() };
         self.send_info(io, &own);
         self.compress(io, committed);
-        self.stage = Stage::AwaitsCompressed;
+        self.stage = LeafPhase::AwaitsCompressed;
     }
 
     pub(super) fn compress(&mut self, io: &mut Io<'_>, committed: Mode) {
@@ -113,7 +113,11 @@ impl Leaf {
         let has_jetstream = |account: &Arc<Account>| {
             server.has_jetstream.get().is_some_and(|has| has(&account.name))
         };
-        let level = self.link_state.level.as_ref().map(crate::core::peers::compression::Level::get);
+        let level = self
+            .link_state
+            .level
+            .as_ref()
+            .map(crate::core::peers::compression::CompressionLevel::get);
         let mut connect = LeafConnect {
             version: VERSION.to_owned(),
             server_id: own.server_id.clone(),
@@ -146,7 +150,7 @@ impl Leaf {
         ));
 
         let welcomes = info.info_on_connect;
-        self.stage = Stage::AwaitsWelcome;
+        self.stage = LeafPhase::AwaitsWelcome;
         self.info = Some(Box::new(info));
         if !welcomes {
             let info = Info::default();

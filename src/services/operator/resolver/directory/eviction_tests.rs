@@ -158,7 +158,7 @@ fn a_full_directory_keeps_the_file_of_an_expired_account_with_jetstream() {
         let (dir, account) = (tempfile::tempdir().unwrap(), Subject::new());
         let mut claims = AccountClaims::new(&account.id);
         claims.base.expires = NOW + 1;
-claims.account.limits.jetstream.disk_storage = -1;
+        claims.account.limits.jetstream.disk_storage = -1;
         let token = claims.encode(&OPERATOR, NOW).unwrap();
         let mut before = directory(dir.path(), is_cache, |_| {});
         before.save(&account.id, &token, NOW).unwrap();
