@@ -27,7 +27,7 @@ use crate::base::config::validate::validate;
 use crate::base::jwt::VerifiedClaims;
 use crate::base::logging::{LogSink, Logger};
 use crate::connections::server::Listener;
-use crate::connections::worker::{Message, Origin};
+use crate::connections::worker::{ConnectionOrigin, ReactorMessage};
 use crate::core::auth::Authenticator;
 use crate::core::auth::custom::CustomAuthenticator;
 use crate::services::monitor::healthz::{HealthzOptions, healthz};
@@ -90,7 +90,7 @@ impl Config {
     fn validated(self, log: &Logger) -> Result<Options, String> {
         let Config { mut options, report } = self;
         for line in report.to_string().lines() {
-            log.warnf(format_args!("{line}"));
+            log_warn!(log, "{line}");
         }
         if !options.pid_file.is_empty() || !options.ports_file_dir.is_empty() {
             return Err("an embedded server has no pid_file and no ports_file_dir".to_owned());
@@ -204,8 +204,8 @@ impl EmbeddedServer {
         let (own, other) = eventloop::local_pair()?;
         let reactors = &self.0.connections().reactors;
         let reactor = reactors.get(reactors.choose()).ok_or(io::ErrorKind::ConnectionRefused)?;
-        reactor.send(Message::Adopt(
-            Origin::Client(Listener::InProcess),
+        reactor.send(ReactorMessage::Adopt(
+            ConnectionOrigin::Client(Listener::InProcess),
             own,
             eventloop::LOCAL_PEER,
         ));

@@ -3,7 +3,7 @@
 use super::Server;
 use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::ConnectionType;
-use crate::connections::worker::Message;
+use crate::connections::worker::ReactorMessage;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ impl Server {
         if !self.core().lifetime.begin_shutdown() {
             return self.wait_for_shutdown();
         }
-        self.core().log.noticef(format_args!("Initiating Shutdown..."));
+        log_notice!(self.core().log, "Initiating Shutdown...");
 
         // Before closing connections, so that subscribers still receive the shutdown event.
         if let Some(system) = self.services().system() {
@@ -46,9 +46,9 @@ impl Server {
         // Stop services while connections are still open: JetStream notifies waiting pull requests.
         self.services().stop_jetstream();
         self.core().lifetime.close_inboxes();
-        self.connections().reactors.notify_all(|| Message::Shutdown);
+        self.connections().reactors.notify_all(|| ReactorMessage::Shutdown);
         self.core().lifetime.join_threads();
-        self.core().log.noticef(format_args!("Server Exiting.."));
+        log_notice!(self.core().log, "Server Exiting..");
 
         self.core().lifetime.end_shutdown();
     }
@@ -82,15 +82,13 @@ impl Server {
         if !self.core().lifetime.begin_lame_duck() {
             return;
         }
-        self.core()
-            .log
-            .noticef(format_args!("Entering lame duck mode, stop accepting new clients"));
+        log_notice!(self.core().log, "Entering lame duck mode, stop accepting new clients");
 
         let options = self.core().options();
         if let Some(system) = self.services().system() {
             system.lame_duck();
         }
-        self.connections().reactors.notify_all(|| Message::LameDuck);
+        self.connections().reactors.notify_all(|| ReactorMessage::LameDuck);
         // Do this first, so that the server leads no group if it is killed after a short grace
         // period.
         self.hand_over_leadership();
@@ -104,7 +102,7 @@ impl Server {
         if self.core().lifetime.sleep_unless_stopped(options.lame_duck_grace_period) {
             return;
         }
-        self.core().log.noticef(format_args!("Closing existing clients"));
+        log_notice!(self.core().log, "Closing existing clients");
 
         // Spread the closes over the remaining time, so that clients do not all reconnect at once.
         let mut clients = self.core().clients();

@@ -24,7 +24,7 @@ pub struct ServerServices {
     /// JetStream, while it runs.
     jetstream: RwLock<Option<Arc<Handle>>>,
     /// The profiling port, once it is served.
-    pub(crate) profiling: OnceLock<profile::service::Port>,
+    pub(crate) profiling: OnceLock<profile::service::ProfilePort>,
     /// Events and services of the system account, once they have started.
     pub(crate) system: OnceLock<Arc<System>>,
     /// Commands for the account loader, in operator mode.
@@ -115,9 +115,9 @@ impl ServerServices {
     pub(crate) fn stop_jetstream(&self) {
         let handle = self.jetstream.write().take();
         if let Some(handle) = handle {
-            self.core().log.noticef(format_args!("Initiating JetStream Shutdown..."));
+            log_notice!(self.core().log, "Initiating JetStream Shutdown...");
             handle.stop();
-            self.core().log.noticef(format_args!("JetStream Shutdown"));
+            log_notice!(self.core().log, "JetStream Shutdown");
             self.core().change_info(|info| info.jetstream = false);
         }
     }

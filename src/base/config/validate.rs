@@ -456,7 +456,7 @@ fn cluster(options: &mut Options) -> Result<(), String> {
     if cluster.pinned_accounts.is_empty() {
         return Ok(());
     }
-    if cluster.pool_size < 0 {
+    if cluster.pool_size.is_disabled() {
         return fail("pool_size cannot be negative if pinned accounts are specified");
     }
     let mut seen = HashSet::new();
@@ -617,7 +617,7 @@ fn websocket(options: &Options) -> Result<(), String> {
         }
         // A host without a port is fine.
         match super::url::split_host_port(&url.host) {
-            Err(error) if !error.contains("missing port") => {
+            Err(error) if !error.is_missing_port() => {
                 return Err(format!("unable to parse allowed origin: {error}"));
             }
             _ => {}

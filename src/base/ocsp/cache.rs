@@ -48,7 +48,7 @@ const NO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// A response in the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
+struct CachedResponse {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     subject: String,
     #[serde(default = "no_time")]
@@ -99,10 +99,10 @@ pub struct Stats {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct CacheState {
     /// Responses are kept and given.
     online: bool,
-    entries: BTreeMap<String, Entry>,
+    entries: BTreeMap<String, CachedResponse>,
     hits: i64,
     misses: i64,
     /// There is something that the file does not have.
@@ -116,7 +116,7 @@ struct State {
 pub struct Cache {
     options: OcspCacheOptions,
     log: Arc<Logger>,
-    state: Mutex<State>,
+    state: Mutex<CacheState>,
     ended: Condvar,
     /// Held while the file is written, so that the end waits for what was begun before.
     saving: Mutex<()>,
@@ -148,21 +148,21 @@ impl Cache {
     pub fn start(self: &Arc<Cache>) -> io::Result<()> {
         let mut saving = Ok(());
         if self.options.local {
-            self.log.debugf(format_args!("Starting OCSP peer cache"));
+            log_debug!(self.log, "Starting OCSP peer cache");
             self.load();
             let cache = self.clone();
             let thread = std::thread::Builder::new().name("ocsp-cache".to_owned());
             saving = thread.spawn(move || cache.save_at_intervals()).map(|_| ());
         }
         self.state.lock().online = true;
-        self.log.noticef(format_args!("OCSP peer cache online, type [{}]", self.kind()));
+        log_notice!(self.log, "OCSP peer cache online, type [{}]", self.kind());
         saving
     }
 
     /// Goes offline, and saves what is new.
     pub fn stop(&self) {
         if self.options.local {
-            self.log.debugf(format_args!("Stopping OCSP peer cache"));
+            log_debug!(self.log, "Stopping OCSP peer cache");
         }
         {
             let mut state = self.state.lock();
@@ -184,7 +184,7 @@ impl Cache {
                     return;
                 }
             }
-            self.log.debugf(format_args!("OCSP peer cache save timer expired"));
+            log_debug!(self.log, "OCSP peer cache save timer expired");
             self.save();
         }
     }
@@ -207,16 +207,14 @@ impl Cache {
         };
 
         let Some(entry) = entry else {
-            self.log.debugf(format_args!("OCSP peer cache miss for key [{key}]"));
+            log_debug!(self.log, "OCSP peer cache miss for key [{key}]");
             return None;
         };
-        self.log.debugf(format_args!("OCSP peer cache hit for key [{key}]"));
+        log_debug!(self.log, "OCSP peer cache hit for key [{key}]");
         match decompress(&entry.resp) {
             Ok(response) => Some(response),
             Err(e) => {
-                self.log.errorf(format_args!(
-                    "Unable to decompress OCSP response for key [{key}]: {e}"
-                ));
+                log_error!(self.log, "Unable to decompress OCSP response for key [{key}]: {e}");
                 None
             }
         }
@@ -228,21 +226,22 @@ impl Cache {
             return;
         }
 
-        self.log.debugf(format_args!("Caching OCSP response for [{subject}], key [{key}]"));
+        log_debug!(self.log, "Caching OCSP response for [{subject}], key [{key}]");
         let compressed = match compress(&response.raw) {
             Ok(compressed) => compressed,
             Err(e) => {
-                return self
-                    .log
-                    .errorf(format_args!("Unable to compress OCSP response for key [{key}]: {e}"));
+                return log_error!(
+                    self.log,
+                    "Unable to compress OCSP response for key [{key}]: {e}"
+                );
             }
         };
         let ratio = compressed.len() as f64 / response.raw.len().max(1) as f64;
-        self.log.debugf(format_args!("OCSP response compression ratio: [{ratio:.6}]"));
+        log_debug!(self.log, "OCSP response compression ratio: [{ratio:.6}]");
 
         let now = Timestamp::now();
         let seconds = now.round(jiff::Unit::Second).unwrap_or(now);
-        let entry = Entry {
+        let entry = CachedResponse {
             subject: subject.to_owned(),
             cached_at: seconds.to_string(),
             resp_status: response.status,
@@ -252,7 +251,7 @@ impl Cache {
 
         let mut state = self.state.lock();
         if state.entries.len() >= MAX_RESPONSES && !state.entries.contains_key(key) {
-            let holds = |entry: &Entry| {
+            let holds = |entry: &CachedResponse| {
                 entry.resp_expires.parse::<Timestamp>().is_ok_and(|until| until > now)
             };
             state.entries.retain(|_, entry| holds(entry));
@@ -282,11 +281,9 @@ impl Cache {
         drop(state);
 
         if preserved {
-            self.log.debugf(format_args!(
-                "Revoked OCSP response for key [{key}] preserved by cache policy"
-            ));
+            log_debug!(self.log, "Revoked OCSP response for key [{key}] preserved by cache policy");
         } else {
-            self.log.debugf(format_args!("Deleting OCSP peer cached response for key [{key}]"));
+            log_debug!(self.log, "Deleting OCSP peer cached response for key [{key}]");
         }
     }
 
@@ -322,25 +319,23 @@ impl Cache {
 
     fn load(&self) {
         let warn = |e: &dyn std::fmt::Display| {
-            self.log.warnf(format_args!("Unable to load OCSP peer cache: {e}"));
+            log_warn!(self.log, "Unable to load OCSP peer cache: {e}");
         };
         let path = match self.path() {
             Ok(path) => path,
             Err(e) => return warn(&error_text(&e)),
         };
 
-        self.log.debugf(format_args!("Loading OCSP peer cache [{}]", path.display()));
+        log_debug!(self.log, "Loading OCSP peer cache [{}]", path.display());
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                return self
-                    .log
-                    .debugf(format_args!("No OCSP peer cache found, starting with empty cache"));
+                return log_debug!(self.log, "No OCSP peer cache found, starting with empty cache");
             }
             Err(e) => return warn(&format!("open {}: {}", path.display(), error_text(&e))),
         };
 
-        let loaded = serde_json::from_slice::<Option<BTreeMap<String, Entry>>>(&text);
+        let loaded = serde_json::from_slice::<Option<BTreeMap<String, CachedResponse>>>(&text);
         let mut state = self.state.lock();
         match loaded {
             Ok(entries) => state.entries = entries.unwrap_or_default(),
@@ -363,23 +358,23 @@ impl Cache {
             state.entries.clone()
         };
 
-        self.log.debugf(format_args!("OCSP peer cache is dirty, saving"));
+        log_debug!(self.log, "OCSP peer cache is dirty, saving");
         match self.write(&entries) {
             Ok(bytes) => {
-                self.log.debugf(format_args!("Saved OCSP peer cache successfully ({bytes} bytes)"));
+                log_debug!(self.log, "Saved OCSP peer cache successfully ({bytes} bytes)");
             }
             Err(e) => {
                 self.state.lock().dirty = true;
-                self.log.errorf(format_args!("Unable to save OCSP peer cache: {}", error_text(&e)));
+                log_error!(self.log, "Unable to save OCSP peer cache: {}", error_text(&e));
             }
         }
     }
 
     /// Writes the file: another one first, which then takes its place.
-    fn write(&self, entries: &BTreeMap<String, Entry>) -> io::Result<usize> {
+    fn write(&self, entries: &BTreeMap<String, CachedResponse>) -> io::Result<usize> {
         let path = self.path()?;
         let directory = self.directory();
-        self.log.debugf(format_args!("Saving OCSP peer cache [{}]", path.display()));
+        log_debug!(self.log, "Saving OCSP peer cache [{}]", path.display());
         match std::fs::create_dir(directory) {
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
             _ => {}
@@ -485,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_of_the_reference_are_read() {
+    fn streams_of_the_go_server_are_read() {
         let stream = "/wYAAFMyc1R3TwASAACcUWuk8AEUaGVsbG8gEQYVANo=";
         assert_eq!(decompress(stream).unwrap(), "hello ".repeat(40).as_bytes());
         assert!(decompress("/wYAAFMyc1R3TwASAACcUWuk8AEUaGVsbG8gEQYVANs=").is_err());

@@ -30,12 +30,12 @@ pub(super) struct Throttle {
     /// The time of the read that is being processed.
     now: Instant,
     /// The message at the front of the input, if it waits.
-    waiting: Option<Waiting>,
+    waiting: Option<ThrottledMessage>,
     /// The connection was paused since the last PING was due.
     was_paused: bool,
 }
 
-struct Waiting {
+struct ThrottledMessage {
     /// The limiter that the message waits for; `requested` counts the limiters that it has already
     /// reserved from.
     limiter: Arc<Limiter>,
@@ -50,11 +50,11 @@ impl Client {
             let tags = user.token.as_ref().map_or(&[][..], |token| &token.tags);
             let (tagged, invalid) = RateLimit::of_tags(tags);
             if let Some(key) = invalid {
-                self.shared.warn(format_args!("Ignoring tag {key}: not a positive number"));
+                log_warn!(self.shared, "Ignoring tag {key}: not a positive number");
             }
             let keys = tags.iter().filter_map(|tag| Some(tag.split_once(':')?.0));
             if let Some(mistake) = mistaken_extension(keys, RATE_LIMIT_KEYS) {
-                self.shared.warn(format_args!("Tag {mistake}"));
+                log_warn!(self.shared, "Tag {mistake}");
             }
 
             let limit = if tagged.is_unlimited() { user.rate_limit } else { tagged };
@@ -155,7 +155,7 @@ impl Client {
                 pause(io, wait);
                 let until = now.checked_add(wait).unwrap_or(now);
                 throttle.waiting =
-                    Some(Waiting { limiter: limiter.clone(), requested: at + 1, until });
+                    Some(ThrottledMessage { limiter: limiter.clone(), requested: at + 1, until });
                 throttle.was_paused = true;
                 self.shared.update_details(|details| {
                     details.rate_limit.get_or_insert_default().delays += 1

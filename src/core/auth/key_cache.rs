@@ -32,12 +32,12 @@ pub(crate) type Waiter = Box<dyn FnOnce() + Send>;
 /// The cached signing keys of one provider.
 pub struct KeyCache {
     source: KeySource,
-    state: Arc<State>,
+    state: Arc<KeyCacheState>,
     waiters: OnceLock<SyncSender<Waiter>>,
 }
 
 #[derive(Default)]
-struct State {
+struct KeyCacheState {
     keys: RwLock<Arc<KeySet>>,
     failed_fetches: AtomicU64,
 }
@@ -45,7 +45,7 @@ struct State {
 impl KeyCache {
     /// A cache that has the keys of a file, and no others before [`KeyCache::start`].
     pub fn new(source: KeySource) -> KeyCache {
-        let state = State::default();
+        let state = KeyCacheState::default();
         if let KeyLocation::File(_, keys) = &source.location {
             *state.keys.write() = Arc::new(keys.clone());
         }
@@ -76,7 +76,7 @@ impl KeyCache {
             let own_log = log.clone();
             let thread = std::thread::Builder::new().name("oidc-keys".to_owned());
             if let Err(error) = thread.spawn(move || renew(&source, &state, &waiters, &own_log)) {
-                log.errorf(format_args!("No thread to fetch OIDC keys: {error}"));
+                log_error!(log, "No thread to fetch OIDC keys: {error}");
             }
             sender
         })
@@ -89,7 +89,7 @@ impl KeyCache {
     }
 }
 
-fn renew(source: &KeySource, state: &State, waiters: &Receiver<Waiter>, log: &Logger) {
+fn renew(source: &KeySource, state: &KeyCacheState, waiters: &Receiver<Waiter>, log: &Logger) {
     let mut waiting: Vec<Waiter> = Vec::new();
     let mut last_error = None;
     loop {
@@ -97,14 +97,14 @@ fn renew(source: &KeySource, state: &State, waiters: &Receiver<Waiter>, log: &Lo
         match fetch(source) {
             Ok(keys) => {
                 if last_error.take().is_some() || keys != *before {
-                    log.noticef(format_args!("Fetched {} OIDC keys", keys.count()));
+                    log_notice!(log, "Fetched {} OIDC keys", keys.count());
                 }
                 *state.keys.write() = Arc::new(keys);
             }
             Err(error) => {
                 state.failed_fetches.fetch_add(1, Ordering::Relaxed);
                 if last_error.as_ref() != Some(&error) {
-                    log.warnf(format_args!("Could not fetch OIDC keys: {error}"));
+                    log_warn!(log, "Could not fetch OIDC keys: {error}");
                 }
                 last_error = Some(error);
             }

@@ -10,6 +10,7 @@ use crate::core::account::Account;
 use crate::core::auth::callout::{CalloutRequest, Callouts};
 use crate::core::auth::callout::{CalloutTarget, Policy};
 use crate::core::auth::callout::{Outcome, SUBJECT};
+use crate::core::auth::jwt_user::Fetched;
 use crate::core::delivery::Kind;
 use crate::core::internal::{
     self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, Wake,
@@ -35,7 +36,7 @@ pub(crate) enum Command {
     /// Send a request about a connection.
     Ask(Box<CalloutRequest>),
     /// The result of fetching the target account, for the request with that reply subject.
-    Fetched(Vec<u8>, Result<(), String>),
+    Fetched(Vec<u8>, Fetched),
 }
 
 /// This thread's internal client and reply subscription in one account.
@@ -97,7 +98,7 @@ impl Callouts for CalloutThread {
             none => match start(server) {
                 Ok(commands) => none.insert(commands).clone(),
                 Err(e) => {
-                    server.log.errorf(format_args!("No thread for authorization callouts: {e}"));
+                    log_error!(server.log, "No thread for authorization callouts: {e}");
                     return false;
                 }
             },
@@ -143,7 +144,7 @@ impl Thread {
             return;
         }
         if let Err((ask, text)) = self.send(ask) {
-            self.server().log.warnf(format_args!("{text}"));
+            log_warn!(self.server().log, "{text}");
             notify(&ask.client, Outcome::Refused(ClosedState::AuthenticationViolation));
         }
     }
@@ -337,14 +338,14 @@ impl Thread {
         }
     }
 
-    fn finish_fetch(&mut self, reply: &[u8], fetched: Result<(), String>) {
+    fn finish_fetch(&mut self, reply: &[u8], fetched: Fetched) {
         let placing = self.pending.get_mut(reply).and_then(|pending| pending.placing.take());
         let Some((claims, placement)) = placing else { return };
         match fetched {
             Ok(()) => self.place(reply, claims, placement),
             Err(error) => {
                 let Some(pending) = self.pending.remove(reply) else { return };
-                let refusal = no_account(&placement, &pending.account.name, &error);
+                let refusal = no_account(&placement, &pending.account.name, &error.to_string());
                 self.report_refusal(&pending, &refusal);
             }
         }
@@ -358,7 +359,7 @@ impl Thread {
 
     fn report_refusal(&mut self, pending: &Pending, refusal: &Refusal) {
         let server = self.server();
-        server.log.warnf(format_args!("{}", refusal.text));
+        log_warn!(server.log, "{}", refusal.text);
         if let Some(system) = server.events() {
             let Pending { ask, account, .. } = pending;
             system.refused_in_account(&ask.client, account, &refusal.text);
@@ -370,10 +371,11 @@ impl Thread {
         let now = Instant::now();
         let server = self.context.server();
         for (_, pending) in self.pending.extract_if(|_, pending| pending.deadline <= now) {
-            server.log.debugf(format_args!(
+            log_debug!(
+                server.log,
                 "Authorization callout response not received in time on account {}",
                 quote(&pending.account.name)
-            ));
+            );
             if let Some(system) = server.events() {
                 system.refused_in_account(&pending.ask.client, &pending.account, "");
             }

@@ -15,7 +15,7 @@ use crate::base::config::url::Url;
 use crate::base::format::{Time, is_default, nanos, uptime};
 use crate::base::jwt::{OperatorClaims, decode_operator};
 use crate::connections::server::ServerConnections;
-use crate::connections::websocket::Port;
+use crate::connections::websocket::WebsocketPort;
 use crate::core::account::Traffic;
 use crate::core::auth::oidc::OidcStats;
 use crate::core::delivery::Kind;
@@ -91,7 +91,7 @@ document! {
         connect_urls: Vec<String> = info.connect_urls.clone(),
         #[serde(skip_serializing_if = "Vec::is_empty")]
         ws_connect_urls: Vec<String> = server.connections().websocket_urls(),
-        max_connections: i64 = o.max_connections,
+        max_connections: i64 = o.max_connections.number(),
         #[serde(skip_serializing_if = "is_default")]
         max_subscriptions: i64 = o.max_subscriptions,
         ping_interval: i64 = nanos(o.ping_interval),
@@ -293,7 +293,7 @@ document! {
         #[serde(skip_serializing_if = "is_default")]
         tls_verify: bool = c.tls.is_some(),
         #[serde(skip_serializing_if = "is_default")]
-        pool_size: i64 = c.pool_size,
+        pool_size: i64 = c.pool_size.number(),
         #[serde(skip_serializing_if = "is_default")]
         write_deadline: i64 = nanos(c.write_deadline),
         #[serde(skip_serializing_if = "str::is_empty")]
@@ -444,9 +444,9 @@ document! {
 }
 
 document! {
-    struct Websocket(o: &Options, open: Option<&Port>) with {
+    struct Websocket(o: &Options, open: Option<&WebsocketPort>) with {
         let w = &o.websocket;
-        let address = open.and_then(Port::address);
+        let address = open.and_then(WebsocketPort::address);
     } {
         #[serde(skip_serializing_if = "String::is_empty")]
         host: String = w.host.clone(),
@@ -478,7 +478,7 @@ document! {
         tls_ocsp_peer_verify: bool = verifies_ocsp(w.tls.as_ref()),
         #[serde(skip_serializing_if = "Option::is_none")]
         tls_cert_not_after: Option<Time> =
-            open.and_then(Port::tls).and_then(|tls| tls.not_after).map(Time::utc),
+            open.and_then(WebsocketPort::tls).and_then(|tls| tls.not_after).map(Time::utc),
     }
 }
 

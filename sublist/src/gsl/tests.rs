@@ -1,7 +1,7 @@
 //! Behaviour of the generic subject list.
 
+use parking_lot::RwLock;
 use std::collections::BTreeSet;
-use std::sync::RwLock;
 
 use proptest::prelude::*;
 
@@ -247,7 +247,7 @@ fn list_behind_a_lock_serves_readers_during_changes() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for value in 1000..2000 {
-                let mut list = list.write().unwrap();
+                let mut list = list.write();
                 list.insert(b"yard.gate", value).unwrap();
                 list.insert(b"hall.*.dim", value).unwrap();
                 list.remove(b"yard.gate", &value).unwrap();
@@ -256,7 +256,7 @@ fn list_behind_a_lock_serves_readers_during_changes() {
         for _ in 0..2 {
             scope.spawn(|| {
                 for _ in 0..1000 {
-                    let list = list.read().unwrap();
+                    let list = list.read();
                     assert!(list.has_interest_starting_in(b"hall.lamp"));
                     assert!(!list.has_interest_starting_in(b"roof.fan"));
                     assert!(list.has_interest(b"hall.lamp.7"));
@@ -264,7 +264,7 @@ fn list_behind_a_lock_serves_readers_during_changes() {
             });
         }
     });
-    let list = list.into_inner().unwrap();
+    let list = list.into_inner();
     assert_eq!(list.count(), 3 + 1000);
     list.check_invariants();
 }

@@ -4,13 +4,14 @@ use super::{Realm, Tenant, full, now};
 use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::server::WebPkiClientVerifier;
 use eventloop::rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
-use nats_server::base::jwt::Share;
+use nats_server::base::jwt::ExportKind;
 use nats_server::base::jwt::import_export::{Export, Import};
 use nkeys::KeyPair;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use support::certificates::Authority;
 use support::{Server, wait_until};
 
@@ -45,7 +46,7 @@ impl Source {
             for stream in listener.incoming() {
                 let Ok(mut stream) = stream else { break };
                 if serve(&mut stream, &known) == Served::Waits {
-                    known.lock().unwrap().waiting.push(stream);
+                    known.lock().waiting.push(stream);
                 }
             }
         });
@@ -84,20 +85,20 @@ impl Source {
     }
 
     fn set(&self, account: &str, token: &str) {
-        self.known.lock().unwrap().responses.insert(account.to_owned(), token.to_owned());
+        self.known.lock().responses.insert(account.to_owned(), token.to_owned());
     }
 
     fn forget(&self, account: &str) {
-        self.known.lock().unwrap().responses.remove(account);
+        self.known.lock().responses.remove(account);
     }
 
     /// How often it was asked for these claims.
     fn requested(&self, account: &str) -> usize {
-        self.known.lock().unwrap().requested.iter().filter(|a| *a == account).count()
+        self.known.lock().requested.iter().filter(|a| *a == account).count()
     }
 
     fn total(&self) -> usize {
-        self.known.lock().unwrap().requested.len()
+        self.known.lock().requested.len()
     }
 
     fn config(&self, realm: &Realm) -> String {
@@ -124,7 +125,7 @@ fn serve(stream: &mut (impl Read + Write), known: &Mutex<Known>) -> Served {
     let path = text.split(' ').nth(1).unwrap_or_default();
     let account = path.strip_prefix("/A/").unwrap_or("no path of ours").to_owned();
     let response = {
-        let mut known = known.lock().unwrap();
+        let mut known = known.lock();
         let response = known.responses.get(&account).cloned();
         known.requested.push(account);
         response
@@ -281,11 +282,11 @@ fn an_exporter_that_could_not_be_fetched_first_is_imported_from_when_it_comes() 
 fn exporter_and_importer() -> (Tenant, Tenant) {
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports =
-        vec![Export { subject: "test".to_owned(), share: Share::Stream, ..Export::default() }];
+        vec![Export { subject: "test".to_owned(), share: ExportKind::Stream, ..Export::default() }];
     b.claims.account.imports = vec![Import {
         account: a.id(),
         subject: "test".to_owned(),
-        share: Share::Stream,
+        share: ExportKind::Stream,
         ..Import::default()
     }];
     (a, b)
@@ -350,7 +351,7 @@ fn imports_of_what_nobody_exports_are_given_up() {
     let test = |of: &Tenant| Import {
         account: of.id(),
         subject: "test".to_owned(),
-        share: Share::Stream,
+        share: ExportKind::Stream,
         ..Import::default()
     };
     let (of_a, of_b) = (test(&a), test(&b));

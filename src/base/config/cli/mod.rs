@@ -371,7 +371,7 @@ pub fn override_cluster(options: &mut Options) -> Result<(), String> {
     };
 
     let url = Url::parse(&cluster.listen_text)?;
-    let (host, port) = split_host_port(&url.host)?;
+    let (host, port) = split_host_port(&url.host).map_err(|error| error.to_string())?;
     host.clone_into(&mut cluster.host);
     cluster.port = if random {
         Port::RANDOM
@@ -547,7 +547,7 @@ mod tests {
                 file(&directory, "switch.conf", &format!("{text}max_connections: 1000\n"));
                 let again = load_again(&arguments, &ProcessEnvironment, &UnverifiedClaims).unwrap();
                 assert_eq!(is(&again), expected, "{arguments:?} {text}");
-                assert_eq!(again.max_connections, 1000);
+                assert_eq!(again.max_connections.number(), 1000);
             }
         }
     }

@@ -14,7 +14,7 @@ use crate::connections::links::dial::{
 use crate::connections::links::proxy::dial_through;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::{HubEvent, ServerConnections};
-use crate::connections::worker::Origin;
+use crate::connections::worker::ConnectionOrigin;
 use crate::core::account::Account;
 use crate::core::server::{Notice, ServerCore};
 use cluster::links::Endpoint;
@@ -372,7 +372,7 @@ impl Leafnodes {
             }
         });
         if let Err(e) = started {
-            server.core().log.errorf(format_args!("No thread to connect as a leafnode: {e}"));
+            log_error!(server.core().log, "No thread to connect as a leafnode: {e}");
             self.with(|remotes, now| remotes.failed(place, now));
         }
     }
@@ -388,11 +388,11 @@ impl Leafnodes {
         let options = server.core().options();
         let timeout = dial_timeout(&options, &remote.options);
         let log = &server.core().log;
-        log.debugf(format_args!("Trying to connect as leafnode to remote server on \"{name}\""));
+        log_debug!(log, "Trying to connect as leafnode to remote server on \"{name}\"");
         let proxy = &remote.options.proxy;
         let random = server.core().random_below(u64::MAX);
         let dialed = if proxy.url.is_empty() {
-            dial(name, random, timeout, |_| false)
+            dial(name, random, timeout, |_| false).map_err(|error| error.to_string())
         } else {
             dial_through(proxy, name, random, timeout)
         };
@@ -400,7 +400,7 @@ impl Leafnodes {
         match dialed {
             Ok(socket) => {
                 let dialed = DialedLeaf { remote, endpoint: due.endpoint };
-                hand_over(server, Origin::Leaf(Some(Box::new(dialed))), socket);
+                hand_over(server, ConnectionOrigin::Leaf(Some(Box::new(dialed))), socket);
             }
             Err(error) => {
                 let attempt = due.attempt;

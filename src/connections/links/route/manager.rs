@@ -2,7 +2,7 @@
 //!
 //! Connections call [`Cluster::with`] during the handshake and when they close, never for a
 //! message. The engine's commands for other connections are carried out by their reactors
-//! ([`Message::RunCommands`]).
+//! ([`ReactorMessage::RunCommands`]).
 
 use crate::base::advertise::connect_urls;
 use crate::base::config::options::Options;
@@ -12,12 +12,12 @@ use crate::base::info::{RUNTIME, VERSION};
 use crate::base::logging::Level;
 use crate::base::process::host::interface_addresses;
 use crate::connections::links::dial::{
-    DIAL_TIMEOUT, ONLY_ITSELF, dial, endpoint, hand_over, is_reported,
+    DIAL_TIMEOUT, DialError, dial, endpoint, hand_over, is_reported,
 };
 use crate::connections::links::gateway::manager::Gateways;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::ServerConnections;
-use crate::connections::worker::{Message, Origin};
+use crate::connections::worker::{ConnectionOrigin, ReactorMessage};
 use crate::core::server::ServerCore;
 use cluster::links::compression::{DEFAULT_THRESHOLDS, Mode};
 use cluster::links::gateways::interest::ANNOUNCES_GATEWAY;
@@ -115,7 +115,7 @@ fn own_connect_urls(server: &ServerCore, options: &Options) -> Vec<String> {
         return Vec::new();
     };
     if found.is_unresolved {
-        server.log.errorf(format_args!("Address {:?} can not be resolved properly", options.host));
+        log_error!(server.log, "Address {:?} can not be resolved properly", options.host);
     }
     found.urls
 }
@@ -180,20 +180,23 @@ pub(crate) fn settings(
         lnoc: true,
         lnocu: true,
         ln: true,
-        route_pool_size: cluster.pool_size.max(0),
+        route_pool_size: cluster.pool_size.connections().unwrap_or(0),
         ..Info::default()
     };
 
     let mut pinned_accounts = cluster.pinned_accounts.clone();
     let system = server.core().system_account_name();
-    if cluster.pool_size > 0 && !system.is_empty() && !pinned_accounts.contains(&system) {
+    if cluster.pool_size.connections().is_some()
+        && !system.is_empty()
+        && !pinned_accounts.contains(&system)
+    {
         pinned_accounts.push(system);
     }
     let user = (!cluster.username.is_empty())
         .then(|| (cluster.username.clone(), cluster.password.expose().to_owned()));
     Settings {
         info,
-        pool_size: cluster.pool_size,
+        pool_size: cluster.pool_size.number(),
         pinned_accounts,
         routes: options.routes.iter().map(endpoint).collect(),
         user,
@@ -259,7 +262,7 @@ impl Cluster {
         };
 
         for (reactor, token) in woken {
-            server.reactors.send_to(reactor, Message::RunCommands(token));
+            server.reactors.send_to(reactor, ReactorMessage::RunCommands(token));
         }
         for effect in effects {
             match effect {
@@ -273,7 +276,7 @@ impl Cluster {
                 }
                 Effect::Left(_) | Effect::Leaving(_) => self.peers_changed(server),
                 Effect::Named(name) => {
-                    server.core().log.noticef(format_args!("Cluster name updated to {name}"));
+                    log_notice!(server.core().log, "Cluster name updated to {name}");
                     server.core().change_info(|info| info.cluster = name);
                     if let Some(leafnodes) = server.leafnodes() {
                         // Hubs know this server's interest by the name of its cluster.
@@ -282,19 +285,22 @@ impl Cluster {
                 }
                 Effect::Gateway(info) => match server.gateways() {
                     Some(_) if info.gateway_cmd != ANNOUNCES_GATEWAY => {
-                        server.core().log.errorf(format_args!(
+                        log_error!(
+                            server.core().log,
                             "Unknown command {} from server {}",
-                            info.gateway_cmd, info.server_id
-                        ))
+                            info.gateway_cmd,
+                            info.server_id
+                        )
                     }
                     Some(gateways) => {
                         gateways.told_of(&info, false);
                     }
-                    None => server.core().log.errorf(format_args!(
+                    None => log_error!(
+                        server.core().log,
                         "Received information about gateway {:?} from a route, but gateway is not \
                          configured",
                         info.gateway
-                    )),
+                    ),
                 },
             }
         }
@@ -315,7 +321,7 @@ impl Cluster {
     /// Sends updated connect URLs to clients, gateways and leafnodes after a server joined or left.
     fn peers_changed(&self, server: &Arc<ServerConnections>) {
         if server.gateways().is_some() || server.leafnodes().is_some() {
-            server.reactors.notify_all(|| Message::PeersChanged);
+            server.reactors.notify_all(|| ReactorMessage::PeersChanged);
         }
 
         let options = server.core().options();
@@ -333,7 +339,7 @@ impl Cluster {
             let others: Vec<String> =
                 urls[0].iter().filter(|url| !own.contains(url)).cloned().collect();
             server.core().change_info(|info| info.connect_urls = [own, others].concat());
-            server.reactors.notify_all(|| Message::InfoChanged);
+            server.reactors.notify_all(|| ReactorMessage::InfoChanged);
             *known = urls;
         }
     }
@@ -450,7 +456,7 @@ fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpo
     if let Err(e) = started
         && let Some(cluster) = server.cluster()
     {
-        server.core().log.errorf(format_args!("No thread to connect to a route: {e}"));
+        log_error!(server.core().log, "No thread to connect to a route: {e}");
         cluster.with(server, |routes, now| routes.dial_failed(&again, now));
     }
 }
@@ -458,7 +464,7 @@ fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpo
 fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint) {
     let Some(cluster) = server.cluster() else { return };
     let name = &endpoint.address;
-    server.core().log.debugf(format_args!("Trying to connect to route on {name}"));
+    log_debug!(server.core().log, "Trying to connect to route on {name}");
     let port = cluster.address.port();
     let own = interface_addresses();
     let is_own =
@@ -467,7 +473,7 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
     match dial(name, server.core().random_below(u64::MAX), DIAL_TIMEOUT, is_own) {
         Ok(socket) => {
             let dialed = Dialed { dial: wanted, name: name.clone() };
-            hand_over(server, Origin::Route(Some(Box::new(dialed))), socket);
+            hand_over(server, ConnectionOrigin::Route(Some(Box::new(dialed))), socket);
         }
         Err(error) => {
             let attempt = wanted.attempt;
@@ -475,7 +481,7 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
                 format_args!("Error trying to connect to route (attempt {attempt}): {error}");
             // Every server is meant to be among its own routes. The name may get more addresses
             // later.
-            let reported = error != ONLY_ITSELF
+            let reported = error != DialError::OnlyItself
                 && is_reported(&server.core().options(), attempt, wanted.again);
             server.core().log.at_level(if reported { Level::Error } else { Level::Debug }, text);
             cluster.with(server, |routes, now| routes.dial_failed(&wanted, now));

@@ -10,12 +10,12 @@ use super::{AccountLoader, BOOTSTRAP_INTERVAL, Command, Done, SLOW_FETCH, unix_n
 use crate::base::jwt::AccountClaims;
 use crate::base::nkey::{self, KeyType};
 use crate::core::account::Account;
-use crate::core::auth::jwt_user::SAME_CLAIMS;
+use crate::core::auth::jwt_user::{AccountFetchError, Fetched};
 use crate::core::internal::{Interest, Outgoing, Received};
 use crate::services::jetstream::account_spec;
 use crate::services::operator::claims::{exporters, has_expired, verify};
 use crate::services::operator::resolver::FetchError;
-use crate::services::operator::updates::Outcome;
+use crate::services::operator::updates::UpdateOutcome;
 use crate::services::reply_subject;
 use jetstream::shard::AccountSpec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,7 +30,7 @@ pub(super) enum OnLoaded {
     /// Report whether an expired account was renewed.
     NotifyRenewed(Done),
     /// Answer a request on this reply subject.
-    Answer(Vec<u8>, Outcome),
+    Answer(Vec<u8>, UpdateOutcome),
     /// Finish an attempt to fetch the system account at startup.
     Bootstrapped,
 }
@@ -66,7 +66,7 @@ struct PendingLookup {
 }
 
 /// The result of a lookup: the account's claims and their JWT.
-type Found = Result<(AccountClaims, String), String>;
+type LookupResult = Result<(AccountClaims, String), AccountFetchError>;
 
 /// All loads and lookups. The number of loads is bounded by waiting connections and pushed claims.
 #[derive(Default)]
@@ -74,11 +74,11 @@ pub(super) struct Loading {
     loads: BTreeMap<u64, Load>,
     look_ups: BTreeMap<String, LookUp>,
     /// Lookup results that are not yet passed to the loads.
-    found: VecDeque<(String, Found)>,
+    found: VecDeque<(String, LookupResult)>,
     /// The number of the latest pushed update of each account, while it is loading.
     updates: BTreeMap<String, u64>,
     /// Finished loads that wait for JetStream to apply their accounts.
-    settling: BTreeMap<u64, (Vec<OnLoaded>, Result<(), String>)>,
+    settling: BTreeMap<u64, (Vec<OnLoaded>, Fetched)>,
     /// The new accounts of the loads in `settling`, by name.
     pub(super) opening: BTreeMap<String, Opening>,
     last: u64,
@@ -151,7 +151,8 @@ impl AccountLoader {
         let look_up = LookUp { begun: Instant::now(), loads: vec![number], requested: None };
         self.loading.look_ups.insert(name.to_owned(), look_up);
         if !nkey::is_public(KeyType::Account, name) {
-            let refused = Err("will only fetch valid account keys".to_owned());
+            let text = "will only fetch valid account keys";
+            let refused = Err(AccountFetchError::Lookup(text.to_owned()));
             return self.loading.found.push_back((name.to_owned(), refused));
         }
 
@@ -260,9 +261,9 @@ impl AccountLoader {
         let line =
             format!("Account [{name}] fetch took {}", parser::compat::duration::GoDuration(took));
         if took > SLOW_FETCH {
-            log.warnf(format_args!("{line}"));
+            log_warn!(log, "{line}");
         } else {
-            log.debugf(format_args!("{line}"));
+            log_debug!(log, "{line}");
         }
 
         // The health check must tell the streams of an expired account from streams that are lost.
@@ -275,18 +276,19 @@ impl AccountLoader {
         }
 
         if let Err(error) = &fetched {
-            log.warnf(format_args!("Account fetch failed: {error}"));
+            log_warn!(log, "Account fetch failed: {error}");
         }
 
         let expired = self.server.core().account(name).filter(|account| account.is_expired());
         let before = expired.and_then(|account| account.trust());
-        let verified = fetched.and_then(|token| {
+        let verified = fetched.map_err(AccountFetchError::Lookup).and_then(|token| {
             if before.is_some_and(|trust| trust.token == token)
                 || self.deleted.get(name) == Some(&token)
             {
-                return Err(SAME_CLAIMS.to_owned());
+                return Err(AccountFetchError::SameClaims);
             }
-            Ok((verify(&self.operators, name, &token, unix_now())?, token))
+            let claims = verify(&self.operators, name, &token, unix_now());
+            Ok((claims.map_err(AccountFetchError::Lookup)?, token))
         });
         self.loading.found.push_back((name.to_owned(), verified));
     }
@@ -337,7 +339,7 @@ impl AccountLoader {
         }
     }
 
-    fn finish(&mut self, number: u64, result: Result<(), String>) {
+    fn finish(&mut self, number: u64, result: Fetched) {
         let Some(load) = self.loading.loads.remove(&number) else { return };
         let Load { name: wanted, update, fetched, then, .. } = load;
 
@@ -372,7 +374,7 @@ impl AccountLoader {
         }
         let result = result.and_then(|()| match self.server.core().account(&wanted) {
             Some(account) if update.is_none() && account.is_expired() => {
-                Err("account expired".to_owned())
+                Err(AccountFetchError::Expired)
             }
             _ => Ok(()),
         });
@@ -427,9 +429,12 @@ impl AccountLoader {
         for then in then {
             match then {
                 OnLoaded::Notify(done) => done(result.clone()),
-                OnLoaded::NotifyRenewed(done) => done(result.clone().map_err(|error| {
-                    if error == SAME_CLAIMS { error } else { "account expired".to_owned() }
-                })),
+                OnLoaded::NotifyRenewed(done) => {
+                    done(result.clone().map_err(|error| match error {
+                        AccountFetchError::SameClaims => error,
+                        _ => AccountFetchError::Expired,
+                    }))
+                }
                 OnLoaded::Answer(reply, outcome) => self.respond(&reply, outcome),
                 OnLoaded::Bootstrapped => self.finish_bootstrap(result.is_ok()),
             }
@@ -440,7 +445,7 @@ impl AccountLoader {
         self.loading.bootstrapping = false;
         if done {
             self.next_bootstrap = None;
-            self.server.core().log.noticef(format_args!("System account fetched and updated"));
+            log_notice!(self.server.core().log, "System account fetched and updated");
         } else {
             self.next_bootstrap = Some(Instant::now() + BOOTSTRAP_INTERVAL);
         }
@@ -489,7 +494,7 @@ fn exporters_first(all: Vec<(AccountClaims, String)>) -> Vec<(AccountClaims, Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::jwt::Share;
+    use crate::base::jwt::ExportKind;
     use crate::base::jwt::import_export::Import;
 
     fn command(accounts: &[(&str, &str)]) -> String {
@@ -497,7 +502,7 @@ mod tests {
             let mut claims = AccountClaims::new(name);
             let import = |from: char| Import {
                 account: from.to_string(),
-                share: Share::Service,
+                share: ExportKind::Service,
                 ..Import::default()
             };
             claims.account.imports = imports.chars().map(import).collect();

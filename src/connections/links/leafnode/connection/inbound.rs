@@ -11,7 +11,7 @@ const MAX_EARLY_INFOS: u8 = 8;
 impl Leaf {
     /// Handles an INFO from an accepted peer, which asks for compression.
     pub(super) fn accepted_info(&mut self, io: &mut Io<'_>, info: &Info) {
-        if self.stage == Stage::AwaitsConnect {
+        if self.stage == LeafPhase::AwaitsConnect {
             self.early_infos = self.early_infos.saturating_add(1);
             if self.early_infos > MAX_EARLY_INFOS {
                 let text = "Authorization Violation";
@@ -23,8 +23,8 @@ impl Leaf {
         }
 
         // Only the first INFO counts.
-        if self.stage != Stage::AwaitsConnect || self.info.is_some() {
-            if self.stage == Stage::AwaitsConnect
+        if self.stage != LeafPhase::AwaitsConnect || self.info.is_some() {
+            if self.stage == LeafPhase::AwaitsConnect
                 && (info.connect_info || !info.remote_account.is_empty())
             {
                 let text = "Authorization Violation";
@@ -49,7 +49,7 @@ impl Leaf {
 
     /// Handles the peer's CONNECT and starts authentication.
     pub(super) fn connect(&mut self, io: &mut Io<'_>, connect: LeafConnect) {
-        if self.stage != Stage::AwaitsConnect || self.connect.is_some() {
+        if self.stage != LeafPhase::AwaitsConnect || self.connect.is_some() {
             return self.link_state.close(io, ClosedState::ProtocolViolation);
         }
 
@@ -121,7 +121,7 @@ impl Leaf {
             }
             if let Some(user) = user.filter(|_| by_certificate) {
                 if let Some(text) = crate::core::auth::ignored_user_warning(&o.user) {
-                    self.link_state.log(Level::Warn, format_args!("{text}"));
+                    log_warn!(self.link_state, "{text}");
                 }
                 self.shared.update_details(|details| details.user.clone_from(&user.username));
             }
@@ -206,10 +206,10 @@ impl Leaf {
 
     pub(super) fn denied_because(&mut self, io: &mut Io<'_>, denial: &Denial) {
         for text in denial.debug.iter().chain(&denial.error) {
-            self.link_state.log(Level::Debug, format_args!("{text}"));
+            log_debug!(self.link_state, "{text}");
         }
         let who = self.login.who();
-        self.link_state.log(Level::Error, format_args!("authentication error{who}"));
+        log_error!(self.link_state, "authentication error{who}");
         self.link_state.send_error(io, "Authorization Violation");
         let server = self.link_state.server.core();
         if let Some(events) = server.events() {
@@ -318,8 +318,7 @@ impl Leaf {
         for other in server.core().links.of_kind(Kind::Leaf) {
             if other.id < own.id && other.cluster == own.cluster && is_same(&other) {
                 let text = "Duplicate Remote LeafNode Connection";
-                self.link_state
-                    .log(Level::Warn, format_args!("Replacing connection from same server"));
+                log_warn!(self.link_state, "Replacing connection from same server");
                 let notice = Notice::Expel(ClosedState::DuplicateRemoteLeafnodeConnection, text);
                 server.core().notify(other.reactor, other.egress.token(), notice);
             }

@@ -19,7 +19,7 @@ use crate::base::config::options::auth::{ConnectionType, SubjectPermission};
 use crate::base::config::options::compression::CompressionOptions;
 use crate::base::config::secret::Secret;
 use crate::base::info::{API_LEVEL, GIT_COMMIT, RUNTIME, VERSION};
-use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
+use crate::base::logging::{ConnectionKind, ConnectionLabel};
 use crate::base::tls::TlsState;
 use crate::connections::client::changes::{Verdict, validate};
 use crate::connections::client::login::limits_of;
@@ -84,7 +84,7 @@ const MAX_PAYLOAD_OF_HUB: i32 = 128 << 20;
 
 /// The progress of the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum LeafPhase {
     /// Waiting for a TLS handshake that comes, or may come, before INFO.
     Securing,
     /// Waiting for the peer's CONNECT.
@@ -142,7 +142,7 @@ pub struct Leaf {
     pub link_state: LinkState,
     leafnodes: Arc<Leafnodes>,
     dialed: Option<Box<DialedLeaf>>,
-    stage: Stage,
+    stage: LeafPhase,
     /// The connection as a client, by which services identify the requester.
     shared: Arc<ClientShared>,
     login: Login,
@@ -294,7 +294,7 @@ impl Leaf {
             link_state,
             leafnodes,
             dialed,
-            stage: Stage::Securing,
+            stage: LeafPhase::Securing,
             shared: Arc::new(shared.connected_by(connected_by)),
             login: Login::new(nonce),
             connect: None,
@@ -361,7 +361,7 @@ impl Leaf {
 
     /// Sends the first INFO, then starts TLS if it is configured and not yet established.
     fn greet(&mut self, io: &mut Io<'_>) {
-        self.stage = Stage::AwaitsConnect;
+        self.stage = LeafPhase::AwaitsConnect;
         let mut info = self.own_info();
         info.nonce = self.login.nonce().to_owned();
         if self.websocket != Some(OverWebsocket::Deflated) {
@@ -375,7 +375,7 @@ impl Leaf {
         {
             self.link_state.start_tls(io, tls, None);
         }
-        self.link_state.log(Level::Notice, format_args!("Leafnode connection created"));
+        log_notice!(self.link_state, "Leafnode connection created");
     }
 
     fn send_info(&mut self, io: &mut Io<'_>, info: &Info) {
@@ -437,7 +437,7 @@ impl Leaf {
         match (self.dialed.is_some(), self.info.take()) {
             (true, None) => self.await_info(io),
             (true, Some(info)) => self.negotiate_compression(io, *info),
-            (false, _) if self.stage == Stage::Securing => self.greet(io),
+            (false, _) if self.stage == LeafPhase::Securing => self.greet(io),
             (false, _) => {}
         }
     }
@@ -481,11 +481,11 @@ impl Leaf {
             server.hub_event(HubEvent::SharesDomain(extends));
         }
 
-        let notice = |text: std::fmt::Arguments<'_>| self.link_state.log(Level::Notice, text);
         if extends {
-            return notice(format_args!(
+            return log_notice!(
+                self.link_state,
                 "Extending JetStream domain \"{domain}\" as System Account connected"
-            ));
+            );
         }
 
         let told = rules.told.clone();
@@ -497,15 +497,19 @@ impl Leaf {
         }
 
         if is_system && own != domain {
-            notice(format_args!("JetStream not extended, domains differ"));
+            log_notice!(self.link_state, "JetStream not extended, domains differ");
         }
         if !(own.is_empty() && domain.is_empty()) {
-            notice(format_args!("JetStream using domains: local \"{own}\", remote \"{domain}\""));
+            log_notice!(
+                self.link_state,
+                "JetStream using domains: local \"{own}\", remote \"{domain}\""
+            );
         } else if options.jetstream.enabled && !is_system {
-            notice(format_args!(
+            log_notice!(
+                self.link_state,
                 "JetStream requests do not cross this connection; to reach the other side's streams, give it a \
                  `domain` and name that in the client"
-            ));
+            );
         }
     }
 
@@ -618,7 +622,7 @@ impl Leaf {
             max_subscriptions: -1,
         };
         self.established = Some(Box::new(established));
-        self.stage = Stage::Established;
+        self.stage = LeafPhase::Established;
         self.apply_account(io);
     }
 
@@ -703,14 +707,14 @@ impl Leaf {
     /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
-            TIMER_INFO if self.stage == Stage::AwaitsInfo && self.info.is_none() => {
+            TIMER_INFO if self.stage == LeafPhase::AwaitsInfo && self.info.is_none() => {
                 let text = "Error reading remote leafnode's INFO: i/o timeout";
-                self.link_state.log(Level::Error, format_args!("{text}"));
+                log_error!(self.link_state, "{text}");
                 self.link_state.close(io, ClosedState::ReadError);
             }
             // The peer has begun with TLS in time; `secured` greets it.
             TIMER_GREET if self.link_state.is_in_tls_handshake() => {}
-            TIMER_GREET if self.stage == Stage::Securing => self.greet(io),
+            TIMER_GREET if self.stage == LeafPhase::Securing => self.greet(io),
             TIMER_EXPIRY => {
                 let reason = ClosedState::AuthenticationExpired;
                 self.link_state.refuse(io, "User Authentication Expired", reason);
@@ -722,7 +726,7 @@ impl Leaf {
 
     /// Parses and handles the commands in the received bytes.
     pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
-        if self.stage == Stage::Securing && self.link_state.reason.is_none() {
+        if self.stage == LeafPhase::Securing && self.link_state.reason.is_none() {
             // A peer that sends before our INFO is starting a TLS handshake.
             if let Some((tls, ..)) = self.acceptor_tls() {
                 self.link_state.start_tls(io, tls, None);
@@ -758,8 +762,11 @@ impl Leaf {
                 && !matches!(cause, Cause::Layer(_))
                 && !server.core().is_shutting_down()
             {
-                let text = format_args!("Error soliciting websocket connection: {}", reason.text());
-                self.link_state.log(Level::Error, text);
+                log_error!(
+                    self.link_state,
+                    "Error soliciting websocket connection: {}",
+                    reason.text()
+                );
             }
             io.set_close_reason(CloseReason { code: close_code(reason), reason: reason.text() });
         }
@@ -778,14 +785,14 @@ impl Leaf {
             let delay = self.delay.map(|delay| delay.time);
             if let Some(Delay { time, cause }) = self.delay {
                 let seconds = time.as_secs();
-                let text = format_args!(
+                log_error!(
+                    self.link_state,
                     "Leafnode connection dropped {cause}. Delaying attempt to reconnect for {seconds}s"
                 );
-                self.link_state.log(Level::Error, text);
             }
             self.leafnodes.forget_connection(place, io.egress().token());
             self.leafnodes.with(|remotes, now| match self.stage {
-                Stage::Established => remotes.ended(place, delay, now),
+                LeafPhase::Established => remotes.ended(place, delay, now),
                 _ if delay.is_some() => remotes.ended(place, delay, now),
                 _ => remotes.failed(place, now),
             });
