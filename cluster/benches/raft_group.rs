@@ -5,11 +5,12 @@
 //! Figures go to standard output. CPU is that of all threads for all three members. The disk is the
 //! one that holds the directory for temporary files; `raft_log` measures the log alone.
 
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::error::Error;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -106,7 +107,7 @@ impl DiskThreads {
             let (waiting, done) = (waiting.clone(), done.clone());
             std::thread::spawn(move || {
                 loop {
-                    let next = waiting.lock().unwrap_or_else(PoisonError::into_inner).recv();
+                    let next = waiting.lock().recv();
                     let Ok((address, mut job)) = next else { return };
                     job.run();
                     if done.send(vec![(address, job)]).is_err() {

@@ -4,10 +4,11 @@
 //!
 //! Figures go to standard output. The disk is the one that holds the directory for temporary files.
 
+use parking_lot::Mutex;
 use std::error::Error;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -198,7 +199,7 @@ fn many_groups(
         let (waiting, done) = (waiting.clone(), done.clone());
         std::thread::spawn(move || {
             loop {
-                let next = waiting.lock().unwrap_or_else(PoisonError::into_inner).recv();
+                let next = waiting.lock().recv();
                 let Ok((group, mut job)) = next else { return };
                 job.run();
                 if done.send(vec![(group, job)]).is_err() {

@@ -23,10 +23,11 @@ use crate::meta::nodes::{Nodes, peer_id};
 use crate::raft::types::PeerId;
 use jetstream::shard::{ClientId, Host, Incoming, Outgoing, ShardId};
 use jetstream::util::time::Timestamp;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// The number of the meta shard.
 pub(super) const META_SHARD: usize = 0;
@@ -125,7 +126,7 @@ impl Total {
 impl Forwarded {
     /// Counts a request, unless its account is at the limit. Returns whether it was counted.
     fn add(&self, shard: usize, request: &Request<'_>) -> bool {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let bytes = all.entry((shard, request.account.clone())).or_default();
         let has_room = *bytes < MAX_FORWARDED_BYTES;
         if has_room {
@@ -135,7 +136,7 @@ impl Forwarded {
     }
 
     pub(super) fn remove(&self, shard: usize, request: &Request<'_>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if let Entry::Occupied(mut bytes) = all.entry((shard, request.account.clone())) {
             *bytes.get_mut() = bytes.get().saturating_sub(size(request.message));
             if *bytes.get() == 0 {

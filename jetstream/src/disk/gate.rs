@@ -5,9 +5,9 @@
 //! file that it has open: that is the old one.
 
 use super::{DirEntry, Disk, DiskFile, Metadata, OpenMode, SharedDisk};
+use parking_lot::Mutex;
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Lets calls pass until it is closed.
 #[derive(Debug, Default)]
@@ -16,22 +16,18 @@ pub(super) struct Gate {
 }
 
 impl Gate {
-    fn lock(&self) -> MutexGuard<'_, bool> {
-        self.is_closed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits for the call that is passing, and refuses all later ones.
     pub(super) fn close(&self) {
-        *self.lock() = true;
+        *self.is_closed.lock() = true;
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        *self.lock()
+        *self.is_closed.lock()
     }
 
     /// Makes a call that opens or changes paths, unless the gate is closed.
     pub(super) fn pass<T>(&self, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let is_closed = self.lock();
+        let is_closed = self.is_closed.lock();
         if *is_closed { Err(io::Error::other("the job was abandoned")) } else { call() }
     }
 

@@ -17,11 +17,12 @@ use super::{
     Disk, DiskFile, Durability, OpenMode, SharedDisk, is_exhausted, is_full, lacks_descriptor,
     remove_dir_if_exists, remove_file_if_exists, replace_together, staging_path,
 };
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 /// One operation of a job.
 #[derive(Debug)]
@@ -214,8 +215,7 @@ pub struct DiskJob {
 
 impl DiskJob {
     fn add(&mut self, step: DiskStep) {
-        if let State::Waiting(steps) = self.state.get_mut().unwrap_or_else(PoisonError::into_inner)
-        {
+        if let State::Waiting(steps) = self.state.get_mut() {
             steps.push(step);
         }
     }
@@ -335,9 +335,7 @@ impl DiskJob {
     /// them as a job.
     pub fn split_off_removals(&self) -> DiskJob {
         let mut removals = DiskJob::default();
-        if let State::Waiting(steps) =
-            &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner)
-        {
+        if let State::Waiting(steps) = &mut *self.state.lock() {
             let last_other =
                 steps.iter().rposition(|step| !matches!(step, DiskStep::RemoveDir(..)));
             steps.drain(last_other.map_or(0, |at| at + 1)..).for_each(|step| removals.add(step));
@@ -347,7 +345,7 @@ impl DiskJob {
 
     /// Whether the job has no steps. Meaningful only before the job runs.
     pub fn is_empty(&self) -> bool {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         matches!(&*state, State::Waiting(steps) if steps.is_empty())
     }
 
@@ -357,14 +355,14 @@ impl DiskJob {
     pub fn abandon(&self) {
         self.gate.close();
         self.earlier.iter().filter_map(Weak::upgrade).for_each(|job| job.abandon());
-        if let Ok(mut state) = self.state.try_lock() {
+        if let Some(mut state) = self.state.try_lock() {
             *state = State::Done(Ok(()));
         }
     }
 
     /// Whether the job has finished or failed. False while a thread is running it.
     pub fn is_done(&self) -> bool {
-        self.state.try_lock().is_ok_and(|state| !matches!(&*state, State::Waiting(_)))
+        self.state.try_lock().is_some_and(|state| !matches!(&*state, State::Waiting(_)))
     }
 
     /// Runs the steps in order, up to the first error. If another thread is running the job, waits
@@ -373,8 +371,7 @@ impl DiskJob {
     /// # Errors
     /// The first error.
     pub fn run(&self) -> Result<(), JobError> {
-        // Poisoning is harmless: a panic here comes from a disk call and leaves the steps intact.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         commit_to_journal(&mut [(self, &mut state)]);
         self.run_steps(&mut state)
     }
@@ -384,7 +381,7 @@ impl DiskJob {
     pub fn run_together(jobs: &[&DiskJob]) {
         // A job that is locked is being run by its owner.
         let mut locked: Vec<(&DiskJob, MutexGuard<'_, State>)> =
-            jobs.iter().filter_map(|job| Some((*job, job.state.try_lock().ok()?))).collect();
+            jobs.iter().filter_map(|job| Some((*job, job.state.try_lock()?))).collect();
         commit_to_journal(
             &mut locked.iter_mut().map(|(job, state)| (*job, &mut **state)).collect::<Vec<_>>(),
         );
@@ -396,7 +393,7 @@ impl DiskJob {
     /// Whether the journal can do all of the job, so that it would not hold up others that run with
     /// it.
     pub fn shares_syncs(&self) -> bool {
-        self.state.try_lock().is_ok_and(|state| {
+        self.state.try_lock().is_some_and(|state| {
             matches!(&*state, State::Waiting(steps)
                 if self.journal_steps(steps).is_some_and(|(_, count)| count == steps.len()))
         })
@@ -472,7 +469,7 @@ impl DiskJob {
 
     /// Makes the next [`DiskJob::run`] resume at the failed step, if that step can be retried.
     pub fn try_again(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if let State::Stuck(steps, _) = &mut *state {
             let steps = std::mem::take(steps);
             for step in &steps {
@@ -626,7 +623,7 @@ mod tests {
         job.remove_file(disk.clone(), "/d/a".into());
         job.remove_dir(disk, "/d".into());
         job.gate.close();
-        let State::Waiting(steps) = &*job.state.lock().expect("a lock") else { panic!("it ran") };
+        let State::Waiting(steps) = &*job.state.lock() else { panic!("it ran") };
         for step in steps {
             assert!(step.run(&job.gate).is_err(), "{step:?}");
         }

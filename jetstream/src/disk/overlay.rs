@@ -6,11 +6,12 @@
 //! A sector that the medium has lost reads as zeros, so that the checksums decide what is left of
 //! its file: see [`OverlayDisk::take_unreadable`].
 
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use nix::errno::Errno;
 
@@ -74,10 +75,6 @@ struct OverlayFile {
     unreadable: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl OverlayDisk {
     /// An overlay without changes. It calls `scratch` only if they outgrow its memory.
     pub fn new(lower: SharedDisk, scratch: Scratch) -> Arc<OverlayDisk> {
@@ -93,16 +90,16 @@ impl OverlayDisk {
 
     /// An overlay of this one, for changes that are dropped sooner.
     pub fn layer(self: &Arc<Self>) -> Arc<OverlayDisk> {
-        OverlayDisk::new(self.clone(), lock(&self.pages).scratch.clone())
+        OverlayDisk::new(self.clone(), self.pages.lock().scratch.clone())
     }
 
     /// Takes the paths of the files in which lost sectors were read as zeros.
     pub fn take_unreadable(&self) -> BTreeSet<PathBuf> {
-        std::mem::take(&mut lock(&self.unreadable))
+        std::mem::take(&mut self.unreadable.lock())
     }
 
     fn node(&self, path: &Path) -> Node {
-        let nodes = lock(&self.nodes);
+        let nodes = self.nodes.lock();
         match path.ancestors().find_map(|above| nodes.get_key_value(above)) {
             None => Node::Lower(path.to_owned()),
             Some((at, node)) if at == path => node.clone(),
@@ -114,7 +111,7 @@ impl OverlayDisk {
     /// Sets the node of a path. Returns the former nodes at and below it.
     fn replace(&self, path: &Path, node: Node) -> Vec<(PathBuf, Node)> {
         let former = self.subtree(path);
-        let mut nodes = lock(&self.nodes);
+        let mut nodes = self.nodes.lock();
         for (below, _) in &former {
             nodes.remove(below);
         }
@@ -123,7 +120,7 @@ impl OverlayDisk {
     }
 
     fn subtree(&self, root: &Path) -> Vec<(PathBuf, Node)> {
-        let nodes = lock(&self.nodes);
+        let nodes = self.nodes.lock();
         let inside = nodes.range(root.to_owned()..).take_while(|(path, _)| path.starts_with(root));
         inside.map(|(path, node)| (path.clone(), node.clone())).collect()
     }
@@ -133,7 +130,7 @@ impl OverlayDisk {
         match self.node(path) {
             Node::File(content) => Ok(content),
             Node::Lower(lower) if !is_dir => {
-                if let Some(open) = lock(&self.readers).get(&lower).and_then(Weak::upgrade) {
+                if let Some(open) = self.readers.lock().get(&lower).and_then(Weak::upgrade) {
                     return Ok(open);
                 }
                 let content =
@@ -165,17 +162,17 @@ impl Disk for OverlayDisk {
             }
         };
         if mode == OpenMode::CreateTruncate {
-            *lock(&content) = Content::default();
+            *content.lock() = Content::default();
         }
         if mode != OpenMode::Read {
             self.replace(path, Node::File(content.clone()));
         } else if let Node::Lower(lower) = self.node(path) {
-            let mut readers = lock(&self.readers);
+            let mut readers = self.readers.lock();
             readers.retain(|_, content| content.strong_count() > 0);
             readers.insert(lower, Arc::downgrade(&content));
         }
 
-        let lower = lock(&content).lower.clone();
+        let lower = content.lock().lower.clone();
         Ok(Box::new(OverlayFile {
             content,
             lower: lower.map(|lower| self.lower.open(&lower, OpenMode::Read)).transpose()?,
@@ -219,7 +216,7 @@ impl Disk for OverlayDisk {
             Node::Absent => Err(ErrorKind::NotFound.into()),
             Node::Lower(lower) => self.lower.metadata(&lower),
             Node::NewDir => Ok(Metadata { len: 0, is_dir: true }),
-            Node::File(content) => Ok(Metadata { len: lock(&content).len, is_dir: false }),
+            Node::File(content) => Ok(Metadata { len: content.lock().len, is_dir: false }),
         }
     }
 
@@ -233,7 +230,7 @@ impl Disk for OverlayDisk {
         let node = self.node(from);
         let below = self.replace(from, Node::Absent);
         self.replace(to, node);
-        lock(&self.nodes).extend(below.into_iter().map(|(at, node)| (moved(&at, from, to), node)));
+        self.nodes.lock().extend(below.into_iter().map(|(at, node)| (moved(&at, from, to), node)));
         Ok(())
     }
 
@@ -284,7 +281,7 @@ impl OverlayFile {
         for (page, address) in content.changed.range(offset - offset % PAGE_BYTES..end) {
             let (from, to) = (offset.max(*page), end.min(page + PAGE_BYTES));
             let part = &mut buf[(from - offset) as usize..(to - offset) as usize];
-            lock(&self.pages).read(part, address + (from - page))?;
+            self.pages.lock().read(part, address + (from - page))?;
         }
         Ok(())
     }
@@ -299,7 +296,7 @@ impl OverlayFile {
         buf.fill(0);
         for (at, sector) in (offset..).step_by(SECTOR_BYTES).zip(buf.chunks_mut(SECTOR_BYTES)) {
             if read_full_at(&**lower, sector, at).is_err() {
-                lock(&self.unreadable).extend(content.lower.clone());
+                self.unreadable.lock().extend(content.lower.clone());
             }
         }
         Ok(buf.len())
@@ -309,7 +306,7 @@ impl OverlayFile {
     fn write_part(&self, content: &mut Content, part: &[u8], offset: u64) -> io::Result<()> {
         let within = offset % PAGE_BYTES;
         if let Some(address) = content.changed.get(&(offset - within)) {
-            return lock(&self.pages).write(part, address + within);
+            return self.pages.lock().write(part, address + within);
         }
 
         let mut page = vec![0; PAGE_BYTES as usize];
@@ -318,7 +315,7 @@ impl OverlayFile {
         // Replaying a journal mostly writes what is there.
         if old != part {
             old.copy_from_slice(part);
-            content.changed.insert(offset - within, lock(&self.pages).add(&page)?);
+            content.changed.insert(offset - within, self.pages.lock().add(&page)?);
         }
         Ok(())
     }
@@ -326,7 +323,7 @@ impl OverlayFile {
 
 impl DiskFile for OverlayFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        let content = lock(&self.content);
+        let content = self.content.lock();
         let len = content.len.saturating_sub(offset).min(buf.len() as u64) as usize;
         self.fill(&content, &mut buf[..len], offset)?;
         Ok(len)
@@ -334,7 +331,7 @@ impl DiskFile for OverlayFile {
 
     fn write_at(&self, mut data: &[u8], mut offset: u64) -> io::Result<()> {
         i64::try_from(offset).map_err(|_| ErrorKind::FileTooLarge)?;
-        let mut content = lock(&self.content);
+        let mut content = self.content.lock();
         while !data.is_empty() {
             let room = (PAGE_BYTES - offset % PAGE_BYTES) as usize;
             let (part, rest) = data.split_at(data.len().min(room));
@@ -348,7 +345,7 @@ impl DiskFile for OverlayFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         i64::try_from(len).map_err(|_| ErrorKind::FileTooLarge)?;
-        let mut content = lock(&self.content);
+        let mut content = self.content.lock();
         content.len = len;
         content.lower_len = content.lower_len.min(len);
         content.changed.retain(|page, _| *page < len);
@@ -356,7 +353,7 @@ impl DiskFile for OverlayFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(lock(&self.content).len)
+        Ok(self.content.lock().len)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -485,7 +482,7 @@ mod tests {
         let data = b"1234567".repeat(MEMORY_BYTES as usize / 6);
         write_new(&*disk, path, &data).unwrap();
         assert!(disk.layer().read(path).unwrap() == data);
-        assert_eq!(lock(&disk.pages).memory.len() as u64, MEMORY_BYTES);
+        assert_eq!(disk.pages.lock().memory.len() as u64, MEMORY_BYTES);
     }
 
     /// A file of ones whose second sector is lost.

@@ -7,10 +7,11 @@
 //! possibly torn, and for each directory a prefix of its unsynced changes. Nothing here depends on
 //! a clock or on hash map order, so a seed reproduces its run.
 
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use nix::errno::Errno;
 
@@ -202,13 +203,8 @@ struct SimFile {
 
 impl Drop for SimFile {
     fn drop(&mut self) {
-        locked(&self.state).open -= 1;
+        self.state.lock().open -= 1;
     }
-}
-
-fn locked(state: &Arc<Mutex<State>>) -> MutexGuard<'_, State> {
-    // Ignore poisoning, so that a second panic here does not hide a test thread's panic.
-    state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
 fn io_error(text: &'static str) -> io::Error {
@@ -401,110 +397,110 @@ impl SimDisk {
 
     /// Injects `fault` at mutating call number `call`, counted from 0.
     pub fn set_fault(&self, call: u64, fault: Fault) {
-        locked(&self.state).fault = Some((call, fault));
+        self.state.lock().fault = Some((call, fault));
     }
 
     /// Cancels a pending fault, and ends [`Fault::FailFromNow`].
     pub fn clear_faults(&self) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.fault = None;
         state.failing = false;
     }
 
     /// The bytes used by all files.
     pub fn used(&self) -> u64 {
-        locked(&self.state).used()
+        self.state.lock().used()
     }
 
     /// Limits the total size of all files; writes beyond it fail as on a full disk.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        locked(&self.state).capacity = bytes;
+        self.state.lock().capacity = bytes;
     }
 
     /// Makes the disk full: no file can grow or be created until something is removed.
     pub fn fill_up(&self) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.capacity = Some(state.used());
     }
 
     /// Sets whether the disk supports reserving space and reports its free space. Most file systems
     /// do both and some do neither; quotas are never reported.
     pub fn set_reports_room(&self, reports_room: bool) {
-        locked(&self.state).reports_room = reports_room;
+        self.state.lock().reports_room = reports_room;
     }
 
     /// Limits how many files may be open at a time.
     pub fn set_descriptors(&self, max: Option<usize>) {
-        locked(&self.state).descriptors = max;
+        self.state.lock().descriptors = max;
     }
 
     /// How many files are open.
     pub fn open_files(&self) -> usize {
-        locked(&self.state).open
+        self.state.lock().open
     }
 
     /// Forbids or allows creating files and directories.
     pub fn set_read_only(&self, read_only: bool) {
-        locked(&self.state).read_only = read_only;
+        self.state.lock().read_only = read_only;
     }
 
     /// Whether a file or directory exists, whatever faults are injected.
     pub fn exists(&self, path: &Path) -> bool {
-        locked(&self.state).names.contains_key(path)
+        self.state.lock().names.contains_key(path)
     }
 
     /// The paths of all files, whatever faults are injected.
     pub fn file_paths(&self) -> Vec<PathBuf> {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         let files = state.names.iter().filter(|(_, node)| **node != Node::Dir);
         files.map(|(path, _)| path.clone()).collect()
     }
 
     /// Fails every call for `path` and all below it, until [`SimDisk::end_outage`].
     pub fn deny(&self, path: impl Into<PathBuf>) {
-        locked(&self.state).outage.denied.push(path.into());
+        self.state.lock().outage.denied.push(path.into());
     }
 
     /// Lets `passed` calls of any kind succeed, and fails the next. If the outage `lasts`, the path
     /// of that call is then [denied](SimDisk::deny).
     pub fn plan_outage(&self, passed: u64, lasts: bool) {
-        locked(&self.state).outage = Outage { planned: Some((passed, lasts)), ..Outage::default() };
+        self.state.lock().outage = Outage { planned: Some((passed, lasts)), ..Outage::default() };
     }
 
     /// Ends an outage. Returns the path of the call that a planned one has hit.
     pub fn end_outage(&self) -> Option<PathBuf> {
-        std::mem::take(&mut locked(&self.state).outage).hit
+        std::mem::take(&mut self.state.lock().outage).hit
     }
 
     /// The number of mutating calls so far.
     pub fn calls(&self) -> u64 {
-        locked(&self.state).calls
+        self.state.lock().calls
     }
 
     /// How many bytes of files were read.
     pub fn bytes_read(&self) -> u64 {
-        locked(&self.state).bytes_read
+        self.state.lock().bytes_read
     }
 
     /// How many bytes were written to files.
     pub fn bytes_written(&self) -> u64 {
-        locked(&self.state).bytes_written
+        self.state.lock().bytes_written
     }
 
     /// Whether a [`Fault::Crash`] has happened and [`SimDisk::power_loss`] is due.
     pub fn is_crashed(&self) -> bool {
-        locked(&self.state).crashed
+        self.state.lock().crashed
     }
 
     /// How many writes and syncs there have been.
     pub fn sync_counts(&self) -> SyncCounts {
-        locked(&self.state).counts
+        self.state.lock().counts
     }
 
     /// Simulates a power loss and restart: only synced data is sure to survive. Files opened before
     /// it become unusable.
     pub fn power_loss(&self) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         let state = &mut *state;
 
         for index in 0..state.inodes.len() {
@@ -577,7 +573,7 @@ impl SimDisk {
     /// Simulates the end of the process alone, also after a [`Fault::Crash`]. Unsynced changes stay
     /// in the page cache: the next process reads them, and a later power loss can still undo them.
     pub fn kill_process(&self) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.crashed = false;
         state.failing = false;
         state.fault = None;
@@ -586,7 +582,7 @@ impl SimDisk {
 
     /// Makes everything durable, as a clean shutdown of the machine would.
     pub fn sync_all(&self) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         let state = &mut *state;
         for inode in &mut state.inodes {
             inode.pending.clear();
@@ -600,7 +596,7 @@ impl SimDisk {
     /// Linux does after a failed sync.
     #[cfg(test)]
     pub(crate) fn drop_unsynced(&self, path: &Path) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         if let Some(Node::File(inode)) = state.names.get(path).copied() {
             state.inodes[inode].pending.retain(|change| matches!(change, Pending::SetLen(_)));
         }
@@ -609,13 +605,13 @@ impl SimDisk {
     /// Whether a sync of the file would write anything.
     #[cfg(test)]
     pub(crate) fn has_unsynced(&self, path: &Path) -> bool {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         matches!(state.names.get(path), Some(Node::File(it)) if !state.inodes[*it].pending.is_empty())
     }
 
     /// The bytes that were written to the existing files since their last syncs.
     pub fn unsynced_bytes(&self) -> usize {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         let changes = state.names.values().flat_map(|node| match node {
             Node::File(inode) => state.inodes[*inode].pending.as_slice(),
             Node::Dir => &[],
@@ -626,7 +622,7 @@ impl SimDisk {
     /// Flips one bit of a file, in both the visible and the durable content. Returns false if the
     /// file has no such byte.
     pub fn flip_bit(&self, path: &Path, offset: usize, bit: u8) -> bool {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         let Some(Node::File(inode)) = state.names.get(path).copied() else { return false };
         let inode = &mut state.inodes[inode];
         let mask = 1u8 << (bit & 7);
@@ -647,7 +643,7 @@ impl SimDisk {
 
     /// An independent copy of the disk's visible state, with everything durable and no faults.
     pub fn fork(&self, seed: u64) -> SimDisk {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         let copy = State {
             seed,
             inodes: state.inodes.clone(),
@@ -663,7 +659,7 @@ impl SimDisk {
 
 impl DiskFile for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.read_call()?;
         self.check(&mut state)?;
         let content = &state.inodes[self.inode].current;
@@ -675,7 +671,7 @@ impl DiskFile for SimFile {
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         self.check(&mut state)?;
         if !self.writable {
             return Err(io::Error::from(io::ErrorKind::PermissionDenied));
@@ -710,7 +706,7 @@ impl DiskFile for SimFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         self.check(&mut state)?;
         let late = state.change_atomic()?;
         let len = usize::try_from(len).map_err(|_| io_error("length out of range"))?;
@@ -723,14 +719,14 @@ impl DiskFile for SimFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.read_call()?;
         self.check(&mut state)?;
         Ok(state.inodes[self.inode].current.len() as u64)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         self.check(&mut state)?;
         let late = state.change_atomic()?;
         state.counts.files += 1;
@@ -740,7 +736,7 @@ impl DiskFile for SimFile {
     }
 
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.read_call()?;
         self.check(&mut state)?;
         if !state.reports_room {
@@ -757,7 +753,7 @@ impl DiskFile for SimFile {
     }
 
     fn may_stay_open(&self) -> bool {
-        locked(&self.state).descriptors.is_none_or(|max| self.number < max / 2)
+        self.state.lock().descriptors.is_none_or(|max| self.number < max / 2)
     }
 }
 
@@ -774,7 +770,7 @@ impl SimFile {
 
 impl Disk for SimDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.outage.access(path)?;
         state.read_call()?;
         state.may_open()?;
@@ -823,7 +819,7 @@ impl Disk for SimDisk {
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.outage.access(path)?;
         let mut missing = Vec::new();
         for above in path.ancestors() {
@@ -847,7 +843,7 @@ impl Disk for SimDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.outage.access(dir)?;
         state.read_call()?;
         if state.names.get(dir) != Some(&Node::Dir) {
@@ -868,7 +864,7 @@ impl Disk for SimDisk {
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.outage.access(path)?;
         state.read_call()?;
         match state.names.get(path) {
@@ -881,7 +877,7 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.outage.access(from)?;
         if !state.names.contains_key(from) {
             state.read_call()?;
@@ -891,7 +887,7 @@ impl Disk for SimDisk {
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.outage.access(from)?;
         let Some(node @ Node::File(_)) = state.names.get(from).copied() else {
             state.read_call()?;
@@ -905,7 +901,7 @@ impl Disk for SimDisk {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.outage.access(path)?;
         match state.names.get(path) {
             Some(Node::File(_)) => state.rename_or_unlink(NameChange::Unlink(path.to_path_buf())),
@@ -918,7 +914,7 @@ impl Disk for SimDisk {
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.outage.access(path)?;
         match state.names.get(path) {
             Some(Node::Dir) => state.rename_or_unlink(NameChange::Unlink(path.to_path_buf())),
@@ -931,13 +927,13 @@ impl Disk for SimDisk {
     }
 
     fn sync_file_system(&self, _: &Path) -> io::Result<()> {
-        let late = locked(&self.state).change_atomic()?;
+        let late = self.state.lock().change_atomic()?;
         self.sync_all();
         late.map_or(Ok(()), Err)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.outage.access(dir)?;
         if dir.parent().is_some() && !state.names.contains_key(dir) {
             state.read_call()?;
@@ -963,11 +959,11 @@ impl Disk for SimDisk {
     }
 
     fn cache_id(&self, _: &Path) -> Option<String> {
-        Some(locked(&self.state).power_losses.to_string())
+        Some(self.state.lock().power_losses.to_string())
     }
 
     fn free_bytes(&self, _: &Path) -> Option<u64> {
-        let state = locked(&self.state);
+        let state = self.state.lock();
         if state.reports_room { state.free() } else { None }
     }
 }

@@ -13,10 +13,11 @@ use super::{Host, Shard};
 use crate::api::subjects::Call;
 use crate::consumer::subjects::reset_consumer;
 use crate::util::time::Timestamp;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Gatherings of one shard that the others work on at the same time. A part can be a page of stream
 /// infos.
@@ -202,12 +203,11 @@ impl Exchange {
             number: self.last_number,
             query: Arc::new(move |shard, now, out| {
                 let part = query(shard, now, out);
-                parts.lock().unwrap_or_else(PoisonError::into_inner).push(part);
+                parts.lock().push(part);
             }),
             parts: 0,
             completion: Box::new(move |shard, now, out| {
-                let parts =
-                    std::mem::take(&mut *gathered.lock().unwrap_or_else(PoisonError::into_inner));
+                let parts = std::mem::take(&mut *gathered.lock());
                 completion(shard, parts, now, out);
             }),
             bytes,

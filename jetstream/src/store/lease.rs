@@ -23,9 +23,10 @@ use crate::types::{SimpleState, StreamSequence, StreamState};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// A lent store; empty once it has been taken back.
 #[derive(Default)]
@@ -45,21 +46,16 @@ impl fmt::Debug for StoreLease {
 
 impl StoreLease {
     fn lock(&self) -> MutexGuard<'_, Option<Box<dyn Store>>> {
-        // A store tracks its own failures, so poisoning is ignored.
-        let mut store = self.store.lock().unwrap_or_else(PoisonError::into_inner);
-        let calls = std::mem::take(&mut *self.postponed());
+        let mut store = self.store.lock();
+        let calls = std::mem::take(&mut *self.postponed.lock());
         if let Some(store) = store.as_mut() {
             calls.into_iter().for_each(|call| call(&mut **store));
         }
         store
     }
 
-    fn postponed(&self) -> MutexGuard<'_, Vec<Postponed>> {
-        self.postponed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn postpone(&self, call: impl FnOnce(&mut dyn Store) + Send + 'static) {
-        self.postponed().push(Box::new(call));
+        self.postponed.lock().push(Box::new(call));
     }
 
     /// Works on the store; `None` when it was taken back.
@@ -211,7 +207,7 @@ impl Store for LeasedStore {
 
     /// While a job has the store, its effects wait until it is back.
     fn poll_effect(&mut self) -> Option<StoreEffect> {
-        self.store.store.try_lock().ok()?.as_mut()?.poll_effect()
+        self.store.store.try_lock()?.as_mut()?.poll_effect()
     }
 
     wait_for_the_store! {

@@ -1,7 +1,8 @@
 //! Runs independent work in parallel on the driver's threads, since this crate has none.
 
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// A parallel for loop: calls the function with each index below the count, on any threads, and
 /// returns when all calls are done. Calls may nest.
@@ -41,10 +42,9 @@ pub(crate) fn all_of<T: Sync, R: Send>(
     let made: Vec<Mutex<Option<R>>> = items.iter().map(|_| Mutex::new(None)).collect();
     parallel_for(items.len(), &|at| {
         let result = make(&items[at]);
-        *made[at].lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
+        *made[at].lock() = Some(result);
     });
-    let taken = |made: Mutex<Option<R>>| made.into_inner().unwrap_or_else(PoisonError::into_inner);
-    made.into_iter().map(|made| taken(made).expect("all calls were made")).collect()
+    made.into_iter().map(|made| made.into_inner().expect("all calls were made")).collect()
 }
 
 /// Like `all_of`, for CPU-bound work: uses at most one thread per processor, since more would only

@@ -14,7 +14,6 @@ use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::Placement;
 use jetstream::shard::GroupId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::PoisonError;
 
 /// Leader balancing starts this long after a server joins, by which time it has opened its groups.
 const BALANCE_AFTER: Time = Time::from_secs(3);
@@ -278,7 +277,7 @@ impl Leadership {
         // The surplus of the whole server counts. Every shard has published its own by the time one
         // may act.
         let shared = cx.shards.shared().clone();
-        let mut by_shard = shared.surplus_leaders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_shard = shared.surplus_leaders.lock();
         let mut own: BTreeMap<PeerId, i64> =
             surplus.iter().map(|(peer, (count, _))| (*peer, *count)).collect();
         by_shard.insert(cx.shard.index, own.clone());

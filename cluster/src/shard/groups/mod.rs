@@ -29,11 +29,12 @@ use jetstream::shard::{GroupId, Host, Level, ParallelFor, Target};
 use jetstream::store::error::StoreError;
 use jetstream::util::time::Timestamp;
 use job::{GroupWork, Opening};
+use parking_lot::Mutex;
 use partners::{Partners, Suspicion};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use transport::Transport;
 use unapplied::Unapplied;
 use work_queue::WorkQueue;
@@ -1011,12 +1012,10 @@ impl Groups {
         parallel_for: &ParallelFor,
     ) {
         let jobs: Vec<_> = jobs.into_iter().map(|(id, job)| (id, Mutex::new(job))).collect();
-        parallel_for(jobs.len(), &|at| {
-            jobs[at].1.lock().unwrap_or_else(PoisonError::into_inner).run()
-        });
+        parallel_for(jobs.len(), &|at| jobs[at].1.lock().run());
         for (id, job) in jobs {
             if let Some(group) = self.groups.get_mut(&id) {
-                group.log.finish(job.into_inner().unwrap_or_else(PoisonError::into_inner));
+                group.log.finish(job.into_inner());
             }
         }
     }

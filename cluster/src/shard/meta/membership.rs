@@ -11,10 +11,11 @@ use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
 use jetstream::disk::Durability;
 use jetstream::shard::Level;
+use parking_lot::Mutex;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The subject on which a server's peer id is repeated while it [is impaired](Nodes::is_impaired).
 pub(crate) const IMPAIRED_SUBJECT: &str = "$JSC.IMPAIRED";
@@ -69,7 +70,7 @@ impl Hint {
         let written = self.written.clone();
         let disk = cx.engine.disk().clone();
         cx.engine_context().spawn_write(move || {
-            let mut written = written.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut written = written.lock();
             if *written < version {
                 *written = version;
                 let _ = match content {

@@ -1,9 +1,9 @@
 //! One commit: the changes of any number of jobs, which become durable with one sync.
 
+use parking_lot::RwLockReadGuard;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::RwLockReadGuard;
 
 use super::format::{ANCHOR_LEN, Kind, put_record};
 use super::{Journal, MAX_JOB_BYTES};

@@ -27,11 +27,12 @@ mod replay;
 mod tests;
 mod writer;
 
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 pub(super) use self::commit::Commit;
 pub use self::directory::{DAMAGED_JOURNAL_DIR, JOURNAL_DIR, OLD_JOURNAL_DIR};
@@ -212,7 +213,7 @@ impl Journal {
 
     /// Runs a checkpoint, and returns what could not be synced.
     fn checkpoint_with(&self, max_single: usize) -> io::Result<PathErrors> {
-        let _only = self.checkpointing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _only = self.checkpointing.lock();
         let is_failing = self.live().failures.any();
         let first = if is_failing { Attempt::Repair } else { Attempt::Plain { max_single } };
         let mut done = self.run_checkpoint(first);
@@ -233,11 +234,10 @@ impl Journal {
         let is_open = self.is_open.load(Ordering::Relaxed);
         let next = is_open.then(|| self.directory.create_segment().ok());
 
-        let no_voiding = (attempt == Attempt::Repair)
-            .then(|| self.voiding.write().unwrap_or_else(PoisonError::into_inner));
+        let no_voiding = (attempt == Attempt::Repair).then(|| self.voiding.write());
         let mut unsynced = Unsynced::default();
         let (epoch, removals, suspects) = {
-            let _no_commits = self.epoch.write().unwrap_or_else(PoisonError::into_inner);
+            let _no_commits = self.epoch.write();
             self.writer.switch_to(next.flatten());
             self.need.store(CheckpointNeed::None as u8, Ordering::Relaxed);
             let mut live = self.live();
@@ -317,7 +317,7 @@ impl Journal {
 
     /// Begins a commit; `None` if jobs have to sync their own files for now.
     pub(super) fn begin(&self) -> Option<Commit<'_>> {
-        let epoch = self.epoch.read().unwrap_or_else(PoisonError::into_inner);
+        let epoch = self.epoch.read();
         let Some(len) = self.writer.len() else {
             if self.is_open.load(Ordering::Relaxed) {
                 self.raise_need(CheckpointNeed::Later);
@@ -347,11 +347,11 @@ impl Journal {
     }
 
     fn live(&self) -> MutexGuard<'_, LivePaths> {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
+        self.live.lock()
     }
 
     fn open_files(&self) -> MutexGuard<'_, OpenFiles> {
-        self.open_files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open_files.lock()
     }
 
     /// Renames on the disk below, and lets open files follow.
@@ -396,11 +396,11 @@ impl Journal {
 
     /// Does the work of [`Journal::settle`]. Returns false if that takes a checkpoint.
     fn try_settle(&self, paths: &[&Path], dir: Option<&Path>) -> io::Result<bool> {
-        let _voiding = self.voiding.read().unwrap_or_else(PoisonError::into_inner);
+        let _voiding = self.voiding.read();
         let mut unsynced = Unsynced::default();
         unsynced.dirs.extend(dir.map(Path::to_owned));
         let (epoch, around) = {
-            let _no_commits = self.epoch.write().unwrap_or_else(PoisonError::into_inner);
+            let _no_commits = self.epoch.write();
             let mut live = self.live();
             paths.iter().for_each(|path| live.add_unsynced(path, &mut unsynced));
             let roots: BTreeSet<&Path> =
@@ -427,7 +427,7 @@ impl Journal {
                 Err(_) => is_inside = false,
             }
         }
-        let shared = self.epoch.read().unwrap_or_else(PoisonError::into_inner);
+        let shared = self.epoch.read();
         let is_void = is_inside && (records.is_empty() || self.write(&records));
         drop(shared);
         if !is_void {

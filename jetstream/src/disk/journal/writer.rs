@@ -1,8 +1,8 @@
 //! Group commit: records that arrive during a sync share the next one.
 
+use parking_lot::{Condvar, Mutex};
 use std::io;
 use std::path::Path;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use super::format::frame;
 use crate::disk::{Disk, DiskFile, OpenMode};
@@ -82,24 +82,20 @@ struct State {
 }
 
 impl Writer {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Goes on in another segment, or in none. No [`Writer::commit`] may be under way.
     pub(super) fn switch_to(&self, segment: Option<Segment>) {
-        *self.lock() = State { segment, ..State::default() };
+        *self.state.lock() = State { segment, ..State::default() };
     }
 
     /// The bytes in the segment; `None` if there is none that can be written.
     pub(super) fn len(&self) -> Option<u64> {
-        let state = self.lock();
+        let state = self.state.lock();
         (state.is_writing || state.segment.is_some()).then_some(state.len)
     }
 
     /// Waits until `records` are durable. Returns false if they may not be.
     pub(super) fn commit(&self, records: &[u8]) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.pending.extend_from_slice(records);
         state.len += records.len() as u64;
         let own = state.begun + 1;
@@ -107,7 +103,7 @@ impl Writer {
         while state.synced < own {
             if state.is_writing {
                 state.waiting += 1;
-                state = self.written.wait(state).unwrap_or_else(PoisonError::into_inner);
+                self.written.wait(&mut state);
                 state.waiting -= 1;
                 continue;
             }
@@ -120,7 +116,7 @@ impl Writer {
             drop(state);
             let written = segment.write(&records);
 
-            state = self.lock();
+            state = self.state.lock();
             state.is_writing = false;
             if written.is_ok() {
                 state.segment = Some(segment);
@@ -161,7 +157,7 @@ mod tests {
         }
 
         fn sync_data(&self) -> io::Result<()> {
-            self.0.lock().expect("a lock").recv().expect("no sync beyond those expected")
+            self.0.lock().recv().expect("no sync beyond those expected")
         }
     }
 
@@ -171,7 +167,7 @@ mod tests {
         writer.switch_to(Some(Segment::new(1, Box::new(SlowFile(Mutex::new(received))))));
         std::thread::scope(|scope| {
             let threads = [(); 6].map(|()| scope.spawn(|| writer.commit(b"record")));
-            while writer.lock().waiting < 5 {
+            while writer.state.lock().waiting < 5 {
                 std::thread::yield_now();
             }
             end_syncs(results);

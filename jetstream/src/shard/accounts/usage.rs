@@ -16,9 +16,10 @@ use crate::api::responses::AccountLimits;
 use crate::config::{StorageType, StreamConfig};
 use crate::shard::ShardId;
 use crate::stream::context::Resources;
+use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, OnceLock};
 
 /// The name of the limits of an account without tiers.
 pub const UNTIERED: &str = "";
@@ -258,16 +259,11 @@ pub struct Tier {
 }
 
 impl AccountUsage {
-    fn read(&self) -> RwLockReadGuard<'_, BTreeMap<String, (AccountLimits, Arc<Bytes>)>> {
-        // Nothing panics while it holds the lock, and the map is whole at all times.
-        self.tiers.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Replaces the limits. `used` returns the named tier's byte counter, which all shards share.
     pub fn set_limits(&self, limits: &Tiers, used: impl Fn(&str) -> Arc<Bytes>) {
         let tiers = limits.iter().map(|(name, limits)| (name.clone(), (*limits, used(name))));
         let tiers = tiers.collect();
-        *self.tiers.write().unwrap_or_else(PoisonError::into_inner) = tiers;
+        *self.tiers.write() = tiers;
     }
 
     /// The tier for streams with this replica count.
@@ -286,7 +282,7 @@ impl AccountUsage {
         replicas: i64,
         look: impl FnOnce(&str, &AccountLimits, &Arc<Bytes>) -> T,
     ) -> Option<T> {
-        let tiers = self.read();
+        let tiers = self.tiers.read();
         let found = tiers.get_key_value(UNTIERED);
         let (name, (limits, used)) = found.or_else(|| tiers.get_key_value(&tier_name(replicas)))?;
         Some(look(name, limits, used))
@@ -294,14 +290,14 @@ impl AccountUsage {
 
     /// Whether there are tiers.
     pub fn is_tiered(&self) -> bool {
-        !self.read().contains_key(UNTIERED)
+        !self.tiers.read().contains_key(UNTIERED)
     }
 
     /// Whether any shard holds bytes of the account.
     pub fn has_bytes(&self) -> bool {
         let has_bytes =
             |used: &Bytes| used.get(StorageType::Memory) + used.get(StorageType::File) > 0;
-        self.read().values().any(|(_, used)| has_bytes(used))
+        self.tiers.read().values().any(|(_, used)| has_bytes(used))
     }
 
     /// All tiers.
@@ -311,7 +307,7 @@ impl AccountUsage {
             limits: *limits,
             used: used.clone(),
         };
-        self.read().iter().map(tier).collect()
+        self.tiers.read().iter().map(tier).collect()
     }
 }
 
@@ -405,7 +401,7 @@ impl Resources for StreamResources {
     }
 
     fn account_limit(&self, storage: StorageType) -> Option<u64> {
-        self.account.read().values().try_fold(0_u64, |sum, (limits, _)| {
+        self.account.tiers.read().values().try_fold(0_u64, |sum, (limits, _)| {
             Some(sum.saturating_add(u64::try_from(storage_limit(limits, storage)).ok()?))
         })
     }

@@ -26,8 +26,9 @@ use crate::stream::context::{MemoryStaging, StagingArea};
 use crate::stream::{Action, RecentIds, Stream, StreamContext};
 use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 
 type NewStore = StoreResult<Box<dyn Store>>;
 
@@ -148,7 +149,7 @@ impl Shard {
         else {
             return;
         };
-        let store = store.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let store = store.lock().take();
         let store = store.unwrap_or(Err(StoreError::Closed));
         let new = NewStream { account: &name.account, config, created, is_replica: false };
         let added = self.add_new_stream(new, store, now, out);

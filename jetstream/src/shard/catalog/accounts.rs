@@ -2,7 +2,7 @@
 //!
 //! Invariant: an account's promise lasts as long as any shard serves it.
 
-use super::{Catalog, lock};
+use super::Catalog;
 use crate::api::error::ApiError;
 use crate::api::responses::AccountLimits;
 use crate::config::StorageType;
@@ -24,7 +24,7 @@ impl Catalog {
     /// Checks that the server can cover the limits of all accounts if those of `account` become
     /// `limits`.
     pub(crate) fn check_promise(&self, account: &str, limits: &Tiers) -> Result<(), ApiError> {
-        let accounts = lock(&self.accounts);
+        let accounts = self.accounts.lock();
         for storage in [StorageType::Memory, StorageType::File] {
             let positive = |limits: &AccountLimits| usage::storage_limit(limits, storage).max(0);
             let wanted: i64 = limits.values().map(positive).fold(0, i64::saturating_add);
@@ -46,7 +46,7 @@ impl Catalog {
     /// Records that `shard` serves an account with these limits, and returns them for the shard to
     /// keep.
     pub(crate) fn set_account(&self, account: &str, limits: Tiers, shard: ShardId) -> Arc<Tiers> {
-        let mut accounts = lock(&self.accounts);
+        let mut accounts = self.accounts.lock();
         let known = accounts.entry(account.to_owned()).or_default();
         if *known.limits != limits {
             known.limits = Arc::new(limits);
@@ -57,7 +57,7 @@ impl Catalog {
 
     /// Records that `shard` has dropped an account. With the last shard its promise ends.
     pub(crate) fn forget_account(&self, account: &str, shard: ShardId) {
-        let mut accounts = lock(&self.accounts);
+        let mut accounts = self.accounts.lock();
         if let Some(known) = accounts.get_mut(account)
             && known.shards.remove(&shard.index)
             && known.shards.is_empty()
@@ -66,7 +66,7 @@ impl Catalog {
         }
         drop(accounts);
 
-        let mut counters = lock(&self.counters);
+        let mut counters = self.counters.lock();
         if counters.get(account).is_some_and(|found| found.strong_count() == 0) {
             counters.remove(account);
         }
@@ -74,7 +74,7 @@ impl Catalog {
 
     /// The limits of an account; `None` if no shard serves it.
     pub(super) fn limits(&self, account: &str) -> Option<Arc<Tiers>> {
-        lock(&self.accounts).get(account).map(|known| known.limits.clone())
+        self.accounts.lock().get(account).map(|known| known.limits.clone())
     }
 }
 

@@ -28,9 +28,10 @@ use crate::overlaps::have_collision;
 use crate::shard::{GlobalStreamId, Settings};
 use crate::stream::context::{BatchCount, Overhead};
 use crate::util::work_counter;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use sublist::gsl::GenericSublist;
 
 /// The maximum number of subjects of other streams that an overlap check visits one by one before
@@ -98,14 +99,9 @@ struct Assignment {
     is_offline: bool,
 }
 
-/// Every change under these locks is complete before anything can panic.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The shared value of that name, or a new one if it has no holder.
 fn shared<T>(all: &Mutex<BTreeMap<String, Weak<T>>>, name: &str, new: impl Fn() -> T) -> Arc<T> {
-    let mut all = lock(all);
+    let mut all = all.lock();
     all.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
         let made = Arc::new(new());
         all.insert(name.to_owned(), Arc::downgrade(&made));
@@ -138,12 +134,12 @@ impl Catalog {
     pub(crate) fn assignments(&self) -> MutexGuard<'_, Assignments> {
         #[cfg(test)]
         self.times_locked.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        lock(&self.assignments)
+        self.assignments.lock()
     }
 
     /// Whether a stream is assigned; for checks of invariants.
     pub(crate) fn is_assigned(&self, account: &str, name: &str) -> bool {
-        lock(&self.assignments).config(account, name).is_some()
+        self.assignments.lock().config(account, name).is_some()
     }
 
     /// The counters of an account.
@@ -173,29 +169,29 @@ impl Catalog {
         if is_used() {
             return None;
         }
-        let _removing = lock(&self.directories);
+        let _removing = self.directories.lock();
         if is_used() { None } else { Some(remove()) }
     }
 
     /// Records that an account's streams are being opened for a shard. False if they are already.
     pub(crate) fn begin_opening(&self, account: &str, shard: usize) -> bool {
-        lock(&self.opening).insert((account.to_owned(), shard))
+        self.opening.lock().insert((account.to_owned(), shard))
     }
 
     /// The streams that were opened for a shard are assigned, or closed again.
     pub(crate) fn end_opening(&self, account: &str, shard: usize) {
-        lock(&self.opening).remove(&(account.to_owned(), shard));
+        self.opening.lock().remove(&(account.to_owned(), shard));
     }
 
     /// Whether an account's streams are being opened for any shard.
     pub(crate) fn is_opening(&self, account: &str) -> bool {
-        lock(&self.opening).iter().any(|(name, _)| name == account)
+        self.opening.lock().iter().any(|(name, _)| name == account)
     }
 
     /// Waits for a removal of directories that another shard began before the caller's stream was
     /// assigned.
     pub(crate) fn await_directory_removal(&self) {
-        drop(lock(&self.directories));
+        drop(self.directories.lock());
     }
 }
 

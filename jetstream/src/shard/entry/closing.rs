@@ -9,7 +9,8 @@ use crate::shard::scheduler::store_queue::{Phase, StoreState};
 use crate::shard::{Level, ParallelFor, ShardContext, StreamEntry};
 use crate::stream::Stream;
 use crate::util::time::Timestamp;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 /// Streams and consumers that have left the engine, and whose files are still to be written and
 /// closed.
@@ -26,10 +27,7 @@ enum Stopped {
 impl Closing {
     /// Writes and closes everything, and returns warnings for the log. It waits for the disk.
     pub fn run(self, parallel_for: &ParallelFor, now: Timestamp) -> Vec<String> {
-        let stop = |asset: &Mutex<Stopped>| match &mut *asset
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-        {
+        let stop = |asset: &Mutex<Stopped>| match &mut *asset.lock() {
             Stopped::Stream(stream) => {
                 let error = match stream.start_stop(now) {
                     Ok(job) => job?.run().err()?.error().to_string(),

@@ -6,9 +6,10 @@
 use crate::disk::DiskJob;
 use crate::shard::{AssetId, Host, Shard, ShardContext, StreamEntry, StreamId};
 use crate::util::time::Timestamp;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Flushes that one job runs together.
 const MAX_FLUSHES: usize = 256;
@@ -61,7 +62,7 @@ enum State {
 }
 
 fn replace(state: &Mutex<State>, new: State) -> State {
-    std::mem::replace(&mut *state.lock().unwrap_or_else(PoisonError::into_inner), new)
+    std::mem::replace(&mut *state.lock(), new)
 }
 
 /// Work that the shard does not wait for. The driver calls [`Job::run`] on any thread, and then

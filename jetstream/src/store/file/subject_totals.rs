@@ -6,7 +6,7 @@
 //! grouped by table: each table is small enough to stay in the CPU cache, and threads that read
 //! different blocks rarely contend for one.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as Slot;
@@ -88,7 +88,7 @@ impl SubjectTotals {
         let mut start = 0;
         for (table, end) in self.tables.iter().zip(ends) {
             if end > start {
-                let mut table = table.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut table = table.lock();
                 for (hash, name, count) in &sorted[start..end] {
                     table.add(name, *hash, *count, block);
                 }
@@ -99,11 +99,7 @@ impl SubjectTotals {
 
     /// Moves the counts into an empty tree.
     pub(super) fn move_to(self, tree: &mut SubjectTree<SubjectInfo>) {
-        let tables: Vec<Table> = self
-            .tables
-            .into_iter()
-            .map(|table| table.into_inner().unwrap_or_else(PoisonError::into_inner))
-            .collect();
+        let tables: Vec<Table> = self.tables.into_iter().map(Mutex::into_inner).collect();
         let all = || {
             tables
                 .iter()

@@ -33,11 +33,11 @@ impl FailingDisk {
     }
 
     fn set(&self, plan: Plan) {
-        *self.plan.lock().expect("a lock") = plan;
+        *self.plan.lock() = plan;
     }
 
     fn call(&self, path: &Path, is_sync: bool) -> io::Result<&SimDisk> {
-        let mut plan = self.plan.lock().expect("a lock");
+        let mut plan = self.plan.lock();
         if plan.failing > 0 && path.starts_with(&plan.below) && (is_sync || !plan.only_syncs) {
             if plan.skipped == 0 {
                 plan.failing -= 1;
