@@ -22,7 +22,7 @@ pub mod interest;
 pub mod leafnodes;
 pub mod permissions;
 pub mod routes;
-#[cfg(any(test, feature = "simulation"))]
+#[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod watchdog;
 

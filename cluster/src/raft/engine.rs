@@ -50,7 +50,7 @@ pub struct Raft {
     pub(super) shard: u64,
     pub(super) parameters: Parameters,
     pub(super) random: Random,
-    #[cfg(any(test, feature = "simulation"))]
+    #[cfg(any(test, feature = "sim"))]
     without: Option<Safeguard>,
 
     pub(super) hard_state: HardState,
@@ -150,7 +150,7 @@ impl Raft {
             shard: config.shard,
             parameters: config.parameters,
             random,
-            #[cfg(any(test, feature = "simulation"))]
+            #[cfg(any(test, feature = "sim"))]
             without: config.without,
             hard_state: recovered.hard_state,
             log: LogView::new(&recovered.log, recovered.hard_state),
@@ -179,7 +179,7 @@ impl Raft {
             vote_inbox,
             append_inbox,
         };
-        #[cfg(any(test, feature = "simulation"))]
+        #[cfg(any(test, feature = "sim"))]
         if !raft.guards(Safeguard::TruncationVoidsSyncs) {
             raft.log.keep_truncated();
         }
@@ -656,9 +656,9 @@ impl Raft {
     /// Whether a rule is in force. Always, except in the simulator.
     #[inline]
     pub(super) fn guards(&self, _safeguard: Safeguard) -> bool {
-        #[cfg(any(test, feature = "simulation"))]
+        #[cfg(any(test, feature = "sim"))]
         return self.without != Some(_safeguard);
-        #[cfg(not(any(test, feature = "simulation")))]
+        #[cfg(not(any(test, feature = "sim")))]
         true
     }
 

@@ -66,7 +66,7 @@ impl LogView {
     }
 
     /// Takes out the safeguard `TruncationVoidsSyncs`.
-    #[cfg(any(test, feature = "simulation"))]
+    #[cfg(any(test, feature = "sim"))]
     pub(super) fn keep_truncated(&mut self) {
         self.keeps_truncated = true;
     }

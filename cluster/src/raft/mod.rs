@@ -57,7 +57,7 @@ mod quiescence;
 mod quorum;
 mod reads;
 mod recovery;
-#[cfg(any(test, feature = "simulation"))]
+#[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod storage;
 #[cfg(test)]

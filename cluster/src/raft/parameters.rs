@@ -34,7 +34,7 @@ pub struct Config {
     /// Timers and thresholds.
     pub parameters: Parameters,
     /// The safeguard that the simulator disables, to check that it detects the loss.
-    #[cfg(any(test, feature = "simulation"))]
+    #[cfg(any(test, feature = "sim"))]
     pub without: Option<Safeguard>,
 }
 
@@ -53,7 +53,7 @@ impl Config {
             shard: 0,
             seed,
             parameters: Parameters::default(),
-            #[cfg(any(test, feature = "simulation"))]
+            #[cfg(any(test, feature = "sim"))]
             without: None,
         }
     }

@@ -1,9 +1,9 @@
 //! All access to files goes through [`Disk`]: the stores never use `std::fs`.
 //!
-//! [`RealDisk`] is the operating system's file system; [`SimDisk`] is a deterministic model of one
+//! [`RealDisk`] is the operating system's file system; `SimDisk` is a deterministic model of one
 //! that loses unsynced writes, tears them, flips bits, truncates, fills up, and fails or crashes at
-//! a chosen call. Crash tests run the stores on the model. [`JournaledDisk`] wraps either, and lets
-//! small [`DiskJob`]s share one sync.
+//! a chosen call. Crash tests run the stores on the model, which other crates get with the feature
+//! `sim`. [`JournaledDisk`] wraps either, and lets small [`DiskJob`]s share one sync.
 //!
 //! Callers rely on these guarantees only:
 //! * bytes written are durable after [`DiskFile::sync_data`] returned, not before;
@@ -19,6 +19,7 @@ mod mounts;
 mod name;
 mod overlay;
 mod real;
+#[cfg(any(test, feature = "sim"))]
 mod sim;
 
 use std::ffi::OsStr;
@@ -39,6 +40,7 @@ pub use mounts::sync_store_dir;
 pub use name::{FileName, STORE_DIR_NAME, is_file_name, shown_path};
 pub use overlay::{OverlayDisk, Scratch};
 pub use real::RealDisk;
+#[cfg(any(test, feature = "sim"))]
 pub use sim::{Fault, SimDisk, SyncCounts};
 
 /// The only entry of a store directory that the Go server does not take for an account. It removes

@@ -5,6 +5,7 @@ pub mod cpu_yield;
 pub mod meter;
 pub(crate) mod parallel;
 pub mod random;
+#[cfg(any(test, feature = "sim"))]
 pub mod seeds;
 pub mod time;
 pub mod varint;
