@@ -1,4 +1,4 @@
-//! Directories and messages of reference servers (2.14.5 and the main branch): read, and written
+//! Directories and messages of Go servers (2.14.5 and the main branch): read, and written
 //! back alike.
 //!
 //! They come from clusters of three with a replicated stream and consumer, through elections, a

@@ -159,7 +159,7 @@ fn store(dir: &Path, messages: usize, subjects: &[String], syncs: Syncs) -> Outc
 /// What the store writes at once while nothing is to be synced.
 const PIECE: usize = 256 << 10;
 
-/// The same for a plain file, with records of the same length, of which `gathered` bytes are
+/// Appends to a plain file, with records as long as the store's, of which `gathered` bytes are
 /// written at once.
 fn plain(
     dir: &Path,

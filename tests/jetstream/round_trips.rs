@@ -26,7 +26,7 @@ use jetstream::store::file::record::{MAX_SEQUENCE, NamedHash, NewRecord, RecordK
 use jetstream::store::limits::Limits;
 use jetstream::store::source_positions::SourcePosition;
 use jetstream::stream::config::ConfigContext;
-use jetstream::stream::{BatchPlace, ReplicatedMessage, StoreRules, Verdict};
+use jetstream::stream::{BatchPosition, ReplicatedMessage, StoreRules, Verdict};
 use jetstream::util::time::{DateTime, Timestamp};
 use nats_server::connections::mqtt::record::Record;
 use nats_server::connections::mqtt::retained::{NewRetained, Retained};
@@ -181,7 +181,7 @@ fn stream_op() -> impl Strategy<Value = StreamOp> {
         })
     };
     let place = (bytes(), unsigned(), any::<bool>())
-        .prop_map(|(id, sequence, commits)| BatchPlace { id, sequence, commits });
+        .prop_map(|(id, sequence, commits)| BatchPosition { id, sequence, commits });
     let purge = (requested(), unsigned(), option::of(request(&shapes::STREAM_PURGE_REQUEST)))
         .prop_map(|(requested, last, request)| Purge { requested, last, request });
     let delete = (requested(), unsigned(), any::<bool>())

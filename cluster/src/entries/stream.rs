@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes};
 use jetstream::store;
 use jetstream::store::filter::SubjectFilter;
 use jetstream::store::limits::Limits;
-use jetstream::stream::{BatchPlace, Change, ReplicatedMessage, Stream};
+use jetstream::stream::{BatchPosition, Change, ReplicatedMessage, Stream};
 use jetstream::util::varint::{put_uvarint, take_uvarint};
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ pub enum StreamOp {
     /// A message is stored.
     Message(ReplicatedMessage),
     /// A message is stored with the others of its atomic batch.
-    Batched(BatchPlace, ReplicatedMessage),
+    Batched(BatchPosition, ReplicatedMessage),
     /// Messages are removed at a client's request.
     Purge(Purge),
     /// One message is removed.
@@ -196,7 +196,7 @@ impl ClientRequest {
 }
 
 /// Reads `u16 length, id · uvarint sequence · operation`. The message follows.
-fn take_place(operation: u8, mut body: Bytes) -> Option<(BatchPlace, u8, Bytes)> {
+fn take_batch_position(operation: u8, mut body: Bytes) -> Option<(BatchPosition, u8, Bytes)> {
     let length = usize::from(body.try_get_u16_le().ok()?);
     if body.len() < length {
         return None;
@@ -206,8 +206,9 @@ fn take_place(operation: u8, mut body: Bytes) -> Option<(BatchPlace, u8, Bytes)>
     let mut rest = &*body;
     let sequence = take_uvarint(&mut rest)?;
     let (inner, rest) = rest.split_first()?;
-    let place = BatchPlace { id, sequence, commits: operation == BATCH_COMMIT };
-    matches!(*inner, MESSAGE | MESSAGE_COMPRESSED).then(|| (place, *inner, body.slice_ref(rest)))
+    let batch_position = BatchPosition { id, sequence, commits: operation == BATCH_COMMIT };
+    matches!(*inner, MESSAGE | MESSAGE_COMPRESSED)
+        .then(|| (batch_position, *inner, body.slice_ref(rest)))
 }
 
 /// Encodes entries into slices of one buffer.
@@ -230,7 +231,7 @@ impl StreamOp {
         let requested = || ClientRequest { stream: stream.to_owned(), ..ClientRequest::default() };
         match change {
             Change::Message(message) => StreamOp::Message(message),
-            Change::Batched(place, message) => StreamOp::Batched(place, message),
+            Change::Batched(batch_position, message) => StreamOp::Batched(batch_position, message),
             Change::Removal(sequence) => StreamOp::Delete(Delete {
                 requested: requested(),
                 sequence: sequence.get(),
@@ -261,8 +262,9 @@ impl StreamOp {
             MESSAGE | MESSAGE_COMPRESSED => StreamOp::Message(message::decode(operation, body)?),
             BATCHED | BATCH_COMMIT => {
                 let bad = || Malformed("jetstream cluster bad replicated batch msg".to_owned());
-                let (place, inner, rest) = take_place(operation, body).ok_or_else(bad)?;
-                StreamOp::Batched(place, message::decode(inner, rest)?)
+                let (batch_position, inner, rest) =
+                    take_batch_position(operation, body).ok_or_else(bad)?;
+                StreamOp::Batched(batch_position, message::decode(inner, rest)?)
             }
             PURGE => {
                 let mut fields = Fields::of(&body)?;
@@ -313,7 +315,7 @@ impl StreamOp {
     fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), Malformed> {
         let (operation, json) = match self {
             StreamOp::Message(committed) => return message::encode(committed, out),
-            StreamOp::Batched(BatchPlace { id, sequence, commits }, committed) => {
+            StreamOp::Batched(BatchPosition { id, sequence, commits }, committed) => {
                 let long = |_| Malformed("the id of the batch is too long".to_owned());
                 out.push(if *commits { BATCH_COMMIT } else { BATCHED });
                 out.put_u16_le(u16::try_from(id.len()).map_err(long)?);

@@ -2,7 +2,7 @@ use super::consumer;
 use super::stream::{ClientRequest, Delete, Purge, PurgeRequest, StreamOp};
 use bytes::Bytes;
 use jetstream::consumer::ConsumerOp;
-use jetstream::stream::{BatchPlace, ReplicatedMessage, Verdict};
+use jetstream::stream::{BatchPosition, ReplicatedMessage, Verdict};
 use jetstream::util::time::Timestamp;
 
 fn bytes(text: &'static str) -> Bytes {
@@ -17,8 +17,8 @@ fn messages_have_the_references_bytes() {
         payload: bytes("OK"),
         ..ReplicatedMessage::default()
     };
-    let place = BatchPlace { id: bytes("id"), sequence: 1, commits: true };
-    let batched = StreamOp::Batched(place, committed.clone());
+    let batch_position = BatchPosition { id: bytes("id"), sequence: 1, commits: true };
+    let batched = StreamOp::Batched(batch_position, committed.clone());
     let encoded = StreamOp::Message(committed).encode().expect("short");
     let expected = b"\x04\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x03\0foo\0\0\0\0\x02\0\0\0OK\0";
     assert_eq!(encoded, &expected[..]);
@@ -72,8 +72,8 @@ fn what_is_broken_off_is_refused() {
         payload: bytes("payload"),
         ..ReplicatedMessage::default()
     };
-    let place = BatchPlace { id: bytes("id"), sequence: 300, commits: false };
-    for op in [StreamOp::Message(committed.clone()), StreamOp::Batched(place, committed)] {
+    let batch_position = BatchPosition { id: bytes("id"), sequence: 300, commits: false };
+    for op in [StreamOp::Message(committed.clone()), StreamOp::Batched(batch_position, committed)] {
         let encoded = op.encode().expect("short");
         // Its last byte, the flags, may be missing.
         for end in 0..encoded.len() - 1 {

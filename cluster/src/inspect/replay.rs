@@ -107,7 +107,7 @@ impl Replay<'_> {
         let last = self.stream.position().get();
         let count = match op {
             StreamOp::Message(_) if last > before => 1,
-            StreamOp::Batched(place, _) if last > before => place.sequence,
+            StreamOp::Batched(batch_position, _) if last > before => batch_position.sequence,
             StreamOp::Purge(_) | StreamOp::Delete(_) if !is_committed => {
                 self.found.uncommitted_removals += 1;
                 return Ok(());
@@ -141,7 +141,9 @@ impl Replay<'_> {
         let now = self.now;
         match op {
             StreamOp::Message(message) => stream.apply_committed(message, false, now),
-            StreamOp::Batched(place, message) => stream.apply_batched(place, message, false, now),
+            StreamOp::Batched(batch_position, message) => {
+                stream.apply_batched(batch_position, message, false, now)
+            }
             StreamOp::Gap { first, count } => stream.apply_gap(*first, *count, now),
             StreamOp::LossNotice => stream.cut_tail(now),
             StreamOp::Purge(purge) => self.purge(purge),

@@ -246,9 +246,9 @@ pub enum Kind<'a> {
     Consumer(&'a [PeerId]),
 }
 
-/// The next step of a migration.
+/// What the leader of a migrating group does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MigrationAction {
     /// The group is as it should be.
     Done,
     /// Something has to happen first: the type and text of `desired.status`.
@@ -316,23 +316,26 @@ impl View<'_> {
 
 /// The next step for a group's leader. The steps are checked in order, because each depends on the
 /// previous ones.
-pub fn next(view: &View<'_>) -> Step {
+pub fn next(view: &View<'_>) -> MigrationAction {
     if !view.is_migrating() {
-        return Step::Done;
+        return MigrationAction::Done;
     }
     let Some(desired) = view.group.desired.as_deref().filter(|desired| !desired.id.is_empty())
     else {
-        return Step::Ask(Reconcile { term: view.term, ..Reconcile::default() });
+        return MigrationAction::Ask(Reconcile { term: view.term, ..Reconcile::default() });
     };
     if desired.term != view.term {
-        return Step::Ask(view.ask(desired));
+        return MigrationAction::Ask(view.ask(desired));
     }
 
     if !view.has_snapshot {
-        return Step::Snapshot;
+        return MigrationAction::Snapshot;
     }
     if view.is_changing {
-        return Step::Wait("membership", "waiting for membership change to commit".to_owned());
+        return MigrationAction::Wait(
+            "membership",
+            "waiting for membership change to commit".to_owned(),
+        );
     }
 
     let is_gone = |peer: PeerId| !view.group.has(peer) || !view.servers.contains(&peer);
@@ -351,7 +354,10 @@ pub fn next(view: &View<'_>) -> Step {
             None => (true, true, u64::MAX),
         });
         stays.truncate(view.replicas);
-        return Step::Ask(Reconcile { scale_down_peers: Some(stays), ..view.ask(desired) });
+        return MigrationAction::Ask(Reconcile {
+            scale_down_peers: Some(stays),
+            ..view.ask(desired)
+        });
     }
 
     let missing: Vec<PeerId> =
@@ -360,10 +366,13 @@ pub fn next(view: &View<'_>) -> Step {
         if let Kind::Consumer(hosts) = &view.kind
             && !missing.iter().all(|peer| hosts.contains(peer))
         {
-            return Step::Wait("blocked", "waiting for stream to migrate first".to_owned());
+            return MigrationAction::Wait(
+                "blocked",
+                "waiting for stream to migrate first".to_owned(),
+            );
         }
         let peers = view.group.peers.iter().copied().chain(missing).collect();
-        return Step::Ask(view.ask_for(peers, desired));
+        return MigrationAction::Ask(view.ask_for(peers, desired));
     }
 
     let members = view.member_peers();
@@ -373,22 +382,25 @@ pub fn next(view: &View<'_>) -> Step {
     if matches && !unwanted.is_empty() {
         return leave_behind(view, desired, &unwanted);
     }
-    Step::Ask(Reconcile { matches, ..view.ask_for(members, desired) })
+    MigrationAction::Ask(Reconcile { matches, ..view.ask_for(members, desired) })
 }
 
 /// The next step where a server of version 2.14 takes part, which knows no desired state. The
 /// members follow the assignment; if that lists more peers than replicas, the last ones stay.
-pub fn next_without_desired_state(view: &View<'_>) -> Step {
+pub fn next_without_desired_state(view: &View<'_>) -> MigrationAction {
     let peers = &view.group.peers;
     let members = view.member_peers();
     if is_same_set(peers, &members) && peers.len() <= view.replicas {
-        return Step::Done;
+        return MigrationAction::Done;
     }
     if !view.has_snapshot {
-        return Step::Snapshot;
+        return MigrationAction::Snapshot;
     }
     if view.is_changing {
-        return Step::Wait("membership", "waiting for membership change to commit".to_owned());
+        return MigrationAction::Wait(
+            "membership",
+            "waiting for membership change to commit".to_owned(),
+        );
     }
 
     let target = view.group.target(view.replicas);
@@ -399,36 +411,42 @@ pub fn next_without_desired_state(view: &View<'_>) -> Step {
     }
 
     if !view.majority_is_current(target) {
-        return Step::Wait("catchup", "waiting for desired peers to catch up".to_owned());
+        return MigrationAction::Wait(
+            "catchup",
+            "waiting for desired peers to catch up".to_owned(),
+        );
     }
     if !target.contains(&view.own) {
-        return Step::StepDown(view.successor(target));
+        return MigrationAction::StepDown(view.successor(target));
     }
     if let Kind::Stream(consumers) = &view.kind
         && let Some((name, _)) =
             consumers.iter().find(|(_, on)| on.iter().any(|p| !target.contains(p)))
     {
-        return Step::Wait("blocked", format!("waiting for consumer '{name}' to migrate"));
+        return MigrationAction::Wait(
+            "blocked",
+            format!("waiting for consumer '{name}' to migrate"),
+        );
     }
 
     // The peers that leave delete their logs with the final assignment, so the quorum must not need
     // them then.
     let leaving: Vec<PeerId> = members.into_iter().filter(|peer| !target.contains(peer)).collect();
-    drop_one(view, &leaving, target).unwrap_or_else(|| Step::Finish(target.to_vec()))
+    drop_one(view, &leaving, target).unwrap_or_else(|| MigrationAction::Finish(target.to_vec()))
 }
 
 /// Removes one of these members, this server last.
-fn drop_one(view: &View<'_>, gone: &[PeerId], wanted: &[PeerId]) -> Option<Step> {
+fn drop_one(view: &View<'_>, gone: &[PeerId], wanted: &[PeerId]) -> Option<MigrationAction> {
     let others = gone.iter().filter_map(|peer| view.member(*peer));
     let others = others.filter(|member| member.peer != view.own);
     if let Some(worst) = others.max_by_key(|member| (!member.online, member.lag)) {
-        return Some(Step::Remove(worst.peer));
+        return Some(MigrationAction::Remove(worst.peer));
     }
-    gone.contains(&view.own).then(|| Step::StepDown(view.successor(wanted)))
+    gone.contains(&view.own).then(|| MigrationAction::StepDown(view.successor(wanted)))
 }
 
 /// Adds one of the servers that are assigned and wanted, and are no members yet.
-fn add_one(view: &View<'_>, desired: &Desired) -> Option<Step> {
+fn add_one(view: &View<'_>, desired: &Desired) -> Option<MigrationAction> {
     let missing = view.group.peers.iter().copied();
     let missing =
         missing.filter(|peer| desired.peers.contains(peer) && view.member(*peer).is_none());
@@ -437,24 +455,24 @@ fn add_one(view: &View<'_>, desired: &Desired) -> Option<Step> {
     let silence =
         |peer: &PeerId| (view.silence)(*peer).filter(|ago| *ago < HEARD).map(|ago| (ago, *peer));
     if let Some((_, peer)) = missing.iter().filter_map(silence).min() {
-        return Some(Step::Add(peer));
+        return Some(MigrationAction::Add(peer));
     }
     let there = view.members.iter().filter(|member| member.online).count();
     if there > view.members.len().div_ceil(2) {
-        return Some(Step::Add(first));
+        return Some(MigrationAction::Add(first));
     }
-    Some(Step::Wait("quorum", "waiting for quorum to add peer".to_owned()))
+    Some(MigrationAction::Wait("quorum", "waiting for quorum to add peer".to_owned()))
 }
 
 /// Removes an unwanted member once the others can do without it.
-fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Step {
+fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> MigrationAction {
     if let Kind::Stream(consumers) = &view.kind {
         let holds =
             |(_, peers): &&(&str, &[PeerId])| peers.iter().any(|peer| unwanted.contains(peer));
         if consumers.iter().any(|consumer| holds(&consumer)) {
             // The request prompts the meta leader to move those consumers. A Go server moves
             // them only to peers that were reported as members.
-            return Step::Ask(view.ask_for(view.group.peers.clone(), desired));
+            return MigrationAction::Ask(view.ask_for(view.group.peers.clone(), desired));
         }
         let stays = view.group.peers.iter().copied();
         let stays: Vec<PeerId> = stays.filter(|peer| desired.peers.contains(peer)).collect();
@@ -464,25 +482,28 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Step
         let newcomer = desired.paced_move.and_then(|paced| paced.to);
         if !view.majority_is_current(&stays) || newcomer.is_some_and(|it| !view.has_messages(it)) {
             let text = "waiting for desired peers to catch up".to_owned();
-            return Step::Wait("catchup", text);
+            return MigrationAction::Wait("catchup", text);
         }
 
         if unwanted.contains(&view.own) {
             // The lead goes with the replica, so that new servers get their share of leaders.
             let newcomer = newcomer.filter(|peer| view.is_current(*peer));
             return match newcomer.or_else(|| view.successor(&stays)) {
-                Some(peer) => Step::StepDown(Some(peer)),
+                Some(peer) => MigrationAction::StepDown(Some(peer)),
                 None => {
                     let text = "waiting for a desired peer to step down to".to_owned();
-                    Step::Wait("membership", text)
+                    MigrationAction::Wait("membership", text)
                 }
             };
         }
     } else if !desired.peers.iter().any(|peer| view.has_messages(*peer)) {
         // The consumer could deliver nothing until the stream is copied.
-        return Step::Wait("catchup", "waiting for a desired peer to have the stream".to_owned());
+        return MigrationAction::Wait(
+            "catchup",
+            "waiting for a desired peer to have the stream".to_owned(),
+        );
     }
-    drop_one(view, unwanted, &desired.peers).unwrap_or(Step::Done)
+    drop_one(view, unwanted, &desired.peers).unwrap_or(MigrationAction::Done)
 }
 
 #[cfg(test)]
@@ -538,14 +559,14 @@ mod tests {
                 kind: Kind::Stream(&[]),
             };
             match next(&view) {
-                Step::Done => return (group, members, own),
-                Step::Add(peer) => members.push(peer),
-                Step::Remove(peer) => members.retain(|other| *other != peer),
-                Step::StepDown(to) => {
+                MigrationAction::Done => return (group, members, own),
+                MigrationAction::Add(peer) => members.push(peer),
+                MigrationAction::Remove(peer) => members.retain(|other| *other != peer),
+                MigrationAction::StepDown(to) => {
                     own = to.expect("somebody who has everything");
                     term += 1;
                 }
-                Step::Ask(request) => {
+                MigrationAction::Ask(request) => {
                     let (_, again) = Reconcile::decode(&request.encode(&Asset::default())).unwrap();
                     assert_eq!(again, request);
                     // Go 2.15.3 does not take peers without the members.
@@ -628,9 +649,9 @@ mod tests {
                 kind: Kind::Stream(&[]),
             })
         };
-        assert!(matches!(step(&members), Step::Wait("catchup", _)));
+        assert!(matches!(step(&members), MigrationAction::Wait("catchup", _)));
         members[1].has_messages = true;
-        assert_eq!(step(&members), Step::StepDown(Some(B)));
+        assert_eq!(step(&members), MigrationAction::StepDown(Some(B)));
     }
 
     #[test]
@@ -654,9 +675,9 @@ mod tests {
                 kind: Kind::Stream(&[]),
             })
         };
-        assert!(matches!(step(false, 0), Step::Wait("catchup", _)));
-        assert_eq!(step(true, 2), Step::StepDown(Some(B)));
-        assert_eq!(step(true, 0), Step::StepDown(Some(D)));
+        assert!(matches!(step(false, 0), MigrationAction::Wait("catchup", _)));
+        assert_eq!(step(true, 2), MigrationAction::StepDown(Some(B)));
+        assert_eq!(step(true, 0), MigrationAction::StepDown(Some(D)));
     }
 
     #[test]

@@ -71,7 +71,7 @@ pub struct Node {
     /// The server's statistics say that it cannot follow `cluster_traffic: owner`.
     pub needs_system_account: bool,
     /// The server's statistics show that it lacks our extensions of RAFT, as a Go server does.
-    pub is_reference: bool,
+    pub is_go: bool,
     /// The server's capacity and usage, once it has reported them.
     pub room: Option<(Capacity, Usage)>,
     /// Whether it is online.
@@ -109,7 +109,7 @@ impl Node {
             tags: server.tags.into_iter().flatten().map(|tag| tag.to_lowercase()).collect(),
             jetstream: server.jetstream || server.flags & RUNS_JETSTREAM != 0,
             needs_system_account: server.flags & FOLLOWS_CLUSTER_TRAFFIC == 0,
-            is_reference: !statsz.raft_extensions,
+            is_go: !statsz.raft_extensions,
             room: running.config.zip(running.stats),
             online: true,
             seen: now,
@@ -215,11 +215,8 @@ impl Nodes {
     }
 
     /// The Go servers that run JetStream.
-    pub fn references(&self) -> BTreeSet<PeerId> {
-        self.iter()
-            .filter(|(_, node)| node.is_reference && node.jetstream)
-            .map(|(peer, _)| peer)
-            .collect()
+    pub fn go_servers(&self) -> BTreeSet<PeerId> {
+        self.iter().filter(|(_, node)| node.is_go && node.jetstream).map(|(peer, _)| peer).collect()
     }
 
     /// Whether a server is online.

@@ -184,12 +184,12 @@ impl Walk {
             let mut before = into.remove(name);
             let value = self.value(reader, shape, object, &path, &mut before);
 
-            // A `null` takes back what came before it only where that was a reference.
-            let is_reference = matches!(
+            // A `null` takes back what came before it only in a field that can be null.
+            let is_nullable = matches!(
                 shape,
                 Shape::Pointer(_) | Shape::Time | Shape::List(_) | Shape::Map | Shape::Counts
             );
-            if let Some(value) = value.or(before.filter(|_| !is_reference)) {
+            if let Some(value) = value.or(before.filter(|_| !is_nullable)) {
                 into.insert(name.to_owned(), value);
             }
         });

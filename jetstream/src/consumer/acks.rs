@@ -273,7 +273,7 @@ impl Consumer {
         }
 
         // Acknowledging it would acknowledge those before it, which were not deleted. The
-        // reference does that, and so forgets messages that nobody acknowledged.
+        // Go server does that, and so forgets messages that nobody acknowledged.
         self.ready |= self.is_at_max_ack_pending();
         self.progress.pending.remove(&stream);
         self.forget_pending(stream);

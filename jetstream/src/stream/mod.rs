@@ -59,8 +59,8 @@ pub use direct_get::{DirectGet, GetRequest, Reading};
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 pub use removal::{LARGE, PurgedStore};
 pub use replicated::{
-    BatchPlace, Change, Demand, NotApplied, QueueLimits, Repairs, ReplicaStatus, ReplicatedMessage,
-    StoreRules, StoreTail, Verdict,
+    BatchPosition, Change, Demand, NotApplied, QueueLimits, Repairs, ReplicaStatus,
+    ReplicatedMessage, StoreRules, StoreTail, Verdict,
 };
 pub use rules::stored_size;
 pub use tracing::Traced;

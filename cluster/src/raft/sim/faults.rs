@@ -62,10 +62,10 @@ impl Fault {
 pub(super) struct Faults(Vec<Fault>);
 
 impl Faults {
-    /// Picks random faults. With `reference`, only those that the Go server survives.
-    pub(super) fn some(reference: bool, random: &mut Random) -> Faults {
+    /// Picks random faults. If the group `is_mixed`, only those that the Go server survives.
+    pub(super) fn some(is_mixed: bool, random: &mut Random) -> Faults {
         let chosen = Fault::ALL.into_iter().filter(|_| random.below(3) == 0);
-        Faults(chosen.filter(|fault| !reference || fault.is_harmless()).collect())
+        Faults(chosen.filter(|fault| !is_mixed || fault.is_harmless()).collect())
     }
 
     pub(super) fn none() -> Faults {

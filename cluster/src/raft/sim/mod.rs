@@ -4,12 +4,12 @@
 mod coverage;
 pub(crate) mod disk;
 mod faults;
+mod go_member;
 mod history;
 mod list;
 mod log;
 mod member;
 mod network;
-mod reference;
 mod world;
 
 #[cfg(test)]
@@ -31,7 +31,7 @@ pub struct Options {
     /// A rule to leave out, to see whether the run notices.
     pub without: Option<Safeguard>,
     /// Every second server behaves as the Go server does.
-    pub reference: bool,
+    pub is_mixed: bool,
     /// Puts the real log on a simulated disk below each member. Ten times as slow.
     pub real_log: bool,
     /// Prints every step.
@@ -61,14 +61,7 @@ pub struct Failure {
 impl Options {
     /// A run of the usual length.
     pub fn new(seed: u64) -> Options {
-        Options {
-            seed,
-            steps: 10_000,
-            without: None,
-            reference: false,
-            real_log: false,
-            log: false,
-        }
+        Options { seed, steps: 10_000, without: None, is_mixed: false, real_log: false, log: false }
     }
 }
 

@@ -54,14 +54,14 @@ fn nothing_confirmed_is_lost_and_groups_recover() {
 fn mixed_groups_lose_nothing_and_recover() {
     let mut failures = Vec::new();
     for seed in seeds(0..100) {
-        let options = Options { reference: true, ..Options::new(seed) };
+        let options = Options { is_mixed: true, ..Options::new(seed) };
         failures.extend(attempt(&options).err());
     }
     failures.iter().take(3).for_each(|failure| println!("{failure}"));
     assert!(failures.is_empty(), "{} seeds failed", failures.len());
 }
 
-/// The same on the real log, whose disk loses and keeps what a real one may.
+/// Runs groups on the real log, whose disk loses and keeps what a real one may.
 #[test]
 fn groups_on_the_real_log_lose_nothing_either() {
     let mut failures = Vec::new();

@@ -11,11 +11,11 @@ use self::succession::Succession;
 use super::coverage::{Coverage, Seen};
 use super::disk::Disk;
 use super::faults::{Fault, Faults};
+use super::go_member::GoMember;
 use super::history::History;
 use super::list::{List, Operation, Outcome};
 use super::member::Member;
 use super::network::Network;
-use super::reference::Reference;
 use super::{Failure, Options, Report};
 use crate::raft::types::{
     Entry, EntryKind, HardState, Inbox, Index, LogEvent, LogRead, LogReadOutcome, LogWrite, PeerId,
@@ -152,16 +152,16 @@ impl World {
             last_seen: VecDeque::new(),
         };
 
-        let managed = random.below(3) > 0 || options.reference;
+        let managed = random.below(3) > 0 || options.is_mixed;
         // `_meta_` expects two servers at least.
         let size = [1, 2, 3, 3, 3, 4, 5, 5][random.below(8) as usize].max(2 - managed as usize);
-        let has_successions = options.seed % 4 == 3 && !options.reference;
-        let size = if options.reference { size.max(3) } else { size };
+        let has_successions = options.seed % 4 == 3 && !options.is_mixed;
+        let size = if options.is_mixed { size.max(3) } else { size };
         // With three members, each of them matters.
         let size = if has_successions { 3 } else { size };
 
         let servers: Vec<Server> = (0..SERVERS).map(server).collect();
-        let faults = Faults::some(options.reference, &mut random);
+        let faults = Faults::some(options.is_mixed, &mut random);
         let peers: Vec<PeerId> = servers.iter().take(size).map(|server| server.id).collect();
         World {
             options: options.clone(),
@@ -398,7 +398,7 @@ impl World {
         config.managed = self.managed;
         config.assigned = assigned;
         // Every eighth seed has the elections of a group with a Go member.
-        config.has_extensions = !self.options.reference && self.options.seed % 8 != 5;
+        config.has_extensions = !self.options.is_mixed && self.options.seed % 8 != 5;
         config.without = self.options.without;
         let fresh = !server.was_member;
         let first = self.members.0 == Index(0);
@@ -426,10 +426,10 @@ impl World {
 
         let mut effects = Effects::default();
         let now = self.local(at);
-        let raft: Box<dyn Member> = if self.options.reference && at % 2 == 1 {
+        let raft: Box<dyn Member> = if self.options.is_mixed && at % 2 == 1 {
             let entries = self.servers[at].disk.entries().clone();
             let snapshot = snapshot.clone();
-            Box::new(Reference::new(config, &recovered, snapshot, entries, now, &mut effects))
+            Box::new(GoMember::new(config, &recovered, snapshot, entries, now, &mut effects))
         } else {
             Box::new(Raft::new(config, &recovered, now, &mut effects))
         };
@@ -530,7 +530,7 @@ impl World {
     /// A vote and a confirmation must be true even if the power goes now.
     fn check_promise(&self, at: usize, message: &Outgoing) -> Result<(), String> {
         let server = &self.servers[at];
-        if self.options.reference && at % 2 == 1 {
+        if self.options.is_mixed && at % 2 == 1 {
             return Ok(());
         }
         let saved = match message {

@@ -11,7 +11,7 @@
 use super::registry::{Registry, Replicated};
 use super::scale_down_marker::ScaleDownMarker;
 use crate::meta::assignment::ConsumerAssignment;
-use crate::meta::convergence::{self, Asset, Kind, Member, Reconcile, Step, View};
+use crate::meta::convergence::{self, Asset, Kind, Member, MigrationAction, Reconcile, View};
 use crate::meta::group::{Group, peer_of};
 use crate::meta::op::Op;
 use crate::raft::Time;
@@ -45,7 +45,7 @@ struct Migration {
     due: Time,
     status: Option<MigrationStatus>,
     /// The last step that went to the meta leader, and when.
-    requested: Option<(Step, Time)>,
+    requested: Option<(MigrationAction, Time)>,
     preparation: Preparation,
 }
 
@@ -214,18 +214,22 @@ impl Migrations {
             Some(_) => local.is_none_or(|local| self.can_deliver(peer, &stream, local, cx)),
         };
         let step = Self::next_step(id, asset, (group, wanted), term, &has_messages, cx);
-        if step == Step::Done {
+        if step == MigrationAction::Done {
             return false;
         }
 
         match (&step, stream_group) {
-            (Step::Wait(..), _) if asset.consumer.is_none() => self.check_peers(id, asset, cx),
-            (Step::Wait("catchup", _), Some(id)) if !self.has_just_asked(id, cx.time) => {
+            (MigrationAction::Wait(..), _) if asset.consumer.is_none() => {
+                self.check_peers(id, asset, cx)
+            }
+            (MigrationAction::Wait("catchup", _), Some(id))
+                if !self.has_just_asked(id, cx.time) =>
+            {
                 self.check_peers(id, &stream, cx);
             }
             _ => {}
         }
-        if let Step::Add(_) = step {
+        if let MigrationAction::Add(_) = step {
             self.groups.entry(id).or_default().preparation = Preparation::No;
         }
         let (kind, description) = self.take_step(id, replicated, step, replicas, cx);
@@ -276,10 +280,12 @@ impl Migrations {
         term: Term,
         has_messages: &dyn Fn(PeerId) -> bool,
         cx: &ClusterContext<'_>,
-    ) -> Step {
+    ) -> MigrationAction {
         let now = cx.time;
         let stream = cx.meta.assignments().stream(&asset.account, &asset.stream);
-        let (Some(raft), Some(stream)) = (cx.groups.raft(id), stream) else { return Step::Done };
+        let (Some(raft), Some(stream)) = (cx.groups.raft(id), stream) else {
+            return MigrationAction::Done;
+        };
 
         let progress = raft.replicas();
         let of = |peer: PeerId| progress.iter().find(|replica| replica.peer == peer);
@@ -330,36 +336,36 @@ impl Migrations {
         &mut self,
         id: GroupId,
         group: &Replicated,
-        step: Step,
+        step: MigrationAction,
         replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> (&'static str, String) {
         // RAFT refuses a change while another is under way; the next check tries again.
         match step {
-            Step::Done => ("", String::new()),
-            Step::Wait(kind, text) => (kind, text),
-            Step::Snapshot => {
+            MigrationAction::Done => ("", String::new()),
+            MigrationAction::Wait(kind, text) => (kind, text),
+            MigrationAction::Snapshot => {
                 replicas.compact(id, cx);
                 ("snapshot", "installing snapshot".to_owned())
             }
-            Step::Add(peer) => {
+            MigrationAction::Add(peer) => {
                 cx.with_raft(id, |raft, time, effects| raft.add_peer(peer, time, effects));
                 ("membership", format!("adding peer {}", cx.nodes.name(peer)))
             }
-            Step::Remove(peer) => {
+            MigrationAction::Remove(peer) => {
                 cx.with_raft(id, |raft, time, effects| raft.remove_peer(peer, time, effects));
                 ("membership", format!("removing peer {}", cx.nodes.name(peer)))
             }
-            Step::StepDown(to) => {
+            MigrationAction::StepDown(to) => {
                 replicas.hand_over(id, to, cx);
                 ("membership", "stepping down before removing ourselves".to_owned())
             }
-            Step::Ask(_) | Step::Finish(_)
+            MigrationAction::Ask(_) | MigrationAction::Finish(_)
                 if !self.is_durable_without_log(id, group, &step, cx) =>
             {
                 ("snapshot", "waiting to flush stream before finalizing R1 assignment".to_owned())
             }
-            Step::Ask(_) | Step::Finish(_) => {
+            MigrationAction::Ask(_) | MigrationAction::Finish(_) => {
                 ("meta", self.request_step(id, &group.asset, step, cx).to_owned())
             }
         }
@@ -371,12 +377,14 @@ impl Migrations {
         &mut self,
         id: GroupId,
         group: &Replicated,
-        step: &Step,
+        step: &MigrationAction,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let ends_alone = match step {
-            Step::Ask(request) => request.matches && request.meta_peers == Some(vec![cx.own]),
-            Step::Finish(peers) => *peers == [cx.own],
+            MigrationAction::Ask(request) => {
+                request.matches && request.meta_peers == Some(vec![cx.own])
+            }
+            MigrationAction::Finish(peers) => *peers == [cx.own],
             _ => false,
         };
         if !ends_alone {
@@ -432,14 +440,14 @@ impl Migrations {
         &mut self,
         id: GroupId,
         asset: &Asset,
-        step: Step,
+        step: MigrationAction,
         cx: &mut ClusterContext<'_>,
     ) -> &'static str {
         let status = match &step {
-            Step::Ask(Reconcile { scale_down_peers: Some(_), .. }) => {
+            MigrationAction::Ask(Reconcile { scale_down_peers: Some(_), .. }) => {
                 "selecting peers to scale down to"
             }
-            Step::Ask(Reconcile { meta_peers: None, .. }) => {
+            MigrationAction::Ask(Reconcile { meta_peers: None, .. }) => {
                 "requesting desired state from meta leader"
             }
             _ => "waiting for peer set to settle",
@@ -456,12 +464,12 @@ impl Migrations {
 
         migration.requested = Some((step.clone(), cx.time));
         match step {
-            Step::Ask(request) => {
+            MigrationAction::Ask(request) => {
                 let kind = if asset.consumer.is_some() { "CONSUMER" } else { "STREAM" };
                 let subject = format!("$SYS.JSC.{kind}.ASSIGNMENT.RECONCILE");
                 cx.out.send_system(&subject, &request.encode(asset));
             }
-            Step::Finish(peers) => finish_move(asset, peers, cx),
+            MigrationAction::Finish(peers) => finish_move(asset, peers, cx),
             _ => {}
         }
         status

@@ -168,15 +168,15 @@ pub(crate) struct Groups {
     /// Groups whose timers have stopped since [`Groups::take_suspects`].
     leaderless: Vec<GroupId>,
     /// The Go servers.
-    references: BTreeSet<PeerId>,
+    go_servers: BTreeSet<PeerId>,
 }
 
-/// Whether none of the `references` is, or is about to be, in a group that has the `config` and so
+/// Whether none of the `go_servers` is, or is about to be, in a group that has the `config` and so
 /// far the `members`.
-fn has_extensions(references: &BTreeSet<PeerId>, config: &Config, members: &PeerState) -> bool {
+fn has_extensions(go_servers: &BTreeSet<PeerId>, config: &Config, members: &PeerState) -> bool {
     let is_known = members.peers.len() >= members.cluster_size as usize;
     let mut peers = members.peers.iter().chain(&config.assigned);
-    references.is_empty() || (is_known && !peers.any(|peer| references.contains(peer)))
+    go_servers.is_empty() || (is_known && !peers.any(|peer| go_servers.contains(peer)))
 }
 
 impl Groups {
@@ -215,7 +215,7 @@ impl Groups {
 
         let Unopened { name, account, mut config, options } = unopened;
         config.shard = self.partners.own();
-        config.has_extensions = has_extensions(&self.references, &config, &recovered.peers);
+        config.has_extensions = has_extensions(&self.go_servers, &config, &recovered.peers);
         for warning in log.take_warnings() {
             out.log(Level::Warn, &warning);
         }
@@ -392,17 +392,17 @@ impl Groups {
     }
 
     /// Sets which servers are Go servers. Their groups use no extensions from now on.
-    pub(crate) fn set_references(&mut self, references: BTreeSet<PeerId>) {
-        if !references.is_subset(&self.references) {
+    pub(crate) fn set_go_servers(&mut self, go_servers: BTreeSet<PeerId>) {
+        if !go_servers.is_subset(&self.go_servers) {
             self.partners.suspect_all();
         }
-        self.references = references;
+        self.go_servers = go_servers;
     }
 
     /// A Go server that is in a group, or assigned to it.
-    pub(crate) fn reference_in(&self, id: GroupId) -> Option<PeerId> {
+    pub(crate) fn go_server_in(&self, id: GroupId) -> Option<PeerId> {
         let assigned = self.groups.get(&id).map_or(&[][..], |group| &group.origin.0.assigned);
-        self.peers(id).iter().chain(assigned).copied().find(|peer| self.references.contains(peer))
+        self.peers(id).iter().chain(assigned).copied().find(|peer| self.go_servers.contains(peer))
     }
 
     /// The subject of the heartbeats of other shards, for [`Groups::heartbeat_received`].
@@ -637,7 +637,7 @@ impl Groups {
         call: impl FnOnce(&mut Raft, &mut Effects) -> T,
     ) -> Option<T> {
         let group = self.groups.get_mut(&id)?;
-        let extends = has_extensions(&self.references, &group.origin.0, group.raft.members());
+        let extends = has_extensions(&self.go_servers, &group.origin.0, group.raft.members());
         group.raft.set_extensions(extends);
         let mut effects = Effects::default();
         let result = call(&mut group.raft, &mut effects);

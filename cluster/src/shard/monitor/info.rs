@@ -208,7 +208,7 @@ pub(crate) fn show_asset(
     };
     let config = &stream.assignment.stream.config;
     let stale_reads = || {
-        let go_peer = assets.replicas().group_id(local).and_then(|id| cx.groups.reference_in(id));
+        let go_peer = assets.replicas().group_id(local).and_then(|id| cx.groups.go_server_in(id));
         let streams = cx.meta.assignments().streams(&asset.account);
         go_peer.map(|peer| format!("{} is a Go server", cx.nodes.name(peer))).or_else(|| {
             answering_mirror(&asset.stream, streams.map(|found| &found.assignment.stream.config))

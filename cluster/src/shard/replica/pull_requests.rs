@@ -47,7 +47,7 @@ pub(crate) fn subject(peer: PeerId) -> String {
 /// server, or one without JetStream, refuses a pull while there is no leader. Its client counts on
 /// that pull all the same, until it is told of the change.
 pub(crate) fn can_move(cx: &ClusterContext<'_>) -> bool {
-    cx.nodes.iter().all(|(_, it)| !it.online || (it.jetstream && !it.is_reference))
+    cx.nodes.iter().all(|(_, it)| !it.online || (it.jetstream && !it.is_go))
 }
 
 /// The consumers whose followers are to be told of new pull requests, and when.

@@ -31,7 +31,7 @@ impl TestCluster {
         error_code(&self.try_stream(config))
     }
 
-    /// The same for the creation or update of a consumer of `S`.
+    /// The error code for the creation or update of a consumer of `S`; 0 if it succeeds.
     pub(crate) fn consumer_refusal(&mut self, name: &str, config: Value) -> u64 {
         let config = merged(json!({ "durable_name": name, "ack_policy": "explicit" }), config);
         let request = json!({ "stream_name": "S", "config": config });

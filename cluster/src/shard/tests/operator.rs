@@ -87,7 +87,7 @@ impl TestCluster {
         response.unwrap_or_else(|| panic!("no response to {call}\n{}", self.log()))
     }
 
-    /// The same for a request that must succeed.
+    /// The response to a request to the API that must succeed.
     #[track_caller]
     pub(crate) fn call_ok(&mut self, call: &str, request: Value) -> Value {
         let response = self.call(call, request);
@@ -140,7 +140,7 @@ impl TestCluster {
         self.call(&format!("STREAM.CREATE.{}", config["name"].as_str().expect("a name")), config)
     }
 
-    /// The same for a consumer.
+    /// The response to a request to create a consumer with this configuration.
     #[track_caller]
     pub(crate) fn try_consumer(&mut self, stream: &str, config: Value) -> Value {
         let call = format!("CONSUMER.CREATE.{stream}.{}", config["name"].as_str().expect("a name"));
@@ -168,7 +168,7 @@ impl TestCluster {
         self.try_consumer(stream, changed(json!(consumer.consumer.config)))
     }
 
-    /// The same for an update that must succeed.
+    /// The response to an update of a stream or consumer that must succeed.
     #[track_caller]
     pub(crate) fn update(&mut self, asset: &str, changes: Value) -> Value {
         let response = self.try_update(asset, changes);

@@ -350,12 +350,12 @@ impl TestCluster {
         TestCluster::with(servers, Settings::default(), 0)
     }
 
-    /// The same with other timers and thresholds. `seed` decides what is left to chance.
+    /// A cluster with these timers and thresholds. `seed` decides what is left to chance.
     pub(crate) fn with(servers: usize, settings: Settings, seed: u64) -> TestCluster {
         TestCluster::of(vec![Profile::default(); servers], settings, seed)
     }
 
-    /// The same with one server for each profile.
+    /// A cluster with one server for each profile.
     pub(crate) fn of(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
         let mut cluster = TestCluster::started(profiles, settings, seed);
         cluster.notify();
@@ -998,7 +998,7 @@ impl TestCluster {
         self.take_routed(client).into_iter().map(|(_, message)| message).collect()
     }
 
-    /// The same with the subjects that the messages were sent to.
+    /// Takes the messages that came for a client, with the subjects that they were sent to.
     pub(crate) fn take_routed(&mut self, client: usize) -> Vec<(String, Incoming)> {
         self.router.arrived.remove(&client).unwrap_or_default().into()
     }

@@ -359,17 +359,17 @@ proptest! {
 
 // The files.
 
-struct Place {
+struct TestFiles {
     disk: SimDisk,
     encryption: Option<EncryptionConfig>,
 }
 
-impl Place {
+impl TestFiles {
     fn new(encryption: Option<EncryptionConfig>) -> Self {
         let disk = SimDisk::new(7);
         disk.create_dir_all(Path::new("/streams/TEST/obs")).expect("empty disk");
         disk.sync_all();
-        Place { disk, encryption }
+        TestFiles { disk, encryption }
     }
 
     fn open(&self) -> StoreResult<ConsumerStore> {
@@ -406,29 +406,29 @@ fn key(text: &str, cipher: Cipher) -> Option<EncryptionConfig> {
 
 #[test]
 fn meta_files_have_the_exact_contents() {
-    let place = Place::new(None);
-    let mut store = place.open().expect("new");
+    let files = TestFiles::new(None);
+    let mut store = files.open().expect("new");
     let json = concat!(
         r#"{"Created":"2022-03-07T23:59:11.834611Z","Name":"dlc","durable_name":"dlc","#,
         r#""deliver_policy":"all","ack_policy":"explicit","filter_subject":"foo.\u003e","#,
         r#""replay_policy":"instant","num_replicas":0}"#
     );
-    assert_eq!(String::from_utf8(place.read("meta.inf")).as_deref(), Ok(json));
+    assert_eq!(String::from_utf8(files.read("meta.inf")).as_deref(), Ok(json));
     let hash = crate::store::file::record::NamedHash::new("TEST/dlc").sum(json.as_bytes());
     let sum: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(place.read("meta.sum"), sum.as_bytes());
-    assert!(!store.has_state() && place.read("o.dat").is_empty());
+    assert_eq!(files.read("meta.sum"), sum.as_bytes());
+    assert!(!store.has_state() && files.read("o.dat").is_empty());
     store.update_config(ConsumerConfig { max_deliver: 5, ..store.config().clone() }).expect("ok");
     store.tick(NOW).expect("written");
-    let text = String::from_utf8(place.read("meta.inf")).expect("text");
+    let text = String::from_utf8(files.read("meta.inf")).expect("text");
     assert!(text.contains(r#""max_deliver":5"#));
 }
 
 #[test]
 fn changes_are_written_when_due_and_found_again() {
     for encryption in [None, key("secret", Cipher::ChaCha), key("secret", Cipher::Aes)] {
-        let place = Place::new(encryption);
-        let mut store = place.open().expect("new");
+        let files = TestFiles::new(encryption);
+        let mut store = files.open().expect("new");
         assert!(!store.is_written(), "it is to be durable");
         store.tick(Timestamp::ZERO).expect("written");
         assert_eq!(store.next_deadline(), None);
@@ -439,54 +439,54 @@ fn changes_are_written_when_due_and_found_again() {
         let due = NOW.saturating_add(WRITE_INTERVAL);
         assert_eq!(store.next_deadline(), Some(due));
         store.tick(NOW).expect("not yet");
-        let reopened = place.open().expect("valid");
+        let reopened = files.open().expect("valid");
         assert_eq!(pending(&reopened), [1], "only what was written");
         store.tick(due).expect("written");
         let written = state(&store).clone();
         assert_eq!(store.next_deadline(), None);
-        assert_eq!(state(&place.open().expect("valid")), &written);
-        assert_eq!(place.read("o.dat").starts_with(&[22, 2]), place.encryption.is_none());
+        assert_eq!(state(&files.open().expect("valid")), &written);
+        assert_eq!(files.read("o.dat").starts_with(&[22, 2]), files.encryption.is_none());
         ack(&mut store, 1, 1).expect("pending");
         store.stop(due).expect("written");
-        assert_eq!(pending(&place.open().expect("valid")), [2]);
+        assert_eq!(pending(&files.open().expect("valid")), [2]);
     }
 }
 
 #[test]
 fn positions_that_are_set_are_due_at_once() {
-    let place = Place::new(None);
-    let mut store = place.open().expect("new");
+    let files = TestFiles::new(None);
+    let mut store = files.open().expect("new");
     store.set_starting(22.into(), NOW).expect("written");
-    assert_eq!(state(&place.open().expect("valid")).delivered, pair(0, 22));
+    assert_eq!(state(&files.open().expect("valid")).delivered, pair(0, 22));
     let forced = ConsumerState { delivered: pair(5, 6), ..ConsumerState::default() };
     store.tick(NOW).expect("durable");
     store.force_update(forced.clone(), NOW).expect("valid");
     store.tick(NOW).expect("written");
-    assert_eq!(state(&place.open().expect("valid")), &forced);
+    assert_eq!(state(&files.open().expect("valid")), &forced);
     store.reset(3.into(), NOW).expect("open");
     store.tick(NOW).expect("written");
-    assert_eq!(state(&place.open().expect("valid")).ack_floor, pair(0, 3));
+    assert_eq!(state(&files.open().expect("valid")).ack_floor, pair(0, 3));
     assert_eq!(store.next_deadline(), None);
 }
 
 #[test]
 fn a_write_that_fails_is_tried_again() {
-    let place = Place::new(None);
-    let mut store = place.open().expect("new");
+    let files = TestFiles::new(None);
+    let mut store = files.open().expect("new");
     deliver(&mut store, 1, 1, 1).expect("valid");
-    place.disk.set_fault(place.disk.calls() + 1, Fault::Fail);
+    files.disk.set_fault(files.disk.calls() + 1, Fault::Fail);
     assert!(store.tick(NOW).is_err());
     let due = store.next_deadline().expect("still to be written");
     assert_eq!(due, NOW.saturating_add(WRITE_INTERVAL));
-    place.disk.clear_faults();
+    files.disk.clear_faults();
     store.tick(due).expect("written");
-    assert_eq!(pending(&place.open().expect("valid")), [1]);
+    assert_eq!(pending(&files.open().expect("valid")), [1]);
 }
 
 #[test]
 fn floor_stops_just_before_the_next_pending_message() {
-    let place = Place::new(None);
-    let mut store = place.open().expect("new");
+    let files = TestFiles::new(None);
+    let mut store = files.open().expect("new");
     for (consumer, stream) in [(1, 100), (2, 110), (3, 130), (4, 150), (5, 165)] {
         deliver(&mut store, consumer, stream, 1).expect("valid");
         assert_eq!(state(&store).delivered, pair(consumer, stream));
@@ -512,42 +512,42 @@ fn floor_stops_just_before_the_next_pending_message() {
     }
     let expected = state(&store).clone();
     store.stop(NOW).expect("written");
-    assert_eq!(*state(&place.open().expect("valid")), expected);
+    assert_eq!(*state(&files.open().expect("valid")), expected);
 }
 
 #[test]
 fn redelivered_entry_that_a_failing_acknowledgement_drops_leaves_the_file_too() {
-    let place = Place::new(None);
+    let files = TestFiles::new(None);
     let config = ConsumerConfig { max_deliver: 1, ..config(AckPolicy::Explicit) };
-    let mut store = place.open_with(config.clone()).expect("new");
+    let mut store = files.open_with(config.clone()).expect("new");
     deliver(&mut store, 1, 1, 1).expect("valid");
     deliver(&mut store, 2, 1, 2).expect("valid");
     store.stop(NOW).expect("written");
-    let mut store = place.open_with(config.clone()).expect("valid");
+    let mut store = files.open_with(config.clone()).expect("valid");
     assert_eq!((pending(&store).len(), state(&store).redelivered.len()), (0, 1));
     assert_eq!(ack(&mut store, 2, 1), Err(StoreError::MessageNotFound));
     store.stop(NOW).expect("written");
-    let store = place.open_with(config).expect("valid");
+    let store = files.open_with(config).expect("valid");
     assert!(state(&store).redelivered.is_empty());
 }
 
 #[test]
 fn corrupt_state_fails_the_opening() {
-    let place = Place::new(None);
-    place.open().expect("new").set_starting(1.into(), NOW).expect("written");
+    let files = TestFiles::new(None);
+    files.open().expect("new").set_starting(1.into(), NOW).expect("written");
     let path = Path::new(DIR).join("o.dat");
-    place.disk.write_atomic(&path, &[22, 9, 1], Durability::Synced).expect("written");
-    assert_eq!(place.open().map(|_| ()), Err(StoreError::UnsupportedVersion(9)));
-    place.disk.write_atomic(&path, b"o", Durability::Synced).expect("written");
-    assert_eq!(place.open().map(|_| ()), Err(StoreError::CorruptState));
-    place.disk.write_atomic(&path, b"", Durability::Synced).expect("written");
-    assert_eq!(place.open().map(|store| store.has_state()), Ok(false), "empty is no state");
+    files.disk.write_atomic(&path, &[22, 9, 1], Durability::Synced).expect("written");
+    assert_eq!(files.open().map(|_| ()), Err(StoreError::UnsupportedVersion(9)));
+    files.disk.write_atomic(&path, b"o", Durability::Synced).expect("written");
+    assert_eq!(files.open().map(|_| ()), Err(StoreError::CorruptState));
+    files.disk.write_atomic(&path, b"", Durability::Synced).expect("written");
+    assert_eq!(files.open().map(|store| store.has_state()), Ok(false), "empty is no state");
 }
 
 #[test]
 fn keys_are_changed_and_missing_ones_told() {
-    let mut place = Place::new(None);
-    place.open().expect("new").set_starting(22.into(), NOW).expect("written");
+    let mut files = TestFiles::new(None);
+    files.open().expect("new").set_starting(22.into(), NOW).expect("written");
     let previous = EncryptionConfig::new("third", "$G", Cipher::Aes).with_previous_key("second");
     for encryption in [
         key("second", Cipher::ChaCha),
@@ -555,25 +555,25 @@ fn keys_are_changed_and_missing_ones_told() {
         Some(previous),
         key("third", Cipher::Aes),
     ] {
-        place.encryption = encryption;
-        let store = place.open().expect("converted");
+        files.encryption = encryption;
+        let store = files.open().expect("converted");
         assert_eq!(state(&store).delivered, pair(0, 22));
-        assert!(!place.disk.exists(&Path::new(DIR).join("o.dat.new")));
-        assert!(!place.read("meta.inf").starts_with(b"{"));
+        assert!(!files.disk.exists(&Path::new(DIR).join("o.dat.new")));
+        assert!(!files.read("meta.inf").starts_with(b"{"));
     }
-    place.encryption = key("other", Cipher::Aes);
-    assert_eq!(place.open().map(|_| ()), Err(StoreError::UnableToRecoverKeys));
-    place.encryption = None;
-    assert_eq!(place.open().map(|_| ()), Err(StoreError::NoMainKey));
+    files.encryption = key("other", Cipher::Aes);
+    assert_eq!(files.open().map(|_| ()), Err(StoreError::UnableToRecoverKeys));
+    files.encryption = None;
+    assert_eq!(files.open().map(|_| ()), Err(StoreError::NoMainKey));
 }
 
 #[test]
 fn deleting_removes_the_directory() {
-    let place = Place::new(None);
-    let mut store = place.open().expect("new");
+    let files = TestFiles::new(None);
+    let mut store = files.open().expect("new");
     store.set_starting(1.into(), NOW).expect("written");
     store.delete().expect("removed");
-    assert!(!place.disk.exists(Path::new(DIR)));
+    assert!(!files.disk.exists(Path::new(DIR)));
     assert_eq!(store.delete(), Ok(()));
 }
 
@@ -582,33 +582,33 @@ fn deleting_removes_the_directory() {
 #[test]
 fn power_loss_at_any_call_leaves_a_state_that_was_written() {
     let make = || {
-        let place = Place::new(key("first", Cipher::ChaCha));
-        let mut store = place.open().expect("new");
+        let files = TestFiles::new(key("first", Cipher::ChaCha));
+        let mut store = files.open().expect("new");
         store.tick(NOW).expect("durable");
-        (place, store)
+        (files, store)
     };
     let write = |store: &mut ConsumerStore, sequence: u64| -> StoreResult<()> {
         store.set_starting(sequence.into(), NOW)?;
         store.tick(NOW)
     };
-    let run = |place: &mut Place, mut store: ConsumerStore| -> StoreResult<()> {
+    let run = |files: &mut TestFiles, mut store: ConsumerStore| -> StoreResult<()> {
         write(&mut store, 1)?;
         write(&mut store, 2)?;
-        place.encryption = key("first", Cipher::Aes);
-        write(&mut place.open()?, 3)
+        files.encryption = key("first", Cipher::Aes);
+        write(&mut files.open()?, 3)
     };
-    let (mut place, store) = make();
-    let before = place.disk.calls();
-    run(&mut place, store).expect("no fault");
-    let calls = place.disk.calls();
+    let (mut files, store) = make();
+    let before = files.disk.calls();
+    run(&mut files, store).expect("no fault");
+    let calls = files.disk.calls();
     assert!(calls > before + 20);
     for call in before..=calls {
-        let (mut place, store) = make();
-        place.disk.set_fault(call, Fault::Crash);
-        let finished = run(&mut place, store).is_ok();
-        place.disk.power_loss();
-        place.disk.clear_faults();
-        let store = match place.open() {
+        let (mut files, store) = make();
+        files.disk.set_fault(call, Fault::Crash);
+        let finished = run(&mut files, store).is_ok();
+        files.disk.power_loss();
+        files.disk.clear_faults();
+        let store = match files.open() {
             Ok(store) => store,
             Err(error) => panic!("crash at call {call}: {error}"),
         };

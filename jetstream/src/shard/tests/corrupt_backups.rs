@@ -49,7 +49,7 @@ const OF_STREAMS: [&str; 22] = [
     r#""sources":[{"name":"B"}]"#,
     r#""max_consumers":1"#,
 ];
-/// The same for a consumer's.
+/// What a consumer's configuration may have besides.
 const OF_CONSUMERS: [&str; 14] = [
     r#""deliver_subject":"d""#,
     r#""deliver_subject":"d","flow_control":true,"idle_heartbeat":1000000000"#,

@@ -48,7 +48,7 @@ pub(crate) fn interrupt_everywhere(
     interrupt(&format!("{call} {body}"), request, check);
 }
 
-/// The same for what `request` publishes, with the reply subject `response`.
+/// Like [`interrupt_everywhere`], for what `request` publishes, with the reply subject `response`.
 fn interrupt(
     name: &str,
     request: impl Fn(&mut Bench),

@@ -301,7 +301,7 @@ impl TestServer {
         self.revive();
     }
 
-    /// The same with other settings.
+    /// Restarts the server with other settings.
     pub(crate) fn restart_with(&mut self, settings: Settings) {
         self.settings = settings;
         self.restart();

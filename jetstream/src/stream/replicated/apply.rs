@@ -7,7 +7,7 @@
 //! driver applies nothing more while a roll-up is deferred ([`Stream::has_rollup`]), and a batch
 //! waits for one between its messages.
 
-use super::{BatchPlace, NotApplied, ReplicatedMessage, Verdict};
+use super::{BatchPosition, NotApplied, ReplicatedMessage, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::StorageType;
 use crate::store::deletes::ReplicatedState;
@@ -155,32 +155,33 @@ impl Stream {
     /// See [`NotApplied`].
     pub fn apply_batched(
         &mut self,
-        place: &BatchPlace,
+        batch_position: &BatchPosition,
         committed: &ReplicatedMessage,
         should_reply: bool,
         now: Timestamp,
     ) -> Result<(), NotApplied> {
         let open = self.replica.as_ref().and_then(|replica| replica.batch.as_ref());
-        if place.sequence == 1 || open.is_some_and(|batch| batch.id != place.id) {
+        if batch_position.sequence == 1 || open.is_some_and(|batch| batch.id != batch_position.id) {
             self.abandon_batch();
         }
 
         let is_applied = self.is_applied(committed);
         let Some(replica) = &mut self.replica else { return Ok(()) };
-        if replica.batch.is_none() && place.sequence > 1 && is_applied {
+        if replica.batch.is_none() && batch_position.sequence > 1 && is_applied {
             // Its parts have stored the batch, or the snapshot has all of it and the log only its
             // end.
             return Ok(());
         }
 
-        let new = || OpenBatch { id: place.id.clone(), messages: Vec::new(), storing: None };
+        let new =
+            || OpenBatch { id: batch_position.id.clone(), messages: Vec::new(), storing: None };
         let batch = replica.batch.get_or_insert_with(new);
         batch.messages.push(committed.clone());
-        if batch.messages.len() as u64 != place.sequence {
+        if batch.messages.len() as u64 != batch_position.sequence {
             self.abandon_batch();
             return Ok(());
         }
-        if !place.commits {
+        if !batch_position.commits {
             return Ok(());
         }
 

@@ -94,9 +94,9 @@ pub enum Verdict {
     NoInterest,
 }
 
-/// The place of a message in an atomic batch.
+/// The position of a message in an atomic batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BatchPlace {
+pub struct BatchPosition {
     /// The batch's id.
     pub id: Bytes,
     /// The number of the message in the batch, from 1.
@@ -111,7 +111,7 @@ pub enum Change {
     /// Store a message.
     Message(ReplicatedMessage),
     /// Store a message together with the others of its atomic batch.
-    Batched(BatchPlace, ReplicatedMessage),
+    Batched(BatchPosition, ReplicatedMessage),
     /// Remove a message that has expired, or that no consumer needs.
     Removal(StreamSequence),
     /// Remove the messages up to this one, which have passed `max_age`.

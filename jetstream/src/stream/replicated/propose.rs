@@ -5,7 +5,7 @@
 //! The Go server refuses such messages (10158, 10164); here the publisher gets the reply that an
 //! unreplicated stream would give.
 
-use super::{BatchPlace, Change, ReplicatedMessage, StoreRules, Verdict};
+use super::{BatchPosition, Change, ReplicatedMessage, StoreRules, Verdict};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::DiscardPolicy;
 use crate::store::error::StoreError;
@@ -505,9 +505,10 @@ impl Stream {
         let count = messages.len() as u64;
         for (sequence, (proposal, subject)) in (1..).zip(messages) {
             let (in_flight, committed) = self.prepare(proposal, subject, timestamp);
-            let place = BatchPlace { id: id.clone(), sequence, commits: sequence == count };
+            let batch_position =
+                BatchPosition { id: id.clone(), sequence, commits: sequence == count };
             if let Some(leader) = self.leader_mut() {
-                leader.push(in_flight, Change::Batched(place, committed));
+                leader.push(in_flight, Change::Batched(batch_position, committed));
             }
         }
         Ok(())

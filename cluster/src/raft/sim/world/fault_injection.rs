@@ -245,7 +245,7 @@ impl World {
         let (old, new): (Vec<usize>, Vec<usize>) = (0..SERVERS).partition(is_member);
         if let ([first, second], [newcomer, ..]) = (old.as_slice(), new.as_slice())
             && self.managed
-            && !self.options.reference
+            && !self.options.is_mixed
             && self.random.below(2) == 0
         {
             let delay = Duration::from_millis(250);

@@ -345,8 +345,8 @@ impl StreamReplica {
             Ok(StreamOp::Message(message)) => {
                 replica.apply_committed(&message, replies(&message), now)
             }
-            Ok(StreamOp::Batched(place, message)) => {
-                replica.apply_batched(&place, &message, replies(&message), now)
+            Ok(StreamOp::Batched(batch_position, message)) => {
+                replica.apply_batched(&batch_position, &message, replies(&message), now)
             }
             Ok(StreamOp::LossNotice) => replica.cut_tail(now).map(|()| self.loss.open(cx.time)),
             Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
@@ -552,7 +552,7 @@ mod tests {
     use crate::shard::tests::test_cluster::TestCluster;
     use bytes::Bytes;
 
-    use jetstream::stream::{BatchPlace, ReplicatedMessage};
+    use jetstream::stream::{BatchPosition, ReplicatedMessage};
     use serde_json::json;
     use std::time::Duration;
 
@@ -577,7 +577,7 @@ mod tests {
                 };
                 let id = Bytes::copy_from_slice(&name.as_bytes()[..1]);
                 StreamOp::Batched(
-                    BatchPlace { id, sequence, commits: name.ends_with('!') },
+                    BatchPosition { id, sequence, commits: name.ends_with('!') },
                     message,
                 )
             };
@@ -672,8 +672,10 @@ mod tests {
                 payload: "a3!".into(),
                 ..ReplicatedMessage::default()
             };
-            let end =
-                StreamOp::Batched(BatchPlace { id: "a".into(), sequence: 3, commits: true }, end);
+            let end = StreamOp::Batched(
+                BatchPosition { id: "a".into(), sequence: 3, commits: true },
+                end,
+            );
             cluster.forge("S", EntryKind::Normal, vec![end.encode().expect("short")]);
             if is_half_stored {
                 cluster.seconds(2);

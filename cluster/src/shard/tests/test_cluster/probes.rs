@@ -17,7 +17,7 @@ impl TestCluster {
         &self.meta_shard(server).meta_shard().expect("a server of a cluster").services
     }
 
-    /// The same for the shard of the stream `S`.
+    /// The cluster's side of a running server's shard of the stream `S`.
     pub(in crate::shard) fn cluster_of(&self, server: usize) -> &Services {
         &self.running(server).cluster.as_deref().expect("a server of a cluster").services
     }

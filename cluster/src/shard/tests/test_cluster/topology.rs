@@ -20,7 +20,7 @@ pub(crate) struct Profile {
     /// The shards that hold streams.
     pub shards: usize,
     /// The server speaks none of the protocols that we have added, as a Go server. How such a
-    /// server differs within RAFT is simulated in `crate::sim::reference`.
+    /// server differs within RAFT is simulated in `crate::raft::sim::go_member`.
     pub is_like_go: bool,
     pub max_memory: i64,
     pub max_store: i64,
@@ -201,8 +201,8 @@ impl TestCluster {
         self.seconds(1);
     }
 
-    /// The same for a stream or (`None`) the meta group, so that a member that is behind needs the
-    /// snapshot: the files of a log keep their entries while those are few.
+    /// Discards the log of a stream or (`None`) the meta group, so that a member that is behind
+    /// needs the snapshot: the files of a log keep their entries while those are few.
     pub(crate) fn discard_log(&mut self, stream: Option<&str>) {
         let filler = "x".repeat(60_000);
         for _ in 0..6 {

@@ -507,7 +507,7 @@ fn a_tombstone_in_front_of_its_message_removes_it_for_good() {
     a_message_behind_a_block_with(&NewRecord::tombstone(1, 7));
 }
 
-/// The same for a sequence that was skipped, and given out again by a later block.
+/// The files have a sequence that was skipped, and given out again by a later block.
 #[test]
 fn a_message_of_a_skipped_sequence_does_not_come_back() {
     a_message_behind_a_block_with(&NewRecord::skip(1, 7));

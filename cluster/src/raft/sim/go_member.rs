@@ -21,7 +21,7 @@ use crate::raft::{
 };
 use jetstream::util::random::Random;
 
-pub(super) struct Reference {
+pub(super) struct GoMember {
     id: PeerId,
     parameters: Parameters,
     random: Random,
@@ -73,7 +73,7 @@ struct CatchUp {
     active: Time,
 }
 
-impl Reference {
+impl GoMember {
     pub(super) fn new(
         config: Config,
         recovered: &Recovered,
@@ -81,7 +81,7 @@ impl Reference {
         entries: VecDeque<Arc<Record>>,
         now: Time,
         effects: &mut Effects,
-    ) -> Reference {
+    ) -> GoMember {
         let mut random = Random::new(config.seed);
         let mut inbox = |prefix: &str| Inbox(format!("{prefix}{:x}", random.next()).into());
         let (vote_inbox, append_inbox) = (inbox("$NRG.R."), inbox("$NRG.R."));
@@ -89,7 +89,7 @@ impl Reference {
         effects.events.push(Event::Subscribe(append_inbox.clone()));
         effects.writes.push(LogWrite::Peers(recovered.peers.clone()));
         let timeout = random.between(config.parameters.election_timeout);
-        Reference {
+        GoMember {
             id: config.id,
             parameters: config.parameters,
             random,
@@ -529,7 +529,7 @@ impl Reference {
     }
 }
 
-impl Member for Reference {
+impl Member for GoMember {
     fn step(&mut self, input: Input, now: Time, effects: &mut Effects) {
         match input {
             Input::Time => match &mut self.role {
