@@ -92,7 +92,7 @@ use retention::Interest;
 use sourcing::Sourcing;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use steps::LastOf;
+use steps::Lookup;
 use sublist::transform::SubjectTransform;
 use tracing::Tracing;
 use write_failure::WriteFailure;
@@ -130,13 +130,12 @@ pub struct Stream {
     expired: VecDeque<StreamSequence>,
     /// Messages the store wants published: markers and scheduled ones.
     internal: VecDeque<(Inbound, Cause)>,
-    /// A message that waits for [`Stream::next_step`].
-    suspended: Option<Inbound>,
+    /// Independent of `lookup`: a message of a batch may need a block after its lookup.
     loading: steps::Loading,
     /// Set from [`Stream::start_traced`] until its outcome is taken.
     tracing: Option<Box<Tracing>>,
     /// The lookup of a wildcard subject's last sequence, for the message being checked.
-    last_of: Option<LastOf>,
+    lookup: Option<Lookup>,
     failure: WriteFailure,
     incidents: Incidents,
     /// Set if the stream has replicas on other servers.
@@ -186,10 +185,9 @@ impl Stream {
             removed_bytes: 0,
             expired: VecDeque::new(),
             internal: VecDeque::new(),
-            suspended: None,
             loading: steps::Loading::No,
             tracing: None,
-            last_of: None,
+            lookup: None,
             failure: WriteFailure::default(),
             incidents: Incidents::default(),
             replica: None,
@@ -305,8 +303,8 @@ impl Stream {
                 let id = message.header.slice_ref(id);
                 return self.publish_atomic(message, id, now);
             }
-            if self.must_look_for_last(&fields) {
-                return self.suspend(message);
+            if let Some(lookup) = self.needed_lookup(&fields) {
+                return self.suspend(message, lookup);
             }
         }
         match fast {
@@ -618,8 +616,7 @@ impl Stream {
             self.commit_step(now);
         }
 
-        self.suspended = None;
-        self.last_of = None;
+        self.lookup = None;
         self.loading = steps::Loading::No;
         self.atomic.clear();
         self.fast.clear();
@@ -640,8 +637,7 @@ impl Stream {
             self.delete_sourcing_consumers();
         }
 
-        self.suspended = None;
-        self.last_of = None;
+        self.lookup = None;
         self.loading = steps::Loading::No;
         self.expired.clear();
         self.internal.clear();

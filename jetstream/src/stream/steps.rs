@@ -31,12 +31,14 @@ const MAX_SETTLED_PER_TURN: usize = 250;
 /// limits.
 const MAX_UNREPORTED_BYTES: i64 = 64 << 10;
 
-/// The last message of a subject with wildcards.
+/// The search for the last message of a subject with wildcards, which the check of a message needs.
 #[derive(Debug)]
-pub(super) struct LastOf {
+pub(super) struct Lookup {
     subject: Bytes,
     /// The sequence of the last message, 0 if there is none; `None` until it is found.
     sequence: Option<StoreResult<StreamSequence>>,
+    /// The message, until [`Stream::next_step`] checks it. An atomic batch keeps its own.
+    suspended: Option<Inbound>,
 }
 
 /// Whether the next part waits for a block of the store.
@@ -56,7 +58,7 @@ pub(super) enum Loading {
 impl Stream {
     /// Whether something is left that was too much for one turn.
     pub fn has_more(&self) -> bool {
-        self.suspended.is_some()
+        self.has_suspended()
             || self.atomic.is_committing()
             || self.is_applying()
             || !self.expired.is_empty()
@@ -99,7 +101,7 @@ impl Stream {
             self.loading = Loading::Done;
         }
 
-        let published = match self.suspended.take() {
+        let published = match self.lookup.as_mut().and_then(|lookup| lookup.suspended.take()) {
             Some(message) => {
                 let published = match self.tracing.as_deref() {
                     Some(&Tracing::Suspended { only }) => {
@@ -108,7 +110,7 @@ impl Stream {
                     }
                     _ => Some(self.take_in(message, now)),
                 };
-                self.last_of = None;
+                self.lookup = None;
                 published
             }
             None if self.is_applying() => {
@@ -129,39 +131,37 @@ impl Stream {
     /// The filter whose last message the driver should look up before it calls
     /// [`next_step`](Stream::next_step), which is slow otherwise.
     pub(crate) fn wanted_last(&self) -> Option<SubjectFilter> {
-        let wanted = self.last_of.as_ref().filter(|last| last.sequence.is_none())?;
+        let wanted = self.lookup.as_ref().filter(|last| last.sequence.is_none())?;
         Some(SubjectFilter::new(&wanted.subject))
     }
 
     /// Supplies the result of the lookup for [`Stream::wanted_last`]; 0 if there is no message.
     pub(crate) fn found_last(&mut self, sequence: StoreResult<StreamSequence>) {
-        if let Some(wanted) = &mut self.last_of {
+        if let Some(wanted) = &mut self.lookup {
             wanted.sequence = Some(sequence);
         }
     }
 
     /// The sequence of the last message of a subject, if it was looked for.
     pub(super) fn known_last(&self, subject: &[u8]) -> Option<StoreResult<StreamSequence>> {
-        let known = self.last_of.as_ref().filter(|last| last.subject == subject)?;
+        let known = self.lookup.as_ref().filter(|last| last.subject == subject)?;
         known.sequence.clone()
     }
 
-    /// Whether the message must wait for a lookup of its expected subject's last sequence. If so,
-    /// registers the lookup.
-    pub(super) fn must_look_for_last(&mut self, fields: &PublishHeaders<'_>) -> bool {
-        let Some(subject) = given(fields.expected_subject) else { return false };
+    /// The lookup for which a message with these headers must wait, unless that has begun.
+    pub(super) fn needed_lookup(&self, fields: &PublishHeaders<'_>) -> Option<Lookup> {
+        let subject = given(fields.expected_subject)?;
         let is_requested = given(fields.expected_last_subject_sequence).is_some();
         if !is_requested
             || !subject_has_wildcard(subject)
             || self.store.fast_state().messages < LARGE
         {
-            return false;
+            return None;
         }
-        if self.last_of.as_ref().is_some_and(|last| last.subject == subject) {
-            return false;
+        if self.lookup.as_ref().is_some_and(|lookup| lookup.subject == subject) {
+            return None;
         }
-        self.last_of = Some(LastOf { subject: Bytes::copy_from_slice(subject), sequence: None });
-        true
+        Some(Lookup { subject: Bytes::copy_from_slice(subject), sequence: None, suspended: None })
     }
 
     /// What checking and storing a message needs from the stream's files; `None` if it only
@@ -201,10 +201,15 @@ impl Stream {
         Some(Access::Publish { subject, bytes, last_of })
     }
 
-    /// Keeps a message until the next part.
-    pub(super) fn suspend(&mut self, message: Inbound) -> Published {
-        self.suspended = Some(message);
+    /// Keeps a message until the next part, so that the driver can do its lookup.
+    pub(super) fn suspend(&mut self, message: Inbound, lookup: Lookup) -> Published {
+        self.lookup = Some(Lookup { suspended: Some(message), ..lookup });
         Published::Staged
+    }
+
+    /// Whether a [suspended](Stream::suspend) message waits for the next part.
+    pub(super) fn has_suspended(&self) -> bool {
+        self.lookup.as_ref().is_some_and(|lookup| lookup.suspended.is_some())
     }
 
     /// Handles a bounded number of the store's requests: expiries, markers and scheduled messages.

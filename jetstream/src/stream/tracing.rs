@@ -58,9 +58,10 @@ impl Stream {
             return self.record_traced(Some(&published));
         }
 
-        if self.must_look_for_last(&PublishHeaders::parse(&message.header)) {
+        let lookup = self.needed_lookup(&PublishHeaders::parse(&message.header));
+        if let Some(lookup) = lookup {
             self.tracing = Some(Box::new(Tracing::Suspended { only }));
-            self.suspend(message);
+            self.suspend(message, lookup);
         } else {
             self.end_traced(message, only, now);
         }
@@ -79,7 +80,7 @@ impl Stream {
 
     /// Whether a message waits for a later part.
     fn is_publishing(&self) -> bool {
-        self.suspended.is_some() || self.atomic.is_committing() || self.awaited().is_some()
+        self.has_suspended() || self.atomic.is_committing() || self.awaited().is_some()
     }
 
     /// Takes the result of a part as the outcome of a traced message, unless more parts follow.

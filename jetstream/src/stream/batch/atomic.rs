@@ -578,7 +578,10 @@ impl Stream {
                 .with(headers::EXPECTED_LAST_MESSAGE_ID));
         }
 
-        if !staged.knows_last(&fields) && self.must_look_for_last(&fields) {
+        if !staged.knows_last(&fields)
+            && let Some(lookup) = self.needed_lookup(&fields)
+        {
+            self.lookup = Some(lookup);
             return Ok(None);
         }
         if self.must_load(self.access_of(message.subject(), &header, &payload)) {
@@ -589,7 +592,7 @@ impl Stream {
         let reply = Bytes::new();
         let proposal = Proposal { subject, reply, header: header.clone(), payload, trusted: false };
         let checked = self.check_staged(staged, proposal, now);
-        self.last_of = None;
+        self.lookup = None;
         match checked {
             Ok(proposal) => Ok(Some(proposal)),
             Err(Refusal::Error(error)) => Err(error),

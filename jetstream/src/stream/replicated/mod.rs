@@ -253,8 +253,7 @@ impl Stream {
             self.stop_sourcing();
             self.atomic.clear();
             self.fast.forget_pending();
-            self.suspended = None;
-            self.last_of = None;
+            self.lookup = None;
             if let Some(leader) = former {
                 self.refuse_queued(*leader);
             }

@@ -321,7 +321,7 @@ impl Stream {
         }
 
         while !self.has_rollup()
-            && self.suspended.is_none()
+            && !self.has_suspended()
             && !self.atomic.is_committing()
             && let Some(queued) = self.leader_mut().and_then(|leader| leader.queue.pop_front())
         {
