@@ -587,6 +587,12 @@ impl Raft {
     }
 
     pub(super) fn set_hard_state(&mut self, hard_state: HardState, effects: &mut Effects) {
+        let HardState { term, vote } = self.hard_state;
+        debug_assert!(hard_state.term >= term, "the term goes back");
+        // Only a damaged file has the highest term, which a campaign cannot raise.
+        let may_vote = vote.is_none() || hard_state.term > term || term.0 == u64::MAX;
+        debug_assert!(may_vote, "a second vote in one term");
+
         self.hard_state = hard_state;
         self.waiting_candidate = None;
         self.log.save(hard_state, effects);
@@ -674,6 +680,8 @@ impl Raft {
         let (start, last) = (self.log.start().index, self.log.last().index);
         assert!(start <= self.commit && self.applied <= self.commit && self.commit <= last);
         assert!(self.log.last().term <= self.hard_state.term);
+        let (_, promised) = self.log.promised();
+        assert!(promised.term <= self.hard_state.term, "the saved term is ahead");
         assert!(!self.initializing || last == Index(0));
         match &self.role {
             Role::Follower(follower) => follower.check_invariants(),

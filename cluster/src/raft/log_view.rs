@@ -258,6 +258,13 @@ impl LogView {
         }
         assert!(self.durable_last.index <= self.last.index);
         assert!(self.in_flight.iter().is_sorted_by(|a, b| a.0 < b.0));
+
+        for (_, write) in &self.in_flight {
+            if let InFlight::Entry { position, .. } | InFlight::Snapshot(position) = write {
+                let exists = position.index <= self.last.index;
+                assert!(exists || self.keeps_truncated, "a sync would confirm a truncated entry");
+            }
+        }
     }
 }
 

@@ -176,6 +176,8 @@ impl Progress {
 
     /// Checks what the structure relies on.
     pub(super) fn check_invariants(&self) {
+        self.pending.check_invariants();
+        self.redelivered.check_invariants();
         assert!(self.floor.stream < self.next_stream || self.next_stream.is_zero());
         assert!(self.floor.consumer < self.next_consumer);
         if let Some((last, _)) = self.pending.last_key_value() {

@@ -383,6 +383,7 @@ impl Shard {
         }
 
         self.streams.check_invariants();
+        self.usage().used.check_invariants(self.shard);
         let busy = self.streams.values().filter(|entry| entry.queue.is_open()).count();
         assert_eq!(self.backlog.queue_count(), busy as u64, "streams whose messages have to wait");
         let held: usize = self.streams.values().map(|entry| entry.held).sum();

@@ -17,6 +17,8 @@ use thin_vec::ThinVec;
 const PAGE: usize = if cfg!(test) { 8 } else { 256 };
 /// The capacity up to which an emptied page is kept for the next entry.
 const KEPT: usize = 16;
+/// The pages up to which a map is checked, since that happens after every call of a consumer.
+const MAX_CHECKED_PAGES: usize = 8;
 
 /// A map with the methods of `BTreeMap` that consumers need. Adding at the end and removing at the
 /// start are fastest.
@@ -221,6 +223,22 @@ impl<K: Copy + Ord, V: Clone> PagedMap<K, V> {
     /// The values, in the order of their keys.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, value)| value)
+    }
+
+    /// Panics if the pages of a small map would hide an entry from a search, or from the count.
+    pub(crate) fn check_invariants(&self) {
+        if self.pages.len() > MAX_CHECKED_PAGES {
+            return;
+        }
+
+        let mut highest: Option<K> = None;
+        for Page { bound, entries } in self.pages.iter() {
+            assert!(entries.len() <= PAGE && (!entries.is_empty() || self.pages.len() == 1));
+            assert!(highest.is_none_or(|key| key < *bound), "pages overlap");
+            assert!(entries.front().is_none_or(|(first, _)| bound <= first), "bound of a page");
+            highest = entries.back().map(|(key, _)| *key);
+        }
+        assert_eq!(self.len, self.pages.iter().map(|page| page.entries.len()).sum::<usize>());
     }
 }
 

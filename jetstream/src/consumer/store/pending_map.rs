@@ -118,6 +118,11 @@ impl PendingMap {
     pub fn values(&self) -> impl Iterator<Item = PendingDelivery> {
         self.entries.values().map(|entry| self.read(entry))
     }
+
+    /// Panics if an invariant of its [`PagedMap`] is broken.
+    pub(crate) fn check_invariants(&self) {
+        self.entries.check_invariants();
+    }
 }
 
 impl PartialEq for PendingMap {

@@ -223,6 +223,7 @@ impl LivePaths {
 
     /// Records that the records of `path` alone are gone, up to and including `epoch`.
     pub(super) fn forget_one(&mut self, path: &Path, epoch: u64) {
+        debug_assert!(epoch < self.epoch, "commits may still add records to this epoch");
         if let Some(live) = self.paths.get_mut(path).filter(|live| live.epoch > epoch) {
             live.created.take_if(|created| *created <= epoch);
         } else {

@@ -110,6 +110,7 @@ impl Writer {
 
             let records = std::mem::take(&mut state.pending);
             let Some(mut segment) = state.segment.take() else { return false };
+            debug_assert_eq!(state.synced + 1, own, "a frame follows one that is not durable");
             state.is_writing = true;
             state.begun = own;
             // Other threads add the records of the next frame during the write.

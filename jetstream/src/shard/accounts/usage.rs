@@ -184,6 +184,15 @@ impl Bytes {
         share.copies.of(storage).store(copies, Ordering::Relaxed);
     }
 
+    /// Panics unless the calling shard's lease covers its bytes. Limits are checked by the leases.
+    pub(crate) fn check_invariants(&self, shard: ShardId) {
+        let Some(share) = self.shares.get(shard.index).and_then(OnceLock::get) else { return };
+        for storage in [StorageType::Memory, StorageType::File] {
+            let needed = share.held.get(storage).saturating_add(share.copies.get(storage));
+            assert!(needed <= share.leased.get(storage), "a shard holds more than it has leased");
+        }
+    }
+
     /// Resets the calling shard's bytes to zero.
     pub(crate) fn clear_on(&self, shard: ShardId) {
         let Some(share) = self.shares.get(shard.index).and_then(OnceLock::get) else { return };
