@@ -113,8 +113,9 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         let remove = move |store: &mut dyn Store| (PurgedStore::of(store, &purge), purge);
         let cost = entry.cost_of_change();
         request.on_store(entry, cost, remove, cx, |entry, request, (purged, purge), cx| {
-            let purged = entry.stream.end_purge(purge, purged, cx.now);
-            end_removal(entry, request, purged.map(|purged| Purged { success: true, purged }), cx)
+            let purged =
+                entry.write_stream(cx, |it, cx| it.stream.end_purge(purge, purged, cx.now));
+            removal_response(request, purged.map(|purged| Purged { success: true, purged }))
         })
     }
 
@@ -129,8 +130,9 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         };
         let cost = if body.no_erase { entry.cost_of_change() } else { entry.cost_of_erasure() };
         request.on_store(entry, cost, remove, cx, move |entry, request, removed, cx| {
-            let deleted = entry.stream.end_delete(sequence, removed, cx.now);
-            end_removal(entry, request, deleted.map(|()| Success { success: true }), cx)
+            let deleted =
+                entry.write_stream(cx, |it, cx| it.stream.end_delete(sequence, removed, cx.now));
+            removal_response(request, deleted.map(|()| Success { success: true }))
         })
     }
 
@@ -154,15 +156,8 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
     }
 }
 
-/// Carries out the effects of a removal. The response waits until that is durable.
-fn end_removal(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    outcome: ApiResult<impl serde::Serialize>,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    entry.mark_dirty(cx);
-    entry.pump_stream(cx);
+/// The response to a removal, which waits until that is durable.
+fn removal_response(request: &Request<'_>, outcome: ApiResult<impl serde::Serialize>) -> Served {
     Ok(Some(match outcome {
         Ok(body) => request.response(body).once_durable(Some(SyncTarget::Messages)),
         Err(error) => request.failure(error),

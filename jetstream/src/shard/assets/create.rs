@@ -248,12 +248,12 @@ impl Shard {
                 entry.set_consumer_offline(&name, Some(reason), cx);
             }
             entry.is_new = !is_replica && entry.stream.config().storage == StorageType::File;
-            if !is_replica {
-                entry.stream.advise(Action::Create, now);
-                entry.stream.start(now);
-            }
-            entry.mark_dirty(cx);
-            entry.pump_stream(cx);
+            entry.write_stream(cx, |entry, _| {
+                if !is_replica {
+                    entry.stream.advise(Action::Create, now);
+                    entry.stream.start(now);
+                }
+            });
         }))
     }
 

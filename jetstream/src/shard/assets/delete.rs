@@ -91,9 +91,9 @@ impl Shard {
     ) -> ApiResult<Option<SyncTarget>> {
         let started = self.with_stream(id, now, out, |entry, cx| {
             cx.abort_snapshots_of(id);
-            let started = (entry.is_large(), entry.stream.start_delete(now));
-            entry.pump_stream(cx);
-            started
+            let is_large = entry.is_large();
+            let deleted = entry.change_stream(cx, |entry, _| entry.stream.start_delete(now));
+            (is_large, deleted)
         });
         let (is_large, deleted) = started.ok_or(ErrorKind::StreamNotFound)?;
 

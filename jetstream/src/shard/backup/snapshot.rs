@@ -617,8 +617,7 @@ fn add_snapshot(
     cx.out.log(Level::Info, &format!("Starting snapshot for stream {label}"));
 
     // The check may have found damaged messages, which the stream has to account for.
-    entry.mark_dirty(cx);
-    entry.pump_stream(cx);
+    entry.write_stream(cx, |_, _| {});
     if let (Err(_), Some(dir)) = (&taken, &dir) {
         cx.remove_temporary(request.account, dir.clone());
     }

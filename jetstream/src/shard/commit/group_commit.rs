@@ -200,21 +200,23 @@ impl StreamEntry {
                 self.sync.job = SyncJob::Awaited;
                 return cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, true));
             }
-        } else if !is_replicated {
-            if let Commit::Lazy(interval) = commit
-                && in_files
-            {
-                cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(interval));
-                if self.needs_reservation() {
-                    return self.commit_with_reservation(cx);
-                }
+        } else if !is_replicated
+            && let Commit::Lazy(interval) = commit
+            && in_files
+        {
+            cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(interval));
+            if self.needs_reservation() {
+                return self.commit_with_reservation(cx);
             }
-            self.stream.flush();
         }
 
-        self.release_of_stream(false, cx);
-        self.wake_waiting(cx);
-        self.pump_stream(cx);
+        self.change_stream(cx, |entry, cx| {
+            if !syncs && !is_replicated {
+                entry.stream.flush();
+            }
+            entry.release_of_stream(false, cx);
+            entry.wake_waiting(cx);
+        });
     }
 
     fn needs_reservation(&self) -> bool {
@@ -259,16 +261,17 @@ impl StreamEntry {
     /// Leaves out the sequences whose messages a power loss may have taken. Call this when a stored,
     /// unreplicated stream has begun and has completed its last batch.
     pub fn skip_lost_sequences(&mut self, cx: &mut ShardContext<'_>) {
-        let disk = cx.files.disk();
-        let dir = cx.files.stream_dir(&self.account, &self.name);
-        match self.sync.reservation.recover(&**disk, &dir, self.stream.last_sequence()) {
-            Ok(last) => self.stream.skip_lost(last, cx.now),
-            Err(error) => drop(self.stream.store_failed(error.into_lasting())),
-        }
-        if self.sync.reservation.may_have_file() {
-            cx.commits.sync_later(self.id, &mut self.sync, cx.now);
-        }
-        self.pump_stream(cx);
+        self.change_stream(cx, |entry, cx| {
+            let disk = cx.files.disk();
+            let dir = cx.files.stream_dir(&entry.account, &entry.name);
+            match entry.sync.reservation.recover(&**disk, &dir, entry.stream.last_sequence()) {
+                Ok(last) => entry.stream.skip_lost(last, cx.now),
+                Err(error) => drop(entry.stream.store_failed(error.into_lasting())),
+            }
+            if entry.sync.reservation.may_have_file() {
+                cx.commits.sync_later(entry.id, &mut entry.sync, cx.now);
+            }
+        });
     }
 
     /// Returns the job that runs `sync`, after which all messages are durable, and then gives up
@@ -341,12 +344,13 @@ impl StreamEntry {
 
     /// Handles a stream's finished sync.
     fn end_sync(&mut self, cx: &mut ShardContext<'_>) {
-        let is_behind = self.stream.end_sync();
-        self.is_new = false;
-        cx.commits.end_sync(self.id, &mut self.sync, is_behind);
-        self.release_of_stream(is_behind, cx);
-        self.wake_waiting(cx);
-        self.pump_stream(cx);
+        self.change_stream(cx, |entry, cx| {
+            let is_behind = entry.stream.end_sync();
+            entry.is_new = false;
+            cx.commits.end_sync(entry.id, &mut entry.sync, is_behind);
+            entry.release_of_stream(is_behind, cx);
+            entry.wake_waiting(cx);
+        });
     }
 
     /// Handles a finished write of a consumer's state.

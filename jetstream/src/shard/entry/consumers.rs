@@ -399,12 +399,12 @@ impl StreamEntry {
         let retention = self.stream.config().retention;
         if retention == RetentionPolicy::Interest && !self.stream.keeps_all() {
             if empty && !self.stream.is_replicated() {
-                if let Err(error) = self.stream.purge_all(cx.now) {
-                    let text = format!("Could not purge stream {}: {error}", self.label());
-                    cx.out.log(Level::Warn, &text);
-                }
-                self.mark_dirty(cx);
-                self.pump_stream(cx);
+                self.write_stream(cx, |entry, cx| {
+                    if let Err(error) = entry.stream.purge_all(cx.now) {
+                        let text = format!("Could not purge stream {}: {error}", entry.label());
+                        cx.out.log(Level::Warn, &text);
+                    }
+                });
             } else {
                 self.release_from(needed_from, cx);
             }

@@ -49,8 +49,34 @@ fn turn<'a>(stream: &'a mut Stream, interest: &'a Listeners<'_>, now: Timestamp)
 }
 
 impl StreamEntry {
-    /// Carries out a stream's pending effects.
-    pub(crate) fn pump_stream(&mut self, cx: &mut ShardContext<'_>) {
+    /// Runs `change`, then carries out the stream's effects and sets its timer.
+    pub(crate) fn change_stream<R>(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        change: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> R,
+    ) -> R {
+        let result = change(self, cx);
+        self.pump_stream(cx);
+        result
+    }
+
+    /// Like [`StreamEntry::change_stream`], for a change that may write to the store: the next
+    /// commit includes the stream.
+    pub(crate) fn write_stream<R>(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        write: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> R,
+    ) -> R {
+        self.change_stream(cx, |entry, cx| {
+            let result = write(entry, cx);
+            entry.mark_dirty(cx);
+            result
+        })
+    }
+
+    /// Carries out a stream's pending effects. Use [`StreamEntry::change_stream`], unless they are
+    /// left from a job or an earlier turn, or may have to wait for a job.
+    pub(super) fn pump_stream(&mut self, cx: &mut ShardContext<'_>) {
         let (mut cost, mut sent) = (0, 0);
         while cost < MAX_NOTIFIED_PER_TURN
             && let Some(notified) =

@@ -265,9 +265,7 @@ impl StreamEntry {
     pub fn begin_stream(&mut self, cx: &mut ShardContext<'_>) {
         self.release_opened(cx);
         self.queue.resume(cx.ready);
-        self.stream.start(cx.now);
-        self.mark_dirty(cx);
-        self.pump_stream(cx);
+        self.write_stream(cx, |entry, cx| entry.stream.start(cx.now));
     }
 
     /// Makes the stream's subscriptions match its configuration. Many changes take several turns,
@@ -336,8 +334,7 @@ impl StreamEntry {
         } else if self.burst.takes_message(&message, cx.settings, cx.requests.arrival(cx.now)) {
             self.stream.start_publish(inbound(message, Origin::Client), cx.now);
         } else {
-            self.stream.dropped(&message.reply);
-            return self.pump_stream(cx);
+            return self.change_stream(cx, |entry, _| entry.stream.dropped(&message.reply));
         }
 
         if let Some(job) = self.stream.awaited() {
@@ -364,9 +361,9 @@ impl StreamEntry {
         if !self.subscriptions.has_source(source) {
             return;
         }
-        self.stream.received(source, inbound(message, Origin::Source), cx.now);
-        self.mark_dirty(cx);
-        self.pump_stream(cx);
+        self.write_stream(cx, |entry, cx| {
+            entry.stream.received(source, inbound(message, Origin::Source), cx.now)
+        });
     }
 
     /// Applies a configuration that was given to the stream's store. It is too late to refuse it,
@@ -386,22 +383,24 @@ impl StreamEntry {
             cx.accounts.add_usage(&self.account, &config, self.used_bytes);
         }
 
-        let commit = self.stream.guarantees().commit;
-        self.stream.adopt_config(config, cx.now);
-        if self.stream.guarantees().commit != commit {
-            let directory = cx.files.consumer_directory(&self.account, self.stream.config());
-            self.consumers.set_directory(self.consumer_directory.insert(directory));
-        }
-        self.update_subscriptions(cx);
+        self.change_stream(cx, |entry, cx| {
+            let commit = entry.stream.guarantees().commit;
+            entry.stream.adopt_config(config, cx.now);
+            if entry.stream.guarantees().commit != commit {
+                let directory = cx.files.consumer_directory(&entry.account, entry.stream.config());
+                entry.consumers.set_directory(entry.consumer_directory.insert(directory));
+            }
+            entry.update_subscriptions(cx);
 
-        if changes_retention {
-            self.notifications.begin_retention(&mut self.stream, &self.consumers);
-            self.pump_stream(cx);
-        }
-        if becomes_interest {
-            self.release_from(StreamSequence::ZERO, cx);
-        }
-        self.pump_stream(cx);
+            if changes_retention {
+                entry.change_stream(cx, |entry, _| {
+                    entry.notifications.begin_retention(&mut entry.stream, &entry.consumers)
+                });
+            }
+            if becomes_interest {
+                entry.release_from(StreamSequence::ZERO, cx);
+            }
+        });
         stored.map_err(|error| ErrorKind::StreamUpdate.with(error))
     }
 }

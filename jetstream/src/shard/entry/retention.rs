@@ -238,22 +238,27 @@ impl StreamEntry {
         let StoreState::Free(_) = self.store_state() else {
             return self.queue.push_release(Release::Range(range), cx.backlog, cx.ready);
         };
-        let rest = range.step(&mut self.stream, &mut self.consumers, cx.now);
-        let rest = rest.unwrap_or_else(|(sequence, error)| {
-            let label = self.label();
-            let text = format!("Could not remove message {sequence} of stream {label}: {error}");
-            cx.out.log(Level::Warn, &text);
-            None
-        });
+        self.write_stream(cx, |entry, cx| {
+            let rest = range.step(&mut entry.stream, &mut entry.consumers, cx.now);
+            let rest = rest.unwrap_or_else(|(sequence, error)| {
+                let label = entry.label();
+                let text =
+                    format!("Could not remove message {sequence} of stream {label}: {error}");
+                cx.out.log(Level::Warn, &text);
+                None
+            });
 
-        if let Some(rest) = rest {
-            if let Some(preparation) = rest.prepared {
-                self.queue.push_release(Release::Preparation(preparation), cx.backlog, cx.ready);
+            if let Some(rest) = rest {
+                if let Some(preparation) = rest.prepared {
+                    entry.queue.push_release(
+                        Release::Preparation(preparation),
+                        cx.backlog,
+                        cx.ready,
+                    );
+                }
+                entry.queue.push_release(Release::Range(rest), cx.backlog, cx.ready);
             }
-            self.queue.push_release(Release::Range(rest), cx.backlog, cx.ready);
-        }
-        self.mark_dirty(cx);
-        self.pump_stream(cx);
+        });
     }
 }
 

@@ -184,9 +184,7 @@ impl StoreHandle<'_> {
             (PurgedStore::of(store, &purge), purge)
         };
         let done = move |entry: &mut StreamEntry, (purged, purge), cx: &mut ShardContext<'_>| {
-            entry.stream.rolled_up(purge, purged, cx.now);
-            entry.mark_dirty(cx);
-            entry.pump_stream(cx);
+            entry.write_stream(cx, |entry, cx| entry.stream.rolled_up(purge, purged, cx.now));
         };
         let cost = self.entry.cost_by_size();
         self.spawn(cost, remove, cx, done);
@@ -288,11 +286,11 @@ impl StreamEntry {
 
         let Some((flushed, due)) = self.queue.end_lag() else { return };
         cx.commits.requeue(self.id, &self.sync);
-        for flush in flushed {
-            self.apply_flush(flush, cx);
-        }
-        self.mark_dirty(cx);
-        self.pump_stream(cx);
+        self.write_stream(cx, |entry, cx| {
+            for flush in flushed {
+                entry.apply_flush(flush, cx);
+            }
+        });
         self.wake_waiting(cx);
 
         for (position, consumer) in due.into_iter().enumerate() {
@@ -348,10 +346,10 @@ impl StreamEntry {
             store.spawn(Cost::Waits, retry, cx, move |entry, works, cx| {
                 // If the stream is busy again, the next retry finds the store recovered.
                 let continues = works && matches!(entry.store_state(), StoreState::Free(_));
-                entry.stream.retried(continues, cx.now);
                 if continues {
-                    entry.mark_dirty(cx);
-                    entry.pump_stream(cx);
+                    entry.write_stream(cx, |entry, cx| entry.stream.retried(true, cx.now));
+                } else {
+                    entry.stream.retried(false, cx.now);
                 }
             });
             return;
@@ -373,13 +371,13 @@ impl StreamEntry {
             cx.jobs.push_maintenance(self.id, cx.now);
         }
 
-        if self.maintenance.is_queued {
-            self.stream.tick_own(cx.now);
-        } else {
-            self.stream.tick(cx.now);
-        }
-        self.mark_dirty(cx);
-        self.pump_stream(cx);
+        self.write_stream(cx, |entry, cx| {
+            if entry.maintenance.is_queued {
+                entry.stream.tick_own(cx.now);
+            } else {
+                entry.stream.tick(cx.now);
+            }
+        });
     }
 
     /// Leases the store for its maintenance. A busy stream is checked again when it has caught up.

@@ -85,22 +85,23 @@ impl StreamEntry {
         if self.stream.leads() == leads {
             return;
         }
-        self.stream.set_leads(leads, cx.now);
-        if leads {
-            // The last leader may have stopped before it removed the messages that consumers had
-            // acknowledged.
-            let last = self.stream.last_sequence();
-            self.stream.request_review(StreamSequence::ZERO, last);
-        } else {
-            // Mirrors and sources ask the next leader for new consumers.
-            for consumer in self.consumers.direct().clone() {
-                self.with_consumer(consumer, cx, |entry, _| entry.consumer.announce_step_down());
-                // A failure is logged, and no request waits for this.
-                let _ = self.remove_consumer(consumer, cx);
+        self.change_stream(cx, |entry, cx| {
+            entry.stream.set_leads(leads, cx.now);
+            if leads {
+                // The last leader may have stopped before it removed the messages that consumers
+                // had acknowledged.
+                let last = entry.stream.last_sequence();
+                entry.stream.request_review(StreamSequence::ZERO, last);
+            } else {
+                // Mirrors and sources ask the next leader for new consumers.
+                for consumer in entry.consumers.direct().clone() {
+                    entry.with_consumer(consumer, cx, |it, _| it.consumer.announce_step_down());
+                    // A failure is logged, and no request waits for this.
+                    let _ = entry.remove_consumer(consumer, cx);
+                }
             }
-        }
-        self.update_subscriptions(cx);
-        self.pump_stream(cx);
+            entry.update_subscriptions(cx);
+        });
     }
 
     /// Ends a leader's subscriptions for publishes, or makes them again.
@@ -126,9 +127,10 @@ impl StreamEntry {
         }
         // No log has these messages, and their acknowledgements may still wait for the disk.
         self.stream.sync()?;
-        self.stream.replicate(limits, cx.now);
-        self.update_subscriptions(cx);
-        self.pump_stream(cx);
+        self.change_stream(cx, |entry, cx| {
+            entry.stream.replicate(limits, cx.now);
+            entry.update_subscriptions(cx);
+        });
         Ok(())
     }
 
@@ -192,12 +194,13 @@ impl StreamEntry {
 
     /// Makes a replica an unreplicated stream.
     pub fn release_replica(&mut self, cx: &mut ShardContext<'_>) {
-        self.stream.stand_alone();
-        self.stream.start(cx.now);
-        self.mark_dirty(cx);
-        self.update_subscriptions(cx);
-        self.wake_waiting(cx);
-        self.pump_stream(cx);
+        self.change_stream(cx, |entry, cx| {
+            entry.stream.stand_alone();
+            entry.stream.start(cx.now);
+            entry.mark_dirty(cx);
+            entry.update_subscriptions(cx);
+            entry.wake_waiting(cx);
+        });
         // The removals that were proposed or left to a review have ended with the log.
         self.release_opened(cx);
     }
@@ -237,8 +240,7 @@ impl StreamEntry {
         if let StoreState::Leased = self.store_state() {
             return;
         }
-        self.stream.end_applying(cx.now);
-        self.pump_stream(cx);
+        self.change_stream(cx, |entry, cx| entry.stream.end_applying(cx.now));
         self.wake_waiting(cx);
     }
 
@@ -257,8 +259,9 @@ impl StreamEntry {
             return Poll::Ready(finish(&mut self.stream, changed, cx.now));
         };
         store.spawn(cost, work, cx, move |entry, changed, cx| {
-            cx.for_cluster.push(event(entry.id, finish(&mut entry.stream, changed, cx.now)));
-            entry.pump_stream(cx);
+            entry.change_stream(cx, |entry, cx| {
+                cx.for_cluster.push(event(entry.id, finish(&mut entry.stream, changed, cx.now)))
+            });
         });
         Poll::Pending
     }
@@ -463,18 +466,18 @@ impl StreamEntry {
             return true;
         }
 
-        let has_consumers = !self.consumers.is_empty();
-        let demand = |sequence, subject: &[u8]| {
-            let mut demand = Demand::default();
-            self.consumers.matching(subject, |entry| {
-                demand.is_taken = true;
-                demand.is_needed |= entry.consumer.needs(sequence, subject);
-            });
-            demand
-        };
-        let goes_on = self.stream.retention_scan_step(has_consumers, demand, cx.now);
-        self.pump_stream(cx);
-        goes_on
+        self.change_stream(cx, |entry, cx| {
+            let has_consumers = !entry.consumers.is_empty();
+            let demand = |sequence, subject: &[u8]| {
+                let mut demand = Demand::default();
+                entry.consumers.matching(subject, |it| {
+                    demand.is_taken = true;
+                    demand.is_needed |= it.consumer.needs(sequence, subject);
+                });
+                demand
+            };
+            entry.stream.retention_scan_step(has_consumers, demand, cx.now)
+        })
     }
 }
 

@@ -75,10 +75,11 @@ impl Starting {
         }
 
         entry.begin_stream(cx);
-        FileStaging::new(cx.files, &entry.account, &self.path, cx.now)
-            .recover(&mut entry.stream, cx.out);
-        entry.skip_lost_sequences(cx);
-        entry.pump_stream(cx);
+        entry.change_stream(cx, |entry, cx| {
+            FileStaging::new(cx.files, &entry.account, &self.path, cx.now)
+                .recover(&mut entry.stream, cx.out);
+            entry.skip_lost_sequences(cx);
+        });
 
         let messages = text::comma(self.messages.cast_signed());
         let label = entry.label();
