@@ -50,7 +50,7 @@ pub struct Raft {
     pub(super) shard: u64,
     pub(super) parameters: Parameters,
     pub(super) random: Random,
-    #[cfg(any(test, feature = "simulation"))]
+    #[cfg(any(test, feature = "sim"))]
     without: Option<Safeguard>,
 
     pub(super) hard_state: HardState,
@@ -150,7 +150,7 @@ impl Raft {
             shard: config.shard,
             parameters: config.parameters,
             random,
-            #[cfg(any(test, feature = "simulation"))]
+            #[cfg(any(test, feature = "sim"))]
             without: config.without,
             hard_state: recovered.hard_state,
             log: LogView::new(&recovered.log, recovered.hard_state),
@@ -179,7 +179,7 @@ impl Raft {
             vote_inbox,
             append_inbox,
         };
-        #[cfg(any(test, feature = "simulation"))]
+        #[cfg(any(test, feature = "sim"))]
         if !raft.guards(Safeguard::TruncationVoidsSyncs) {
             raft.log.keep_truncated();
         }
@@ -587,6 +587,12 @@ impl Raft {
     }
 
     pub(super) fn set_hard_state(&mut self, hard_state: HardState, effects: &mut Effects) {
+        let HardState { term, vote } = self.hard_state;
+        debug_assert!(hard_state.term >= term, "the term goes back");
+        // Only a damaged file has the highest term, which a campaign cannot raise.
+        let may_vote = vote.is_none() || hard_state.term > term || term.0 == u64::MAX;
+        debug_assert!(may_vote, "a second vote in one term");
+
         self.hard_state = hard_state;
         self.waiting_candidate = None;
         self.log.save(hard_state, effects);
@@ -656,9 +662,9 @@ impl Raft {
     /// Whether a rule is in force. Always, except in the simulator.
     #[inline]
     pub(super) fn guards(&self, _safeguard: Safeguard) -> bool {
-        #[cfg(any(test, feature = "simulation"))]
+        #[cfg(any(test, feature = "sim"))]
         return self.without != Some(_safeguard);
-        #[cfg(not(any(test, feature = "simulation")))]
+        #[cfg(not(any(test, feature = "sim")))]
         true
     }
 
@@ -674,6 +680,8 @@ impl Raft {
         let (start, last) = (self.log.start().index, self.log.last().index);
         assert!(start <= self.commit && self.applied <= self.commit && self.commit <= last);
         assert!(self.log.last().term <= self.hard_state.term);
+        let (_, promised) = self.log.promised();
+        assert!(promised.term <= self.hard_state.term, "the saved term is ahead");
         assert!(!self.initializing || last == Index(0));
         match &self.role {
             Role::Follower(follower) => follower.check_invariants(),

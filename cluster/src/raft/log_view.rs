@@ -66,7 +66,7 @@ impl LogView {
     }
 
     /// Takes out the safeguard `TruncationVoidsSyncs`.
-    #[cfg(any(test, feature = "simulation"))]
+    #[cfg(any(test, feature = "sim"))]
     pub(super) fn keep_truncated(&mut self) {
         self.keeps_truncated = true;
     }
@@ -258,6 +258,13 @@ impl LogView {
         }
         assert!(self.durable_last.index <= self.last.index);
         assert!(self.in_flight.iter().is_sorted_by(|a, b| a.0 < b.0));
+
+        for (_, write) in &self.in_flight {
+            if let InFlight::Entry { position, .. } | InFlight::Snapshot(position) = write {
+                let exists = position.index <= self.last.index;
+                assert!(exists || self.keeps_truncated, "a sync would confirm a truncated entry");
+            }
+        }
     }
 }
 

@@ -11,10 +11,11 @@ use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
 use jetstream::disk::Durability;
 use jetstream::shard::Level;
+use parking_lot::Mutex;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The subject on which a server's peer id is repeated while it [is impaired](Nodes::is_impaired).
 pub(crate) const IMPAIRED_SUBJECT: &str = "$JSC.IMPAIRED";
@@ -69,7 +70,7 @@ impl Hint {
         let written = self.written.clone();
         let disk = cx.engine.disk().clone();
         cx.engine_context().spawn_write(move || {
-            let mut written = written.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut written = written.lock();
             if *written < version {
                 *written = version;
                 let _ = match content {
@@ -233,7 +234,7 @@ pub(super) fn report_impaired(peer: PeerId, cx: &mut ClusterContext<'_>) {
 
 /// Whether a server is down or out of reach. One of ours in lame duck mode is neither.
 pub(super) fn is_missing(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
-    let is_running_go = cx.nodes.get(peer).is_some_and(|node| node.is_reference && node.online);
+    let is_running_go = cx.nodes.get(peer).is_some_and(|node| node.is_go && node.online);
     peer != cx.own && !is_running_go && !cx.has_extensions(peer)
 }
 
