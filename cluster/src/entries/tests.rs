@@ -10,7 +10,7 @@ fn bytes(text: &'static str) -> Bytes {
 }
 
 #[test]
-fn messages_have_the_references_bytes() {
+fn messages_have_the_go_servers_bytes() {
     let committed = ReplicatedMessage {
         timestamp: Timestamp::from_nanos(1),
         subject: bytes("foo"),

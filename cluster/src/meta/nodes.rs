@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_those_of_the_reference() {
+    fn ids_are_those_of_the_go_server() {
         for (name, id) in [
             ("nats-0", "S1Nunr6R"),
             ("nats-1", "yrzKKRBu"),

@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn reasons_are_given_in_the_order_of_the_reference() {
+    fn reasons_are_given_in_the_order_of_the_go_server() {
         let mut servers = Servers::new([
             node("a", "C", &["!jetstream"], 0),
             node("b", "C", &["ssd"], 10 << 30),

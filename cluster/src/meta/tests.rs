@@ -31,7 +31,7 @@ fn told(changes: &[Change]) -> Vec<String> {
 }
 
 #[test]
-fn proposals_are_read_and_written_as_the_reference_does_but_for_secrets() {
+fn proposals_are_read_and_written_as_the_go_server_does_but_for_secrets() {
     let assignment = stream("REC", "S-R3F-nrsd8hf7");
     assert_eq!(assignment.account(), "APP");
     let peers: Vec<String> = assignment.group.peers.iter().copied().map(peer_text).collect();

@@ -15,7 +15,7 @@ fn consumer(json: &str) -> Result<CreateConsumerRequest, String> {
 }
 
 #[test]
-fn wrong_requests_are_refused_in_the_reference_s_words() {
+fn wrong_requests_are_refused_in_the_go_servers_words() {
     const FIELD: &str = "json: cannot unmarshal";
     for (json, error) in [
         (
@@ -94,7 +94,7 @@ fn wrong_requests_are_refused_in_the_reference_s_words() {
 }
 
 #[test]
-fn requests_are_read_as_leniently_as_the_reference_does() {
+fn requests_are_read_as_leniently_as_the_go_server_does() {
     let request = stream(
         r#" {"NAME":"a","name":"B","max_age":null,"Discard":"NEW","subjects":["x"],"mirror":null}
             {"max_msgs":5,"subjects":["y","z"]} "#,

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_have_the_layout_of_the_reference() {
+    fn entries_have_the_layout_of_the_go_server() {
         let entry = EntryHeader {
             name: b"foo".to_vec(),
             timestamp: 12345,

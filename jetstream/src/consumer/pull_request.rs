@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_those_of_the_reference() {
+    fn errors_are_those_of_the_go_server() {
         let place = "json: cannot unmarshal";
         for (body, error) in [
             (r#"{"batch":1"#, "unexpected end of JSON input".to_owned()),

@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_has_the_layout_of_the_reference() {
+    fn the_file_has_the_layout_of_the_go_server() {
         let mut known = positions();
         known.import(None);
         assert_eq!(known.encode(9), None);

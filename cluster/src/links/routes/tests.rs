@@ -53,7 +53,7 @@ fn accounts_are_spread_as_all_servers_do() {
 }
 
 #[test]
-fn who_does_not_belong_here_is_refused_with_the_words_of_the_reference() {
+fn who_does_not_belong_here_is_refused_with_the_words_of_the_go_server() {
     let connect = |change: fn(&mut PeerConnect)| {
         let mut connect = PeerConnect { cluster: "C".to_owned(), ..PeerConnect::default() };
         change(&mut connect);

@@ -15,7 +15,7 @@ fn peers() -> Vec<PeerId> {
 }
 
 #[test]
-fn messages_are_those_of_the_reference() {
+fn messages_are_those_of_the_go_server() {
     let members = PeerState { cluster_size: 3, peers: peers(), domain_extension: 0 };
     let first = AppendEntry {
         leader: Some(peers()[0]),

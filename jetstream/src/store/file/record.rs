@@ -571,7 +571,7 @@ mod tests {
 
     /// One record in some tens of millions makes a carry that was lost once.
     #[test]
-    fn record_that_carries_between_halves_of_the_hash_sums_as_in_the_reference() {
+    fn record_that_carries_between_halves_of_the_hash_sums_as_in_the_go_server() {
         let hash = NamedHash::for_block("S", 22);
         let record = NewRecord {
             seq: 1_046_160,

@@ -273,7 +273,7 @@ fn record_that_no_file_can_hold_is_refused() {
 }
 
 #[test]
-fn full_stream_refuses_new_messages_in_the_reference_s_order() {
+fn full_stream_refuses_new_messages_in_the_go_servers_order() {
     let new = crate::config::DiscardPolicy::New;
     let full = |config: StreamConfig| {
         let mut bench = Bench::new(StreamConfig { discard: new, ..config });
