@@ -13,7 +13,7 @@ fn a_server_without_a_route_to_the_leader_reaches_its_successor() {
     cluster.make_leader("S", 0);
     cluster.cut_between(0, 2);
     assert_eq!(client.publish("S", "one"), 1);
-    assert_eq!(cluster.client(1).api_ok("STREAM.INFO.S", json!({}))["cluster"]["leader"], "S1");
+    cluster.client(1).wait_for("STREAM.INFO.S", json!({ "cluster": { "leader": "S1" } }));
 }
 
 /// The dead connections got their share of gets and queue messages for 90 s.

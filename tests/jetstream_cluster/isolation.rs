@@ -381,10 +381,11 @@ fn direct_gets_leave_room_on_a_route_for_other_accounts_and_are_all_answered() {
     }
 }
 
-/// Three servers, of which the first has the tag `n0`, and keeps its routes to one that is paused.
+/// Three servers that keep their routes while one is paused. The first has the tag `n0`.
 fn with_patient_routes() -> Cluster {
     let (mut cluster, _) = plan(&[3]);
-    cluster.nodes[0].extra = "ping_max: 10, server_tags: [n0]".to_owned();
+    cluster.layout.extra = "ping_max: 10".to_owned();
+    cluster.nodes[0].extra = "server_tags: [n0]".to_owned();
     cluster.start_all();
     cluster
 }

@@ -111,8 +111,10 @@ fn fill(client: &mut Client, replicas: usize) {
         client.publish(&format!("s.{}", n % 2), &n.to_string());
     }
 
-    let first = client.fetch("S", "c");
-    client.fetch("S", "c");
+    // A pull that is repeated on a slow machine could take a third message.
+    client.pull("S", "c", json!({"batch": 2}));
+    let first = client.next_message();
+    assert_eq!([first.text(), client.next_message().text()], ["1", "2"]);
     client.ack(&first);
     client.wait_for("CONSUMER.INFO.S.c", json!({"ack_floor": {"stream_seq": 1}}));
     client.api_ok("STREAM.MSG.DELETE.S", json!({"seq": 4}));

@@ -162,9 +162,11 @@ impl Stream {
     }
 
     fn disk_finding(&self) -> Option<Finding> {
+        // Full followers report too, or a change of leader would end the problem and begin another.
+        let reports = self.leads() || self.context.resources.is_disk_full();
         match self.trouble() {
             Some(error) => Some(failed_write(error)),
-            None => (self.leads() && self.check_disk_space().is_err()).then(no_room),
+            None => (reports && self.check_disk_space().is_err()).then(no_room),
         }
     }
 }

@@ -3,6 +3,8 @@
 use super::script::error_code;
 use super::test_cluster::TestCluster;
 use crate::shard::Settings;
+use jetstream::problem::Kind;
+use jetstream::shard::Inspection;
 use serde_json::json;
 
 const STORE_FAILED: u64 = 10077;
@@ -54,6 +56,28 @@ fn a_stream_is_read_and_purged_when_a_majority_of_disks_is_full() {
         cluster.seconds(10);
         assert_eq!(publish(&mut cluster, "s.a", 2), 2, "{free:?}\n{}", cluster.log());
     }
+}
+
+/// Whether a server reports that `S` lacks space.
+fn reports_stream(cluster: &mut TestCluster, server: usize) -> bool {
+    let mut inspection = Inspection::default();
+    cluster.drive_all(server, |shard, now, _| shard.inspect(&mut inspection, now));
+    let (findings, _) = inspection.finish();
+    findings.iter().any(|it| it.kind == Kind::DiskFull && it.place.stream == "S")
+}
+
+/// A leader that had stepped down logged the end of the problem while the stream still refused.
+#[test]
+fn every_full_replica_reports_that_its_stream_refuses_messages() {
+    let mut cluster = with_reserve();
+    (0..3).for_each(|server| cluster.disk(server).fill_up());
+    cluster.seconds(5);
+    assert_eq!([0, 1, 2].map(|server| reports_stream(&mut cluster, server)), [true; 3]);
+
+    // With room on a majority, the stream takes messages again.
+    (0..2).for_each(|server| cluster.disk(server).set_capacity(None));
+    cluster.seconds(10);
+    assert_eq!([0, 1, 2].map(|server| reports_stream(&mut cluster, server)), [false; 3]);
 }
 
 #[test]
