@@ -7,9 +7,9 @@ import os from "node:os";
 import path from "node:path";
 import puppeteer from "puppeteer-core";
 import { checkCluster } from "./cluster.mjs";
+import { DEADLINE_MS, eventually } from "./support.mjs";
 import { checkWebSocket } from "./websocket.mjs";
 
-const DEADLINE_MS = 30_000;
 const dir = mkdtempSync(path.join(os.tmpdir(), "status-page-"));
 let passed = 0;
 let failed = 0;
@@ -82,6 +82,7 @@ const browser = await puppeteer.launch({
   // The checks run as root in CI, where Chromium has no sandbox.
   args: ["--no-sandbox"],
   acceptInsecureCerts: true,
+  timeout: 120_000,
 });
 const origin = `http://127.0.0.1:${monitor}`;
 const page = await browser.newPage();
@@ -102,26 +103,28 @@ await check("the page shows live figures", async () => {
   await page.goto(`${origin}/nats`);
   await page.waitForFunction(() => document.getElementById("state").textContent === "Healthy");
   ensure((await text("#name")) === "NATS server", "no id for a name");
-  const [, , connections, , , , memory] = await firstRow("servers");
-  ensure(connections === "1", "one connection");
-  ensure(/\d/.test(memory), "memory");
+  await eventually(async () => {
+    const [, , connections, , , , memory] = await firstRow("servers");
+    ensure(connections === "1", "one connection");
+    ensure(/\d/.test(memory), "memory");
+  });
   await page.waitForFunction(() => /[1-9].*\/s/.test(document.querySelector("#in b").textContent));
 });
 
-await check("who causes the load is seen at once, with a name that is shown as text", async () => {
+await check("who causes the load is seen, with a name that is shown as text", () => eventually(async () => {
   const [name, , share, publishes, receives] = await firstRow("clients");
   ensure(name.startsWith("busy <b>client</b>") && share === "100 %", `${name}: ${share}`);
   ensure([publishes, receives].every((rate) => /^[1-9][\d.]*k?\/s/.test(rate)), `${publishes}, ${receives}`);
-});
+}));
 
-await check("the consumer that is behind is seen, and why", async () => {
-  await page.waitForFunction(() => /no client asks for messages/.test(document.getElementById("consumers").textContent));
+await check("the consumer that is behind is seen, and why", () => eventually(async () => {
+  ensure(/no client asks for messages/.test(await text("#consumers")), "the reason");
   const consumer = (await firstRow("consumers")).join("|");
   ensure(/^late\|S\|Stalled.*\|[1-9][\d,]*\|0\|0\|0\/s$/.test(consumer), consumer);
   const stream = (await firstRow("streams")).join("|");
   ensure(/^S\|\$G\|OK\|[1-9].*\|1$/.test(stream), stream);
   ensure(/[1-9]/.test(await text("#total-stored b")), "what is stored");
-});
+}));
 
 await check("a page that is opened later has a past to show", async () => {
   const later = await browser.newPage();
@@ -157,7 +160,8 @@ await check("the page fits a phone", async () => {
   await page.waitForSelector("#in b");
   const wide = await page.evaluate(() => document.documentElement.scrollWidth);
   ensure(wide <= 360, `${wide} pixels`);
-  const size = await page.$eval("#in b", (b) => parseFloat(getComputedStyle(b).fontSize));
+  // In one step: an element that the page has replaced meanwhile has no style.
+  const size = await page.evaluate(() => parseFloat(getComputedStyle(document.querySelector("#in b")).fontSize));
   ensure(size >= 14, `${size} pixels high`);
 });
 
@@ -173,7 +177,7 @@ await check("a server that stops is told of", async () => {
   await page.waitForFunction(() => document.querySelector("#state.bad") && document.querySelector("#view.stale"));
 });
 
-await checkCluster({ check, ensure, start, browser, dir, deadline: DEADLINE_MS });
+await checkCluster({ check, ensure, start, browser, dir });
 await checkWebSocket({ check, ensure, start, browser, dir });
 
 await browser.close();

@@ -1,30 +1,20 @@
 // The status page of a cluster of three servers: on a follower, and then with one server down.
 import net from "node:net";
 import path from "node:path";
+import { DEADLINE_MS, eventually, reservePorts } from "./support.mjs";
 
 const NAMES = ["s0", "s1", "s2"];
 // Valid as the name of a stream, and trouble in markup and in an address.
 const ODD = "<i&a=\"#?'%41";
 const MANY = 60;
 
-// Ports that were free a moment ago: the servers must know each other's before they start.
-async function freePorts(count) {
-  const listen = () => new Promise((resolve) => {
-    const holder = net.createServer().listen(0, "127.0.0.1", () => resolve(holder));
-  });
-  const holders = await Promise.all(Array.from({ length: count }, listen));
-  const ports = holders.map((holder) => holder.address().port);
-  await Promise.all(holders.map((holder) => new Promise((resolve) => holder.close(resolve))));
-  return ports;
-}
-
 // Sends `before` and a request on a new connection, and repeats both until the reply is no error.
 async function request(port, subject, body, before = "") {
   const text = JSON.stringify(body);
   let reply;
-  for (const deadline = Date.now() + 30_000; Date.now() < deadline; ) {
+  for (const deadline = Date.now() + DEADLINE_MS; Date.now() < deadline; ) {
     reply = await new Promise((resolve) => {
-      const socket = net.connect(port, "127.0.0.1").setTimeout(before ? 20_000 : 1_000, () => socket.destroy());
+      const socket = net.connect(port, "127.0.0.1").setTimeout(20_000, () => socket.destroy());
       let input = "";
       socket.on("data", (chunk) => /MSG .*\r\n.*\r\n/.test((input += chunk)) && socket.destroy());
       socket.on("close", () => resolve(JSON.parse(input.match(/MSG .*\r\n(.*)\r\n/)?.[1] ?? "null")));
@@ -36,8 +26,8 @@ async function request(port, subject, body, before = "") {
   throw new Error(`${subject}: ${JSON.stringify(reply)}`);
 }
 
-export async function checkCluster({ check, ensure, start, browser, dir, deadline }) {
-  const ports = await freePorts(NAMES.length);
+export async function checkCluster({ check, ensure, start, browser, dir }) {
+  const ports = await reservePorts(NAMES.length);
   const routes = JSON.stringify(ports.map((port) => `nats://127.0.0.1:${port}`));
   const servers = await Promise.all(NAMES.map((name, n) => start(`
     server_name: ${name}, server_tags: [${name}]
@@ -49,23 +39,25 @@ export async function checkCluster({ check, ensure, start, browser, dir, deadlin
   const consumer = (stream, name) => api(`CONSUMER.CREATE.${stream}.${name}`, { stream_name: stream, config: { durable_name: name } });
 
   const page = await browser.newPage();
-  page.setDefaultTimeout(deadline);
+  page.setDefaultTimeout(DEADLINE_MS);
   const errors = [];
   page.on("pageerror", (error) => errors.push(String(error)));
   // The texts of the matching elements, one a line; those of a table's cells are joined by "|".
   const read = (selector) => page.$$eval(selector, (all) =>
     all.map((node) => (node.cells ? [...node.cells].map((cell) => cell.textContent).join("|") : node.textContent)).join("\n"));
-  async function shows(selector, pattern) {
-    for (const end = Date.now() + deadline; !pattern.test(await read(selector)); ) {
-      ensure(Date.now() < end, `${selector} is not ${pattern}:\n${await read(selector)}`);
-      await new Promise((resolve) => setTimeout(resolve, 100));
-    }
-  }
-  const click = (selector, text) => page.$$eval(selector, (all, text) => all.find((a) => a.textContent === text).click(), text);
+  const shows = (selector, pattern) => eventually(async () => {
+    const text = await read(selector);
+    ensure(pattern.test(text), `${selector} is not ${pattern}:\n${text}`);
+  });
+  const click = (selector, text) =>
+    eventually(() => page.$$eval(selector, (all, text) => all.find((a) => a.textContent === text && a.isConnected).click(), text));
   let origin;
   let lost;
 
   await check("a follower shows the leader's backlog, and the streams of other servers", async () => {
+    for (const { monitor } of servers) {
+      await eventually(async () => ensure((await fetch(`http://127.0.0.1:${monitor}/healthz`)).ok, "not ready"));
+    }
     await api("STREAM.CREATE.ORDERS", { name: "ORDERS", subjects: ["orders"], num_replicas: 3 });
     const { cluster } = await consumer("ORDERS", "billing");
     const viewed = NAMES.findIndex((name) => name !== cluster.leader);

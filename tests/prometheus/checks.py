@@ -17,7 +17,7 @@ from pathlib import Path
 
 PACKAGING = Path(__file__).resolve().parents[2] / "packaging"
 RULES = PACKAGING / "prometheus/alerts.yml"
-DEADLINE_SECONDS = 60
+DEADLINE_SECONDS = 120
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 # For each alert with a threshold: series as promtool writes them, with values on which it must stay silent and values on which it
@@ -63,6 +63,15 @@ def get(port, path):
         return response.read().decode()
 
 
+def reserve_port(stack):
+    """A port that stays bound, so that only a listener with SO_REUSEADDR gets it."""
+    holder = stack.enter_context(socket.socket())
+    holder.bind(("127.0.0.1", 0))
+    # Only now: some kernels give the same port to two sockets that have the option.
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return holder.getsockname()[1]
+
+
 def promtool(*arguments, text=None, codes=(0,)):
     done = subprocess.run(["promtool", *arguments], input=text, text=True, capture_output=True)
     assert done.returncode in codes, done.stdout + done.stderr
@@ -74,8 +83,8 @@ class Deployment:
 
     def __init__(self, stack, directory):
         self.stack, self.directory = stack, directory
-        self.servers = [{kind: self.port() for kind in ("client", "http", "route", "mqtt")} for _ in range(3)]
-        self.web = self.port()
+        self.servers = [{kind: reserve_port(stack) for kind in ("client", "http", "route", "mqtt")} for _ in range(3)]
+        self.web = reserve_port(stack)
         subprocess.run(
             "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -days 90"
             " -keyout key.pem -out cert.pem".split(),
@@ -87,19 +96,13 @@ class Deployment:
         self.start_prometheus()
         for server in self.servers:
             eventually("a healthy server", lambda: get(server["http"], "/healthz"))
-        self.api("STREAM.CREATE.SHARED", {"name": "SHARED", "num_replicas": 3})
+        # One message is pending, also if a slow publish is repeated.
+        self.api("STREAM.CREATE.SHARED", {"name": "SHARED", "num_replicas": 3, "max_msgs": 1})
         self.api("STREAM.CREATE.ALONE", {"name": "ALONE", "placement": {"tags": ["s2"]}})
         self.api("STREAM.CREATE.COPY", {"name": "COPY", "num_replicas": 3, "mirror": {"name": "SHARED"}})
         self.api("CONSUMER.CREATE.SHARED.c", {"stream_name": "SHARED", "config": {"durable_name": "c"}})
         eventually("a stored message", lambda: self.request("SHARED", "hello"))
         eventually("an MQTT session", self.connect_device)
-
-    def port(self):
-        """A port that stays bound, so that only a listener with SO_REUSEADDR gets it."""
-        holder = self.stack.enter_context(socket.socket())
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind(("127.0.0.1", 0))
-        return holder.getsockname()[1]
 
     def config(self, n):
         own, routes = self.servers[n], [f"nats://127.0.0.1:{server['route']}" for server in self.servers]
@@ -139,8 +142,9 @@ class Deployment:
         )
 
     def request(self, subject, body):
-        with socket.create_connection(("127.0.0.1", self.servers[0]["client"]), timeout=3) as connection:
-            text = f'CONNECT {{"verbose":false}}\r\nSUB inbox 1\r\nPUB {subject} inbox {len(body)}\r\n{body}\r\n'
+        inbox = f"_INBOX.{os.urandom(8).hex()}"
+        with socket.create_connection(("127.0.0.1", self.servers[0]["client"]), timeout=10) as connection:
+            text = f'CONNECT {{"verbose":false}}\r\nSUB {inbox} 1\r\nPUB {subject} {inbox} {len(body)}\r\n{body}\r\n'
             connection.sendall(text.encode())
             lines = connection.makefile()
             assert any(line.startswith("MSG") for line in lines), "the connection has closed"

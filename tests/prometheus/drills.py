@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from checks import PACKAGING, RULES, eventually, get
+from checks import PACKAGING, RULES, eventually, get, reserve_port
 
 INTRODUCTION, *PARTS = re.split(r"(?m)^## (\w+)$", (PACKAGING.parent / "docs/runbook.md").read_text())
 SECTIONS = dict(zip(PARTS[::2], PARTS[1::2]))
@@ -32,7 +32,7 @@ ACCOUNTS = """
       A { jetstream: { max_file: -1 }, users: [{ user: a, password: secret }] }
       B { jetstream: enabled, users: [{ user: b, password: secret }] }
     }
-    system_account: SYS, no_auth_user: a
+    system_account: SYS, no_auth_user: a, authorization { timeout: 60 }
 """
 # Runs a command with a small disk of its own at the directory in its first argument.
 ON_SMALL_DISK = ["unshare", "-rm", "sh", "-c", 'mkdir -p "$0" && mount -t tmpfs -o size=16m disk "$0" && exec "$@"']
@@ -40,13 +40,6 @@ ON_SMALL_DISK = ["unshare", "-rm", "sh", "-c", 'mkdir -p "$0" && mount -t tmpfs 
 
 class Skipped(Exception):
     pass
-
-
-def reserve_port(stack):
-    holder = stack.enter_context(socket.socket())
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind(("127.0.0.1", 0))
-    return holder.getsockname()[1]
 
 
 class Server:
@@ -135,9 +128,16 @@ class Server:
 
         eventually(f"{count} messages in {stream}", attempt)
 
-    def problems(self, user):
+    def problems(self, user, through=None):
+        """This server's list, for a client of this server or of another."""
         subject = "$SYS.REQ.SERVER.PING.PROBLEMZ" if user == "admin" else "$SYS.REQ.ACCOUNT.PING.STATZ"
-        return self.succeed(subject, {"problems": True, "server_name": self.name}, user=user)["data"]["problems"]
+        return (through or self).succeed(subject, {"problems": True, "server_name": self.name}, user=user)["data"]["problems"]
+
+    def wait_for_log(self, text):
+        def attempt():
+            assert text in self.log.read_text()
+
+        eventually(f"{text!r} in the log", attempt)
 
     def page(self):
         return json.loads(get(self.http, "/statusz?list=problems"))
@@ -202,7 +202,7 @@ class Site:
     def wait_for(self, where, read, is_listed, **fields):
         def attempt():
             listed = read()
-            found = [it for it in listed if fields.items() <= it.items()]
+            found = matching(listed, **fields)
             if bool(found) != is_listed:
                 # Many drills poll at the same time.
                 time.sleep(0.5)
@@ -214,31 +214,58 @@ class Site:
     def wait_for_page(self, is_listed, **fields):
         return self.wait_for("the page", lambda: self.viewer.page()["problems"]["rows"], is_listed, **fields)
 
-    def expect(self, kind, **fields):
-        """Waits until a problem is shown everywhere, and to no other account."""
-        server = self.viewer
-        problem = self.wait_for("PROBLEMZ", lambda: server.problems("admin"), True, kind=kind, **fields)
-        self.seen[kind] = problem
-        self.wait_for_page(True, id=problem["id"])
-        assert server.page()["level"] in (problem["severity"], "critical")
-        assert f"Problem {kind} of " in server.log.read_text()
+    def expect(self, kind, among=(), provoke=lambda: None, **fields):
+        """Waits until a problem is shown everywhere at once, and to no other account.
 
-        alert = self.wait_for("the alerts", self.alerts, True, kind=kind)
+        A problem that moves with a leader may be on any server of `among`, which becomes the viewer. One that can end by
+        itself needs `provoke`, which runs before each look.
+        """
+        servers = among or [self.viewer]
+
+        def attempt():
+            # Many drills poll at the same time.
+            time.sleep(0.5)
+            provoke()
+            problem = first([it for server in servers for it in server.problems("admin")], kind=kind, **fields)
+            self.viewer = next(server for server in servers if server.name == problem["server"])
+            alert = first(self.alerts(), kind=kind)
+
+            page = self.viewer.page()
+            first(page["problems"]["rows"], id=problem["id"])
+            if problem["owner"] == "account":
+                get(self.viewer.http, "/healthz")
+
+            lists = [self.viewer.problems("a", through=server) for server in servers]
+            assert "account" not in problem or all(matching(it, id=problem["id"]) for it in lists), lists
+            return problem, alert, page, sum(lists, [])
+
+        problem, alert, page, own = eventually(f"{kind} to be shown everywhere", attempt)
+        self.seen[kind] = problem
+        self.viewer.wait_for_log(f"Problem {kind} of ")
+        assert page["level"] in (problem["severity"], "critical")
         assert all(alert[name] == problem[name] for name in ("severity", "owner", "runbook")), alert
         assert alert["description"] == problem["action"] and f"`{alert['alertname']}`" in SECTIONS[kind], alert
 
-        own = server.problems("a")
-        assert (problem["id"] in [it["id"] for it in own]) == ("account" in problem), own
+        # What must never happen gets no second attempt.
+        assert own == matching(own, account="A"), own
         assert not any("detail" in it or "streams/" in str(it) or str(self.directory) in str(it) for it in own), own
-        assert server.problems("b") == []
-        if problem["owner"] == "account":
-            get(server.http, "/healthz")
+        assert self.viewer.problems("b") == []
         return problem
 
     def expect_end(self, kind):
         self.wait_for("PROBLEMZ", lambda: self.viewer.problems("admin"), False, kind=kind)
         self.wait_for_page(False, kind=kind)
         self.wait_for("the alerts", self.alerts, False, kind=kind)
+
+
+def matching(rows, **fields):
+    return [row for row in rows if fields.items() <= row.items()]
+
+
+def first(rows, **fields):
+    found = matching(rows, **fields)
+    assert found, f"no {fields} in {rows}"
+    return found[0]
 
 
 def commands(text):
@@ -271,7 +298,7 @@ def stream_limit(site, server):
 
     site.follow("stream_limit")
     site.expect_end("stream_limit")
-    assert "Problem stream_limit of stream 'A > S' has ended" in server.log.read_text()
+    server.wait_for_log("Problem stream_limit of stream 'A > S' has ended")
     server.publish(1)
 
 
@@ -319,10 +346,9 @@ def fill_disks(site, *servers):
     for server in servers:
         server.wrapper = [*ON_SMALL_DISK, server.store]
     site.start()
-    leader = site.viewer.create(num_replicas=len(servers)).get("cluster", {}).get("leader", "n0")
-    site.viewer = servers[int(leader[1:])]
-    site.viewer.publish_until_refused(100_000)
-    site.expect("disk_full", stream="S")
+    site.viewer.create(num_replicas=len(servers))
+    # A leader whose write fails steps down, and a log that is compacted makes room.
+    site.expect("disk_full", among=servers, provoke=lambda: site.viewer.publish_until_refused(100_000), stream="S")
     site.follow("disk_full")
     site.viewer.publish(1, "1" * 100_000)
 
@@ -407,7 +433,7 @@ def messages_lost(site, server):
     server.start()
     server.request("$JS.API.CONSUMER.MSG.NEXT.S.C")
     site.expect("messages_lost", stream="S", cause="Damage has destroyed 5 of the messages from 8 to 12.")
-    assert "stream 'A > S': Message block 1.blk is damaged" in server.log.read_text()
+    server.wait_for_log("stream 'A > S': Message block 1.blk is damaged")
     site.follow("messages_lost")
     server.wait_for_messages("S", 50)
 
@@ -506,6 +532,8 @@ def no_meta_leader(site, server, other):
 def figures_missing(site, server, other):
     for each in site.servers:
         each.edit("jetstream { store_dir", "# jetstream { store_dir")
+        # Or the problem would end after seconds, with the routes.
+        each.add("ping_max: 10")
     site.start()
     site.wait_for("the servers", lambda: server.page()["servers"]["rows"], True, name=other.name, state="ok")
     other.process.send_signal(signal.SIGSTOP)
@@ -610,7 +638,7 @@ def ack_pending_full(site, *servers):
     server.publish(3)
     server.request("$JS.API.CONSUMER.MSG.NEXT.S.C")
     servers[leader - 1].stop()
-    problem = site.expect("ack_pending_full", consumer="C")
+    problem = site.expect("ack_pending_full", among=[server, servers[leader - 2]], consumer="C")
     site.wait_for("the consumers", lambda: server.page()["consumers"]["rows"], True, state="stalled", reason=problem["title"])
     site.follow("ack_pending_full")
 

@@ -36,6 +36,7 @@ export default {
     });
     for (const reply of [stats, stats, "null"])
       app.subscribe("$SRV.STATS", { callback: (_, msg) => msg.respond(reply) });
+    await app.flush();
     await user.go("services");
     await user.sees(
       /1 instance sent figures that cannot be read[^]*prices 1.4.0\|prices.quote\|2\|1,400\|2.00 ms\|2\|/,

@@ -3,13 +3,13 @@ import { wsconnect } from "@nats-io/nats-core";
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
-import net from "node:net";
 import os from "node:os";
 import path from "node:path";
-import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
+import { DEADLINE_MS, eventually } from "../support.mjs";
 
-const DEADLINE_MS = 60_000;
+export { eventually };
+
 const children = [];
 
 export const dir = mkdtempSync(path.join(os.tmpdir(), "console-"));
@@ -20,29 +20,9 @@ process.on("exit", () => {
   rmSync(dir, { recursive: true, maxRetries: 5 });
 });
 
-/** Repeats `attempt` for as long as it throws errors that `isPassing`. */
-export async function eventually(attempt, isPassing = () => true) {
-  for (const end = Date.now() + DEADLINE_MS; ; await sleep(50)) {
-    try {
-      return await attempt();
-    } catch (error) {
-      if (Date.now() > end || !isPassing(error)) throw error;
-    }
-  }
-}
-
 export function file(name, contents) {
   writeFileSync(path.join(dir, name), contents);
   return path.join(dir, name);
-}
-
-/** Ports that were free a moment ago, for servers that must know each other's, or keep theirs. */
-export async function freePorts(count) {
-  const holders = Array.from({ length: count }, () => net.createServer().listen(0, "127.0.0.1"));
-  await Promise.all(holders.map((holder) => once(holder, "listening")));
-  const ports = holders.map((holder) => holder.address().port);
-  await Promise.all(holders.map((holder) => once(holder.close(), "close")));
-  return ports;
 }
 
 export class Server {

@@ -1,7 +1,8 @@
 // A cluster of three with a shop in it, whose order 1042 was not billed.
 import { headers } from "@nats-io/nats-core";
 import { generateKeyPairSync, sign } from "node:crypto";
-import { Server, eventually, file, freePorts } from "./servers.mjs";
+import { reservePorts } from "../support.mjs";
+import { Server, eventually, file } from "./servers.mjs";
 
 const ISSUER = "https://id.example.com";
 const provider = generateKeyPairSync("ed25519");
@@ -48,11 +49,11 @@ export async function startShop() {
     "jwks.json",
     JSON.stringify({ keys: [{ ...provider.publicKey.export({ format: "jwk" }), kid: "k" }] }),
   );
-  const ports = await freePorts(6);
+  const ports = await reservePorts(6);
   const routes = JSON.stringify(ports.slice(0, 3).map((port) => `nats://127.0.0.1:${port}`));
   const config = (n) => `${ACCOUNTS}
     server_tags: [n${n}]
-    authorization { oidc { issuer: "${ISSUER}", audience: nats, jwks_file: "${keys}", rules: [{ account: SHOP }] } }
+    authorization { timeout: 60, oidc { issuer: "${ISSUER}", audience: nats, jwks_file: "${keys}", rules: [{ account: SHOP }] } }
     cluster { name: eu-west, listen: "127.0.0.1:${ports[n]}", routes: ${routes} }
     websocket { listen: "127.0.0.1:${ports[3 + n]}", no_tls: true, console: true }`;
   const servers = await Promise.all([0, 1, 2].map((n) => new Server(`nats-${n}`, config(n)).start()));

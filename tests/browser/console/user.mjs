@@ -112,13 +112,15 @@ export class User {
         control.dispatchEvent(new Event("input"));
       }, value);
     }
+    await this.#drawn();
   }
 
   async choose(path) {
     await (await this.page.waitForSelector("input[type=file]")).uploadFile(path);
   }
 
-  command() {
+  async command() {
+    await this.sees(/nats \w+/, ".command pre");
     return this.read(".command pre");
   }
 

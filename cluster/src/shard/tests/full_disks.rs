@@ -70,7 +70,7 @@ fn reports_stream(cluster: &mut TestCluster, server: usize) -> bool {
 #[test]
 fn every_full_replica_reports_that_its_stream_refuses_messages() {
     let mut cluster = with_reserve();
-    (0..3).for_each(|server| cluster.disk(server).fill_up());
+    (0..3).for_each(|server| leave_free(&cluster, server, 0));
     cluster.seconds(5);
     assert_eq!([0, 1, 2].map(|server| reports_stream(&mut cluster, server)), [true; 3]);
 
