@@ -40,10 +40,13 @@ export class ApiError extends Error {
 
 export const isMissing = (error: unknown) => error instanceof ApiError && error.status === 404;
 
+/** Also the answer to a request for a balancing plan while another is being made. */
+const MOVE_IN_PROGRESS = 10124;
+
 /** Whether asking again may help, as after an election. */
 export const isPassing = (error: unknown) =>
   error instanceof NoReply ||
   error instanceof NoResponders ||
-  (error instanceof ApiError && error.status === 503);
+  (error instanceof ApiError && (error.status === 503 || error.code === MOVE_IN_PROGRESS));
 
 export const asError = (thrown: unknown) => (thrown instanceof Error ? thrown : new Error(String(thrown)));

@@ -11,7 +11,7 @@ export default {
   async "a balancing plan is shown, started, followed and stopped"({ user, servers }) {
     const auditor = await servers[1].connect("auditor");
     // The moves must outlast the steps up to "Stop", also with a slow browser.
-    const names = Array.from({ length: 90 }, (_, n) => `LOG${n}`);
+    const names = Array.from({ length: 60 }, (_, n) => `LOG${n}`);
     for (const name of names) {
       const { config } = await auditor.stream(name, { placement: { tags: ["n2"] } });
       await auditor.api(`STREAM.UPDATE.${name}`, { ...config, placement: undefined });
