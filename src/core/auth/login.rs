@@ -17,7 +17,7 @@ use crate::base::config::text::{quote, quote_list};
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::auth::callout::Presented;
 use crate::core::auth::callout::{CalloutRequest, CalloutTarget, Outcome};
-use crate::core::auth::jwt_user::Fetched;
+use crate::core::auth::jwt_user::{AccountFetchError, Fetched};
 use crate::core::peers::ClientShared;
 use crate::core::server::Notice;
 use jiff::Timestamp;
@@ -272,7 +272,8 @@ impl Login {
                     self.phase = LoginPhase::Fetching(trigger);
                     return LoginStep::Waits;
                 }
-                self.decide(client, trigger, Some(Err("account missing".to_owned())))
+                let missing = AccountFetchError::Lookup("account missing".to_owned());
+                self.decide(client, trigger, Some(Err(missing)))
             }
             Decision::FetchKeys(keys) => {
                 // Capture only the token: a client that hangs up must not be kept alive until the

@@ -438,10 +438,10 @@ impl Gateway {
                 encoder.begin(io.reply(), &BASE64.encode(account.name.as_bytes()));
                 self.refused.remove(account.name.as_bytes());
                 let (cluster, name) = (&self.name, &account.name);
-                log_debug!(
-                    self.link_state,
+                let text = format_args!(
                     "Gateway {cluster:?}: switching account {name:?} to Interest-Only mode"
                 );
+                log_debug!(self.link_state, "{text}");
                 log_debug!(self.link_state, "{text} complete");
             },
         );
