@@ -12,6 +12,7 @@ use super::reclaimer::{Reclaimer, URGENT_BYTES};
 use super::record::{MAX_SEQUENCE, NamedHash, RawRecord, RecordKind};
 use super::remove::Removal;
 use super::scan::{ScanItem, scan_verified};
+use super::subject_index::SubjectHash;
 use super::{FileStore, Totals};
 use crate::config::StoreCompression;
 use crate::disk::{DiskJob, OpenMode, remove_dir_if_exists};
@@ -264,8 +265,8 @@ impl FileStore {
         Matches { total: Some(total), blocks: first..=last }
     }
 
-    /// The first matches in a block below `below`, if that is not 0; at most `max`. One way through
-    /// all records costs less than looking for each match.
+    /// The first matches in a block below `below`, if that is not 0; at most `max`. A single scan
+    /// costs less than building the block's index, so only repeated purges of subjects use that.
     fn matches_in_block(
         &mut self,
         position: usize,
@@ -281,7 +282,21 @@ impl FileStore {
         self.load_block(position)?;
         let prefix = filter.literal_prefix();
         let from = self.blocks[position].first.seq;
-        if let Some(loaded) = &mut self.blocks[position].loaded {
+        let Some(loaded) = &mut self.blocks[position].loaded else { return Ok(found) };
+        if let SubjectFilter::Literal(subject) = filter
+            && loaded.deserves_index()
+        {
+            let hash = SubjectHash::of(subject);
+            let mut next = from;
+            while (found.len() as u64) < max
+                && let Some(seq) = loaded.first_of(subject, hash, next)
+                && (below == 0 || seq < below)
+            {
+                crate::util::cpu_yield::offer_in_round(seq);
+                found.push(seq);
+                next = seq + 1;
+            }
+        } else {
             loaded.visit_from(from, |seq, subject| {
                 crate::util::cpu_yield::offer_in_round(seq);
                 if below > 0 && seq >= below {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::store::file::DEFAULT_CACHE_EXPIRE;
 use crate::store::file::cache::BlockCache;
+use crate::util::work_counter;
 
 #[test]
 fn last_message_of_a_wildcard_loads_its_block_only() {
@@ -454,4 +455,29 @@ fn purge_of_many_messages_does_not_write_or_sync_for_each() {
     assert!(rig.disk.calls() - before < 30, "{}", rig.disk.calls() - before);
     rig.lose_index();
     assert_eq!(rig.sequences(), [1, 502]);
+}
+
+/// Each purge of a key once scanned all blocks that its history spans.
+#[test]
+fn repeated_purges_of_subjects_visit_only_their_messages() {
+    let mut rig = Rig::new();
+    for number in 0..900 {
+        rig.put(&format!("key.{}", number % 100), "");
+    }
+    let mut purge = |key: u64, below, keep| {
+        let filter = filter(&format!("key.{key}"));
+        let request = crate::store::PurgeRequest { filter, below: seq(below), keep };
+        work_counter::of(|| rig.store().purge_matching(&request).unwrap())
+    };
+    for key in 0..5 {
+        purge(key, 0, 0);
+    }
+
+    for (key, below, keep, expected) in [(10, 0, 0, 9), (11, 0, 2, 7), (12, 313, 0, 3)] {
+        let (steps, purged) = purge(key, below, keep);
+        assert_eq!(purged, expected, "key {key}");
+        assert!(steps < 100, "{steps} steps for key {key}");
+    }
+    let left = rig.sequences().into_iter().filter(|number| (11..=13).contains(&(number % 100)));
+    assert_eq!(Vec::from_iter(left), [313, 413, 513, 613, 712, 713, 812, 813]);
 }
