@@ -542,11 +542,13 @@ impl Loaded {
 
     /// The segments at or behind the file offset `from`; the tail must be sealed.
     pub(super) fn segments_from(&self, from: usize) -> impl Iterator<Item = (usize, &Bytes)> {
-        self.content
-            .segments
-            .iter()
-            .filter(move |(start, bytes)| start + bytes.len() > from)
-            .map(|(start, bytes)| (*start, bytes))
+        // Every flush adds a segment, so a block may have as many as it has records.
+        let segments = &self.content.segments;
+        let first = segments.partition_point(|(start, bytes)| {
+            work_counter::count(1);
+            start + bytes.len() <= from
+        });
+        segments[first..].iter().map(|(start, bytes)| (*start, bytes))
     }
 
     fn drop_written(&mut self, written: usize) {

@@ -481,3 +481,13 @@ fn repeated_purges_of_subjects_visit_only_their_messages() {
     let left = rig.sequences().into_iter().filter(|number| (11..=13).contains(&(number % 100)));
     assert_eq!(Vec::from_iter(left), [313, 413, 513, 613, 712, 713, 812, 813]);
 }
+
+#[test]
+fn a_flush_does_not_visit_all_earlier_flushes_of_its_block() {
+    let mut rig = Rig::new();
+    for number in 0..300 {
+        rig.put("foo", "");
+        let (steps, _) = work_counter::of(|| rig.store().flush().unwrap());
+        assert!(steps < 50, "{steps} steps for message {number}");
+    }
+}
