@@ -517,10 +517,7 @@ impl FileStore {
             }
 
             let block = &self.blocks[position];
-            if !was_loaded
-                && let Some(summary) = self.source().summary_of(block.index, block.key.as_ref())
-                && summary.block().messages == block.messages
-            {
+            if let Some(summary) = self.summary_for_counting(block) {
                 for (subject, messages) in summary.subjects() {
                     add_subject(&mut subjects, subject, messages, block.index);
                 }

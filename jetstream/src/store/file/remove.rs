@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::block::Mark;
+use super::block::{Block, Mark};
 use super::compression;
 use super::files::{disk_error, replace_block};
 use super::full_disk::Unchanged;
@@ -359,23 +359,10 @@ impl FileStore {
 
     /// Removes all messages of a block from the totals and indexes. Returns their count and bytes.
     pub(super) fn empty_block(&mut self, position: usize, why: Removal) -> StoreResult<(u64, u64)> {
-        let block = &self.blocks[position];
-        if !block.is_empty() && (!self.subjects.is_empty() || block.ttls > 0) {
-            self.load_block(position)?;
-        }
-        self.forget_ttls(position);
+        self.forget_subjects_and_ttls(position)?;
 
         let block = &mut self.blocks[position];
-        let (messages, bytes) = (block.messages, block.bytes);
-        let index = block.index;
-        if let Some(loaded) = &mut block.loaded
-            && !self.subjects.is_empty()
-        {
-            let subjects = &mut self.subjects;
-            loaded.visit_subjects(|subject, count| forget_many(subjects, subject, count, index));
-        }
-
-        let block = &mut self.blocks[position];
+        let Block { index, messages, bytes, .. } = *block;
         if messages > 0 && block.schedules > 0 {
             let mut seq = block.first.seq;
             while let Some(live) = block.next_live(seq) {
@@ -407,6 +394,33 @@ impl FileStore {
         self.select_first();
         self.index.mark_stale();
         Ok((messages, bytes))
+    }
+
+    /// Removes a block's messages from the subject tree and the TTL wheel. Reads the block only if
+    /// its summary does not tell enough.
+    fn forget_subjects_and_ttls(&mut self, position: usize) -> StoreResult<()> {
+        let block = &self.blocks[position];
+        let index = block.index;
+        if block.is_empty() || (self.subjects.is_empty() && block.ttls == 0) {
+            return Ok(());
+        }
+
+        if block.ttls == 0
+            && let Some(summary) = self.summary_for_counting(block)
+        {
+            for (subject, count) in summary.subjects() {
+                forget_many(&mut self.subjects, subject, count, index);
+            }
+            return Ok(());
+        }
+
+        self.load_block(position)?;
+        self.forget_ttls(position);
+        if let Some(loaded) = &mut self.blocks[position].loaded {
+            let subjects = &mut self.subjects;
+            loaded.visit_subjects(|subject, count| forget_many(subjects, subject, count, index));
+        }
+        Ok(())
     }
 
     /// Removes a loaded block's messages from the TTL wheel.

@@ -116,6 +116,16 @@ impl Source<'_> {
 }
 
 impl FileStore {
+    /// The summary of a block, if that spares loading it to count its subjects: none of its messages
+    /// has been removed.
+    pub(super) fn summary_for_counting(&self, block: &Block) -> Option<Summary> {
+        if block.is_loaded() {
+            return None;
+        }
+        let summary = self.source().summary_of(block.index, block.key.as_ref())?;
+        (summary.block().messages == block.messages).then_some(summary)
+    }
+
     /// Notes the summary files in the message directory, and returns the numbers of its blocks.
     pub(super) fn find_blocks_and_summaries(&mut self) -> StoreResult<Vec<u32>> {
         let entries = self.list_files(&self.paths.msgs)?;

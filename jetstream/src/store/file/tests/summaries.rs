@@ -115,6 +115,26 @@ fn neither_a_start_nor_a_truncation_reads_the_closed_blocks() {
 }
 
 #[test]
+fn a_partial_purge_reads_only_the_blocks_that_have_changed() {
+    let mut rig = Rig::small(10_000, |_| {});
+    for number in 0..100 {
+        rig.put(["odd", "even"][number % 2], &"x".repeat(2_400));
+    }
+    rig.remove(7);
+    rig.sum_up();
+    rig.unload();
+
+    // Of the 22 blocks that go, only the second has to be read.
+    let read = rig.bytes_read_by(|rig| assert_eq!(rig.store().compact(seq(89)), Ok(87)));
+    assert!(read < 20_000, "{read} bytes");
+    let totals = rig.store().subjects_totals(b">").unwrap();
+    assert_eq!(Vec::from_iter(totals.iter().map(|(_, messages)| *messages)), [6, 6]);
+
+    rig.kill_after_sync();
+    assert_eq!(rig.shape(), (12, 89, 100));
+}
+
+#[test]
 fn a_block_is_summed_up_from_memory_once_its_sync_has_ended() {
     let mut rig = filled();
     rig.put_many("foo", 4);
