@@ -6,6 +6,8 @@ use crate::store::error::StoreResult;
 use crate::store::file::files::SUMMARY_SUFFIX;
 use crate::store::file::full_disk::Unchanged;
 use crate::store::file::record::NamedHash;
+use crate::store::file::summary::Summary;
+use crate::util::varint::put_uvarint;
 
 const WITH_ID: &str = "NATS/1.0\r\nNats-Msg-Id: one\r\n\r\n";
 
@@ -235,6 +237,42 @@ fn no_forged_summary_breaks_the_invariants_of_a_store() {
             assert_eq!(rig.sequences().len(), 48, "byte {at} is {byte}");
         }
     }
+}
+
+/// Mutates a summary that has a tombstone, and gives it a correct checksum. `SUMMARY_MUTATIONS` sets
+/// how often.
+#[test]
+fn no_mutated_summary_makes_a_store_fail_or_serve_what_was_not_stored() {
+    let rounds = std::env::var("SUMMARY_MUTATIONS").map_or(2_000, |text| text.parse().unwrap());
+    let stored = filled().all();
+    let origin = with_tombstone();
+    let summary = origin.read_file("10.summary.fss");
+    let hash = NamedHash::for_block("S", 10);
+
+    let mut accepted = 0;
+    for seed in 0..rounds {
+        let mut random = TestRandom(seed);
+        let mut forged = summary[..summary.len() - 8].to_vec();
+        for _ in 0..=random.below(3) {
+            let mut number = Vec::new();
+            put_uvarint(&mut number, random.next() >> random.below(64));
+            let start = random.below(forged.len() as u64) as usize;
+            let end = forged.len().min(start + random.below(3) as usize);
+            forged = [&forged[..start], &number[..], &forged[end..]].concat();
+        }
+        forged.extend(hash.sum(&forged));
+        if Summary::open(&forged, 10, hash.clone(), None).is_none() {
+            continue;
+        }
+
+        accepted += 1;
+        let mut rig = origin.fork(1);
+        rig.write_file("10.summary.fss", &forged);
+        rig.open();
+        let is_stored = |message: &(u64, _, _, _)| message.0 == 49 || stored.contains(message);
+        assert!(rig.all().iter().all(is_stored), "seed {seed}");
+    }
+    assert!(accepted > 0);
 }
 
 #[test]
