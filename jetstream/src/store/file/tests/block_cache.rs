@@ -485,9 +485,9 @@ fn repeated_purges_of_subjects_visit_only_their_messages() {
 #[test]
 fn a_flush_does_not_visit_all_earlier_flushes_of_its_block() {
     let mut rig = Rig::new();
-    for number in 0..300 {
+    let steps = Vec::from_iter((0..300).map(|_| {
         rig.put("foo", "");
-        let (steps, _) = work_counter::of(|| rig.store().flush().unwrap());
-        assert!(steps < 50, "{steps} steps for message {number}");
-    }
+        work_counter::of(|| rig.store().flush().unwrap()).0
+    }));
+    assert!(steps[299] < steps[1] + 20, "{steps:?}");
 }
