@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/nats-io/nats.go"
@@ -148,6 +149,18 @@ func (a assets) info(ctx context.Context, g group) (reply, error) {
 	return call(ctx, a.js.Conn(), g.kind+".INFO."+g.name, "")
 }
 
+// leaderOf waits until a stream has a leader, and returns its name.
+func (a assets) leaderOf(stream string) (leader string, err error) {
+	err = retry("the leader of "+stream, func(ctx context.Context) error {
+		info, err := a.info(ctx, group{"STREAM", stream})
+		if leader = info.Cluster.Leader; err == nil && leader == "" {
+			return errors.New("there is none")
+		}
+		return err
+	})
+	return leader, err
+}
+
 func preferring(server string) string { return fmt.Sprintf(`{"placement":{"preferred":%q}}`, server) }
 
 // lead makes the server the leader of each of the groups in which it has a replica.
@@ -244,21 +257,45 @@ func (a assets) waitForGets() error {
 	})
 }
 
-// findReader returns the name and the server of the newest ordered consumer or watcher of a language.
-func (a assets) findReader(language, workload string) (name, host string, err error) {
-	stream, subject := eventStream, "soak.events."+language
+// The workloads whose library creates a consumer for them.
+var ephemeralReaders = []string{"ordered", "watcher"}
+
+// readerOf returns the language and the workload to which a consumer belongs, if that is one of ephemeralReaders.
+func readerOf(config jetstream.ConsumerConfig) (language, workload string) {
+	if config.Durable != "" {
+		return "", ""
+	}
+	for _, filter := range append(config.FilterSubjects, config.FilterSubject) {
+		if language, found := strings.CutPrefix(filter, "soak.events."); found {
+			return language, "ordered"
+		}
+		if language, found := strings.CutPrefix(filter, "$KV."+bucket+"."); found {
+			return language, "watcher"
+		}
+	}
+	return "", ""
+}
+
+// findReader returns the server of the newest ordered consumer or watcher of a language.
+func (a assets) findReader(language, workload string) (host string, err error) {
+	stream := eventStream
 	if workload == "watcher" {
-		stream, subject = "KV_"+bucket, "$KV."+bucket+"."+language
+		stream = "KV_" + bucket
 	}
 	ctx, cancel := context.WithTimeout(background, 10*time.Second)
 	defer cancel()
 	list, err := call(ctx, a.js.Conn(), "CONSUMER.LIST."+stream, "")
 	var latest time.Time
 	for _, c := range list.Consumers {
-		isReader := c.Config.Durable == "" && slices.Contains(append(c.Config.FilterSubjects, c.Config.FilterSubject), subject)
-		if isReader && c.Cluster != nil && c.Created.After(latest) {
-			name, host, latest = c.Name, c.Cluster.Leader, c.Created
+		if owner, _ := readerOf(c.Config); owner == language && c.Cluster != nil && c.Created.After(latest) {
+			host, latest = c.Cluster.Leader, c.Created
 		}
 	}
-	return name, host, err
+	return host, err
+}
+
+// overhearCreations shows the ledger each request to create a consumer.
+func (a assets) overhearCreations(book *ledger) error {
+	_, err := a.js.Conn().Subscribe("$JS.API.CONSUMER.CREATE.>", func(m *nats.Msg) { book.recordCreation(m.Data, time.Now()) })
+	return errors.Join(err, a.js.Conn().FlushTimeout(*patience))
 }

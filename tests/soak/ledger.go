@@ -1,6 +1,7 @@
 package main
 
 import (
+	"encoding/json"
 	"fmt"
 	"io"
 	"maps"
@@ -8,6 +9,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
 )
 
 // promise is what a reader may expect of the numbers that its source has had confirmed.
@@ -45,6 +48,8 @@ type felt struct {
 	Errors, Heartbeats, Redeliveries int
 	// Deliveries that the server counted and the worker never saw.
 	Unsent int
+	// How often the library asked for a consumer in the place of one that it had given up.
+	Replacements int
 }
 
 // track follows one workload of one client.
@@ -109,6 +114,8 @@ func (l *ledger) record(client, line string, now time.Time) {
 		t.lastError = now
 	case t != nil && verb == "heartbeat":
 		t.Heartbeats++
+	case t != nil && verb == "replaced":
+		t.Replacements++
 	case verb == "ok" && words >= 3:
 		l.confirm(client, workload, number, now)
 		if t == nil {
@@ -119,6 +126,20 @@ func (l *ledger) record(client, line string, now time.Time) {
 		}
 	default:
 		l.wrong = append(l.wrong, client+" "+line)
+	}
+}
+
+// recordCreation judges a request to create a consumer. No library tells a watcher of missed heartbeats, but each then
+// asks for a consumer that starts at a sequence, which the applications never do.
+func (l *ledger) recordCreation(body []byte, now time.Time) {
+	var request struct{ Config jetstream.ConsumerConfig }
+	if err := json.Unmarshal(body, &request); err != nil {
+		l.record("a client", fmt.Sprintf("sent %s: %v", body, err), now)
+		return
+	}
+	language, workload := readerOf(request.Config)
+	if language != "" && request.Config.DeliverPolicy == jetstream.DeliverByStartSequencePolicy {
+		l.record(language, workload+" replaced", now)
 	}
 }
 
@@ -215,9 +236,9 @@ func (l *ledger) turnPage(stalled []string, isPlanned bool, now time.Time) (map[
 		l.measure(t, now)
 		t.Stalled = slices.Contains(stalled, name)
 		t.isShaken = t.isShaken || !isPlanned && name == "js ordered" && t.Heartbeats > 0
-		if isPlanned && t.workload != "subscriber" && !t.isShaken && t.Redeliveries+t.Unsent+t.Heartbeats > 0 {
-			const text = "%s: %d redeliveries, %d deliveries counted but not sent, %d missed heartbeats"
-			findings = append(findings, fmt.Sprintf(text, name, t.Redeliveries, t.Unsent, t.Heartbeats))
+		if isPlanned && t.workload != "subscriber" && !t.isShaken && t.Redeliveries+t.Unsent+t.Heartbeats+t.Replacements > 0 {
+			const text = "%s: %d redeliveries, %d deliveries counted but not sent, %d missed heartbeats, %d consumers replaced"
+			findings = append(findings, fmt.Sprintf(text, name, t.Redeliveries, t.Unsent, t.Heartbeats, t.Replacements))
 		}
 		page[name] = t.felt
 		t.felt = felt{}

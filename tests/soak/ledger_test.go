@@ -41,6 +41,25 @@ func TestEachBrokenPromiseIsAFinding(t *testing.T) {
 	}
 }
 
+func TestOnlyAFaultMayCostAReaderItsConsumer(t *testing.T) {
+	for config, wanted := range map[string]string{
+		`"deliver_policy":"by_start_sequence","filter_subject":"$KV.SOAK.go"`:       "go watcher",
+		`"deliver_policy":"by_start_sequence","filter_subjects":["soak.events.go"]`: "go ordered",
+		`"deliver_policy":"last_per_subject","filter_subject":"$KV.SOAK.go"`:        "",
+		// That of the mirror.
+		`"deliver_policy":"by_start_sequence"`: "",
+	} {
+		for _, isPlanned := range []bool{true, false} {
+			book, now := replay("watcher ok 1 7")
+			book.recordCreation([]byte(`{"config":{`+config+`}}`), now)
+			_, findings := book.turnPage(nil, isPlanned, now)
+			if blamed, _, _ := strings.Cut(strings.Join(findings, ""), ":"); isPlanned && blamed != wanted || !isPlanned && blamed != "" {
+				t.Errorf("%s, planned: %t: %q", config, isPlanned, findings)
+			}
+		}
+	}
+}
+
 func TestAMessageThatOthersOvertakeIsWaitedFor(t *testing.T) {
 	book, now := replay("publisher ok 1; worker ok 2 1; publisher ok 2; worker ok 3 1; worker ok 4 1")
 	mark := now.Add(-time.Second)

@@ -124,6 +124,7 @@ func (s *soak) start() (err error) {
 		s.system = connect("nats://sys:p@" + s.hub[0].ClientAddress)
 		s.assets.js = must(jetstream.New(connect(urlsOf(s.hub[0]))))
 		err = errors.Join(s.assets.create(&jetstream.Placement{Tags: []string{tagWithout(spare)}}), createMirror(connect(urlsOf(s.leaf))))
+		err = errors.Join(err, s.assets.overhearCreations(&s.ledger))
 	}
 	if err != nil {
 		return err
@@ -198,14 +199,12 @@ func (s *soak) play(name string, victim *rig.Node) error {
 
 	var stalled []string
 	for _, e := range scenario {
-		stalled = s.observe(e, victim, len(readers))
+		stalled = s.observe(e, victim, readers)
 		if e.name == "hung-disk" {
 			s.note(e.name, waitUntilUnhealthy(victim))
 		}
 	}
-	if scenario[0].isPlanned && !*roaming {
-		s.note(name, inParallel(readers, s.checkKept))
-	} else if len(stalled) == 0 {
+	if (!scenario[0].isPlanned || *roaming) && len(stalled) == 0 {
 		// The next scenario must not be blamed for a second pause; see isShaken.
 		s.note(name, s.reopen("js", "ordered"))
 	}

@@ -35,9 +35,9 @@ func (f felt) String() string {
 	if f.Stalled {
 		text = ">" + text
 	}
-	for at, count := range []int{f.Errors, f.Redeliveries, f.Unsent, f.Heartbeats} {
+	for at, count := range []int{f.Errors, f.Redeliveries, f.Unsent, f.Heartbeats, f.Replacements} {
 		if count > 0 {
-			text += fmt.Sprintf(" %d%c", count, "eruh"[at])
+			text += fmt.Sprintf(" %d%c", count, "eruhc"[at])
 		}
 	}
 	return text
@@ -47,6 +47,7 @@ func (f felt) plus(other felt) felt {
 	return felt{
 		max(f.Pause, other.Pause), f.Stalled || other.Stalled,
 		f.Errors + other.Errors, f.Heartbeats + other.Heartbeats, f.Redeliveries + other.Redeliveries, f.Unsent + other.Unsent,
+		f.Replacements + other.Replacements,
 	}
 }
 
@@ -65,7 +66,7 @@ func (o outcome) String() string {
 func (r *report) String() string {
 	text := new(strings.Builder)
 	fmt.Fprintln(text, "soak", strings.Join(r.Arguments, " "))
-	fmt.Fprintln(text, "Longest pause in seconds; e errors, r redeliveries, u deliveries counted but unsent, h missed heartbeats.")
+	fmt.Fprintln(text, "Longest pause in seconds; e errors, r redeliveries, u deliveries counted but unsent, h missed heartbeats, c consumers replaced.")
 	byName := map[string][]outcome{}
 	for _, o := range r.Events {
 		byName[o.Name] = append(byName[o.Name], o)

@@ -106,8 +106,11 @@ func (s *soak) addServer(name, domain string) (*rig.Node, error) {
 
 func checkProcessors(n *rig.Node) error {
 	var varz struct{ Cores int }
-	page, err := n.Monitor("/varz")
-	if err := errors.Join(err, json.Unmarshal(page, &varz)); err != nil {
+	err := rig.Eventually(rig.StepTime, func() error {
+		page, err := n.Monitor("/varz")
+		return errors.Join(err, json.Unmarshal(page, &varz))
+	})
+	if err != nil {
 		return err
 	}
 	if wanted := n.Machine.Processors; wanted != 0 && varz.Cores != wanted {
