@@ -148,7 +148,7 @@ func (s *soak) startClients(names []string) (stalled []string, err error) {
 		}
 		s.clients[name] = started
 	}
-	stalled = s.catchUp("starting clients")
+	stalled = s.catchUp("starting clients", isAny)
 	s.turnPage("starting clients", stalled, false)
 	return stalled, nil
 }
@@ -195,7 +195,8 @@ func (s *soak) play(name string, victim *rig.Node) error {
 	s.note("reopening readers", err)
 	// Our servers spread the leaders again after one of them has returned.
 	s.note("gathering leaders", s.gatherLeaders(victim))
-	s.turnPage("reopening readers", nil, true)
+	// The event must not be blamed for these step-downs. To wait for all workloads would let the leaders spread again.
+	s.turnPage("gathering leaders", s.catchUp("gathering leaders", isWorker), true)
 
 	var stalled []string
 	for _, e := range scenario {
@@ -235,7 +236,7 @@ func (s *soak) observe(e event, victim *rig.Node, readers int) (stalled []string
 	finishHealth := watchHealth(s.hub)
 	s.note(e.name, e.act(s, victim))
 	time.Sleep(e.hold)
-	stalled = s.catchUp(e.name)
+	stalled = s.catchUp(e.name, isAny)
 
 	o.Health = finishHealth()
 	o.Felt = s.turnPage(e.name, stalled, e.isPlanned)
@@ -245,8 +246,12 @@ func (s *soak) observe(e event, victim *rig.Node, readers int) (stalled []string
 	return stalled
 }
 
-// catchUp gives each idle worker a job, and waits until all workloads work and have got what was confirmed so far.
-func (s *soak) catchUp(during string) (stalled []string) {
+func isAny(string) bool { return true }
+
+func isWorker(track string) bool { return strings.HasSuffix(track, "worker") }
+
+// catchUp gives each idle worker a job, and waits until the chosen workloads work and have got what was confirmed so far.
+func (s *soak) catchUp(during string, isChosen func(track string) bool) (stalled []string) {
 	deadline := time.Now().Add(*patience)
 	job := fmt.Sprint(time.Now().UnixMilli())
 	s.note(during, inParallel(languages, func(language string) error {
@@ -264,7 +269,10 @@ func (s *soak) catchUp(during string) (stalled []string) {
 	if mark.Add(*patience / 10).After(deadline) {
 		deadline = mark.Add(*patience / 10)
 	}
-	for stalled = s.ledger.behind(mark); len(stalled) > 0 && time.Now().Before(deadline); stalled = s.ledger.behind(mark) {
+	behind := func() []string {
+		return slices.DeleteFunc(s.ledger.behind(mark), func(track string) bool { return !isChosen(track) })
+	}
+	for stalled = behind(); len(stalled) > 0 && time.Now().Before(deadline); stalled = behind() {
 		time.Sleep(100 * time.Millisecond)
 	}
 	if len(stalled) == 0 {
