@@ -244,6 +244,20 @@ fn a_stopping_hub_leaves_its_leafnode_the_address_of_its_peer() {
 }
 
 #[test]
+fn a_stopping_server_leaves_another_cluster_the_address_of_its_peer() {
+    // Which reactor closes its connections first is a race.
+    for _ in 0..5 {
+        run("start A B cluster=C:A{pool_size: -1} gateway=C
+            peers A,B=1
+            start G gateway=G:A
+            gateways G=1/2
+            see G /varz gateway.gateways.0.urls.*#2
+            signal A TERM
+            gateways B=1/1");
+    }
+}
+
+#[test]
 fn malformed_commands_before_the_login_close_only_their_connection() {
     run("start A gateway=A
         each UNSUB PUB MSG RS-: open g A.gateway; g: %_ foo 2~ok~; g~ -ERR; g.

@@ -175,3 +175,16 @@ fn a_device_that_reconnects_at_once_loses_nothing_that_it_has_sent() {
         device = next;
     }
 }
+
+#[test]
+fn a_subscription_right_behind_a_retained_publish_gets_it() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::clean("sensor"));
+    for round in 0..20 {
+        let topic = format!("state/{round}");
+        let state = device.publish_packet(&topic, 1, 0, &[], b"on");
+        device.send(state);
+        let retained: Vec<_> = device.retained(&topic).into_iter().map(|it| it.payload).collect();
+        assert_eq!(retained, ["on"], "{topic}");
+    }
+}
