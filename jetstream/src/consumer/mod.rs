@@ -107,7 +107,7 @@ pub use replicated::ConsumerOp;
 pub use subject_order::{Index, Indexing};
 use subjects::Names;
 pub use subjects::{AckFormat, ConsumerContext};
-pub use unserved::{Failure, OpenPull, Unserved, Wanted};
+pub use unserved::{Failure, MovingPulls, OpenPull, Unserved, Wanted};
 
 /// Looks up subscription interest in deliver and reply subjects.
 pub trait ReplyInterest {

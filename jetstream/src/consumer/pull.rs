@@ -3,7 +3,7 @@
 use super::pull_request::PullRequest;
 use super::subjects::next_subscription;
 use super::wait_queue::{Served, WaitingRequest};
-use super::{Consumer, ConsumerEffect, Mode, Pull, ReplyInterest, Turn, Unserved};
+use super::{Consumer, ConsumerEffect, Mode, MovingPulls, Pull, ReplyInterest, Turn, Unserved};
 use crate::config::PriorityPolicy;
 use crate::duration;
 use crate::headers;
@@ -274,12 +274,16 @@ impl Consumer {
         )
     }
 
-    /// Gives up the waiting requests, so that the next leader serves what is left of them.
-    pub(crate) fn pass_requests_on(&mut self, now: Timestamp) {
+    /// Gives up the `moving` requests, so that the next leader serves what is left of them.
+    pub(crate) fn pass_requests_on(&mut self, moving: MovingPulls, now: Timestamp) {
         let heartbeat = self.heartbeat_header();
         let subject = Bytes::from(next_subscription(self.stream(), self.name()));
         let Mode::Pull(pull) = &mut self.mode else { return };
-        for request in pull.waiting.drain() {
+        pull.waiting.retain(|request| {
+            if moving == MovingPulls::WithoutHeartbeats && !request.heartbeat.is_zero() {
+                return true;
+            }
+
             // The next leader starts the interval anew.
             if request.next_heartbeat.is_some() {
                 self.effects.push_back(status(request.reply.clone(), heartbeat.clone()));
@@ -294,11 +298,12 @@ impl Consumer {
                 max_bytes: request.bytes,
                 no_wait: request.no_wait,
                 heartbeat: request.heartbeat,
-                priority: request.priority,
+                priority: request.priority.take(),
             };
-            let rest = Unserved::rest_of_pull(subject.clone(), request.reply, rest);
+            let rest = Unserved::rest_of_pull(subject.clone(), request.reply.clone(), rest);
             self.effects.push_back(ConsumerEffect::PassOn(Box::new(rest)));
-        }
+            false
+        });
     }
 
     /// Gives up the waiting requests. Their clients are told to ask the next leader.

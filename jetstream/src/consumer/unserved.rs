@@ -51,6 +51,15 @@ impl OpenPull {
     }
 }
 
+/// Which waiting pull requests move to a consumer's next leader without a word to their clients.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MovingPulls {
+    /// Every request moves.
+    All,
+    /// Requests with heartbeats stay, because their clients must be told of the change.
+    WithoutHeartbeats,
+}
+
 /// A pull request or an acknowledgement that no leader has served.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unserved {

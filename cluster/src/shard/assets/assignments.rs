@@ -716,8 +716,8 @@ impl Hosting {
 
         let running = assets.replicas().group_id(id);
         if running.is_none() {
-            if is_replica && was_running && pull_requests::can_move(cx) {
-                cx.with_stream(id, |it, cx| it.pass_requests_on(id, cx));
+            if is_replica && was_running {
+                pull_requests::pass_on(id, cx);
             }
             ready!(convert_consumer(id, is_replica, || Ok(()), cx))?;
         }

@@ -42,6 +42,9 @@ const COUNT_INTERVAL: Time = Time::from_millis(250);
 const FIRST_TRANSFERS: usize = if cfg!(test) { 8 } else { 256 };
 const TRANSFERS_PER_TICK: usize = if cfg!(test) { 2 } else { 32 };
 
+/// The entries by which a healthy follower of a busy group may be behind.
+const USUAL_LAG: u64 = 8;
+
 /// A round of leader balancing in progress.
 struct Balancing {
     from: Time,
@@ -268,7 +271,9 @@ impl Leadership {
                 let is_current = replica.lag == 0
                     && now < replica.last_seen + Time::from_secs(2)
                     && assets.replicas().catch_up_lag(id, replica.peer).is_none();
-                if is_free && is_current && cx.nodes.takes_work(replica.peer) {
+                let suits = cx.nodes.takes_work(replica.peer)
+                    && !strands_workers(replica.peer, id, assets, cx);
+                if is_free && is_current && suits {
                     candidates.push(id);
                 }
             }
@@ -341,8 +346,18 @@ pub(crate) fn requested_successor(
     found.ok_or_else(|| refuse("no replacement peer connected".to_owned()))
 }
 
+/// Whether the group is a consumer's and the peer a Go server. When such a leader steps down or
+/// stops in its turn, workers can wait for missed heartbeats.
+fn strands_workers(peer: PeerId, id: GroupId, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
+    cx.nodes.get(peer).is_some_and(|node| node.is_go) && assets.replicas().consumer(id).is_some()
+}
+
 /// The member that is best placed to lead a group next.
-pub(super) fn best_successor(id: GroupId, cx: &mut ClusterContext<'_>) -> Option<PeerId> {
+pub(super) fn best_successor(
+    id: GroupId,
+    assets: &Assets,
+    cx: &mut ClusterContext<'_>,
+) -> Option<PeerId> {
     let raft = cx.groups.raft(id)?;
     let mut peers = raft.replicas();
     peers.retain(|found| raft.members().peers.contains(&found.peer));
@@ -351,7 +366,9 @@ pub(super) fn best_successor(id: GroupId, cx: &mut ClusterContext<'_>) -> Option
     let is_far = |peer| cx.nodes.get(peer).is_none_or(|node| node.cluster != cx.settings.cluster);
     let best = peers.iter().min_by_key(|found| {
         let peer = found.peer;
-        (!cx.nodes.is_online(peer), is_far(peer), cx.nodes.is_impaired(peer), found.lag)
+        let is_impaired = cx.nodes.is_impaired(peer);
+        let is_second_choice = found.lag > USUAL_LAG || strands_workers(peer, id, assets, cx);
+        (!cx.nodes.is_online(peer), is_far(peer), is_impaired, is_second_choice, found.lag)
     });
     best.map(|found| found.peer)
 }

@@ -315,7 +315,7 @@ impl Assets {
         cx: &mut ClusterContext<'_>,
     ) {
         if cx.groups.raft(id).is_some() {
-            let best = leadership::best_successor(id, cx);
+            let best = leadership::best_successor(id, self, cx);
             self.replicas.hand_over(id, successor.or(best), cx);
         }
     }

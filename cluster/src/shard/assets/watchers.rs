@@ -142,9 +142,7 @@ impl Watcher {
             delivered,
         };
         cx.with_stream(self.id, |it, cx| it.drain_consumer(self.id, cx));
-        if pull_requests::can_move(cx) {
-            cx.with_stream(self.id, |it, cx| it.pass_requests_on(self.id, cx));
-        }
+        pull_requests::pass_on(self.id, cx);
         if is_go {
             propose_move(assigned, peers, delivered, cx);
             // Nothing checks a forwarded assignment, so a second one would set the watcher back.

@@ -420,8 +420,8 @@ impl ConsumerReplica {
             return;
         }
 
-        if is_drained && pull_requests::can_move(cx) && !cx.out.has_stalled_disk() {
-            cx.with_stream(self.consumer, |it, cx| it.pass_requests_on(self.consumer, cx));
+        if is_drained && !cx.out.has_stalled_disk() {
+            pull_requests::pass_on(self.consumer, cx);
         }
         self.end_hand_over(cx);
     }

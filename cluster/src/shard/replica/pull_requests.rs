@@ -18,9 +18,9 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use bytes::Bytes;
-use jetstream::consumer::{OpenPull, Wanted};
+use jetstream::consumer::{MovingPulls, OpenPull, Wanted};
 use jetstream::headers;
-use jetstream::shard::{GroupId, Outgoing};
+use jetstream::shard::{ConsumerId, GroupId, Outgoing};
 use std::collections::BTreeMap;
 
 /// The subject prefix of these messages.
@@ -43,11 +43,15 @@ pub(crate) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")
 }
 
-/// Whether waiting pull requests may move to a successor without a word to their clients. A Go
-/// server, or one without JetStream, refuses a pull while there is no leader. Its client counts on
-/// that pull all the same, until it is told of the change.
-pub(crate) fn can_move(cx: &ClusterContext<'_>) -> bool {
-    cx.nodes.iter().all(|(_, it)| !it.online || (it.jetstream && !it.is_go))
+/// Leaves the waiting pull requests of a drained consumer to its next leader.
+///
+/// A Go server, or one without JetStream, refuses a pull while there is no leader. A client that
+/// keeps several pulls open counts on that one all the same, until it is told of the change. The
+/// libraries ask for heartbeats then, so beside such a server those pulls stay here to be ended.
+pub(crate) fn pass_on(id: ConsumerId, cx: &mut ClusterContext<'_>) {
+    let all_hold_pulls = cx.nodes.iter().all(|(_, it)| !it.online || (it.jetstream && !it.is_go));
+    let moving = if all_hold_pulls { MovingPulls::All } else { MovingPulls::WithoutHeartbeats };
+    cx.with_stream(id, |it, cx| it.pass_requests_on(id, moving, cx));
 }
 
 /// The consumers whose followers are to be told of new pull requests, and when.

@@ -1,5 +1,6 @@
 //! A planned change of a consumer's leader costs its clients nothing.
 
+use super::quiescence::{add_consumers, led_by, name};
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::{Profile, TestCluster};
 use crate::shard::Settings;
@@ -48,16 +49,74 @@ fn a_pull_keeps_its_count_and_its_deadline_at_the_next_leader() {
     assert!(status.contains("408 Request Timeout\r\nNats-Pending-Messages: 3\r\n"), "{status}");
 }
 
-/// A Go server would answer the client's next pull with "no responders".
-#[test]
-fn beside_a_go_server_a_pull_is_ended_only_when_the_next_leader_listens() {
+/// A cluster with the stream `S`, whose last server is a Go server.
+fn mixed() -> TestCluster {
     let mut profiles = vec![Profile::default(); 3];
     profiles[2].is_like_go = true;
     let mut cluster = TestCluster::of(profiles, Settings::default(), 0);
     cluster.add_stream(json!({}));
+    cluster
+}
+
+/// The statuses that end a pull with heartbeats of which so many messages are `left`.
+fn interruption(left: u64) -> [String; 2] {
+    [("409 Leadership Change", left), ("408 Request Timeout", 0)].map(|(text, left)| {
+        format!("NATS/1.0 {text}\r\nNats-Pending-Messages: {left}\r\nNats-Pending-Bytes: 0\r\n\r\n")
+    })
+}
+
+/// A mixed cluster whose first server leads so many consumers, all of them in use.
+fn mixed_with_consumers(count: usize) -> TestCluster {
+    let mut cluster = mixed();
+    // The balancing after the start would take the leaders away again.
+    cluster.seconds(70);
+    add_consumers(&mut cluster, 0..count);
+    (0..count).for_each(|number| cluster.hand_over(&name(number), 0));
+    cluster
+}
+
+#[test]
+fn a_lame_duck_leaves_its_consumers_to_a_go_server_only_if_there_is_no_other() {
+    let mut cluster = mixed_with_consumers(8);
+    cluster.drain(0);
+    assert_eq!(led_by(&cluster, 1, 8), 8);
+    cluster.drain(1);
+    assert_eq!(led_by(&cluster, 2, 8), 8);
+}
+
+/// A worker of nats.js stood still for 35 s when the Go server gave its consumer back.
+#[test]
+fn balancing_hands_no_consumer_to_a_go_server() {
+    let mut cluster = mixed_with_consumers(8);
+    cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(cx.time));
+    cluster.seconds(10);
+    assert!(led_by(&cluster, 1, 8) > 0);
+    assert_eq!(led_by(&cluster, 2, 8), 0);
+}
+
+/// After a 409, `fetch` of nats-py waits until its time is up.
+#[test]
+fn beside_a_go_server_a_pull_without_heartbeats_moves_to_either_successor() {
+    for successor in [1, 2] {
+        let mut cluster = mixed_with_consumers(1);
+        let inbox = cluster.pull("c0", json!({ "batch": 2 }));
+        cluster.fill(0..1);
+        cluster.hand_over("S.c0", successor);
+        cluster.fill(1..3);
+        cluster.seconds(1);
+        let payloads: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.payload)).collect();
+        assert_eq!(payloads, numbers(0..2), "successor {successor}");
+    }
+}
+
+/// A Go server would answer the client's next pull with "no responders".
+#[test]
+fn beside_a_go_server_a_pull_is_ended_only_when_the_next_leader_listens() {
+    let mut cluster = mixed();
     cluster.add_consumer(json!({}));
     cluster.hand_over("S.c", 0);
-    let inbox = cluster.pull("c", json!({ "batch": 1 }));
+    let pull = json!({ "batch": 5, "expires": 600 * SECOND, "idle_heartbeat": 300 * SECOND });
+    let inbox = cluster.pull("c", pull);
 
     cluster.mute(&["$NRG.V.C-"]);
     cluster.step_down("S.c");
@@ -65,7 +124,7 @@ fn beside_a_go_server_a_pull_is_ended_only_when_the_next_leader_listens() {
     cluster.mute(&[]);
     cluster.seconds(1);
     let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
-    assert_eq!(statuses, ["NATS/1.0 409 Leadership Change\r\n\r\n"]);
+    assert_eq!(statuses, interruption(5));
 }
 
 /// nats.js ignored the bare 409, and a follower that had restarted knew of no request.
@@ -90,10 +149,7 @@ fn an_idle_worker_learns_what_is_left_of_its_pull_when_the_leader_is_killed() {
     cluster.kill(0, false);
     cluster.seconds(3);
     let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
-    let status = |(text, left)| {
-        format!("NATS/1.0 {text}\r\nNats-Pending-Messages: {left}\r\nNats-Pending-Bytes: 0\r\n\r\n")
-    };
-    assert_eq!(statuses, [("409 Leadership Change", 3), ("408 Request Timeout", 0)].map(status));
+    assert_eq!(statuses, interruption(3));
 }
 
 /// A scale-up ended the waiting pulls, and a scale-down dropped the last acknowledgements.

@@ -11,7 +11,9 @@ use super::store_jobs::Cost;
 use crate::config::{AckPolicy, StorageType};
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::store::{ConsumerStore, codec};
-use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, OpenPull, Unserved};
+use crate::consumer::{
+    Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, MovingPulls, OpenPull, Unserved,
+};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::scheduler::job::JobClass;
@@ -346,9 +348,14 @@ impl StreamEntry {
         }
     }
 
-    /// Leaves the waiting pull requests of a drained consumer to its next leader.
-    pub fn pass_requests_on(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
-        self.with_consumer(id, cx, |entry, turn| entry.consumer.pass_requests_on(turn.now));
+    /// Leaves the `moving` pull requests of a drained consumer to its next leader.
+    pub fn pass_requests_on(
+        &mut self,
+        id: ConsumerId,
+        moving: MovingPulls,
+        cx: &mut ShardContext<'_>,
+    ) {
+        self.with_consumer(id, cx, |entry, turn| entry.consumer.pass_requests_on(moving, turn.now));
     }
 
     /// Has the clients of pull requests that a former leader held ask again, once the consumer has
