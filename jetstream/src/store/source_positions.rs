@@ -126,8 +126,22 @@ impl SourcePositions {
     /// may name a source before the configuration does; the next [`SourcePositions::follow`] keeps
     /// or forgets it.
     pub fn set(&mut self, index_name: &str, position: SourcePosition) {
+        let index_name = self.full_name(index_name);
         if self.sources.len() < MAX_POSITIONS || self.sources.contains_key(index_name.as_bytes()) {
-            self.sources.insert(index_name.as_bytes().to_vec(), Some(position));
+            self.sources.insert(index_name.into_bytes(), Some(position));
+        }
+    }
+
+    /// Completes an index name from a header in which the Go server has cut the destinations off at
+    /// their first space. A name that fits several sources stays as it is: with the position of
+    /// another source, one would skip messages.
+    pub(crate) fn full_name(&self, name: &str) -> String {
+        let start = format!("{name} ").into_bytes();
+        let later = self.sources.range(start.clone()..).map(|(full, _)| full);
+        let mut fitting = later.take_while(|full| full.starts_with(&start));
+        match (fitting.next(), fitting.next()) {
+            (Some(full), None) => String::from_utf8_lossy(full).into_owned(),
+            _ => name.to_owned(),
         }
     }
 
@@ -315,8 +329,8 @@ mod tests {
 
     #[test]
     fn functions_in_destinations_may_have_spaces() {
-        let mut positions = positions();
         for to in ["p.{{partition(3, 1)}}", "p\x0c{{ wildcard(1) }}.q", "p.{{partition(3,"] {
+            let mut positions = positions();
             record(&mut positions, &format!("A 7 a.* {to} a.1 ident"));
             assert_eq!(positions.get(&format!("A a.* {to}")), Some(&at(7, "ident")), "{to}");
         }
@@ -377,5 +391,18 @@ mod tests {
             let _ = positions().decode(&[&[1, 2, 0, 0, 0, 0, 0, 0, 0][..], &tail].concat());
             positions().record(&tail);
         }
+    }
+
+    #[test]
+    fn a_header_that_the_go_server_has_cut_counts_for_the_only_source_that_it_fits() {
+        let mut positions = positions();
+        let name = "A *.* p.{{partition(3, 1)}}";
+        positions.set(name, at(1, ""));
+        record(&mut positions, "A 7 *.* p.{{partition(3, a.1 ident");
+        assert_eq!(positions.get(name), Some(&at(7, "ident")));
+
+        positions.set("A *.* p.{{partition(3, 2)}}", at(1, ""));
+        record(&mut positions, "A 8 *.* p.{{partition(3, a.1 ident");
+        assert_eq!(positions.get(name), Some(&at(7, "ident")));
     }
 }

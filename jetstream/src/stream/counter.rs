@@ -5,6 +5,7 @@ use super::rules::MAX_HEADER_LEN;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::gojson;
 use crate::headers;
+use crate::store::source_positions::source_fields;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -90,22 +91,8 @@ impl Counter {
         let increment = match stream_source {
             None | Some([]) => increment,
             Some(source) => {
-                let source = String::from_utf8_lossy(source);
-                let mut fields = source.split(' ');
-                let origin = fields.next().unwrap_or_default();
-                let text = String::from_utf8_lossy(subject);
-                // Fields two to four are the sequence, the filter and the destination.
-                let origin_subject = fields.nth(3).unwrap_or(&text);
                 let value = parse_or_zero(&read_value(payload)?);
-                let known = self
-                    .sources
-                    .entry(origin.to_owned())
-                    .or_default()
-                    .get_or_insert_default()
-                    .entry(origin_subject.to_owned())
-                    .or_default();
-                let difference = value.minus(&parse_or_zero(known));
-                *known = value.to_string();
+                let difference = value.minus(&self.replace_share(source, subject, &value));
                 headers::set(&mut header, headers::INCREMENT, &difference.to_string());
                 difference
             }
@@ -119,6 +106,24 @@ impl Counter {
             headers::set(&mut header, headers::COUNTER_SOURCES, &json);
         }
         Ok((header, format!("{{\"val\":\"{}\"}}", self.total).into_bytes()))
+    }
+
+    /// Records `value` for the origin and subject that a `Nats-Stream-Source` names, and returns what
+    /// they have contributed so far. `subject` stands in if the header has none.
+    fn replace_share(&mut self, source: &[u8], subject: &[u8], value: &Decimal) -> Decimal {
+        const SUBJECT_FIELD: usize = 4;
+
+        let text = |field: &[u8]| String::from_utf8_lossy(field).into_owned();
+        let origin = text(source_fields(source).next().unwrap_or_default());
+        let subject = text(source_fields(source).nth(SUBJECT_FIELD).unwrap_or(subject));
+        let shares = self.sources.entry(origin).or_default().get_or_insert_default();
+
+        // Earlier versions took a part of a destination with spaces for the subject.
+        let old_key = source.split(|byte| *byte == b' ').nth(SUBJECT_FIELD).map(text);
+        let misfiled = old_key.filter(|key| *key != subject).and_then(|key| shares.remove(&key));
+        let previous = shares.insert(subject, value.to_string());
+        let replaced = previous.iter().chain(&misfiled);
+        replaced.fold(Decimal::default(), |sum, share| sum.plus(&parse_or_zero(share)))
     }
 }
 
@@ -219,5 +224,23 @@ mod tests {
         assert_eq!(error.err_code, 10172);
         let broken = Counter::default().add(number("1"), Some(b"O 1"), b"a", b"", b"?");
         assert_eq!(broken.expect_err("damaged").err_code, 10172);
+    }
+
+    #[test]
+    fn subjects_count_once_each_behind_a_transform_with_a_space() {
+        let header = b"NATS/1.0\r\nNats-Counter-Sources: {\"O\":{\"1)}}\":\"4\"}}\r\n\r\n";
+        let misfiled = Counter::of_message(header, br#"{"val":"4"}"#).expect("a counter");
+        for mut counter in [Counter::default(), misfiled] {
+            for (source, value, total) in [
+                ("O 1 a.* p.{{partition(1, 1)}} a.1 id", 5, "5"),
+                ("O 2 a.* p.{{partition(1, 1)}} a.2 id", 7, "12"),
+                ("O 3 a.* p.{{partition(1, a.1 id", 6, "13"),
+            ] {
+                let payload = format!(r#"{{"val":"{value}"}}"#);
+                let source = Some(source.as_bytes());
+                counter.add(number("1"), source, b"p.0", b"", payload.as_bytes()).expect("added");
+                assert_eq!(counter.total, number(total));
+            }
+        }
     }
 }

@@ -67,11 +67,15 @@ impl Stream {
                 Err(error) => return self.postpone_positions(&wanted, &error),
             };
             next = message.sequence().previous();
-            let Some((from, position)) = headers::value(message.header(), headers::STREAM_SOURCE)
-                .and_then(read_source_header)
+            let Some((mut from, position)) =
+                headers::value(message.header(), headers::STREAM_SOURCE)
+                    .and_then(read_source_header)
             else {
                 continue;
             };
+            if let StoredFrom::Source(name) = &mut from {
+                *name = known.full_name(name);
+            }
 
             let before = wanted.len();
             wanted.retain(|number| {
