@@ -16,7 +16,7 @@ use super::failures::Failures;
 use super::held_requests::Fallbacks;
 use super::orphans::{self, Orphans};
 use super::replies::Reply;
-use super::restore::Restores;
+use super::restore::{Restores, lacks_archive};
 use super::scale_down_marker::ScaleDownMarker;
 use super::{Assets, Files, ready_if};
 use crate::meta::Change;
@@ -107,6 +107,10 @@ pub(crate) struct Hosting {
 impl Hosting {
     pub(crate) fn failures(&self) -> &Failures {
         &self.failures
+    }
+
+    pub(crate) fn restores(&self) -> &Restores {
+        &self.restores
     }
 
     pub(crate) fn orphans(&self) -> &Orphans {
@@ -255,7 +259,7 @@ impl Hosting {
         for Asset { account, stream, .. } in self.failures.take_due(cx.time) {
             // A restore that has failed must not come back as an empty stream.
             let assigned = cx.meta.assignments().stream(&account, &stream);
-            if assigned.is_some_and(|found| found.assignment.restore_state.is_none())
+            if assigned.is_some_and(|found| !lacks_archive(&found.assignment, cx))
                 && cx.engine.accounts().is_enabled(&account)
             {
                 cx.requeue(&account, Some(&stream));
@@ -388,6 +392,16 @@ impl Hosting {
             }
         }
 
+        // A replica that is tried again must still leave the first election to the restoring peer.
+        if attempt.origin != Origin::Log
+            && !new.group.scale_up
+            && self.restores.awaits_peer(&stream)
+            && let Some(found) = cx.meta.assignments().stream(account, name)
+        {
+            let preferred = found.assignment.group.preferred;
+            let waiting = new.with_group(Group { scale_up: true, preferred, ..new.group.clone() });
+            return self.follow_stream(&waiting, None, attempt, assets, cx);
+        }
         if new.restore_state.is_some() && attempt.origin == Origin::Log && old.is_none() {
             let Some(waiting) = self.restores.begin(new, &mut self.failures, cx) else {
                 return Poll::Ready(());

@@ -19,6 +19,7 @@ use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::meta::{Change, Malformed};
 use crate::raft::Time;
+use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use bytes::Bytes;
@@ -27,6 +28,7 @@ use jetstream::api::responses::Response;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::shard::{ClientId, Level, Outgoing, RestoreId};
 use jetstream::stream::Stream;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -138,13 +140,48 @@ pub(crate) fn record_restore_point(
     Ok(())
 }
 
-/// The streams that this shard restores.
+/// Whether `peer` is the one that gets the archive of a stream that is restored.
+fn receives_archive(stream: &StreamAssignment, peer: PeerId) -> bool {
+    stream.group.preferred.or(stream.group.peers.first().copied()) == Some(peer)
+}
+
+/// Whether this server was to restore a stream and does not have it, so that it would start empty.
+pub(crate) fn lacks_archive(stream: &StreamAssignment, cx: &ClusterContext<'_>) -> bool {
+    let (account, name) = (stream.account(), stream.name());
+    let files = cx.engine.files();
+    stream.restore_state.is_some()
+        && receives_archive(stream, cx.own)
+        && cx.engine.hosted(account, name).is_none()
+        && files.exists(&files.stream_dir(account, name)) != Ok(true)
+}
+
+/// The streams that this shard restores, or waits for. Their assignments do not show when a restore
+/// has ended: beside Go servers they keep their `restore_state`.
 #[derive(Default)]
 pub(crate) struct Restores {
     running: Vec<Restore>,
+    /// The streams whose archives this server receives, until they run or are removed.
+    receiving: BTreeSet<Asset>,
+    /// The streams that a peer restores, until they have a leader or are removed.
+    awaited: BTreeSet<Asset>,
 }
 
 impl Restores {
+    /// Whether a peer restores a stream, and has not been seen to finish.
+    pub(crate) fn awaits_peer(&self, stream: &Asset) -> bool {
+        self.awaited.contains(stream)
+    }
+
+    /// Whether nothing but its unfinished restore keeps a stream from being served.
+    pub(crate) fn is_pending(&self, assignment: &StreamAssignment, failures: &Failures) -> bool {
+        if assignment.restore_state.is_none() {
+            return false;
+        }
+        let stream = asset(assignment.account(), assignment.name(), None);
+        self.receiving.contains(&stream)
+            || (self.awaits_peer(&stream) && failures.get(&stream).is_none())
+    }
+
     /// Follows the assignment of a stream that is to be restored. The preferred peer starts
     /// receiving the archive and returns `None`; any other peer returns an assignment that makes it
     /// wait for the preferred peer.
@@ -154,11 +191,15 @@ impl Restores {
         failures: &mut Failures,
         cx: &mut ClusterContext<'_>,
     ) -> Option<StreamAssignment> {
-        if new.group.preferred.or(new.group.peers.first().copied()) != Some(cx.own) {
+        let stream = asset(new.account(), new.name(), None);
+        if !receives_archive(new, cx.own) {
+            self.awaited.insert(stream);
             let group = Group { scale_up: true, ..new.group.clone() };
             return Some(new.with_group(group));
         }
 
+        self.awaited.remove(&stream);
+        self.receiving.insert(stream.clone());
         let client = serde_json::from_slice(&new.client.encode_whole()).unwrap_or_default();
         let config = new.running_config();
         let created = Some(new.created);
@@ -167,7 +208,6 @@ impl Restores {
         let (id, body) = match started {
             Ok(started) => started,
             Err(error) => {
-                let stream = asset(new.account(), new.name(), None);
                 failures.report(&stream, error, Reply::of_stream(new, None), cx);
                 return None;
             }
@@ -203,6 +243,18 @@ impl Restores {
             }
             restore.complete(assets, cx)
         });
+
+        let cx = &*cx;
+        let is_restore = |stream: &Asset| {
+            let assigned = cx.meta.assignments().stream(&stream.account, &stream.stream);
+            assigned.is_some_and(|found| found.assignment.restore_state.is_some())
+        };
+        self.receiving
+            .retain(|it| is_restore(it) && cx.engine.hosted(&it.account, &it.stream).is_none());
+        let leader = |stream: &Asset| {
+            cx.groups.raft(assets.replicas().group_of(stream, cx.engine)?)?.leader()
+        };
+        self.awaited.retain(|it| is_restore(it) && leader(it).is_none());
     }
 }
 
@@ -283,6 +335,8 @@ fn end_restore(
 
 #[cfg(test)]
 mod tests {
+    use crate::meta::op::Op;
+    use crate::raft::types::EntryKind;
     use crate::shard::tests::features::{back_up, restore};
     use crate::shard::tests::inspection::figures;
     use crate::shard::tests::script::{error_code, numbers};
@@ -467,5 +521,29 @@ mod tests {
         assert_eq!(server.api(0, "STREAM.INFO.ALL", "")["state"]["messages"], 9);
         let mirror = server.api(0, "STREAM.INFO.M", "")["mirror"].to_string();
         assert!(mirror.contains("restored to sequence 2"), "{mirror}");
+    }
+
+    #[test]
+    fn a_replica_that_fails_to_start_for_a_restore_is_unhealthy_and_tried_again() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let mut stream = cluster.assignment("S");
+        stream.group.preferred = Some(cluster.inside(0, "S", |_, cx| cx.own));
+        cluster.api(0, "STREAM.DELETE.S", "");
+        cluster.seconds(2);
+
+        stream.created = cluster.now.to_date_time();
+        stream.reply = "ignored".to_owned();
+        stream.group.name = "S-R3F-restored".to_owned();
+        stream.restore_state = Some(b"{}".as_slice().into());
+        cluster.disk(1).deny("/js/A/streams/S");
+        cluster.forge("", EntryKind::Normal, vec![Op::AssignStream(stream).encode().into()]);
+        cluster.seconds(1);
+        let is_unhealthy = [0, 1, 2].map(|server| cluster.health_problem(server).is_some());
+        assert_eq!(is_unhealthy, [false, true, false], "{}", cluster.log());
+
+        cluster.disk(1).end_outage();
+        cluster.seconds(3);
+        let runs = [0, 1, 2].map(|it| cluster.running(it).engine().hosted("A", "S").is_some());
+        assert_eq!(runs, [false, true, true], "{}", cluster.log());
     }
 }

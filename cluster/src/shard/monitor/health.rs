@@ -17,6 +17,7 @@ use crate::raft::{State, Time};
 use crate::shard::ServerShard;
 use crate::shard::assets::failures::Failures;
 use crate::shard::assets::local_id;
+use crate::shard::assets::restore::Restores;
 use crate::shard::control::asset;
 use crate::shard::meta::membership::quorum_report;
 use jetstream::shard::{AssetId, GroupId, StoredStreams, Unhealthy};
@@ -79,8 +80,9 @@ impl ServerShard {
             return;
         };
         let failures = cluster.state.hosting.failures();
+        let restores = cluster.state.hosting.restores();
         let since = cluster.services.since;
-        Check { cluster: cluster.view(&self.engine, now), failures, since, now }
+        Check { cluster: cluster.view(&self.engine, now), failures, restores, since, now }
             .assets(names, check);
     }
 }
@@ -89,6 +91,7 @@ impl ServerShard {
 struct Check<'a> {
     cluster: ClusterView<'a>,
     failures: &'a Failures,
+    restores: &'a Restores,
     /// When this server started.
     since: Timestamp,
     now: Timestamp,
@@ -117,7 +120,7 @@ impl Check<'_> {
             let assignment = &stream.assignment;
             if !assignment.group.has(self.cluster.own)
                 || !shard.holds(assignment.account(), assignment.name())
-                || assignment.restore_state.is_some()
+                || self.restores.is_pending(assignment, self.failures)
                 || stream.offline_reason().is_some()
             {
                 continue;
