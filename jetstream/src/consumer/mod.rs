@@ -222,6 +222,8 @@ pub struct Consumer {
     closed: bool,
     /// See [`Consumer::set_moved`].
     has_moved: bool,
+    /// See [`Consumer::lost_delivery`].
+    lost_delivery: StreamSequence,
     /// The committed state, if the consumer is replicated.
     committed: Option<Box<CommittedState>>,
 }
@@ -308,6 +310,7 @@ impl Consumer {
             effects: VecDeque::new(),
             closed: false,
             has_moved: false,
+            lost_delivery: StreamSequence::ZERO,
             committed: None,
             store: new.store,
         };
@@ -337,8 +340,7 @@ impl Consumer {
     }
 
     /// Restores the state, or finds where to start. If the stream `may_have_lost` its last
-    /// messages, their sequences are used again, and the state goes back to the last one that is
-    /// stored.
+    /// messages, the state goes back to the last one that is stored.
     fn restore_or_select_start(
         &mut self,
         turn: &mut Turn<'_>,
@@ -356,6 +358,10 @@ impl Consumer {
                  sequence of {last}",
                 self.label()
             ));
+            // A start or a reset may lie ahead of the stream, and proves nothing.
+            if !self.progress.delivered().consumer.is_zero() {
+                self.lost_delivery = delivered;
+            }
             self.progress.reconcile(last);
             self.store.force_update(self.progress.to_state(), turn.now)?;
         }
@@ -401,6 +407,12 @@ impl Consumer {
     /// The configuration in force.
     pub fn config(&self) -> &ConsumerConfig {
         self.store.config()
+    }
+
+    /// The last sequence that the consumer had delivered, if its stream ended before that when the
+    /// consumer was recovered. Otherwise zero.
+    pub(crate) fn lost_delivery(&self) -> StreamSequence {
+        self.lost_delivery
     }
 
     /// The consumer's name.

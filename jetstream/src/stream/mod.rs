@@ -224,6 +224,29 @@ impl Stream {
         }
     }
 
+    /// Leaves out the sequences after the stream's end that consumers have `delivered`, and reports
+    /// their loss. A mirror fetches those messages again instead.
+    pub(crate) fn skip_delivered(
+        &mut self,
+        delivered: impl Iterator<Item = StreamSequence>,
+        now: Timestamp,
+    ) {
+        // A consumer's state has no checksum. A damaged one must not use up the sequences.
+        const MAX_GAP: u64 = 1 << 40;
+
+        if self.config.mirror.is_some() || self.write_error().is_some() {
+            return;
+        }
+        let stored = self.last_sequence.get();
+        let lost = delivered.filter(|it| (1..=MAX_GAP).contains(&it.get().saturating_sub(stored)));
+        let Some(last) = lost.max() else { return };
+
+        self.record_unreadable(last.get() - stored, stored + 1, last.get());
+        if let Err(error) = self.skip_to(last, now) {
+            self.store_failed(error.into_lasting());
+        }
+    }
+
     /// Reads the ids of recent messages, and reports a failure.
     fn start_id_recovery(&mut self, now: Timestamp) {
         if let Err(error) = self.recover_ids(now) {

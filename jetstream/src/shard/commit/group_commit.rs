@@ -258,8 +258,8 @@ impl StreamEntry {
         );
     }
 
-    /// Leaves out the sequences whose messages a power loss may have taken. Call this when a stored,
-    /// unreplicated stream has begun and has completed its last batch.
+    /// Leaves out the sequences whose messages a power loss or damage may have taken. Call this when
+    /// a stored, unreplicated stream has begun and has completed its last batch.
     pub fn skip_lost_sequences(&mut self, cx: &mut ShardContext<'_>) {
         self.change_stream(cx, |entry, cx| {
             let disk = cx.files.disk();
@@ -268,6 +268,8 @@ impl StreamEntry {
                 Ok(last) => entry.stream.skip_lost(last, cx.now),
                 Err(error) => drop(entry.stream.store_failed(error.into_lasting())),
             }
+            let delivered = entry.consumers.values().map(|it| it.consumer.lost_delivery());
+            entry.stream.skip_delivered(delivered, cx.now);
             if entry.sync.reservation.may_have_file() {
                 cx.commits.sync_later(entry.id, &mut entry.sync, cx.now);
             }

@@ -273,3 +273,37 @@ fn a_block_that_the_index_does_not_list_is_set_aside() {
     assert_eq!(server.messages("TEST"), 1);
     assert_eq!(server.disk().read(&first.with_extension("blk.bad")).expect("kept"), block);
 }
+
+fn reports_a_loss(server: &mut TestServer) -> bool {
+    let id = server.engine.hosted("$G", "TEST").expect("a stream");
+    let stream = &mut server.engine.entry_mut(id).expect("a stream").stream;
+    let findings = stream.findings(stream.created());
+    findings.iter().any(|finding| finding.kind == crate::problem::Kind::MessagesLost)
+}
+
+#[test]
+fn sequences_that_the_index_or_a_consumer_knows_are_not_used_again() {
+    for (lost, next) in [(&["msgs/1.blk"][..], 6), (&["msgs/1.blk", "msgs/index.db"][..], 5)] {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+        server.publish_many("foo", 5);
+        server.consumer("TEST", json!({"durable_name": "D", "ack_policy": "explicit"}));
+        let policy = "by_start_sequence";
+        server.consumer(
+            "TEST",
+            json!({"durable_name": "ahead", "deliver_policy": policy, "opt_start_seq": 90}),
+        );
+        for message in server.pull("TEST", "D", json!({"batch": 4})) {
+            server.ack(&message);
+        }
+
+        server.down_while(|disk| {
+            for file in lost {
+                disk.remove_file(&Path::new(DIR).join(file)).expect("it is there");
+            }
+        });
+        assert_eq!(server.publish("foo", "new"), next);
+        assert_eq!(server.pull_one("TEST", "D").body, "new");
+        assert!(reports_a_loss(&mut server));
+    }
+}
