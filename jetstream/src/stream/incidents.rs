@@ -140,7 +140,7 @@ impl Stream {
         }
         let cause = match messages {
             0 => {
-                "A damaged part of its files was dropped, which may have held messages.".to_owned()
+                "A part of its files is damaged or missing, and may have held messages.".to_owned()
             }
             _ => format!("Damage has destroyed {messages} of the messages from {first} to {last}."),
         };

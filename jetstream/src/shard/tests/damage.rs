@@ -307,3 +307,15 @@ fn sequences_that_the_index_or_a_consumer_knows_are_not_used_again() {
         assert!(reports_a_loss(&mut server));
     }
 }
+
+#[test]
+fn a_missing_message_directory_is_a_loss() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+    server.restart();
+    server.publish("foo", "");
+    assert!(!reports_a_loss(&mut server));
+
+    server.down_while(|disk| disk.remove_dir_all(&Path::new(DIR).join("msgs")).expect("removed"));
+    assert!(reports_a_loss(&mut server));
+}

@@ -117,6 +117,7 @@ impl FileStore {
         };
 
         let is_new = !store.has_file(&store.paths.dir)?;
+        let has_lost_all = !is_new && store.has_lost_message_dir()?;
         let changed = store.prepare_directories(options.unsynced_parents)?;
         if is_new {
             if let Err(error) = store.write_new_meta() {
@@ -148,6 +149,9 @@ impl FileStore {
             store.set_aside_unlisted()?;
         }
 
+        if has_lost_all {
+            store.report_unreadable();
+        }
         let has_new_losses = !store.lost.sequences.is_empty();
         if !is_new {
             store.recall_lost()?;
@@ -170,6 +174,15 @@ impl FileStore {
         }
         store.rest(now);
         Ok(store)
+    }
+
+    /// Whether the message directory is missing, and no interrupted creation or purge explains that.
+    fn has_lost_message_dir(&self) -> StoreResult<bool> {
+        let is_explained = self.has_file(&self.paths.msgs)?
+            || self.has_file(&self.paths.new_msgs())?
+            || self.has_file(&self.paths.purged())?
+            || self.meta_is_missing()?;
+        Ok(!is_explained)
     }
 
     /// Syncs the files of a store that was not closed cleanly, because all that recovery finds
