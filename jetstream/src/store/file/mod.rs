@@ -482,7 +482,7 @@ impl FileStore {
         self.report_unreadable();
         self.effects.push_back(StoreEffect::RemovedMany { messages: count, bytes });
 
-        if let Err(error) = self.discard_summaries(&[index]) {
+        if let Err(error) = self.retire_summary(position) {
             self.warn(format!("The next start may overlook the damage: {error}"));
         }
         // Which subjects the lost messages had is not known: the totals are counted anew.

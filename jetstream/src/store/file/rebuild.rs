@@ -648,6 +648,7 @@ impl FileStore {
             if self.config.num_replicas > 1 {
                 text.push_str("; other replicas may have them, or know that they were removed");
             }
+            text.push_str("; if those bytes recorded deletions, the deleted messages may be back");
             self.warn(text);
             self.report_unreadable();
         }

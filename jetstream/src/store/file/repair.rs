@@ -133,6 +133,15 @@ impl FileStore {
             return Ok(0);
         }
 
+        // A rewrite removes the block's summary, and the damage may have hit tombstones too.
+        for index in by_block.keys() {
+            if self.maintenance.erase.contains(index)
+                && let Some(position) = self.position_of_block(*index)
+            {
+                self.repeat_tombstones(position)?;
+            }
+        }
+
         self.sync_now()?;
         self.drop_index_file()?;
         self.sync_names()?;

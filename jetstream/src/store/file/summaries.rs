@@ -153,14 +153,34 @@ impl FileStore {
         }
     }
 
-    /// Durably repeats the tombstones for earlier blocks that the summary of a block lists.
-    pub(super) fn repeat_tombstones(&mut self, position: usize) -> StoreResult<()> {
+    /// Removes the summary of a block that has lost messages, so that recovery sees the damage. One
+    /// with tombstones may have their only copy, and stays until the block is rewritten.
+    pub(super) fn retire_summary(&mut self, position: usize) -> StoreResult<()> {
+        let index = self.blocks[position].index;
+        if self.maintenance.summaries.has(index) && !self.listed_tombstones(position)?.is_empty() {
+            self.maintenance.erase.insert(index);
+            return Ok(());
+        }
+        self.discard_summaries(&[index])
+    }
+
+    /// The tombstones in the summary of a block; none without a valid summary.
+    fn listed_tombstones(&self, position: usize) -> StoreResult<Vec<Tombstone>> {
         let Block { index, key, .. } = &self.blocks[position];
         let read = if_exists(self.source().read_summary(*index, key.clone()));
         let read = read.map_err(|error| disk_error("read", &self.paths.summary(*index), &error))?;
-        let Some((_, findings)) = read.flatten().map(Summary::into_parts) else { return Ok(()) };
+        let parts = read.flatten().map(Summary::into_parts);
+        Ok(parts.map_or_else(Vec::new, |(_, findings)| findings.tombstones))
+    }
 
-        for Tombstone { seq, timestamp, .. } in findings.tombstones {
+    /// Durably repeats the tombstones for earlier blocks that the summary of a block lists.
+    pub(super) fn repeat_tombstones(&mut self, position: usize) -> StoreResult<()> {
+        let tombstones = self.listed_tombstones(position)?;
+        if tombstones.is_empty() {
+            return Ok(());
+        }
+
+        for Tombstone { seq, timestamp, .. } in tombstones {
             if self.earlier_block_of(seq, position).is_some_and(|block| !block.is_live(seq)) {
                 self.append_tombstone(seq, timestamp)?;
             }

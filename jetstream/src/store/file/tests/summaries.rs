@@ -370,3 +370,22 @@ fn damage_in_the_old_value_of_a_key_leaves_its_current_value() {
     rig.kill_after_sync();
     assert_eq!((rig.shape().0, rig.sequences().pop()), (48, Some(49)));
 }
+
+#[test]
+fn a_tombstone_outlasts_damage_that_also_hits_a_message_of_its_block() {
+    let mut rig = with_tombstone();
+    for offset in [85, 165] {
+        assert!(rig.disk.flip_bit(&rig.file("10.blk"), offset, 0));
+    }
+    let expected = Vec::from_iter((1..=49_u64).filter(|it| ![7, 47].contains(it)));
+    for _ in 0..2 {
+        rig.kill_after_sync();
+        assert_eq!(rig.sequences(), expected);
+        assert_eq!(rig.lost(), [47]);
+    }
+
+    rig.maintenance();
+    assert_eq!(rig.read_file("10.blk").len(), 100);
+    rig.lose_index();
+    assert_eq!(rig.sequences(), expected);
+}
