@@ -411,3 +411,10 @@ fn a_remote_without_a_port_is_dialed_at_the_default_one() {
         leafs H,L=1"#
     ));
 }
+
+#[test]
+fn a_hub_logs_an_error_when_a_leafnode_does_not_shake_hands_first() {
+    run("start H hub{tls { %cert, timeout: 60, handshake_first: true }}
+        start L remote=localhost!H{%tls}
+        log H TLS leafnode handshake error: EOF");
+}

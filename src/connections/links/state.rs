@@ -652,6 +652,11 @@ impl LinkState {
                 self.log_tls_failure(&Failure::session(error, *greeted).text);
                 ClosedState::TlsHandshakeError
             }
+            // A leafnode that waits for an INFO gives up on a hub with `handshake_first` like this.
+            Cause::Eof if matches!(self.kind, Kind::Leaf) && self.is_in_tls_handshake() => {
+                self.log_tls_failure("EOF");
+                ClosedState::ClientClosed
+            }
             Cause::Eof | Cause::Requested => ClosedState::ClientClosed,
             Cause::Read(_) => ClosedState::ReadError,
             Cause::Layer(error) => {
