@@ -1,0 +1,206 @@
+//! Compares the observations of one step.
+
+mod deliberate;
+mod normalise;
+
+pub use normalise::Normaliser;
+
+use crate::mode::Mode;
+use crate::programs::Step;
+use deliberate::Effect;
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::{fmt, io};
+
+/// The parts of an observation, with causes before their consequences.
+const PARTS: [&str; 5] = ["reply", "state", "neighbour", "messages", "events"];
+
+/// A step, and what both sides show after it.
+pub struct Context<'a> {
+    pub mode: Mode,
+    pub earlier: &'a [Step],
+    pub step: &'a Step,
+    pub left: &'a Value,
+    pub right: &'a Value,
+}
+
+/// The result of one comparison.
+pub struct Verdict {
+    /// What no deliberate difference explains.
+    pub difference: Option<Difference>,
+    /// The sentences of docs/compatibility.md that explain the rest.
+    pub deliberate: Vec<&'static str>,
+    /// Whether waiting would change nothing.
+    pub is_final: bool,
+    /// Whether the sides hold different things, so that later steps would only show consequences.
+    pub has_diverged: bool,
+}
+
+/// How the sides differ after one step.
+#[derive(Clone)]
+pub struct Difference {
+    /// The number of the step, from 1.
+    pub step: usize,
+    /// The kind of step and the first place that differs. One cause has few signatures.
+    pub signature: String,
+    mismatches: Vec<Mismatch>,
+    /// The logs of both sides, if a server failed.
+    logs: Option<[String; 2]>,
+}
+
+/// One place of the observations, with the value of each side that has it.
+#[derive(Clone, PartialEq, Debug)]
+struct Mismatch {
+    path: String,
+    left: Option<Value>,
+    right: Option<Value>,
+}
+
+/// Compares the two observations of a step.
+pub fn judge(context: &Context) -> Verdict {
+    let mut mismatches = Vec::new();
+    for part in PARTS {
+        compare(part, context.left.get(part), context.right.get(part), &mut mismatches);
+    }
+
+    let mut known = Vec::new();
+    mismatches.retain(|mismatch| {
+        let explanation = deliberate::explain(context, mismatch);
+        known.extend(explanation);
+        explanation.is_none()
+    });
+    let deliberate = known.iter().map(|entry| entry.sentence).collect();
+    let is_final = mismatches.iter().all(Mismatch::is_within_message);
+    if known.iter().any(|entry| entry.effect == Effect::Diverges) {
+        return Verdict { difference: None, deliberate, is_final: false, has_diverged: true };
+    }
+
+    let has_diverged = mismatches.iter().any(Mismatch::is_lasting);
+    let signature = mismatches.first().map(|it| format!("{}: {}", context.step.call(), it.kind()));
+    let step = context.earlier.len() + 1;
+    let difference =
+        signature.map(|signature| Difference { step, signature, mismatches, logs: None });
+    Verdict { difference, deliberate, is_final, has_diverged }
+}
+
+fn compare(path: &str, left: Option<&Value>, right: Option<&Value>, found: &mut Vec<Mismatch>) {
+    if left == right {
+        return;
+    }
+    let is_error = |value: Option<&Value>| value.is_some_and(|it| it.get("error").is_some());
+    let is_object = |value: Option<&Value>| value.is_some_and(Value::is_object);
+    if let (Some(Value::Array(left)), Some(Value::Array(right))) = (left, right) {
+        for index in 0..left.len().max(right.len()) {
+            compare(&format!("{path}/{index}"), left.get(index), right.get(index), found);
+        }
+    } else if PARTS[1..].contains(&path) || (is_object(left) && is_object(right)) {
+        let objects = left.into_iter().chain(right).filter_map(Value::as_object);
+        let mut names: BTreeSet<_> = objects.flat_map(|object| object.keys()).collect();
+        if is_error(left) != is_error(right) {
+            names.retain(|name| *name == "error");
+        }
+        for name in names {
+            let [left, right] = [left, right].map(|side| side?.get(name));
+            compare(&format!("{path}/{name}"), left, right, found);
+        }
+    } else {
+        found.push(Mismatch { path: path.into(), left: left.cloned(), right: right.cloned() });
+    }
+}
+
+impl Mismatch {
+    /// Returns whether both sides have sent the message, which they cannot take back.
+    fn is_within_message(&self) -> bool {
+        let depth = self.path.split('/').count();
+        (self.path.starts_with("reply") && depth > 2)
+            || (self.path.starts_with("events/ADVISORY.API") && depth > 3)
+    }
+
+    fn is_lasting(&self) -> bool {
+        let is_state = self.path.starts_with("state") || self.path.starts_with("neighbour");
+        is_state || self.path.ends_with("/error") || self.path.contains("/config/")
+    }
+
+    /// Returns the path without names and numbers, and the errors that are at it.
+    fn kind(&self) -> String {
+        let is_word = |token: &&str| token.len() > 1 && token.parse::<u64>().is_err();
+        let mut kind = self.path.split(['/', '.']).filter(is_word).collect::<Vec<_>>().join(".");
+        for (side, value) in [("left", &self.left), ("right", &self.right)] {
+            match value {
+                None => kind += &format!(", not {side}"),
+                Some(error) if self.path.ends_with("/error") => {
+                    kind += &format!(", {}", error["err_code"])
+                }
+                Some(Value::String(text)) if self.path.ends_with("/description") => {
+                    kind += &format!(", {:.40}", text.replace(|it: char| it.is_ascii_digit(), ""));
+                }
+                Some(_) => {}
+            }
+        }
+        kind
+    }
+}
+
+impl Difference {
+    /// Describes a server that died or hung in the last of `steps`.
+    pub fn of_failure(steps: &[Step], error: &io::Error, logs: [String; 2]) -> Difference {
+        let signature = format!("{}: {error}", steps.last().map_or("connect", Step::call));
+        Difference { step: steps.len(), signature, mismatches: Vec::new(), logs: Some(logs) }
+    }
+
+    /// Returns whether each side did in another run what it did in this one.
+    pub fn repeats(&self, other: &Difference) -> bool {
+        let is_same_place = self.step == other.step && self.signature == other.signature;
+        is_same_place && self.mismatches.first() == other.mismatches.first()
+    }
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, out: &mut fmt::Formatter) -> fmt::Result {
+        const SHOWN: usize = 8;
+        writeln!(out, "step {}, {}", self.step, self.signature)?;
+        for Mismatch { path, left, right } in self.mismatches.iter().take(SHOWN) {
+            let [left, right] =
+                [left, right].map(|it| it.as_ref().map_or("nothing".into(), Value::to_string));
+            writeln!(out, "  {path}: {left:.400} | {right:.400}")?;
+        }
+        if self.mismatches.len() > SHOWN {
+            writeln!(out, "  and {} more", self.mismatches.len() - SHOWN)?;
+        }
+        match &self.logs {
+            Some([left, right]) => write!(out, "left:\n{left}right:\n{right}"),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::programs::{Action, User};
+    use serde_json::json;
+
+    fn verdict(left: Value, right: Value) -> Verdict {
+        let step = Step { action: Action::Connections, by: User::Owner, wait_ms: 0 };
+        judge(&Context { mode: Mode::Go, earlier: &[], step: &step, left: &left, right: &right })
+    }
+
+    #[test]
+    fn a_state_may_still_catch_up_and_ends_the_program_if_it_does_not() {
+        let state = |pending| json!({"state": {"A.C": {"num_pending": pending}}});
+        assert!(verdict(state(1), state(1)).difference.is_none());
+
+        let verdict = verdict(state(1), state(2));
+        assert!(verdict.has_diverged && !verdict.is_final);
+        assert_eq!(verdict.difference.expect("one").signature, "connections: state.num_pending");
+    }
+
+    #[test]
+    fn a_missing_reply_is_awaited_but_a_wrong_one_is_not() {
+        let reply = |body| json!({"reply": [{"body": body}]});
+        assert!(!verdict(reply(json!({})), json!({})).is_final);
+
+        let verdict = verdict(reply(json!({"streams": null})), reply(json!({})));
+        assert!(verdict.is_final && !verdict.has_diverged && verdict.difference.is_some());
+    }
+}

@@ -1,0 +1,218 @@
+//! Replaces what differs between two runs of the *same* server: times, random ids, and which server
+//! leads. A replaced value still shows whether it was there, and whether it was zero.
+//!
+//! What differs between the sides does not belong here, but in `deliberate.rs`.
+
+use crate::execution::Message;
+use crate::mode::Mode;
+use crate::programs::Fields;
+use data_encoding::BASE64;
+use serde_json::{Value, json};
+
+/// The years of zero times, and of the times that programs spell out.
+const FIXED_YEARS: [&str; 4] = ["0001", "1970", "2001", "2100"];
+
+/// Normalises the observations of one program on one side.
+pub struct Normaliser {
+    mode: Mode,
+    /// What the names of the program's accounts and users end with.
+    suffix: String,
+    /// The servers' time at the start of each step.
+    starts: Vec<String>,
+}
+
+impl Normaliser {
+    /// Begins a program in the accounts with the number `tenant`.
+    pub fn new(mode: Mode, tenant: usize) -> Normaliser {
+        Normaliser { mode, suffix: format!("_{tenant}"), starts: Vec::new() }
+    }
+
+    /// Notes the time at which the next step begins.
+    pub fn begin_step(&mut self, now: &str) {
+        self.starts.push(now.into());
+    }
+
+    /// Returns the time at which the step so far before the current one began, or else the first.
+    pub fn start_of_earlier_step(&self, back: usize) -> &str {
+        &self.starts[self.starts.len().saturating_sub(back + 1)]
+    }
+
+    /// Returns a message, whose payload is `body`, as JSON.
+    pub fn message(&self, message: &Message, mut body: Value) -> Value {
+        self.value("", &mut body);
+        let mut shown = json!({"subject": message.subject});
+        shown["body"] = body;
+        if !message.reply.is_empty() {
+            shown["reply_to"] = reply_subject(&message.reply);
+        }
+        if !message.headers.is_empty() {
+            shown["headers"] = self.headers(&message.headers);
+        }
+        shown
+    }
+
+    /// Returns the subject and body of an advisory, unless their number depends on chance.
+    pub fn event(&self, message: &Message) -> Option<(String, Value)> {
+        let subject = message.subject.strip_prefix("$JS.EVENT.")?;
+        if subject.contains("LEADER_ELECTED") {
+            return None;
+        }
+
+        let mut event = message.body();
+        if subject == "ADVISORY.API" {
+            // Mirrors and sources repeat their requests on timers. Only the program's users have names.
+            event["client"]["name"].as_str().filter(|name| *name != "observer")?;
+            for field in ["request", "response"] {
+                if let Some(Ok(inner)) = event[field].as_str().map(str::parse) {
+                    event[field] = inner;
+                }
+            }
+        }
+        self.value("", &mut event);
+        Some((without_hash(subject).into(), event))
+    }
+
+    /// Returns the streams and consumers of an account, by their names.
+    pub fn assets(&self, assets: Fields) -> Value {
+        let named = assets.into_iter().map(|(name, asset)| (without_hash(&name).to_owned(), asset));
+        let mut assets = named.collect();
+        self.value("", &mut assets);
+        assets
+    }
+
+    /// Normalises the value of a field or a header, and all that it contains.
+    pub fn value(&self, field: &str, value: &mut Value) {
+        match value {
+            Value::Object(fields) => {
+                fields.retain(|name, _| !self.is_left_out(field, name));
+                fields.iter_mut().for_each(|(name, value)| self.value(name, value));
+            }
+            Value::Array(list) if field == "replicas" => *value = list.len().into(),
+            Value::Array(list) => {
+                list.iter_mut().for_each(|value| self.value(field, value));
+                if matches!(field, "sources" | "alternates") {
+                    list.sort_by_cached_key(|source| source["name"].to_string());
+                }
+            }
+            Value::String(text) if !text.is_empty() => {
+                if let Some(replacement) = self.text(field, text) {
+                    *value = replacement;
+                }
+            }
+            Value::Number(number) => {
+                let is_chance = matches!(field, "id" | "active" | "ack_time" | "pause_remaining");
+                if is_chance && number.as_i64() > Some(0) {
+                    *value = "<positive>".into();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns whether the mode varies a field, or even its presence depends on the moment.
+    fn is_left_out(&self, parent: &str, field: &str) -> bool {
+        match (parent, field) {
+            ("client", "rtt") | ("Nats-Request-Info", "rtt") | ("api", "inflight") => true,
+            // The servers of a cluster tell each other of their usage only every few seconds.
+            ("api", "total" | "errors") | ("" | "response", "memory" | "storage")
+                if self.mode.is_clustered() =>
+            {
+                true
+            }
+            _ => self.mode.varied_fields().contains(&field),
+        }
+    }
+
+    fn text(&self, field: &str, text: &str) -> Option<Value> {
+        Some(match field {
+            "id" | "pinned_id" | "pinned_client_id" | "Nats-Pin-Id" | "raft_group" => "<id>".into(),
+            "server" | "leader" | "alts" => "<server>".into(),
+            "hdrs" => self.headers(&String::from_utf8_lossy(&BASE64.decode(text.as_bytes()).ok()?)),
+            "Nats-Request-Info" => {
+                let mut info = text.parse().ok()?;
+                self.value(field, &mut info);
+                info
+            }
+            // The time of a message shows which step stored it.
+            "time" | "first_ts" | "last_ts" | "Nats-Time-Stamp" if is_clock_time(text) => {
+                let is_earlier =
+                    |start: &String| start.trim_end_matches('Z') <= text.trim_end_matches('Z');
+                format!("<in step {}>", self.starts.partition_point(is_earlier)).into()
+            }
+            _ if is_clock_time(text) => "<time>".into(),
+            "name" | "durable_name" | "consumer" if text.starts_with("JS_") => {
+                without_hash(text).into()
+            }
+            _ => text.strip_suffix(&self.suffix)?.into(),
+        })
+    }
+
+    /// Returns the status, the values and the order of a header block.
+    fn headers(&self, block: &str) -> Value {
+        let mut lines = block.lines().filter(|line| !line.is_empty());
+        let mut headers = json!({"status": lines.next()});
+        let mut order = Vec::new();
+        for line in lines {
+            let (name, value) = line.split_once(": ").unwrap_or((line, ""));
+            let mut value = value.into();
+            self.value(name, &mut value);
+            headers[name] = match headers[name].take() {
+                Value::Null => value,
+                earlier => json!([earlier, value]),
+            };
+            order.push(name);
+        }
+        headers["order"] = order.join(" ").into();
+        headers
+    }
+}
+
+fn reply_subject(subject: &str) -> Value {
+    match subject.split('.').collect::<Vec<_>>()[..] {
+        ["$JS", "ACK", stream, consumer, deliveries, stream_seq, consumer_seq, _time, pending] => {
+            json!({
+                "stream": stream, "consumer": consumer, "deliveries": deliveries,
+                "stream_seq": stream_seq, "consumer_seq": consumer_seq, "pending": pending,
+            })
+        }
+        ["$JS", "FC", stream, consumer, _id] => format!("$JS.FC.{stream}.{consumer}").into(),
+        ["_R_", ..] => "_R_".into(),
+        _ => subject.into(),
+    }
+}
+
+/// Cuts the hash off a text that ends with the name of a mirror's or source's consumer.
+fn without_hash(text: &str) -> &str {
+    text.rsplit_once('_').filter(|(name, _)| name.contains("JS_")).map_or(text, |(name, _)| name)
+}
+
+fn is_clock_time(text: &str) -> bool {
+    let is_time = matches!(text.as_bytes(), [_, _, _, _, b'-', _, _, b'-', _, _, b'T', .., b'Z']);
+    is_time && !FIXED_YEARS.iter().any(|year| text.starts_with(year))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chance_is_replaced_but_zeros_and_the_step_of_a_message_stay() {
+        let mut normaliser = Normaliser::new(Mode::Go, 12);
+        normaliser.begin_step("2030-05-01T10:00:00Z");
+        normaliser.begin_step("2030-05-01T10:00:00.25Z");
+        for (field, mut value, expected) in [
+            ("first_ts", json!("2030-05-01T10:00:00.2Z"), json!("<in step 1>")),
+            ("last_ts", json!("2030-05-01T10:00:00.251Z"), json!("<in step 2>")),
+            ("last_ts", json!("0001-01-01T00:00:00Z"), json!("0001-01-01T00:00:00Z")),
+            ("ts", json!("2030-05-01T10:00:01Z"), json!("<time>")),
+            ("active", json!(17), json!("<positive>")),
+            ("active", json!(-1), json!(-1)),
+            ("Nats-Pin-Id", json!(""), json!("")),
+            ("acc", json!("OWNER_12"), json!("OWNER")),
+            ("acc", json!("OWNER_11"), json!("OWNER_11")),
+        ] {
+            normaliser.value(field, &mut value);
+            assert_eq!(value, expected, "{field}");
+        }
+    }
+}

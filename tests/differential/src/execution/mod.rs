@@ -1,0 +1,173 @@
+//! Runs a program on both sides in lockstep.
+//!
+//! Much of what a step causes happens after its reply. So both sides are polled until they show the
+//! same, and only what still differs when patience ends is a difference.
+
+mod backup;
+mod inspection;
+mod requests;
+mod servers;
+mod session;
+mod wire;
+
+pub use wire::Message;
+
+use crate::comparison::{self, Context, Difference, Verdict};
+use crate::mode::{Mode, Side};
+use crate::programs::{Action, Program, Step};
+use serde_json::Value;
+use servers::{Servers, TENANTS};
+use session::Session;
+use std::collections::BTreeSet;
+use std::io;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// How long a run waits for the effects of each step.
+#[derive(Clone, Copy)]
+pub struct Pace {
+    /// The time before the first comparison. Without it, two sides that have both not yet acted
+    /// look the same, and the next step races with this one.
+    rest: Duration,
+    /// How long the sides may differ.
+    patience: Duration,
+}
+
+impl Pace {
+    /// For the search. What differs at this pace is only a suspicion.
+    pub const QUICK: Pace = Pace::from_millis(2, 400);
+    /// For a second look.
+    pub const CAREFUL: Pace = Pace::from_millis(20, 1500);
+    /// For the verdict, also on a loaded machine.
+    pub const SLOW: Pace = Pace::from_millis(100, 5000);
+
+    const fn from_millis(rest: u64, patience: u64) -> Pace {
+        Pace { rest: Duration::from_millis(rest), patience: Duration::from_millis(patience) }
+    }
+}
+
+/// The result of one program. It ends early once the sides hold different things.
+#[derive(Default)]
+pub struct Run {
+    /// What the left side showed after each step.
+    pub observations: Vec<Value>,
+    pub differences: Vec<Difference>,
+    /// The sentences of docs/compatibility.md that explained other differences.
+    pub deliberate: BTreeSet<&'static str>,
+}
+
+/// The servers of both sides, which are replaced when they fail or have no unused accounts.
+pub struct Pair {
+    mode: Mode,
+    sides: [Side; 2],
+    /// The servers, with the number of their first unused accounts.
+    running: Option<([Servers; 2], usize)>,
+}
+
+impl Pair {
+    /// Finds the binaries. The first program starts them.
+    pub fn new(mode: Mode) -> io::Result<Pair> {
+        Ok(Pair { mode, sides: mode.sides()?, running: None })
+    }
+
+    /// Runs a program. A server that dies or hangs is a difference; one that does not start, an error.
+    pub fn run(&mut self, program: &Program, pace: Pace) -> io::Result<Run> {
+        let (mut servers, tenant) = match self.running.take() {
+            Some(running) => running,
+            None => {
+                ([Servers::start(&self.sides[0])?, Servers::start(&self.sides[1])?], TENANTS.start)
+            }
+        };
+
+        let mut lockstep = Lockstep { mode: self.mode, pace, run: Run::default() };
+        let result = lockstep.program(&mut servers, tenant, program);
+        let mut run = lockstep.run;
+        if let Err(error) = result {
+            let steps = &program.steps[..program.steps.len().min(run.observations.len() + 1)];
+            let logs = servers.each_ref().map(Servers::last_logs);
+            run.differences.push(Difference::of_failure(steps, &error, logs));
+        } else if TENANTS.contains(&(tenant + 1)) {
+            self.running = Some((servers, tenant + 1));
+        }
+        Ok(run)
+    }
+}
+
+/// A run that is under way.
+struct Lockstep {
+    mode: Mode,
+    pace: Pace,
+    run: Run,
+}
+
+impl Lockstep {
+    fn program(
+        &mut self,
+        servers: &mut [Servers; 2],
+        tenant: usize,
+        program: &Program,
+    ) -> io::Result<()> {
+        let [left, right] =
+            servers.each_mut().map(|it| Session::open(it, tenant, self.mode, program));
+        let mut sessions = [left?, right?];
+        for (index, step) in program.steps.iter().enumerate() {
+            self.take(&mut sessions, step)?;
+            let verdict = self.settle(&mut sessions, &program.steps[..index], step)?;
+            self.run.deliberate.extend(verdict.deliberate);
+            self.run.differences.extend(verdict.difference);
+            if verdict.has_diverged {
+                break;
+            }
+        }
+        sessions.into_iter().try_for_each(Session::close)
+    }
+
+    fn take(&self, sessions: &mut [Session; 2], step: &Step) -> io::Result<()> {
+        sessions.iter_mut().try_for_each(|session| session.begin(step))?;
+        let start = Instant::now();
+        sessions.iter_mut().try_for_each(|session| session.await_reply(step, start, self.pace))?;
+        sleep(self.pace.rest + Duration::from_millis(step.wait_ms));
+        Ok(())
+    }
+
+    /// Polls both sides until they agree, or more time cannot help.
+    fn settle(
+        &mut self,
+        sessions: &mut [Session; 2],
+        earlier: &[Step],
+        step: &Step,
+    ) -> io::Result<Verdict> {
+        // Reading every replica changes leaders, so only its result is compared.
+        let observe = |session: &mut Session| match step.action {
+            Action::ReadAll => Ok(session.received().clone()),
+            _ => session.observe(),
+        };
+        let start = Instant::now();
+        loop {
+            // The last look begins after patience has ended, however long a look takes.
+            let waited = start.elapsed();
+            let left = observe(&mut sessions[0])?;
+            let right = observe(&mut sessions[1])?;
+            let context = Context { mode: self.mode, earlier, step, left: &left, right: &right };
+            let verdict = comparison::judge(&context);
+
+            if verdict.is_final || waited >= self.pace.patience {
+                self.run.observations.push(left);
+                return Ok(verdict);
+            }
+            sleep((2 * start.elapsed()).min(self.pace.patience - waited));
+        }
+    }
+}
+
+/// Repeats an attempt until it has a result, for up to a minute.
+fn poll<T>(what: &str, mut attempt: impl FnMut() -> io::Result<Option<T>>) -> io::Result<T> {
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_secs(60) {
+        if let Some(result) = attempt()? {
+            return Ok(result);
+        }
+        sleep(Duration::from_millis(5) + start.elapsed() / 8);
+    }
+    Err(io::Error::other(format!("waited in vain for {what}")))
+}

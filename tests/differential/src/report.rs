@@ -1,0 +1,91 @@
+//! What a search has found, grouped by signature.
+
+use crate::comparison::Difference;
+use crate::coverage::Coverage;
+use crate::execution::Run;
+use crate::programs::Program;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::{fmt, fs, io};
+
+/// The seeds that showed each signature or sentence.
+type Groups = BTreeMap<String, BTreeSet<u64>>;
+
+/// The sum of all programs.
+#[derive(Default)]
+pub struct Report {
+    programs: usize,
+    generated_steps: usize,
+    compared_steps: usize,
+    coverage: Coverage,
+    deliberate: Groups,
+    unrepeated: Groups,
+    confirmed: Groups,
+}
+
+impl Report {
+    /// Counts the last run of a seed's program.
+    pub fn add_run(&mut self, seed: u64, program: &Program, run: &Run) {
+        self.programs += 1;
+        self.generated_steps += program.steps.len();
+        self.compared_steps += run.observations.len();
+        for (step, observation) in program.steps.iter().zip(&run.observations) {
+            self.coverage.add(step, observation);
+        }
+        for sentence in &run.deliberate {
+            add(&mut self.deliberate, sentence, seed);
+        }
+    }
+
+    /// Notes a difference that a slower run did not show again.
+    pub fn add_unrepeated(&mut self, seed: u64, difference: &Difference) {
+        add(&mut self.unrepeated, &difference.signature, seed);
+    }
+
+    /// Notes a difference that counts, and returns whether it is the first with its signature.
+    pub fn confirm(&mut self, seed: u64, difference: &Difference) -> bool {
+        let is_first = !self.is_confirmed(difference);
+        add(&mut self.confirmed, &difference.signature, seed);
+        is_first
+    }
+
+    /// Returns whether a difference with the same signature already counts.
+    pub fn is_confirmed(&self, difference: &Difference) -> bool {
+        self.confirmed.contains_key(&difference.signature)
+    }
+
+    /// Returns whether programs have run, and no difference counts.
+    pub fn has_passed(&self) -> bool {
+        self.programs > 0 && self.confirmed.is_empty()
+    }
+}
+
+/// Prints a difference with its program, and saves both for `--replay`.
+pub fn publish(file: &Path, program: &Program, difference: &Difference) -> io::Result<()> {
+    let text = format!("{program}{difference}");
+    println!("=== {}\n{text}", file.display());
+    fs::write(file, text)
+}
+
+fn add(groups: &mut Groups, name: &str, seed: u64) {
+    groups.entry(name.into()).or_default().insert(seed);
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, out: &mut fmt::Formatter) -> fmt::Result {
+        writeln!(out, "{}", self.coverage)?;
+        for (title, groups) in [
+            ("deliberate", &self.deliberate),
+            ("did not repeat", &self.unrepeated),
+            ("DIFFERENT", &self.confirmed),
+        ] {
+            for (name, seeds) in groups {
+                let first: Vec<_> = seeds.iter().take(3).collect();
+                writeln!(out, "{title}: {name} ({} programs, as {first:?})", seeds.len())?;
+            }
+        }
+        let Report { programs, compared_steps, generated_steps, .. } = self;
+        write!(out, "{programs} programs, {compared_steps} of {generated_steps} steps compared, ")?;
+        write!(out, "{} kinds of difference", self.confirmed.len())
+    }
+}

@@ -1,0 +1,116 @@
+//! Runs the programs of many seeds, repeats those that differ, and shrinks one for each signature.
+
+use crate::Options;
+use crate::comparison::Difference;
+use crate::execution::{Pace, Pair};
+use crate::programs::{self, Program};
+use crate::report::{self, Report};
+use std::sync::{Mutex, MutexGuard};
+use std::{fs, io, iter, thread};
+
+/// Runs all seeds, prints the report, and returns whether the sides did the same.
+pub fn run(options: &Options) -> io::Result<bool> {
+    fs::create_dir_all(&options.reports)?;
+    let seeds = Mutex::new(options.seeds());
+    let report = Mutex::new(Report::default());
+    let work = || {
+        let mut job = Job { options, report: &report, pair: Pair::new(options.mode)? };
+        iter::from_fn(|| lock(&seeds).next()).try_for_each(|seed| job.examine(seed))
+    };
+    let result = thread::scope(|scope| {
+        let jobs: Vec<_> = (0..options.jobs.get()).map(|_| scope.spawn(work)).collect();
+        jobs.into_iter().try_for_each(|job| job.join().expect("no job panics"))
+    });
+
+    let report = lock(&report);
+    println!("{report}");
+    result.map(|()| report.has_passed())
+}
+
+/// One thread of the search, with its servers.
+struct Job<'a> {
+    options: &'a Options,
+    report: &'a Mutex<Report>,
+    pair: Pair,
+}
+
+impl Job<'_> {
+    fn examine(&mut self, seed: u64) -> io::Result<()> {
+        let program = programs::generate(seed, self.options.mode).current();
+        for difference in self.repeated_differences(seed, &program)? {
+            if lock(self.report).confirm(seed, &difference) {
+                let name = format!("{:?}-{seed}-{}.txt", self.options.mode, difference.step);
+                let (program, difference) = self.shrink(seed, difference)?;
+                report::publish(&self.options.reports.join(name), &program, &difference)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a program ever more slowly while it shows something new. Returns the differences that
+    /// the last two runs had alike, and those of signatures that already count.
+    fn repeated_differences(
+        &mut self,
+        seed: u64,
+        program: &Program,
+    ) -> io::Result<Vec<Difference>> {
+        let mut run = self.pair.run(program, Pace::QUICK)?;
+        let mut suspected = Vec::new();
+        for pace in [Pace::CAREFUL, Pace::SLOW] {
+            if run.differences.iter().all(|it| lock(self.report).is_confirmed(it)) {
+                break;
+            }
+            suspected = run.differences;
+            run = self.pair.run(program, pace)?;
+            for gone in suspected.iter().filter(|it| !is_among(it, &run.differences)) {
+                lock(self.report).add_unrepeated(seed, gone);
+            }
+        }
+
+        let mut report = lock(self.report);
+        report.add_run(seed, program, &run);
+        let counts = |it: &Difference| is_among(it, &suspected) || report.is_confirmed(it);
+        let (repeated, new): (Vec<_>, Vec<_>) = run.differences.into_iter().partition(counts);
+        new.iter().for_each(|difference| report.add_unrepeated(seed, difference));
+        Ok(repeated)
+    }
+
+    /// Returns the smallest program found that has a difference with the same signature.
+    fn shrink(
+        &mut self,
+        seed: u64,
+        mut difference: Difference,
+    ) -> io::Result<(Program, Difference)> {
+        let mut tree = programs::generate(seed, self.options.mode);
+        let mut smallest = tree.current();
+        smallest.steps.truncate(difference.step);
+
+        let mut runs = 0;
+        let mut has_candidate = tree.simplify();
+        while has_candidate && runs < self.options.shrink {
+            let mut candidate = tree.current();
+            candidate.steps.truncate(smallest.steps.len());
+            if candidate != smallest {
+                runs += 1;
+                let mut found = self.pair.run(&candidate, Pace::QUICK)?.differences.into_iter();
+                let Some(same) = found.find(|it| it.signature == difference.signature) else {
+                    has_candidate = tree.complicate() || tree.simplify();
+                    continue;
+                };
+                candidate.steps.truncate(same.step);
+                smallest = candidate;
+                difference = same;
+            }
+            has_candidate = tree.simplify();
+        }
+        Ok((smallest, difference))
+    }
+}
+
+fn is_among(difference: &Difference, others: &[Difference]) -> bool {
+    others.iter().any(|other| other.repeats(difference))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no job panics")
+}
