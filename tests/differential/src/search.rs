@@ -71,7 +71,12 @@ impl Job<'_> {
         report.add_run(seed, program, &run);
         let counts = |it: &Difference| is_among(it, &suspected) || report.is_confirmed(it);
         let (repeated, new): (Vec<_>, Vec<_>) = run.differences.into_iter().partition(counts);
-        new.iter().for_each(|difference| report.add_unrepeated(seed, difference));
+        for difference in new {
+            println!(
+                "=== seed {seed} differs in another way each time, which does not count\n{difference}"
+            );
+            report.add_unrepeated(seed, &difference);
+        }
         Ok(repeated)
     }
 

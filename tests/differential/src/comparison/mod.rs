@@ -1,13 +1,14 @@
 //! Compares the observations of one step.
 
+mod context;
 mod deliberate;
 mod normalise;
 
+pub use context::Context;
 pub use normalise::Normaliser;
 
-use crate::mode::Mode;
 use crate::programs::Step;
-use deliberate::Effect;
+use deliberate::{Deliberate, Effect};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::{fmt, io};
@@ -15,21 +16,13 @@ use std::{fmt, io};
 /// The parts of an observation, with causes before their consequences.
 const PARTS: [&str; 5] = ["reply", "state", "neighbour", "messages", "events"];
 
-/// A step, and what both sides show after it.
-pub struct Context<'a> {
-    pub mode: Mode,
-    pub earlier: &'a [Step],
-    pub step: &'a Step,
-    pub left: &'a Value,
-    pub right: &'a Value,
-}
-
 /// The result of one comparison.
+#[derive(Default)]
 pub struct Verdict {
     /// What no deliberate difference explains.
     pub difference: Option<Difference>,
-    /// The sentences of docs/compatibility.md that explain the rest.
-    pub deliberate: Vec<&'static str>,
+    /// The other places that differ, each with its explanation.
+    pub explained: Vec<(String, &'static Deliberate)>,
     /// Whether waiting would change nothing.
     pub is_final: bool,
     /// Whether the sides hold different things, so that later steps would only show consequences.
@@ -56,31 +49,30 @@ struct Mismatch {
     right: Option<Value>,
 }
 
-/// Compares the two observations of a step.
-pub fn judge(context: &Context) -> Verdict {
+/// Compares the two observations of a step. `previous` is the verdict on the step before it.
+pub fn judge(context: &Context, previous: &Verdict) -> Verdict {
     let mut mismatches = Vec::new();
     for part in PARTS {
         compare(part, context.left.get(part), context.right.get(part), &mut mismatches);
     }
 
-    let mut known = Vec::new();
+    let mut explained = Vec::new();
     mismatches.retain(|mismatch| {
-        let explanation = deliberate::explain(context, mismatch);
-        known.extend(explanation);
-        explanation.is_none()
+        let entry = deliberate::explain(context, mismatch, &previous.explained);
+        explained.extend(entry.map(|entry| (mismatch.path.clone(), entry)));
+        entry.is_none()
     });
-    let deliberate = known.iter().map(|entry| entry.sentence).collect();
-    let is_final = mismatches.iter().all(Mismatch::is_within_message);
-    if known.iter().any(|entry| entry.effect == Effect::Diverges) {
-        return Verdict { difference: None, deliberate, is_final: false, has_diverged: true };
+    if explained.iter().any(|(_, entry)| entry.effect == Effect::Diverges) {
+        return Verdict { difference: None, explained, is_final: false, has_diverged: true };
     }
 
+    let is_final = mismatches.iter().all(Mismatch::is_within_message);
     let has_diverged = mismatches.iter().any(Mismatch::is_lasting);
     let signature = mismatches.first().map(|it| format!("{}: {}", context.step.call(), it.kind()));
     let step = context.earlier.len() + 1;
     let difference =
         signature.map(|signature| Difference { step, signature, mismatches, logs: None });
-    Verdict { difference, deliberate, is_final, has_diverged }
+    Verdict { difference, explained, is_final, has_diverged }
 }
 
 fn compare(path: &str, left: Option<&Value>, right: Option<&Value>, found: &mut Vec<Mismatch>) {
@@ -89,11 +81,15 @@ fn compare(path: &str, left: Option<&Value>, right: Option<&Value>, found: &mut 
     }
     let is_error = |value: Option<&Value>| value.is_some_and(|it| it.get("error").is_some());
     let is_object = |value: Option<&Value>| value.is_some_and(Value::is_object);
+    // These objects are left out when they are empty.
+    let is_optional =
+        PARTS[1..].contains(&path) || (path.starts_with("state") && path.ends_with("/follower"));
+
     if let (Some(Value::Array(left)), Some(Value::Array(right))) = (left, right) {
         for index in 0..left.len().max(right.len()) {
             compare(&format!("{path}/{index}"), left.get(index), right.get(index), found);
         }
-    } else if PARTS[1..].contains(&path) || (is_object(left) && is_object(right)) {
+    } else if is_optional || (is_object(left) && is_object(right)) {
         let objects = left.into_iter().chain(right).filter_map(Value::as_object);
         let mut names: BTreeSet<_> = objects.flat_map(|object| object.keys()).collect();
         if is_error(left) != is_error(right) {
@@ -109,6 +105,27 @@ fn compare(path: &str, left: Option<&Value>, right: Option<&Value>, found: &mut 
 }
 
 impl Mismatch {
+    /// Returns whether the path contains these words.
+    fn has(&self, words: &str) -> bool {
+        self.path.contains(words)
+    }
+
+    /// Returns whether the path names a consumer.
+    fn is_about(&self, consumer: &str) -> bool {
+        self.path.split(['/', '.']).any(|token| token == consumer)
+    }
+
+    /// Returns whether this is a consumer's ack floor or last stream sequence.
+    fn is_position(&self) -> bool {
+        (self.has("/ack_floor/") || self.has("/delivered/stream")) && self.has("_seq")
+    }
+
+    /// Returns whether the left side has the larger number.
+    fn is_left_ahead(&self) -> bool {
+        let [left, right] = [&self.left, &self.right].map(|side| side.as_ref()?.as_u64());
+        left > right
+    }
+
     /// Returns whether both sides have sent the message, which they cannot take back.
     fn is_within_message(&self) -> bool {
         let depth = self.path.split('/').count();
@@ -118,7 +135,7 @@ impl Mismatch {
 
     fn is_lasting(&self) -> bool {
         let is_state = self.path.starts_with("state") || self.path.starts_with("neighbour");
-        is_state || self.path.ends_with("/error") || self.path.contains("/config/")
+        is_state || self.path.ends_with("/error") || self.has("/config/") || self.has("messages/")
     }
 
     /// Returns the path without names and numbers, and the errors that are at it.
@@ -177,12 +194,21 @@ impl fmt::Display for Difference {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mode::Mode;
     use crate::programs::{Action, User};
     use serde_json::json;
 
     fn verdict(left: Value, right: Value) -> Verdict {
         let step = Step { action: Action::Connections, by: User::Owner, wait_ms: 0 };
-        judge(&Context { mode: Mode::Go, earlier: &[], step: &step, left: &left, right: &right })
+        let context = Context {
+            mode: Mode::Go,
+            step: &step,
+            left: &left,
+            right: &right,
+            earlier: &[],
+            history: &[],
+        };
+        judge(&context, &Verdict::default())
     }
 
     #[test]

@@ -133,6 +133,9 @@ impl Normaliser {
                 self.value(field, &mut info);
                 info
             }
+            // The last word identifies the origin by the time of its creation.
+            "Nats-Stream-Source" => format!("{} <id>", text.rsplit_once(' ')?.0).into(),
+            _ if text.contains("$JS.ACK.") => without_nanoseconds(text).into(),
             // The time of a message shows which step stored it.
             "time" | "first_ts" | "last_ts" | "Nats-Time-Stamp" if is_clock_time(text) => {
                 let is_earlier =
@@ -184,6 +187,12 @@ fn reply_subject(subject: &str) -> Value {
 /// Cuts the hash off a text that ends with the name of a mirror's or source's consumer.
 fn without_hash(text: &str) -> &str {
     text.rsplit_once('_').filter(|(name, _)| name.contains("JS_")).map_or(text, |(name, _)| name)
+}
+
+/// Takes the time out of a text that quotes the subject of an acknowledgement.
+fn without_nanoseconds(text: &str) -> String {
+    let is_time = |token: &str| token.len() == 19 && token.parse::<u64>().is_ok();
+    text.split('.').filter(|token| !is_time(token)).collect::<Vec<_>>().join(".")
 }
 
 fn is_clock_time(text: &str) -> bool {

@@ -79,6 +79,10 @@ pub fn connections(system: &mut Wire, account: &str) -> io::Result<Value> {
     let options = json!({"acc": account, "subscriptions": true, "auth": true, "server_name": "n0"});
     let reply = system.request("$SYS.REQ.SERVER.PING.CONNZ", options.to_string())?;
 
+    if !reply["data"]["connections"].is_array() {
+        return Err(io::Error::other("CONNZ has no connections"));
+    }
+
     let mut found = json!({});
     for connection in
         list(&reply["data"]["connections"]).iter().filter(|it| it["name"] != "observer")

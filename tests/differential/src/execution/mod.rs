@@ -110,11 +110,12 @@ impl Lockstep {
         let [left, right] =
             servers.each_mut().map(|it| Session::open(it, tenant, self.mode, program));
         let mut sessions = [left?, right?];
+        let mut verdict = Verdict::default();
         for (index, step) in program.steps.iter().enumerate() {
             self.take(&mut sessions, step)?;
-            let verdict = self.settle(&mut sessions, &program.steps[..index], step)?;
-            self.run.deliberate.extend(verdict.deliberate);
-            self.run.differences.extend(verdict.difference);
+            verdict = self.settle(&mut sessions, &program.steps[..index], step, &verdict)?;
+            self.run.deliberate.extend(verdict.explained.iter().map(|(_, entry)| entry.sentence));
+            self.run.differences.extend(verdict.difference.take());
             if verdict.has_diverged {
                 break;
             }
@@ -136,6 +137,7 @@ impl Lockstep {
         sessions: &mut [Session; 2],
         earlier: &[Step],
         step: &Step,
+        previous: &Verdict,
     ) -> io::Result<Verdict> {
         // Reading every replica changes leaders, so only its result is compared.
         let observe = |session: &mut Session| match step.action {
@@ -148,8 +150,10 @@ impl Lockstep {
             let waited = start.elapsed();
             let left = observe(&mut sessions[0])?;
             let right = observe(&mut sessions[1])?;
-            let context = Context { mode: self.mode, earlier, step, left: &left, right: &right };
-            let verdict = comparison::judge(&context);
+            let history = &self.run.observations;
+            let context =
+                Context { mode: self.mode, earlier, history, step, left: &left, right: &right };
+            let verdict = comparison::judge(&context, previous);
 
             if verdict.is_final || waited >= self.pace.patience {
                 self.run.observations.push(left);

@@ -91,8 +91,7 @@ impl<'a> Session<'a> {
                 inspection::connections(&mut clients.system, &format!("OWNER_{}", self.tenant))?
             }
             Action::ReadAll => {
-                let read = |wire| inspection::contents(wire);
-                clients.owners().map(read).collect::<io::Result<_>>()?
+                clients.owners().map(inspection::contents).collect::<io::Result<_>>()?
             }
             _ => return self.send(step),
         };

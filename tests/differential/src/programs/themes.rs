@@ -84,7 +84,7 @@ impl Theme {
         };
         let [first, second] = match self {
             Theme::WorkQueue => [
-                r#""filter_subject": ["a.x"], "filter_subjects": [null], "ack_policy": ["explicit"]"#,
+                r#""filter_subject": ["a.x"], "filter_subjects": [null], "ack_policy": ["explicit"], "deliver_policy": ["all"], "opt_start_seq": [0], "opt_start_time": [null]"#,
                 r#""filter_subject": ["a.y", "a.z.*"], "filter_subjects": [null]"#,
             ],
             Theme::Priorities => [
