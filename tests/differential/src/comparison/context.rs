@@ -2,7 +2,7 @@
 
 use super::Mismatch;
 use crate::mode::Mode;
-use crate::programs::Step;
+use crate::programs::{Action, Step};
 use serde_json::Value;
 
 /// A step, and what both sides show after it.
@@ -23,32 +23,42 @@ impl Context<'_> {
         self.step.call().starts_with(call)
     }
 
-    /// Returns whether the step sends a field or header.
-    pub(super) fn sends(&self, field: &str) -> bool {
-        self.step.fields().is_some_and(|fields| fields.contains_key(field))
+    /// Returns whether the step creates or updates a consumer.
+    pub(super) fn creates_consumer(&self) -> bool {
+        matches!(self.step.action, Action::Consumer { .. })
     }
 
-    /// Returns whether the step can purge. A rollup does, also that of a schedule or in a batch.
-    pub(super) fn purges(&self) -> bool {
-        let headers = ["Nats-Rollup", "Nats-Schedule", "Nats-Schedule-Next", "Nats-Batch-Commit"];
-        self.is("STREAM.PURGE") || headers.iter().any(|header| self.sends(header))
+    /// Returns the steps so far, with this one.
+    pub(super) fn steps(&self) -> impl DoubleEndedIterator<Item = &Step> {
+        self.earlier.iter().chain([self.step])
     }
 
-    /// Returns whether the step makes servers load consumers from their stored state.
-    pub(super) fn reloads(&self) -> bool {
-        self.is("restart")
-            || self.is("backup")
-            || self.is("CONSUMER.LEADER")
-            || self.sends("num_replicas")
+    /// Returns whether any step so far could purge.
+    pub(super) fn has_purged(&self) -> bool {
+        self.steps().any(Step::purges)
+    }
+
+    /// Returns the left side's object, as its leader shows it, in which a mismatch has `field`.
+    pub(super) fn holder_of(&self, at: &Mismatch, field: &str) -> &Value {
+        let path = at.before(field).trim_end_matches("/follower");
+        self.left.pointer(&format!("/{path}")).unwrap_or(&Value::Null)
     }
 
     /// Returns whether an update ever made such a change to the consumer that a mismatch is about.
     pub(super) fn has_changed(&self, at: &Mismatch, is_such: fn(&Value, &Value) -> bool) -> bool {
-        let replies = self.history.iter().chain([self.left]).map(|it| &it["reply"][0]["body"]);
-        let infos =
-            replies.filter(|info| info["name"].as_str().is_some_and(|name| at.is_about(name)));
-        let configs: Vec<_> = infos.map(|info| &info["config"]).collect();
-        configs.windows(2).any(|pair| is_such(pair[0], pair[1]))
+        self.configs(|name| at.is_about(name)).windows(2).any(|pair| is_such(pair[0], pair[1]))
+    }
+
+    /// Returns whether a mismatch is about a consumer that starts with the last of each subject.
+    pub(super) fn is_last_per_subject(&self, at: &Mismatch) -> bool {
+        let config = self.configs(|name| at.is_about(name)).pop();
+        config.is_some_and(|config| config["deliver_policy"] == "last_per_subject")
+    }
+
+    /// Returns whether the step left its stream's configuration as it was.
+    pub(super) fn is_idle_update(&self) -> bool {
+        let Action::Stream { on, .. } = &self.step.action else { return false };
+        matches!(self.configs(|name| name == on)[..], [.., old, new] if old == new)
     }
 
     /// Returns whether the left side has sent a message without headers or payload to a pull request.
@@ -60,5 +70,12 @@ impl Context<'_> {
         });
         let mut messages = lists.filter_map(Value::as_array).flatten();
         messages.any(|it| it["reply_to"].is_object() && it["body"] == "" && it["headers"].is_null())
+    }
+
+    /// Returns the configurations that the left side has replied with for a stream or consumer.
+    fn configs(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<&Value> {
+        let observations = self.history.iter().chain([self.left]);
+        let configs = observations.map(|it| &it["reply"][0]["body"]["config"]);
+        configs.filter(|config| config["name"].as_str().is_some_and(&is_wanted)).collect()
     }
 }

@@ -3,7 +3,7 @@
 
 use super::{Context, Mismatch};
 use crate::mode::Mode;
-use crate::programs::User;
+use crate::programs::{Step, User};
 use serde_json::Value;
 
 /// A documented difference, and how to recognise it.
@@ -31,13 +31,17 @@ const ALL: &[Mode] = &[Mode::Go, Mode::GoCluster, Mode::Replicas, Mode::Storage]
 
 const TABLE: &[Deliberate] = &[
     Deliberate {
-        sentence: "A consumer whose filters are removed goes on delivering",
+        sentence: "A consumer delivers by its new filters at once",
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            (at.has("num_pending") || at.has("/delivered/"))
+            let is_updated =
+                cx.is("CONSUMER") && cx.has_changed(at, |old, new| filters(old) != filters(new));
+            let has_none =
+                cx.has_changed(at, |old, new| !filters(old).is_null() && filters(new).is_null());
+            (is_updated || has_none)
+                && (at.has("num_pending") || at.has("/delivered/"))
                 && at.is_left_ahead()
-                && cx.has_changed(at, |old, new| has_filter(old) && !has_filter(new))
         },
     },
     Deliberate {
@@ -50,12 +54,12 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "A consumer that an update makes durable, or ephemeral, gets the default",
+        sentence: "does not give it the `inactive_threshold` of an ephemeral one",
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
             cx.is("CONSUMER")
-                && !cx.sends("inactive_threshold")
+                && !cx.step.sends("inactive_threshold")
                 && at.has("config/inactive_threshold")
                 && at.left.is_none()
         },
@@ -75,10 +79,62 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            cx.purges()
+            cx.step.purges()
                 && at.has("delivered/consumer_seq")
                 && !at.has("follower")
                 && at.is_left_ahead()
+        },
+    },
+    Deliberate {
+        sentence: "Purged messages no longer await an acknowledgement",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.step.purges()
+                && (at.has("num_ack_pending") || at.has("num_redelivered"))
+                && !at.has("follower")
+                && !at.is_left_ahead()
+        },
+    },
+    Deliberate {
+        sentence: "A `last_per_subject` consumer passes over initial messages that are gone",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("delivered/consumer_seq") && at.is_left_ahead() && cx.is_last_per_subject(at)
+        },
+    },
+    Deliberate {
+        sentence: "The reply to a consumer's first update after a restart or restore is current",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.creates_consumer()
+                && at.has("reply/0/body/")
+                && !at.has("error")
+                && !at.is_position()
+                && cx.steps().any(Step::reloads)
+        },
+    },
+    Deliberate {
+        sentence: "the reply to a consumer's reset has headers for mirrors and sources",
+        effect: Effect::Shows,
+        modes: ALL,
+        applies: |cx, at| {
+            cx.is("CONSUMER.RESET")
+                && at.has("reply/0/headers")
+                && cx.steps().any(|step| step.call() == "backup")
+        },
+    },
+    Deliberate {
+        sentence: "An `up_to_seq` beyond the last sequence does not limit `multi_last`",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let up_to = cx.step.fields().and_then(|fields| fields.get("up_to_seq")?.as_u64());
+            at.has("reply")
+                && cx.step.sends("multi_last")
+                && up_to > cx.left["state"]["A"]["state"]["last_seq"].as_u64()
         },
     },
     Deliberate {
@@ -107,7 +163,8 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Lasts,
         modes: ALL,
         applies: |cx, at| {
-            at.is_position() && (cx.purges() || (cx.reloads() && cx.mode.is_clustered()))
+            at.is_position()
+                && (cx.step.purges() || ((cx.is("ack") || cx.step.reloads()) && cx.has_purged()))
         },
     },
     Deliberate {
@@ -122,11 +179,13 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "A wrong `Nats-Expected-Last-Msg-Id` in a fast batch is reported like the",
+        sentence: "A wrong `Nats-Expected-Last-Msg-Id` is an error of its fast batch",
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            cx.is("publish (fast)") && cx.sends("Nats-Expected-Last-Msg-Id") && at.has("reply")
+            cx.is("publish (fast)")
+                && at.has("reply")
+                && cx.steps().rev().take(2).any(|step| step.sends("Nats-Expected-Last-Msg-Id"))
         },
     },
     Deliberate {
@@ -141,14 +200,10 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "the audit advisory of a refused request has the request",
+        sentence: "audit advisories have the request's body in other cases",
         effect: Effect::Shows,
         modes: &[Mode::GoCluster],
-        applies: |cx, at| {
-            at.path.ends_with("/request")
-                && at.right.is_none()
-                && cx.right["reply"][0]["body"]["error"].is_object()
-        },
+        applies: |_, at| at.has("ADVISORY.API") && at.path.ends_with("/request"),
     },
     Deliberate {
         sentence: "Followers show the state that their group has committed",
@@ -157,13 +212,37 @@ const TABLE: &[Deliberate] = &[
         applies: |_, at| at.has("/follower/") && at.has("state/") && at.left.is_none(),
     },
     Deliberate {
+        sentence: "A publish that breaks several rules gets the error of a single server",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| cx.is("publish") && at.has("reply/0/body/error/"),
+    },
+    Deliberate {
+        sentence: "A `no_wait` pull that gets less than its batch ends with status 404",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let status = cx.right.pointer(&format!("/{}/headers/status", at.before("/headers/")));
+            status.is_some_and(|it| it == "NATS/1.0 408 Request Timeout")
+                && cx.steps().any(|step| step.sends("no_wait"))
+        },
+    },
+    Deliberate {
+        sentence: "an update that changes nothing has no advisory",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            at.left.is_none()
+                && ((at.has("STREAM.UPDATED") && cx.is_idle_update())
+                    || (cx.is("ACCOUNT.PURGE") && at.has("ADVISORY.API")))
+        },
+    },
+    Deliberate {
         sentence: "The `ack_floor` of a new replicated consumer is 0",
         effect: Effect::Lasts,
         modes: &[Mode::Replicas],
         applies: |cx, at| {
-            cx.step.call().contains(".CREATE")
-                && at.has("ack_floor/stream_seq")
-                && at.right == Some(0.into())
+            cx.creates_consumer() && at.has("ack_floor/stream_seq") && at.right == Some(0.into())
         },
     },
     Deliberate {
@@ -185,6 +264,21 @@ const TABLE: &[Deliberate] = &[
                 && at.has("/error/")
                 && cx.left["reply"][0]["body"]["error"]["err_code"] == 10043
         },
+    },
+    Deliberate {
+        sentence: "Until a consumer's first delivery, `delivered.stream_seq`",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster, Mode::Replicas, Mode::Storage],
+        applies: |cx, at| {
+            at.has("delivered/stream_seq")
+                && cx.holder_of(at, "/delivered/")["delivered"]["consumer_seq"] == 0
+        },
+    },
+    Deliberate {
+        sentence: "A `last_per_subject` consumer counts each subject once when it counts anew",
+        effect: Effect::Diverges,
+        modes: ALL,
+        applies: |cx, at| cx.step.purges() && at.has("num_pending") && cx.is_last_per_subject(at),
     },
 ];
 
@@ -210,8 +304,8 @@ fn is_same_value(place: &str, path: &str) -> bool {
     })
 }
 
-fn has_filter(config: &Value) -> bool {
-    config["filter_subject"].is_string() || config["filter_subjects"].is_array()
+fn filters(config: &Value) -> &Value {
+    config.get("filter_subject").unwrap_or(&config["filter_subjects"])
 }
 
 #[cfg(test)]

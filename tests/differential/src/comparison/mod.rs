@@ -110,6 +110,11 @@ impl Mismatch {
         self.path.contains(words)
     }
 
+    /// Returns the path up to these words.
+    fn before(&self, words: &str) -> &str {
+        self.path.split_once(words).map_or(&self.path, |(start, _)| start)
+    }
+
     /// Returns whether the path names a consumer.
     fn is_about(&self, consumer: &str) -> bool {
         self.path.split(['/', '.']).any(|token| token == consumer)

@@ -8,6 +8,7 @@ use crate::mode::Mode;
 use crate::programs::Fields;
 use data_encoding::BASE64;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 /// The years of zero times, and of the times that programs spell out.
 const FIXED_YEARS: [&str; 4] = ["0001", "1970", "2001", "2100"];
@@ -132,6 +133,12 @@ impl Normaliser {
                 let mut info = text.parse().ok()?;
                 self.value(field, &mut info);
                 info
+            }
+            "Nats-Stream-Identity" => "<id>".into(),
+            // The Go server lists them in the order of a hash map.
+            "description" if text.contains("violates consumers") => {
+                let (start, names) = text.split_once(": ")?;
+                format!("{start}: {:?}", BTreeSet::from_iter(names.split(", "))).into()
             }
             // The last word identifies the origin by the time of its creation.
             "Nats-Stream-Source" => format!("{} <id>", text.rsplit_once(' ')?.0).into(),

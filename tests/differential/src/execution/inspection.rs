@@ -50,7 +50,13 @@ pub fn account(system: &mut Wire, servers: usize, name: &str) -> io::Result<Acco
         let Some(mut usage) = take_list(&mut report["data"], "account_details").pop() else {
             continue;
         };
-        for (name, asset) in take_assets(&mut usage) {
+        for (name, mut asset) in take_assets(&mut usage) {
+            // A server counts only the consumers that were placed on it.
+            if servers > 1
+                && let Some(count) = asset.pointer_mut("/state/consumer_count")
+            {
+                count.take();
+            }
             if servers == 1 || asset["cluster"]["leader"] == report["server"]["name"] {
                 assets.insert(name, asset);
             } else {

@@ -49,7 +49,7 @@ impl Wire {
 
         let options = json!({
             "user": user, "pass": "x", "name": name,
-            "verbose": false, "headers": true, "no_responders": true,
+            "verbose": false, "pedantic": false, "headers": true, "no_responders": true,
         });
         wire.send(&format!("CONNECT {options}\r\nSUB inbox.{name}.> inbox"))?;
         wire.barrier()?;

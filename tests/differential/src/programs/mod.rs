@@ -112,6 +112,22 @@ impl Step {
         }
     }
 
+    /// Returns whether the step sends a field or header.
+    pub fn sends(&self, field: &str) -> bool {
+        self.fields().is_some_and(|fields| fields.contains_key(field))
+    }
+
+    /// Returns whether the step can purge. A rollup does, also that of a schedule or in a batch.
+    pub fn purges(&self) -> bool {
+        let headers = ["Nats-Rollup", "Nats-Schedule", "Nats-Schedule-Next", "Nats-Batch-Commit"];
+        self.call() == "STREAM.PURGE" || headers.iter().any(|header| self.sends(header))
+    }
+
+    /// Returns whether the step makes servers load consumers from their stored state.
+    pub fn reloads(&self) -> bool {
+        matches!(self.call(), "restart" | "backup" | "CONSUMER.LEADER.STEPDOWN")
+    }
+
     /// Returns the configuration, body or headers that the step sends.
     pub fn fields(&self) -> Option<&Fields> {
         match &self.action {

@@ -76,6 +76,8 @@ impl Theme {
             Theme::KeyValue => {
                 r#""max_msgs_per_subject": [1, 3], "discard": ["new"], "allow_rollup_hdrs": [true]"#
             }
+            // Otherwise chance decides whether the mirror answers a direct get for its origin.
+            Theme::Sources => r#""allow_direct": [false]"#,
             Theme::Batches => r#""allow_atomic": [true], "allow_batched": [true]"#,
             Theme::Timers => {
                 r#""allow_msg_ttl": [true], "allow_msg_schedules": [true], "discard": ["old"]"#
@@ -214,6 +216,7 @@ fn tenants() -> Vec<(u32, Operation)> {
 fn timers() -> Vec<(u32, Operation)> {
     let short_age = r#""max_age": [100000000], "duplicate_window": [100000000], "subject_delete_marker_ttl": [0]"#;
     let expire = vec![
+        waiting(300, USUAL.api(&["STREAM.INFO"], A, PLAIN)),
         waiting(600, USUAL.update_stream("A", short_age)),
         USUAL.update_stream("A", r#""max_age": [0], "duplicate_window": [HOUR]"#),
     ];

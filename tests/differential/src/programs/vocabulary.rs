@@ -149,7 +149,7 @@ pub const CONSUMER_REQUEST: &str = r#"
     "action": ["update", "x"]
     "stream_name": ["", "other"]
     "pedantic": [true]
-    "config": [null]
+    "config": [1]
 "#;
 
 pub const HEADERS: &str = r#"
