@@ -60,7 +60,7 @@ fn what_keeps_a_message_from_being_stored_is_told() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
-    create(&mut wire, "T", r#","subjects":["foo"],"max_msg_size":100"#);
+    create(&mut wire, "T", r#","subjects":["foo"],"max_msg_size":200"#);
     let mut tracing = tracer(&server);
     trace(&mut tracing, "foo", false, "Nats-Msg-Id: MyId\r\n", "one");
     let long = "x".repeat(200);

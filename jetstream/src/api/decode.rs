@@ -132,12 +132,10 @@ pub fn looks_like_json(body: &[u8]) -> bool {
 
 /// Whether a body is empty, or an empty object.
 pub fn is_empty(body: &[u8]) -> bool {
-    let body = body.trim_ascii();
-    body.is_empty()
-        || (body.first() == Some(&b'{')
-            && body.last() == Some(&b'}')
-            && body.len() >= 2
-            && body.get(1..body.len() - 1).is_some_and(|inner| inner.trim_ascii().is_empty()))
+    match body.trim_ascii() {
+        [b'{', inner @ .., b'}'] => inner.trim_ascii().is_empty(),
+        _ => body.is_empty(),
+    }
 }
 
 struct Walk {

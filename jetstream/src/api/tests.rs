@@ -116,7 +116,7 @@ fn requests_are_read_as_leniently_as_the_reference_does() {
 fn bodies_are_told_apart() {
     for (body, json, empty) in [
         ("", false, true),
-        ("  ", false, true),
+        ("  ", false, false),
         ("{}", true, true),
         (" { \n} ", true, true),
         ("[", true, false),

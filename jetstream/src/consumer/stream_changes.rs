@@ -200,7 +200,9 @@ impl Consumer {
         work_counter::count(gone.len());
 
         for stream in &gone {
-            progress.pending.remove(stream);
+            if progress.pending.remove(stream).is_some() {
+                self.last_ack = Some(turn.now);
+            }
             progress.redelivered.remove(stream);
             self.redelivery.remove(*stream);
         }

@@ -437,34 +437,39 @@ impl Stream {
     /// queued for [`settle`](Stream::settle).
     pub(super) fn drain_store(&mut self) {
         while let Some(effect) = self.store.poll_effect() {
-            match effect {
-                StoreEffect::Added { bytes, .. } => self.outbox.add_usage(signed(bytes)),
-                StoreEffect::Removed { sequence, subject, bytes } => {
-                    self.record_removed(bytes);
-                    self.outbox.push(StreamEffect::Removed { sequence, subject });
-                }
-                StoreEffect::RemovedMany { messages, bytes } => {
-                    self.record_removed(bytes);
-                    let first = self.store.fast_state().first_seq;
-                    self.outbox.push(StreamEffect::RemovedMany { messages, first });
-                }
-                StoreEffect::Usage { bytes } => self.outbox.add_usage(bytes),
-                StoreEffect::ProposeExpiry { last } => self.propose_expiry(last),
-                StoreEffect::ProposeRemoval { sequence } => self.expired.push_back(sequence),
-                StoreEffect::Publish { subject, header, payload, cause } => {
-                    let from = Origin::Internal;
-                    let reply = Bytes::new();
-                    let message = Inbound { subject, reply, header, payload, from };
-                    self.internal.push_back((message, cause));
-                }
-                StoreEffect::Unreadable { messages, first, last } => {
-                    self.record_unreadable(messages, first, last);
-                }
-                StoreEffect::ReadFailed(error) => self.incidents.read_failed(&error),
-                StoreEffect::Warn { text } => {
-                    let (account, name) = (&self.context.account, &self.config.name);
-                    self.warn(format!("JetStream stream '{account} > {name}': {text}"));
-                }
+            self.take_store_effect(effect);
+        }
+    }
+
+    /// Turns one effect of the store into the stream's.
+    pub(super) fn take_store_effect(&mut self, effect: StoreEffect) {
+        match effect {
+            StoreEffect::Added { bytes, .. } => self.outbox.add_usage(signed(bytes)),
+            StoreEffect::Removed { sequence, subject, bytes } => {
+                self.record_removed(bytes);
+                self.outbox.push(StreamEffect::Removed { sequence, subject });
+            }
+            StoreEffect::RemovedMany { messages, bytes } => {
+                self.record_removed(bytes);
+                let first = self.store.fast_state().first_seq;
+                self.outbox.push(StreamEffect::RemovedMany { messages, first });
+            }
+            StoreEffect::Usage { bytes } => self.outbox.add_usage(bytes),
+            StoreEffect::ProposeExpiry { last } => self.propose_expiry(last),
+            StoreEffect::ProposeRemoval { sequence } => self.expired.push_back(sequence),
+            StoreEffect::Publish { subject, header, payload, cause } => {
+                let from = Origin::Internal;
+                let reply = Bytes::new();
+                let message = Inbound { subject, reply, header, payload, from };
+                self.internal.push_back((message, cause));
+            }
+            StoreEffect::Unreadable { messages, first, last } => {
+                self.record_unreadable(messages, first, last);
+            }
+            StoreEffect::ReadFailed(error) => self.incidents.read_failed(&error),
+            StoreEffect::Warn { text } => {
+                let (account, name) = (&self.context.account, &self.config.name);
+                self.warn(format!("JetStream stream '{account} > {name}': {text}"));
             }
         }
     }

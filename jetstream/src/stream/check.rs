@@ -101,6 +101,13 @@ impl Stream {
             return Err(ErrorKind::StreamSealed.into());
         }
 
+        if !proposal.header.is_empty()
+            && PublishHeaders::parse(&proposal.header).request_info.is_some()
+        {
+            proposal.header = without_request_info(proposal.header);
+        }
+        self.check_size(&proposal)?;
+
         let mut increment = None;
         if !proposal.header.is_empty() {
             self.check_header(&mut proposal, &mut increment, now)?;
@@ -109,14 +116,20 @@ impl Stream {
             self.count(&mut proposal, increment)?;
         }
 
-        let (header, payload) = (proposal.header.len(), proposal.payload.len());
-        if rules::exceeds_max_msg_size(&self.config, header, payload) {
-            return Err(ErrorKind::StreamMessageExceedsMaximum.into());
-        }
-        if header > rules::MAX_HEADER_LEN {
+        // Schedules and counters have grown.
+        self.check_size(&proposal)?;
+        if proposal.header.len() > rules::MAX_HEADER_LEN {
             return Err(ErrorKind::StreamHeaderExceedsMaximum.into());
         }
         Ok(proposal)
+    }
+
+    fn check_size(&self, proposal: &Proposal) -> Result<(), ApiError> {
+        if rules::exceeds_max_msg_size(&self.config, proposal.header.len(), proposal.payload.len())
+        {
+            return Err(ErrorKind::StreamMessageExceedsMaximum.into());
+        }
+        Ok(())
     }
 
     /// Checks that a message can be stored, and delivered again through any server.
@@ -148,10 +161,7 @@ impl Stream {
         increment: &mut Option<Decimal>,
         now: Timestamp,
     ) -> Result<(), Refusal> {
-        let mut header = proposal.header.clone();
-        if PublishHeaders::parse(&header).request_info.is_some() {
-            header = without_request_info(header);
-        }
+        let header = proposal.header.clone();
         let fields = PublishHeaders::parse(&header);
         let trusted = proposal.trusted;
 
@@ -174,7 +184,6 @@ impl Stream {
             return Err(ErrorKind::StreamWrongLastSequence.with(self.expected_last()).into());
         }
 
-        proposal.header = header.clone();
         if !trusted {
             let store = &mut self.store;
             let config = &self.config;

@@ -7,7 +7,7 @@ use crate::config::StorageType;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
 use crate::store::filter::SubjectFilter;
-use crate::store::{PurgeRequest, Store};
+use crate::store::{PurgeRequest, Store, StoreEffect};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 
@@ -157,7 +157,17 @@ impl Stream {
     ) -> StoreResult<u64> {
         let PurgedStore { messages, matching_first } = purged;
         let messages = messages?;
-        self.drain_store();
+
+        // Consumers learn of the purge before its bulk removal, which they would take for the work
+        // of a limit and report each unacknowledged message as terminated.
+        let mut in_bulk = Vec::new();
+        while let Some(effect) = self.store.poll_effect() {
+            match effect {
+                StoreEffect::RemovedMany { .. } => in_bulk.push(effect),
+                _ => self.take_store_effect(effect),
+            }
+        }
+
         let state = self.store.fast_state();
         // A purge beyond the last sequence advances it.
         self.last_sequence = self.last_sequence.max(state.last_seq);
@@ -167,6 +177,9 @@ impl Stream {
             matching_first,
             last: state.last_seq,
         });
+        for effect in in_bulk {
+            self.take_store_effect(effect);
+        }
         Ok(messages)
     }
 

@@ -280,6 +280,15 @@ mod tests {
     }
 
     #[test]
+    fn the_floor_of_a_consumer_without_acknowledgements_is_at_its_start() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.send("s.a", "", "earlier");
+        cluster.add_durable("c", json!({ "ack_policy": "none", "deliver_policy": "new" }));
+        cluster.seconds(1);
+        assert_eq!(cluster.info_of("S.c")["ack_floor"]["stream_seq"], 1);
+    }
+
+    #[test]
     fn a_lowered_limit_of_consumers_keeps_those_that_exist() {
         let mut cluster = TestCluster::with_stream(json!({}));
         ["c", "d"].into_iter().for_each(|name| cluster.add_durable(name, json!({})));

@@ -56,6 +56,7 @@ pub(crate) fn check_new<'a>(
     let counts = |(_, other): &(&str, &ConsumerConfig)| !other.is_internal();
     let full = usize::try_from(allowed).ok().filter(|allowed| *allowed > 0);
     if let Some(full) = full
+        && !config.is_internal()
         && others.clone().filter(counts).take(full).count() >= full
     {
         return Err(ErrorKind::MaximumConsumersLimit.into());

@@ -528,6 +528,8 @@ fn consumers_of_a_stream_are_limited() {
         let result = admission::check_new(&pull(), &stream, &limits, others());
         let expected = refused.then(|| (10026, "maximum consumers limit reached".to_owned()));
         assert_eq!(told(result), expected, "{of_stream} {of_account}");
+        let of_mirror = ConsumerConfig { direct: true, ..push() };
+        assert_eq!(told(admission::check_new(&of_mirror, &stream, &limits, others())), None);
         // What the server says counts only where nobody else says anything.
         let limits = ConsumerLimits { server_max_consumers: 1, ..limits };
         let result = admission::check_new(&pull(), &stream, &limits, others());

@@ -158,11 +158,13 @@ impl ShardContext<'_> {
 
         let tier_limit = usize::try_from(limits.account_max_consumers).ok();
         let tier_limit = tier_limit.filter(|limit| is_tiered && *limit > 0);
+        let is_internal = config.is_internal();
         let check_tier = || {
             let counts = |(_, other): &(&str, &ConsumerConfig)| {
                 !other.is_internal() && other.replicas(stream) == replicas
             };
-            if tier_limit.is_some_and(|limit| others.clone().filter(counts).count() >= limit) {
+            let is_reached = |limit: usize| others.clone().filter(counts).count() >= limit;
+            if !is_internal && tier_limit.is_some_and(is_reached) {
                 return Err(ApiError::from(ErrorKind::MaximumConsumersLimit));
             }
             Ok(())
@@ -175,7 +177,7 @@ impl ShardContext<'_> {
             if matches_existing(&mut config, current, action)? && !gets_level {
                 return Ok(PlannedConsumer::There(given));
             }
-            if !config.is_internal() && current.replicas(stream) != replicas {
+            if current.replicas(stream) != replicas {
                 check_tier()?;
             }
             if stream.retention == RetentionPolicy::WorkQueue {

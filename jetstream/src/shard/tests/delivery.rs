@@ -1086,3 +1086,45 @@ fn a_key_keeps_its_revision_while_the_blocks_of_its_bucket_are_compacted() {
     assert_eq!(server.messages("KV"), 3);
     assert!(server.disk().used() < 6_000_000, "{}", server.disk().used());
 }
+
+#[test]
+fn a_purge_drops_unacknowledged_messages_without_advisories() {
+    for (purge, left) in
+        [(json!({}), 0), (json!({"keep": 1}), 1), (json!({"filter": "S", "seq": 3}), 1)]
+    {
+        both(|server, storage| {
+            server.stream(json!({"name": "S", "storage": storage}));
+            server.publish_many("S", 3);
+            server.consumer("S", json!({"durable_name": "c", "ack_policy": "explicit"}));
+            assert_eq!(server.pull("S", "c", 3).len(), 3);
+            let advisories = server.subscribe("$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.S.c");
+
+            server.purge("S", &purge);
+            assert_eq!(server.waiting(advisories), 0, "{purge}");
+            let info = server.consumer_info("S", "c");
+            assert_eq!(info["num_ack_pending"], left, "{purge}");
+            assert!(info["ack_floor"]["last_active"].is_string(), "{purge}");
+        });
+    }
+}
+
+/// The skipped sequence was dated back to a tenth of a second, and so before the stored message.
+#[test]
+fn a_search_by_time_finds_a_message_before_one_without_interest() {
+    both(|server, storage| {
+        server.stream(
+            json!({"name": "S", "subjects": ["s.*"], "retention": "interest", "storage": storage}),
+        );
+        server.consumer(
+            "S",
+            json!({"durable_name": "c", "ack_policy": "explicit", "filter_subject": "s.a"}),
+        );
+        server.millis(37);
+        server.publish("s.a", "kept");
+        server.publish("s.b", "skipped");
+
+        let time = server.state("S")["first_ts"].clone();
+        let found = server.api("STREAM.MSG.GET.S", json!({"start_time": time}));
+        assert_eq!(found["message"]["seq"], 1, "{found}");
+    });
+}

@@ -155,7 +155,8 @@ impl FileStore {
         HeldBefore::default()
     }
 
-    /// Skips a sequence.
+    /// Skips a sequence. Its time becomes the last of its block, so it must not be before that of a
+    /// message: a search by time would pass over the block.
     pub(super) fn skip_one(
         &mut self,
         sequence: u64,
@@ -164,9 +165,8 @@ impl FileStore {
     ) -> StoreResult<u64> {
         self.writable()?;
         let seq = self.next_sequence(sequence)?;
-        let tick = now.nanos() - now.nanos().rem_euclid(100_000_000);
         let last_time = self.totals.last.timestamp;
-        let timestamp = if dates_last || last_time == 0 { tick } else { last_time };
+        let timestamp = if dates_last || last_time == 0 { now.nanos() } else { last_time };
         self.append_record(&NewRecord::skip(seq, timestamp))?;
         self.account_skips(seq, timestamp);
         Ok(seq)
@@ -196,9 +196,8 @@ impl FileStore {
             self.roll()?;
         }
 
-        let tick = now.nanos() - now.nanos().rem_euclid(100_000_000);
         let last_time = self.totals.last.timestamp;
-        let timestamp = if last_time == 0 { tick } else { last_time };
+        let timestamp = if last_time == 0 { now.nanos() } else { last_time };
         self.append_record(&NewRecord::skip(last, timestamp))?;
         self.account_skips(last, timestamp);
         Ok(())

@@ -162,11 +162,11 @@ impl FileStore {
     ) -> StoreResult<Vec<StreamSequence>> {
         self.check_open()?;
         let totals = self.totals;
-        if totals.messages == 0 || (max != 0 && (max > totals.last.seq || max < totals.first.seq)) {
+        if totals.messages == 0 || (max != 0 && max < totals.first.seq) {
             return Ok(Vec::new());
         }
 
-        let max = if max == 0 { totals.last.seq } else { max };
+        let max = if max == 0 { totals.last.seq } else { max.min(totals.last.seq) };
         // Filters may be many, and match the same subjects.
         let Some(filter) = SubjectFilter::union_of(filters) else { return Ok(Vec::new()) };
         let allowed = if max_allowed == 0 { usize::MAX } else { max_allowed };

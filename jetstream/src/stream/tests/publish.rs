@@ -216,7 +216,8 @@ fn first_broken_rule_in_order_is_answered() {
     for start in 0..broken.len() {
         let fields: Vec<(&str, &str)> =
             broken[start..].iter().rev().map(|(field, _)| *field).collect();
-        assert_eq!(bench.error("foo", &fields, &large).err_code, broken[start].1);
+        assert_eq!(bench.error("foo", &fields, "x").err_code, broken[start].1);
+        assert_eq!(bench.error("foo", &fields, &large).err_code, 10054, "the size comes first");
     }
     assert_eq!(bench.error("foo", &[("A", "b")], &large).err_code, 10054);
 }

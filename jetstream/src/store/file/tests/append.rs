@@ -252,7 +252,7 @@ fn skip_dates_only_when_nobody_was_interested() {
     rig.store().skip_many(seq(3), 3, now).unwrap();
     assert_eq!(rig.state().last_time.nanos(), stored_at);
     rig.store().skip_no_interest(seq(6), now).unwrap();
-    assert_eq!(rig.state().last_time.nanos(), rig.now - rig.now % 100_000_000);
+    assert_eq!(rig.state().last_time.nanos(), rig.now);
     let expected = rig.state();
     rig.lose_index();
     assert_eq!(rig.state().last_time, expected.last_time);

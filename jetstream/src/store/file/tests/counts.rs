@@ -129,7 +129,7 @@ fn pending_by_last_of_subject_agrees_with_a_recount() {
 fn last_sequences_are_those_of_each_subject() {
     let (mut rig, all) = build(1 << 20);
     rig.reopen();
-    for max in [0, 1, 60, 125, 249, 250] {
+    for max in [0, 1, 60, 125, 249, 250, 251] {
         let mut last = std::collections::BTreeMap::new();
         for (number, subject) in &all {
             if max == 0 || *number <= max {
@@ -154,8 +154,6 @@ fn last_sequences_are_those_of_each_subject() {
             );
         }
     }
-    let past_end = rig.store().multi_last_sequences(&[filter(">")], seq(251), 0).unwrap();
-    assert!(past_end.is_empty());
     assert_eq!(
         rig.store().multi_last_sequences(&[filter("d.*")], seq(0), 2),
         Err(StoreError::TooManyResults)
