@@ -7,6 +7,7 @@ use super::replicated::ConsumerOp;
 use super::{Consumer, Turn};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
+use crate::api::responses::ClusterInfo;
 use crate::config::{DeliverPolicy, RetentionPolicy};
 use crate::gojson;
 use crate::types::StreamSequence;
@@ -42,10 +43,12 @@ impl Consumer {
         turn: &mut Turn<'_>,
         header: &[u8],
         body: &[u8],
+        cluster: Option<Box<ClusterInfo>>,
     ) -> (Vec<u8>, bool) {
         let (error, info, reset_seq) = match self.take_reset(turn, header, body) {
             Ok(sequence) => {
                 let mut info = self.info(turn);
+                info.cluster = cluster;
                 if let Some(config) = &mut info.config {
                     level::add_dynamic(&mut config.metadata);
                 }

@@ -564,8 +564,9 @@ impl GetRequest {
             up_to = store.fast_state().last_seq;
         }
 
-        let filters: Vec<SubjectFilter> =
-            self.multi_last_for.iter().map(SubjectFilter::new).collect();
+        // As a filter, an empty subject would match all.
+        let subjects = self.multi_last_for.iter().filter(|subject| !subject.is_empty());
+        let filters: Vec<SubjectFilter> = subjects.map(SubjectFilter::new).collect();
         let sequences = match store.multi_last_sequences(&filters, up_to, MAX_SUBJECTS) {
             Ok(sequences) => sequences,
             Err(StoreError::TooManyResults) => return Err(status(TOO_MANY)),

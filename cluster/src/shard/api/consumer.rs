@@ -90,8 +90,7 @@ impl<'a> ConsumerApi<'a> {
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
         let ConsumerApi { request, stream } = *self;
-        let mut assignment = cx.meta.planned_consumer(&request.account, stream, consumer)?;
-        assignment.client.clone_from(&request.client);
+        let assignment = cx.meta.planned_consumer(&request.account, stream, consumer)?;
         cx.propose(Op::RemoveConsumer(requested_by(assignment, request)));
         Ok(())
     }
@@ -161,10 +160,16 @@ fn takes_away_deliveries(
         && cx.out.has_interest(old.account(), subject.as_bytes())
 }
 
-/// Adds the request's subject and reply subject to the assignment, so that the consumer's leader
-/// can answer.
+/// Adds the request's client, subject and reply subject to the assignment, so that the consumer's
+/// leader can answer.
 fn requested_by(assignment: ConsumerAssignment, request: &Request<'_>) -> ConsumerAssignment {
-    ConsumerAssignment { subject: request.subject.to_owned(), reply: request.reply(), ..assignment }
+    let client = request.client_in_place_of(&assignment.client);
+    ConsumerAssignment {
+        client,
+        subject: request.subject.to_owned(),
+        reply: request.reply(),
+        ..assignment
+    }
 }
 
 fn reconfigure_consumer(
@@ -286,6 +291,24 @@ mod tests {
         cluster.add_durable("c", json!({ "ack_policy": "none", "deliver_policy": "new" }));
         cluster.seconds(1);
         assert_eq!(cluster.info_of("S.c")["ack_floor"]["stream_seq"], 1);
+    }
+
+    #[test]
+    fn the_audit_of_an_update_names_who_made_it() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_durable("c", json!({}));
+        cluster.seconds(1);
+        let audits = cluster.subscribe(0, "$JS.EVENT.ADVISORY.API");
+
+        cluster.user = Some("editor");
+        cluster.edit("S", json!({ "description": "changed" }));
+        cluster.add_durable("c", json!({ "description": "changed" }));
+        cluster.seconds(1);
+        let audits = cluster.take_json(audits);
+        assert!(audits.len() >= 2, "{audits:?}");
+        for audit in audits {
+            assert_eq!(audit["client"]["user"], "editor", "{audit}");
+        }
     }
 
     #[test]

@@ -78,6 +78,12 @@ impl<'a> Request<'a> {
         String::from_utf8_lossy(&self.message.reply).into_owned()
     }
 
+    /// Returns the client for an assignment that this request changes, whom the audit advisory
+    /// names. The client also tells the asset's account, so the system account leaves the `former`.
+    pub(super) fn client_in_place_of(&self, former: &Requester) -> Requester {
+        if self.client.owner() == former.owner() { self.client.clone() } else { former.clone() }
+    }
+
     /// Decodes and checks the request, as a single server does.
     pub(crate) fn parse(
         &self,

@@ -521,6 +521,7 @@ impl Router {
             if assets.leads_asset(&consumer, cx.engine)
                 && admit_once(&consumer, request, assets, cx)
             {
+                show_asset(&consumer, None, assets, cx);
                 request.serve_locally(cx);
             }
             return;

@@ -125,8 +125,7 @@ impl<'a> StreamApi<'a> {
         stream: &str,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        let mut assignment = (*cx.meta.planned_stream(&self.request.account, stream)?).clone();
-        assignment.client.clone_from(&self.request.client);
+        let assignment = (*cx.meta.planned_stream(&self.request.account, stream)?).clone();
         cx.propose(Op::RemoveStream(requested_by(assignment, self.request)));
         Ok(())
     }
@@ -208,7 +207,13 @@ pub(crate) fn find_peer(group: &Group, peer: &str) -> Result<PeerId, ApiError> {
 /// Adds the request's subject and reply subject to the assignment, so that the stream's leader can
 /// answer.
 fn requested_by(assignment: StreamAssignment, request: &Request<'_>) -> StreamAssignment {
-    StreamAssignment { subject: request.subject.to_owned(), reply: request.reply(), ..assignment }
+    let client = request.client_in_place_of(&assignment.client);
+    StreamAssignment {
+        client,
+        subject: request.subject.to_owned(),
+        reply: request.reply(),
+        ..assignment
+    }
 }
 
 pub(crate) fn new_assignment(

@@ -331,6 +331,7 @@ fn a_reset_is_answered_once_and_outlives_its_leader() {
     assert_eq!(cluster.consume("c", 5), numbers(0..5));
     let responses = cluster.send_all(&[("$JS.API.CONSUMER.RESET.S.c", "", r#"{"seq":3}"#)]);
     assert_eq!(responses.iter().map(|response| &response["reset_seq"]).collect::<Vec<_>>(), [3]);
+    assert!(responses[0]["cluster"]["leader"].is_string(), "{responses:?}");
     cluster.restart_all(true);
     assert_eq!(cluster.consume("c", 5), numbers(2..5));
 }

@@ -302,12 +302,16 @@ impl RandomSource for Numbers {
     }
 }
 
-/// A client of the account.
-struct Client;
+/// A client of the account, which may have a user name.
+struct Client(Option<&'static str>);
 
 impl Requester for Client {
     fn info(&self) -> Value {
-        json!({ "acc": ACCOUNT, "server": "s" })
+        let mut info = json!({ "acc": ACCOUNT, "server": "s" });
+        if let Some(user) = self.0 {
+            info["user"] = user.into();
+        }
+        info
     }
 }
 
@@ -319,6 +323,8 @@ pub(crate) struct TestCluster {
     disks: Vec<SimDisk>,
     /// Syncs that shards have waited for, other than at a server's start and stop.
     pub syncs_in_steps: u64,
+    /// The user name of the clients.
+    pub user: Option<&'static str>,
     /// No server has crashed, and no test has tampered with a disk. Until then, no shard may wait
     /// for a sync.
     is_healthy: Cell<bool>,
@@ -382,6 +388,7 @@ impl TestCluster {
             members: (0..servers).map(|_| Vec::new()).collect(),
             disks: (0..servers).map(|n| SimDisk::new(seed + n as u64)).collect(),
             syncs_in_steps: 0,
+            user: None,
             is_healthy: Cell::new(true),
             woken: BTreeSet::new(),
             router: Router::default(),
@@ -891,8 +898,9 @@ impl TestCluster {
                 self.router.arrived.entry(id).or_default().push_back((sent.to, sent.message))
             }
             To::Engine(shard, _, target) if shard < self.members[server].len() => {
+                let client = Client(self.user);
                 let sender: &dyn Requester =
-                    if sent.from.is_none() { &Client } else { &NoRequester };
+                    if sent.from.is_none() { &client } else { &NoRequester };
                 self.drive(server, shard, |member, now, port| {
                     member.received(target, &sent.account, sent.message, sender, now, port);
                 });

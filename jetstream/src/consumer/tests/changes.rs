@@ -15,7 +15,7 @@ fn update(fixture: &mut Fixture, change: impl FnOnce(&mut ConsumerConfig)) -> Re
 
 fn reset(fixture: &mut Fixture, body: &str) -> String {
     let replied = |consumer: &mut Consumer, turn: &mut Turn<'_>| {
-        consumer.reply_to_reset(turn, b"", body.as_bytes())
+        consumer.reply_to_reset(turn, b"", body.as_bytes(), None)
     };
     let (json, _) = fixture.turn(replied);
     fixture.deliver();
@@ -204,7 +204,8 @@ fn reset_requests_are_checked() {
     let error = r#""err_code":10025,"description":"invalid JSON: json: cannot unmarshal string into Go struct field JSApiConsumerResetRequest.seq of type uint64"},"reset_seq":0}"#;
     assert!(reset(&mut fixture, r#"{"seq":"x"}"#).ends_with(error));
     let header = b"NATS/1.0\r\nNats-Required-Api-Level: 99\r\n\r\n";
-    let (json, is_done) = fixture.turn(|consumer, turn| consumer.reply_to_reset(turn, header, b""));
+    let (json, is_done) =
+        fixture.turn(|consumer, turn| consumer.reply_to_reset(turn, header, b"", None));
     assert!(!is_done);
     assert!(text(&json).contains(r#""code":412,"err_code":10185"#));
 }

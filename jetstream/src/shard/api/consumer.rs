@@ -301,7 +301,8 @@ fn end_reset(
 ) {
     let Incoming { reply, header, payload, .. } = message;
     let response = entry.with_consumer(id, cx, |it, turn| {
-        it.consumer.with_count(counted, |it| it.reply_to_reset(turn, header, payload))
+        let cluster = it.cluster.clone();
+        it.consumer.with_count(counted, |it| it.reply_to_reset(turn, header, payload, cluster))
     });
     let Some((json, is_done)) = response.filter(|_| !reply.is_empty()) else { return };
 

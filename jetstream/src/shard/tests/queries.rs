@@ -247,9 +247,11 @@ fn last_messages_of_several_subjects_are_got_directly() {
         check_batch(server, json!({"multi_last": ["foo.*"]}), 3, &[97, 98, 99]);
         check_batch(server, json!({"multi_last": ["foo.*"], "up_to_seq": 3}), 3, &[1, 2, 3]);
         check_batch(server, json!({"multi_last": ["foo.foo", "foo.baz"]}), 2, &[97, 99]);
-        let none = server.responses("$JS.API.DIRECT.GET.TEST", r#"{"multi_last":["bar.*"]}"#);
-        assert_eq!(none.len(), 1);
-        assert_eq!((none[0].status(), none[0].body.as_str()), ("404 No Results", ""));
+        for body in [r#"{"multi_last":["bar.*"]}"#, r#"{"multi_last":[""]}"#] {
+            let none = server.responses("$JS.API.DIRECT.GET.TEST", body);
+            assert_eq!(none.len(), 1);
+            assert_eq!((none[0].status(), none[0].body.as_str()), ("404 No Results", ""));
+        }
         let at = |second: u64| format!("2023-11-14T22:13:{:02}.5Z", 20 + second);
         let until = |time: String| json!({"seq": 1, "multi_last": ["foo.*"], "up_to_time": time});
         check_batch(server, until(at(0)), 3, &[1, 2, 3]);
