@@ -56,15 +56,20 @@ impl Mode {
         }
     }
 
-    /// Takes out of a step what depends on the thing that this mode varies.
+    /// Takes out of a step what the two sides cannot be expected to treat alike.
     pub fn restrict(self, mut step: Step) -> Option<Step> {
         let (calls, fields): (&[&str], &[&str]) = match self {
-            Mode::Go | Mode::GoCluster => (&[], &[]),
+            Mode::Go => (&[], &[]),
+            // Only single Go servers are a reference for this header. `Replicas` carries it over.
+            Mode::GoCluster => (&[], &["Nats-Expected-Last-Msg-Id"]),
             Mode::Replicas => (&["STEPDOWN", "PEER", "MOVE"], &["num_replicas", "persist_mode"]),
             Mode::Storage => (&["restart"], &["storage", "max_bytes", "persist_mode"]),
         };
-        if let Action::Stream { config, .. } | Action::Consumer { config, .. } = &mut step.action {
-            config.retain(|field, _| !fields.contains(&field.as_str()));
+        if let Action::Stream { config: sent, .. }
+        | Action::Consumer { config: sent, .. }
+        | Action::Publish { headers: sent, .. } = &mut step.action
+        {
+            sent.retain(|field, _| !fields.contains(&field.as_str()));
         }
         let call = step.call();
         calls.iter().all(|word| !call.contains(word)).then_some(step)

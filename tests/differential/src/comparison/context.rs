@@ -49,10 +49,9 @@ impl Context<'_> {
         self.configs(|name| at.is_about(name)).windows(2).any(|pair| is_such(pair[0], pair[1]))
     }
 
-    /// Returns whether a mismatch is about a consumer that starts with the last of each subject.
-    pub(super) fn is_last_per_subject(&self, at: &Mismatch) -> bool {
-        let config = self.configs(|name| at.is_about(name)).pop();
-        config.is_some_and(|config| config["deliver_policy"] == "last_per_subject")
+    /// Returns the configuration of the consumer that a mismatch is about, or null.
+    pub(super) fn config(&self, at: &Mismatch) -> &Value {
+        self.configs(|name| at.is_about(name)).pop().unwrap_or(&Value::Null)
     }
 
     /// Returns whether the step left its stream's configuration as it was.

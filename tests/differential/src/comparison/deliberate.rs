@@ -35,13 +35,13 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            let is_updated =
-                cx.is("CONSUMER") && cx.has_changed(at, |old, new| filters(old) != filters(new));
+            let is_updated = cx.creates_consumer()
+                && cx.has_changed(at, |old, new| filters(old) != filters(new));
             let has_none =
                 cx.has_changed(at, |old, new| !filters(old).is_null() && filters(new).is_null());
-            (is_updated || has_none)
-                && (at.has("num_pending") || at.has("/delivered/"))
-                && at.is_left_ahead()
+            let is_progress =
+                (at.has("num_pending") || at.has("/delivered/")) && !at.has("follower");
+            is_progress && (is_updated || (has_none && at.is_left_ahead()))
         },
     },
     Deliberate {
@@ -86,14 +86,15 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "Purged messages no longer await an acknowledgement",
+        sentence: "Removed messages no longer await an acknowledgement",
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            cx.step.purges()
-                && (at.has("num_ack_pending") || at.has("num_redelivered"))
-                && !at.has("follower")
-                && !at.is_left_ahead()
+            let is_count =
+                (at.has("num_ack_pending") || at.has("num_redelivered")) && !at.has("follower");
+            let has_cause =
+                cx.step.purges() || cx.has_changed(at, |old, new| filters(old) != filters(new));
+            is_count && has_cause && !at.is_left_ahead()
         },
     },
     Deliberate {
@@ -101,7 +102,62 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            at.has("delivered/consumer_seq") && at.is_left_ahead() && cx.is_last_per_subject(at)
+            at.has("delivered/consumer_seq")
+                && at.is_left_ahead()
+                && cx.config(at)["deliver_policy"] == "last_per_subject"
+        },
+    },
+    Deliberate {
+        sentence: "a NAK of a message that is left takes effect",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| at.has("MSG_NAKED") && at.right.is_none() && cx.has_purged(),
+    },
+    Deliberate {
+        sentence: "A purge or rollup reports an unacknowledged message as terminated",
+        effect: Effect::Shows,
+        modes: ALL,
+        applies: |cx, at| {
+            let blames_limits =
+                |side: &Value| side["events"].to_string().contains("by stream limits");
+            cx.step.purges()
+                && at.has("MSG_TERMINATED")
+                && !blames_limits(cx.left)
+                && !blames_limits(cx.right)
+        },
+    },
+    Deliberate {
+        sentence: "`ack_floor.consumer_seq` is the delivery that was acknowledged",
+        effect: Effect::Lasts,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("ack_floor/consumer_seq")
+                && !at.is_left_ahead()
+                && cx.config(at)["ack_policy"] == "all"
+        },
+    },
+    Deliberate {
+        sentence: "An empty list equals an absent one",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let has_empty_list =
+                |step: &Step| step.call().starts_with("STREAM") && step.to_string().contains(":[]");
+            let is_refused = at.right.as_ref().is_some_and(|error| error["err_code"] == 10058);
+            is_refused && at.left.is_none() && cx.steps().any(has_empty_list)
+        },
+    },
+    Deliberate {
+        sentence: "a message that a limit removes does not acknowledge the messages before it",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            !cx.is("ack")
+                && at.has("num_ack_pending")
+                && !at.has("follower")
+                && at.is_left_ahead()
+                && cx.config(at)["ack_policy"] == "all"
+                && cx.right["events"].to_string().contains("message was deleted")
         },
     },
     Deliberate {
@@ -163,8 +219,8 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Lasts,
         modes: ALL,
         applies: |cx, at| {
-            at.is_position()
-                && (cx.step.purges() || ((cx.is("ack") || cx.step.reloads()) && cx.has_purged()))
+            let moves = at.has("ack_floor") || cx.step.purges() || cx.step.reloads();
+            at.is_position() && moves && cx.has_purged()
         },
     },
     Deliberate {
@@ -200,10 +256,15 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "audit advisories have the request's body in other cases",
+        sentence: "a request has one audit advisory",
         effect: Effect::Shows,
         modes: &[Mode::GoCluster],
-        applies: |_, at| at.has("ADVISORY.API") && at.path.ends_with("/request"),
+        applies: |cx, at| {
+            let is_further =
+                at.path.ends_with("API/1") || at.path.ends_with("API/2") || cx.is("ACCOUNT.PURGE");
+            at.has("ADVISORY.API")
+                && (at.path.ends_with("/request") || (is_further && at.left.is_none()))
+        },
     },
     Deliberate {
         sentence: "Followers show the state that their group has committed",
@@ -212,29 +273,59 @@ const TABLE: &[Deliberate] = &[
         applies: |_, at| at.has("/follower/") && at.has("state/") && at.left.is_none(),
     },
     Deliberate {
-        sentence: "A publish that breaks several rules gets the error of a single server",
+        sentence: "A publish gets the same reply in a cluster as on one server",
         effect: Effect::Shows,
         modes: &[Mode::GoCluster],
         applies: |cx, at| cx.is("publish") && at.has("reply/0/body/error/"),
     },
     Deliberate {
-        sentence: "A `no_wait` pull that gets less than its batch ends with status 404",
+        sentence: "The status that ends a pull request follows its messages",
         effect: Effect::Shows,
         modes: &[Mode::GoCluster],
         applies: |cx, at| {
-            let status = cx.right.pointer(&format!("/{}/headers/status", at.before("/headers/")));
-            status.is_some_and(|it| it == "NATS/1.0 408 Request Timeout")
-                && cx.steps().any(|step| step.sends("no_wait"))
+            let list: Vec<_> =
+                at.path.split('/').take(if at.has("messages/") { 2 } else { 1 }).collect();
+            let [left, right] = [cx.left, cx.right].map(|side| pulled(side, &list.join("/")));
+            left.is_some() && left == right
         },
     },
     Deliberate {
         sentence: "an update that changes nothing has no advisory",
         effect: Effect::Shows,
         modes: &[Mode::GoCluster],
+        applies: |cx, at| at.left.is_none() && at.has("STREAM.UPDATED") && cx.is_idle_update(),
+    },
+    Deliberate {
+        sentence: "with `discard: new` refuses a message that would replace one of its subject",
+        effect: Effect::Diverges,
+        modes: &[Mode::GoCluster],
         applies: |cx, at| {
-            at.left.is_none()
-                && ((at.has("STREAM.UPDATED") && cx.is_idle_update())
-                    || (cx.is("ACCOUNT.PURGE") && at.has("ADVISORY.API")))
+            let is_refused = at.right.as_ref().is_some_and(|error| error["err_code"] == 10077);
+            let count =
+                |observation: &Value| observation["state"]["A"]["state"]["messages"].as_u64();
+            is_refused && at.left.is_none() && count(cx.left) <= count(cx.right)
+        },
+    },
+    Deliberate {
+        sentence: "The consumers of mirrors and sources have advisories in a cluster too",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |_, at| at.has("events/") && at.has(".JS_") && at.right.is_none(),
+    },
+    Deliberate {
+        sentence: "A replicated consumer has no `last_active` after a restart",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| cx.is("restart") && at.has("last_active") && at.left.is_none(),
+    },
+    Deliberate {
+        sentence: "A replicated consumer's `delivered.stream_seq` stays at its last delivery",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            at.has("delivered/stream_seq")
+                && !at.is_left_ahead()
+                && !filters(cx.config(at)).is_null()
         },
     },
     Deliberate {
@@ -278,7 +369,11 @@ const TABLE: &[Deliberate] = &[
         sentence: "A `last_per_subject` consumer counts each subject once when it counts anew",
         effect: Effect::Diverges,
         modes: ALL,
-        applies: |cx, at| cx.step.purges() && at.has("num_pending") && cx.is_last_per_subject(at),
+        applies: |cx, at| {
+            cx.step.purges()
+                && at.has("num_pending")
+                && cx.config(at)["deliver_policy"] == "last_per_subject"
+        },
     },
 ];
 
@@ -302,6 +397,13 @@ fn is_same_value(place: &str, path: &str) -> bool {
     field.is_some_and(|(_, field)| {
         path == place || (!path.starts_with("state/") && path.ends_with(field))
     })
+}
+
+/// Returns the deliveries in a list of messages, if it also has one status.
+fn pulled<'a>(observation: &'a Value, list: &str) -> Option<Vec<&'a Value>> {
+    let messages = observation.pointer(&format!("/{list}"))?.as_array()?;
+    let deliveries: Vec<_> = messages.iter().filter(|it| it["reply_to"].is_object()).collect();
+    (!deliveries.is_empty() && deliveries.len() + 1 == messages.len()).then_some(deliveries)
 }
 
 fn filters(config: &Value) -> &Value {

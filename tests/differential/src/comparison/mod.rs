@@ -117,7 +117,7 @@ impl Mismatch {
 
     /// Returns whether the path names a consumer.
     fn is_about(&self, consumer: &str) -> bool {
-        self.path.split(['/', '.']).any(|token| token == consumer)
+        self.path.split('/').any(|part| part.rsplit_once('.').is_some_and(|(_, it)| it == consumer))
     }
 
     /// Returns whether this is a consumer's ack floor or last stream sequence.

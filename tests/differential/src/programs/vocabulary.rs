@@ -373,3 +373,37 @@ fn values(line: &str) -> Vec<(Just<String>, BoxedStrategy<Value>)> {
         serde_json::from_str(&object).expect(line);
     fields.into_iter().map(|(name, values)| (Just(name), pick(values))).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// This file without its tests.
+    fn source() -> &'static str {
+        include_str!("vocabulary.rs").split("#[cfg(test)]").next().expect("a start")
+    }
+
+    #[test]
+    fn every_setting_is_well_formed() {
+        let lines: Vec<_> = source().lines().filter(|line| line.starts_with("    \"")).collect();
+        assert!(lines.len() > 100);
+        assert!(lines.into_iter().all(|line| !values(line).is_empty()));
+    }
+
+    #[test]
+    fn every_field_that_the_server_reads_is_sent() {
+        let shapes = include_str!("../../../../jetstream/src/api/shapes.rs");
+        // What follows are files, and the state in a restore, which is sent as it was received.
+        let (requests, _) = shapes.split_once("static LOST").expect("the end of the requests");
+        let requests: String = requests.split_whitespace().collect();
+        let sent = [source(), include_str!("themes.rs")].concat();
+
+        let fields = requests.split("(\"").filter_map(|rest| Some(rest.split_once("\",")?.0));
+        let is_field = |name: &&str| name.chars().all(|it| it.is_ascii_lowercase() || it == '_');
+        let fields: Vec<_> = fields.filter(is_field).filter(|name| !name.is_empty()).collect();
+        assert!(fields.len() > 100);
+        for field in fields {
+            assert!(sent.contains(&format!("\"{field}\":")), "{field}");
+        }
+    }
+}
