@@ -137,8 +137,13 @@ impl Consumer {
         }
         if changes_filters {
             if self.retention == RetentionPolicy::Interest {
-                let from = self.progress.floor.stream;
-                let from = from.max(turn.store.fast_state().first_seq);
+                // A reset beyond the stream's end has released nothing below the floor.
+                let (floor, state) = (self.progress.floor.stream, turn.store.fast_state());
+                let from = if floor > state.last_seq {
+                    state.first_seq
+                } else {
+                    floor.max(state.first_seq)
+                };
                 self.effect(ConsumerEffect::InterestChanged { from });
             }
             self.recount(turn);

@@ -1128,3 +1128,21 @@ fn a_search_by_time_finds_a_message_before_one_without_interest() {
         assert_eq!(found["message"]["seq"], 1, "{found}");
     });
 }
+
+#[test]
+fn a_new_filter_releases_messages_after_a_reset_beyond_the_end() {
+    both(|server, storage| {
+        server.stream(
+            json!({"name": "S", "subjects": ["s.*"], "retention": "interest", "storage": storage}),
+        );
+        server.consumer("S", json!({"durable_name": "c", "ack_policy": "explicit"}));
+        server.publish("s.a", "");
+        assert_eq!(server.api("CONSUMER.RESET.S.c", json!({"seq": 50}))["reset_seq"], 50);
+
+        server.consumer(
+            "S",
+            json!({"durable_name": "c", "ack_policy": "explicit", "filter_subject": "s.b"}),
+        );
+        assert_eq!(server.messages("S"), 0);
+    });
+}

@@ -79,10 +79,9 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Diverges,
         modes: WITH_GO,
         applies: |cx, at| {
-            cx.step.purges()
-                && at.has("delivered/consumer_seq")
-                && !at.has("follower")
-                && at.is_left_ahead()
+            let has_delivered = at.has("delivered/consumer_seq") && at.is_left_ahead();
+            let has_answered = at.has("num_waiting") && !at.is_left_ahead();
+            cx.step.purges() && !at.has("follower") && (has_delivered || has_answered)
         },
     },
     Deliberate {
@@ -108,10 +107,15 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "a NAK of a message that is left takes effect",
+        sentence: "A NAK of a message that a purge leaves takes effect",
         effect: Effect::Diverges,
         modes: WITH_GO,
-        applies: |cx, at| at.has("MSG_NAKED") && at.right.is_none() && cx.has_purged(),
+        applies: |cx, at| {
+            let is_ignored = at.has("MSG_NAKED") && at.right.is_none();
+            let is_forgotten =
+                at.has("num_redelivered") && !at.has("follower") && at.is_left_ahead();
+            (is_ignored || (is_forgotten && !cx.step.purges())) && cx.has_purged()
+        },
     },
     Deliberate {
         sentence: "A purge or rollup reports an unacknowledged message as terminated",
@@ -144,7 +148,9 @@ const TABLE: &[Deliberate] = &[
             let has_empty_list =
                 |step: &Step| step.call().starts_with("STREAM") && step.to_string().contains(":[]");
             let is_refused = at.right.as_ref().is_some_and(|error| error["err_code"] == 10058);
-            is_refused && at.left.is_none() && cx.steps().any(has_empty_list)
+            (is_refused || at.has("config/placement"))
+                && at.left.is_none()
+                && cx.steps().any(has_empty_list)
         },
     },
     Deliberate {
@@ -158,6 +164,48 @@ const TABLE: &[Deliberate] = &[
                 && at.is_left_ahead()
                 && cx.config(at)["ack_policy"] == "all"
                 && cx.right["events"].to_string().contains("message was deleted")
+        },
+    },
+    Deliberate {
+        sentence: "With `no_consumers`, a backup's state counts no consumers",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.step.sends("no_consumers")
+                && at.has("consumer_count")
+                && (at.has("snapshot/") || at.has("SNAPSHOT_CREATE"))
+        },
+    },
+    Deliberate {
+        sentence: "A reset without a sequence starts from that floor",
+        effect: Effect::Diverges,
+        modes: ALL,
+        applies: |cx, at| {
+            at.has("reset_seq")
+                && cx.has_purged()
+                && cx.step.fields().is_some_and(|it| it.get("seq").is_none_or(|seq| seq == 0))
+        },
+    },
+    Deliberate {
+        sentence: "A source that has delivered nothing yet starts where it is configured to",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.is("STREAM.UPDATE")
+                && at.has("state/M/sources/")
+                && at.has("/seq")
+                && at.right.is_none()
+        },
+    },
+    Deliberate {
+        sentence: "An acknowledgement of a delivery from before a reset removes no message",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.is("ack")
+                && at.has("A/state/messages")
+                && at.is_left_ahead()
+                && cx.steps().any(|step| step.call() == "CONSUMER.RESET")
         },
     },
     Deliberate {
@@ -323,7 +371,8 @@ const TABLE: &[Deliberate] = &[
         effect: Effect::Lasts,
         modes: &[Mode::GoCluster],
         applies: |cx, at| {
-            at.has("delivered/stream_seq")
+            let is_floor = at.has("ack_floor/stream_seq") && cx.config(at)["ack_policy"] == "none";
+            (at.has("delivered/stream_seq") || is_floor)
                 && !at.is_left_ahead()
                 && !filters(cx.config(at)).is_null()
         },
