@@ -1,0 +1,80 @@
+//! What led to a comparison, and the questions that deliberate differences ask of it.
+
+use super::Mismatch;
+use crate::mode::Mode;
+use crate::programs::{Action, Step};
+use serde_json::Value;
+
+/// A step, and what both sides show after it.
+pub struct Context<'a> {
+    pub mode: Mode,
+    pub step: &'a Step,
+    pub left: &'a Value,
+    pub right: &'a Value,
+    /// The steps before this one.
+    pub earlier: &'a [Step],
+    /// What the left side showed after each earlier step.
+    pub history: &'a [Value],
+}
+
+impl Context<'_> {
+    /// Returns whether the step's call begins with `call`.
+    pub(super) fn is(&self, call: &str) -> bool {
+        self.step.call().starts_with(call)
+    }
+
+    /// Returns whether the step creates or updates a consumer.
+    pub(super) fn creates_consumer(&self) -> bool {
+        matches!(self.step.action, Action::Consumer { .. })
+    }
+
+    /// Returns the steps so far, with this one.
+    pub(super) fn steps(&self) -> impl DoubleEndedIterator<Item = &Step> {
+        self.earlier.iter().chain([self.step])
+    }
+
+    /// Returns whether any step so far could purge.
+    pub(super) fn has_purged(&self) -> bool {
+        self.steps().any(Step::purges)
+    }
+
+    /// Returns the left side's object, as its leader shows it, in which a mismatch has `field`.
+    pub(super) fn holder_of(&self, at: &Mismatch, field: &str) -> &Value {
+        let path = at.before(field).trim_end_matches("/follower");
+        self.left.pointer(&format!("/{path}")).unwrap_or(&Value::Null)
+    }
+
+    /// Returns whether an update ever made such a change to the consumer that a mismatch is about.
+    pub(super) fn has_changed(&self, at: &Mismatch, is_such: fn(&Value, &Value) -> bool) -> bool {
+        self.configs(|name| at.is_about(name)).windows(2).any(|pair| is_such(pair[0], pair[1]))
+    }
+
+    /// Returns the configuration of the consumer that a mismatch is about, or null.
+    pub(super) fn config(&self, at: &Mismatch) -> &Value {
+        self.configs(|name| at.is_about(name)).pop().unwrap_or(&Value::Null)
+    }
+
+    /// Returns whether the step left its stream's configuration as it was.
+    pub(super) fn is_idle_update(&self) -> bool {
+        let Action::Stream { on, .. } = &self.step.action else { return false };
+        matches!(self.configs(|name| name == on)[..], [.., old, new] if old == new)
+    }
+
+    /// Returns whether the left side has sent a message without headers or payload to a pull request.
+    pub(super) fn has_pulled_empty_message(&self) -> bool {
+        let lists = self.history.iter().chain([self.left]).flat_map(|observation| {
+            let others = observation["messages"].as_object().into_iter().flatten();
+            let pulls = others.filter(|(name, _)| name.contains("pull")).map(|(_, list)| list);
+            pulls.chain([&observation["reply"]])
+        });
+        let mut messages = lists.filter_map(Value::as_array).flatten();
+        messages.any(|it| it["reply_to"].is_object() && it["body"] == "" && it["headers"].is_null())
+    }
+
+    /// Returns the configurations that the left side has replied with for a stream or consumer.
+    fn configs(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<&Value> {
+        let observations = self.history.iter().chain([self.left]);
+        let configs = observations.map(|it| &it["reply"][0]["body"]["config"]);
+        configs.filter(|config| config["name"].as_str().is_some_and(&is_wanted)).collect()
+    }
+}

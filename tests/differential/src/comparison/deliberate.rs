@@ -1,0 +1,474 @@
+//! The differences that are meant. Each quotes docs/compatibility.md, and is counted in the report.
+//! In the modes with the Go server, ours is the left side.
+
+use super::{Context, Mismatch};
+use crate::mode::Mode;
+use crate::programs::{Step, User};
+use serde_json::Value;
+
+/// A documented difference, and how to recognise it.
+pub struct Deliberate {
+    /// Words of docs/compatibility.md.
+    pub sentence: &'static str,
+    pub effect: Effect,
+    modes: &'static [Mode],
+    applies: fn(&Context, &Mismatch) -> bool,
+}
+
+/// What a deliberate difference means for the rest of the program.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// Only this value differs. Everything else is still compared.
+    Shows,
+    /// Only this value of the state differs, and it may until the sides agree on it again.
+    Lasts,
+    /// The sides now hold different things, and the program ends.
+    Diverges,
+}
+
+const WITH_GO: &[Mode] = &[Mode::Go, Mode::GoCluster];
+const ALL: &[Mode] = &[Mode::Go, Mode::GoCluster, Mode::Replicas, Mode::Storage];
+
+const TABLE: &[Deliberate] = &[
+    Deliberate {
+        sentence: "A consumer delivers by its new filters at once",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let is_updated = cx.creates_consumer()
+                && cx.has_changed(at, |old, new| filters(old) != filters(new));
+            let has_none =
+                cx.has_changed(at, |old, new| !filters(old).is_null() && filters(new).is_null());
+            let is_progress =
+                (at.has("num_pending") || at.has("/delivered/")) && !at.has("follower");
+            is_progress && (is_updated || (has_none && at.is_left_ahead()))
+        },
+    },
+    Deliberate {
+        sentence: "A new `deliver_group` takes effect at once",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("push_bound")
+                && cx.has_changed(at, |old, new| old["deliver_group"] != new["deliver_group"])
+        },
+    },
+    Deliberate {
+        sentence: "does not give it the `inactive_threshold` of an ephemeral one",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.is("CONSUMER")
+                && !cx.step.sends("inactive_threshold")
+                && at.has("config/inactive_threshold")
+                && at.left.is_none()
+        },
+    },
+    Deliberate {
+        sentence: "A change of `priority_policy` unpins the client",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.is("CONSUMER")
+                && at.has("UNPINNED")
+                && cx.has_changed(at, |old, new| old["priority_policy"] != new["priority_policy"])
+        },
+    },
+    Deliberate {
+        sentence: "A purge that makes room below `max_ack_pending` resumes delivery",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let has_delivered = at.has("delivered/consumer_seq") && at.is_left_ahead();
+            let has_answered = at.has("num_waiting") && !at.is_left_ahead();
+            cx.step.purges() && !at.has("follower") && (has_delivered || has_answered)
+        },
+    },
+    Deliberate {
+        sentence: "Removed messages no longer await an acknowledgement",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let is_count =
+                (at.has("num_ack_pending") || at.has("num_redelivered")) && !at.has("follower");
+            let has_cause =
+                cx.step.purges() || cx.has_changed(at, |old, new| filters(old) != filters(new));
+            is_count && has_cause && !at.is_left_ahead()
+        },
+    },
+    Deliberate {
+        sentence: "A `last_per_subject` consumer passes over initial messages that are gone",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("delivered/consumer_seq")
+                && at.is_left_ahead()
+                && cx.config(at)["deliver_policy"] == "last_per_subject"
+        },
+    },
+    Deliberate {
+        sentence: "A NAK of a message that a purge leaves takes effect",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let is_ignored = at.has("MSG_NAKED") && at.right.is_none();
+            let is_forgotten =
+                at.has("num_redelivered") && !at.has("follower") && at.is_left_ahead();
+            (is_ignored || (is_forgotten && !cx.step.purges())) && cx.has_purged()
+        },
+    },
+    Deliberate {
+        sentence: "A purge or rollup reports an unacknowledged message as terminated",
+        effect: Effect::Shows,
+        modes: ALL,
+        applies: |cx, at| {
+            let blames_limits =
+                |side: &Value| side["events"].to_string().contains("by stream limits");
+            cx.step.purges()
+                && at.has("MSG_TERMINATED")
+                && !blames_limits(cx.left)
+                && !blames_limits(cx.right)
+        },
+    },
+    Deliberate {
+        sentence: "`ack_floor.consumer_seq` is the delivery that was acknowledged",
+        effect: Effect::Lasts,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            at.has("ack_floor/consumer_seq")
+                && !at.is_left_ahead()
+                && cx.config(at)["ack_policy"] == "all"
+        },
+    },
+    Deliberate {
+        sentence: "An empty list equals an absent one",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let has_empty_list =
+                |step: &Step| step.call().starts_with("STREAM") && step.to_string().contains(":[]");
+            let is_refused = at.right.as_ref().is_some_and(|error| error["err_code"] == 10058);
+            (is_refused || at.has("config/placement"))
+                && at.left.is_none()
+                && cx.steps().any(has_empty_list)
+        },
+    },
+    Deliberate {
+        sentence: "a message that a limit removes does not acknowledge the messages before it",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            !cx.is("ack")
+                && at.has("num_ack_pending")
+                && !at.has("follower")
+                && at.is_left_ahead()
+                && cx.config(at)["ack_policy"] == "all"
+                && cx.right["events"].to_string().contains("message was deleted")
+        },
+    },
+    Deliberate {
+        sentence: "With `no_consumers`, a backup's state counts no consumers",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.step.sends("no_consumers")
+                && at.has("consumer_count")
+                && (at.has("snapshot/") || at.has("SNAPSHOT_CREATE"))
+        },
+    },
+    Deliberate {
+        sentence: "A reset without a sequence starts from that floor",
+        effect: Effect::Diverges,
+        modes: ALL,
+        applies: |cx, at| {
+            at.has("reset_seq")
+                && cx.has_purged()
+                && cx.step.fields().is_some_and(|it| it.get("seq").is_none_or(|seq| seq == 0))
+        },
+    },
+    Deliberate {
+        sentence: "A source that has delivered nothing yet starts where it is configured to",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.is("STREAM.UPDATE")
+                && at.has("state/M/sources/")
+                && at.has("/seq")
+                && at.right.is_none()
+        },
+    },
+    Deliberate {
+        sentence: "An acknowledgement of a delivery from before a reset removes no message",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.is("ack")
+                && at.has("A/state/messages")
+                && at.is_left_ahead()
+                && cx.steps().any(|step| step.call() == "CONSUMER.RESET")
+        },
+    },
+    Deliberate {
+        sentence: "The reply to a consumer's first update after a restart or restore is current",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.creates_consumer()
+                && at.has("reply/0/body/")
+                && !at.has("error")
+                && !at.is_position()
+                && cx.steps().any(Step::reloads)
+        },
+    },
+    Deliberate {
+        sentence: "the reply to a consumer's reset has headers for mirrors and sources",
+        effect: Effect::Shows,
+        modes: ALL,
+        applies: |cx, at| {
+            cx.is("CONSUMER.RESET")
+                && at.has("reply/0/headers")
+                && cx.steps().any(|step| step.call() == "backup")
+        },
+    },
+    Deliberate {
+        sentence: "An `up_to_seq` beyond the last sequence does not limit `multi_last`",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let up_to = cx.step.fields().and_then(|fields| fields.get("up_to_seq")?.as_u64());
+            at.has("reply")
+                && cx.step.sends("multi_last")
+                && up_to > cx.left["state"]["A"]["state"]["last_seq"].as_u64()
+        },
+    },
+    Deliberate {
+        sentence: "An empty message does not end a pull request through a service import",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let is_guests = at.has("Guest pull") || (at.has("reply/") && cx.step.by == User::Guest);
+            is_guests && at.right.is_none() && cx.has_pulled_empty_message()
+        },
+    },
+    Deliberate {
+        sentence: "A restored consumer is where it was at the backup",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| cx.is("backup") && at.is_position(),
+    },
+    Deliberate {
+        sentence: "Backups of the same stream differ in size",
+        effect: Effect::Shows,
+        modes: ALL,
+        applies: |_, at| at.has("RESTORE_COMPLETE") && at.has("/bytes"),
+    },
+    Deliberate {
+        sentence: "`ack_floor` and `delivered.stream_seq` may or may not include removed messages",
+        effect: Effect::Lasts,
+        modes: ALL,
+        applies: |cx, at| {
+            let moves = at.has("ack_floor") || cx.step.purges() || cx.step.reloads();
+            at.is_position() && moves && cx.has_purged()
+        },
+    },
+    Deliberate {
+        sentence: "`last_ts` is exact for a message that no consumer of an interest stream wants",
+        effect: Effect::Lasts,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let is_interest = |observation: &Value| {
+                observation["reply"][0]["body"]["config"]["retention"] == "interest"
+            };
+            at.has("last_ts") && cx.is("publish") && cx.history.iter().any(is_interest)
+        },
+    },
+    Deliberate {
+        sentence: "A wrong `Nats-Expected-Last-Msg-Id` is an error of its fast batch",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.is("publish (fast)")
+                && at.has("reply")
+                && cx.steps().rev().take(2).any(|step| step.sends("Nats-Expected-Last-Msg-Id"))
+        },
+    },
+    Deliberate {
+        sentence: "The reply to a mirror's creation already shows its filter and transforms",
+        effect: Effect::Shows,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            cx.is("STREAM.CREATE")
+                && at.right.is_none()
+                && !at.has("config")
+                && (at.has("mirror/filter_subject") || at.has("mirror/subject_transforms"))
+        },
+    },
+    Deliberate {
+        sentence: "a request has one audit advisory",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let is_further =
+                at.path.ends_with("API/1") || at.path.ends_with("API/2") || cx.is("ACCOUNT.PURGE");
+            at.has("ADVISORY.API")
+                && (at.path.ends_with("/request") || (is_further && at.left.is_none()))
+        },
+    },
+    Deliberate {
+        sentence: "Followers show the state that their group has committed",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |_, at| at.has("/follower/") && at.has("state/") && at.left.is_none(),
+    },
+    Deliberate {
+        sentence: "A publish gets the same reply in a cluster as on one server",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| cx.is("publish") && at.has("reply/0/body/error/"),
+    },
+    Deliberate {
+        sentence: "The status that ends a pull request follows its messages",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let list: Vec<_> =
+                at.path.split('/').take(if at.has("messages/") { 2 } else { 1 }).collect();
+            let [left, right] = [cx.left, cx.right].map(|side| pulled(side, &list.join("/")));
+            left.is_some() && left == right
+        },
+    },
+    Deliberate {
+        sentence: "an update that changes nothing has no advisory",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| at.left.is_none() && at.has("STREAM.UPDATED") && cx.is_idle_update(),
+    },
+    Deliberate {
+        sentence: "with `discard: new` refuses a message that would replace one of its subject",
+        effect: Effect::Diverges,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let is_refused = at.right.as_ref().is_some_and(|error| error["err_code"] == 10077);
+            let count =
+                |observation: &Value| observation["state"]["A"]["state"]["messages"].as_u64();
+            is_refused && at.left.is_none() && count(cx.left) <= count(cx.right)
+        },
+    },
+    Deliberate {
+        sentence: "The consumers of mirrors and sources have advisories in a cluster too",
+        effect: Effect::Shows,
+        modes: &[Mode::GoCluster],
+        applies: |_, at| at.has("events/") && at.has(".JS_") && at.right.is_none(),
+    },
+    Deliberate {
+        sentence: "A replicated consumer has no `last_active` after a restart",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| cx.is("restart") && at.has("last_active") && at.left.is_none(),
+    },
+    Deliberate {
+        sentence: "A replicated consumer's `delivered.stream_seq` stays at its last delivery",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster],
+        applies: |cx, at| {
+            let is_floor = at.has("ack_floor/stream_seq") && cx.config(at)["ack_policy"] == "none";
+            (at.has("delivered/stream_seq") || is_floor)
+                && !at.is_left_ahead()
+                && !filters(cx.config(at)).is_null()
+        },
+    },
+    Deliberate {
+        sentence: "The `ack_floor` of a new replicated consumer is 0",
+        effect: Effect::Lasts,
+        modes: &[Mode::Replicas],
+        applies: |cx, at| {
+            cx.creates_consumer() && at.has("ack_floor/stream_seq") && at.right == Some(0.into())
+        },
+    },
+    Deliberate {
+        sentence: "The audit advisory of a replicated purge or message deletion lacks the request",
+        effect: Effect::Shows,
+        modes: &[Mode::Replicas],
+        applies: |cx, at| {
+            (cx.is("STREAM.PURGE") || cx.is("STREAM.MSG.DELETE"))
+                && at.path.ends_with("/request")
+                && at.right.is_none()
+        },
+    },
+    Deliberate {
+        sentence: "Deleting a message that does not exist gives error 10043 in memory",
+        effect: Effect::Shows,
+        modes: &[Mode::Storage],
+        applies: |cx, at| {
+            cx.is("STREAM.MSG.DELETE")
+                && at.has("/error/")
+                && cx.left["reply"][0]["body"]["error"]["err_code"] == 10043
+        },
+    },
+    Deliberate {
+        sentence: "Until a consumer's first delivery, `delivered.stream_seq`",
+        effect: Effect::Lasts,
+        modes: &[Mode::GoCluster, Mode::Replicas, Mode::Storage],
+        applies: |cx, at| {
+            at.has("delivered/stream_seq")
+                && cx.holder_of(at, "/delivered/")["delivered"]["consumer_seq"] == 0
+        },
+    },
+    Deliberate {
+        sentence: "A `last_per_subject` consumer counts each subject once when it counts anew",
+        effect: Effect::Diverges,
+        modes: ALL,
+        applies: |cx, at| {
+            cx.step.purges()
+                && at.has("num_pending")
+                && cx.config(at)["deliver_policy"] == "last_per_subject"
+        },
+    },
+];
+
+/// Returns the deliberate difference that a mismatch is a case of. `before` has the places that
+/// were explained after the previous step.
+pub(super) fn explain(
+    context: &Context,
+    at: &Mismatch,
+    before: &[(String, &'static Deliberate)],
+) -> Option<&'static Deliberate> {
+    let mut lasting = before.iter().filter(|(_, entry)| entry.effect == Effect::Lasts);
+    if let Some((_, entry)) = lasting.find(|(path, _)| is_same_value(path, &at.path)) {
+        return Some(entry);
+    }
+    TABLE.iter().find(|entry| entry.modes.contains(&context.mode) && (entry.applies)(context, at))
+}
+
+/// Returns whether `path` is a place of the state, or that place's field in a message.
+fn is_same_value(place: &str, path: &str) -> bool {
+    let field = place.strip_prefix("state/").and_then(|rest| rest.split_once('/'));
+    field.is_some_and(|(_, field)| {
+        path == place || (!path.starts_with("state/") && path.ends_with(field))
+    })
+}
+
+/// Returns the deliveries in a list of messages, if it also has one status.
+fn pulled<'a>(observation: &'a Value, list: &str) -> Option<Vec<&'a Value>> {
+    let messages = observation.pointer(&format!("/{list}"))?.as_array()?;
+    let deliveries: Vec<_> = messages.iter().filter(|it| it["reply_to"].is_object()).collect();
+    (!deliveries.is_empty() && deliveries.len() + 1 == messages.len()).then_some(deliveries)
+}
+
+fn filters(config: &Value) -> &Value {
+    config.get("filter_subject").unwrap_or(&config["filter_subjects"])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_deliberate_difference_is_documented() {
+        let page = include_str!("../../../../docs/compatibility.md");
+        let page = page.split_whitespace().collect::<Vec<_>>().join(" ");
+        for entry in TABLE {
+            assert!(page.contains(entry.sentence), "{}", entry.sentence);
+        }
+    }
+}

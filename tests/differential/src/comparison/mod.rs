@@ -1,0 +1,237 @@
+//! Compares the observations of one step.
+
+mod context;
+mod deliberate;
+mod normalise;
+
+pub use context::Context;
+pub use normalise::Normaliser;
+
+use crate::programs::Step;
+use deliberate::{Deliberate, Effect};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::{fmt, io};
+
+/// The parts of an observation, with causes before their consequences.
+const PARTS: [&str; 5] = ["reply", "state", "neighbour", "messages", "events"];
+
+/// The result of one comparison.
+#[derive(Default)]
+pub struct Verdict {
+    /// What no deliberate difference explains.
+    pub difference: Option<Difference>,
+    /// The other places that differ, each with its explanation.
+    pub explained: Vec<(String, &'static Deliberate)>,
+    /// Whether waiting would change nothing.
+    pub is_final: bool,
+    /// Whether the sides hold different things, so that later steps would only show consequences.
+    pub has_diverged: bool,
+}
+
+/// How the sides differ after one step.
+#[derive(Clone)]
+pub struct Difference {
+    /// The number of the step, from 1.
+    pub step: usize,
+    /// The kind of step and the first place that differs. One cause has few signatures.
+    pub signature: String,
+    mismatches: Vec<Mismatch>,
+    /// The logs of both sides, if a server failed.
+    logs: Option<[String; 2]>,
+}
+
+/// One place of the observations, with the value of each side that has it.
+#[derive(Clone, PartialEq, Debug)]
+struct Mismatch {
+    path: String,
+    left: Option<Value>,
+    right: Option<Value>,
+}
+
+/// Compares the two observations of a step. `previous` is the verdict on the step before it.
+pub fn judge(context: &Context, previous: &Verdict) -> Verdict {
+    let mut mismatches = Vec::new();
+    for part in PARTS {
+        compare(part, context.left.get(part), context.right.get(part), &mut mismatches);
+    }
+
+    let mut explained = Vec::new();
+    mismatches.retain(|mismatch| {
+        let entry = deliberate::explain(context, mismatch, &previous.explained);
+        explained.extend(entry.map(|entry| (mismatch.path.clone(), entry)));
+        entry.is_none()
+    });
+    if explained.iter().any(|(_, entry)| entry.effect == Effect::Diverges) {
+        return Verdict { difference: None, explained, is_final: false, has_diverged: true };
+    }
+
+    let is_final = mismatches.iter().all(Mismatch::is_within_message);
+    let has_diverged = mismatches.iter().any(Mismatch::is_lasting);
+    let signature = mismatches.first().map(|it| format!("{}: {}", context.step.call(), it.kind()));
+    let step = context.earlier.len() + 1;
+    let difference =
+        signature.map(|signature| Difference { step, signature, mismatches, logs: None });
+    Verdict { difference, explained, is_final, has_diverged }
+}
+
+fn compare(path: &str, left: Option<&Value>, right: Option<&Value>, found: &mut Vec<Mismatch>) {
+    if left == right {
+        return;
+    }
+    let is_error = |value: Option<&Value>| value.is_some_and(|it| it.get("error").is_some());
+    let is_object = |value: Option<&Value>| value.is_some_and(Value::is_object);
+    // These objects are left out when they are empty.
+    let is_optional =
+        PARTS[1..].contains(&path) || (path.starts_with("state") && path.ends_with("/follower"));
+
+    if let (Some(Value::Array(left)), Some(Value::Array(right))) = (left, right) {
+        for index in 0..left.len().max(right.len()) {
+            compare(&format!("{path}/{index}"), left.get(index), right.get(index), found);
+        }
+    } else if is_optional || (is_object(left) && is_object(right)) {
+        let objects = left.into_iter().chain(right).filter_map(Value::as_object);
+        let mut names: BTreeSet<_> = objects.flat_map(|object| object.keys()).collect();
+        if is_error(left) != is_error(right) {
+            names.retain(|name| *name == "error");
+        }
+        for name in names {
+            let [left, right] = [left, right].map(|side| side?.get(name));
+            compare(&format!("{path}/{name}"), left, right, found);
+        }
+    } else {
+        found.push(Mismatch { path: path.into(), left: left.cloned(), right: right.cloned() });
+    }
+}
+
+impl Mismatch {
+    /// Returns whether the path contains these words.
+    fn has(&self, words: &str) -> bool {
+        self.path.contains(words)
+    }
+
+    /// Returns the path up to these words.
+    fn before(&self, words: &str) -> &str {
+        self.path.split_once(words).map_or(&self.path, |(start, _)| start)
+    }
+
+    /// Returns whether the path names a consumer.
+    fn is_about(&self, consumer: &str) -> bool {
+        self.path.split('/').any(|part| part.rsplit_once('.').is_some_and(|(_, it)| it == consumer))
+    }
+
+    /// Returns whether this is a consumer's ack floor or last stream sequence.
+    fn is_position(&self) -> bool {
+        (self.has("/ack_floor/") || self.has("/delivered/stream")) && self.has("_seq")
+    }
+
+    /// Returns whether the left side has the larger number.
+    fn is_left_ahead(&self) -> bool {
+        let [left, right] = [&self.left, &self.right].map(|side| side.as_ref()?.as_u64());
+        left > right
+    }
+
+    /// Returns whether both sides have sent the message, which they cannot take back.
+    fn is_within_message(&self) -> bool {
+        let depth = self.path.split('/').count();
+        (self.path.starts_with("reply") && depth > 2)
+            || (self.path.starts_with("events/ADVISORY.API") && depth > 3)
+    }
+
+    fn is_lasting(&self) -> bool {
+        let is_state = self.path.starts_with("state") || self.path.starts_with("neighbour");
+        is_state || self.path.ends_with("/error") || self.has("/config/") || self.has("messages/")
+    }
+
+    /// Returns the path without names and numbers, and the errors that are at it.
+    fn kind(&self) -> String {
+        let is_word = |token: &&str| token.len() > 1 && token.parse::<u64>().is_err();
+        let mut kind = self.path.split(['/', '.']).filter(is_word).collect::<Vec<_>>().join(".");
+        for (side, value) in [("left", &self.left), ("right", &self.right)] {
+            match value {
+                None => kind += &format!(", not {side}"),
+                Some(error) if self.path.ends_with("/error") => {
+                    kind += &format!(", {}", error["err_code"])
+                }
+                Some(Value::String(text)) if self.path.ends_with("/description") => {
+                    kind += &format!(", {:.40}", text.replace(|it: char| it.is_ascii_digit(), ""));
+                }
+                Some(_) => {}
+            }
+        }
+        kind
+    }
+}
+
+impl Difference {
+    /// Describes a server that died or hung in the last of `steps`.
+    pub fn of_failure(steps: &[Step], error: &io::Error, logs: [String; 2]) -> Difference {
+        let signature = format!("{}: {error}", steps.last().map_or("connect", Step::call));
+        Difference { step: steps.len(), signature, mismatches: Vec::new(), logs: Some(logs) }
+    }
+
+    /// Returns whether each side did in another run what it did in this one.
+    pub fn repeats(&self, other: &Difference) -> bool {
+        let is_same_place = self.step == other.step && self.signature == other.signature;
+        is_same_place && self.mismatches.first() == other.mismatches.first()
+    }
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, out: &mut fmt::Formatter) -> fmt::Result {
+        const SHOWN: usize = 8;
+        writeln!(out, "step {}, {}", self.step, self.signature)?;
+        for Mismatch { path, left, right } in self.mismatches.iter().take(SHOWN) {
+            let [left, right] =
+                [left, right].map(|it| it.as_ref().map_or("nothing".into(), Value::to_string));
+            writeln!(out, "  {path}: {left:.400} | {right:.400}")?;
+        }
+        if self.mismatches.len() > SHOWN {
+            writeln!(out, "  and {} more", self.mismatches.len() - SHOWN)?;
+        }
+        match &self.logs {
+            Some([left, right]) => write!(out, "left:\n{left}right:\n{right}"),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mode::Mode;
+    use crate::programs::{Action, User};
+    use serde_json::json;
+
+    fn verdict(left: Value, right: Value) -> Verdict {
+        let step = Step { action: Action::Connections, by: User::Owner, wait_ms: 0 };
+        let context = Context {
+            mode: Mode::Go,
+            step: &step,
+            left: &left,
+            right: &right,
+            earlier: &[],
+            history: &[],
+        };
+        judge(&context, &Verdict::default())
+    }
+
+    #[test]
+    fn a_state_may_still_catch_up_and_ends_the_program_if_it_does_not() {
+        let state = |pending| json!({"state": {"A.C": {"num_pending": pending}}});
+        assert!(verdict(state(1), state(1)).difference.is_none());
+
+        let verdict = verdict(state(1), state(2));
+        assert!(verdict.has_diverged && !verdict.is_final);
+        assert_eq!(verdict.difference.expect("one").signature, "connections: state.num_pending");
+    }
+
+    #[test]
+    fn a_missing_reply_is_awaited_but_a_wrong_one_is_not() {
+        let reply = |body| json!({"reply": [{"body": body}]});
+        assert!(!verdict(reply(json!({})), json!({})).is_final);
+
+        let verdict = verdict(reply(json!({"streams": null})), reply(json!({})));
+        assert!(verdict.is_final && !verdict.has_diverged && verdict.difference.is_some());
+    }
+}
