@@ -88,7 +88,7 @@ impl Layout {
                     findings.note(dir.display(), "it is left out: its name is not an orphan's");
                     continue;
                 };
-                let (account, name) = (account.replace("%2F", "/"), name.to_owned());
+                let (account, name) = (account.to_owned(), name.to_owned());
                 self.streams.insert(StreamPlace { account, name, set_aside: Some(dir) });
             }
         }

@@ -353,7 +353,7 @@ pub fn is_enabled_for(server: &ServerServices, account: &str) -> bool {
 pub fn stored_accounts(handle: &Handle) -> Vec<String> {
     // Without the directory nothing is stored.
     let entries = std::fs::read_dir(&handle.settings().store_dir).into_iter().flatten().flatten();
-    let directories = entries.filter(|entry| entry.path().is_dir());
+    let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
     let names = directories.filter_map(|entry| entry.file_name().into_string().ok());
     names.filter(|name| !name.starts_with('.')).collect()
 }

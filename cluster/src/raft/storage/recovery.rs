@@ -31,14 +31,11 @@ pub struct StoredLogs {
     pub secrets: Secrets,
 }
 
-/// The directories in `dir` that are not hidden, linked ones too; none if it is missing.
+/// The directories in `dir` that are not hidden; none if it is missing.
 fn subdirectories(disk: &dyn Disk, dir: &Path) -> StoreResult<Vec<String>> {
     match disk.list(dir) {
         Ok(entries) => {
-            let is_link = |name: &str| matches!(disk.is_mount_point(&dir.join(name)), Ok(true));
-            let dirs = entries
-                .into_iter()
-                .filter(|it| (it.is_dir || is_link(&it.name)) && !it.name.starts_with('.'));
+            let dirs = entries.into_iter().filter(|it| it.is_dir && !it.name.starts_with('.'));
             Ok(dirs.map(|it| it.name).collect())
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),

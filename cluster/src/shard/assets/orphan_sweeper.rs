@@ -11,7 +11,7 @@ use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use jetstream::shard::{Level, Unusable};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// How long an orphaned stream is kept.
 const KEPT_SECONDS: i64 = 24 * 60 * 60;
@@ -126,20 +126,10 @@ impl OrphanSweeper {
         }
         self.next_sweep = Some(cx.time + SWEEP_INTERVAL);
 
-        let mut dirs = BTreeSet::from([cx.logs_dir().with_file_name(ORPHANS_DIR)]);
-        match cx.engine.files().linked_dirs() {
-            Ok(linked) => dirs.extend(linked.iter().map(|dir| dir.join(ORPHANS_DIR))),
-            Err(error) => cx.out.warn_rate_limited(&format!("JetStream keeps orphans: {error}")),
-        }
-        for dir in dirs {
-            Self::sweep_dir(&dir, cx);
-        }
-    }
-
-    fn sweep_dir(dir: &Path, cx: &mut ClusterContext<'_>) {
+        let dir = cx.logs_dir().with_file_name(ORPHANS_DIR);
         let disk = cx.engine.disk();
-        let is_low = disk.free_bytes(dir).is_some_and(|free| free < LOW_SPACE_BYTES);
-        let entries = match cx.engine.files().list(dir) {
+        let is_low = disk.free_bytes(&dir).is_some_and(|free| free < LOW_SPACE_BYTES);
+        let entries = match cx.engine.files().list(&dir) {
             Ok(entries) => entries,
             Err(error) => {
                 return cx.out.warn_rate_limited(&format!("JetStream keeps its orphans: {error}"));
@@ -235,13 +225,7 @@ mod tests {
         cluster.start(2);
         assert_all_served(&mut cluster, 3);
         assert_eq!(
-            cluster
-                .meta_shard(2)
-                .engine()
-                .files()
-                .stored_stream_names(&[])
-                .expect("readable")
-                .len(),
+            cluster.meta_shard(2).engine().files().stored_stream_names().expect("readable").len(),
             3
         );
         assert_eq!(cluster.stored_logs(2).len(), 6);

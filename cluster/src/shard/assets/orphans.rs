@@ -31,8 +31,7 @@ use std::task::{Poll, ready};
 use sublist::subject::subjects_collide;
 
 /// The directory of streams that were set aside, each named
-/// `<seconds since 1970>.<account>.<stream>`, with `%2F` for a slash. An account whose directory
-/// is a link or a mount point has its own.
+/// `<seconds since 1970>.<account>.<stream>`.
 pub(crate) const ORPHANS_DIR: &str = ".orphans";
 /// The directory of streams that the cluster could not take over. They stay until an operator
 /// removes them.
@@ -203,8 +202,7 @@ pub(super) fn adoption_file(cx: &ClusterContext<'_>) -> PathBuf {
 
 /// The accounts and names of this shard's streams that have a directory.
 fn stored_streams(cx: &ClusterContext<'_>) -> Result<Vec<StreamKey>, Unusable> {
-    let known = cx.engine.accounts().account_names();
-    let mut streams = cx.engine.files().stored_stream_names(&known)?;
+    let mut streams = cx.engine.files().stored_stream_names()?;
     streams.retain(|StreamKey { account, name }| cx.shard.holds(account, name));
     Ok(streams)
 }
@@ -249,7 +247,7 @@ fn check_stream(
 /// Records that the stored streams are new to the meta group, so that they are not treated as
 /// orphans.
 pub(crate) fn begin_adoption(cx: &mut ClusterContext<'_>) {
-    if cx.engine.files().may_have_streams() == Ok(false) {
+    if cx.engine.files().stored_stream_names().is_ok_and(|streams| streams.is_empty()) {
         return;
     }
     let disk = cx.engine.disk();
@@ -457,15 +455,8 @@ fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterCont
         return false;
     }
 
-    // A rename cannot leave its file system.
-    let kind = if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR };
-    let top = FileName::of(account.split('/').next().unwrap_or(account));
-    let own = cx.engine.settings().store_dir.join(top);
-    let is_linked = matches!(cx.engine.disk().is_mount_point(&own), Ok(true));
-    let dir = if is_linked { own.join(kind) } else { cx.logs_dir().with_file_name(kind) };
-
-    let label = format!("{}.{}.{name}", cx.now.seconds(), account.replace('/', "%2F"));
-    let to = dir.join(FileName::of(&label));
+    let dir = cx.logs_dir().with_file_name(if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR });
+    let to = dir.join(FileName::of(&format!("{}.{account}.{name}", cx.now.seconds())));
     let moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);
 
     let to = to.display();

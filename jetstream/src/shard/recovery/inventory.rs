@@ -9,7 +9,7 @@ use crate::config::ConsumerMeta;
 use crate::disk::remove_dir_if_exists;
 use crate::disk::{DirEntry, Disk, FileName, SCRATCH_DIR};
 use crate::shard::{Files, Host, Level, ShardContext, StreamKey, Unusable};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The names of the stream directories in a store, by account. Listing thousands takes long, so the
@@ -79,43 +79,13 @@ impl Files {
         Ok(accounts)
     }
 
-    /// The entries of the store directory that are links to directories, or mount points.
-    ///
-    /// # Errors
-    /// The store directory cannot be listed.
-    pub fn linked_dirs(&self) -> Result<Vec<PathBuf>, Unusable> {
-        let store = &self.settings().store_dir;
-        let paths = self.list(store)?.into_iter().map(|entry| store.join(entry.name));
-        // What cannot be examined cannot be used either, and its users report that.
-        Ok(paths.filter(|path| matches!(self.disk().is_mount_point(path), Ok(true))).collect())
-    }
-
-    /// Whether any account may have a stored stream, also one that is not known yet.
+    /// The accounts and names of the streams that have a directory.
     ///
     /// # Errors
     /// A directory cannot be listed.
-    pub fn may_have_streams(&self) -> Result<bool, Unusable> {
-        for account in self.stored_accounts()? {
-            let below = self.subdirectories(&self.settings().paths().account(&account))?;
-            // Any other directory may be the next part of a name with slashes.
-            if below.iter().any(|it| !matches!(it.as_str(), "streams" | "__snapshots__" | "_js_")) {
-                return Ok(true);
-            }
-        }
-        Ok(!self.linked_dirs()?.is_empty() || !self.stored_stream_names(&[])?.is_empty())
-    }
-
-    /// The accounts and names of the streams that have a directory. A link or a nested directory
-    /// counts only for an account that is `known`: any other may be an operator's alias or copy.
-    ///
-    /// # Errors
-    /// A directory cannot be listed.
-    pub fn stored_stream_names(&self, known: &[String]) -> Result<Vec<StreamKey>, Unusable> {
-        let mut accounts = BTreeSet::from_iter(self.stored_accounts()?);
-        accounts.extend(known.iter().cloned());
-
+    pub fn stored_stream_names(&self) -> Result<Vec<StreamKey>, Unusable> {
         let mut all = Vec::new();
-        for account in accounts {
+        for account in self.stored_accounts()? {
             let streams = self.subdirectories(&self.settings().paths().streams(&account))?;
             all.extend(streams.iter().map(|stream| StreamKey::new(&account, stream)));
         }
@@ -360,19 +330,5 @@ mod tests {
         server.restart();
         assert_eq!(server.engine.check_health("", "", ""), Ok(()));
         assert_eq!(server.api("STREAM.NAMES", "")["total"], 1);
-    }
-
-    #[test]
-    fn streams_in_nested_directories_are_found_for_known_accounts() {
-        let server = TestServer::new();
-        let files = server.engine.files();
-        assert_eq!(files.may_have_streams(), Ok(false));
-        for dir in ["/js/eu/shop/streams/S", "/js/copy/A/streams/T"] {
-            server.disk().create_dir_all(Path::new(dir)).expect("room");
-        }
-
-        assert_eq!(files.may_have_streams(), Ok(true));
-        let found = files.stored_stream_names(&["eu/shop".to_owned()]).expect("readable");
-        assert_eq!(found, [crate::shard::StreamKey::new("eu/shop", "S")]);
     }
 }
