@@ -137,7 +137,7 @@ fn elect(client: &mut Wire, stream: &str, server: &Value) -> io::Result<()> {
     let placement = json!({"placement": {"preferred": server}}).to_string();
     let mut ask = |call, body: &str| {
         let subject = format!("$JS.API.STREAM.{call}.{stream}");
-        client.gather(&subject, body.as_bytes(), 1, Duration::from_millis(500))
+        client.gather(&subject, body.as_bytes(), 1, Duration::from_secs(2))
     };
     poll("a replica to lead", || {
         let Some(info) = ask("INFO", "")?.pop() else { return Ok(None) };

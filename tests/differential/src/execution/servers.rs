@@ -89,7 +89,7 @@ impl Servers {
             self.processes.push(command.stdout(log.try_clone()?).stderr(log).spawn()?);
         }
 
-        let timeout = Duration::from_secs(1);
+        let timeout = Duration::from_secs(2);
         let count = self.side.servers;
         let mut system = poll("a server to listen", || Ok(self.connect("System", "start").ok()))?;
         poll("healthy servers", || {

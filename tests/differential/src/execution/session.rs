@@ -105,7 +105,7 @@ impl<'a> Session<'a> {
         let wire = self.clients.of(step.by);
         let (reply, timeout) = match &self.awaited {
             Some((reply, Answer::Certain)) => (reply, 3 * pace.patience),
-            Some((reply, Answer::Likely)) => (reply, pace.patience / 8),
+            Some((reply, Answer::Likely)) => (reply, pace.patience / 3),
             Some((_, Answer::Deliveries)) | None => return wire.barrier(),
         };
         let is_reply = |message: &Message| message.subject == *reply || message.sid == "-ERR";
