@@ -139,7 +139,9 @@ fn damaged_files_in_a_mixed_cluster_lose_nothing() {
         if is_wanted(&name) {
             let is_ok = catch_unwind(|| damage_the_first_server(kind, change)).is_ok();
             eprintln!("case {name}: {}", if is_ok { "ok" } else { "FAILED" });
-            failed.extend((!is_ok).then_some(name));
+            if !is_ok {
+                failed.push(name);
+            }
         }
     }
     assert!(failed.is_empty(), "{failed:?}");

@@ -116,7 +116,9 @@ fn connections_to_all_servers_count_for_the_limit_of_an_account() {
         });
         if kept.len() < 3 {
             let mut wire = user.login(&first);
-            kept.extend(is_in(&mut wire).then_some(wire));
+            if is_in(&mut wire) {
+                kept.push(wire);
+            }
             return None;
         }
         let mut wire = user.login(&second);

@@ -28,8 +28,10 @@ fn members(text: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
     for line in text.lines() {
         if line.starts_with(|first: char| first != ' ') {
             is_inside = line.ends_with('{') && is_wanted(line);
-        } else if let Some(member) = line.strip_prefix("    ").filter(|_| is_inside) {
-            found.extend(member.starts_with(char::is_alphabetic).then_some(member));
+        } else if let Some(member) = line.strip_prefix("    ").filter(|_| is_inside)
+            && member.starts_with(char::is_alphabetic)
+        {
+            found.push(member);
         }
     }
     found

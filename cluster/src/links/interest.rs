@@ -121,7 +121,7 @@ impl RouteInterestEncoder {
     #[must_use]
     pub fn new(registration: &Registration, permissions: Permissions) -> RouteInterestEncoder {
         RouteInterestEncoder {
-            names_account: !matches!(registration.place, RouteSlot::Account(_)),
+            names_account: !matches!(registration.slot, RouteSlot::Account(_)),
             takes_origins: registration.takes_origins,
             takes_origins_at_the_end: registration.takes_origins_at_the_end,
             merged: (!registration.takes_unnamed_origin).then(HashMap::new),

@@ -271,7 +271,7 @@ impl AccountLoader {
             }
 
             self.tick();
-            self.pack();
+            self.send_claims_batch();
             if wake == Wake::Closed {
                 return self.give_up();
             }

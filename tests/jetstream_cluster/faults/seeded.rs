@@ -46,7 +46,9 @@ fn seeded_faults_lose_nothing() {
     for seed in first..first + rounds {
         let is_ok = catch_unwind(|| Round::start(seed).run(seconds / rounds)).is_ok();
         eprintln!("seed {seed}: {}", if is_ok { "ok" } else { "FAILED" });
-        failed.extend((!is_ok).then_some(seed));
+        if !is_ok {
+            failed.push(seed);
+        }
     }
     assert!(failed.is_empty(), "seeds {failed:?}");
 }

@@ -169,7 +169,6 @@ fn pauses_have_one_advisory_each(cluster: &Cluster) {
 
 /// The one server of `C0` dials only one of `C1`, so the other's interest takes a detour.
 #[test]
-#[ignore = "long"]
 fn pulls_on_new_inboxes_reach_a_leafnode_behind_a_gateway() {
     let accounts = ACCOUNTS.replace("  A {", "B { users: [{ user: b, password: p }] }\n A {");
     let (mut hub, port) = (plan(&[1, 2], Layout { accounts, ..Layout::of(0) }), Port::reserve());

@@ -22,8 +22,8 @@ pub struct RemoteSettings {
 /// later [`Remotes::ended`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
-    /// The index of the remote.
-    pub place: usize,
+    /// The id of the remote.
+    pub remote_id: usize,
     /// The server.
     pub endpoint: Endpoint,
     /// The number of this attempt since the last success, from 1.
@@ -41,7 +41,7 @@ enum State {
 
 #[derive(Debug)]
 struct Remote {
-    place: RemoteSettings,
+    settings: RemoteSettings,
     /// Where to try next, in this order.
     urls: Vec<Endpoint>,
     state: State,
@@ -61,26 +61,26 @@ pub struct Remotes {
 impl Remotes {
     /// Schedules the first dial of each remote. `reconnect` is the time between two attempts.
     #[must_use]
-    pub fn new(places: Vec<RemoteSettings>, reconnect: Duration, seed: u64) -> Remotes {
+    pub fn new(configured: Vec<RemoteSettings>, reconnect: Duration, seed: u64) -> Remotes {
         let random = Random::new(seed);
         let mut remotes = Remotes { remotes: Vec::new(), reconnect, random, stopped: false };
-        for (number, place) in places.into_iter().enumerate() {
-            remotes.set(number, place, Time::ZERO);
+        for (number, settings) in configured.into_iter().enumerate() {
+            remotes.set(number, settings, Time::ZERO);
         }
         remotes
     }
 
     /// Adds or replaces the remote at index `number`. An existing connection stays; the caller
     /// closes it if needed.
-    pub fn set(&mut self, number: usize, place: RemoteSettings, now: Time) {
-        let mut urls = place.urls.clone();
-        if !place.keeps_order {
+    pub fn set(&mut self, number: usize, settings: RemoteSettings, now: Time) {
+        let mut urls = settings.urls.clone();
+        if !settings.keeps_order {
             shuffle(&mut urls, &mut self.random);
         }
         match self.remotes.get_mut(number) {
             Some(remote) => {
                 remote.urls = urls;
-                remote.place = place;
+                remote.settings = settings;
                 remote.failures = 0;
                 if matches!(remote.state, State::Waits(_)) {
                     remote.state = State::Waits(now);
@@ -88,7 +88,13 @@ impl Remotes {
             }
             None => {
                 let state = State::Waits(now);
-                self.remotes.push(Remote { place, urls, state, failures: 0, was_connected: false });
+                self.remotes.push(Remote {
+                    settings,
+                    urls,
+                    state,
+                    failures: 0,
+                    was_connected: false,
+                });
             }
         }
     }
@@ -106,14 +112,14 @@ impl Remotes {
 
     /// The number of remotes, including removed ones.
     #[must_use]
-    pub fn places(&self) -> usize {
+    pub fn next_id(&self) -> usize {
         self.remotes.len()
     }
 
     /// Disables a remote. It keeps its index.
     pub fn remove(&mut self, number: usize) {
         if let Some(remote) = self.remotes.get_mut(number) {
-            remote.place = RemoteSettings { disabled: true, ..RemoteSettings::default() };
+            remote.settings = RemoteSettings { disabled: true, ..RemoteSettings::default() };
             remote.urls = Vec::new();
         }
     }
@@ -126,7 +132,7 @@ impl Remotes {
     /// When to call [`Remotes::due`] next.
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
-        let waiting = self.remotes.iter().filter(|remote| !remote.place.disabled);
+        let waiting = self.remotes.iter().filter(|remote| !remote.settings.disabled);
         let times = waiting.filter_map(|remote| match remote.state {
             State::Waits(until) => Some(until),
             State::Dialing | State::Connected => None,
@@ -140,8 +146,9 @@ impl Remotes {
         if self.stopped {
             return due;
         }
-        for (place, remote) in self.remotes.iter_mut().enumerate() {
-            if remote.place.disabled || !matches!(remote.state, State::Waits(until) if until <= now)
+        for (remote_id, remote) in self.remotes.iter_mut().enumerate() {
+            if remote.settings.disabled
+                || !matches!(remote.state, State::Waits(until) if until <= now)
             {
                 continue;
             }
@@ -150,7 +157,7 @@ impl Remotes {
             remote.urls.rotate_left(1);
             remote.state = State::Dialing;
             due.push(Dial {
-                place,
+                remote_id,
                 endpoint,
                 attempt: remote.failures + 1,
                 again: remote.was_connected,
@@ -160,18 +167,18 @@ impl Remotes {
     }
 
     /// Records a failed attempt.
-    pub fn failed(&mut self, place: usize, now: Time) {
+    pub fn failed(&mut self, remote_id: usize, now: Time) {
         let extra = self.random.between((Duration::ZERO, self.reconnect));
         let until = now + self.reconnect + extra;
-        if let Some(remote) = self.remotes.get_mut(place) {
+        if let Some(remote) = self.remotes.get_mut(remote_id) {
             remote.failures += 1;
             remote.state = State::Waits(until);
         }
     }
 
     /// Records that the connection to a remote is established.
-    pub fn connected(&mut self, place: usize) {
-        if let Some(remote) = self.remotes.get_mut(place) {
+    pub fn connected(&mut self, remote_id: usize) {
+        if let Some(remote) = self.remotes.get_mut(remote_id) {
             remote.failures = 0;
             remote.was_connected = true;
             remote.state = State::Connected;
@@ -180,22 +187,23 @@ impl Remotes {
 
     /// Records that the connection has ended. `delay` overrides the reconnect interval after a
     /// lasting error.
-    pub fn ended(&mut self, place: usize, delay: Option<Duration>, now: Time) {
+    pub fn ended(&mut self, remote_id: usize, delay: Option<Duration>, now: Time) {
         let until = now + delay.unwrap_or(self.reconnect);
-        if let Some(remote) = self.remotes.get_mut(place) {
+        if let Some(remote) = self.remotes.get_mut(remote_id) {
             remote.state = State::Waits(until);
         }
     }
 
     /// Records the servers that the peer advertises, as `host:port`.
-    pub fn discovered(&mut self, place: usize, told: &[String]) {
+    pub fn discovered(&mut self, remote_id: usize, told: &[String]) {
         // Bounds what a peer can make us remember.
         const MAX: usize = 256;
-        let Some(remote) = self.remotes.get_mut(place).filter(|remote| remote.place.discovers)
+        let Some(remote) =
+            self.remotes.get_mut(remote_id).filter(|remote| remote.settings.discovers)
         else {
             return;
         };
-        let configured = &remote.place.urls;
+        let configured = &remote.settings.urls;
         // Discovered servers use the configured credentials.
         let user = configured.iter().find_map(|endpoint| endpoint.user.clone());
         let is_new = |url: &&String| !configured.iter().any(|endpoint| endpoint.is_at(url));
@@ -219,7 +227,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn place(urls: &[&str]) -> RemoteSettings {
+    fn settings(urls: &[&str]) -> RemoteSettings {
         let endpoint = |url: &&str| Endpoint { address: (*url).to_owned(), user: None };
         let urls = urls.iter().map(endpoint).collect();
         RemoteSettings { urls, keeps_order: true, discovers: true, disabled: false }
@@ -231,8 +239,8 @@ mod tests {
 
     #[test]
     fn servers_take_turns_and_attempts_never_end() {
-        let off = RemoteSettings { disabled: true, ..place(&["x:1"]) };
-        let mut remotes = Remotes::new(vec![place(&["a:1", "b:1"]), off], SECOND, 1);
+        let off = RemoteSettings { disabled: true, ..settings(&["x:1"]) };
+        let mut remotes = Remotes::new(vec![settings(&["a:1", "b:1"]), off], SECOND, 1);
         assert_eq!(remotes.deadline(), Some(Time::ZERO));
         let mut now = Time::ZERO;
         for attempt in 1..100 {
@@ -248,11 +256,11 @@ mod tests {
 
     #[test]
     fn places_come_change_and_go() {
-        let mut remotes = Remotes::new(vec![place(&["a:1"])], SECOND, 1);
+        let mut remotes = Remotes::new(vec![settings(&["a:1"])], SECOND, 1);
         assert_eq!(dialed(&mut remotes, Time::ZERO), [("a:1".to_owned(), 1)]);
         remotes.connected(0);
-        remotes.set(1, place(&["b:1"]), SECOND);
-        remotes.set(0, place(&["c:1"]), SECOND);
+        remotes.set(1, settings(&["b:1"]), SECOND);
+        remotes.set(0, settings(&["c:1"]), SECOND);
         assert_eq!(dialed(&mut remotes, SECOND), [("b:1".to_owned(), 1)], "the other is in use");
         remotes.ended(0, None, 2 * SECOND);
         assert_eq!(dialed(&mut remotes, 3 * SECOND), [("c:1".to_owned(), 1)]);
@@ -263,7 +271,7 @@ mod tests {
 
     #[test]
     fn a_lost_connection_is_made_again_after_what_the_peer_said() {
-        let mut remotes = Remotes::new(vec![place(&["a:1"])], SECOND, 1);
+        let mut remotes = Remotes::new(vec![settings(&["a:1"])], SECOND, 1);
         remotes.due(Time::ZERO);
         remotes.connected(0);
         remotes.ended(0, None, 5 * SECOND);
@@ -277,7 +285,7 @@ mod tests {
 
     #[test]
     fn servers_that_were_told_of_come_first_and_the_configured_ones_stay() {
-        let mut remotes = Remotes::new(vec![place(&["a:1"])], SECOND, 1);
+        let mut remotes = Remotes::new(vec![settings(&["a:1"])], SECOND, 1);
         remotes.discovered(0, &["A:1".to_owned(), "c:1".to_owned()]);
         let mut seen = Vec::new();
         for at in 1..4 {

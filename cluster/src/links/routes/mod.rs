@@ -71,10 +71,10 @@ impl Settings {
         Permissions { import: self.info.import.clone(), export: self.info.export.clone() }
     }
 
-    /// Whether the interest of `account` is sent on the connection at `place`.
+    /// Whether the interest of `account` is sent on the connection at `slot`.
     #[must_use]
-    pub fn tells(&self, account: &str, place: &RouteSlot) -> bool {
-        match place {
+    pub fn tells(&self, account: &str, slot: &RouteSlot) -> bool {
+        match slot {
             RouteSlot::Everything => true,
             RouteSlot::Account(own) => own == account,
             RouteSlot::Pool(index) => {
@@ -115,7 +115,7 @@ pub struct Registration {
     /// The peer's name.
     pub server_name: String,
     /// The accounts whose interest the route carries.
-    pub place: RouteSlot,
+    pub slot: RouteSlot,
     /// Both sides take headers.
     pub headers: bool,
     /// See [`Info::lnoc`].
@@ -235,7 +235,7 @@ enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Registered {
     server_id: String,
-    place: RouteSlot,
+    slot: RouteSlot,
     /// The peer has sent a PONG since registration, so it has the connection in the same slot.
     confirmed: bool,
 }
@@ -397,21 +397,21 @@ impl Routes {
             return;
         }
         for (server_id, remote) in &self.remotes {
-            let places = remote.pool.iter().map(|(at, id)| {
-                let place =
+            let slots = remote.pool.iter().map(|(at, id)| {
+                let slot =
                     if remote.all_in_one { RouteSlot::Everything } else { RouteSlot::Pool(*at) };
-                (place, id)
+                (slot, id)
             });
             let accounts =
                 remote.accounts.iter().map(|(a, id)| (RouteSlot::Account(a.clone()), id));
             let mut any = false;
-            for (place, id) in places.chain(accounts) {
+            for (slot, id) in slots.chain(accounts) {
                 any = true;
                 match self.connections.get(id).map(|connection| &connection.phase) {
                     Some(Phase::Registered(registered)) => {
-                        assert_eq!((&registered.server_id, &registered.place), (server_id, &place));
+                        assert_eq!((&registered.server_id, &registered.slot), (server_id, &slot));
                     }
-                    other => panic!("{place:?} of {server_id} is held by {other:?}"),
+                    other => panic!("{slot:?} of {server_id} is held by {other:?}"),
                 }
             }
             assert!(any, "a remote has a connection");

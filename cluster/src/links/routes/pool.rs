@@ -35,11 +35,11 @@ impl Routes {
             info.route_account.clone_from(account);
         }
 
-        let verdict = self.place(id, &info);
+        let verdict = self.choose_slot(id, &info);
         let server_id = info.server_id.clone();
-        let (place, replaced) = match verdict {
-            Verdict::Take(place) => (place, None),
-            Verdict::Replace(place, other) => (place, Some(other)),
+        let (slot, replaced) = match verdict {
+            Verdict::Take(slot) => (slot, None),
+            Verdict::Replace(slot, other) => (slot, Some(other)),
             Verdict::Surplus => {
                 let text =
                     format!("Route pool size reached, closing extra connection to \"{server_id}\"");
@@ -61,13 +61,13 @@ impl Routes {
             self.command(other, Command::Close(Reason::DuplicateRoute));
             self.unregister(other, now);
         }
-        let account = match &place {
+        let account = match &slot {
             RouteSlot::Account(account) => format!(" for account \"{account}\""),
             _ => String::new(),
         };
         let text = format!("Registering remote route \"{server_id}\"{account}");
         self.log(id, Level::Debug, text);
-        self.take_slot(id, info, place);
+        self.take_slot(id, info, slot);
     }
 
     /// Closes a redundant connection, but records which server the dial reached.
@@ -85,7 +85,7 @@ impl Routes {
         self.command(id, Command::Close(Reason::DuplicateRoute));
     }
 
-    fn place(&self, id: ConnectionId, info: &Info) -> Verdict {
+    fn choose_slot(&self, id: ConnectionId, info: &Info) -> Verdict {
         let dialed = self.connections.get(&id).is_some_and(|c| c.dial.is_some());
         let remote = self.remotes.get(&info.server_id);
         let account = &info.route_account;
@@ -149,7 +149,7 @@ impl Routes {
     /// peer's side when it announced it.
     fn choose(
         &self,
-        place: RouteSlot,
+        slot: RouteSlot,
         other: ConnectionId,
         dialed: bool,
         info: &Info,
@@ -162,19 +162,19 @@ impl Routes {
         );
 
         if dialed == was_dialed {
-            // Both were made by the same side. If it says that the place is free, the other one is
+            // Both were made by the same side. If it says that the slot is free, the other one is
             // dead.
-            return if free { Verdict::Replace(place, other) } else { Verdict::Duplicate(other) };
+            return if free { Verdict::Replace(slot, other) } else { Verdict::Duplicate(other) };
         }
         if free && confirmed {
-            return Verdict::Replace(place, other);
+            return Verdict::Replace(slot, other);
         }
 
         // Both sides have dialed at once.
         let is_go = info.go.starts_with("go");
         let theirs_stays = is_go || info.server_id < self.settings.info.server_id;
         if theirs_stays != dialed {
-            Verdict::Replace(place, other)
+            Verdict::Replace(slot, other)
         } else {
             Verdict::Duplicate(other)
         }
@@ -187,7 +187,7 @@ impl Routes {
         u32::try_from(size).unwrap_or(1).max(1)
     }
 
-    fn take_slot(&mut self, id: ConnectionId, info: Info, place: RouteSlot) {
+    fn take_slot(&mut self, id: ConnectionId, info: Info, slot: RouteSlot) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let server_id = info.server_id.clone();
         let compression = connection.compression.unwrap_or_default();
@@ -196,7 +196,7 @@ impl Routes {
         let address = connection.address.clone();
         connection.phase = Phase::Registered(Registered {
             server_id: server_id.clone(),
-            place: place.clone(),
+            slot: slot.clone(),
             confirmed: false,
         });
 
@@ -205,34 +205,34 @@ impl Routes {
         let remote = self.remotes.entry(server_id.clone()).or_insert_with(|| Remote {
             info: info.clone(),
             pool_size,
-            all_in_one: place == RouteSlot::Everything,
+            all_in_one: slot == RouteSlot::Everything,
             pool: BTreeMap::new(),
             accounts: BTreeMap::new(),
             reach: None,
             missed_events: false,
         });
-        let joins = !matches!(place, RouteSlot::Account(_)) && remote.pool.is_empty();
-        match &place {
+        let joins = !matches!(slot, RouteSlot::Account(_)) && remote.pool.is_empty();
+        match &slot {
             RouteSlot::Everything => remote.pool.insert(0, id),
             RouteSlot::Pool(at) => remote.pool.insert(*at, id),
             RouteSlot::Account(account) => remote.accounts.insert(account.clone(), id),
         };
-        if matches!(place, RouteSlot::Pool(_)) {
+        if matches!(slot, RouteSlot::Pool(_)) {
             // A reload on either side may have changed it, while pinned accounts stayed connected.
             remote.pool_size = pool_size;
         }
         let dedicated = remote.accounts.keys().cloned().collect();
         if joins {
             remote.info = info.clone();
-            remote.all_in_one = place == RouteSlot::Everything;
+            remote.all_in_one = slot == RouteSlot::Everything;
         }
 
         if let Some(dial) = &dial {
             self.reached(dial, &server_id, &address);
             if self.settings.compression.compresses()
-                || (self.pools() && !matches!(place, RouteSlot::Account(_)))
+                || (self.pools() && !matches!(slot, RouteSlot::Account(_)))
             {
-                let (account, index) = match &place {
+                let (account, index) = match &slot {
                     RouteSlot::Account(account) => (Some(account), 0),
                     RouteSlot::Pool(index) => (None, *index),
                     RouteSlot::Everything => (None, 0),
@@ -247,7 +247,7 @@ impl Routes {
         let registration = Registration {
             server_id,
             server_name: info.server_name.clone(),
-            place: place.clone(),
+            slot: slot.clone(),
             headers: self.settings.info.headers && takes_headers && info.headers,
             takes_origins: info.lnoc || info.ln,
             takes_origins_at_the_end: info.lnocu || info.ln,
@@ -258,7 +258,7 @@ impl Routes {
         };
         self.command(id, Command::Register(Box::new(registration)));
 
-        if let RouteSlot::Account(account) = &place {
+        if let RouteSlot::Account(account) = &slot {
             // Interest on two connections would deliver every message twice.
             self.command_pool(&info.server_id, &Command::ForgetAccount(account.clone()));
             self.follow_dedicated(&info.server_id);
@@ -273,7 +273,7 @@ impl Routes {
         } else {
             self.resend(&info.server_id, id);
         }
-        if (joins && others > 0) || matches!(place, RouteSlot::Account(_)) {
+        if (joins && others > 0) || matches!(slot, RouteSlot::Account(_)) {
             self.notify_others(&info, dial.as_ref());
         }
     }

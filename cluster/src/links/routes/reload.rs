@@ -28,7 +28,7 @@ impl Routes {
         }
         if old.pool_size != self.settings.pool_size {
             let pools = self.pools();
-            let is_pooled = |place: &RouteSlot| !pools || !matches!(place, RouteSlot::Account(_));
+            let is_pooled = |slot: &RouteSlot| !pools || !matches!(slot, RouteSlot::Account(_));
             self.close_where(Reason::RouteRemoved, now, is_pooled);
         }
         self.change_pinned_accounts(&old.pinned_accounts, now);
@@ -59,7 +59,7 @@ impl Routes {
 
     fn close_where(&mut self, reason: Reason, now: Time, closes: impl Fn(&RouteSlot) -> bool) {
         for (id, registered) in self.registered() {
-            if closes(&registered.place) {
+            if closes(&registered.slot) {
                 self.close(id, reason, now);
             }
         }
@@ -88,7 +88,7 @@ impl Routes {
             // Peers that are reloaded later keep their route for it until then.
             self.moved_accounts.insert(account.clone());
             let own = RouteSlot::Account(account.clone());
-            self.close_where(Reason::RouteRemoved, now, |place| *place == own);
+            self.close_where(Reason::RouteRemoved, now, |slot| *slot == own);
         }
         for server_id in self.remotes.keys().cloned().collect::<Vec<_>>() {
             for account in pinned.iter().filter(|account| !before.contains(account)) {

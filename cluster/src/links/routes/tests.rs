@@ -134,7 +134,7 @@ fn a_server_without_pools_has_one_connection_for_everything() {
     routes.info(id, info.clone(), NOW);
     let commands = routes.take_commands(id);
     let registered = commands.iter().find_map(|command| match command {
-        Command::Register(registration) => Some(registration.place.clone()),
+        Command::Register(registration) => Some(registration.slot.clone()),
         _ => None,
     });
     assert_eq!(registered, Some(RouteSlot::Everything), "{commands:?}");

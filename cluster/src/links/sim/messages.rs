@@ -142,7 +142,7 @@ impl World {
         end.interest.encoder =
             RouteInterestEncoder::new(registration, routes.settings().permissions());
         for account in ACCOUNTS {
-            if routes.settings().tells(account, &registration.place) {
+            if routes.settings().tells(account, &registration.slot) {
                 let reader = server.accounts.get(account).tally.add_reader();
                 end.interest.readers.push((account, reader));
             }
@@ -318,7 +318,7 @@ impl World {
         for (id, queues) in routes {
             let Some(end) = self.servers[at].ends.get(&id) else { continue };
             let one_account =
-                end.registration.as_ref().is_some_and(|r| matches!(r.place, RouteSlot::Account(_)));
+                end.registration.as_ref().is_some_and(|r| matches!(r.slot, RouteSlot::Account(_)));
             let mut line = Vec::new();
             let named = if one_account { "" } else { account };
             let account = named.as_bytes();
@@ -341,8 +341,8 @@ impl World {
 
     pub(super) fn traffic(&mut self, at: usize, id: ConnectionId, traffic: Traffic) {
         let Some(end) = self.servers[at].ends.get_mut(&id) else { return };
-        let place = end.registration.as_ref().map(|registration| registration.place.clone());
-        let account = match place {
+        let slot = end.registration.as_ref().map(|registration| registration.slot.clone());
+        let account = match slot {
             Some(RouteSlot::Account(account)) => account,
             _ => traffic.account.clone(),
         };

@@ -269,7 +269,7 @@ impl World {
                 }
                 Command::Register(registration) => {
                     end.inbound.rules.one_account =
-                        matches!(registration.place, RouteSlot::Account(_));
+                        matches!(registration.slot, RouteSlot::Account(_));
                     end.registration = Some(*registration);
                     self.begin_sending_interest(at, id);
                 }
@@ -517,21 +517,21 @@ impl World {
                 let to_other = server.ends.values().filter(|end| {
                     self.wires.get(&end.wire).is_some_and(|line| line.ends[1 - end.side].0 == other)
                 });
-                let mut places = Vec::new();
+                let mut slots = Vec::new();
                 for end in to_other {
                     let far = self.far_end(end);
                     let (near, far) =
                         (end.registration.as_ref(), far.and_then(|e| e.registration.as_ref()));
-                    if near.map(|r| &r.place) != far.map(|r| &r.place) || near.is_none() {
+                    if near.map(|r| &r.slot) != far.map(|r| &r.slot) || near.is_none() {
                         return Err(format!("{at} and {other} have {near:?} and {far:?}"));
                     }
-                    places.extend(near.map(|r| format!("{:?}", r.place)));
+                    slots.extend(near.map(|r| format!("{:?}", r.slot)));
                 }
 
-                places.sort();
-                places.dedup();
-                if places.len() != each {
-                    return Err(format!("{at} has {places:?} to {other} instead of {each}"));
+                slots.sort();
+                slots.dedup();
+                if slots.len() != each {
+                    return Err(format!("{at} has {slots:?} to {other} instead of {each}"));
                 }
             }
         }

@@ -984,7 +984,9 @@ mod tests {
                 }
                 _ => reply.as_ref().map(error_code) == Some(UNAVAILABLE),
             };
-            stale.extend((!is_right).then_some(call));
+            if !is_right {
+                stale.push(call);
+            }
         }
         assert!(stale.is_empty(), "{stale:?}");
     }

@@ -795,7 +795,9 @@ fn batches_are_followed_without_their_headers() {
             if option == "allow_atomic" {
                 let number = n.to_string();
                 let mut fields = vec![("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", &*number)];
-                fields.extend((n == 3).then_some(("Nats-Batch-Commit", "1")));
+                if n == 3 {
+                    fields.push(("Nats-Batch-Commit", "1"));
+                }
                 server.request_with("foo", &fields, "");
             } else {
                 let operation = [0, 1, 2][n - 1];

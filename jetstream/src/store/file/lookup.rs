@@ -108,7 +108,7 @@ impl FileStore {
             Search::Ended(found) => found.sequence(),
             Search::Paused(next) => next.previous(),
         };
-        self.check_not_awaited(start, reached.get())?;
+        self.check_not_lost(start, reached.get())?;
         Ok(search)
     }
 
@@ -167,7 +167,7 @@ impl FileStore {
         };
         let found = seq.and_then(|seq| Some((seq, self.position_of(seq)?)));
         // The subject of a lost message is unknown, so a later one may be the last match.
-        self.check_not_awaited(seq.unwrap_or(0), u64::MAX)?;
+        self.check_not_lost(seq.unwrap_or(0), u64::MAX)?;
         found.map(|(seq, position)| self.read_message(seq, position)).transpose()
     }
 

@@ -87,13 +87,13 @@ impl FileStore {
     }
 
     /// The first and last sequence that await repair.
-    pub(super) fn awaited(&self) -> Option<(u64, u64)> {
+    pub(super) fn lost_range(&self) -> Option<(u64, u64)> {
         let lost = Some(&self.lost.sequences).filter(|_| self.lost.expects_repair)?;
         Some((*lost.first()?, *lost.last()?))
     }
 
     /// Fails if a message in `first..=last` awaits repair.
-    pub(super) fn check_not_awaited(&self, first: u64, last: u64) -> StoreResult<()> {
+    pub(super) fn check_not_lost(&self, first: u64, last: u64) -> StoreResult<()> {
         if !self.lost.expects_repair || first > last {
             return Ok(());
         }

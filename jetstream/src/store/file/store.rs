@@ -172,7 +172,7 @@ impl Store for FileStore {
         let found = self.previous_message(filter, start.get())?;
         let reached =
             if let Lookup::Found(message) = &found { message.sequence().get() } else { 0 };
-        self.check_not_awaited(reached, start.get())?;
+        self.check_not_lost(reached, start.get())?;
         Ok(found)
     }
 
@@ -213,7 +213,7 @@ impl Store for FileStore {
         let found = self.last_sequences(filters, max_sequence.get(), max_allowed)?;
         // Any lost message may be the only one of a matching subject.
         let end = if max_sequence.is_zero() { u64::MAX } else { max_sequence.get() };
-        self.check_not_awaited(0, end)?;
+        self.check_not_lost(0, end)?;
         Ok(found)
     }
 
@@ -232,7 +232,7 @@ impl Store for FileStore {
 
     fn fast_state(&self) -> StreamState {
         let mut state = self.state_without_lists();
-        if let Some((lost, _)) = self.awaited() {
+        if let Some((lost, _)) = self.lost_range() {
             // Consumers drop everything below the first sequence, so it must not pass a lost
             // message.
             state.first_seq = state.first_seq.min(lost.into());
@@ -288,7 +288,7 @@ impl Store for FileStore {
     }
 
     fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
-        self.awaited().map(|(first, last)| (first.into(), last.into()))
+        self.lost_range().map(|(first, last)| (first.into(), last.into()))
     }
 
     fn mark_missing(&mut self, state: &ReplicatedState) {

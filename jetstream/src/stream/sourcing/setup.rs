@@ -230,12 +230,12 @@ impl Stream {
 
         let Some(link) = self.sourcing.link_mut(number) else { return false };
         let is_recreated = link.former.take().is_some();
-        let was_known = std::mem::replace(&mut link.divergence, divergence.clone()).is_some();
+        let had_diverged = std::mem::replace(&mut link.divergence, divergence.clone()).is_some();
         let origin = crate::quote::quote(&link.source.name);
         let stream = format!("'{} > {}'", self.context.account, self.config.name);
         if has_moved {
             self.retry(number, now);
-        } else if let Some(error) = divergence.filter(|_| !was_known) {
+        } else if let Some(error) = divergence.filter(|_| !had_diverged) {
             self.warn(format!("JetStream stream {stream} differs from {origin}: {error}"));
         } else if is_recreated {
             self.warn(format!(

@@ -88,7 +88,7 @@ impl Acceptor {
 /// One configured leafnode remote.
 pub struct Remote {
     /// The remote's id, which stays the same when other remotes are added or removed.
-    pub place: usize,
+    pub id: usize,
     /// The remote's configuration block.
     pub options: RemoteLeafOptions,
     /// TLS, if it is configured.
@@ -120,7 +120,7 @@ fn reconnect_interval(options: &Options) -> Duration {
     if configured.is_zero() { Duration::from_secs(1) } else { configured }
 }
 
-fn place(options: &RemoteLeafOptions) -> RemoteSettings {
+fn settings_of(options: &RemoteLeafOptions) -> RemoteSettings {
     RemoteSettings {
         urls: options.urls.iter().map(endpoint).collect(),
         keeps_order: options.no_randomize,
@@ -191,16 +191,16 @@ impl Leafnodes {
 
         let tls = LeafTls::new(server, options)?;
         let mut remotes = Vec::new();
-        let mut places = Vec::new();
+        let mut settings = Vec::new();
         for (at, (remote, tls)) in configured.remotes.iter().zip(&tls.remotes).enumerate() {
             log_restrictions(server.core(), remote);
-            places.push(place(remote));
-            remotes.push(Arc::new(Remote { place: at, options: remote.clone(), tls: tls.clone() }));
+            settings.push(settings_of(remote));
+            remotes.push(Arc::new(Remote { id: at, options: remote.clone(), tls: tls.clone() }));
         }
 
         let reconnect = reconnect_interval(options);
         let seed = server.core().random_below(u64::MAX);
-        let engine = Engine { remotes: Remotes::new(places, reconnect, seed), stopped: false };
+        let engine = Engine { remotes: Remotes::new(settings, reconnect, seed), stopped: false };
         Ok(Some(Leafnodes {
             engine: Mutex::new(engine),
             changed: Condvar::new(),
@@ -226,18 +226,18 @@ impl Leafnodes {
             let mut remotes = self.remotes.write();
             let mut engine = self.engine.lock();
             engine.remotes.set_reconnect(reconnect_interval(options));
-            let mut next = engine.remotes.places();
+            let mut next = engine.remotes.next_id();
             let mut left = std::mem::take(&mut *remotes);
             for (options, tls) in options.leafnode.remotes.iter().zip(&tls.remotes) {
                 let is_it = |old: &Arc<Remote>| identity(&old.options) == identity(options);
                 let known = left.iter().position(is_it).map(|at| left.swap_remove(at));
-                let number = known.as_ref().map_or(next, |known| known.place);
+                let number = known.as_ref().map_or(next, |known| known.id);
                 let is_new = known.is_none();
                 next += usize::from(is_new);
                 let stays = known.is_some_and(|old| keeps_connection(&old.options, options));
                 if !stays {
                     log_restrictions(server.core(), options);
-                    engine.remotes.set(number, place(options), now);
+                    engine.remotes.set(number, settings_of(options), now);
                     // A new remote may be connected before the others are closed.
                     if !is_new {
                         closed.push(number);
@@ -245,21 +245,21 @@ impl Leafnodes {
                 }
                 let options = options.clone();
                 let tls = tls.clone();
-                remotes.push(Arc::new(Remote { place: number, options, tls }));
+                remotes.push(Arc::new(Remote { id: number, options, tls }));
             }
 
             for gone in left {
-                engine.remotes.remove(gone.place);
+                engine.remotes.remove(gone.id);
                 if gone.options.jetstream_cluster_migrate {
                     server.hub_event(HubEvent::Up(gone.options.local_account.clone()));
                 }
-                closed.push(gone.place);
+                closed.push(gone.id);
             }
         }
 
         *self.tls.write() = Arc::new(tls);
         self.changed.notify_all();
-        self.close(server, ClosedState::ClientClosed, |place| closed.contains(&place));
+        self.close(server, ClosedState::ClientClosed, |remote_id| closed.contains(&remote_id));
     }
 
     /// Closes all dialed connections so that they reconnect.
@@ -279,30 +279,30 @@ impl Leafnodes {
     }
 
     /// The remote with that number, as it is configured now.
-    pub fn remote(&self, place: usize) -> Option<Arc<Remote>> {
-        self.remotes.read().iter().find(|remote| remote.place == place).cloned()
+    pub fn remote(&self, remote_id: usize) -> Option<Arc<Remote>> {
+        self.remotes.read().iter().find(|remote| remote.id == remote_id).cloned()
     }
 
     /// Returns the enabled remotes that have no established connection.
     pub fn unconnected(&self) -> Vec<Arc<Remote>> {
         let mut remotes = self.remotes.read().clone();
         let engine = self.engine.lock();
-        remotes.retain(|it| !it.options.disabled && !engine.remotes.is_connected(it.place));
+        remotes.retain(|it| !it.options.disabled && !engine.remotes.is_connected(it.id));
         remotes
     }
 
     /// Records the reactor and token of a remote's connection. Returns `false` if a reload has
     /// removed or changed the remote.
     pub fn record_connection(&self, remote: &Remote, reactor: usize, token: Token) -> bool {
-        self.connections.lock().insert(remote.place, (reactor, token));
-        self.remote(remote.place).is_some_and(|now| keeps_connection(&now.options, &remote.options))
+        self.connections.lock().insert(remote.id, (reactor, token));
+        self.remote(remote.id).is_some_and(|now| keeps_connection(&now.options, &remote.options))
     }
 
     /// Forgets the reactor and token of a closed connection.
-    pub fn forget_connection(&self, place: usize, token: Token) {
+    pub fn forget_connection(&self, remote_id: usize, token: Token) {
         let mut connections = self.connections.lock();
-        if connections.get(&place).is_some_and(|(_, known)| *known == token) {
-            connections.remove(&place);
+        if connections.get(&remote_id).is_some_and(|(_, known)| *known == token) {
+            connections.remove(&remote_id);
         }
     }
 
@@ -364,7 +364,7 @@ impl Leafnodes {
 
     fn dial_in_thread(&self, server: &Arc<ServerConnections>, due: Dial) {
         let own = server.clone();
-        let place = due.place;
+        let remote_id = due.remote_id;
         let thread = std::thread::Builder::new().name("dial".to_owned());
         let started = thread.spawn(move || {
             if let Some(leafnodes) = own.leafnodes() {
@@ -373,12 +373,12 @@ impl Leafnodes {
         });
         if let Err(e) = started {
             log_error!(server.core().log, "No thread to connect as a leafnode: {e}");
-            self.with(|remotes, now| remotes.failed(place, now));
+            self.with(|remotes, now| remotes.failed(remote_id, now));
         }
     }
 
     fn dial(&self, server: &Arc<ServerConnections>, due: Dial) {
-        let Some(remote) = self.remote(due.place) else { return };
+        let Some(remote) = self.remote(due.remote_id) else { return };
         if remote.options.jetstream_cluster_migrate {
             let delay = remote.options.jetstream_cluster_migrate_delay;
             server.hub_event(HubEvent::Down(remote.options.local_account.clone(), delay));
@@ -410,7 +410,7 @@ impl Leafnodes {
                 );
                 let reported = is_reported(&options, attempt, due.again);
                 log.at_level(if reported { Level::Error } else { Level::Debug }, text);
-                self.with(|remotes, now| remotes.failed(due.place, now));
+                self.with(|remotes, now| remotes.failed(due.remote_id, now));
             }
         }
     }

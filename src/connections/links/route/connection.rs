@@ -184,7 +184,7 @@ impl Route {
 
     fn register(&mut self, io: &mut Io<'_>, registration: Registration) {
         let permissions = self.cluster.settings().permissions();
-        self.link_state.rules.one_account = matches!(registration.place, RouteSlot::Account(_));
+        self.link_state.rules.one_account = matches!(registration.slot, RouteSlot::Account(_));
         self.link_state.rules.origin_in_unsubscribe = registration.takes_origins_at_the_end;
         if !registration.takes_origins_at_the_end {
             self.interest.ignore_origins();
@@ -192,7 +192,7 @@ impl Route {
 
         let link_state = &mut self.link_state;
         let shown = Shown {
-            account: match &registration.place {
+            account: match &registration.slot {
                 RouteSlot::Account(account) => account.clone(),
                 _ => String::new(),
             },
@@ -253,11 +253,10 @@ impl Route {
             return;
         };
         let settings = self.cluster.settings();
-        let Registration { place, dedicated, .. } = registration;
+        let Registration { slot, dedicated, .. } = registration;
         let wanted = |account: &Account| {
-            let has_moved =
-                matches!(place, RouteSlot::Pool(_)) && dedicated.contains(&account.name);
-            !has_moved && settings.tells(&account.name, place)
+            let has_moved = matches!(slot, RouteSlot::Pool(_)) && dedicated.contains(&account.name);
+            !has_moved && settings.tells(&account.name, slot)
         };
 
         let mut lines = Vec::new();
@@ -370,7 +369,7 @@ impl LinkInput for Route {
                 let Some(established) = &self.established else {
                     return self.link_state.close(io, ClosedState::ProtocolViolation);
                 };
-                let account = match &established.registration.place {
+                let account = match &established.registration.slot {
                     RouteSlot::Account(account) => account.as_bytes(),
                     _ => what.account,
                 };
@@ -431,7 +430,7 @@ impl LinkInput for Route {
     ) {
         let Some(established) = &self.established else { return };
         self.interest.flush();
-        let account = match &established.registration.place {
+        let account = match &established.registration.slot {
             RouteSlot::Account(account) => account.as_bytes(),
             _ => message.account,
         };

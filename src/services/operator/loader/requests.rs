@@ -260,7 +260,7 @@ impl AccountLoader {
 
     /// Sends one batch of the claims that other servers have requested, so that logins are served
     /// between batches.
-    pub(super) fn pack(&mut self) {
+    pub(super) fn send_claims_batch(&mut self) {
         let Some(mut packing) = self.packing.pop_front() else { return };
         let Some(directory) = self.resolver.directory() else { return };
         let accounts: Vec<String> = packing.accounts.by_ref().take(PACKED_IN_A_TURN).collect();

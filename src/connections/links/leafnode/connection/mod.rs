@@ -781,7 +781,7 @@ impl Leaf {
         }
 
         if let Some(dialed) = &self.dialed {
-            let place = dialed.remote.place;
+            let remote_id = dialed.remote.id;
             let delay = self.delay.map(|delay| delay.time);
             if let Some(Delay { time, cause }) = self.delay {
                 let seconds = time.as_secs();
@@ -790,11 +790,11 @@ impl Leaf {
                     "Leafnode connection dropped {cause}. Delaying attempt to reconnect for {seconds}s"
                 );
             }
-            self.leafnodes.forget_connection(place, io.egress().token());
+            self.leafnodes.forget_connection(remote_id, io.egress().token());
             self.leafnodes.with(|remotes, now| match self.stage {
-                LeafPhase::Established => remotes.ended(place, delay, now),
-                _ if delay.is_some() => remotes.ended(place, delay, now),
-                _ => remotes.failed(place, now),
+                LeafPhase::Established => remotes.ended(remote_id, delay, now),
+                _ if delay.is_some() => remotes.ended(remote_id, delay, now),
+                _ => remotes.failed(remote_id, now),
             });
         }
     }

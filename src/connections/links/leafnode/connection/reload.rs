@@ -31,7 +31,7 @@ impl Leaf {
             }
             Some(dialed) => {
                 // The remote was removed, and its connection is already being closed.
-                let Some(remote) = self.leafnodes.remote(dialed.remote.place) else { return };
+                let Some(remote) = self.leafnodes.remote(dialed.remote.id) else { return };
                 (remote.tls.clone(), remote.options.compression.clone())
             }
         };

@@ -32,11 +32,11 @@ impl Leaf {
     /// Handles an INFO from the dialed server.
     pub(super) fn dialed_info(&mut self, io: &mut Io<'_>, info: Info) {
         let Some(dialed) = &self.dialed else { return };
-        let place = dialed.remote.place;
+        let remote_id = dialed.remote.id;
         let is_websocket = self.websocket.is_some();
         let urls = if is_websocket { &info.ws_connect_urls } else { &info.leafnode_urls };
         if !urls.is_empty() {
-            self.leafnodes.with(|remotes, _| remotes.discovered(place, urls));
+            self.leafnodes.with(|remotes, _| remotes.discovered(remote_id, urls));
         }
         self.limit_payloads(&info);
 
@@ -233,7 +233,7 @@ impl Leaf {
             remote_account: welcome.remote_account.clone(),
             account,
         };
-        let place = dialed.remote.place;
+        let remote_id = dialed.remote.id;
         let domain = first.domain.clone();
         if !bound.account.takes_leafnode() {
             let text = "maximum account active connections exceeded";
@@ -245,7 +245,7 @@ impl Leaf {
             details.version = first.version.as_str().into();
         });
         self.bind(io, bound, &domain);
-        self.leafnodes.with(|remotes, _| remotes.connected(place));
+        self.leafnodes.with(|remotes, _| remotes.connected(remote_id));
         self.limit_payloads(welcome);
     }
 
