@@ -7,7 +7,7 @@
 
 use super::checks::ready_successor;
 use super::propose::propose_all;
-use super::pull_requests::{self, MAX_KEPT};
+use super::pull_requests::{self, MAX_KEPT, QUIET_AFTER};
 use super::reads::Reads;
 use super::streams::StreamReplica;
 use crate::entries::consumer;
@@ -72,6 +72,8 @@ pub(crate) struct ConsumerReplica {
     draining: Option<Draining>,
     /// The pull requests that the leader holds.
     requests: Vec<OpenPull>,
+    /// When a pull request last had to wait here since the election.
+    pulled_at: Option<Time>,
     leaderless_since: Option<Time>,
     /// When it was last in use; see [`IN_USE_FOR`].
     used_at: Option<Time>,
@@ -176,6 +178,7 @@ impl ConsumerReplica {
                 let text = format!("JetStream cluster new consumer leader for {}", self.label);
                 cx.out.log(Level::Info, &text);
                 self.elected_at = time;
+                self.pulled_at = None;
                 self.start_delivering(stream, cx);
             }
             GroupEvent::Follows => {
@@ -437,6 +440,21 @@ impl ConsumerReplica {
             pull_requests::send(self.id, &self.group, &[], cx);
         }
         cx.step_down(self.id, successor);
+    }
+
+    /// Has the followers learn of pull requests that have just arrived; see [`QUIET_AFTER`].
+    pub(super) fn share_new_requests(&mut self, cx: &mut ClusterContext<'_>) {
+        // The regular list follows in any case: a former leader's last one may arrive after ours.
+        cx.work.pulls.record(self.id, cx.time);
+        if !cx.engine.consumer(self.consumer).is_some_and(ConsumerEntry::has_waiting_requests) {
+            return;
+        }
+
+        let was_quiet = self.pulled_at.is_none_or(|at| at + QUIET_AFTER <= cx.time);
+        self.pulled_at = Some(cx.time);
+        if was_quiet && cx.work.pulls.has_credit(&self.account, cx.time) {
+            self.send_requests(cx);
+        }
     }
 
     /// Tells the followers which pull requests wait, if this replica delivers.

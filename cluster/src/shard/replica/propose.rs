@@ -93,8 +93,10 @@ impl Replicas {
         for asset in proposers {
             let Some(id) = self.groups_of.get(&asset).copied() else { continue };
             let consumer = asset.consumer().and_then(|it| cx.engine.consumer_mut(it));
-            if consumer.is_some_and(ConsumerEntry::take_new_requests) {
-                cx.work.pulls.record(id, cx.time);
+            if consumer.is_some_and(ConsumerEntry::take_new_requests)
+                && let Some(replica) = self.consumers.get_mut(&id)
+            {
+                replica.share_new_requests(cx);
             }
 
             let bytes =

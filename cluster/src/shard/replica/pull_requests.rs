@@ -27,9 +27,11 @@ use std::collections::BTreeMap;
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
 /// The header with what is left of the requests.
 const WANTED: &str = "Wanted";
-/// The least time between two lists of a consumer. Requests that are served sooner are never
+/// The least time between two lists of a busy consumer. Requests that are served sooner are never
 /// shared.
 const INTERVAL: Time = Time::from_millis(50);
+/// The first request that has to wait after so long, or after an election, is also shared at once.
+pub(super) const QUIET_AFTER: Time = Time::from_secs(1);
 /// Requests of one consumer that a follower keeps.
 pub(crate) const MAX_KEPT: usize = 4_096;
 /// The size at which a list is cut. The clients of further requests notice a dead leader later.
@@ -103,7 +105,8 @@ impl NewPulls {
     /// Counts sent bytes against the account's rate.
     pub(super) fn charge(&mut self, account: &str, bytes: usize, now: Time) {
         let cost = Time::from_nanos(bytes as u64 * 1_000_000_000 / MAX_BYTES_PER_SECOND);
-        *self.spent_until.entry(account.to_owned()).or_insert(now) += cost;
+        let until = self.spent_until.entry(account.to_owned()).or_insert(now);
+        *until = now.max(*until) + cost;
     }
 }
 

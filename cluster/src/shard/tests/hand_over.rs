@@ -180,3 +180,32 @@ fn a_busy_worker_notices_nothing_of_a_change_of_replicas() {
     assert_eq!(cluster.progress("S.c"), [900, 900, 0]);
     assert_eq!(cluster.info_of("S.c")["config"]["num_replicas"], 3);
 }
+
+#[test]
+fn a_pull_is_ended_although_its_leader_is_killed_right_after_it() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.hand_over("S.c", 0);
+    cluster.seconds(1);
+    let pull = json!({ "batch": 5, "expires": 600 * SECOND, "idle_heartbeat": 300 * SECOND });
+    let inbox = cluster.pull("c", pull);
+    cluster.run_for(Duration::from_millis(5));
+
+    cluster.kill(0, false);
+    cluster.seconds(3);
+    let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
+    assert_eq!(statuses, interruption(5));
+}
+
+#[test]
+fn frequent_pulls_share_their_lists() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    let lists = cluster.subscribe_as_system(0, "$JSC.PULLS.*");
+    for _ in 0..40 {
+        cluster.pull("c", json!({ "batch": 1 }));
+        cluster.run_for(Duration::from_millis(3));
+    }
+    // Each follower gets one at once, one after 50 ms and one after 100 ms.
+    assert_eq!(cluster.take(lists).len(), 2 * 3);
+}
