@@ -41,7 +41,7 @@ use api::router::{Handlers, Router};
 use assets::Assets;
 use assets::assignments::Hosting;
 use assets::held_requests::HeldRequests;
-use assets::leadership::Leadership;
+use assets::leadership::{Leadership, awaits_successor};
 use assets::orphan_sweeper::OrphanSweeper;
 pub(crate) use assets::orphans::{CONFLICTS_DIR, ORPHANS_DIR};
 use assets::watchers::LeavingWatchers;
@@ -211,14 +211,17 @@ impl ServerShard {
     }
 
     /// Whether clients would notice a stop now: a leader has yet to step down, a watcher has yet to
-    /// move, or requests wait here for a successor.
-    pub fn is_handing_over(&self) -> bool {
+    /// move, a successor has yet to lead, or requests wait here.
+    pub fn is_handing_over(&self, now: Timestamp) -> bool {
         self.cluster.as_deref().is_some_and(|cluster| {
+            let time = now.saturating_since(cluster.services.since);
             cluster.services.work.has_draining()
                 || cluster.services.groups.has_events()
                 || self.engine.has_events_for_cluster()
                 || cluster.state.held_requests.deadline().is_some()
                 || cluster.state.watchers.deadline().is_some()
+                || (cluster.state.leadership.expects_successors(&cluster.services, time)
+                    && (cluster.state.router.waiting() > 0 || awaits_successor(&cluster.services)))
         })
     }
 

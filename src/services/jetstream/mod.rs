@@ -264,8 +264,8 @@ impl Handle {
         self.shards.iter().map(|shard| shard.post(question.clone())).collect()
     }
 
-    /// In a cluster, hands over everything that this server leads. Returns when the successors have
-    /// been told, and have the waiting pull requests or are too late for them.
+    /// In a cluster, hands over everything that this server leads. Returns when the successors lead
+    /// and have the waiting requests, or are too late for them.
     pub fn hand_over_leadership(&self) {
         if self.settings.clustered.is_none() {
             return;
@@ -274,7 +274,7 @@ impl Handle {
         while any(self.call_all(|member, now, out| member.enter_lame_duck(now, out))) {}
 
         let deadline = Instant::now() + MAX_HAND_OVER;
-        while any(self.call_all(|member, _, _| member.is_handing_over()))
+        while any(self.call_all(|member, now, _| member.is_handing_over(now)))
             && Instant::now() < deadline
         {
             std::thread::sleep(HAND_OVER_CHECK);

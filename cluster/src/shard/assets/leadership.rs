@@ -8,7 +8,8 @@ use super::Assets;
 use crate::meta::nodes::peer_id;
 use crate::meta::placement::shuffle;
 use crate::raft::types::PeerId;
-use crate::raft::{State, Time};
+use crate::raft::{Raft, State, Time};
+use crate::shard::context::Services;
 use crate::shard::{ClusterContext, Settings, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::Placement;
@@ -45,6 +46,9 @@ const TRANSFERS_PER_TICK: usize = if cfg!(test) { 2 } else { 32 };
 /// The entries by which a healthy follower of a busy group may be behind.
 const USUAL_LAG: u64 = 8;
 
+/// How long a lame duck expects successors. The members that it counts on may be gone unnoticed.
+const MAX_SUCCESSION: Time = Time::from_secs(1);
+
 /// A round of leader balancing in progress.
 struct Balancing {
     from: Time,
@@ -57,7 +61,7 @@ struct Balancing {
 /// Why this server may not lead.
 #[derive(Default)]
 pub(crate) struct Leadership {
-    is_lame_duck: bool,
+    lame_duck_since: Option<Time>,
     /// The groups that have yet to follow a change of whether this server may lead.
     unchecked: BTreeSet<GroupId>,
     /// Quiescent groups that this server still leads although it must not, those with clients
@@ -85,7 +89,14 @@ impl Leadership {
     }
 
     pub(crate) fn is_lame_duck(&self) -> bool {
-        self.is_lame_duck
+        self.lame_duck_since.is_some()
+    }
+
+    /// Whether this server has just entered lame duck mode, and another one is there to take over.
+    pub(crate) fn expects_successors(&self, services: &Services, now: Time) -> bool {
+        let own = &services.settings.server_name;
+        self.lame_duck_since.is_some_and(|since| now < since + MAX_SUCCESSION)
+            && services.nodes.iter().any(|(_, it)| it.online && it.jetstream && it.name != *own)
     }
 
     pub(crate) fn is_meta_observer(&self) -> bool {
@@ -121,7 +132,7 @@ impl Leadership {
         cx: &ClusterContext<'_>,
     ) -> bool {
         let account = assets.registry().get(id).map(|group| &group.asset.account);
-        self.is_lame_duck
+        self.is_lame_duck()
             || (id == cx.meta.id() && self.is_meta_observer)
             || account.is_some_and(|account| self.observed_accounts.contains(account))
     }
@@ -148,7 +159,8 @@ impl Leadership {
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        if !std::mem::replace(&mut self.is_lame_duck, true) {
+        if !self.is_lame_duck() {
+            self.lame_duck_since = Some(cx.time);
             self.unchecked = assets.registry().iter().map(|(id, _)| id).collect();
         }
         cx.nodes.gone(&cx.settings.server_name);
@@ -313,6 +325,24 @@ impl Leadership {
         balancing.until = now + BALANCE_FOR;
         ids.into_iter().for_each(|id| assets.transfer(id, Some(peer), cx));
     }
+}
+
+/// Whether this server has handed a group over whose successor can be elected, but has committed
+/// nothing yet. Until then, some requests reach it only through this server.
+pub(crate) fn awaits_successor(services: &Services) -> bool {
+    let is_between_leaders = |raft: &Raft| {
+        let Some(ended) = raft.handed_over_in() else { return false };
+        let term = raft.hard_state().term;
+        let is_next = term.0 == ended.0.saturating_add(1);
+        term == ended || (is_next && !raft.is_of_current_term(raft.progress().0))
+    };
+    let can_elect = |raft: &Raft| {
+        let votes = |peer: &&PeerId| **peer == services.own || services.nodes.is_online(**peer);
+        raft.members().peers.iter().filter(votes).count() >= raft.quorum()
+    };
+
+    let mut groups = services.groups.awake().filter_map(|id| services.groups.raft(id));
+    groups.any(|raft| is_between_leaders(raft) && can_elect(raft))
 }
 
 /// The member that a request to step down asks for.

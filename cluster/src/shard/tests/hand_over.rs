@@ -209,3 +209,27 @@ fn frequent_pulls_share_their_lists() {
     // Each follower gets one at once, one after 50 ms and one after 100 ms.
     assert_eq!(cluster.take(lists).len(), 2 * 3);
 }
+
+/// The server stopped during the election, and nobody passed the purges of that time on.
+#[test]
+fn a_stop_waits_for_a_successor_but_only_briefly_and_if_there_can_be_one() {
+    let waits = |cluster: &TestCluster| {
+        cluster.shards(0).iter().any(|shard| shard.is_handing_over(cluster.clock(0)))
+    };
+    for (is_slow, is_alone) in [(false, false), (true, false), (false, true)] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.hand_over("S", 0);
+        if is_slow {
+            cluster.mute(&["$NRG.V.S-"]);
+        }
+        if is_alone {
+            (1..3).for_each(|server| cluster.drain(server));
+        }
+
+        cluster.drive_all(0, |shard, now, out| _ = shard.enter_lame_duck(now, out));
+        cluster.run_for(Duration::from_millis(700));
+        assert_eq!(waits(&cluster), is_slow, "alone: {is_alone}");
+        cluster.run_for(Duration::from_millis(400));
+        assert!(!waits(&cluster));
+    }
+}
