@@ -349,6 +349,7 @@ pub(crate) fn awaits_successor(services: &Services) -> bool {
 pub(crate) fn requested_successor(
     id: GroupId,
     placement: &Placement,
+    assets: &Assets,
     cx: &mut ClusterContext<'_>,
 ) -> Result<PeerId, ApiError> {
     let mut peers = cx.groups.raft(id).map(|raft| raft.members().peers.clone()).unwrap_or_default();
@@ -365,6 +366,7 @@ pub(crate) fn requested_successor(
     }
 
     shuffle(&mut peers, cx.random);
+    peers.sort_by_key(|peer| strands_workers(*peer, id, assets, cx));
     let suits = |peer: &PeerId| {
         cx.nodes.get(*peer).is_some_and(|node| {
             node.online

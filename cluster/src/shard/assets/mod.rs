@@ -300,7 +300,7 @@ impl Assets {
     ) -> Result<(), ApiError> {
         let Some(id) = id else { return Ok(()) };
         let successor = placement
-            .map(|placement| leadership::requested_successor(id, &placement, cx))
+            .map(|placement| leadership::requested_successor(id, &placement, self, cx))
             .transpose()?;
         self.transfer(id, successor, cx);
         Ok(())

@@ -303,16 +303,23 @@ impl Replicas {
 
 /// For a leader that cannot serve: a member that has this server's whole log, once there is one.
 /// The choice is random, because that member may be unable to serve too. A leader that still
-/// `serves` does not wait until its log is committed.
+/// `serves` does not wait until its log is committed. With `avoids_go`, a Go server is chosen only
+/// if no other member is ready.
 pub(super) fn ready_successor(
     id: GroupId,
     serves: bool,
+    avoids_go: bool,
     cx: &mut ClusterContext<'_>,
 ) -> Option<PeerId> {
     let raft = cx.groups.raft(id).filter(|raft| raft.state() == State::Leader)?;
     let is_committed = raft.progress().0 == raft.last().index;
     let ready = raft.replicas().into_iter().filter(|replica| replica.lag == 0);
-    let ready: Vec<PeerId> = ready.map(|replica| replica.peer).collect();
+    let mut ready: Vec<PeerId> = ready.map(|replica| replica.peer).collect();
+    let is_ours = |peer: &PeerId| cx.nodes.get(*peer).is_some_and(|it| it.online && !it.is_go);
+    if avoids_go && ready.iter().any(is_ours) {
+        ready.retain(is_ours);
+    }
+
     let choice = cx.random.next().checked_rem(ready.len() as u64).unwrap_or(0);
     ready.get(usize::try_from(choice).unwrap_or(0)).copied().filter(|_| is_committed || serves)
 }
@@ -330,9 +337,26 @@ pub(super) fn trusts_assignments(is_settling: bool, cx: &ClusterContext<'_>) -> 
 mod tests {
     use super::*;
     use crate::shard::tests::fixtures::ms;
+    use crate::shard::tests::hand_over::mixed_with_consumers;
 
     fn ids<T: FromIterator<GroupId>>(numbers: &[u64]) -> T {
         numbers.iter().copied().map(GroupId::new).collect()
+    }
+
+    #[test]
+    fn a_leader_that_cannot_serve_can_avoid_a_go_successor() {
+        let mut cluster = mixed_with_consumers(1);
+        cluster.seconds(1);
+        let id = cluster.group_id(0, "S.c0").expect("a group");
+        cluster.inside(0, "S", |_, cx| {
+            for (avoids_go, names) in [(true, vec!["s1"]), (false, vec!["s1", "s2"])] {
+                let chosen: BTreeSet<_> =
+                    (0..32).filter_map(|_| ready_successor(id, true, avoids_go, cx)).collect();
+                let wanted: BTreeSet<_> =
+                    names.into_iter().map(crate::meta::nodes::peer_id).collect();
+                assert_eq!(chosen, wanted);
+            }
+        });
     }
 
     #[test]

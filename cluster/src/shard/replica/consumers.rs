@@ -41,6 +41,9 @@ const QUIESCENT_OPERATIONS: usize = 64;
 /// How long a leader that hands over waits for the commit of its last proposals.
 const MAX_DRAIN: Time = Time::from_secs(1);
 
+/// A leader that must give up twice within this time assumes that its successor could not serve.
+const GIVES_UP_AGAIN_WITHIN: Time = Time::from_secs(120);
+
 /// Longer than an election takes: a follower without a leader for so long may have been cut off.
 const CUT_OFF_AFTER: Time = Time::from_secs(2);
 
@@ -70,6 +73,8 @@ pub(crate) struct ConsumerReplica {
     /// This server leads, and has started delivering because its stream replica was ready.
     delivers: bool,
     draining: Option<Draining>,
+    /// When this server last handed over because it could not serve.
+    gave_up_at: Option<Time>,
     /// The pull requests that the leader holds.
     requests: Vec<OpenPull>,
     /// When a pull request last had to wait here since the election.
@@ -507,7 +512,11 @@ impl ConsumerReplica {
         if !is_behind && self.failure.is_none() {
             return self.delivers;
         }
-        if let Some(successor) = ready_successor(self.id, self.leads(), cx) {
+
+        // A Go leader strands workers when it steps down, but may be the only one that can serve.
+        let avoids_go = self.gave_up_at.is_none_or(|at| at + GIVES_UP_AGAIN_WITHIN <= cx.time);
+        if let Some(successor) = ready_successor(self.id, self.leads(), avoids_go, cx) {
+            self.gave_up_at = Some(cx.time);
             self.hand_over(Some(successor), cx);
         }
         false

@@ -66,7 +66,7 @@ fn interruption(left: u64) -> [String; 2] {
 }
 
 /// A mixed cluster whose first server leads so many consumers, all of them in use.
-fn mixed_with_consumers(count: usize) -> TestCluster {
+pub(crate) fn mixed_with_consumers(count: usize) -> TestCluster {
     let mut cluster = mixed();
     // The balancing after the start would take the leaders away again.
     cluster.seconds(70);
@@ -232,4 +232,15 @@ fn a_stop_waits_for_a_successor_but_only_briefly_and_if_there_can_be_one() {
         cluster.run_for(Duration::from_millis(400));
         assert!(!waits(&cluster));
     }
+}
+
+#[test]
+fn a_step_down_with_a_placement_prefers_our_servers_for_a_consumer() {
+    let mut cluster = mixed_with_consumers(8);
+    for number in 0..8 {
+        let call = format!("CONSUMER.LEADER.STEPDOWN.{}", name(number));
+        cluster.call_ok(&call, json!({ "placement": { "cluster": "C" } }));
+    }
+    cluster.seconds(1);
+    assert_eq!(led_by(&cluster, 1, 8), 8);
 }

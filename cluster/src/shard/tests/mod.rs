@@ -15,7 +15,7 @@ pub(crate) mod fixtures;
 mod foreign_entries;
 mod full_disks;
 mod garbage;
-mod hand_over;
+pub(crate) mod hand_over;
 mod inactive;
 pub(crate) mod inspection;
 pub(crate) mod large_streams;

@@ -302,7 +302,7 @@ impl StreamReplica {
             cx.work.reviewing.insert(self.id);
         }
         if (self.failure.is_some() || self.progress.catch_up.is_some())
-            && let Some(successor) = checks::ready_successor(self.id, false, cx)
+            && let Some(successor) = checks::ready_successor(self.id, false, false, cx)
         {
             cx.step_down(self.id, Some(successor));
         }
