@@ -218,6 +218,16 @@ func (l *ledger) currentReader(name string) int64 {
 	return l.tracks[name].reader
 }
 
+// strandedWorkers returns a finding for each idle worker that a kill has cost a heartbeat.
+func strandedWorkers(event string, page map[string]felt) (findings []string) {
+	for _, name := range slices.Sorted(maps.Keys(page)) {
+		if missed := page[name].Heartbeats; event == "kill" && strings.HasSuffix(name, " idle-worker") && missed > 0 {
+			findings = append(findings, fmt.Sprintf("%s: %d missed heartbeats", name, missed))
+		}
+	}
+	return findings
+}
+
 // turnPage ends an event and begins the next. It returns what each track felt, and what must not have happened.
 func (l *ledger) turnPage(stalled []string, isPlanned bool, now time.Time) (map[string]felt, []string) {
 	l.lock.Lock()

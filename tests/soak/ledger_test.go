@@ -84,3 +84,14 @@ func TestOnlyLastingGrowthIsALeak(t *testing.T) {
 		}
 	}
 }
+
+func TestAKillMustCostNoIdleWorkerAHeartbeat(t *testing.T) {
+	book, now := replay("idle-worker heartbeat; worker heartbeat; ordered heartbeat")
+	book.expect("js", 1, false, now)
+	page, _ := book.turnPage(nil, false, now)
+	for event, wanted := range map[string]string{"kill": "go idle-worker: 1 missed heartbeats", "vanish": ""} {
+		if got := strings.Join(strandedWorkers(event, page), ""); got != wanted {
+			t.Errorf("%s: %q", event, got)
+		}
+	}
+}

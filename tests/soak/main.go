@@ -284,6 +284,9 @@ func (s *soak) catchUp(during string, isChosen func(track string) bool) (stalled
 func (s *soak) turnPage(during string, stalled []string, isPlanned bool) map[string]felt {
 	// A client whose own server stops loses what is on its way.
 	page, findings := s.ledger.turnPage(stalled, isPlanned && !*roaming, time.Now())
+	if !*roaming {
+		findings = append(findings, strandedWorkers(during, page)...)
+	}
 	for _, finding := range findings {
 		s.note(during, errors.New(finding))
 	}
