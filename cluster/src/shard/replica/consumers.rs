@@ -7,7 +7,7 @@
 
 use super::checks::ready_successor;
 use super::propose::propose_all;
-use super::pull_requests::{self, MAX_KEPT};
+use super::pull_requests::{self, MAX_KEPT, QUIET_AFTER};
 use super::reads::Reads;
 use super::streams::StreamReplica;
 use crate::entries::consumer;
@@ -41,6 +41,9 @@ const QUIESCENT_OPERATIONS: usize = 64;
 /// How long a leader that hands over waits for the commit of its last proposals.
 const MAX_DRAIN: Time = Time::from_secs(1);
 
+/// A leader that must give up twice within this time assumes that its successor could not serve.
+const GIVES_UP_AGAIN_WITHIN: Time = Time::from_secs(120);
+
 /// Longer than an election takes: a follower without a leader for so long may have been cut off.
 const CUT_OFF_AFTER: Time = Time::from_secs(2);
 
@@ -70,8 +73,12 @@ pub(crate) struct ConsumerReplica {
     /// This server leads, and has started delivering because its stream replica was ready.
     delivers: bool,
     draining: Option<Draining>,
+    /// When this server last handed over because it could not serve.
+    gave_up_at: Option<Time>,
     /// The pull requests that the leader holds.
     requests: Vec<OpenPull>,
+    /// When a pull request last had to wait here since the election.
+    pulled_at: Option<Time>,
     leaderless_since: Option<Time>,
     /// When it was last in use; see [`IN_USE_FOR`].
     used_at: Option<Time>,
@@ -176,6 +183,7 @@ impl ConsumerReplica {
                 let text = format!("JetStream cluster new consumer leader for {}", self.label);
                 cx.out.log(Level::Info, &text);
                 self.elected_at = time;
+                self.pulled_at = None;
                 self.start_delivering(stream, cx);
             }
             GroupEvent::Follows => {
@@ -439,6 +447,21 @@ impl ConsumerReplica {
         cx.step_down(self.id, successor);
     }
 
+    /// Has the followers learn of pull requests that have just arrived; see [`QUIET_AFTER`].
+    pub(super) fn share_new_requests(&mut self, cx: &mut ClusterContext<'_>) {
+        // The regular list follows in any case: a former leader's last one may arrive after ours.
+        cx.work.pulls.record(self.id, cx.time);
+        if !cx.engine.consumer(self.consumer).is_some_and(ConsumerEntry::has_waiting_requests) {
+            return;
+        }
+
+        let was_quiet = self.pulled_at.is_none_or(|at| at + QUIET_AFTER <= cx.time);
+        self.pulled_at = Some(cx.time);
+        if was_quiet && cx.work.pulls.has_credit(&self.account, cx.time) {
+            self.send_requests(cx);
+        }
+    }
+
     /// Tells the followers which pull requests wait, if this replica delivers.
     pub(super) fn send_requests(&mut self, cx: &mut ClusterContext<'_>) {
         if let Some(entry) = cx.engine.consumer(self.consumer).filter(|_| self.delivers) {
@@ -489,7 +512,11 @@ impl ConsumerReplica {
         if !is_behind && self.failure.is_none() {
             return self.delivers;
         }
-        if let Some(successor) = ready_successor(self.id, self.leads(), cx) {
+
+        // A Go leader strands workers when it steps down, but may be the only one that can serve.
+        let avoids_go = self.gave_up_at.is_none_or(|at| at + GIVES_UP_AGAIN_WITHIN <= cx.time);
+        if let Some(successor) = ready_successor(self.id, self.leads(), avoids_go, cx) {
+            self.gave_up_at = Some(cx.time);
             self.hand_over(Some(successor), cx);
         }
         false

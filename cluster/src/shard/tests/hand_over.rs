@@ -66,7 +66,7 @@ fn interruption(left: u64) -> [String; 2] {
 }
 
 /// A mixed cluster whose first server leads so many consumers, all of them in use.
-fn mixed_with_consumers(count: usize) -> TestCluster {
+pub(crate) fn mixed_with_consumers(count: usize) -> TestCluster {
     let mut cluster = mixed();
     // The balancing after the start would take the leaders away again.
     cluster.seconds(70);
@@ -179,4 +179,68 @@ fn a_busy_worker_notices_nothing_of_a_change_of_replicas() {
     assert_eq!(payloads, numbers(0..900));
     assert_eq!(cluster.progress("S.c"), [900, 900, 0]);
     assert_eq!(cluster.info_of("S.c")["config"]["num_replicas"], 3);
+}
+
+#[test]
+fn a_pull_is_ended_although_its_leader_is_killed_right_after_it() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.hand_over("S.c", 0);
+    cluster.seconds(1);
+    let pull = json!({ "batch": 5, "expires": 600 * SECOND, "idle_heartbeat": 300 * SECOND });
+    let inbox = cluster.pull("c", pull);
+    cluster.run_for(Duration::from_millis(5));
+
+    cluster.kill(0, false);
+    cluster.seconds(3);
+    let statuses: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
+    assert_eq!(statuses, interruption(5));
+}
+
+#[test]
+fn frequent_pulls_share_their_lists() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    let lists = cluster.subscribe_as_system(0, "$JSC.PULLS.*");
+    for _ in 0..40 {
+        cluster.pull("c", json!({ "batch": 1 }));
+        cluster.run_for(Duration::from_millis(3));
+    }
+    // Each follower gets one at once, one after 50 ms and one after 100 ms.
+    assert_eq!(cluster.take(lists).len(), 2 * 3);
+}
+
+/// The server stopped during the election, and nobody passed the purges of that time on.
+#[test]
+fn a_stop_waits_for_a_successor_but_only_briefly_and_if_there_can_be_one() {
+    let waits = |cluster: &TestCluster| {
+        cluster.shards(0).iter().any(|shard| shard.is_handing_over(cluster.clock(0)))
+    };
+    for (is_slow, is_alone) in [(false, false), (true, false), (false, true)] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.hand_over("S", 0);
+        if is_slow {
+            cluster.mute(&["$NRG.V.S-"]);
+        }
+        if is_alone {
+            (1..3).for_each(|server| cluster.drain(server));
+        }
+
+        cluster.drive_all(0, |shard, now, out| _ = shard.enter_lame_duck(now, out));
+        cluster.run_for(Duration::from_millis(700));
+        assert_eq!(waits(&cluster), is_slow, "alone: {is_alone}");
+        cluster.run_for(Duration::from_millis(400));
+        assert!(!waits(&cluster));
+    }
+}
+
+#[test]
+fn a_step_down_with_a_placement_prefers_our_servers_for_a_consumer() {
+    let mut cluster = mixed_with_consumers(8);
+    for number in 0..8 {
+        let call = format!("CONSUMER.LEADER.STEPDOWN.{}", name(number));
+        cluster.call_ok(&call, json!({ "placement": { "cluster": "C" } }));
+    }
+    cluster.seconds(1);
+    assert_eq!(led_by(&cluster, 1, 8), 8);
 }
