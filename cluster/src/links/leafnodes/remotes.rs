@@ -110,7 +110,7 @@ impl Remotes {
         self.reconnect = reconnect;
     }
 
-    /// The number of remotes, including removed ones.
+    /// The id for a new remote. Those of removed ones are not used again.
     #[must_use]
     pub fn next_id(&self) -> usize {
         self.remotes.len()
