@@ -55,6 +55,11 @@ pub enum ConsumerEffect {
     PassOn(Box<Unserved>),
     /// The inactive threshold has passed: delete the consumer.
     Delete,
+    /// The consumer was recovered, and had delivered messages beyond its stream's end.
+    DeliveredLost {
+        /// The last sequence that it had delivered.
+        last: StreamSequence,
+    },
     /// A warning for the log.
     Warn(String),
     /// An error for the log.

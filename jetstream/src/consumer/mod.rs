@@ -222,8 +222,6 @@ pub struct Consumer {
     closed: bool,
     /// See [`Consumer::set_moved`].
     has_moved: bool,
-    /// See [`Consumer::lost_delivery`].
-    lost_delivery: StreamSequence,
     /// The committed state, if the consumer is replicated.
     committed: Option<Box<CommittedState>>,
 }
@@ -310,7 +308,6 @@ impl Consumer {
             effects: VecDeque::new(),
             closed: false,
             has_moved: false,
-            lost_delivery: StreamSequence::ZERO,
             committed: None,
             store: new.store,
         };
@@ -360,7 +357,7 @@ impl Consumer {
             ));
             // A start or a reset may lie ahead of the stream, and proves nothing.
             if !self.progress.delivered().consumer.is_zero() {
-                self.lost_delivery = delivered;
+                self.effect(ConsumerEffect::DeliveredLost { last: delivered });
             }
             self.progress.reconcile(last);
             self.store.force_update(self.progress.to_state(), turn.now)?;
@@ -407,12 +404,6 @@ impl Consumer {
     /// The configuration in force.
     pub fn config(&self) -> &ConsumerConfig {
         self.store.config()
-    }
-
-    /// The last sequence that the consumer had delivered, if its stream ended before that when the
-    /// consumer was recovered. Otherwise zero.
-    pub(crate) fn lost_delivery(&self) -> StreamSequence {
-        self.lost_delivery
     }
 
     /// The consumer's name.

@@ -20,6 +20,9 @@ pub struct PurgedStore {
     messages: StoreResult<u64>,
     /// The first remaining message that matches the filter.
     matching_first: StreamSequence,
+    /// What the store reported. Left in it, they would reach consumers as soon as a job returns
+    /// the store, before the purge that explains them.
+    effects: Vec<StoreEffect>,
 }
 
 impl PurgedStore {
@@ -50,7 +53,8 @@ impl PurgedStore {
             }
             _ => Ok(first),
         };
-        PurgedStore { messages, matching_first: matching_first.unwrap_or(first) }
+        let effects = std::iter::from_fn(|| store.poll_effect()).collect();
+        PurgedStore { messages, matching_first: matching_first.unwrap_or(first), effects }
     }
 }
 
@@ -155,18 +159,18 @@ impl Stream {
         request: PurgeRequest,
         purged: PurgedStore,
     ) -> StoreResult<u64> {
-        let PurgedStore { messages, matching_first } = purged;
-        let messages = messages?;
+        let PurgedStore { messages, matching_first, effects } = purged;
 
         // Consumers learn of the purge before its bulk removal, which they would take for the work
         // of a limit and report each unacknowledged message as terminated.
         let mut in_bulk = Vec::new();
-        while let Some(effect) = self.store.poll_effect() {
+        for effect in effects {
             match effect {
-                StoreEffect::RemovedMany { .. } => in_bulk.push(effect),
+                StoreEffect::RemovedMany { .. } if messages.is_ok() => in_bulk.push(effect),
                 _ => self.take_store_effect(effect),
             }
         }
+        let messages = messages?;
 
         let state = self.store.fast_state();
         // A purge beyond the last sequence advances it.
@@ -180,6 +184,7 @@ impl Stream {
         for effect in in_bulk {
             self.take_store_effect(effect);
         }
+        self.drain_store();
         Ok(messages)
     }
 

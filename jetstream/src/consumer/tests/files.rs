@@ -111,7 +111,8 @@ fn stream_that_lost_its_end_takes_the_consumer_back() {
     let mut fixture = open(&kept, now.saturating_add(Duration::from_secs(1)));
     let text =
         "JetStream consumer '$G > S > C' delivered sequence 5 past last stream sequence of 3";
-    assert_eq!(fixture.others, [ConsumerEffect::Warn(text.to_owned())]);
+    let lost = ConsumerEffect::DeliveredLost { last: 5.into() };
+    assert_eq!(fixture.others, [ConsumerEffect::Warn(text.to_owned()), lost]);
     assert_eq!(fixture.positions(), ((5, 3), (5, 3)));
     // What is stored now under sequences that were delivered once is not skipped.
     fixture.publish_many(2);

@@ -15,6 +15,7 @@ use crate::shard::scheduler::job::Job;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{AssetId, ConsumerId, ShardContext, StreamEntry, StreamId};
 use crate::store::Store;
+use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,9 +48,16 @@ pub(crate) struct SyncState {
     /// When what was acknowledged without a sync gets one.
     late_at: Option<Timestamp>,
     reservation: Reservation,
+    /// Sequences beyond the stream's end that its recovered consumers had delivered.
+    lost_deliveries: Vec<StreamSequence>,
 }
 
 impl SyncState {
+    /// Keeps a sequence for [`StreamEntry::skip_lost_sequences`].
+    pub(crate) fn record_lost_delivery(&mut self, last: StreamSequence) {
+        self.lost_deliveries.push(last);
+    }
+
     pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(&mut self.late_at);
     }
@@ -268,7 +276,7 @@ impl StreamEntry {
                 Ok(last) => entry.stream.skip_lost(last, cx.now),
                 Err(error) => drop(entry.stream.store_failed(error.into_lasting())),
             }
-            let delivered = entry.consumers.values().map(|it| it.consumer.lost_delivery());
+            let delivered = std::mem::take(&mut entry.sync.lost_deliveries).into_iter();
             entry.stream.skip_delivered(delivered, cx.now);
             if entry.sync.reservation.may_have_file() {
                 cx.commits.sync_later(entry.id, &mut entry.sync, cx.now);

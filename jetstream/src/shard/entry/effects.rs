@@ -312,6 +312,7 @@ impl StreamEntry {
                     cx.for_cluster.push(ShardEvent::Inactive(id));
                 }
                 ConsumerEffect::Delete => delete = true,
+                ConsumerEffect::DeliveredLost { last } => self.sync.record_lost_delivery(last),
                 ConsumerEffect::Warn(text) => cx.out.log(Level::Warn, &text),
                 ConsumerEffect::Error(text) => cx.out.log(Level::Error, &text),
             }
