@@ -5,7 +5,7 @@ use crate::comparison::Difference;
 use crate::execution::{Pace, Pair};
 use crate::programs::{self, Program};
 use crate::report::{self, Report};
-use std::sync::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::{fs, io, iter, thread};
 
 /// Runs all seeds, prints the report, and returns whether the sides did the same.
@@ -15,14 +15,14 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let report = Mutex::new(Report::default());
     let work = || {
         let mut job = Job { options, report: &report, pair: Pair::new(options.mode)? };
-        iter::from_fn(|| lock(&seeds).next()).try_for_each(|seed| job.examine(seed))
+        iter::from_fn(|| seeds.lock().next()).try_for_each(|seed| job.examine(seed))
     };
     let result = thread::scope(|scope| {
         let jobs: Vec<_> = (0..options.jobs.get()).map(|_| scope.spawn(work)).collect();
         jobs.into_iter().try_for_each(|job| job.join().expect("no job panics"))
     });
 
-    let report = lock(&report);
+    let report = report.lock();
     println!("{report}");
     result.map(|()| report.has_passed())
 }
@@ -38,7 +38,7 @@ impl Job<'_> {
     fn examine(&mut self, seed: u64) -> io::Result<()> {
         let program = programs::generate(seed, self.options.mode).current();
         for difference in self.repeated_differences(seed, &program)? {
-            if lock(self.report).confirm(seed, &difference) {
+            if self.report.lock().confirm(seed, &difference) {
                 let name = format!("{:?}-{seed}-{}.txt", self.options.mode, difference.step);
                 let (program, difference) = self.shrink(seed, difference)?;
                 report::publish(&self.options.reports.join(name), &program, &difference)?;
@@ -57,17 +57,17 @@ impl Job<'_> {
         let mut run = self.pair.run(program, Pace::QUICK)?;
         let mut suspected = Vec::new();
         for pace in [Pace::CAREFUL, Pace::SLOW] {
-            if run.differences.iter().all(|it| lock(self.report).is_confirmed(it)) {
+            if run.differences.iter().all(|it| self.report.lock().is_confirmed(it)) {
                 break;
             }
             suspected = run.differences;
             run = self.pair.run(program, pace)?;
             for gone in suspected.iter().filter(|it| !is_among(it, &run.differences)) {
-                lock(self.report).add_unrepeated(seed, gone);
+                self.report.lock().add_unrepeated(seed, gone);
             }
         }
 
-        let mut report = lock(self.report);
+        let mut report = self.report.lock();
         report.add_run(seed, program, &run);
         let counts = |it: &Difference| is_among(it, &suspected) || report.is_confirmed(it);
         let (repeated, new): (Vec<_>, Vec<_>) = run.differences.into_iter().partition(counts);
@@ -114,8 +114,4 @@ impl Job<'_> {
 
 fn is_among(difference: &Difference, others: &[Difference]) -> bool {
     others.iter().any(|other| other.repeats(difference))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no job panics")
 }
