@@ -41,6 +41,8 @@ use std::sync::Arc;
 pub const SHARE_ABOVE_BYTES: usize = 8 * 1024;
 /// Entries of a reactor's match cache; a power of two.
 const CACHE_ENTRIES: usize = 4096;
+/// The slots that are searched for stale entries whenever a lookup meets one; a power of two.
+const SWEPT_SLOTS: usize = 32;
 
 /// The kind of connection or internal client that a message comes from or goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -268,6 +270,11 @@ impl CachedMatch {
             && self.subject == subject
     }
 
+    /// Whether the entry is the account's, whose subscriptions have changed since.
+    fn is_stale_in(&self, account: &Account) -> bool {
+        self.account == account.id && self.generation != account.sublist().generation()
+    }
+
     /// The subscriptions that match.
     #[inline]
     pub fn matches(&self) -> &Matches<Arc<Subscription>> {
@@ -286,6 +293,8 @@ pub struct Fanout {
     slot_tags: Vec<SlotTags>,
     cache: Vec<Option<Arc<CachedMatch>>>,
     inboxes: replies::InboxCache,
+    /// The slot at which [`Fanout::sweep`] goes on.
+    next_swept: usize,
     random: u64,
     scratch: Matches<Arc<Subscription>>,
     /// The services of other accounts that the message has come through.
@@ -317,6 +326,7 @@ impl Fanout {
             slot_tags: vec![SlotTags::default(); CACHE_ENTRIES],
             cache: vec![None; CACHE_ENTRIES],
             inboxes: replies::InboxCache::default(),
+            next_swept: 0,
             random: seed | 1,
             scratch: Matches::new(),
             hops: Vec::new(),
@@ -379,11 +389,10 @@ impl Fanout {
         hash: SubjectHash,
         subject: &[u8],
     ) -> Arc<CachedMatch> {
-        let slot = &mut self.cache[at];
-        if let Some(cached) = slot
-            && cached.is_for(account, subject)
-        {
-            return cached.clone();
+        match &self.cache[at] {
+            Some(cached) if cached.is_for(account, subject) => return cached.clone(),
+            Some(cached) if cached.is_stale_in(account) => self.sweep(account),
+            _ => {}
         }
 
         // Read before matching: a change that comes after makes the entry stale, never wrong.
@@ -392,6 +401,7 @@ impl Fanout {
         self.slot_tags[at] = SlotTags { cached: tag, candidate: tag };
 
         // Reuse the memory of the old entry, unless a connection still holds it.
+        let slot = &mut self.cache[at];
         if let Some(cached) = slot
             && let Some(old) = Arc::get_mut(cached)
         {
@@ -404,6 +414,18 @@ impl Fanout {
         let subject = subject.to_vec();
         slot.insert(Arc::new(CachedMatch { account: account.id, generation, subject, matches }))
             .clone()
+    }
+
+    /// Drops the account's stale entries from the next slots of both caches. A subject that is never
+    /// used again, such as an inbox, would keep its subscriptions and their closed connections.
+    fn sweep(&mut self, account: &Account) {
+        let slots = self.next_swept..self.next_swept + SWEPT_SLOTS;
+        self.next_swept = slots.end % CACHE_ENTRIES;
+
+        for slot in &mut self.cache[slots.clone()] {
+            slot.take_if(|cached| cached.is_stale_in(account));
+        }
+        self.inboxes.drop_stale(slots, account);
     }
 
     /// Delivers to everyone who matches in the account.

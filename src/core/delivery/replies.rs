@@ -14,6 +14,7 @@ use crate::core::account::Account;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, inbox_of};
 use eventloop::Stager;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// One thread's match results by inbox.
@@ -26,6 +27,17 @@ pub(super) struct InboxCache {
     /// The slot of the last reply. Most replies follow one to the same inbox, and need no hash
     /// then.
     last: usize,
+}
+
+impl InboxCache {
+    /// Drops the account's stale entries in `slots`.
+    pub(super) fn drop_stale(&mut self, slots: Range<usize>, account: &Account) {
+        for slot in self.slots.get_mut(slots).into_iter().flatten() {
+            if let Some(mut entry) = slot.take_if(|entry| entry.is_stale_in(account)) {
+                entry.count();
+            }
+        }
+    }
 }
 
 #[derive(Default)]
@@ -46,6 +58,10 @@ impl ReplyEntry {
         self.account == account.id
             && self.generation == account.sublist().generation()
             && self.inbox == inbox
+    }
+
+    fn is_stale_in(&self, account: &Account) -> bool {
+        self.account == account.id && self.generation != account.sublist().generation()
     }
 
     fn renew(&mut self, account: &Account, inbox: &[u8], subject: &[u8]) {
@@ -92,6 +108,9 @@ impl Fanout {
         let slot = self.inboxes.last;
         let mut entry = self.inboxes.slots[slot].take().unwrap_or_default();
         if !is_last && !entry.is_for(account, inbox) {
+            if entry.is_stale_in(account) {
+                self.sweep(account);
+            }
             entry.renew(account, inbox, message.routed_by());
         }
 

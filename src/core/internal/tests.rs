@@ -526,3 +526,38 @@ fn a_flood_over_a_route_is_refused_before_the_publishes_of_other_accounts() {
     assert!(inbox.takes(Kind::Router, flooder, true).is_err());
     assert!(inbox.takes(Kind::Router, &bystander, true).is_ok());
 }
+
+/// Each thread kept up to 8,192 closed connections, so memory rose for hours.
+#[test]
+fn the_match_caches_let_go_of_ended_subscriptions() {
+    let server = server();
+    let account = server.global_account();
+    let to = client(&server, Kind::System);
+    let origin = Origin::client(7, true);
+    let body = Bytes::from_static(b"\r\n");
+
+    for as_reply in [false, true] {
+        let (mut fanout, mut stager) = (Fanout::new(1, false), Stager::new(None));
+        let mut ended = Vec::new();
+        for number in 0..2_000 {
+            let inbox = format!("_INBOX.{number}.*");
+            let subscribed = to.subscribe(inbox.as_bytes(), None, 1).expect("subscribes");
+            ended.push(Arc::downgrade(subscribed.subscription()));
+
+            publish(&mut fanout, &mut stager, account, &body);
+            let subject = inbox.replace('*', "1");
+            let reply = Message::plain(subject.as_bytes(), &body);
+            if as_reply {
+                fanout.deliver_reply(&mut stager, account, &origin, &reply, &mut || body.clone());
+            } else {
+                fanout.deliver(&mut stager, account, &origin, &reply, &mut || body.clone());
+            }
+            stager.hand_over(0, None, |_, _| {});
+            assert_eq!(received(to.inbox()).len(), 1);
+            subscribed.end();
+        }
+
+        let kept = ended.iter().filter(|subscription| subscription.strong_count() > 0).count();
+        assert!(kept < 300, "{kept} subscriptions are kept");
+    }
+}
