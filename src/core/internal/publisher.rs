@@ -256,6 +256,8 @@ impl Publisher {
                 && bytes > HOLD_ABOVE_BYTES
                 && !heavy.iter().any(|known| Arc::ptr_eq(known, egress))
             {
+                // Only the shards ever take the list.
+                heavy.retain(|known| !known.is_closed());
                 heavy.push(egress.clone());
             }
         });
