@@ -51,10 +51,15 @@ fn failing_to_accept_pauses_longer_and_longer_up_to_a_second() {
         .filter_map(|l| l.split_once("), sleeping ").map(|(_, pause)| pause.to_owned()))
         .collect();
     let doubling = ["10ms", "20ms", "40ms", "80ms", "160ms", "320ms", "640ms", "1000ms"];
-    assert_eq!(pauses[..doubling.len()], doubling);
+    // A file that the server closes, as at its start, admits one more client. That starts anew.
+    let series: Vec<&[String]> = pauses.chunk_by(|_, next| next != "10ms").collect();
+    for pauses in &series {
+        assert!(pauses.iter().zip(doubling).all(|(pause, due)| pause == due), "{series:?}");
+    }
     // At the longest pause there is one more attempt each second, however long all this took.
     let seconds = began.elapsed().as_secs() as usize;
-    assert!(pauses.len() <= doubling.len() + seconds + 1, "{pauses:?} in {seconds} s");
+    let longest = pauses.iter().filter(|pause| *pause == "1000ms").count();
+    assert!(series.len() <= 4 && longest <= seconds + 2, "{series:?} in {seconds} s");
 }
 
 #[test]
