@@ -234,6 +234,12 @@ impl Leafnodes {
                 let number = known.as_ref().map_or(next, |known| known.id);
                 let is_new = known.is_none();
                 next += usize::from(is_new);
+                let migrated =
+                    known.as_ref().is_some_and(|old| old.options.jetstream_cluster_migrate);
+                if migrated && !options.jetstream_cluster_migrate {
+                    server.hub_event(HubEvent::Up(options.local_account.clone()));
+                }
+
                 let stays = known.is_some_and(|old| keeps_connection(&old.options, options));
                 if !stays {
                     log_restrictions(server.core(), options);
@@ -377,12 +383,21 @@ impl Leafnodes {
         }
     }
 
-    fn dial(&self, server: &Arc<ServerConnections>, due: Dial) {
-        let Some(remote) = self.remote(due.remote_id) else { return };
+    /// Returns a remote that is to be dialed, and tells JetStream that it is down.
+    fn begin_dial(&self, server: &ServerConnections, remote_id: usize) -> Option<Arc<Remote>> {
+        // Held until JetStream is told. A reload that came in between would withdraw the event
+        // before it is sent, and this server would never lead for the account again.
+        let remotes = self.remotes.read();
+        let remote = remotes.iter().find(|remote| remote.id == remote_id)?;
         if remote.options.jetstream_cluster_migrate {
             let delay = remote.options.jetstream_cluster_migrate_delay;
             server.hub_event(HubEvent::Down(remote.options.local_account.clone(), delay));
         }
+        Some(remote.clone())
+    }
+
+    fn dial(&self, server: &Arc<ServerConnections>, due: Dial) {
+        let Some(remote) = self.begin_dial(server, due.remote_id) else { return };
 
         let name = &due.endpoint.address;
         let options = server.core().options();
