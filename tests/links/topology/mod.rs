@@ -230,7 +230,13 @@ impl Topology {
                 let (subject, count) = split(more);
                 eventually(|| differs(&self.interest(name, subject).to_string(), count));
             }
-            "remember" => drop(self.remembered.insert(name.to_owned(), self.link_ids(name))),
+            "remember" => {
+                // `/varz` counts a peer a moment before its link is listed.
+                eventually(|| {
+                    if self.link_ids(name).is_empty() { Err("no link".to_owned()) } else { Ok(()) }
+                });
+                self.remembered.insert(name.to_owned(), self.link_ids(name));
+            }
             "same" => assert_eq!(self.link_ids(name), self.remembered[name]),
             "new" => eventually(|| {
                 let now = self.link_ids(name);
