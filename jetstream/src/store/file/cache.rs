@@ -31,7 +31,7 @@ pub(super) struct BlockUse {
     at: i64,
     /// Whether it was loaded for a reader, not only written or counted.
     has_reader: bool,
-    /// When it was evicted, if it had a reader.
+    /// When it was evicted, if loading it again shall raise the limit.
     evicted_at: Option<i64>,
 }
 
@@ -104,6 +104,9 @@ impl BlockCache {
     pub(super) fn shrink(&mut self, blocks: &mut VecDeque<Block>, keep: usize, now: i64) {
         let last = blocks.len().saturating_sub(1);
         let mut held: usize = blocks.iter().map(Block::loaded_bytes).sum();
+        // A stream at its limits needs each block once more, to remove its messages. Only if the
+        // whole stream fits can more room spare it that read.
+        let fits = self.fits(blocks);
         while held > self.limit_bytes {
             let oldest = blocks
                 .range_mut(..last)
@@ -113,7 +116,7 @@ impl BlockCache {
             let Some((_, block)) = oldest else { return };
 
             held -= block.loaded_bytes();
-            block.usage.evicted_at = block.usage.has_reader.then_some(now);
+            block.usage.evicted_at = (block.usage.has_reader || fits).then_some(now);
             block.recycle(&mut self.spare);
             debug_assert!(block.loaded.is_none(), "only the last block has unwritten bytes");
         }

@@ -491,3 +491,19 @@ fn a_flush_does_not_visit_all_earlier_flushes_of_its_block() {
     }));
     assert!(steps[299] < steps[1] + 20, "{steps:?}");
 }
+
+#[test]
+fn a_busy_stream_at_its_limit_stops_reading_its_blocks_back_if_it_fits_the_cache() {
+    let mut rig = Rig::small(256 << 10, |config| config.max_bytes = 1 << 20);
+    rig.cache_bytes = 2 << 20;
+    rig.reopen();
+    let payload = "x".repeat(16_000);
+    let [_, read] = [256, 48].map(|count| {
+        let before = rig.disk.bytes_read();
+        for _ in 0..count {
+            rig.put("foo", &payload);
+        }
+        rig.disk.bytes_read() - before
+    });
+    assert_eq!(read, 0);
+}
