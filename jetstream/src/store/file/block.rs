@@ -48,8 +48,8 @@ const TAIL_CAPACITY: usize = super::FLUSH_THRESHOLD as usize + (16 << 10);
 /// Tails that are kept for blocks to come: those of one block of the largest size.
 const SPARE_TAILS: usize = super::MAX_BLOCK_SIZE as usize / super::FLUSH_THRESHOLD as usize;
 
-/// Buffers of evicted blocks, reused for new records because fresh memory costs more than writing
-/// to it.
+/// Buffers of evicted and dropped blocks, reused for new records because fresh memory costs more
+/// than writing to it.
 #[derive(Debug, Default)]
 pub(super) struct SpareTails(Vec<BytesMut>);
 
@@ -75,6 +75,11 @@ impl SpareTails {
 
     pub(super) fn clear(&mut self) {
         self.0 = Vec::new();
+    }
+
+    #[cfg(test)]
+    pub(super) fn count(&self) -> usize {
+        self.0.len()
     }
 }
 

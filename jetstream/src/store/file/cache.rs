@@ -169,7 +169,7 @@ impl BlockCache {
         self.spare.clear();
     }
 
-    /// The buffers of evicted blocks, for new records.
+    /// The buffers of evicted and dropped blocks, for new records.
     pub(super) fn spare_tails(&mut self) -> &mut SpareTails {
         &mut self.spare
     }

@@ -512,7 +512,8 @@ impl FileStore {
     }
 
     fn drop_block(&mut self, position: usize) {
-        let Some(block) = self.blocks.remove(position) else { return };
+        let Some(mut block) = self.blocks.remove(position) else { return };
+        block.recycle(self.cache.spare_tails());
         self.reclaimer.record_dropped(&block);
         self.maintenance.forget_block(block.index);
         self.syncs.drop_block(block, &self.paths);

@@ -507,3 +507,16 @@ fn a_busy_stream_at_its_limit_stops_reading_its_blocks_back_if_it_fits_the_cache
     });
     assert_eq!(read, 0);
 }
+
+#[test]
+fn the_buffer_of_a_dropped_block_is_kept_until_the_stream_is_idle() {
+    let mut rig = Rig::with(|config| config.max_msgs_per_subject = 1);
+    rig.put("key", "old");
+    rig.roll();
+    rig.put("key", "new");
+    assert_eq!(rig.store().cache.spare_tails().count(), 1);
+
+    rig.store().sync().unwrap();
+    rig.tick_after(11.0);
+    assert_eq!(rig.store().cache.spare_tails().count(), 0);
+}
