@@ -24,6 +24,10 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
+/// The longest append that goes through the journal although its commit has nothing else. For a
+/// longer one the journal's file grows as its own does, so that sync would be no cheaper.
+const MAX_LONE_APPEND_BYTES: u64 = 32 << 10;
+
 /// One operation of a job.
 #[derive(Debug)]
 enum DiskStep {
@@ -482,7 +486,8 @@ impl DiskJob {
     }
 }
 
-/// Does with one commit the steps that the journal can do, and takes them off their jobs.
+/// Does with one commit the steps that the journal can do, and takes them off their jobs. Leaves a
+/// long append that would share the commit with nothing.
 fn commit_to_journal(jobs: &mut [(&DiskJob, &mut State)]) {
     let mut shared: Option<SharedDisk> = None;
     let mut taken = Vec::new();
@@ -494,6 +499,13 @@ fn commit_to_journal(jobs: &mut [(&DiskJob, &mut State)]) {
         {
             taken.push((*job, steps, count, None));
         }
+    }
+
+    if let [(_, steps, 1, _)] = taken.as_slice()
+        && let Some(DiskStep::SyncWritten(.., range)) = steps.first()
+        && range.end.saturating_sub(range.start) > MAX_LONE_APPEND_BYTES
+    {
+        return;
     }
 
     let Some(mut commit) = shared.as_ref().and_then(|disk| disk.journal()?.begin()) else { return };

@@ -304,6 +304,25 @@ fn a_sync_in_a_new_directory_leaves_other_creations_in_it_to_the_journal() {
 }
 
 #[test]
+fn a_long_append_is_written_twice_only_if_that_saves_a_sync() {
+    for is_alone in [true, false] {
+        let (store, block) = Store::with_old_files();
+        let mut jobs = vec![store.append(&block, &[1; 40_000]).expect("written")];
+        if !is_alone {
+            jobs.push(store.replace("S", b"new"));
+        }
+
+        let syncs = store.syncs();
+        DiskJob::run_together(&Vec::from_iter(&jobs));
+        assert_eq!(store.syncs(), syncs + 1);
+        assert_eq!(store.journal().writer.len() == Some(0), is_alone);
+
+        let expected = store.files("S");
+        assert_eq!(store.after_power_loss().0.files("S"), expected);
+    }
+}
+
+#[test]
 fn a_large_write_goes_only_to_its_own_file() {
     let (store, block) = Store::with_old_files();
     let (job, syncs) = (store.append(&block, &[1; 1 << 20]).expect("written"), store.syncs());
@@ -417,8 +436,10 @@ fn jobs_sync_their_own_files_while_checkpoints_are_far_behind() {
     let (store, block) = Store::with_old_files();
     let mut journaled = 0;
     while store.journal().begin().is_some() {
-        let bytes = vec![1; MAX_JOB_BYTES as usize];
-        run(&store.append(&block, &bytes).expect("written")).expect("synced");
+        let bytes = vec![1; MAX_JOB_BYTES as usize / 2];
+        let jobs = [(); 2].map(|()| store.append(&block, &bytes).expect("written"));
+        DiskJob::run_together(&jobs.each_ref());
+        jobs.iter().try_for_each(run).expect("synced");
         journaled += MAX_JOB_BYTES;
         assert!(journaled <= MAX_CHECKPOINT_LAG * CHECKPOINT_BYTES);
     }
