@@ -3,7 +3,7 @@
 
     benches/compare.py /path/to/go/nats-server
 
-It builds this server and the load generator optimised, and takes about twenty minutes on an idle machine. With parts of
+It builds this server and the load generator optimised, and takes about half an hour on an idle machine. With parts of
 workload names after the path, or `2m` or `always`, it runs only those and prints their rows instead of writing the files.
 """
 
@@ -77,6 +77,21 @@ GROUPS = [
 ]  # fmt: skip
 IDLE_CONNECTIONS = 900
 
+# Each workload: name, layout, arguments, and whether syncs are slowed. The rate is fixed, so latencies take the place of the time.
+JOB_LOAD = "jsjobs streams=20 rate=1000 size=512 msgs=15000"
+JOBS = [
+    ("R1 jobs", "r1", JOB_LOAD, False),
+    ("R1 jobs, 2 ms added to each sync", "r1", JOB_LOAD, True),
+    ("R3 jobs", "r3", f"{JOB_LOAD} replicas=3", False),
+    ("R3 jobs, 2 ms added to each sync", "r3", f"{JOB_LOAD} replicas=3", True),
+]
+SLOW_SYNCS = b"""
+#include <sys/syscall.h>
+#include <unistd.h>
+int fsync(int fd) { usleep(2000); return syscall(SYS_fsync, fd); }
+int fdatasync(int fd) { usleep(2000); return syscall(SYS_fdatasync, fd); }
+"""
+
 
 @dataclasses.dataclass
 class Row:
@@ -108,6 +123,20 @@ class Row:
         return f"| {' | '.join(cells)} |"
 
 
+class JobRow(Row):
+    """The runs of a workload with a fixed rate."""
+
+    def markdown(self):
+        figures = [
+            self.medians(lambda it: it["cpu_seconds"] * 1e6 / it["operations"]),
+            self.medians(lambda it: it["p50_us"] / 1e3),
+            self.medians(lambda it: it["p99_us"] / 1e3),
+        ]
+        cells = [self.name, ratio_cell(*self.ratios("cpu_seconds")), ratio_cell(*self.ratios("p99_us"))]
+        cells += [" / ".join(f"{rounded(it):g}" for it in pair) for pair in figures]
+        return f"| {' | '.join(cells)} |"
+
+
 def rounded(number):
     return float(f"{number:.3g}")
 
@@ -117,8 +146,11 @@ def ratio_cell(lowest, median, highest):
     return f"{mark}{median:.2f}{mark} ({lowest:.2f}–{highest:.2f})"
 
 
-def generate_load(options, binary, layout, arguments, jetstream=""):
-    with servers.start(binary, layout, jetstream) as running:
+def generate_load(options, binary, layout, arguments, jetstream="", preload=None):
+    environment = {**os.environ, "LD_PRELOAD": preload} if preload else None
+    with servers.start(binary, layout, jetstream, environment) as running:
+        if preload and binary == options.ours and preload not in pathlib.Path(f"/proc/{running.processes[0].pid}/maps").read_text():
+            raise SystemExit(f"{binary} must be linked dynamically for its syncs to be slowed")
         words = arguments.format(remote=running.remote).split()
         if options.smoke:
             words = [word for word in words if not word.startswith(("msgs=", "streams="))] + ["msgs=64"] * ("msgs=" in arguments)
@@ -131,12 +163,21 @@ def generate_load(options, binary, layout, arguments, jetstream=""):
         return {**json.loads(output), "resident_kib_before": resident}
 
 
-def measure(options, name, layout, arguments, jetstream=""):
+def measure(options, name, layout, arguments, jetstream="", preload=None, kind=Row):
     binaries = (options.ours, options.other)
-    runs = [[generate_load(options, it, layout, arguments, jetstream) for it in binaries] for _ in range(options.runs)]
-    row = Row(name, runs)
+    runs = [[generate_load(options, it, layout, arguments, jetstream, preload) for it in binaries] for _ in range(options.runs)]
+    row = kind(name, runs)
     print(row.markdown(), flush=True)
     return row
+
+
+def measure_jobs(options, name, layout, arguments, has_slow_syncs):
+    with tempfile.TemporaryDirectory() as directory:
+        preload = None
+        if has_slow_syncs:
+            preload = os.path.realpath(f"{directory}/slow_syncs.so")
+            subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", preload], input=SLOW_SYNCS, check=True)
+        return measure(options, name, layout, arguments, preload=preload, kind=JobRow)
 
 
 def sync_milliseconds():
@@ -192,7 +233,7 @@ def chart(groups, other):
     return "\n".join([opening, f'<rect {size} fill="white"/>', *head, *bars, "</svg>\n"])
 
 
-def results(options, groups, idle, other, sync):
+def results(options, groups, jobs, idle, other, sync):
     def table(title, rows):
         head = "| Workload | Time | CPU | Operations a second | µs of CPU each | MiB resident |\n|---|---|---|---|---|---|"
         return "\n".join([f"## {title.replace(ALWAYS, f'`{ALWAYS}`').replace(LAZY, f'`{LAZY}`')}\n", head, *(row.markdown() for row in rows)])
@@ -208,6 +249,7 @@ def results(options, groups, idle, other, sync):
         sync=" and ".join(f"{it:.2f}" for it in sync),
         runs=options.runs,
         tables="\n\n".join(table(*group) for group in groups),
+        jobs="\n".join(row.markdown() for row in jobs),
         connections=IDLE_CONNECTIONS,
         started=started,
         each=each,
@@ -244,7 +286,9 @@ def main():
         if chosen:
             print(title, flush=True)
         groups.append((title, [measure(options, *workload, jetstream) for workload in chosen]))
-    if not any(rows for _, rows in groups):
+    chosen = [it for it in JOBS if not options.workloads or any(part in it[0] for part in options.workloads)]
+    jobs = [measure_jobs(options, *workload) for workload in (chosen[:1] if options.smoke else chosen)]
+    if not jobs and not any(rows for _, rows in groups):
         parser.error("no workload has such a name")
     if options.workloads:
         return
@@ -252,7 +296,7 @@ def main():
     idle = measure(options, "idle connections", "core", f"idle conns={IDLE_CONNECTIONS}")
     other = output([options.other, "--version"]).splitlines()[0].replace(":", "")
     (options.out / "results.svg").write_text(chart(groups, other))
-    (options.out / "RESULTS.md").write_text(results(options, groups, idle, other, sync))
+    (options.out / "RESULTS.md").write_text(results(options, groups, jobs, idle, other, sync))
 
 
 if __name__ == "__main__":

@@ -23,6 +23,11 @@ impl Message {
         self.header.strip_prefix(b"NATS/1.0 ")?.get(..3)
     }
 
+    /// Whether this reply is a status, or an error of the JetStream API.
+    pub fn is_error(&self) -> bool {
+        self.status().is_some() || self.payload.starts_with(br#"{"error""#)
+    }
+
     /// Its text as an error.
     pub fn to_error(&self) -> String {
         String::from_utf8_lossy(&[self.header.as_slice(), &self.payload].concat()).into_owned()
@@ -124,7 +129,7 @@ impl Connection {
         };
         pipeline(self, (count, window), send, |connection| {
             let reply = connection.message()?;
-            if reply.status().is_some() || reply.payload.starts_with(br#"{"error""#) {
+            if reply.is_error() {
                 return Err(reply.to_error().into());
             }
             Ok(reply.subject.rsplit('.').next().unwrap_or_default().parse()?)

@@ -1,14 +1,17 @@
 //! Scenarios of JetStream. Each creates its streams anew.
 
 use crate::connection::{Connection, Message, new_inbox, write_publish};
-use crate::load::{Arguments, Fallible, Load, payload};
+use crate::load::{Arguments, Fallible, Latencies, Load, payload, random_numbers};
 use crate::transport::TIMEOUT;
 use serde_json::{Value, json};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 const STREAM: &str = "LOAD0";
 /// The subjects of a stream.
 const KEYS: usize = 100;
+/// The messages that a worker asks for. It asks again after half, as `Consume()` of nats.go does.
+const WORKER_BATCH: usize = 500;
 /// The API's errors while a cluster forms: no peers, not available, not the leader.
 const NOT_READY: [u64; 3] = [10005, 10008, 10009];
 
@@ -63,6 +66,7 @@ struct Streams<'a> {
     address: &'a str,
     replicas: usize,
     storage: String,
+    retention: &'static str,
     size: usize,
     messages: usize,
 }
@@ -73,6 +77,7 @@ impl Streams<'_> {
             address: &arguments.address,
             replicas: arguments.count("replicas", 1)?,
             storage: arguments.take("storage", "file".to_owned())?,
+            retention: "limits",
             size: arguments.take("size", 128)?,
             messages: arguments.count("msgs", 200_000)?,
         })
@@ -84,7 +89,7 @@ impl Streams<'_> {
         call(self.address, &format!("STREAM.DELETE.{name}"), "")?;
         let config = json!({
             "name": name, "subjects": [format!("{name}.*")], "storage": self.storage,
-            "num_replicas": self.replicas, "allow_direct": true,
+            "num_replicas": self.replicas, "allow_direct": true, "retention": self.retention,
         });
         create(self.address, &format!("STREAM.CREATE.{name}"), &config)?;
         wait_until_served(self.address, &format!("{name}.0"))?;
@@ -96,6 +101,17 @@ impl Streams<'_> {
         let (subjects, (mut publisher, inbox)) = (self.create(STREAM)?, self.requester()?);
         publisher.requests(&inbox, (count, 1024), &subjects, &payload(self.size))?;
         Ok(subjects)
+    }
+
+    /// Creates a pull consumer, and returns the subject of its pull requests.
+    fn create_consumer(&self, stream: &str) -> Fallible<String> {
+        let config =
+            json!({ "durable_name": "c", "ack_policy": "explicit", "max_ack_pending": 20_000 });
+        let body = json!({ "stream_name": stream, "config": config });
+        create(self.address, &format!("CONSUMER.CREATE.{stream}.c"), &body)?;
+        let next = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.c");
+        wait_until_served(self.address, &next)?;
+        Ok(next)
     }
 
     fn requester(&self) -> Fallible<(Connection, String)> {
@@ -124,12 +140,7 @@ pub fn fetch(arguments: &Arguments) -> Fallible<Load> {
     let (streams, workers) = (Streams::new(arguments)?, arguments.count("conns", 1)?);
     let (batch, each) = (arguments.count("batch", 500)?, streams.messages / workers);
     streams.fill(streams.messages)?;
-    let config =
-        json!({ "durable_name": "c", "ack_policy": "explicit", "max_ack_pending": 20_000 });
-    let body = json!({ "stream_name": STREAM, "config": config });
-    create(streams.address, &format!("CONSUMER.CREATE.{STREAM}.c"), &body)?;
-    let next = format!("$JS.API.CONSUMER.MSG.NEXT.{STREAM}.c");
-    wait_until_served(streams.address, &next)?;
+    let next = streams.create_consumer(STREAM)?;
     let mut load = Load::new(each * workers);
     for _ in 0..workers {
         let (mut worker, inbox) = streams.requester()?;
@@ -150,6 +161,95 @@ pub fn fetch(arguments: &Arguments) -> Fallible<Load> {
         });
     }
     Ok(load)
+}
+
+/// When the jobs of an open loop are due. It begins when it is first asked.
+struct Schedule {
+    began: OnceLock<Instant>,
+    per_second: usize,
+}
+
+impl Schedule {
+    fn due(&self, job: usize) -> Instant {
+        let offset = Duration::from_secs_f64(job as f64 / self.per_second as f64);
+        *self.began.get_or_init(Instant::now) + offset
+    }
+}
+
+/// Publishes jobs to random work queues at a fixed rate, however slow the server is. A latency is
+/// the time from when a job was due until its delivery.
+pub fn jobs(arguments: &Arguments) -> Fallible<Load> {
+    let streams = Streams { retention: "workqueue", ..Streams::new(arguments)? };
+    let queues = arguments.count("streams", 1)?;
+    let per_second = arguments.count("rate", 1000)?;
+    let schedule = Arc::new(Schedule { began: OnceLock::new(), per_second });
+    let count = streams.messages;
+    let targets: Vec<usize> = random_numbers().map(|n| n % queues).take(count).collect();
+    let mut load = Load::new(count);
+
+    for queue in 0..queues {
+        let name = format!("LOAD{queue}");
+        streams.create(&name)?;
+        let next = streams.create_consumer(&name)?;
+        let (worker, inbox) = streams.requester()?;
+        let pull = format!("{next} {inbox}.0");
+        let own: Vec<usize> = (0..count).filter(|job| targets[*job] == queue).collect();
+        let schedule = schedule.clone();
+        load.add_timed(move || work(worker, &pull, &own, &schedule));
+    }
+
+    // The acknowledgements have their own connection, so that the publisher never waits for one.
+    let (mut acks, inbox) = streams.requester()?;
+    load.add(move || {
+        for _ in 0..count {
+            let ack = acks.message()?;
+            if ack.is_error() {
+                return Err(ack.to_error().into());
+            }
+        }
+        Ok(())
+    });
+
+    let mut publisher = Connection::open(streams.address)?;
+    let body = payload(streams.size);
+    load.add(move || {
+        let mut out = Vec::new();
+        for (job, queue) in targets.into_iter().enumerate() {
+            std::thread::sleep(schedule.due(job).saturating_duration_since(Instant::now()));
+            write_publish(&mut out, format_args!("LOAD{queue}.0 {inbox}.0"), &body);
+            publisher.transport.send(out.drain(..))?;
+        }
+        publisher.flush()
+    });
+    Ok(load)
+}
+
+/// Receives and acknowledges the jobs of one queue, which come in the order of their numbers.
+fn work(
+    mut worker: Connection,
+    pull: &str,
+    numbers: &[usize],
+    schedule: &Schedule,
+) -> Fallible<Latencies> {
+    let mut latencies = Vec::with_capacity(numbers.len());
+    let mut out = Vec::new();
+    let mut requested = 0;
+    for job in numbers {
+        if requested <= WORKER_BATCH / 2 {
+            write_publish(&mut out, pull, (WORKER_BATCH - requested).to_string().as_bytes());
+            requested = WORKER_BATCH;
+        }
+        worker.transport.send(out.drain(..))?;
+
+        let message = delivery(&mut worker)?;
+        latencies.push(schedule.due(*job).elapsed());
+        requested -= 1;
+        write_publish(&mut out, message.reply, b"+ACK");
+    }
+
+    worker.transport.send(out)?;
+    worker.flush()?;
+    Ok(latencies)
 }
 
 /// Reads the stream through a consumer like the clients' ordered ones, without flow control.

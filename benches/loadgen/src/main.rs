@@ -21,6 +21,7 @@
 //! jsfetch   conns=1 batch=500                     one pull consumer, each message acknowledged
 //! jsorder                                         a push consumer without acknowledgements
 //! jsget     conns=16                              direct gets of the last value of 100 keys
+//! jsjobs    streams=1 rate=1000                   work queues with a worker each, in an open loop
 //!           replicas=1 storage=file size=128 msgs=200000    all of these
 //!
 //! mqtt      subs=1 qos=0 inflight=512 size=16 msgs=500000   ADDRESS is the MQTT listener
@@ -48,6 +49,7 @@ fn run(scenario: &str, arguments: &Arguments) -> Fallible<serde_json::Value> {
         "jsfetch" => jetstream::fetch(arguments),
         "jsorder" => jetstream::ordered(arguments),
         "jsget" => jetstream::direct_get(arguments),
+        "jsjobs" => jetstream::jobs(arguments),
         "mqtt" => mqtt::flow(arguments),
         _ => Err(format!("there is no scenario {scenario:?}").into()),
     }?;
