@@ -31,8 +31,10 @@ pub(super) struct Leader {
     peers: BTreeMap<PeerId, Progress>,
     heartbeat_due: Time,
     quorum_due: Time,
-    /// The current commit index has not been sent to the followers yet.
+    /// The followers need the current commit index at once, and it has not been sent yet.
     commit_unannounced: bool,
+    /// The last entry whose commit the followers must learn at once; see [`Raft::propose_quietly`].
+    last_urgent: Index,
     pub(super) quiescence: Quiescence,
 }
 
@@ -161,6 +163,25 @@ impl Raft {
         Ok(())
     }
 
+    /// Like [`Raft::propose`], for operations that followers need not apply at once. They learn of
+    /// the commit with the next entry, or within a quarter of the heartbeat interval.
+    pub fn propose_quietly(
+        &mut self,
+        term: Term,
+        operations: impl IntoIterator<Item = Entry>,
+        now: Time,
+        effects: &mut Effects,
+    ) -> Result<(), RaftError> {
+        let Role::Leader(Leader { last_urgent, .. }) = self.role else {
+            return Err(RaftError::NotLeader);
+        };
+        self.propose(term, operations, now, effects)?;
+        if let Role::Leader(leader) = &mut self.role {
+            leader.last_urgent = last_urgent;
+        }
+        Ok(())
+    }
+
     /// Adds a member.
     pub fn add_peer(
         &mut self,
@@ -274,6 +295,7 @@ impl Raft {
             heartbeat_due: now,
             quorum_due: now + self.parameters.quorum_check,
             commit_unannounced: false,
+            last_urgent: first,
             quiescence: Quiescence::new(now),
         };
 
@@ -310,6 +332,10 @@ impl Raft {
         self.wake_as_leader(now);
         let record = self.broadcast(entries, now, effects);
         let index = record.entry.position().index;
+        if let Role::Leader(leader) = &mut self.role {
+            leader.last_urgent = index;
+        }
+
         self.log.append(record.clone(), None, effects);
         if record.entry.entries.iter().any(|entry| entry.kind.is_membership()) {
             let before = self.members.current().clone();
@@ -483,9 +509,11 @@ impl Raft {
             return;
         }
 
+        let is_urgent = self.commit < leader.last_urgent || !self.has_extensions;
         self.commit_to(common, effects);
         if let Role::Leader(leader) = &mut self.role {
-            leader.commit_unannounced = true;
+            leader.commit_unannounced |= is_urgent;
+            leader.heartbeat_due = leader.heartbeat_due.min(now + self.parameters.heartbeat / 4);
         }
         self.check_recovery(now, effects);
 

@@ -533,6 +533,11 @@ impl Consumer {
         self.store.hurry();
     }
 
+    /// Makes the next write of the state due no sooner than `until`, unless it is hurried later.
+    pub(crate) fn postpone_write(&mut self, until: Timestamp) {
+        self.store.postpone(until);
+    }
+
     /// Follows a change of its stream's `sync_interval`. The path must be the same.
     pub(crate) fn set_directory(&mut self, directory: &Arc<store::files::ConsumerDirectory>) {
         self.store.set_directory(directory);

@@ -75,6 +75,7 @@ use crate::store::lease::StoreLease;
 use crate::store::{Cause, PurgeRequest, Store};
 use crate::types::{StreamSequence, StreamState};
 use crate::util::clock::ClockStep;
+use crate::util::flow::Flow;
 use crate::util::random::Random;
 use crate::util::time::Timestamp;
 use ack::AckWriter;
@@ -117,6 +118,8 @@ pub struct Stream {
     recent_ids: Option<Box<RecentIds>>,
     id_recovery: IdRecovery,
     interest: Interest,
+    /// The proposals or syncs of new messages, if this is a work queue.
+    flow: Flow,
     transform: Option<SubjectTransform>,
     republish: Option<Republish>,
     atomic: AtomicBatches,
@@ -176,6 +179,7 @@ impl Stream {
             recent_ids: None,
             id_recovery: IdRecovery::Due,
             interest: Interest::default(),
+            flow: Flow::default(),
             transform: update::transform_of(&config),
             republish: Republish::of(&config),
             atomic: AtomicBatches::default(),
@@ -393,6 +397,7 @@ impl Stream {
             self.fast.next_deadline(),
             self.sourcing.next_deadline(),
             self.failure.deadline(),
+            self.flow.deadline(),
         ]
         .into_iter()
         .flatten()
@@ -429,6 +434,9 @@ impl Stream {
         if due(self.dedupe.next_deadline()) {
             self.dedupe.expire(now);
         }
+        if due(self.flow.deadline()) {
+            self.end_flow();
+        }
         self.expire_atomic(now);
         self.fast.expire(now);
         if due(self.sourcing.next_deadline()) {
@@ -445,6 +453,7 @@ impl Stream {
         self.fast.clock_stepped(step);
         self.sourcing.clock_stepped(step);
         self.failure.clock_stepped(step);
+        self.flow.clock_stepped(step);
     }
 
     /// The configuration in force.

@@ -2,11 +2,16 @@
 //!
 //! The stream does not own its consumers: the driver supplies their filters, and says whether one
 //! of them still needs a message.
+//!
+//! While a work queue has a steady [`Flow`] of messages, its removals share the log entry or the
+//! sync of the next message. The stream's timer ends the flow if none comes.
 
 use super::Stream;
 use crate::config::RetentionPolicy;
+use crate::guarantees::ReadConsistency;
 use crate::store::error::{StoreError, StoreResult};
 use crate::types::StreamSequence;
+use crate::util::flow::Flow;
 use crate::util::time::Timestamp;
 use sublist::gsl::SimpleSublist;
 
@@ -48,6 +53,25 @@ impl Stream {
     /// Whether messages go when consumers have acknowledged them.
     pub fn removes_acknowledged(&self) -> bool {
         self.config.retention != RetentionPolicy::Limits
+    }
+
+    /// Records that new messages are proposed or synced, together with all that was deferred.
+    pub(crate) fn record_flow(&mut self, now: Timestamp) {
+        let is_strong = self.guarantees.reads == ReadConsistency::Strong;
+        if self.config.retention == RetentionPolicy::WorkQueue && !is_strong {
+            self.flow.record(now);
+        }
+    }
+
+    /// Until when work may wait for the next message; `None` without a steady flow.
+    pub(crate) fn flow_deadline(&self) -> Option<Timestamp> {
+        self.flow.deadline()
+    }
+
+    /// Defers nothing until a new flow is steady. The driver must then commit the stream, and take
+    /// its proposals.
+    pub(crate) fn end_flow(&mut self) {
+        self.flow = Flow::default();
     }
 
     /// Whether this is an interest stream, and none of its consumers takes the subject.
@@ -143,7 +167,7 @@ impl Stream {
         }
         if self.replica.is_some() {
             if self.replica_status().knows_consumers {
-                self.propose_removal(sequence);
+                self.propose_acknowledged(sequence);
             } else {
                 self.request_review(sequence, sequence);
             }

@@ -2,6 +2,7 @@
 
 pub mod clock;
 pub mod cpu_yield;
+pub mod flow;
 pub mod meter;
 pub(crate) mod parallel;
 pub mod random;

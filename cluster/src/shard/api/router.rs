@@ -39,7 +39,9 @@ use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::Success;
 use jetstream::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
 use jetstream::config::RetentionPolicy;
-use jetstream::shard::{ConsumerEntry, ConsumerId, Incoming, Requester as Sender, Target};
+use jetstream::shard::{
+    ConsumerEntry, ConsumerId, Incoming, Requester as Sender, StreamId, Target,
+};
 use jetstream::util::random::Random;
 use serde::Deserialize;
 use serde_json::Value;
@@ -59,6 +61,8 @@ enum Awaited {
     Lead(Asset),
     /// The stream or consumer has a leader.
     Election(Asset),
+    /// The work queue has applied the removals that it had deferred, or has another leader.
+    Removals(Asset),
     /// The stream or consumer that this server has just led has a leader to pass the request to.
     Successor(Asset),
     /// This server, which the meta group has elected, has applied its log.
@@ -153,6 +157,12 @@ fn admit_once(
         Some(led) => led.admit(request.message, cx.time),
         None => !is_copy(request.message),
     }
+}
+
+/// The id of `asset`, if it is a stream that this server leads and that has deferred removals.
+fn deferring_stream(asset: &Asset, cx: &ClusterContext<'_>) -> Option<StreamId> {
+    let id = cx.engine.hosted(&asset.account, &asset.stream)?;
+    (asset.consumer.is_none() && cx.engine.stream(id)?.has_deferred_removals()).then_some(id)
 }
 
 /// The consumer that a request asks to reset, if it is such a request.
@@ -552,6 +562,14 @@ impl Router {
             // The followers may only be slow. If they have another leader, its reply comes first.
             return self.wait(request, Awaited::Lead(asset), cx);
         }
+        if may_wait
+            && is_repeatable(&call)
+            && let Some(stream) = deferring_stream(&asset, cx)
+        {
+            // The reply would show messages that are acknowledged.
+            cx.with_stream(stream, |it, cx| it.flush_deferred(cx));
+            return self.wait(request, Awaited::Removals(asset), cx);
+        }
 
         self.serve_asset_request(&asset, &call, request, assets, cx);
     }
@@ -597,7 +615,9 @@ impl Router {
                 Awaited::Applied(index) => {
                     cx.groups.raft(cx.meta.id()).is_none_or(|raft| raft.progress().1 >= *index)
                 }
-                Awaited::Election(asset) if to.assets.successor(asset, cx).is_some() => {
+                Awaited::Election(asset) | Awaited::Removals(asset)
+                    if to.assets.successor(asset, cx).is_some() =>
+                {
                     // When the request came, the successor may still have left it to this server.
                     request.resume(|it| {
                         relay::publish(&cx.settings.system_account, it.message, cx.out)
@@ -615,6 +635,9 @@ impl Router {
                 Awaited::MetaLead => cx.meta.leads() || cx.meta.leader() != Some(cx.own),
                 Awaited::Lead(asset) | Awaited::Election(asset) => {
                     to.assets.serves_reads(asset, cx)
+                }
+                Awaited::Removals(asset) => {
+                    to.assets.serves_reads(asset, cx) && deferring_stream(asset, cx).is_none()
                 }
                 Awaited::Peers(Asset { account, stream, .. }) => {
                     !cx.meta.planned().is_choosing_peers(account, stream)

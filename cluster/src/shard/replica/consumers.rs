@@ -23,6 +23,7 @@ use jetstream::shard::{
 };
 use jetstream::store::error::StoreError;
 use jetstream::stream::Stream;
+use jetstream::util::flow::Flow;
 use std::sync::Arc;
 
 /// How long a consumer's leader keeps leading while its replica of the stream is not current.
@@ -70,6 +71,8 @@ pub(crate) struct ConsumerReplica {
     /// This server leads, and has started delivering because its stream replica was ready.
     delivers: bool,
     draining: Option<Draining>,
+    /// The entries that this replica has proposed.
+    flow: Flow,
     /// The pull requests that the leader holds.
     requests: Vec<OpenPull>,
     leaderless_since: Option<Time>,
@@ -392,10 +395,29 @@ impl ConsumerReplica {
     }
 
     /// Proposes all operations that the consumer has gathered.
-    pub(super) fn propose(&self, cx: &mut ClusterContext<'_>) {
+    pub(super) fn propose(&mut self, cx: &mut ClusterContext<'_>) {
         cx.work.proposers.stop_lingering(self.consumer.into());
-        let ops = cx.engine.consumer_mut(self.consumer).map(ConsumerEntry::take_proposals);
-        propose_all(self.id, self.leads, consumer::encode_all(&ops.unwrap_or_default()), cx);
+        let id = self.consumer;
+        // A follower may lead the stream. It then removes the acknowledged messages, and its
+        // backups must have the confirmed acknowledgements.
+        let followers_can_wait = cx.engine.entry(id).is_some_and(|it| it.proposals_can_wait(id))
+            || cx.engine.consumer(id).is_some_and(ConsumerEntry::proposes_only_deliveries);
+        let ops = cx.engine.consumer_mut(id).map(ConsumerEntry::take_proposals);
+        let Some(ops) = ops.filter(|ops| !ops.is_empty()) else { return };
+
+        self.flow.record(cx.now);
+        let encoded = consumer::encode_all(&ops);
+        match self.leads {
+            Some(term) if followers_can_wait && self.flow.is_steady() => {
+                let entries =
+                    encoded.into_iter().map(|data| Entry { kind: EntryKind::Normal, data });
+                cx.with_raft(self.id, |raft, time, effects| {
+                    // A refusal means that the leadership has ended. The event for that follows.
+                    let _refused = raft.propose_quietly(term, entries, time, effects);
+                });
+            }
+            leads => propose_all(self.id, leads, encoded, cx),
+        }
     }
 
     /// Steps down in good order: takes no further work, and first finishes what it has begun.

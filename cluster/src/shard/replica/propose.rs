@@ -124,7 +124,7 @@ impl Replicas {
                     cx.work.proposers.linger(asset, cx.time);
                 }
                 AssetId::Consumer(_) => {
-                    if let Some(replica) = self.consumers.get(&id) {
+                    if let Some(replica) = self.consumers.get_mut(&id) {
                         replica.propose(cx);
                     }
                 }

@@ -18,6 +18,7 @@ mod garbage;
 mod hand_over;
 mod inactive;
 pub(crate) mod inspection;
+mod job_cost;
 pub(crate) mod large_streams;
 mod limits;
 mod markers;

@@ -312,6 +312,11 @@ impl ConsumerStore {
         self.write_from = Timestamp::ZERO;
     }
 
+    /// Makes the next write due no sooner than `until`, unless it is hurried later.
+    pub(super) fn postpone(&mut self, until: Timestamp) {
+        self.write_from = self.write_from.max(until);
+    }
+
     /// Whether the next write was made due at once.
     pub fn is_hurried(&self) -> bool {
         self.write_from == Timestamp::ZERO
@@ -321,7 +326,7 @@ impl ConsumerStore {
     /// then need not wait for that write before its own.
     pub fn linger(&mut self, now: Timestamp) {
         if !self.dirty && !self.is_hurried() {
-            self.write_from = self.write_from.max(now.saturating_add(LINGER));
+            self.postpone(now.saturating_add(LINGER));
         }
     }
 

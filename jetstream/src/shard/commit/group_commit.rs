@@ -5,6 +5,7 @@
 //! in the same way. Small flushes join in one [`Job`], and share a sync of the journal.
 
 use super::checkpoint::CheckpointTimer;
+use super::deferred_writes::DeferredWrites;
 use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
 use super::reservation::Reservation;
 use crate::config::{PersistMode, StorageType};
@@ -47,6 +48,7 @@ pub(crate) struct SyncState {
     /// When what was acknowledged without a sync gets one.
     late_at: Option<Timestamp>,
     reservation: Reservation,
+    pub(crate) deferred_writes: DeferredWrites,
 }
 
 impl SyncState {
@@ -196,9 +198,8 @@ impl StreamEntry {
         }
 
         if syncs {
-            if let Some(disk) = self.stream.start_sync() {
-                self.sync.job = SyncJob::Awaited;
-                return cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, true));
+            if self.start_needed_sync(cx) {
+                return;
             }
         } else if !is_replicated
             && let Commit::Lazy(interval) = commit
@@ -217,6 +218,49 @@ impl StreamEntry {
             entry.release_of_stream(false, cx);
             entry.wake_waiting(cx);
         });
+    }
+
+    /// Starts a sync, with the deferred writes of consumers. Returns `false` if all is durable,
+    /// or if nothing waits for the sync and a steady flow brings the next one soon.
+    fn start_needed_sync(&mut self, cx: &mut ShardContext<'_>) -> bool {
+        let has_messages = self.stream.last_sequence() > self.stream.committed_sequence();
+        let is_awaited =
+            has_messages || self.stream.has_pending_replies() || !self.responses.is_empty();
+        if !is_awaited && self.stream.flow_deadline().is_some() {
+            return false;
+        }
+
+        let Some(disk) = self.stream.start_sync() else { return false };
+        self.sync.job = SyncJob::Awaited;
+        cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, true));
+        if has_messages && !self.stream.is_replicated() {
+            // The end of the sync sets the stream's timer.
+            self.stream.record_flow(cx.now);
+        }
+
+        for id in self.sync.deferred_writes.take() {
+            if let Some(entry) = self.consumers.get_mut(id)
+                && entry.consumer.store().next_deadline().is_some()
+            {
+                entry.consumer.hurry();
+                self.write_consumer(id, cx);
+            }
+        }
+        true
+    }
+
+    /// Ends a work queue's flow, so that this turn syncs or proposes its deferred removals.
+    pub fn flush_deferred(&mut self, cx: &mut ShardContext<'_>) {
+        let was_steady = self.stream.flow_deadline().is_some();
+        self.stream.end_flow();
+        if !was_steady {
+            return;
+        }
+
+        self.mark_dirty(cx);
+        if self.stream.proposed_bytes().is_some() {
+            cx.for_cluster.add_proposer(self.id);
+        }
     }
 
     fn needs_reservation(&self) -> bool {

@@ -1,6 +1,7 @@
 //! Making changes durable, and the replies that wait for that.
 
 mod checkpoint;
+mod deferred_writes;
 pub(crate) mod group_commit;
 pub(crate) mod pending_replies;
 mod reservation;

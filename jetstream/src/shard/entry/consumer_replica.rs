@@ -183,6 +183,13 @@ impl ConsumerEntry {
         self.unsent.as_mut().map(|it| std::mem::take(&mut it.proposals)).unwrap_or_default()
     }
 
+    /// Whether all proposals are deliveries that await an acknowledgement, and so remove no message.
+    pub fn proposes_only_deliveries(&self) -> bool {
+        let is_delivery = |op: &ConsumerOp| matches!(op, ConsumerOp::Delivered { .. });
+        self.consumer.config().ack_policy != AckPolicy::None
+            && self.unsent.as_deref().is_some_and(|it| it.proposals.iter().all(is_delivery))
+    }
+
     /// Whether a pull request has arrived since the last call.
     pub fn take_new_requests(&mut self) -> bool {
         self.unsent.as_mut().is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))

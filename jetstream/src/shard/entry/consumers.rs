@@ -108,6 +108,8 @@ impl StreamEntry {
         });
         let old = changed.ok_or(ErrorKind::ConsumerDoesNotExist)??;
 
+        // Another consumer may take over the subjects that this one has given up.
+        self.flush_deferred(cx);
         self.consumers.reindex(id, &old);
         let Some(ConsumerEntry { consumer, .. }) = self.consumers.get(id) else { return Ok(()) };
         let config = consumer.config();
@@ -418,6 +420,8 @@ impl StreamEntry {
         self.pump_consumer(id, cx);
         let Some(entry) = self.take_consumer(id, cx) else { return false };
         self.consumers.record_interest(entry.consumer.config(), &mut self.stream);
+        // The next consumer must not get the messages that this one has acknowledged.
+        self.flush_deferred(cx);
         self.release(entry.responses, None, cx);
         true
     }

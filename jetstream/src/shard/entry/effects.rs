@@ -387,6 +387,13 @@ impl StreamEntry {
 
     /// Runs a consumer's due timers.
     pub(crate) fn tick_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        if !self.stream.is_replicated()
+            && let Some(until) = self.stream.flow_deadline()
+            && let Some(entry) = self.consumers.get_mut(id)
+        {
+            self.sync.deferred_writes.offer(id, &mut entry.consumer, until, cx.now);
+        }
+
         self.with_consumer(id, cx, |entry, turn| entry.consumer.tick(turn));
         self.write_consumer(id, cx);
     }

@@ -206,6 +206,10 @@ impl StreamEntry {
                 self.pass_on(id, Unserved::of(&message), cx);
             }
             Target::Ack(id) => {
+                if !reply.is_empty() && !self.stream.is_replicated() {
+                    // The removal shares the sync that the confirmation waits for.
+                    self.flush_deferred(cx);
+                }
                 self.with_consumer(id, cx, |it, turn| {
                     it.consumer.ack(turn, subject, reply, payload)
                 });

@@ -72,6 +72,53 @@ fn a_fetch_and_a_confirmed_ack_on_a_work_queue_take_one_sync() {
     assert_eq!(bench.api("CONSUMER.INFO.Q.c", "")["ack_floor"]["stream_seq"], 2);
 }
 
+fn pass_millis(bench: &mut Bench, millis: u64) {
+    bench.now = bench.now.saturating_add(std::time::Duration::from_millis(millis));
+    bench.after(0);
+}
+
+/// Publishes, fetches and acknowledges a job every 105 ms. Confirmations go to `reply`, if any.
+fn run_jobs(bench: &mut Bench, count: u64, reply: &str) {
+    for _ in 0..count {
+        pass_millis(bench, 105);
+        bench.request("q", "job");
+        assert_eq!(bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.Q.c", "", "1").len(), 1);
+        let mut replies = bench.world.sent.iter().map(|(_, reply, ..)| reply.clone());
+        let ack = replies.rfind(|to| to.starts_with("$JS.ACK.Q.")).expect("a delivery");
+        bench.publish_in("$G", &ack, reply, "", "+ACK");
+        bench.settle();
+    }
+}
+
+#[test]
+fn a_job_in_a_steady_flow_takes_one_sync() {
+    let (mut bench, disk) = with_queue();
+    run_jobs(&mut bench, 12, "");
+    assert_eq!(syncs_of(&mut bench, &disk, |bench| run_jobs(bench, 20, "")), 20);
+
+    // Each publish has made the acknowledgement before it durable.
+    let info = after_power_loss(bench, &disk).api("CONSUMER.INFO.Q.c", "");
+    assert!(info["ack_floor"]["consumer_seq"].as_u64() >= Some(31), "{info}");
+}
+
+#[test]
+fn the_last_job_of_a_flow_is_durable_after_a_confirmation_or_a_pause() {
+    for (reply, pause) in [("confirmed", 0), ("", 125)] {
+        let (mut bench, disk) = with_queue();
+        run_jobs(&mut bench, 12, "");
+        run_jobs(&mut bench, 1, reply);
+        // The write of the state is deferred after the first half.
+        pass_millis(&mut bench, pause);
+        pass_millis(&mut bench, pause);
+
+        let id = bench.engine.hosted("$G", "Q").expect("the stream");
+        let entry = bench.engine.entry_mut(id).expect("it runs");
+        assert!(!entry.stream.store().has_unsynced(), "{reply:?}");
+        let info = after_power_loss(bench, &disk).api("CONSUMER.INFO.Q.c", "");
+        assert_eq!(info["ack_floor"]["consumer_seq"], 13, "{reply:?}");
+    }
+}
+
 fn journal_has(disk: &SimDisk, text: &str) -> bool {
     let dir = settings().store_dir.join(JOURNAL_DIR);
     let read = |name: &Path| disk.read(&dir.join(name)).expect("listed");

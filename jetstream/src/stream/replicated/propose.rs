@@ -36,6 +36,8 @@ const MAX_DRAINED_PER_TURN: usize = 4_096;
 const OVERHEAD: u64 = 200;
 /// Removals in flight at which a review of the stream's retention pauses.
 const MAX_REMOVALS: usize = 4_096;
+/// Deferred removals that are worth an entry of their own.
+const MAX_DEFERRED: usize = 64;
 /// From this difference on, the log says that the clocks of two servers differ.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
@@ -90,6 +92,10 @@ pub(super) struct Leader {
     /// Purges in flight. All messages wait for them: a purge can move the last sequence.
     purges: usize,
     removals: BTreeSet<StreamSequence>,
+    /// How many of `proposals` are removals that may wait for the next message.
+    deferred: usize,
+    /// The removal that was deferred last, until it is applied.
+    last_deferred: Option<StreamSequence>,
     queue: VecDeque<Queued>,
     queued_bytes: u64,
     /// The first queued message waits only for the next turn.
@@ -159,6 +165,9 @@ impl Leader {
 
     pub(super) fn removal_applied(&mut self, sequence: StreamSequence) {
         self.removals.remove(&sequence);
+        if self.last_deferred == Some(sequence) {
+            self.last_deferred = None;
+        }
     }
 
     /// Whether the removal of the message that `header` expects on its subject is in flight.
@@ -183,6 +192,7 @@ impl Leader {
         assert_eq!(self.queued_bytes, self.queue.iter().map(Queued::size).sum::<u64>());
         let indexed: usize = self.subjects.values().map(|subject| subject.messages).sum();
         assert!(indexed == self.indexed && indexed <= self.in_flight.len(), "indexed subjects");
+        assert!(self.deferred <= self.proposals.len(), "deferred removals");
         let is_in_flight = |id| in_flight().any(|one| one.id == id);
         assert!(self.ids.iter().all(is_in_flight), "an id stays after its proposal");
     }
@@ -229,10 +239,18 @@ impl Stream {
     }
 
     /// The bytes of the messages among the changes that [`Stream::take_proposals`] has; `None` if
-    /// it has none.
+    /// it has none, or only removals that wait for the next message.
     pub fn proposed_bytes(&self) -> Option<u64> {
         let leader = self.leader().filter(|leader| !leader.proposals.is_empty())?;
-        Some(leader.proposed_bytes)
+        let can_wait = leader.deferred == leader.proposals.len()
+            && leader.deferred < MAX_DEFERRED
+            && self.flow.is_steady();
+        (!can_wait).then_some(leader.proposed_bytes)
+    }
+
+    /// Whether the store still has acknowledged messages whose removal this leader has deferred.
+    pub fn has_deferred_removals(&self) -> bool {
+        self.leader().is_some_and(|leader| leader.last_deferred.is_some())
     }
 
     /// The bytes of the messages that wait to be proposed.
@@ -245,6 +263,7 @@ impl Stream {
     pub fn take_proposals(&mut self) -> Vec<Change> {
         let Some(leader) = self.leader_mut() else { return Vec::new() };
         leader.proposed_bytes = 0;
+        leader.deferred = 0;
         std::mem::take(&mut leader.proposals)
     }
 
@@ -364,8 +383,12 @@ impl Stream {
     }
 
     /// Whether the window is full, or the outcome of a message's check depends on a proposal in
-    /// flight.
+    /// flight. If it depends on deferred removals, this makes them due.
     fn must_wait(&mut self, queued: &Queued) -> bool {
+        if self.depends_on_deferred(queued) {
+            self.end_flow();
+            return true;
+        }
         if let Some(cause) = &queued.cause
             && (self.has_rollup() || self.is_in_flight(&cause.subject))
         {
@@ -416,6 +439,28 @@ impl Stream {
             || given(fields.expected_last_message_id).is_some()
             || given(fields.scheduler).is_some()
             // The messages of an atomic batch are checked together when its last one comes.
+            || given(fields.batch_commit).is_some()
+    }
+
+    /// Whether a message might be refused because of the messages whose removal was deferred.
+    fn depends_on_deferred(&self, queued: &Queued) -> bool {
+        let Some(leader) = self.leader().filter(|it| it.last_deferred.is_some()) else {
+            return false;
+        };
+
+        let config = &self.config;
+        let may_be_discarded = config.discard == DiscardPolicy::New
+            && (config.discard_new_per_subject || self.is_nearly_full(leader, queued));
+
+        let resources = &self.context.resources;
+        let bytes = queued.size() + leader.bytes_in_flight + leader.charge.others();
+        let lacks_room = resources.server_exhausted(config.storage)
+            || resources.account_allows(config.storage, config.num_replicas, bytes).is_err();
+
+        let fields = PublishHeaders::parse(&queued.message.header);
+        may_be_discarded
+            || lacks_room
+            || given(fields.expected_last_subject_sequence).is_some()
             || given(fields.batch_commit).is_some()
     }
 
@@ -482,6 +527,7 @@ impl Stream {
         }
         let Some(leader) = self.leader_mut() else { return Published::OutOfSequence };
         leader.push(in_flight, Change::Message(ReplicatedMessage { from_mirror, ..committed }));
+        self.record_flow(now);
         Published::Staged
     }
 
@@ -665,6 +711,18 @@ impl Stream {
         {
             leader.proposals.push(Change::Removal(sequence));
         }
+    }
+
+    /// Proposes to remove an acknowledged message. In a steady flow, that waits for the next message.
+    pub(in crate::stream) fn propose_acknowledged(&mut self, sequence: StreamSequence) {
+        if self.flow.is_steady()
+            && let Some(leader) = self.leader_mut()
+            && !leader.removals.contains(&sequence)
+        {
+            leader.deferred += 1;
+            leader.last_deferred = Some(sequence);
+        }
+        self.propose_removal(sequence);
     }
 
     /// Proposes to remove the expired messages up to `last`. A follower does nothing.

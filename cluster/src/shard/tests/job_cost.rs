@@ -1,0 +1,147 @@
+//! What a job costs in a steady flow, and that clients do not miss what is deferred for it.
+
+use super::script::{SECOND, error_code, merged, text};
+use super::test_cluster::TestCluster;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// A cluster with a worker that waits for the jobs of the stream `S`.
+struct Queue {
+    cluster: TestCluster,
+    worker: usize,
+}
+
+impl Queue {
+    /// A work queue whose flow has become steady with its last job, the eleventh. Server 0 leads
+    /// the stream, and server 1 the consumer.
+    fn steady(config: Value) -> Queue {
+        let config = merged(json!({ "retention": "workqueue" }), config);
+        let mut cluster = TestCluster::with_stream(config);
+        cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
+        cluster.make_leader("S", 0);
+        cluster.make_leader("S.c", 1);
+        cluster.seconds(2);
+
+        let worker = cluster.pull_at(1, "c", "worker", json!({ "batch": 1_000 }));
+        let mut queue = Queue { cluster, worker };
+        queue.run_jobs(11);
+        queue
+    }
+
+    /// Publishes, receives and acknowledges a job every 105 ms.
+    fn run_jobs(&mut self, count: usize) {
+        for _ in 0..count {
+            self.cluster.run_for(Duration::from_millis(85));
+            self.cluster.publish(0, "s.a", "", "", "job");
+            self.cluster.run_for(Duration::from_millis(10));
+            let job = self.cluster.take(self.worker).pop().expect("a delivery");
+            self.cluster.publish(1, &text(&job.reply), "", "", "+ACK");
+            self.cluster.run_for(Duration::from_millis(10));
+        }
+    }
+
+    /// The number of messages in each server's replica.
+    fn stored(&self) -> [u64; 3] {
+        [0, 1, 2].map(|server| {
+            let engine = self.cluster.running(server).engine();
+            let id = engine.hosted("A", "S").expect("a replica");
+            engine.stream(id).expect("it runs").state().messages
+        })
+    }
+
+    /// The commit index that a server knows for the group of a stream or consumer.
+    fn committed(&self, server: usize, asset: &str) -> u64 {
+        let id = self.cluster.group_id(server, asset).expect("a group");
+        self.cluster.cluster_of(server).groups.raft(id).expect("it is open").progress().0.0
+    }
+}
+
+/// An entry takes a sync on each server and four messages on routes. A commit notice takes two.
+#[test]
+fn a_job_takes_three_entries_and_at_most_two_commit_notices() {
+    const JOBS: usize = 20;
+    // Each of the two groups sends one a second.
+    const MAX_HEARTBEATS: usize = 6;
+
+    for (retention, notices) in [("workqueue", 2), ("limits", 1)] {
+        let mut queue = Queue::steady(json!({ "retention": retention }));
+        let broadcasts = ["S", "S.c"].map(|asset| {
+            let subject = format!("$NRG.AE.{}", queue.cluster.assigned(asset).name);
+            queue.cluster.subscribe_as_system(0, &subject)
+        });
+        let entries = |queue: &Queue| queue.committed(0, "S") + queue.committed(1, "S.c");
+        let before = entries(&queue);
+
+        queue.run_jobs(JOBS);
+        assert_eq!(entries(&queue) - before, 3 * JOBS as u64, "{retention}");
+        let sent: usize = broadcasts.iter().map(|it| queue.cluster.take(*it).len()).sum();
+        let least = (3 + notices) * JOBS;
+        assert!((least..=least + MAX_HEARTBEATS).contains(&sent), "{retention}: {sent}");
+    }
+}
+
+#[test]
+fn the_last_removal_and_commit_notice_follow_when_the_flow_ends() {
+    let mut queue = Queue::steady(json!({}));
+    assert_eq!(queue.stored(), [1; 3]);
+    queue.cluster.run_for(Duration::from_millis(250));
+    assert_eq!(queue.stored(), [0; 3]);
+
+    let mut queue = Queue::steady(json!({ "retention": "limits" }));
+    queue.cluster.run_for(Duration::from_millis(250));
+    assert_eq!(queue.committed(2, "S.c"), queue.committed(1, "S.c"));
+}
+
+#[test]
+fn an_info_or_a_get_shows_no_acknowledged_job() {
+    let mut queue = Queue::steady(json!({}));
+    assert_eq!(queue.cluster.api(2, "STREAM.INFO.S", "")["state"]["messages"], 0);
+
+    let mut queue = Queue::steady(json!({}));
+    let reply = queue.cluster.ask(2, "$JS.API.STREAM.MSG.GET.S", r#"{"seq":11}"#);
+    assert_eq!(error_code(&reply.expect("a reply")), 10037);
+}
+
+#[test]
+fn a_queue_with_strong_reads_defers_no_removal() {
+    let queue = Queue::steady(json!({ "metadata": { "read_consistency": "strong" } }));
+    assert_eq!(queue.stored(), [0; 3]);
+}
+
+#[test]
+fn no_publish_is_refused_for_an_acknowledged_job() {
+    let unique =
+        json!({ "discard": "new", "max_msgs_per_subject": 1, "discard_new_per_subject": true });
+    for (config, header) in [
+        (json!({ "discard": "new", "max_msgs": 1 }), ""),
+        (unique, ""),
+        (json!({}), "Nats-Expected-Last-Subject-Sequence: 0"),
+    ] {
+        let mut queue = Queue::steady(config.clone());
+        assert_eq!(queue.stored(), [1; 3], "{config}");
+        assert_eq!(queue.cluster.send("s.a", header, "next")["seq"], 12, "{config}");
+    }
+}
+
+#[test]
+fn the_next_consumer_gets_no_acknowledged_job() {
+    let Queue { mut cluster, .. } = Queue::steady(json!({}));
+    cluster.api(0, "CONSUMER.DELETE.S.c", "");
+    cluster.add_consumer(json!({}));
+    assert!(cluster.fetch("c", 1).is_empty());
+}
+
+#[test]
+fn a_deferred_removal_outlives_its_leader() {
+    for is_killed in [false, true] {
+        let Queue { mut cluster, .. } = Queue::steady(json!({}));
+        if is_killed {
+            cluster.kill(0, true);
+        } else {
+            cluster.stop(0);
+        }
+        cluster.start(0);
+        cluster.seconds(20);
+        assert!(cluster.content("S").is_empty(), "killed: {is_killed}");
+    }
+}

@@ -1,0 +1,41 @@
+//! Writes of consumer states that wait for the next sync of their work queue, and share it.
+//!
+//! Invariant: a write is deferred once, and its consumer's timer starts it if no sync comes.
+
+use crate::consumer::Consumer;
+use crate::shard::ConsumerId;
+use crate::util::time::Timestamp;
+
+/// The most writes that join one sync. A publisher waits for them.
+const MAX_WRITES: usize = 4;
+/// The most entries in a state that joins a sync.
+const MAX_ENTRIES: usize = 1_024;
+
+/// The consumers of one stream whose writes wait for its next sync.
+#[derive(Default, Debug)]
+pub(crate) struct DeferredWrites(Vec<ConsumerId>);
+
+impl DeferredWrites {
+    /// Defers a consumer's write until `until` at most, if it is due, small, and not awaited.
+    pub(crate) fn offer(
+        &mut self,
+        id: ConsumerId,
+        consumer: &mut Consumer,
+        until: Timestamp,
+        now: Timestamp,
+    ) {
+        let store = consumer.store();
+        let is_due = store.next_deadline().is_some_and(|deadline| deadline <= now);
+        let is_small = store.state().is_ok_and(|state| state.entries() <= MAX_ENTRIES);
+        let can_join = self.0.len() < MAX_WRITES && !self.0.contains(&id);
+        if is_due && is_small && can_join && !store.is_hurried() {
+            consumer.postpone_write(until);
+            self.0.push(id);
+        }
+    }
+
+    /// Takes the consumers, for a sync that starts. Some may have been written or deleted since.
+    pub(super) fn take(&mut self) -> Vec<ConsumerId> {
+        std::mem::take(&mut self.0)
+    }
+}
