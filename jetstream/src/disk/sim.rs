@@ -472,6 +472,11 @@ impl SimDisk {
         std::mem::take(&mut self.state.lock().outage).hit
     }
 
+    /// The number of calls of any kind, since an outage was last planned or ended.
+    pub fn accesses(&self) -> u64 {
+        self.state.lock().outage.accesses
+    }
+
     /// The number of mutating calls so far.
     pub fn calls(&self) -> u64 {
         self.state.lock().calls

@@ -12,7 +12,7 @@ use jetstream::config::{StorageType, StreamConfig};
 use jetstream::disk::DiskJob;
 use jetstream::metadata::Metadata;
 use jetstream::store::error::{StoreError, StoreResult};
-use jetstream::store::file::{FileStore, FileStoreOptions};
+use jetstream::store::file::{FileStore, FileStoreOptions, SuspendedLog};
 use jetstream::store::memory::MemoryStore;
 use jetstream::store::{DiscardNewCheck, NewMessage, Store, StoreEffect};
 use jetstream::types::{StreamSequence, StreamState};
@@ -37,6 +37,8 @@ pub(super) struct Entries {
     location: Arc<LogLocation>,
     /// `None` while nobody uses it: a store takes several times the memory of everything else.
     store: Option<Stored>,
+    /// What is left of a closed store that had one block.
+    suspended: Option<Box<SuspendedLog>>,
     /// The entries up to this one may hold an erased message.
     erased_through: Index,
     warnings: Vec<String>,
@@ -84,16 +86,18 @@ pub(super) fn check(index: Index) -> StoreResult<()> {
 }
 
 impl Entries {
-    /// Opens the store of a group, or makes one.
+    /// Opens the store of a group, or makes one. The entries up to `synced` are durable.
     pub(super) fn open(
         location: &Arc<LogLocation>,
         metadata: Metadata,
+        synced: Option<Index>,
         now: Timestamp,
     ) -> StoreResult<Entries> {
-        let store = Some(open_store(location, metadata, now)?);
+        let store = Some(open_store(location, metadata, synced, now)?);
         let mut entries = Entries {
             location: location.clone(),
             store,
+            suspended: None,
             erased_through: Index(0),
             warnings: Vec::new(),
         };
@@ -103,9 +107,14 @@ impl Entries {
 
     /// The store, opened again if it was closed.
     fn store(&mut self, now: Timestamp) -> StoreResult<&mut Stored> {
-        if self.store.is_none() {
-            // Labels are written once.
-            self.store = Some(open_store(&self.location, Metadata::default(), now)?);
+        // Labels are written once.
+        if let Some(suspended) = self.suspended.take() {
+            let config = store_config(&self.location, Metadata::default());
+            let store =
+                FileStore::resume(*suspended, store_options(&self.location, now), config, now)?;
+            self.store = Some(Stored::File(Box::new(store)));
+        } else if self.store.is_none() {
+            self.store = Some(open_store(&self.location, Metadata::default(), None, now)?);
         }
         self.store.as_mut().ok_or(StoreError::Closed)
     }
@@ -326,11 +335,22 @@ impl Entries {
         !matches!(self.store, Some(Stored::File(_)))
     }
 
+    /// Whether the next use has to open the store from its files.
+    pub(super) fn opens_slowly(&self) -> bool {
+        self.store.is_none() && self.suspended.is_none()
+    }
+
     /// Closes the store to free its memory. The next use reopens it.
     pub(super) fn close(&mut self, now: Timestamp) -> StoreResult<()> {
-        if self.is_closed() {
+        let Some(Stored::File(store)) = &mut self.store else { return Ok(()) };
+        let suspended = store.suspend();
+        self.drain();
+        if let Some(suspended) = suspended? {
+            self.suspended = Some(Box::new(suspended));
+            self.store = None;
             return Ok(());
         }
+
         // Leaves an index, so that nothing has to be read to open it again.
         let stopped = self.call(now, |store| store.stop(now));
         self.store = None;
@@ -338,22 +358,36 @@ impl Entries {
     }
 }
 
-fn open_store(location: &LogLocation, metadata: Metadata, now: Timestamp) -> StoreResult<Stored> {
+fn store_config(location: &LogLocation, metadata: Metadata) -> StreamConfig {
     let name = location.group.clone();
-    let storage = location.storage;
-    let config = StreamConfig { name, storage, metadata, ..StreamConfig::default() };
-    if storage == StorageType::Memory {
-        return Ok(Stored::Memory(Box::new(MemoryStore::new(config)?)));
-    }
+    StreamConfig { name, storage: location.storage, metadata, ..StreamConfig::default() }
+}
 
+fn store_options(location: &LogLocation, now: Timestamp) -> FileStoreOptions {
     let disk = location.disk.clone();
     let dir = location.dir.clone();
     let random = (location.secrets)();
     let mut options = FileStoreOptions::new(disk, dir, now.to_date_time(), random);
     options.block_size = if location.group == "_meta_" { META_BLOCK } else { BLOCK };
     options.cache_bytes = CACHE;
-    options.keeps_damage_as_gap = true;
+    options.is_log = true;
     options.encryption = super::encryption(location.keys.as_ref(), &location.group);
+    options
+}
+
+fn open_store(
+    location: &LogLocation,
+    metadata: Metadata,
+    synced: Option<Index>,
+    now: Timestamp,
+) -> StoreResult<Stored> {
+    let config = store_config(location, metadata);
+    if location.storage == StorageType::Memory {
+        return Ok(Stored::Memory(Box::new(MemoryStore::new(config)?)));
+    }
+
+    let mut options = store_options(location, now);
+    options.synced_through = synced.map(sequence);
     let mut store = FileStore::open(options, config, now)?;
     store.unlink_purged();
     Ok(Stored::File(Box::new(store)))

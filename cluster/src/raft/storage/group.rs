@@ -20,6 +20,7 @@ use super::votes::{Content, VoteFiles};
 use super::{LogOptions, cache};
 use crate::raft::types::{
     Condition, Damage, Found, HardState, Index, LogRead, LogWrite, Position, Record, Recovered,
+    Snapshot,
 };
 
 /// The files of one group. Every call may wait for the disk.
@@ -68,20 +69,22 @@ pub(super) enum Rest {
 
 impl GroupFiles {
     /// Opens a group's directory, or makes it. What is damaged is cut off, and the damage noted.
+    /// Also returns the snapshot that the entries follow.
     pub(super) fn open(
         options: LogOptions,
         now: Timestamp,
-    ) -> StoreResult<(GroupFiles, Recovered)> {
+    ) -> StoreResult<(GroupFiles, Recovered, Option<Snapshot>)> {
         let location = LogLocation::new(&options);
         let is_in_files = options.storage == StorageType::File;
         let LogOptions { metadata, bootstrap, was_member, .. } = options;
-        let mut entries = Entries::open(&location, metadata, now)?;
         if !is_in_files {
             prepare_memory_group(&location)
                 .map_err(|error| disk_error("create", &location.dir, &error))?;
         }
         let votes = VoteFiles::open(&location)?;
         let mark = MarkFile::open(&location)?;
+        let synced = synced_through(votes.content(), mark.marked());
+        let mut entries = Entries::open(&location, metadata, synced, now)?;
         let (snapshots, found) = SnapshotFiles::open(&location)?;
         let start = snapshots.last();
         let found_entries = entries.find(start, now)?;
@@ -112,7 +115,7 @@ impl GroupFiles {
         }
 
         promised.peers = promised.peers.or(bootstrap);
-        let members = found.snapshot.map(|snapshot| snapshot.peers).or(promised.peers.clone());
+        let members = found.snapshot.as_ref().map(|it| it.peers.clone()).or(promised.peers.clone());
         let committed_peers = promised.peers.clone().unwrap_or_default().peers;
         let condition = promised.condition;
         let mut files = GroupFiles { location, entries, snapshots, votes, promised, mark, end };
@@ -136,6 +139,7 @@ impl GroupFiles {
         Ok((
             files,
             Recovered { hard_state, peers, committed_peers, snapshot: start, log, condition },
+            found.snapshot,
         ))
     }
 
@@ -278,8 +282,8 @@ impl GroupFiles {
     }
 
     /// Whether the next entry has to open the store again, which reads a dozen files.
-    pub(super) fn is_closed(&self) -> bool {
-        self.location.storage == StorageType::File && self.entries.is_closed()
+    pub(super) fn opens_slowly(&self) -> bool {
+        self.entries.opens_slowly()
     }
 
     /// What [`GroupFiles::settle`] has to do, and how soon.
@@ -348,6 +352,14 @@ impl GroupFiles {
     pub(super) fn take_warnings(&mut self) -> Vec<String> {
         self.entries.take_warnings()
     }
+}
+
+/// The entry up to which a mark proves the log durable. It proves nothing if those entries may have
+/// been cut and written again since: in a later term, or after damage.
+fn synced_through(votes: &Content, mark: Position) -> Option<Index> {
+    let is_same_term = votes.hard_state.is_some_and(|state| state.term == mark.term);
+    let is_sound = votes.condition == Condition::Sound && !votes.has_unsynced;
+    (is_same_term && is_sound && mark > Position::START).then_some(mark.index)
 }
 
 /// A group in memory has a directory for term, vote and members. Its snapshots went with its log.

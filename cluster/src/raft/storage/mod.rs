@@ -17,7 +17,7 @@
 //!
 //! | File | Content | Whose |
 //! |---|---|---|
-//! | `msgs/`, `meta.*`, `obs/` | the entries, in a file store | the Go server's |
+//! | `msgs/`, `meta.*` | the entries, in a file store | the Go server's |
 //! | `tav.idx`, `peers.idx` | term and vote, members | the Go server's |
 //! | `snapshots/snap.<term>.<index>` | the replicated state | the Go server's |
 //! | `checked.idx` | term, vote, members and condition, with a checksum | ours |
@@ -57,7 +57,7 @@ use jetstream::util::time::Timestamp;
 
 use self::group::{GroupFiles, Rest};
 use super::types::{
-    EntryKind, LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recovered, WriteId,
+    EntryKind, LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recovered, Snapshot, WriteId,
 };
 
 pub use self::reader::LogReader;
@@ -163,7 +163,15 @@ impl GroupLog {
     /// The directory is unusable or the keys do not decrypt it. Damage is not an error: `Recovered`
     /// reports it.
     pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<(GroupLog, Recovered)> {
-        let (mut files, recovered) = GroupFiles::open(options, now)?;
+        GroupLog::open_with_snapshot(options, now).map(|(log, recovered, _)| (log, recovered))
+    }
+
+    /// Does [`GroupLog::open`], and also returns the snapshot that the log's entries follow.
+    pub(crate) fn open_with_snapshot(
+        options: LogOptions,
+        now: Timestamp,
+    ) -> StoreResult<(GroupLog, Recovered, Option<Snapshot>)> {
+        let (mut files, recovered, snapshot) = GroupFiles::open(options, now)?;
         let warnings = files.take_warnings();
         let log = GroupLog {
             settle_at: settle_at(&files, None, None, now),
@@ -179,7 +187,7 @@ impl GroupLog {
             failure: None,
             warnings,
         };
-        Ok((log, recovered))
+        Ok((log, recovered, snapshot))
     }
 
     /// Lets ordinary entries wait that long for their sync; `None` syncs them before they are
@@ -244,8 +252,8 @@ impl GroupLog {
         self.begin_with(now, self.settle_at.is_some() || !self.writes.is_empty())
     }
 
-    /// Whether the last job would only close the store. That spares the next start a scan of the
-    /// last block.
+    /// Whether the last job would only close the store. That spares the next start a scan of a
+    /// log that has several blocks.
     pub fn only_closes(&self) -> bool {
         !self.has_work() && self.files.as_ref().is_some_and(|files| files.rest() == Rest::Open)
     }
@@ -384,7 +392,7 @@ impl LogJob {
         };
         let total: Option<u64> = self.writes.iter().map(bytes).sum();
         let appends = self.writes.iter().any(|write| matches!(write, LogWrite::Append(_)));
-        let reopens = appends && self.files.is_closed();
+        let reopens = appends && self.files.opens_slowly();
         let is_slow = reopens || (self.settles && self.files.rest() != Rest::Unsettled);
         let only_reads = self.writes.is_empty() && !self.reads.is_empty();
         // The other half is for the headers of entries and records.

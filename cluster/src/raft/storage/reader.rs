@@ -26,7 +26,7 @@ pub struct LogReader {
 impl LogReader {
     /// Recovers a log, which changes its files as a start does.
     pub(crate) fn open(options: LogOptions, now: Timestamp) -> StoreResult<LogReader> {
-        let (files, recovered) = GroupFiles::open(options, now)?;
+        let (files, recovered, _) = GroupFiles::open(options, now)?;
         let start = recovered.snapshot.index;
         let last = recovered.log.last().index;
         let mut log =

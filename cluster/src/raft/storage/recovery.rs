@@ -96,7 +96,7 @@ impl StoredLogs {
         let mut damaged = Vec::new();
         for log in self.all()?.into_iter().filter(|log| log.storage == StorageType::File) {
             let group = log.group.clone();
-            let (mut files, recovered) = GroupFiles::open(log, now)?;
+            let (mut files, recovered, _) = GroupFiles::open(log, now)?;
             warnings.extend(files.take_warnings());
             if recovered.condition != Condition::Sound {
                 damaged.push(group);

@@ -1,5 +1,6 @@
 //! Logs on a disk that crashes at every call, flips every bit and fills up.
 
+mod calls;
 mod damage;
 mod journal;
 mod model;

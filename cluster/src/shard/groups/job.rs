@@ -3,7 +3,7 @@
 //! Invariant: a log counts as opened only together with the snapshot that its entries follow.
 
 use crate::raft::storage::{GroupLog, LogJob, LogOptions};
-use crate::raft::types::{Found, Index, LogEvent, LogRead, PeerId, Record, Recovered, Snapshot};
+use crate::raft::types::{Record, Recovered, Snapshot};
 use bytes::Bytes;
 use jetstream::disk::{SharedDisk, remove_dir_if_exists};
 use jetstream::shard::{GroupId, Job};
@@ -117,41 +117,14 @@ impl Opening {
 
 /// Opens a log, and reads the snapshot that its group's state begins with.
 fn open(options: LogOptions, now: Timestamp) -> StoreResult<Opened> {
-    let (mut log, recovered) = GroupLog::open(options, now)?;
-    let start = recovered.snapshot.index;
-    if start == Index(0) {
-        return Ok((log, recovered, None));
-    }
-
-    log.read(LogRead {
-        peer: PeerId([0; 8]),
-        from: Index(0),
-        through: start,
-        max_bytes: usize::MAX,
-    });
-    let events = log.begin(now).map(|mut job| {
-        job.run();
-        log.finish(job)
-    });
-    let snapshot = events.into_iter().flatten().find_map(|event| match event {
-        LogEvent::Read(outcome) => match outcome.found {
-            Found::Snapshot(snapshot) => Some(snapshot),
-            _ => None,
-        },
-        _ => None,
-    });
-
-    match snapshot {
-        Some(snapshot) => Ok((log, recovered, Some(snapshot))),
-        // It was intact a moment ago. If it is damaged now, the next attempt finds that.
-        None => Err(StoreError::Io("its snapshot cannot be read".to_owned())),
-    }
+    let (log, recovered, snapshot) = GroupLog::open_with_snapshot(options, now)?;
+    Ok((log, recovered, snapshot.map(Arc::new)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{LogWrite, Position};
+    use crate::raft::types::{Index, LogWrite, Position};
     use crate::shard::tests::fixtures::log_options;
 
     #[test]

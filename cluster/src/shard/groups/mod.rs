@@ -45,7 +45,7 @@ use xxhash_rust::xxh64::xxh64;
 const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
 /// Bytes that are read from a log at once.
 const READ_BYTES: usize = 1 << 20;
-/// The most idle logs that a stop closes. Each takes two syncs, and is complete without.
+/// The most idle logs that a stop closes. Each may take two syncs, and is complete without.
 const MAX_CLOSED_AT_STOP: usize = 1_024;
 /// How long a group's turn to hold an election lasts. One that has no quorum must not keep all
 /// others waiting.

@@ -5,7 +5,9 @@ use super::FileStore;
 use super::MAX_BLOCK_SIZE;
 use super::files::disk_error;
 use crate::config::{RetentionPolicy, StreamConfig, StreamMeta};
-use crate::disk::{remove_file_if_exists, replace_together, replace_with_key, stage_together};
+use crate::disk::{
+    DirEntry, remove_file_if_exists, replace_together, replace_with_key, stage_together,
+};
 use crate::store::error::{StoreError, StoreResult};
 use std::path::PathBuf;
 
@@ -167,8 +169,7 @@ impl FileStore {
     }
 
     /// Removes what servers before 2.10 left, and the staged files of interrupted rewrites.
-    pub(super) fn remove_leftovers(&self) {
-        let Ok(entries) = self.disk.list(&self.paths.msgs) else { return };
+    pub(super) fn remove_leftovers(&self, entries: &[DirEntry]) {
         for entry in entries {
             let is_unfinished_rewrite = super::files::numbered(&entry.name, ".blk.tmp")
                 .is_some_and(|index| self.position_of_block(index).is_some());
@@ -176,7 +177,7 @@ impl FileStore {
                 && !entry.name.ends_with(super::files::SUMMARY_SUFFIX);
             if is_unfinished_rewrite || is_old {
                 let _ =
-                    remove_file_if_exists(self.disk.as_ref(), &self.paths.msgs.join(entry.name));
+                    remove_file_if_exists(self.disk.as_ref(), &self.paths.msgs.join(&entry.name));
             }
         }
     }

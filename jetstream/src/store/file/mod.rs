@@ -102,6 +102,7 @@ use crate::util::time::{DateTime, Timestamp};
 
 pub use self::files::disk_error;
 pub use self::meta::block_size_for;
+pub use self::raft_log::SuspendedLog;
 
 /// The largest block size that is accepted, in bytes.
 pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
@@ -147,9 +148,13 @@ pub struct FileStoreOptions {
     /// The store is opened after a crash only if all of it was synced, so a block's key need not be
     /// durable first.
     pub is_temporary: bool,
-    /// Damage behind the last message of a block uses up one sequence, so that it shows as a gap
-    /// like all other damage, even after a crash in recovery. A torn write does not.
-    pub keeps_damage_as_gap: bool,
+    /// The store holds a RAFT log. It has no consumers, sources or repairs, and so none of their
+    /// files. Damage behind the last message of a block uses up one sequence, so that it shows as a
+    /// gap like all other damage, even after a crash in recovery. A torn write does not.
+    pub is_log: bool,
+    /// The caller knows that the messages up to this one are durable. If the store has one block
+    /// that ends there, opening it needs no sync, even without an index file.
+    pub synced_through: Option<StreamSequence>,
     /// The rule until [`Store::set_age_rule`](crate::store::Store::set_age_rule). With
     /// [`AgeRule::Propose`], opening removes the messages that are long overdue.
     pub age_rule: AgeRule,
@@ -179,7 +184,8 @@ impl FileStoreOptions {
             block_size: 0,
             unsynced_parents: 0,
             is_temporary: false,
-            keeps_damage_as_gap: false,
+            is_log: false,
+            synced_through: None,
             age_rule: AgeRule::Remove,
             cache_bytes: DEFAULT_CACHE_BYTES,
             cache_expire: DEFAULT_CACHE_EXPIRE,
@@ -241,8 +247,8 @@ pub struct FileStore {
     encryption: Option<EncryptionConfig>,
     /// See [`FileStoreOptions::is_temporary`].
     is_temporary: bool,
-    /// See [`FileStoreOptions::keeps_damage_as_gap`].
-    keeps_damage_as_gap: bool,
+    /// See [`FileStoreOptions::is_log`].
+    is_log: bool,
     /// The stream's own key, when it is encrypted.
     key: Option<AssetKey>,
     block_size: u64,

@@ -1,10 +1,71 @@
 //! Additions to [`crate::store::Store`] for RAFT logs, of which a server may have thousands.
 
-use super::FileStore;
+use super::block::Block;
+use super::encryption::AssetKey;
+use super::{FileStore, FileStoreOptions, Totals};
+use crate::config::StreamConfig;
 use crate::store::error::StoreResult;
 use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
+
+/// What an index file would say of a closed log that has one block.
+///
+/// Invariant: all of the block is durable, and its directory has no index file.
+pub struct SuspendedLog {
+    block: Block,
+    totals: Totals,
+    key: Option<AssetKey>,
+}
 
 impl FileStore {
+    /// Closes a log of one block without writing an index file: a start reads that block anyway.
+    /// Returns `None` for any other store, which stays open.
+    ///
+    /// # Errors
+    /// An earlier index file cannot be removed, or the store cannot be synced.
+    pub fn suspend(&mut self) -> StoreResult<Option<SuspendedLog>> {
+        if !self.is_log || self.failed.is_some() || !self.subjects.is_empty() {
+            return Ok(None);
+        }
+        self.sync_now()?;
+        if self.blocks.len() != 1 {
+            return Ok(None);
+        }
+
+        self.drop_index_file()?;
+        self.sync_names()?;
+        self.rest_until_used();
+        self.closed = true;
+        let totals = std::mem::take(&mut self.totals);
+        Ok(self.blocks.pop_back().map(|block| SuspendedLog { block, totals, key: self.key.take() }))
+    }
+
+    /// Opens a [suspended](FileStore::suspend) log without a call to the disk. The options and the
+    /// name must be the same as before.
+    ///
+    /// # Errors
+    /// The configuration is invalid.
+    pub fn resume(
+        SuspendedLog { mut block, totals, key }: SuspendedLog,
+        options: FileStoreOptions,
+        config: StreamConfig,
+        now: Timestamp,
+    ) -> StoreResult<FileStore> {
+        let mut store = FileStore::unopened(options, config, now)?;
+        store.key = key;
+        store.totals = totals;
+        store.maintenance.next_block_index = block.index.saturating_add(1);
+        store.reclaimer.mark_unread(&block);
+        // Its reads were counted by the former store's cache.
+        block.usage = Default::default();
+        store.blocks.push_back(block);
+        store.index.mark_stale();
+
+        // With nothing to write, this only records how far the store is durable.
+        store.sync_now()?;
+        Ok(store)
+    }
+
     /// How far towards `sequence` [`compact`](crate::store::Store::compact) can go by only removing
     /// whole files, without writing tombstones or rewriting a block.
     pub fn start_of_block(&self, sequence: StreamSequence) -> StreamSequence {

@@ -16,7 +16,9 @@ use super::FileStore;
 use super::block::{Block, MAX_SPAN, Mark};
 use super::block_scan::{BlockScan, Findings, Tombstone};
 use super::encryption::{AssetKey, EncryptionConfig};
-use super::files::{BlockContent, Paths, disk_error, numbered, read_block, replace_block};
+use super::files::{
+    BlockContent, Paths, disk_error, numbered, numbers_of, read_block, replace_block,
+};
 use super::index_db::{IndexFile, IndexedBlock};
 use super::purge::each_record;
 use super::record::{MAX_SEQUENCE, NamedHash, NewRecord, find_next};
@@ -27,7 +29,8 @@ use super::summaries::Summaries;
 use super::summary::Summary;
 use crate::config::{PersistMode, RetentionPolicy};
 use crate::disk::{
-    Disk, Durability, OpenMode, if_exists, remove_file_if_exists, staging_path, written_len,
+    DirEntry, Disk, Durability, OpenMode, if_exists, remove_file_if_exists, staging_path,
+    written_len,
 };
 use crate::store::StoreEffect;
 use crate::store::error::{StoreError, StoreResult};
@@ -136,14 +139,15 @@ impl FileStore {
     }
 
     /// Reads every block or its summary, on the threads of `parallel_for`. Returns the blocks
-    /// for [`FileStore::discard_unused_summaries`].
+    /// for [`FileStore::discard_unused_summaries`]. `entries` lists the message directory.
     pub(super) fn recover_from_blocks(
         &mut self,
+        entries: &[DirEntry],
         prior: Option<&IndexFile>,
         parallel_for: &ParallelFor,
     ) -> StoreResult<Vec<u32>> {
         self.drop_index_file()?;
-        let numbers = self.block_numbers()?;
+        let numbers = numbers_of(entries, ".blk");
 
         let totals = SubjectTotals::default();
         let source = self.source();
@@ -185,7 +189,7 @@ impl FileStore {
 
         totals.move_to(&mut self.subjects);
         self.maintenance.next_block_index = numbers.last().map_or(1, |last| last.saturating_add(1));
-        self.remove_orphan_keys(&numbers);
+        self.remove_orphan_keys(entries, &numbers);
         let mut last = findings.last;
         self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
         self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
@@ -409,7 +413,7 @@ impl FileStore {
 
         // A block whose key file is missing only looks damaged.
         let is_readable = !convert || key.is_some() || has_record(&content.data, &hash);
-        if self.keeps_damage_as_gap && is_readable && !content.compressed {
+        if self.is_log && is_readable && !content.compressed {
             self.skip_damaged_end(number, key.as_ref(), findings.last.seq, &mut content.data)
                 .map_err(|error| disk_error("write", &path, &error))?;
         }
@@ -606,14 +610,13 @@ impl FileStore {
         Ok(())
     }
 
-    fn remove_orphan_keys(&mut self, numbers: &[u32]) {
-        let Ok(entries) = self.disk.list(&self.paths.msgs) else { return };
+    fn remove_orphan_keys(&mut self, entries: &[DirEntry], numbers: &[u32]) {
         for entry in entries {
             if let Some(number) = numbered(&entry.name, ".key")
                 && numbers.binary_search(&number).is_err()
                 && !self.maintenance.summaries.has(number)
             {
-                let path = self.paths.msgs.join(entry.name);
+                let path = self.paths.msgs.join(&entry.name);
                 let _ = remove_file_if_exists(self.disk.as_ref(), &path);
                 self.syncs.names_changed();
             }

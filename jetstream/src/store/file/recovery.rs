@@ -22,8 +22,8 @@ use super::summaries::Summaries;
 use super::{FileStore, FileStoreOptions, Lost, MAX_BLOCK_SIZE, SubjectInfo, Totals, meta};
 use crate::config::{StorageType, StreamConfig};
 use crate::disk::{
-    DiskJob, OpenMode, is_exhausted, is_full, missing_levels, read_full_at, remove_dir_if_exists,
-    remove_file_if_exists,
+    DirEntry, DiskJob, OpenMode, if_exists, is_exhausted, is_full, missing_levels, read_full_at,
+    remove_dir_if_exists, remove_file_if_exists,
 };
 use crate::schedules::Schedules;
 use crate::store::StoreEffect;
@@ -31,6 +31,8 @@ use crate::store::error::{StoreError, StoreResult};
 use crate::store::read_budget::ReadMeter;
 use crate::store::source_positions::SourcePositions;
 use crate::store::timewheel::TimeWheel;
+use crate::types::StreamSequence;
+use crate::util::parallel::ParallelFor;
 use crate::util::time::Timestamp;
 
 pub(super) fn encryption_error(error: EncryptionError) -> StoreError {
@@ -67,6 +69,44 @@ impl FileStore {
         config: StreamConfig,
         now: Timestamp,
     ) -> StoreResult<FileStore> {
+        let FileStoreOptions { unsynced_parents, synced_through, .. } = options;
+        let parallel_for = options.parallel_for.clone();
+        let mut store = FileStore::unopened(options, config, now)?;
+
+        let is_new = !store.has_directory()?;
+        let changed = store.prepare_directories(is_new, unsynced_parents)?;
+        if is_new {
+            if let Err(error) = store.write_new_meta() {
+                // A partial directory would look like an unreadable stream.
+                let _ = remove_dir_if_exists(store.disk.as_ref(), &store.paths.dir);
+                return Err(error);
+            }
+            store.syncs.names_synced();
+            store.syncs.first_steps().creates(store.paths.dir.clone());
+        }
+        for dir in changed {
+            // A new stream's own directory is synced after its meta files are renamed into place.
+            if !is_new || dir != store.paths.dir {
+                store.syncs.first_steps().sync_dir(store.disk.clone(), dir);
+            }
+        }
+
+        if is_new {
+            store.index.mark_stale();
+            store.after_recovery(&[], now, false)?;
+        } else {
+            store.recover(synced_through, &parallel_for, now)?;
+        }
+        store.rest(now);
+        Ok(store)
+    }
+
+    /// A store without blocks, which has not looked at its directory.
+    pub(super) fn unopened(
+        options: FileStoreOptions,
+        config: StreamConfig,
+        now: Timestamp,
+    ) -> StoreResult<FileStore> {
         let config = checked_config(config)?;
         if options.block_size > MAX_BLOCK_SIZE {
             let text = "filestore max block size is 8.00 MB".to_owned();
@@ -77,7 +117,7 @@ impl FileStore {
             0 => meta::block_size_for(&config, 0, options.encryption.is_some()),
             size => size,
         };
-        let mut store = FileStore {
+        Ok(FileStore {
             paths: Paths::new(&options.dir),
             name_hash: NamedHash::new(&config.name),
             disk: options.disk,
@@ -89,7 +129,7 @@ impl FileStore {
             random: options.random,
             encryption: options.encryption,
             is_temporary: options.is_temporary,
-            keeps_damage_as_gap: options.keeps_damage_as_gap,
+            is_log: options.is_log,
             key: None,
             block_size,
             cache: BlockCache::new(options.cache_bytes, options.cache_expire),
@@ -114,70 +154,63 @@ impl FileStore {
             reclaimer: Default::default(),
             expiry: super::expiry::Expiry::new(options.age_rule),
             snapshots: Default::default(),
-        };
+        })
+    }
 
-        let is_new = !store.has_file(&store.paths.dir)?;
-        let changed = store.prepare_directories(options.unsynced_parents)?;
-        if is_new {
-            if let Err(error) = store.write_new_meta() {
-                // A partial directory would look like an unreadable stream.
-                let _ = remove_dir_if_exists(store.disk.as_ref(), &store.paths.dir);
-                return Err(error);
-            }
-            store.syncs.names_synced();
-            store.syncs.first_steps().creates(store.paths.dir.clone());
-        }
-        for dir in changed {
-            // A new stream's own directory is synced after its meta files are renamed into place.
-            if !is_new || dir != store.paths.dir {
-                store.syncs.first_steps().sync_dir(store.disk.clone(), dir);
-            }
-        }
+    /// Recovers a directory that existed before. See [`FileStoreOptions`] for the arguments.
+    fn recover(
+        &mut self,
+        synced_through: Option<StreamSequence>,
+        parallel_for: &ParallelFor,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        let convert_key = !self.open_key()? && self.encryption.is_some();
+        self.finish_purge()?;
+        let entries = self.list_files(&self.paths.msgs)?;
+        let numbers = self.record_listing(&entries);
 
-        let key_is_current = store.open_key()?;
-        store.finish_purge()?;
-        let convert_key = !key_is_current && store.encryption.is_some();
         let mut unused_summaries = Vec::new();
-        if let Err(prior) = store.recover_from_index() {
-            if !is_new {
-                store.sync_found()?;
+        if let Err(prior) = self.recover_from_index(&numbers) {
+            // The repair of a lone block relies on no other, so its sync can wait until it is read.
+            let synced = synced_through.filter(|_| numbers.len() == 1 && !self.maintenance.trash);
+            if synced.is_none() {
+                self.sync_found(&numbers)?;
             }
             unused_summaries =
-                store.recover_from_blocks(prior.as_deref(), &options.parallel_for)?;
+                self.recover_from_blocks(&entries, prior.as_deref(), parallel_for)?;
+            if synced.is_some_and(|last| last.get() != self.totals.last.seq) {
+                self.sync_found(&self.block_numbers()?)?;
+            }
         } else {
-            store.set_aside_unlisted()?;
+            self.set_aside_unlisted(&numbers)?;
         }
 
-        let has_new_losses = !store.lost.sequences.is_empty();
-        if !is_new {
-            store.recall_lost()?;
+        let has_new_losses = !self.lost.sequences.is_empty();
+        if !self.is_log {
+            self.recall_lost()?;
         }
-        if store.config.num_replicas > 1 && has_new_losses {
+        if self.config.num_replicas > 1 && has_new_losses {
             // Recovery has removed the damage, so the lost sequences must be persisted now: the
             // next open could not detect them.
-            store.expect_repairs(true);
-            store.lost.expects_repair = false;
+            self.expect_repairs(true);
+            self.lost.expects_repair = false;
         }
 
-        store.discard_unused_summaries(&unused_summaries)?;
-        store.plan_summaries();
-        store.after_recovery(now, convert_key)?;
-        if !is_new
-            && let Err(error) = store.sync_now()
-            && !error.is_passing()
-        {
-            return Err(error);
+        self.discard_unused_summaries(&unused_summaries)?;
+        self.plan_summaries();
+        self.after_recovery(&entries, now, convert_key)?;
+        match self.sync_now() {
+            Err(error) if !error.is_passing() => Err(error),
+            _ => Ok(()),
         }
-        store.rest(now);
-        Ok(store)
     }
 
     /// Syncs the files of a store that was not closed cleanly, because all that recovery finds
     /// counts as durable. The sync at the server's start does not cover a store that has failed
     /// since, for a full disk say, and is opened again.
-    fn sync_found(&mut self) -> StoreResult<()> {
+    fn sync_found(&self, numbers: &[u32]) -> StoreResult<()> {
         let mut job = DiskJob::default();
-        for number in self.find_blocks_and_summaries()? {
+        for &number in numbers {
             if !self.maintenance.summaries.has(number) {
                 job.sync_named(self.disk.clone(), self.paths.block(number));
             }
@@ -193,13 +226,40 @@ impl FileStore {
         job.run().map_err(|failure| disk_error("sync", &failure.path, &failure.error()))
     }
 
+    /// Whether the store's directory exists. A file in its place is an error.
+    fn has_directory(&self) -> StoreResult<bool> {
+        let dir = &self.paths.dir;
+        match if_exists(self.disk.metadata(dir)).map_err(|error| disk_error("stat", dir, &error))? {
+            Some(found) if !found.is_dir => {
+                Err(StoreError::Other("storage directory is not a directory".into()))
+            }
+            found => Ok(found.is_some()),
+        }
+    }
+
+    /// Fails if no file can be created in the store's directory, unless that may pass.
+    fn probe_directory(&self) -> StoreResult<()> {
+        let probe = self.paths.dir.join("_test_");
+        match self.disk.open(&probe, OpenMode::Create).and_then(|_| self.disk.remove_file(&probe)) {
+            Err(error) if is_full(&error) || is_exhausted(&error) => Ok(()),
+            probed => probed.map_err(|error| disk_error("write to", &self.paths.dir, &error)),
+        }
+    }
+
     /// Creates the missing directories. Returns the directories that gained entries and need a
     /// sync.
-    fn prepare_directories(&mut self, unsynced_parents: usize) -> StoreResult<Vec<PathBuf>> {
+    fn prepare_directories(
+        &mut self,
+        is_new: bool,
+        unsynced_parents: usize,
+    ) -> StoreResult<Vec<PathBuf>> {
         let dir = self.paths.dir.clone();
         let is_unsynced = |level: usize| unsynced_parents > 0 && level <= unsynced_parents;
-        let absent = missing_levels(self.disk.as_ref(), &dir)
-            .map_err(|error| disk_error("create", &dir, &error))?;
+        let mut absent = usize::from(is_new);
+        if is_new && let Some(parent) = dir.parent() {
+            absent += missing_levels(self.disk.as_ref(), parent)
+                .map_err(|error| disk_error("create", &dir, &error))?;
+        }
         let missing: Vec<PathBuf> = dir
             .ancestors()
             .enumerate()
@@ -211,36 +271,24 @@ impl FileStore {
             .map(Path::to_path_buf)
             .collect();
 
-        match self.disk.metadata(&dir) {
-            Ok(found) if !found.is_dir => {
-                return Err(StoreError::Other("storage directory is not a directory".into()));
-            }
-            Ok(_) => {}
-            Err(_) => self
-                .disk
-                .create_dir_all(&dir)
-                .map_err(|error| disk_error("create", &dir, &error))?,
+        if is_new {
+            self.disk.create_dir_all(&dir).map_err(|error| disk_error("create", &dir, &error))?;
         }
-
-        let probe = dir.join("_test_");
-        let probed =
-            self.disk.open(&probe, OpenMode::Create).and_then(|_| self.disk.remove_file(&probe));
-        match probed {
-            Ok(()) => {}
-            Err(error) if is_full(&error) || is_exhausted(&error) => {}
-            Err(error) => return Err(disk_error("write to", &dir, &error)),
+        // A log reports the failure of its first write, and a server may have 100,000 logs.
+        if !self.is_log {
+            self.probe_directory()?;
         }
 
         let staging = self.paths.new_msgs();
-        if !self.has_file(&self.paths.msgs)? && !self.has_file(&staging)? {
+        if is_new || (!self.has_file(&self.paths.msgs)? && !self.has_file(&staging)?) {
             self.disk
                 .create_dir_all(&self.paths.msgs)
                 .map_err(|error| disk_error("create", &self.paths.msgs, &error))?;
             self.syncs.names_changed();
         }
         let consumers = self.paths.consumers();
-        let has_consumers = self.has_file(&consumers)?;
-        if !has_consumers {
+        let lacks_consumers = !self.is_log && !self.has_file(&consumers)?;
+        if lacks_consumers {
             self.disk
                 .create_dir_all(&consumers)
                 .map_err(|error| disk_error("create", &consumers, &error))?;
@@ -248,7 +296,7 @@ impl FileStore {
 
         // Outermost first: a durable entry is still lost if its directory is not durable.
         let parents = missing.iter().rev().filter_map(|made| made.parent());
-        let own = (!has_consumers || self.syncs.has_unsynced_names()).then_some(dir.as_path());
+        let own = (lacks_consumers || self.syncs.has_unsynced_names()).then_some(dir.as_path());
         Ok(parents.chain(own).map(Path::to_path_buf).collect())
     }
 
@@ -310,8 +358,8 @@ impl FileStore {
     }
 
     /// Recovers from the index file if all cheap checks agree with it. On failure, returns the
-    /// file's content if at least its checksum was valid.
-    fn recover_from_index(&mut self) -> Result<(), Option<Box<IndexFile>>> {
+    /// file's content if at least its checksum was valid. `numbers` are those of the block files.
+    fn recover_from_index(&mut self, numbers: &[u32]) -> Result<(), Option<Box<IndexFile>>> {
         let path = self.paths.index_db();
         let file = match self.disk.read(&path) {
             Ok(file) => file,
@@ -343,7 +391,7 @@ impl FileStore {
             return Err(Some(index));
         }
 
-        match self.adopt_index(&index) {
+        match self.adopt_index(&index, numbers) {
             Ok(()) => Ok(()),
             Err(reason) => {
                 self.warn(reason);
@@ -354,8 +402,7 @@ impl FileStore {
         }
     }
 
-    fn adopt_index(&mut self, index: &IndexFile) -> Result<(), String> {
-        let numbers = self.block_numbers().map_err(|error| error.to_string())?;
+    fn adopt_index(&mut self, index: &IndexFile, numbers: &[u32]) -> Result<(), String> {
         if numbers.last().is_some_and(|last| *last > index.last_block) {
             return Err("Stream state outdated, found extra blocks, will rebuild".into());
         }
@@ -488,14 +535,13 @@ impl FileStore {
     /// Sets aside the block files that an adopted index does not list. A store unlinks its dropped
     /// blocks before it writes an index, so these come from elsewhere. So do the summaries of
     /// any but its closed blocks, which are removed.
-    fn set_aside_unlisted(&mut self) -> StoreResult<()> {
-        let numbers = self.find_blocks_and_summaries()?;
+    fn set_aside_unlisted(&mut self, numbers: &[u32]) -> StoreResult<()> {
         let is_stray =
             |it: &u32| self.position_of_block(*it).is_none_or(|at| at + 1 == self.blocks.len());
         let stray = Vec::from_iter(self.maintenance.summaries.blocks().filter(is_stray));
         self.discard_summaries(&stray)?;
 
-        for number in numbers {
+        for &number in numbers {
             if self.position_of_block(number).is_none() {
                 self.set_aside(number, "the index does not list it")?;
             }
@@ -503,14 +549,22 @@ impl FileStore {
         Ok(())
     }
 
-    fn after_recovery(&mut self, now: Timestamp, convert_key: bool) -> StoreResult<()> {
+    /// Makes the store ready for use. `entries` is what its message directory had at first.
+    fn after_recovery(
+        &mut self,
+        entries: &[DirEntry],
+        now: Timestamp,
+        convert_key: bool,
+    ) -> StoreResult<()> {
         if self.blocks.is_empty()
             && let Err(error) = self.roll()
         {
             self.start_block_without_file(error)?;
         }
         self.recover_timers(now)?;
-        self.recover_sources()?;
+        if !self.is_log {
+            self.recover_sources()?;
+        }
 
         let counted: u64 = self.subjects.values().map(|info| info.total).sum();
         if !self.subjects.is_empty() && counted > self.totals.messages {
@@ -535,14 +589,14 @@ impl FileStore {
             self.compact_to(self.config.first_seq)?;
         }
 
-        if convert_key || (self.meta_is_missing()? && !self.syncs.has_staged_meta()) {
+        if convert_key || (!self.syncs.has_staged_meta() && self.meta_is_missing()?) {
             self.write_meta(convert_key)?;
             if convert_key {
                 self.drop_index_file()?;
             }
         }
 
-        self.remove_leftovers();
+        self.remove_leftovers(entries);
         self.look_for_garbage();
         Ok(())
     }

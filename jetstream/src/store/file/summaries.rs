@@ -23,7 +23,7 @@ use super::rebuild::Source;
 use super::record::{NamedHash, trailing_checksum};
 use super::summary::Summary;
 use super::{FileStore, MAX_BLOCK_SIZE};
-use crate::disk::{if_exists, remove_file_if_exists, write_new};
+use crate::disk::{DirEntry, if_exists, remove_file_if_exists, write_new};
 use crate::store::error::StoreResult;
 use crate::util::clock::ClockStep;
 
@@ -119,8 +119,13 @@ impl FileStore {
     /// Notes the summary files in the message directory, and returns the numbers of its blocks.
     pub(super) fn find_blocks_and_summaries(&mut self) -> StoreResult<Vec<u32>> {
         let entries = self.list_files(&self.paths.msgs)?;
-        self.maintenance.summaries.on_disk.extend(numbers_of(&entries, SUMMARY_SUFFIX));
-        Ok(numbers_of(&entries, ".blk"))
+        Ok(self.record_listing(&entries))
+    }
+
+    /// Does [`FileStore::find_blocks_and_summaries`] with a listing that the caller has.
+    pub(super) fn record_listing(&mut self, entries: &[DirEntry]) -> Vec<u32> {
+        self.maintenance.summaries.on_disk.extend(numbers_of(entries, SUMMARY_SUFFIX));
+        numbers_of(entries, ".blk")
     }
 
     /// Removes the summaries that recovery has not used. They may be the only evidence of a loss or a
