@@ -4,7 +4,8 @@
 //! servers are missing, their names follow after a colon.
 //!
 //! Unlike the Go server, a replica whose group has no leader is not healthy: a rolling restart that
-//! went on at that moment could take the group's quorum away.
+//! went on at that moment could take the group's quorum away. A dormant consumer is healthy: it
+//! has applied its whole log, and reaches a quorum.
 //!
 //! Invariant: a check in several parts visits every asset that exists from its first part to its
 //! last.
@@ -299,7 +300,7 @@ impl Check<'_> {
             State::Leader => leads,
             _ => raft.leader().is_some() && raft.current(time) && !raft.damaged(),
         };
-        if is_current {
+        if is_current || (cluster.assets.replicas().is_dormant(id, time) && !raft.damaged()) {
             return None;
         }
 
