@@ -123,7 +123,7 @@ fn is_leader_away(id: GroupId, cx: &ClusterContext<'_>) -> bool {
         && raft.leader().is_some_and(|leader| !cx.has_extensions(leader))
         && reachable(raft, cx).count() >= raft.quorum()
         && cx.groups.go_server_in(id).is_none()
-        && pull_requests::can_move(cx)
+        && pull_requests::all_hold_pulls(cx)
 }
 
 /// Whether a consumer's members are the assigned peers. Only a leader can change them.
