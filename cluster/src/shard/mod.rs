@@ -501,7 +501,6 @@ impl ClusterState {
             subjects.extend(["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT, lists].map(str::to_owned));
             subjects.extend([
                 cx.groups.heartbeat_subject(),
-                replica::dormant::WAKE_SUBJECT.to_owned(),
                 replica::pull_requests::subject(cx.own),
                 replica::streams::repair::subject(cx.own),
             ]);
@@ -749,7 +748,7 @@ impl ClusterState {
         } else if subject == FULL_SUBJECT {
             self.assets.replicas_mut().record_full_server(&message.payload, cx);
         } else if !self.assets.replicas_mut().on_message(subject, message, cx) {
-            lists::info_requested(subject, message, &mut self.assets, cx);
+            lists::info_requested(subject, message, &self.assets, cx);
         }
     }
 }

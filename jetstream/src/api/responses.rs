@@ -165,10 +165,6 @@ pub struct ClusterInfo {
     /// The name of the server that leads; empty if none does.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub leader: String,
-    /// The consumer is unused and has lost its leader; it elects one when it is next asked. The Go
-    /// server has no such state.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub dormant: bool,
     /// When the responding server became leader, if it leads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leader_since: Option<Timestamp>,

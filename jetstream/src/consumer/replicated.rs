@@ -12,8 +12,6 @@ use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::pending_map::moved;
 use crate::consumer::store::state::ConsumerState;
 use crate::store::error::StoreResult;
-use crate::store::read_budget::{ALLOWANCE, quickly};
-use crate::store::{Lookup, Store};
 use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
@@ -208,26 +206,6 @@ impl Consumer {
     /// Whether this replica is a follower.
     pub fn is_asleep(&self) -> bool {
         self.committed.as_ref().is_some_and(|committed| committed.asleep)
-    }
-
-    /// Whether a leader would have no timer to run, and no message to deliver or to count. False
-    /// if `messages` cannot tell quickly.
-    pub(crate) fn is_idle_replica(&self, messages: &mut dyn Store, now: Timestamp) -> bool {
-        let Some(state) = self.committed_state() else { return false };
-        let config = self.config();
-        let has_timers = !state.pending.is_empty()
-            || !config.is_durable()
-            || config.inactive_threshold > 0
-            || self.pause_remaining(now).is_some();
-        if has_timers {
-            return false;
-        }
-
-        // A turn asks this of hundreds of consumers.
-        let mut allowance = ALLOWANCE / 256;
-        let start = StreamSequence::new(state.delivered.stream.get().saturating_add(1));
-        let next = quickly(messages, &mut allowance, |it| it.load_next(&self.filter, start));
-        matches!(next, Some(Ok(Lookup::Exhausted(_))))
     }
 
     /// Whether the consumer is closed or a follower.

@@ -33,9 +33,6 @@ use sublist::subject::subjects_collide;
 
 /// How long a list waits for replies.
 const TIMEOUT: Time = Time::from_secs(4);
-/// How often a list asks again for the consumers that it lacks. A dormant one elects its leader at
-/// the first request.
-const REPEAT: Time = Time::from_millis(500);
 /// The maximum number of lists that wait for replies; further lists are sent at once, incomplete.
 const MAX_LISTS: usize = 1_024;
 /// The bytes of configurations that the lists of one account may wait for; further lists are
@@ -58,41 +55,10 @@ struct PendingList {
     /// The info received so far, by asset name.
     found: BTreeMap<String, Option<Bytes>>,
     missing: usize,
-    /// The subject of the replies.
-    inbox: String,
-    /// For a list of consumers: their stream, and when the missing ones are requested again.
-    repeat: Option<(String, Time)>,
     until: Time,
     /// The bytes that this list counts towards [`MAX_ACCOUNT_BYTES`].
     bytes: usize,
     account: String,
-}
-
-impl PendingList {
-    fn deadline(&self) -> Time {
-        self.repeat.as_ref().map_or(self.until, |(_, due)| self.until.min(*due))
-    }
-
-    /// Requests the missing consumers again, if that is due.
-    fn repeat_requests(&mut self, cx: &mut ClusterContext<'_>) {
-        let Some((stream, due)) = self.repeat.as_mut().filter(|it| it.1 <= cx.time) else { return };
-        *due = cx.time + REPEAT;
-        for (name, found) in &self.found {
-            if found.is_none() && !self.offline.contains_key(name) {
-                request_info(&asset(&self.account, stream, Some(name)), &self.inbox, cx);
-            }
-        }
-    }
-}
-
-/// Asks an asset's leader to send its info to `inbox`.
-fn request_info(asset: &Asset, inbox: &str, cx: &mut ClusterContext<'_>) {
-    let Asset { account, stream, consumer } = asset;
-    let subject = match consumer {
-        None => format!("$JSC.SI.{account}.{stream}"),
-        Some(name) => format!("$JSC.CI.{account}.{stream}.{name}"),
-    };
-    cx.send_request(&subject, inbox, b"");
 }
 
 /// All lists that wait for replies.
@@ -144,7 +110,7 @@ impl Lists {
     }
 
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.pending.values().map(PendingList::deadline).min()
+        self.pending.values().map(|list| list.until).min()
     }
 
     pub(crate) fn list_streams(
@@ -206,11 +172,6 @@ impl Lists {
             page,
             found: BTreeMap::new(),
             missing: 0,
-            inbox,
-            repeat: match call {
-                Call::Stream { stream, .. } => Some((stream.to_owned(), cx.time + REPEAT)),
-                _ => None,
-            },
             until: cx.time + TIMEOUT,
             bytes: bytes.max(MIN_LIST_BYTES),
             account: request.account.clone(),
@@ -231,7 +192,12 @@ impl Lists {
             }
             if known.is_none() {
                 list.missing += 1;
-                request_info(&asset, &list.inbox, cx);
+                let Asset { account, stream, consumer } = &asset;
+                let subject = match consumer {
+                    None => format!("$JSC.SI.{account}.{stream}"),
+                    Some(name) => format!("$JSC.CI.{account}.{stream}.{name}"),
+                };
+                cx.send_request(&subject, &inbox, b"");
             }
             list.found.insert(name.clone(), known);
         }
@@ -274,7 +240,6 @@ impl Lists {
                 end_list(list, cx);
             }
         }
-        self.pending.values_mut().for_each(|list| list.repeat_requests(cx));
     }
 }
 
@@ -390,7 +355,7 @@ fn info_of(asset: &Asset, assets: &Assets, cx: &mut ClusterContext<'_>) -> Optio
 pub(crate) fn info_requested(
     subject: &str,
     message: &Incoming,
-    assets: &mut Assets,
+    assets: &Assets,
     cx: &mut ClusterContext<'_>,
 ) {
     let asset = match *subject.split('.').collect::<Vec<_>>() {
@@ -408,8 +373,6 @@ pub(crate) fn info_requested(
         }
     } else if let Some(json) = info_of(&asset, assets, cx) {
         cx.send_response(&message.reply, &json);
-    } else {
-        assets.replicas_mut().wake_dormant(&asset, cx);
     }
 }
 

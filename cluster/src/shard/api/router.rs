@@ -525,10 +525,6 @@ impl Router {
     ) {
         let Some(call) = Call::parse(request.subject) else {
             let Some(consumer) = consumer_to_reset(request) else { return };
-            let campaigns = assets.replicas_mut().wake_dormant(&consumer, cx);
-            if may_wait && campaigns {
-                return self.wait(request, Awaited::Lead(consumer), cx);
-            }
             if may_wait && self.hold_between_leaders(&consumer, request, assets, cx) {
                 return;
             }
@@ -547,12 +543,6 @@ impl Router {
         }
         if let Some(id) = assets.replicas().group_of(&asset, cx.engine) {
             cx.groups.wake(id, Suspicion::Orphaned, cx.time, cx.out);
-        }
-
-        let campaigns = assets.replicas_mut().wake_dormant(&asset, cx);
-        if may_wait && campaigns && !is_repeatable(&call) {
-            // Only one member keeps the request, so that no two leaders serve it.
-            return self.wait(request, Awaited::Lead(asset), cx);
         }
 
         if may_wait && is_repeatable(&call) && assets.awaits_leader(&asset, cx) {

@@ -552,8 +552,6 @@ mod tests {
     #[ignore = "long"]
     fn the_groups_that_a_stop_leaves_behind_elect_their_leaders() {
         let mut cluster = unused(30);
-        // Without a message they would become dormant.
-        cluster.fill(0..1);
         cluster.stop(0);
         cluster
             .wait_until("leaders", |cluster| led_by(cluster, 1, 30) + led_by(cluster, 2, 30) == 30);

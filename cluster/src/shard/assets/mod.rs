@@ -374,9 +374,7 @@ impl Assets {
         }
         let raft = self.replicas.group_of(asset, cx.engine).and_then(|id| cx.groups.raft(id));
         let leader = raft.and_then(|raft| raft.leader()).filter(|peer| cx.nodes.is_online(*peer));
-        // A dormant consumer still names the leader that it has lost.
-        let is_orphaned = raft.is_some_and(|raft| raft.is_orphaned(cx.time));
-        group.has(cx.own) && (is_orphaned || leader.is_none_or(|leader| leader == cx.own))
+        group.has(cx.own) && leader.is_none_or(|leader| leader == cx.own)
     }
 
     /// Deletes the local replica of a stream, if there is one, with those of its consumers.

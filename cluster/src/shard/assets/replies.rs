@@ -177,9 +177,6 @@ impl Assets {
             return;
         };
         self.migrations.check_soon(id, cx.time);
-        if reply.as_ref().is_some_and(|it| it.announcement == Announcement::Updated) {
-            self.replicas.record_use(id, cx);
-        }
 
         // A leader that this assignment removes does not answer; its successor does.
         let assigned = cx.meta.assigned_group(&asset, cx.nodes);

@@ -4,8 +4,7 @@
 //! servers are missing, their names follow after a colon.
 //!
 //! Unlike the Go server, a replica whose group has no leader is not healthy: a rolling restart that
-//! went on at that moment could take the group's quorum away. A dormant consumer is healthy: it
-//! has applied its whole log, and reaches a quorum.
+//! went on at that moment could take the group's quorum away.
 //!
 //! Invariant: a check in several parts visits every asset that exists from its first part to its
 //! last.
@@ -303,7 +302,7 @@ impl Check<'_> {
             State::Leader => leads,
             _ => raft.leader().is_some() && raft.current(time) && !raft.damaged(),
         };
-        if is_current || (cluster.assets.replicas().is_dormant(id, time) && !raft.damaged()) {
+        if is_current {
             return None;
         }
 

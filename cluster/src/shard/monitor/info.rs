@@ -112,16 +112,14 @@ impl<'a> ClusterView<'a> {
             };
         };
 
-        let dormant = self.is_dormant(id);
         let leader = self.groups.raft(id).and_then(|raft| raft.leader());
-        let leader = leader.filter(|_| !dormant && !self.groups.is_isolated_leader(id, self.time));
+        let leader = leader.filter(|_| !self.groups.is_isolated_leader(id, self.time));
         let mut replicas = self.replica_infos(id, &group.peers);
         replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
         ClusterInfo {
             name,
             raft_group: running.group.clone(),
             leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
-            dormant,
             leader_since: leader.and(running.leads).map(|(_, since)| since),
             system_account: self.groups.traffic_account(id) == self.settings.system_account,
             traffic_account: self.groups.traffic_account(id).to_owned(),
@@ -130,18 +128,12 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    /// Whether a consumer has put off its election, and has no new leader yet.
-    fn is_dormant(&self, id: GroupId) -> bool {
-        self.assets.replicas().is_dormant(id, self.time)
-            && self.groups.raft(id).is_some_and(|raft| !raft.has_live_leader(self.time))
-    }
-
     /// Info on the given peers of a RAFT group, sorted by name. Only a leader knows the others'
     /// progress.
     pub(crate) fn replica_infos(&self, id: GroupId, peers: &[PeerId]) -> Vec<ReplicaInfo> {
         let raft = self.groups.raft(id);
         let progress = raft.map(|raft| raft.replicas()).unwrap_or_default();
-        let leader = raft.and_then(|raft| raft.leader()).filter(|_| !self.is_dormant(id));
+        let leader = raft.and_then(|raft| raft.leader());
         let info = |peer: &PeerId| {
             let found = progress.iter().find(|replica| replica.peer == *peer);
             let silence = found.map(|found| self.time.saturating_sub(found.last_seen));

@@ -19,7 +19,6 @@ use super::{Replicas, Worklists, stream_drains};
 use crate::raft::types::PeerId;
 use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
-use crate::shard::groups::partners::Suspicion;
 use jetstream::config::RetentionPolicy;
 use jetstream::shard::{GroupId, Shard, StreamEntry, StreamId};
 use std::collections::{BTreeSet, VecDeque};
@@ -130,7 +129,6 @@ impl Replicas {
         let is_electing =
             |id| cx.groups.raft(id).is_some_and(|raft| !raft.has_live_leader(cx.time));
         cx.work.wakeups.end_elections(cx.time, is_electing);
-        self.dormant.review(&self.consumers, cx);
         if is_sweep || !cx.groups.reaches_leaders(cx.out) {
             for (id, leader) in cx.groups.find_lost_leaders(cx.out) {
                 // A leader that has moved to another account looks like one that is gone.
@@ -168,26 +166,17 @@ impl Replicas {
     }
 
     /// Wakes the next groups that have no leader, have lost a partner or disagree with it.
-    /// Consumers that need no leader become dormant instead.
-    fn wake_suspects(&mut self, cx: &mut ClusterContext<'_>) {
-        let mut wakeups = std::mem::take(&mut cx.work.wakeups);
-        wakeups.extend(cx.groups.take_suspects());
-        wakeups.set_backlog(cx.groups.work().has_backlog());
-
+    fn wake_suspects(&self, cx: &mut ClusterContext<'_>) {
+        cx.work.wakeups.extend(cx.groups.take_suspects());
+        cx.work.wakeups.set_backlog(cx.groups.work().has_backlog());
         let now = cx.time;
-        let Replicas { consumers, dormant, .. } = self;
         for _ in 0..MAX_SWEPT_PER_TURN {
-            if !wakeups.has_work() {
-                break;
+            if !cx.work.wakeups.has_work() {
+                return;
             }
-            let has_clients = |id: GroupId| consumers.get(&id).is_none_or(|it| it.has_clients(now));
-            wakeups.step(now, has_clients, |id, why| {
-                let is_dormant = why == Suspicion::Orphaned
-                    && consumers.get(&id).is_some_and(|it| dormant.admit(id, it, cx));
-                !is_dormant && cx.groups.wake(id, why, now, cx.out)
-            });
+            let wake = |id, why| cx.groups.wake(id, why, now, cx.out);
+            cx.work.wakeups.step(now, |id| self.has_clients(id, now), wake);
         }
-        cx.work.wakeups = wakeups;
     }
 
     /// Checks the next busy or troubled replicas, and goes on with a sweep.

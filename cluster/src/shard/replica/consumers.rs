@@ -34,7 +34,7 @@ const MAX_PENDING_WAIT: Time = Time::from_secs(10);
 
 /// A consumer counts as in use for this long after its creation, an operation, or a pull request
 /// that had to wait.
-pub(super) const IN_USE_FOR: Time = Time::from_secs(60);
+const IN_USE_FOR: Time = Time::from_secs(60);
 /// The operations for which a quiescent consumer takes a snapshot. Fewer are replayed sooner than
 /// one is written.
 const QUIESCENT_OPERATIONS: usize = 64;
@@ -153,11 +153,6 @@ impl ConsumerReplica {
         self.is_push
             || !self.requests.is_empty()
             || self.used_at.is_some_and(|at| now < at + IN_USE_FOR)
-    }
-
-    /// Records that a client waits for this consumer.
-    pub(super) fn record_use(&mut self, now: Time) {
-        self.used_at = Some(now);
     }
 
     /// Whether the next record can be applied.

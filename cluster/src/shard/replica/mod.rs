@@ -12,7 +12,6 @@ pub(crate) mod compaction;
 pub(crate) mod consumers;
 mod digests;
 pub(crate) mod disk_reserve;
-pub(crate) mod dormant;
 mod propose;
 pub(crate) mod publish_credit;
 pub(crate) mod pull_requests;
@@ -28,7 +27,6 @@ use super::assets::local_id;
 use super::context::Services;
 use super::groups::GroupEvent;
 use super::groups::job::Opening;
-use super::groups::partners::Suspicion;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
@@ -40,7 +38,6 @@ use checks::CheckSchedule;
 use consumers::ConsumerReplica;
 use digests::DigestPass;
 use disk_reserve::FullServers;
-use dormant::Dormant;
 use jetstream::metadata::Metadata;
 use jetstream::shard::{
     AssetId, ConsumerId, DecodedState, GroupId, Incoming, JobId, Shard, ShardEvent, StreamId,
@@ -137,7 +134,6 @@ pub(crate) struct Replicas {
     senders: CatchupSenders,
     scrub: ScrubCursor,
     digests: DigestPass,
-    dormant: Dormant,
 }
 
 impl Replicas {
@@ -190,29 +186,6 @@ impl Replicas {
     /// Whether a client may be waiting for a group. That is taken for granted with a stream.
     pub(crate) fn has_clients(&self, id: GroupId, now: Time) -> bool {
         self.consumer(id).is_none_or(|replica| replica.has_clients(now))
-    }
-
-    /// Whether a consumer lacks a leader only because nobody has needed one; see [`dormant`].
-    pub(crate) fn is_dormant(&self, id: GroupId, now: Time) -> bool {
-        self.dormant.contains(id, now)
-    }
-
-    /// Starts the election of a consumer, if it is dormant. Returns whether this server is the
-    /// member that campaigns first.
-    pub(crate) fn wake_dormant(&mut self, asset: &Asset, cx: &mut ClusterContext<'_>) -> bool {
-        self.group_of(asset, cx.engine).is_some_and(|id| self.dormant.wake(id, cx))
-    }
-
-    /// Records that a client waits for a consumer's leader, which may have died unnoticed so far.
-    /// Does nothing for a stream.
-    pub(crate) fn record_use(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
-        let Some(replica) = self.consumers.get_mut(&id) else { return };
-        if !replica.has_clients(cx.time) {
-            // It may be queued behind the elections of all unused consumers.
-            cx.work.wakeups.extend(vec![(id, Suspicion::Orphaned)]);
-        }
-        replica.record_use(cx.time);
-        self.dormant.wake(id, cx);
     }
 
     /// How many sequences a replica on another server still has to fetch from this one.
@@ -491,7 +464,7 @@ impl Replicas {
         self.scrub.record(outcome);
     }
 
-    /// Handles a message of a catch-up or about pull requests; `false` for other subjects.
+    /// Handles a message of a catch-up or a list of pull requests; `false` for other subjects.
     pub(crate) fn on_message(
         &mut self,
         subject: &str,
@@ -505,12 +478,6 @@ impl Replicas {
                 && let Some(replica) = self.consumers.get_mut(id)
             {
                 replica.keep_requests(requests, cx.time);
-            }
-        } else if subject == dormant::WAKE_SUBJECT {
-            if let Ok(group) = std::str::from_utf8(&message.payload)
-                && let Some(id) = self.consumer_groups.get(group).copied()
-            {
-                self.record_use(id, cx);
             }
         } else if let Some(id) = cx.work.inboxes.get(subject) {
             if let Some(replica) = self.streams.get_mut(id) {

@@ -45,18 +45,14 @@ pub(crate) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")
 }
 
-/// Whether every server that is online lets a pull request wait through an election.
-pub(super) fn all_hold_pulls(cx: &ClusterContext<'_>) -> bool {
-    cx.nodes.iter().all(|(_, it)| !it.online || (it.jetstream && !it.is_go))
-}
-
 /// Leaves the waiting pull requests of a drained consumer to its next leader.
 ///
 /// A Go server, or one without JetStream, refuses a pull while there is no leader. A client that
 /// keeps several pulls open counts on that one all the same, until it is told of the change. The
 /// libraries ask for heartbeats then, so beside such a server those pulls stay here to be ended.
 pub(crate) fn pass_on(id: ConsumerId, cx: &mut ClusterContext<'_>) {
-    let moving = if all_hold_pulls(cx) { MovingPulls::All } else { MovingPulls::WithoutHeartbeats };
+    let all_hold_pulls = cx.nodes.iter().all(|(_, it)| !it.online || (it.jetstream && !it.is_go));
+    let moving = if all_hold_pulls { MovingPulls::All } else { MovingPulls::WithoutHeartbeats };
     cx.with_stream(id, |it, cx| it.pass_requests_on(id, moving, cx));
 }
 

@@ -8,7 +8,6 @@ mod deliveries;
 mod digests;
 mod disk_errors;
 mod disk_jobs;
-mod dormant;
 mod entries;
 mod extensions;
 pub(crate) mod features;

@@ -489,16 +489,6 @@ impl StreamEntry {
         })
     }
 
-    /// Whether a consumer's leader would have nothing to do until a client or a message comes.
-    /// `None` while the stream's store is busy.
-    pub fn is_consumer_idle(&mut self, id: ConsumerId, now: Timestamp) -> Option<bool> {
-        if !self.can_apply() {
-            return None;
-        }
-        let entry = self.consumers.get(id);
-        Some(entry.is_some_and(|it| it.consumer.is_idle_replica(self.stream.store(), now)))
-    }
-
     /// Whether a consumer keeps order per key, and has pending messages that the local replica of
     /// its stream has not reached.
     pub fn lacks_pending_subjects(&self, id: ConsumerId) -> bool {

@@ -213,8 +213,6 @@ struct Verdict<'a, T> {
     reason: String,
     replicas: Vec<ReplicaRow>,
     leader: Option<&'a AssetReport<'a, T>>,
-    /// The report of a dormant consumer's member, which knows all that a leader would.
-    dormant: Option<&'a AssetReport<'a, T>>,
 }
 
 impl<T> Default for Evidence<'_, T> {
@@ -284,7 +282,6 @@ impl<T> Evidence<'_, T> {
         let is_leaderless =
             named.peek().is_some() && named.all(|it| it.is_empty() || is_offline(it));
         let lacks_quorum = 2 * with_role(Role::Offline).count() >= peers.len();
-        let dormant = members().find(|it| !lacks_quorum && it.group.is_some_and(|it| it.dormant));
         let state = if leader.is_some() && lacks_quorum {
             // The leader takes several seconds to notice and step down, and commits nothing
             // meanwhile.
@@ -292,9 +289,6 @@ impl<T> Evidence<'_, T> {
             Condition::Unavailable
         } else if leader.is_some() {
             if problems.is_empty() { Condition::Ok } else { Condition::Degraded }
-        } else if dormant.is_some() {
-            problems.push("elects a leader when it is used".to_owned());
-            Condition::Degraded
         } else if self.is_new && problems.is_empty() {
             Condition::Starting
         } else if is_leaderless || lacks_quorum {
@@ -304,7 +298,7 @@ impl<T> Evidence<'_, T> {
             problems.insert(0, "no figures from its leader".to_owned());
             Condition::Unknown
         };
-        Verdict { state, reason: problems.join("; "), replicas, leader, dormant }
+        Verdict { state, reason: problems.join("; "), replicas, leader }
     }
 }
 
@@ -459,8 +453,7 @@ impl<'a> Assets<'a> {
         };
 
         let row = |(key, evidence): (&AssetKey<'_>, &Evidence<'_, T>)| {
-            let Verdict { state, reason, replicas, leader, dormant } =
-                evidence.verdict(&is_offline);
+            let Verdict { state, reason, replicas, leader } = evidence.verdict(&is_offline);
             let account_name = self.account_names.get(key.0).copied().unwrap_or(key.0);
             let mut row = AssetRow {
                 account: key.0.to_owned(),
@@ -477,7 +470,7 @@ impl<'a> Assets<'a> {
 
             let before = previous.get(key).filter(|before| before.leader == row.leader);
             let before = before.and_then(|before| before.figures.as_ref());
-            row.figures = leader.or(dormant).map(|report| figures(&mut row, report, before));
+            row.figures = leader.map(|leader| figures(&mut row, leader, before));
             row
         };
         all.iter().map(row).collect()
@@ -589,17 +582,6 @@ mod tests {
             let expected = (state, leader.map(str::to_owned));
             assert_eq!(verdict(peers, named, offline), expected, "{named:?} without {offline}");
         }
-    }
-
-    #[test]
-    fn a_dormant_consumer_is_available_while_it_has_a_quorum() {
-        let group = Group { raft_group: "G".to_owned(), dormant: true, ..Group::default() };
-        let report =
-            AssetReport { server: "a", at: Clock::default(), group: Some(&group), info: &() };
-        let assigned = Some((["a", "b", "c"].map(String::from).to_vec(), 1));
-        let evidence = Evidence { assigned, reports: vec![report], ..Evidence::default() };
-        assert_eq!(evidence.verdict(&|name| name == "c").state, Condition::Degraded);
-        assert_eq!(evidence.verdict(&|name| name != "a").state, Condition::Unavailable);
     }
 
     #[test]

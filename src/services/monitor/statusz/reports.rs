@@ -253,8 +253,6 @@ pub(super) struct Position {
 pub(super) struct Group {
     pub raft_group: String,
     pub leader: String,
-    /// An unused consumer has put off its election.
-    pub dormant: bool,
     pub replicas: Vec<Replica>,
     /// Only of the meta group.
     pub quorum_needed: usize,
