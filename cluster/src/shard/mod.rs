@@ -501,6 +501,7 @@ impl ClusterState {
             subjects.extend(["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT, lists].map(str::to_owned));
             subjects.extend([
                 cx.groups.heartbeat_subject(),
+                replica::pull_requests::WAKE_SUBJECT.to_owned(),
                 replica::pull_requests::subject(cx.own),
                 replica::streams::repair::subject(cx.own),
             ]);

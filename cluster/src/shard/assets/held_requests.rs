@@ -14,9 +14,10 @@ use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
+use crate::shard::replica::pull_requests::WAKE_SUBJECT;
 use jetstream::consumer::subjects::{ack_address, addressed_consumer, next_subscription};
 use jetstream::consumer::{Failure, Unserved};
-use jetstream::shard::{ClientId, Host, Incoming};
+use jetstream::shard::{ClientId, Host, Incoming, Outgoing};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Several elections. The client of a pull request is then told to ask again.
@@ -99,9 +100,17 @@ impl HeldRequests {
         message: &Incoming,
         cx: &mut ClusterContext<'_>,
     ) {
-        if let Some((stream, name)) = addressed_consumer(&message.subject) {
-            self.hold(asset(account, stream, Some(name)), Unserved::of(message), cx);
+        let Some((stream, name)) = addressed_consumer(&message.subject) else { return };
+        let consumer = asset(account, stream, Some(name));
+        if !self.by_consumer.contains_key(&consumer)
+            && let Some(assigned) = cx.meta.assignments().consumer(account, stream, name)
+            && assigned.group.is_replicated()
+        {
+            // The election of an unused consumer may be queued behind thousands of others.
+            let wake = Outgoing::plain(WAKE_SUBJECT.as_bytes(), assigned.group.name.as_bytes());
+            cx.out.send(&cx.settings.system_account, ClientId::API, wake);
         }
+        self.hold(consumer, Unserved::of(message), cx);
     }
 
     /// Holds a request until its consumer has a leader, or ends it if there is no room.

@@ -16,6 +16,7 @@ use crate::raft::types::{Entry, EntryKind, Index, PeerId, Record, Term};
 use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
 use crate::shard::groups::GroupEvent;
+use crate::shard::groups::partners::Suspicion;
 use bytes::Bytes;
 use jetstream::consumer::{ConsumerOp, OpenPull};
 use jetstream::shard::{
@@ -153,6 +154,15 @@ impl ConsumerReplica {
         self.is_push
             || !self.requests.is_empty()
             || self.used_at.is_some_and(|at| now < at + IN_USE_FOR)
+    }
+
+    /// Records that a client waits for a leader, so that the election comes before those of unused
+    /// consumers. This server need not have noticed the loss of the leader yet.
+    pub(super) fn hurry_election(&mut self, cx: &mut ClusterContext<'_>) {
+        if !self.has_clients(cx.time) {
+            cx.work.wakeups.extend(vec![(self.id, Suspicion::Orphaned)]);
+        }
+        self.used_at = Some(cx.time);
     }
 
     /// Whether the next record can be applied.

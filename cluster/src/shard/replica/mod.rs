@@ -464,7 +464,7 @@ impl Replicas {
         self.scrub.record(outcome);
     }
 
-    /// Handles a message of a catch-up or a list of pull requests; `false` for other subjects.
+    /// Handles a message of a catch-up or about pull requests; `false` for other subjects.
     pub(crate) fn on_message(
         &mut self,
         subject: &str,
@@ -478,6 +478,13 @@ impl Replicas {
                 && let Some(replica) = self.consumers.get_mut(id)
             {
                 replica.keep_requests(requests, cx.time);
+            }
+        } else if subject == pull_requests::WAKE_SUBJECT {
+            if let Ok(group) = std::str::from_utf8(&message.payload)
+                && let Some(id) = self.consumer_groups.get(group)
+                && let Some(replica) = self.consumers.get_mut(id)
+            {
+                replica.hurry_election(cx);
             }
         } else if let Some(id) = cx.work.inboxes.get(subject) {
             if let Some(replica) = self.streams.get_mut(id) {

@@ -25,6 +25,8 @@ use std::collections::BTreeMap;
 
 /// The subject prefix of these messages.
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
+/// The subject on which a server that holds a request sends the name of its consumer's group.
+pub(crate) const WAKE_SUBJECT: &str = "$JSC.WAKE";
 /// The header with what is left of the requests.
 const WANTED: &str = "Wanted";
 /// The least time between two lists of a busy consumer. Requests that are served sooner are never

@@ -98,6 +98,33 @@ fn a_leader_that_is_killed_right_after_it_has_woken_is_replaced_as_soon() {
     assert!(cluster.now.saturating_since(at) < Duration::from_secs(2));
 }
 
+#[test]
+fn a_pull_does_not_wait_for_the_elections_of_other_unused_consumers() {
+    const CONSUMERS: usize = 32;
+    let mut cluster = idle(CONSUMERS);
+    cluster.seconds(65);
+    (0..CONSUMERS).for_each(|number| cluster.hand_over(&name(number), 0));
+    quiesce(&mut cluster);
+    let queued = |cluster: &TestCluster| -> Vec<usize> {
+        let is_queued = |number: &usize| {
+            let members = [1, 2].map(|at| cluster.raft_of(at, &name(*number)).expect("a member"));
+            members.iter().all(|raft| raft.is_quiescent())
+        };
+        (0..CONSUMERS).filter(is_queued).collect()
+    };
+
+    cluster.kill(0, false);
+    cluster.run_for(Duration::from_millis(1_500));
+    let waiting = queued(&cluster);
+    assert!(waiting.len() > 8, "each server wakes four a second: {waiting:?}");
+
+    for number in waiting {
+        cluster.pull(&format!("c{number}"), json!({ "batch": 1 }));
+    }
+    cluster.run_for(Duration::from_millis(500));
+    assert_eq!(queued(&cluster), [0_usize; 0]);
+}
+
 /// cockroach #51894.
 #[test]
 fn a_short_silence_wakes_nothing_and_a_long_one_elects() {

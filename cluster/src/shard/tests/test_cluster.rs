@@ -29,8 +29,8 @@ use sublist::subject::match_literal;
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
 /// The subjects that a Go server does not subscribe to.
-const OWN_PROTOCOLS: [&str; 5] =
-    ["$JSC.KNOWS.", "$JSC.PASSED.", "$JSC.PULLS.", "$JSC.REPAIR.", "$JSC.STORED."];
+const OWN_PROTOCOLS: [&str; 6] =
+    ["$JSC.KNOWS.", "$JSC.PASSED.", "$JSC.PULLS.", "$JSC.REPAIR.", "$JSC.STORED.", "$JSC.WAKE"];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum To {
