@@ -714,7 +714,13 @@ impl Service for Worker {
         }
     }
 
+    fn trim(&mut self) {
+        self.fanout.clear_caches();
+    }
+
     fn pass_ended(&mut self, took: Duration) {
+        self.fanout.expire_caches(self.server.core().ticks());
+
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         self.server.reactors.record_pass(self.index, nanos);
         // Add this pass's forwarded and client traffic to the server's counters.

@@ -43,6 +43,8 @@ pub const SHARE_ABOVE_BYTES: usize = 8 * 1024;
 const CACHE_ENTRIES: usize = 4096;
 /// The slots that are searched for stale entries whenever a lookup meets one; a power of two.
 const SWEPT_SLOTS: usize = 32;
+/// How often a thread empties its match caches.
+const CACHE_LIFETIME_MS: u64 = 60_000;
 
 /// The kind of connection or internal client that a message comes from or goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -295,6 +297,8 @@ pub struct Fanout {
     inboxes: replies::InboxCache,
     /// The slot at which [`Fanout::sweep`] goes on.
     next_swept: usize,
+    /// When the caches are next emptied, in the server's ticks.
+    caches_expire: u64,
     random: u64,
     scratch: Matches<Arc<Subscription>>,
     /// The services of other accounts that the message has come through.
@@ -327,6 +331,7 @@ impl Fanout {
             cache: vec![None; CACHE_ENTRIES],
             inboxes: replies::InboxCache::default(),
             next_swept: 0,
+            caches_expire: CACHE_LIFETIME_MS,
             random: seed | 1,
             scratch: Matches::new(),
             hops: Vec::new(),
@@ -426,6 +431,24 @@ impl Fanout {
             slot.take_if(|cached| cached.is_stale_in(account));
         }
         self.inboxes.drop_stale(slots, account);
+    }
+
+    /// Empties the match caches if that is due at `now`, in the server's ticks. Lookups drop stale
+    /// entries only in their own account, and only if subjects repeat.
+    #[inline]
+    pub fn expire_caches(&mut self, now: u64) {
+        if now >= self.caches_expire {
+            self.caches_expire = now.saturating_add(CACHE_LIFETIME_MS);
+            self.clear_caches();
+        }
+    }
+
+    /// Empties the match caches, which frees the ended subscriptions and closed connections in them.
+    #[cold]
+    pub fn clear_caches(&mut self) {
+        self.count_replies();
+        self.inboxes = replies::InboxCache::default();
+        self.cache.fill(None);
     }
 
     /// Delivers to everyone who matches in the account.

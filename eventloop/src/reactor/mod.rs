@@ -529,6 +529,7 @@ impl<S: Service> Reactor<S> {
                     core.stager.pool.trim();
                     core.tls_buffers.trim();
                     core.mailbox.trim();
+                    service.trim();
                 }
             } else {
                 trimmed = false;

@@ -146,6 +146,8 @@ pub trait Service: Sized {
     /// A pass of the loop has ended, `took` after its poll returned. This is the time to publish
     /// counters.
     fn pass_ended(&mut self, took: Duration);
+    /// The reactor is idle and frees its buffers. This is the time to free caches.
+    fn trim(&mut self) {}
 }
 
 /// How a connection was held back for destinations that were nearly full.

@@ -242,7 +242,9 @@ impl Publisher {
 
     /// Hands over everything that was published.
     pub fn hand_over(&mut self) {
+        let now = self.server.ticks();
         self.fanout.count_replies();
+        self.fanout.expire_caches(now);
         self.server.stats.link_traffic.add(&self.fanout.take_forwarded());
         if self.stager.is_empty() {
             return;
@@ -251,7 +253,7 @@ impl Publisher {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.stager.wall_nanos = u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX);
         let heavy = &mut self.heavy;
-        self.stager.hand_over(self.server.ticks(), None, |egress, outcome| {
+        self.stager.hand_over(now, None, |egress, outcome| {
             if let HandOver::Pending(bytes) | HandOver::Owner(bytes) = outcome
                 && bytes > HOLD_ABOVE_BYTES
                 && !heavy.iter().any(|known| Arc::ptr_eq(known, egress))

@@ -561,3 +561,32 @@ fn the_match_caches_let_go_of_ended_subscriptions() {
         assert!(kept < 300, "{kept} subscriptions are kept");
     }
 }
+
+#[test]
+fn the_match_caches_expire_without_a_lookup() {
+    let server = server();
+    let account = server.global_account();
+    let to = client(&server, Kind::System);
+    let origin = Origin::client(7, true);
+    let body = Bytes::from_static(b"\r\n");
+    let reply = Message::plain(b"_INBOX.a.1", &body);
+    let (mut fanout, mut stager) = (Fanout::new(1, false), Stager::new(None));
+
+    for due in [60_000, 120_000] {
+        let ended = {
+            let subscribed = to.subscribe(b"_INBOX.a.*", None, 1).expect("subscribes");
+            let weak = Arc::downgrade(subscribed.subscription());
+            fanout.deliver(&mut stager, account, &origin, &reply, &mut || body.clone());
+            fanout.deliver_reply(&mut stager, account, &origin, &reply, &mut || body.clone());
+            stager.hand_over(0, None, |_, _| {});
+            assert_eq!(received(to.inbox()).len(), 2);
+            subscribed.end();
+            weak
+        };
+
+        fanout.expire_caches(due - 1);
+        assert!(ended.strong_count() > 0);
+        fanout.expire_caches(due);
+        assert_eq!(ended.strong_count(), 0);
+    }
+}
