@@ -48,6 +48,19 @@ fn milliseconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
+/// Drops the expired entries of a table that is full, so that its size follows the rate of
+/// requests and not their total.
+fn expire_before_growth<T>(table: &mut HashMap<Box<[u8]>, T>, until: impl Fn(&T) -> Instant) {
+    if table.len() < table.capacity() {
+        return;
+    }
+
+    let now = Instant::now();
+    table.retain(|_, entry| until(entry) > now);
+    // Room for as many again keeps this scan rare.
+    table.reserve(table.len());
+}
+
 impl GatewayReplyMap {
     /// Whether any routed reply is remembered.
     #[inline]
@@ -84,6 +97,7 @@ impl GatewayReplyMap {
                 replies.clear();
             }
         }
+        expire_before_growth(&mut replies, |reply| reply.until);
         replies.insert(subject.into(), reply);
         self.any.store(true, Ordering::Relaxed);
     }
@@ -124,5 +138,24 @@ impl Account {
         let is_in_cluster =
             |s: &Arc<Subscription>| s.link().is_none_or(|l| l.kind != Kind::Gateway);
         matches.plain().iter().chain(members).any(is_in_cluster)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expired_replies_do_not_pile_up_beside_a_recent_one() {
+        let began = Instant::now();
+        let mut table: HashMap<Box<[u8]>, Instant> = HashMap::new();
+        table.insert(b"recent".as_slice().into(), began + Duration::from_secs(86_400));
+
+        for number in 0..1_000_u32 {
+            expire_before_growth(&mut table, |until| *until);
+            table.insert(number.to_be_bytes().as_slice().into(), began);
+        }
+        assert!(table.capacity() < 32, "room for {}", table.capacity());
+        assert!(table.contains_key(b"recent".as_slice()));
     }
 }
