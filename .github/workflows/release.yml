@@ -31,12 +31,17 @@ jobs:
           apt-get install -y ./target/packages/*_amd64.deb
           nats-server --version
           runuser -u nats -- nats-server -t -c /etc/nats-server.conf
+      - name: Collect the lock files of what the binary is built from
+        run: install -D -m 644 -t target/sbom/nats-server Cargo.lock console/package-lock.json
       - uses: anchore/sbom-action@v0
         with:
-          file: Cargo.lock
+          path: target/sbom/nats-server
           output-file: target/packages/sbom.spdx.json
           upload-artifact: false
           upload-release-assets: false
+      - name: Check that the SBOM has crates and npm packages
+        run: grep -q pkg:cargo/mio@ sbom.spdx.json && grep -q pkg:npm/preact@ sbom.spdx.json
+        working-directory: target/packages
       - run: sha256sum sbom.spdx.json >>SHA256SUMS
         working-directory: target/packages
       - uses: actions/upload-artifact@v4
