@@ -349,17 +349,22 @@ impl Consumer {
         self.progress = Progress::restored(self.store.state()?);
         let last = turn.store.fast_state().last_seq;
         let delivered = self.progress.delivered().stream;
-        if may_have_lost && last < delivered {
+        let has_delivered = !self.progress.delivered().consumer.is_zero();
+
+        // A consumer goes on waiting for a start sequence that the stream has not reached.
+        let before_start = StreamSequence::new(self.config().opt_start_seq.saturating_sub(1));
+        let highest = if has_delivered { last } else { last.max(before_start) };
+        if may_have_lost && highest < delivered {
             self.warn(format!(
                 "JetStream consumer '{}' delivered sequence {delivered} past last stream \
                  sequence of {last}",
                 self.label()
             ));
             // A start or a reset may lie ahead of the stream, and proves nothing.
-            if !self.progress.delivered().consumer.is_zero() {
+            if has_delivered {
                 self.effect(ConsumerEffect::DeliveredLost { last: delivered });
             }
-            self.progress.reconcile(last);
+            self.progress.reconcile(highest);
             self.store.force_update(self.progress.to_state(), turn.now)?;
         }
         Ok(())

@@ -184,3 +184,16 @@ fn start_time_skips_nothing_of_a_filter_that_also_has_older_messages() {
     };
     assert_eq!(started(store, by_time), (1, vec![2, 3, 4]));
 }
+
+#[test]
+fn start_sequence_ahead_of_the_stream_survives_a_restart() {
+    let mut fixture = Fixture::new(push(|config| {
+        config.deliver_policy = DeliverPolicy::ByStartSequence;
+        config.opt_start_seq = 4;
+    }));
+    fixture.publish_many(1);
+
+    let mut fixture = fixture.restarted();
+    fixture.publish_many(4);
+    assert_eq!(fixture.take_sequences(), [4, 5]);
+}

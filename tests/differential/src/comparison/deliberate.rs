@@ -251,6 +251,18 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "An `opt_start_seq` beyond the stream's end still applies after a restart",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let next = at.left.as_ref().and_then(|it| it.as_u64()?.checked_add(1));
+            cx.is("restart")
+                && at.is_position()
+                && at.is_left_ahead()
+                && next == cx.config(at)["opt_start_seq"].as_u64()
+        },
+    },
+    Deliberate {
         sentence: "A restored consumer is where it was at the backup",
         effect: Effect::Diverges,
         modes: WITH_GO,
