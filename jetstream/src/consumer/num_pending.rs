@@ -7,7 +7,8 @@
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
 use super::slow_read::Reading;
-use super::start::MAX_START;
+use super::start::{MAX_START, SkipList};
+use super::stream_changes::is_gone;
 use super::subject_order::IndexState;
 use super::{Consumer, Turn};
 use crate::config::{ConsumerConfig, DeliverPolicy};
@@ -23,6 +24,9 @@ pub struct Count {
     from: StreamSequence,
     filter: SubjectFilter,
     last_per_subject: bool,
+    /// The initial messages that a `last_per_subject` consumer has left. It delivers every message
+    /// after them.
+    skip_list: Option<Box<SkipList>>,
 }
 
 /// The result of a count.
@@ -35,8 +39,25 @@ pub struct Counted {
 impl Count {
     /// Counts the matching messages in `store`.
     pub fn of(self, store: &mut dyn Store) -> Counted {
-        let pending = store.num_pending(self.from, &self.filter, self.last_per_subject);
+        let pending = self.pending(store);
         Counted { count: self, pending }
+    }
+
+    fn pending(&self, store: &mut dyn Store) -> StoreResult<Pending> {
+        let Some(list) = &self.skip_list else {
+            // With one message for each subject, counting the subjects is as exact and faster.
+            let by_subject = self.last_per_subject && store.config().max_msgs_per_subject == 1;
+            return store.num_pending(self.from, &self.filter, by_subject);
+        };
+        if store.fast_state().last_seq <= list.resume {
+            // They are still the last of their subjects, which a store counts without lookups.
+            return store.num_pending(self.from, &self.filter, true);
+        }
+
+        let later = store.num_pending(self.from.max(list.resume.next()), &self.filter, false)?;
+        // Only a purge takes the messages of a bulk removal off the list.
+        let listed = list.sequences.keys().filter(|sequence| !is_gone(store, **sequence)).count();
+        Ok(Pending { total: later.total + listed as u64, ..later })
     }
 
     /// Counts for several consumers, reusing the result for consecutive identical counts.
@@ -52,8 +73,9 @@ impl Count {
 
     /// Whether counting may take long, or wait for a job that has the store.
     pub fn takes_long(&self, store: &dyn Store) -> bool {
+        let listed = self.skip_list.as_ref().map_or(0, |list| list.sequences.len() as u64);
         let is_by_subject = !self.filter.is_all() || self.last_per_subject;
-        store.is_leased() || (is_by_subject && store.fast_state().messages >= LARGE)
+        store.is_leased() || (is_by_subject && store.fast_state().messages.max(listed) >= LARGE)
     }
 }
 
@@ -101,7 +123,12 @@ impl NumPending {
 impl Consumer {
     fn count_from(&self, from: StreamSequence) -> Count {
         let last_per_subject = self.config().deliver_policy == DeliverPolicy::LastPerSubject;
-        Count { from, filter: self.filter.clone(), last_per_subject }
+        Count {
+            from,
+            filter: self.filter.clone(),
+            last_per_subject,
+            skip_list: self.skip_list.clone(),
+        }
     }
 
     /// Whether the driver must run [`Consumer::wanted_count`] or [`Consumer::take_indexing`] before
@@ -134,13 +161,17 @@ impl Consumer {
             return None;
         }
         let starts_anew = config.sourcing && !config.direct;
-        let from = if starts_anew { self.restart(None) } else { self.progress.next_stream };
-        Some(Count { filter, ..self.count_from(from) })
+        let count = if starts_anew {
+            self.count_of_reset(None)
+        } else {
+            self.count_from(self.progress.next_stream)
+        };
+        Some(Count { filter, ..count })
     }
 
     /// The count needed for a reset to `sequence`.
     pub fn count_of_reset(&self, sequence: Option<StreamSequence>) -> Count {
-        self.count_from(self.restart(sequence))
+        Count { skip_list: None, ..self.count_from(self.restart(sequence)) }
     }
 
     /// The first sequence to deliver after a reset.

@@ -244,6 +244,6 @@ impl Consumer {
 }
 
 /// Whether a message is gone for good. A store knows that without reading it.
-fn is_gone(store: &mut dyn Store, sequence: StreamSequence) -> bool {
+pub(super) fn is_gone(store: &mut dyn Store, sequence: StreamSequence) -> bool {
     quickly(store, &mut 0, |store| load_known(store, sequence)) == Some(Ok(None))
 }

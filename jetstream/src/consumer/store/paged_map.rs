@@ -250,7 +250,10 @@ impl<K, V> Default for PagedMap<K, V> {
 
 impl<K: Copy + Ord, V: Clone + PartialEq> PartialEq for PagedMap<K, V> {
     fn eq(&self, other: &Self) -> bool {
-        self.iter().eq(other.iter())
+        // An unchanged copy is recognised in one step for each page.
+        let mut pages = self.pages.iter().zip(other.pages.iter());
+        let is_copy = pages.all(|(own, other)| Arc::ptr_eq(&own.entries, &other.entries));
+        self.len == other.len && (is_copy || self.iter().eq(other.iter()))
     }
 }
 

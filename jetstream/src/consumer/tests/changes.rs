@@ -425,3 +425,27 @@ fn purge_that_keeps_half_of_what_is_pending_keeps_exact_positions() {
     assert_eq!(fixture.positions(), ((250, 200), (250, 200)));
     assert_eq!(counts(&mut fixture), (0, 0, 0));
 }
+
+#[test]
+fn last_per_subject_counts_all_that_it_delivers_after_a_purge() {
+    for (pulled, left) in [("1", &[4, 5, 6][..]), ("3", &[5, 6][..])] {
+        let mut before = Fixture::new(pull(|_| {}));
+        for subject in ["a", "b", "c", "b"] {
+            before.publish(subject, "");
+        }
+        let config = pull(|config| {
+            config.deliver_policy = DeliverPolicy::LastPerSubject;
+            config.filter_subject = "*".to_owned();
+        });
+        let mut fixture = Fixture::on(before.store, config);
+        fixture.pull("r", pulled);
+        fixture.take_got();
+        fixture.publish("b", "");
+        fixture.publish("b", "");
+
+        purge(&mut fixture, "c", 0, 0);
+        assert_eq!(fixture.info().num_pending, left.len() as u64);
+        fixture.pull("r", "9");
+        assert_eq!(fixture.take_sequences(), left);
+    }
+}

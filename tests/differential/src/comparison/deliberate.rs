@@ -427,11 +427,13 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "A `last_per_subject` consumer counts each subject once when it counts anew",
+        sentence: "A `last_per_subject` consumer counts every message that follows its initial ones",
         effect: Effect::Diverges,
         modes: ALL,
         applies: |cx, at| {
-            cx.step.purges()
+            let recounts = cx.step.reloads() || cx.creates_consumer() || cx.is("CONSUMER.RESET");
+            let is_above_go = WITH_GO.contains(&cx.mode) && at.is_left_ahead();
+            (cx.step.purges() || (recounts && is_above_go))
                 && at.has("num_pending")
                 && cx.config(at)["deliver_policy"] == "last_per_subject"
         },
