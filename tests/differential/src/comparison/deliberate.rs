@@ -251,6 +251,18 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
+        sentence: "An `opt_start_seq` beyond the stream's end still applies after a restart",
+        effect: Effect::Diverges,
+        modes: WITH_GO,
+        applies: |cx, at| {
+            let next = at.left.as_ref().and_then(|it| it.as_u64()?.checked_add(1));
+            cx.is("restart")
+                && at.is_position()
+                && at.is_left_ahead()
+                && next == cx.config(at)["opt_start_seq"].as_u64()
+        },
+    },
+    Deliberate {
         sentence: "A restored consumer is where it was at the backup",
         effect: Effect::Diverges,
         modes: WITH_GO,
@@ -415,11 +427,13 @@ const TABLE: &[Deliberate] = &[
         },
     },
     Deliberate {
-        sentence: "A `last_per_subject` consumer counts each subject once when it counts anew",
+        sentence: "A `last_per_subject` consumer counts every message that follows its initial ones",
         effect: Effect::Diverges,
         modes: ALL,
         applies: |cx, at| {
-            cx.step.purges()
+            let recounts = cx.step.reloads() || cx.creates_consumer() || cx.is("CONSUMER.RESET");
+            let is_above_go = WITH_GO.contains(&cx.mode) && at.is_left_ahead();
+            (cx.step.purges() || (recounts && is_above_go))
                 && at.has("num_pending")
                 && cx.config(at)["deliver_policy"] == "last_per_subject"
         },
