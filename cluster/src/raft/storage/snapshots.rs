@@ -131,9 +131,13 @@ impl SnapshotFiles {
         let disk = &self.location.disk;
         let dir = self.dir();
         let mut job = DiskJob::default();
-        if !disk.try_exists(&dir).map_err(|error| disk_error("read", &dir, &error))? {
+        let is_new = !disk.try_exists(&dir).map_err(|error| disk_error("read", &dir, &error))?;
+        if is_new {
             disk.create_dir_all(&dir).map_err(|error| disk_error("create", &dir, &error))?;
             job.creates(dir.clone());
+        }
+        // A failed attempt at the first snapshot may have left the directory unsynced.
+        if is_new || self.last == Position::START {
             job.sync_dir(disk.clone(), self.location.dir.clone());
         }
         job.replace_together(disk.clone(), dir, vec![(self.path(snapshot.last), content)]);
