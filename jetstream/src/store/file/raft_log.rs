@@ -19,7 +19,7 @@ pub struct SuspendedLog {
 
 impl FileStore {
     /// Closes a log of one block without writing an index file: a start reads that block anyway.
-    /// Returns `None` for any other store, which stays open.
+    /// Returns `None` for any other store, and for one with a current index file. It then stays open.
     ///
     /// # Errors
     /// An earlier index file cannot be removed, or the store cannot be synced.
@@ -28,7 +28,9 @@ impl FileStore {
             return Ok(None);
         }
         self.sync_now()?;
-        if self.blocks.len() != 1 {
+        // Removing an index takes a sync, and after an upgrade every log has one.
+        let has_current_index = self.index.is_on_disk() && !self.index.is_stale();
+        if self.blocks.len() != 1 || has_current_index {
             return Ok(None);
         }
 

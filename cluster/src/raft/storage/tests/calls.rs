@@ -1,5 +1,9 @@
 //! What a short log asks of the disk. A server has one for each replica of a consumer.
 
+use jetstream::config::StreamConfig;
+use jetstream::store::Store;
+use jetstream::store::file::{FileStore, FileStoreOptions};
+
 use super::*;
 
 fn open(disk: &SimDisk, group: &str) -> GroupLog {
@@ -111,4 +115,27 @@ fn a_first_snapshot_is_durable_although_reopening_after_a_failed_attempt_syncs_n
         let (_, found) = GroupLog::open(options(&copy, GROUP), at(103)).expect("opened");
         assert_eq!(found.snapshot, last, "seed {seed}");
     }
+}
+
+#[test]
+fn an_unused_log_with_the_index_file_of_another_server_closes_without_a_call() {
+    let disk = SimDisk::new(1);
+    idle_log(&disk);
+    let created = at(0).to_date_time();
+    let plain = FileStoreOptions::new(Arc::new(disk.clone()), dir(GROUP), created, secrets()());
+    let config = StreamConfig {
+        name: GROUP.to_owned(),
+        storage: StorageType::File,
+        ..StreamConfig::default()
+    };
+    FileStore::open(plain, config, at(0)).expect("opened").stop(at(0)).expect("stopped");
+    let index = dir(GROUP).join("msgs/index.db");
+    assert!(disk.exists(&index));
+
+    let mut log = open(&disk, GROUP);
+    assert_eq!(count(&disk, || settle(&mut log)), (0, 0));
+
+    assert!(write(&mut log, &[append_after(3, "next")], at(100)));
+    settle(&mut log);
+    assert!(!disk.exists(&index));
 }
