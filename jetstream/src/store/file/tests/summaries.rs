@@ -93,10 +93,10 @@ fn filled() -> Rig {
 
 #[test]
 fn neither_a_start_nor_a_truncation_reads_the_closed_blocks() {
-    for max_bytes in [-1, 800_000] {
+    for max_bytes in [-1, 3_200_000] {
         let check = |rig: &mut Rig| {
             let mut random = TestRandom(1);
-            for _ in 0..250 {
+            for _ in 0..1_000 {
                 let payload = Vec::from_iter((0..245).map(|_| format!("{:016x}", random.next())));
                 rig.put("foo", &payload.concat());
             }
@@ -104,15 +104,15 @@ fn neither_a_start_nor_a_truncation_reads_the_closed_blocks() {
             let state = rig.state();
 
             let read = rig.bytes_read_by(Rig::kill_after_sync);
-            assert!(read < state.bytes / 15, "{read} of {} bytes", state.bytes);
+            assert!(read < state.bytes / 20, "{read} of {} bytes", state.bytes);
             assert_eq!(rig.state(), state);
 
             let now = rig.time();
-            let read = rig.bytes_read_by(|rig| rig.store().truncate(seq(247), now).unwrap());
-            assert!(read < state.bytes / 15, "{read} of {} bytes", state.bytes);
+            let read = rig.bytes_read_by(|rig| rig.store().truncate(seq(997), now).unwrap());
+            assert!(read < state.bytes / 20, "{read} of {} bytes", state.bytes);
             assert_eq!(rig.store().subjects_totals(b">").unwrap()[0].1, state.messages - 3);
         };
-        Rig::each(8_000, |config| config.max_bytes = max_bytes, check);
+        Rig::each(16_000, |config| config.max_bytes = max_bytes, check);
     }
 }
 
