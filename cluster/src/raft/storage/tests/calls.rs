@@ -99,20 +99,19 @@ fn a_log_has_an_index_file_only_while_it_has_several_blocks() {
 
 #[test]
 fn a_first_snapshot_is_durable_although_reopening_after_a_failed_attempt_syncs_nothing() {
-    let disk = SimDisk::new(1);
-    let last = Position::new(1, 2);
-    let compact = [LogWrite::Compact(snapshot(last))];
-    let mut log = idle_log(&disk);
-    disk.set_descriptors(Some(disk.open_files()));
-    assert!(!write(&mut log, &compact, at(100)));
-    disk.set_descriptors(None);
-    assert!(disk.exists(&dir(GROUP).join("snapshots")));
-
-    assert!(write(&mut open(&disk, GROUP), &compact, at(102)));
     for seed in 0..16 {
-        let copy = disk.fork(seed);
-        copy.power_loss();
-        let (_, found) = GroupLog::open(options(&copy, GROUP), at(103)).expect("opened");
+        let disk = SimDisk::new(seed);
+        let last = Position::new(1, 2);
+        let compact = [LogWrite::Compact(snapshot(last))];
+        let mut log = idle_log(&disk);
+        disk.set_descriptors(Some(disk.open_files()));
+        assert!(!write(&mut log, &compact, at(100)));
+        disk.set_descriptors(None);
+        assert!(disk.exists(&dir(GROUP).join("snapshots")));
+
+        assert!(write(&mut open(&disk, GROUP), &compact, at(102)));
+        disk.power_loss();
+        let (_, found) = GroupLog::open(options(&disk, GROUP), at(103)).expect("opened");
         assert_eq!(found.snapshot, last, "seed {seed}");
     }
 }
