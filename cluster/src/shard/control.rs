@@ -208,6 +208,7 @@ impl ClusterState {
             self.owed_credit.forget_idle(cx.time);
             self.hosting.tick_accounts(&mut self.assets, cx);
             self.hosting.retry_failures(cx);
+            self.hosting.forget_closed_consumers(cx);
             self.assets.tick_leaderless(cx);
             self.hosting.orphans_mut().tick(&mut self.assets, cx);
             self.leadership.tick_observers(&mut self.assets, cx);

@@ -267,6 +267,12 @@ impl Hosting {
         }
     }
 
+    /// Forgets the retired logs of consumers that were closed before their state was saved. The
+    /// files stay: they may be the only copy of that state, and are orphans otherwise.
+    pub(crate) fn forget_closed_consumers(&mut self, cx: &ClusterContext<'_>) {
+        self.retired_logs.retain(|id, _| cx.engine.consumer(*id).is_some());
+    }
+
     /// Clears the failures that a change ends. Returns why the assignment that it replaces had
     /// failed.
     fn forget_failures(&mut self, change: &Change) -> Option<String> {

@@ -202,3 +202,23 @@ fn a_replica_that_could_not_be_created_is_tried_again() {
     cluster.converge();
     assert_eq!((cluster.hosts("S").len(), cluster.content("S").len()), (3, 3));
 }
+
+#[test]
+fn a_retired_log_is_remembered_only_as_long_as_its_consumer() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.seconds(1);
+    cluster.inside(0, "S", |state, cx| {
+        let stream = cx.engine.hosted("A", "S").expect("a stream");
+        let id = cx.engine.hosted_consumer(stream, "c").expect("a consumer");
+        state.hosting.retired_logs.insert(id, "C-R3F-retired".to_owned());
+    });
+    let remembered = |cluster: &mut TestCluster| {
+        cluster.seconds(1);
+        cluster.inside(0, "S", |state, _| state.hosting.retired_logs.len())
+    };
+    assert_eq!(remembered(&mut cluster), 1);
+
+    cluster.api(0, "CONSUMER.DELETE.S.c", "");
+    assert_eq!(remembered(&mut cluster), 0);
+}
