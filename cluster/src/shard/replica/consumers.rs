@@ -44,6 +44,10 @@ const MAX_DRAIN: Time = Time::from_secs(1);
 
 /// A leader that must give up twice within this time assumes that its successor could not serve.
 const GIVES_UP_AGAIN_WITHIN: Time = Time::from_secs(120);
+/// A leader that has given up so often in a row assumes that no replica can serve.
+const QUICK_GIVE_UPS: u8 = 16;
+/// The time between its further hand-overs. Only those find a replica that has recovered.
+const GIVE_UP_INTERVAL: Time = Time::from_secs(5);
 
 /// Longer than an election takes: a follower without a leader for so long may have been cut off.
 const CUT_OFF_AFTER: Time = Time::from_secs(2);
@@ -76,6 +80,8 @@ pub(crate) struct ConsumerReplica {
     draining: Option<Draining>,
     /// When this server last handed over because it could not serve.
     gave_up_at: Option<Time>,
+    /// How often in a row it has done so.
+    give_ups: u8,
     /// The entries that this replica has proposed.
     flow: Flow,
     /// The pull requests that the leader holds.
@@ -537,13 +543,20 @@ impl ConsumerReplica {
 
         let is_behind = stream.is_some_and(|it| it.is_behind(self.elected_at, BEHIND_FOR, cx));
         if !is_behind && self.failure.is_none() {
+            self.give_ups = 0;
             return self.delivers;
+        }
+
+        let is_early = self.gave_up_at.is_some_and(|at| cx.time < at + GIVE_UP_INTERVAL);
+        if is_early && self.give_ups >= QUICK_GIVE_UPS {
+            return false;
         }
 
         // A Go leader strands workers when it steps down, but may be the only one that can serve.
         let avoids_go = self.gave_up_at.is_none_or(|at| at + GIVES_UP_AGAIN_WITHIN <= cx.time);
         if let Some(successor) = ready_successor(self.id, self.leads(), avoids_go, cx) {
             self.gave_up_at = Some(cx.time);
+            self.give_ups = self.give_ups.saturating_add(1);
             self.hand_over(Some(successor), cx);
         }
         false
@@ -648,5 +661,26 @@ mod tests {
             cluster.ask(0, &text(&first[0].reply), "+ACK").expect("a confirmation");
             assert_eq!(cluster.consume("c", 10), ["1"]);
         }
+    }
+
+    #[test]
+    fn the_leadership_moves_slowly_among_replicas_that_have_all_failed() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        cluster.seconds(1);
+        for server in 0..3 {
+            let id = cluster.group_id(server, "S.c").expect("a group");
+            cluster.inside(server, "S", |state, cx| {
+                let replica = state.assets.replicas_mut().consumers.get_mut(&id);
+                replica.expect("a replica").fail("broken".to_owned(), cx);
+            });
+        }
+        let term = |it: &TestCluster| it.raft_of(0, "S.c").expect("a member").hard_state().term.0;
+
+        cluster.seconds(90);
+        let before = term(&cluster);
+        cluster.seconds(20);
+        let elections = term(&cluster) - before;
+        assert!((1..=15).contains(&elections), "{elections}");
     }
 }
