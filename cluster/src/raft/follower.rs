@@ -371,9 +371,8 @@ impl Raft {
         let chosen = record.entry.entries.iter().any(|entry| {
             entry.kind == EntryKind::LeaderTransfer && peer_of(entry) == Some(self.id)
         });
-        if chosen && !caught_up && !self.observer {
-            self.transfer = true;
-            self.election_due = now + self.parameters.transfer_timeout;
+        if chosen && !caught_up {
+            self.on_transfer(position.index, now, effects);
         }
     }
 

@@ -94,7 +94,8 @@ pub struct Extension {
 pub enum ExtensionKind {
     /// Asks who else has no leader. Only those reply.
     PreVote = 1,
-    /// The reply to `PreVote` from a member that has no leader.
+    /// The reply to `PreVote` from a member that has no leader. With an `index` it goes to all,
+    /// unasked: that entry names the sender as the successor, but it is an observer.
     PreVoteGrant,
     /// The leader asks who is still in its term, for the round `id`.
     Probe,

@@ -112,6 +112,24 @@ fn a_leader_hands_over_to_the_member_it_is_asked_for() {
 }
 
 #[test]
+fn a_step_down_to_an_observer_costs_no_election_timeout() {
+    for count in [2, 3] {
+        let mut group = Group::new(count);
+        group.run(SECOND);
+        let leader = group.leader().unwrap();
+        let followers = group.followers();
+        (0..count).for_each(|at| group.with(at, |raft, _, _| raft.set_extensions(true)));
+        group.with(followers[0], |raft, now, _| raft.set_observer(true, now));
+
+        let observer = Some(id(followers[0]));
+        group.with(leader, |raft, now, effects| raft.step_down(observer, now, effects)).unwrap();
+        let began = group.now;
+        assert_eq!(group.wait_for_leader(), followers.get(1).copied().unwrap_or(leader));
+        assert!(group.now - began < 2 * SECOND);
+    }
+}
+
+#[test]
 fn everybody_votes_for_the_successor() {
     let mut group = Group::new(9);
     let leader = group.leader().unwrap();
