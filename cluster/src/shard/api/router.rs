@@ -477,7 +477,10 @@ impl Router {
         }
 
         let may_be_stale = is_read(&call) && cx.groups.is_isolated_leader(cx.meta.id(), cx.time);
-        if may_be_stale || cx.meta.is_leaderless(cx.groups, cx.time) {
+        if may_be_stale
+            || cx.meta.is_leaderless(cx.groups, cx.time)
+            || cx.meta.lacks_successor(cx.groups)
+        {
             request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx);
         } else if cx.meta.leads() && cx.engine.takes_request(account, &call, cx.now) {
             self.serve_as_meta_leader(&call, request, to, cx);

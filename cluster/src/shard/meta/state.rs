@@ -108,6 +108,14 @@ impl Meta {
             && !groups.has_failed_log(self.id)
     }
 
+    /// Whether this server has handed the leadership over, and listens for a leader. However briefly
+    /// it has run, it is not waiting for the first election then.
+    pub(crate) fn lacks_successor(&self, groups: &Groups) -> bool {
+        self.leader.is_none()
+            && groups.raft(self.id).is_some_and(|raft| raft.handed_over_in().is_some())
+            && !groups.has_failed_log(self.id)
+    }
+
     /// The assignment of a stream, proposals in flight included.
     pub(crate) fn planned_stream(
         &self,

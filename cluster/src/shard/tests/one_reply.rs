@@ -99,19 +99,21 @@ fn purges_deletions_and_resets_during_a_transfer_of_leadership_are_served_once_e
 /// Nobody replied between the successor's election and its first commit.
 #[test]
 fn every_request_during_a_transfer_of_the_meta_leadership_gets_a_reply() {
-    let mut cluster = TestCluster::new(3);
-    cluster.seconds(10);
-    cluster.transit().job_time.extend((0..3).map(|server| (server, Duration::from_millis(20))));
-    let replies = cluster.subscribe(0, "reply");
-    cluster.publish_as_system(0, "$JS.API.META.LEADER.STEPDOWN", "nobody", b"");
-    let former = cluster.meta_leader();
-    for _ in 0..100 {
-        cluster.publish(0, "$JS.API.STREAM.NAMES", "reply", "", "");
-        cluster.run_for(Duration::from_millis(2));
+    for uptime in [1, 10] {
+        let mut cluster = TestCluster::new(3);
+        cluster.seconds(uptime);
+        cluster.transit().job_time.extend((0..3).map(|server| (server, Duration::from_millis(20))));
+        let replies = cluster.subscribe(0, "reply");
+        cluster.publish_as_system(0, "$JS.API.META.LEADER.STEPDOWN", "nobody", b"");
+        let former = cluster.meta_leader();
+        for _ in 0..100 {
+            cluster.publish(0, "$JS.API.STREAM.NAMES", "reply", "", "");
+            cluster.run_for(Duration::from_millis(2));
+        }
+        cluster.seconds(1);
+        assert_ne!(cluster.meta_leader(), former);
+        assert_eq!(cluster.take(replies).len(), 100, "after {uptime} s");
     }
-    cluster.seconds(1);
-    assert_ne!(cluster.meta_leader(), former);
-    assert_eq!(cluster.take(replies).len(), 100);
 }
 
 /// The leader that inherits the reply has not proposed the limits yet.
