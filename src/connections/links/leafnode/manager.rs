@@ -440,6 +440,39 @@ fn dial_timeout(options: &Options, remote: &RemoteLeafOptions) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::logging::Logger;
+
+    #[test]
+    fn a_reload_that_ends_migration_has_the_last_word() {
+        let with_remote = |jetstream_cluster_migrate| {
+            let mut options = Options::default();
+            let remote =
+                RemoteLeafOptions { jetstream_cluster_migrate, ..RemoteLeafOptions::default() };
+            options.leafnode.remotes.push(remote);
+            options
+        };
+        for reloaded in [with_remote(false), Options::default()] {
+            let options = Arc::new(Options { no_system_account: true, ..Options::with_defaults() });
+            let core = ServerCore::new(options, Arc::new(Logger::new())).expect("a server");
+            let server = ServerConnections::new(core).expect("no certificates");
+            let leafnodes = Leafnodes::new(&server, &with_remote(true), None).expect("no TLS");
+            let leafnodes = Arc::new(leafnodes.expect("a remote"));
+
+            let (sender, events) = std::sync::mpsc::channel();
+            let watched = leafnodes.clone();
+            let _ = server.on_hub_event.set(Box::new(move |event: HubEvent| {
+                assert!(watched.remotes.is_locked(), "a reload could overtake the event");
+                let state = if matches!(event, HubEvent::Up(_)) { "up" } else { "down" };
+                sender.send(state).expect("a receiver");
+            }));
+
+            leafnodes.begin_dial(&server, 0);
+            let tls = LeafTls::new(&server, &reloaded).expect("no TLS");
+            leafnodes.reconfigure(&server, &reloaded, tls);
+            leafnodes.begin_dial(&server, 0);
+            assert_eq!(events.try_iter().collect::<Vec<_>>(), ["down", "up"]);
+        }
+    }
 
     #[test]
     fn the_dial_timeout_of_a_remote_overrides_that_of_the_block() {
