@@ -252,12 +252,12 @@ impl Raft {
             self.transfer = true;
             self.election_due = now + self.parameters.transfer_timeout;
         } else if self.has_extensions {
-            self.send_extension(None, ExtensionKind::PreVoteGrant, (0, index), effects);
+            self.send_extension(None, ExtensionKind::TransferDeclined, (0, index), effects);
         }
     }
 
     /// Campaigns in place of a successor that has declined. The former leader goes last.
-    fn on_declined_transfer(&mut self, message: Extension, now: Time) {
+    pub(super) fn on_declined_transfer(&mut self, message: Extension, now: Time) {
         let is_current =
             message.term == self.hard_state.term && self.members.contains(message.from);
         if !is_current || self.observer || !matches!(self.role, Role::Follower(_)) {
@@ -274,10 +274,6 @@ impl Raft {
     }
 
     pub(super) fn on_pre_vote_grant(&mut self, grant: Extension, now: Time, effects: &mut Effects) {
-        if grant.index > Index(0) {
-            return self.on_declined_transfer(grant, now);
-        }
-
         let Role::Follower(follower) = &mut self.role else { return };
         let Some(pre_vote) = follower.pre_vote.take() else { return };
         if grant.term > self.hard_state.term && self.is_plausible(grant.term, effects) {

@@ -94,8 +94,7 @@ pub struct Extension {
 pub enum ExtensionKind {
     /// Asks who else has no leader. Only those reply.
     PreVote = 1,
-    /// The reply to `PreVote` from a member that has no leader. With an `index` it goes to all,
-    /// unasked: that entry names the sender as the successor, but it is an observer.
+    /// The reply to `PreVote` from a member that has no leader.
     PreVoteGrant,
     /// The leader asks who is still in its term, for the round `id`.
     Probe,
@@ -112,6 +111,8 @@ pub enum ExtensionKind {
     /// The sender wants to hear from the leader, or from a candidate. If `id` is that of a member,
     /// that member does, and the sender offers to lead because it hears both.
     Wake,
+    /// The entry `index` names the sender as the successor, but it is an observer.
+    TransferDeclined,
 }
 
 /// What an [`Entry`] holds.

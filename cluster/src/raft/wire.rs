@@ -201,7 +201,7 @@ impl Extension {
     /// [`WireError::WrongLength`] or [`WireError::UnknownExtension`].
     pub fn decode(message: &[u8]) -> Result<Extension, WireError> {
         use ExtensionKind::*;
-        const KINDS: [ExtensionKind; 9] = [
+        const KINDS: [ExtensionKind; 10] = [
             PreVote,
             PreVoteGrant,
             Probe,
@@ -211,6 +211,7 @@ impl Extension {
             Quiesce,
             Quiesced,
             Wake,
+            TransferDeclined,
         ];
         let [byte, rest @ ..] = exactly::<EXTENSION_LEN>(message)?;
         let kind = KINDS.into_iter().find(|kind| *kind as u8 == *byte);
