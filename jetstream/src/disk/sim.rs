@@ -648,17 +648,24 @@ impl SimDisk {
 
     /// An independent copy of the disk's visible state, with everything durable and no faults.
     pub fn fork(&self, seed: u64) -> SimDisk {
+        let copy = self.fork_unsynced(seed);
+        copy.sync_all();
+        copy
+    }
+
+    /// An independent copy of the disk without faults, on which a power loss can still undo what
+    /// was not synced.
+    pub fn fork_unsynced(&self, seed: u64) -> SimDisk {
         let state = self.state.lock();
         let copy = State {
             seed,
             inodes: state.inodes.clone(),
             names: state.names.clone(),
+            durable_names: state.durable_names.clone(),
+            journal: state.journal.clone(),
             ..State::default()
         };
-        drop(state);
-        let copy = SimDisk { state: Arc::new(Mutex::new(copy)) };
-        copy.sync_all();
-        copy
+        SimDisk { state: Arc::new(Mutex::new(copy)) }
     }
 }
 

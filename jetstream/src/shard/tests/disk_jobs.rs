@@ -730,7 +730,7 @@ fn a_work_queue_on_a_full_disk_makes_room_only_in_jobs() {
         watched.disk.fill_up();
     }
     let after_power_loss = |disk: &SimDisk| {
-        let disk = Arc::new(disk.fork(1));
+        let disk = Arc::new(disk.fork_unsynced(1));
         disk.power_loss();
         disk.set_capacity(None);
         let state = Bench::on(disk).api("STREAM.INFO.S", "")["state"].clone();
